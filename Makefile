@@ -2,38 +2,49 @@
 
 support := tests/support
 
-.PHONY: help demo test soak lint docs packages bench bench-full micro instructions up down
+.PHONY: help demo test test-extended test-all soak lint docs packages bench bench-full micro instructions up down
 
 help:
 	@sed -n 's/^\([a-z-]*\):.* ## \(.*\)/  make \1\t\2/p' Makefile
 
-demo: ## teapots: a service that is killed, a broker that goes away, and nothing lost
-	@echo 'Installs a MongoDB and a RabbitMQ and builds the demo: two to three minutes, the first time.'
-	@set -e; cargo build --quiet --profile demo --package teapots & building=$$!; \
-	if docker info >/dev/null 2>&1; then eval "$$($(support)/up.sh)"; export TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP; \
-	else $(support)/install.sh; fi; \
-	wait $$building; cargo run --quiet --profile demo --package teapots
+demo: ## kill a service, stop the broker, and verify that no event is lost
+	@set -e; \
+	if docker info >/dev/null 2>&1; then \
+		$(support)/prerequisites.sh rust; servers=$$($(support)/up.sh); eval "$$servers"; \
+	else \
+		$(support)/install.sh rust; unset TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP; \
+	fi; \
+	echo 'Building the demo. The first build takes a few minutes.'; \
+	cargo run --quiet --profile demo --package teapots
 
-test: ## all tests, against private servers that it installs
-	@echo 'Builds the tests and runs them against a MongoDB and a RabbitMQ of their own: about half an hour on two cores.'
-	@$(support)/install.sh libfaketime foreign browser
-	@$(support)/test.sh
+test: ## run the core tests against private MongoDB and RabbitMQ servers
+	@$(support)/install.sh rust
+	@$(support)/test.sh core
 
-soak: ## the same in release mode, with the long runs
-	@$(support)/install.sh libfaketime foreign browser
+test-extended: ## run the tests that `make test` leaves out; needs Python, Node and Chromium
+	@$(support)/install.sh rust clients browser
+	@$(support)/test.sh extended
+
+test-all: ## run `test` and `test-extended`
+	@$(support)/install.sh rust clients browser
+	@$(support)/test.sh core
+	@$(support)/test.sh extended
+
+soak: ## run all tests in release mode, with the long fault-injection runs
+	@$(support)/install.sh rust clients browser
 	SOAK=1 cargo test --release --features opentelemetry -- --nocapture
 
 # What is not `store`, where a row is spelled, nor the settler, which alone changes what a row owes.
 others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/deliver/settler*'
 
 lint: ## format, clippy, documentation and its links, compose file, and who may change what a row owes
+	@$(support)/prerequisites.sh rust python
 	cargo fmt --check
 	@! $(others) | xargs grep -nE '"(owed|dead)(\.[a-z]+)?" *:' || { echo 'only src/store spells what a row owes'; exit 1; }
 	@! $(others) | xargs grep -nE '\bstate::' || { echo 'only the settler changes what a row owes'; exit 1; }
-	cargo clippy --all-targets --features micro,opentelemetry -- -D warnings
+	cargo clippy --workspace --all-targets --features micro,opentelemetry -- -D warnings
 	cargo clippy --no-default-features --features amqp,opentelemetry --all-targets -- -D warnings
 	cargo clippy --no-default-features -- -D warnings
-	cargo clippy --package teapots -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --no-deps
 	@python3 $(support)/links.py
 	@if command -v docker-compose >/dev/null; then docker-compose config -q; fi
@@ -47,18 +58,18 @@ packages: ## the packages for npm and PyPI with the program in them, for Linux o
 	@packages/build.sh
 
 bench: ## how fast it is beside the raw servers, in under ten minutes; BENCH=drain for one figure
-	@$(support)/install.sh
+	@$(support)/install.sh rust
 	cargo bench --bench bench
 
 bench-full: ## the same with all figures, at their full sizes, and Debezium beside it where there is Java
-	@$(support)/install.sh debezium
+	@$(support)/install.sh rust debezium
 	FULL=1 cargo bench --bench bench
 
 micro: ## the steps of a row within the process, by the clock
 	cargo bench --features micro --bench micro
 
 instructions: ## the same by the instruction, under valgrind; busy machines may be compared
-	@$(support)/install.sh valgrind
+	@$(support)/prerequisites.sh rust valgrind
 	INSTRUCTIONS=1 cargo bench --features micro --bench micro
 
 up: ## start a MongoDB and a RabbitMQ to play with

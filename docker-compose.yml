@@ -2,7 +2,7 @@
 
 services:
   mongodb:
-    image: mongo:6.0.5
+    image: mongo:8.0.23
     command: [--replSet, rs0, --bind_ip_all]
     ports:
       - 127.0.0.1:27017:27017
@@ -24,7 +24,7 @@ services:
       retries: 30
 
   rabbitmq:
-    image: rabbitmq:3.13-management
+    image: rabbitmq:4.2.5-management
     hostname: rabbitmq # its data is kept under this name
     ports:
       - 127.0.0.1:5672:5672

@@ -60,6 +60,7 @@ Feature: Sinks
 
   Rule: One that fails holds up no other
 
+    @serial
     Scenario Outline: One <does>
       Given a consumer of each of them
       And a sink "good" of "tea.pots.*"

@@ -41,6 +41,7 @@ Feature: Subscribe
     And the pot "blue" is created
     Then it hears "created" of the pot "blue"
 
+  @serial
   Scenario: Who does not listen is told how much he missed
     When a subscription to "tea.pots.*" begins
     And a subscription to "tea.pots.*" begins

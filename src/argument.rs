@@ -83,7 +83,8 @@ mod tests {
     fn moments_are_times_or_spans_before_now() {
         let time = "2026-01-31T09:00:00Z";
         assert_eq!(moment(time).unwrap().try_to_rfc3339_string().unwrap(), time);
-        let hour = now() - moment("1h").unwrap().timestamp_millis();
+        let hour_ago = moment("1h").unwrap().timestamp_millis();
+        let hour = now() - hour_ago;
         assert!((3_600_000..3_660_000).contains(&hour), "{hour}");
         assert!(moment("yesterday").unwrap_err().contains("such as 2h"));
     }

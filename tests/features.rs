@@ -32,13 +32,21 @@ use steps::world::Tea;
 
 type Options = cli::Opts<parser::basic::Cli, runner::basic::Cli, writer::basic::Cli>;
 
-/// More would wait for the two servers rather than for each other.
-const AT_A_TIME: usize = 8;
+/// Maximum number of scenarios that run at once.
+///
+/// Scenarios share one MongoDB server. Those that write a thousand rows or more would slow down
+/// the others, so they are tagged `@serial`, which makes Cucumber run them alone.
+const CONCURRENCY: usize = 4;
 
 #[tokio::main]
 async fn main() {
+    // Set `RUST_LOG=toa_outbox=debug` to see the relay's log.
+    tracing_subscriber::fmt()
+        .with_env_filter(std::env::var("RUST_LOG").unwrap_or_else(|_| "off".into()))
+        .with_writer(std::io::stderr)
+        .init();
     let results = Tea::cucumber()
-        .max_concurrent_scenarios(AT_A_TIME)
+        .max_concurrent_scenarios(CONCURRENCY)
         .fail_on_skipped()
         .with_cli(options())
         .run(concat!(env!("CARGO_MANIFEST_DIR"), "/features"))

@@ -9,7 +9,8 @@ mod membership;
 mod request;
 mod timing;
 
-#[cfg(test)]
+// Built with optimisations by tests/model: `cargo test --lib model::`.
+#[cfg(all(test, feature = "model-check"))]
 mod model;
 #[cfg(test)]
 mod tests;

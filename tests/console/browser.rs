@@ -80,7 +80,7 @@ impl Browser {
         let (to, from) = &mut *self.pipes.lock().await;
         to.write_all(format!("{command}\0").as_bytes())
             .await
-            .expect("chromium runs; tests/support/install.sh browser brings it");
+            .expect("chromium should be on PATH");
         loop {
             let mut answer = Vec::new();
             from.read_until(0, &mut answer).await.unwrap();

@@ -1,6 +1,6 @@
 //! Something is stuck at night, and somebody opens a page.
 
-use bson::Document;
+use bson::{Document, doc};
 
 use crate::{
     browser::Browser,
@@ -243,6 +243,11 @@ async fn a_replay_of_many_goes_on_without_its_page_and_can_be_stopped() {
     browser.click("Send 9\u{202f}000 again").await;
     browser.sees("of 9\u{202f}000").await;
     browser.open(&stage.page("/sinks")).await;
+    eventually(PATIENCE, "the first batch is replayed", async || {
+        let dead = doc! { "dead.sink": "shop" };
+        rows.count_documents(dead).await.unwrap() < 9000
+    })
+    .await;
     browser.open(&stage.page("/actions")).await;
     browser.click("Stop").await;
     browser.sees("were left as they were").await;

@@ -37,7 +37,7 @@ impl Stage {
             interval: Duration::from_millis(200),
             // A busy machine keeps these.
             beat: Duration::from_secs(2),
-            ..Town::on(&servers.mongo, "").await
+            ..Town::on(servers.mongo, "").await
         };
         let (hook, folder) = (Hook::start().await, tempfile::tempdir().unwrap());
         let write = |name: &str, text: String| -> PathBuf {

@@ -15,9 +15,7 @@ mod stdout;
 
 use std::time::Duration;
 
-use support::ReplicaSet;
 use toa_outbox::{Http, HttpBuilder, Policy, SinkOptions};
-use tokio::sync::OnceCell;
 
 /// Long enough for anything that is going to happen.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -30,8 +28,7 @@ const PATH: &str = "/hunter2";
 
 /// The database all tests share.
 async fn mongodb() -> String {
-    static MONGODB: OnceCell<ReplicaSet> = OnceCell::const_new();
-    MONGODB.get_or_init(|| ReplicaSet::start(1)).await.uri()
+    support::shared_mongo().await.uri()
 }
 
 /// One that loses patience soon.

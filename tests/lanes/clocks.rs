@@ -1,13 +1,11 @@
 //! Wall clocks that are wrong, and ones that jump. None of them is compared with another's.
 
-use std::{fs, path::PathBuf};
-
 use libtest_mimic::Trial;
+use rustix::time::ClockId;
 
 use crate::{
-    crew::Casting,
     stage::{PATIENCE, Stage, assert_one_owner},
-    support::eventually,
+    support::{ClockOffset, eventually},
     timeline, trial,
 };
 
@@ -18,55 +16,19 @@ pub fn tests() -> Vec<Trial> {
     ]
 }
 
-/// A wall clock of a process's own, which can be set.
-struct Clock(PathBuf);
-
-impl Clock {
-    fn at(stage: &Stage, name: &str, offset: &str) -> Self {
-        let file = std::env::temp_dir().join(format!("{}-{name}.clock", stage.namespace));
-        let clock = Self(file);
-        clock.set(offset);
-        clock
-    }
-
-    fn set(&self, offset: &str) {
-        // In one step: half a file would be another time.
-        let next = self.0.with_extension("next");
-        fs::write(&next, format!("{offset}\n")).unwrap();
-        fs::rename(next, &self.0).unwrap();
-    }
-
-    fn of(&self, casting: Casting) -> Casting {
-        let library = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
-        assert!(
-            fs::exists(library).unwrap(),
-            "install.sh brings libfaketime"
-        );
-        casting
-            .with("LD_PRELOAD", library)
-            .with("FAKETIME_TIMESTAMP_FILE", self.0.display())
-            .with("FAKETIME_NO_CACHE", 1)
-            .with("DONT_FAKE_MONOTONIC", 1)
-            .with("FAKETIME_DONT_FAKE_MONOTONIC", 1)
-    }
-}
-
-impl Drop for Clock {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
-    }
+fn wall_clock(offset_secs: i64) -> ClockOffset {
+    let clock = ClockOffset::new(ClockId::Realtime);
+    clock.set_secs(offset_secs);
+    clock
 }
 
 async fn wall_clocks_apart_change_nothing() {
     let stage = Stage::shared().await.unhurried();
     let consumer = stage.consume().await;
-    let (fast, slow) = (
-        Clock::at(&stage, "fast", "+60s"),
-        Clock::at(&stage, "slow", "-60s"),
-    );
+    let (fast, slow) = (wall_clock(60), wall_clock(-60));
     let mut crew = vec![
-        fast.of(stage.casting()).start(),
-        slow.of(stage.casting()).start(),
+        stage.casting().with_clock(&fast).start(),
+        stage.casting().with_clock(&slow).start(),
         stage.casting().start(),
     ];
     stage.whole(&crew).await;
@@ -97,10 +59,13 @@ async fn wall_clocks_apart_change_nothing() {
 async fn a_wall_clock_that_runs_ahead_is_a_reason_to_doubt() {
     let stage = Stage::shared().await;
     let consumer = stage.consume().await;
-    let clock = Clock::at(&stage, "jumping", "+0s");
-    let mut crew = vec![clock.of(stage.casting()).start(), stage.casting().start()];
+    let clock = wall_clock(0);
+    let mut crew = vec![
+        stage.casting().with_clock(&clock).start(),
+        stage.casting().start(),
+    ];
     stage.whole(&crew).await;
-    clock.set("-60s");
+    clock.set_secs(-60);
     // Time is the subject.
     tokio::time::sleep(stage.beat * 5).await;
     assert_eq!(
@@ -109,7 +74,7 @@ async fn a_wall_clock_that_runs_ahead_is_a_reason_to_doubt() {
         "back is no reason"
     );
     stage.seed(3_000).await;
-    clock.set("+60s");
+    clock.set_secs(60);
     eventually(PATIENCE, "it doubts", async || {
         crew[0].count("was this machine stopped") == 1
     })

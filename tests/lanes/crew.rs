@@ -17,7 +17,7 @@ use tokio::{
 use crate::{
     replica,
     stage::PATIENCE,
-    support::eventually,
+    support::{ClockOffset, eventually},
     timeline::{self, Nap, Span},
 };
 
@@ -43,6 +43,11 @@ pub struct Casting {
 }
 
 impl Casting {
+    pub fn with_clock(self, clock: &ClockOffset) -> Self {
+        let env = clock.env().into_iter();
+        env.fold(self, |casting, (name, value)| casting.with(name, value))
+    }
+
     /// The same with another value of a variable.
     pub fn with(mut self, name: &str, value: impl ToString) -> Self {
         self.variables.push((name.to_owned(), value.to_string()));

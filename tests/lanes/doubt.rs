@@ -109,7 +109,7 @@ async fn pauses_about_as_long_as_a_lease() {
 async fn cut_off_from_mongodb_it_stops_before_others_begin() {
     let stage = Stage::shared().await;
     let consumer = stage.consume().await;
-    let mongo = &servers().await.mongo;
+    let mongo = servers().await.mongo;
     let cable = Cable::to(mongo.port(mongo.primary_index().await)).await;
     let cut_off = stage
         .casting()
@@ -163,7 +163,9 @@ async fn beats_that_fail_while_all_else_works() {
         stage.whole_of(&crew, 2).await;
     }
     crew[0].write_no_more().await;
-    assert_eq!(crew[0].count("not written"), 0);
+    let mut failed_writes = crew[0].told();
+    failed_writes.retain(|line| line["message"] == "not written");
+    assert!(failed_writes.is_empty(), "{failed_writes:#?}");
     println!(
         "failing beats: {} repeated",
         stage.all_arrive(&consumer).await.len()

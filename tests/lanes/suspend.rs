@@ -1,17 +1,17 @@
 //! A machine that is suspended in the middle of a batch: timers stand still meanwhile, leases do not.
 
-use std::{fs::File, os::unix::fs::FileExt, path::Path, process::Command, time::Duration};
+use std::time::Duration;
 
 use bson::doc;
 use libtest_mimic::Trial;
-use tempfile::TempDir;
+use rustix::time::ClockId;
 use tokio::time::Instant;
 
 use crate::{
     crew::{Casting, Replica},
     dose,
     stage::{PATIENCE, Stage, assert_one_owner},
-    support::{Cable, Checker, eventually, servers},
+    support::{Cable, Checker, ClockOffset, eventually, servers},
     timeline, trial,
 };
 
@@ -30,43 +30,26 @@ pub fn tests() -> Vec<Trial> {
 
 /// The clock of one process that counts suspension. It can be told that there was one, and no other clock knows.
 struct Suspension {
-    folder: TempDir,
-    file: File,
+    clock: ClockOffset,
     total: Duration,
 }
 
 impl Suspension {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lanes/suspend.c");
-        let compiled = Command::new("cc")
-            .args(["-shared", "-fPIC", "-Wall", "-Werror", "-o"])
-            .arg(folder.path().join("suspend.so"))
-            .arg(source)
-            .arg("-ldl")
-            .status();
-        assert!(compiled.unwrap().success(), "cc");
-        let file = File::create(folder.path().join("suspended")).unwrap();
-        file.set_len(8).unwrap();
-        let total = Duration::ZERO;
         Self {
-            folder,
-            file,
-            total,
+            clock: ClockOffset::new(ClockId::Boottime),
+            total: Duration::ZERO,
         }
     }
 
     fn of(&self, casting: Casting) -> Casting {
-        let path = |name| self.folder.path().join(name);
-        casting
-            .with("LD_PRELOAD", path("suspend.so").display())
-            .with("SUSPENDED", path("suspended").display())
+        casting.with_clock(&self.clock)
     }
 
     fn suspend(&mut self, replica: &mut Replica, length: Duration) {
         self.total += length;
         let total = timeline::nanos(self.total) as i64;
-        self.file.write_all_at(&total.to_ne_bytes(), 0).unwrap();
+        self.clock.set_nanos(total);
         replica.was_suspended(timeline::now(), length);
     }
 }
@@ -92,7 +75,7 @@ impl Scene {
 
     async fn alone(altered: impl FnOnce(Casting) -> Casting) -> Self {
         let stage = Stage::shared().await;
-        let (mongo, clock) = (&servers().await.mongo, Suspension::new());
+        let (mongo, clock) = (servers().await.mongo, Suspension::new());
         let link = Cable::to(mongo.port(mongo.primary_index().await)).await;
         let slow = Cable::to(servers().await.rabbit.port()).await;
         slow.delay(Duration::from_millis(100));

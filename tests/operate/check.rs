@@ -5,12 +5,13 @@ use std::{io::Write, time::Duration};
 use bson::doc;
 use lapin::{Connection, ConnectionProperties, ExchangeKind};
 use mongodb::Client;
+use rustix::time::ClockId;
 use tempfile::NamedTempFile;
 use toa_outbox::{Component, Label, Outbox, Settings};
 
 use crate::{
     stage::{Ran, Stage, altered, owing, published, row, run, with},
-    support::{Mongo, eventually, state, unique},
+    support::{ClockOffset, Mongo, eventually, state, unique},
 };
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -450,14 +451,9 @@ async fn a_replica_that_is_silent_beside_one_that_lives() {
 async fn clocks_that_differ() {
     let stage = prepared().await;
     let mut command = stage.command(&["check"]);
-    command
-        .env(
-            "LD_PRELOAD",
-            "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1",
-        )
-        .env("FAKETIME", "+60s")
-        .env("DONT_FAKE_MONOTONIC", "1")
-        .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+    let clock = ClockOffset::new(ClockId::Realtime);
+    clock.set_secs(60);
+    command.envs(clock.env());
     let ran = run(command).await.ends_with(0);
     finds(&ran, "warning", "s behind this machine's", "NTP");
 }

@@ -1,6 +1,6 @@
 //! The packages for Node and Python, beside real servers, with the program between their services and their consumers.
 //!
-//! Each package has tests in its own language. Here they find the servers, the program, and the clients that `foreign.sh` brings.
+//! Each package has tests in its own language. Here they find the servers, the program, and the clients that `clients.sh` brings.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -11,7 +11,7 @@ use tokio::{
 use crate::{
     process::{PATIENCE, Sidecar},
     road::Road,
-    support::{Admin, Rabbit, eventually, servers},
+    support::{Admin, eventually, servers},
     town::Town,
 };
 
@@ -43,8 +43,8 @@ async fn asks(town: &Town, args: &[&str]) -> String {
 
 #[tokio::test]
 async fn a_queue_that_hangs_holds_up_no_other() {
-    let rabbit = Rabbit::start().await;
-    let town = Town::on(&servers().await.mongo, &rabbit.uri()).await;
+    let rabbit = &servers().await.rabbit;
+    let town = Town::on(servers().await.mongo, &rabbit.uri()).await;
     let town = town.unhurried();
     let healthy = town.consumer().await;
     let admin = Admin::of(&rabbit.uri()).await;
@@ -78,8 +78,8 @@ async fn a_queue_that_hangs_holds_up_no_other() {
 /// A row has two messages: one goes to a queue that hangs, and the other was refused before it found room.
 #[tokio::test]
 async fn a_message_that_was_refused_does_not_wait_for_another_of_its_row_that_hangs() {
-    let rabbit = Rabbit::start().await;
-    let road = Road::on(Town::on(&servers().await.mongo, &rabbit.uri()).await).await;
+    let rabbit = &servers().await.rabbit;
+    let road = Road::on(Town::on(servers().await.mongo, &rabbit.uri()).await).await;
     let town = &road.town;
     let admin = Admin::of(&rabbit.uri()).await;
     let full = admin.full_queue(&town.exchange("created"), 1).await;

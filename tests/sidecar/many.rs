@@ -49,7 +49,11 @@ async fn two_hundred_collections_are_one_stream() {
     let collections = settle(&town).await;
     let first = Instant::now();
     let sidecar = town.sidecar();
-    town.owned(&sidecar).await;
+    // The first start builds the indexes of every collection.
+    eventually(PATIENCE * 3, "the sidecar owns lanes", async || {
+        sidecar.said("owns lanes").pop()
+    })
+    .await;
     println!("first start, with indexes to create: {:?}", first.elapsed());
     assert!(sidecar.stop().await.success());
 

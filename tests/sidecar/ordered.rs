@@ -12,7 +12,7 @@ use crate::{
     altered::sealed,
     process::{PATIENCE, Sidecar},
     road::Road,
-    support::{Commits, Reply, eventually, jumps, state},
+    support::{Commits, ReplicaSet, Reply, eventually, jumps, servers, state},
     town::{Town, row},
 };
 
@@ -397,8 +397,12 @@ async fn it_is_operated_as_any_other() {
 /// Each is read from a change stream of its own, and a read that waits for something new has a connection for as long.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_collections_in_order_delay_nobody() {
-    let mut road = Road::new().await;
+    // On the shared server, each of the 101 change streams would scan every other test's writes.
+    let mongo = ReplicaSet::start(1).await;
+    let mut road = Road::on(Town::on(&mongo, &servers().await.rabbit.uri()).await).await;
     road.town.interval = Duration::from_secs(60);
+    // Startup saturates two cores, and a shorter lease would expire during it.
+    road.town.beat = Duration::from_secs(3);
     let names = (0..100).map(|n| format!("{}_{n}_outbox", road.town.pots));
     let names: Vec<String> = names.collect();
     let consumer = road.town.consumer().await;
@@ -412,6 +416,8 @@ async fn a_hundred_collections_in_order_delay_nobody() {
     settings.push(("CONFIG", road.file().display().to_string()));
     let sidecar = Sidecar::start(&settings);
     road.town.change().await;
+    sidecar.says("follows outbox collections").await;
+    road.town.owned(&sidecar).await;
     // By then the streams are open, of which there is one for each.
     road.has("warehouse", 102).await;
     let unanswered = || sidecar.said("no answer within").len();

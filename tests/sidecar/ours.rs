@@ -6,7 +6,6 @@ use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Collection, IndexModel};
 use toa_outbox::{Component, Label, Outbox, Settings, Slot};
-use tokio::process::Command;
 
 use crate::{
     process::{PATIENCE, Sidecar},
@@ -55,18 +54,6 @@ async fn reaped(town: &Town) {
     .await;
 }
 
-/// Runs the program on the town; what it printed.
-async fn run(town: &Town, args: &[&str], settings: &[(&str, &str)]) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
-    command.args(args).env("TOA_OUTBOX_MONGODB", &town.mongodb);
-    command.env("TOA_OUTBOX_AMQP", &town.amqp);
-    command.env("TOA_ATOMICITY_INTERVAL", "300");
-    command.envs(settings.iter().copied());
-    let output = command.output().await.unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    String::from_utf8(text).unwrap()
-}
-
 #[tokio::test]
 async fn what_is_called_like_an_outbox_and_is_none_is_left_as_it_is() {
     let town = Town::shared().await;
@@ -111,12 +98,13 @@ async fn a_retention_that_nobody_asked_to_change_stays() {
     let town = Town::shared().await;
     let name = town.rows().name().to_owned();
     for (set, kept) in [("forever", None), ("604800", Some(604_800))] {
-        run(&town, &["init", &name], &[("TOA_OUTBOX_RETENTION", set)]).await;
+        town.cli(&["init", &name], &[("TOA_OUTBOX_RETENTION", set)])
+            .await;
         town.write(1).await;
         let sidecar = town.sidecar();
         town.settled().await;
         assert!(sidecar.stop().await.success());
-        run(&town, &["init", &name], &[]).await;
+        town.cli(&["init", &name], &[]).await;
         let kept = kept.map(Duration::from_secs);
         assert_eq!(expiry(&town.rows()).await, kept, "set to {set}");
     }
@@ -182,7 +170,7 @@ async fn a_row_that_is_set_back_by_hand_is_sent_again_and_kept() {
     let servers = servers().await;
     let cable = Cable::to(servers.rabbit.port()).await;
     let through = format!("amqp://guest:guest@127.0.0.1:{}/%2f", cable.port());
-    let town = Town::on(&servers.mongo, &through).await;
+    let town = Town::on(servers.mongo, &through).await;
     let created = Checker::bind(&servers.rabbit.uri(), &town.exchange("created")).await;
     town.write(3).await;
     let sidecar = town.sidecar();
@@ -212,7 +200,7 @@ async fn what_is_none_is_none_to_the_operators_commands_either() {
         .unwrap();
     town.write(1).await;
     for (command, names_them) in [("status", true), ("check", true), ("list", false)] {
-        let said = run(&town, &[command], &[]).await;
+        let said = town.cli(&[command], &[]).await;
         for (name, why) in [("mail_outbox", "no rows"), ("parcel_outbox", "first row")] {
             let mut lines = said.lines().filter(|line| line.contains(name));
             let line = lines.next();
@@ -224,12 +212,12 @@ async fn what_is_none_is_none_to_the_operators_commands_either() {
             assert!(lines.next().is_none(), "{command}: {said}");
         }
     }
-    let said = run(&town, &["list", "--component", "mail_outbox"], &[]).await;
+    let said = town.cli(&["list", "--component", "mail_outbox"], &[]).await;
     assert!(
         said.contains("left alone") && said.contains("no rows"),
         "{said}"
     );
-    let said = run(&town, &["init", "mail_outbox"], &[]).await;
+    let said = town.cli(&["init", "mail_outbox"], &[]).await;
     assert!(said.contains("no rows"), "{said}");
     let mails = town.database.collection::<Document>("mail_outbox");
     mails
@@ -260,9 +248,9 @@ async fn the_outbox_of_a_service_with_the_library_is_left_to_the_service() {
     let servers = servers().await;
     let cable = Cable::to(servers.rabbit.port()).await;
     let through = format!("amqp://guest:guest@127.0.0.1:{}/%2f", cable.port());
-    let town = Town::on(&servers.mongo, &through).await;
+    let town = Town::on(servers.mongo, &through).await;
     let name = town.rows().name().to_owned();
-    run(&town, &["init", &name], &[]).await;
+    town.cli(&["init", &name], &[]).await;
     let sidecar = town.sidecar();
     sidecar.says(&name).await;
     let [boiled, created] = ["boiled", "created"].map(|label| town.exchange(label));
@@ -292,7 +280,7 @@ async fn the_outbox_of_a_service_with_the_library_is_left_to_the_service() {
     let said = sidecar.says(&format!("{name} is left alone")).await;
     assert!(said.contains("by the service that writes them"), "{said}");
     for command in ["status", "check"] {
-        let said = run(&town, &[command], &[]).await;
+        let said = town.cli(&[command], &[]).await;
         assert!(said.contains("by the service that writes them"), "{said}");
     }
     tokio::time::sleep(outage).await;
@@ -341,7 +329,7 @@ async fn the_outbox_of_a_service_that_is_gone_is_followed_if_an_operator_wants_t
     let said = sidecar.says(&format!("{name} is left alone")).await;
     let remedy = format!("db.outbox_slots.deleteOne({{ _id: {{ collection: {name:?} }} }})");
     assert!(said.contains("WARN") && said.contains(&remedy), "{said}");
-    let said = run(&town, &["check"], &[]).await;
+    let said = town.cli(&["check"], &[]).await;
     let warns = |line: &str| line.starts_with("warning:") && line.contains(&remedy);
     assert!(said.lines().any(warns), "{said}");
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::NamedTempFile;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -21,6 +22,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 pub struct Sidecar {
     child: Child,
     said: Arc<Mutex<Vec<String>>>,
+    config: Option<NamedTempFile>,
 }
 
 impl Sidecar {
@@ -44,7 +46,21 @@ impl Sidecar {
                 heard.lock().unwrap().push(line);
             }
         });
-        Self { child, said }
+        Self {
+            child,
+            said,
+            config: None,
+        }
+    }
+
+    /// Like [`start`](Self::start), with a configuration file that lives as long as the process.
+    pub fn start_with_config(mut settings: Vec<(&str, String)>, toml: &str) -> Self {
+        let file = NamedTempFile::new().unwrap();
+        std::fs::write(&file, toml).unwrap();
+        settings.push(("CONFIG", file.path().display().to_string()));
+        let mut sidecar = Self::start(&settings);
+        sidecar.config = Some(file);
+        sidecar
     }
 
     /// Asks what it shows; status and body.

@@ -15,7 +15,7 @@ use crate::{
 /// A town with a broker of its own.
 async fn stage() -> (Rabbit, Town) {
     let rabbit = Rabbit::start().await;
-    let town = Town::on(&servers().await.mongo, &rabbit.uri())
+    let town = Town::on(servers().await.mongo, &rabbit.uri())
         .await
         .unhurried();
     town.write(1).await;
@@ -111,7 +111,7 @@ async fn a_blocked_broker_is_told_and_costs_no_memory() {
 /// CASE 27.
 #[tokio::test]
 async fn an_exchange_deleted_while_others_are_in_flight_delays_no_other() {
-    let (mongo, rabbit) = (&servers().await.mongo, Rabbit::start().await);
+    let (mongo, rabbit) = (servers().await.mongo, &servers().await.rabbit);
     let cable = Cable::to(rabbit.port()).await;
     let through = format!("amqp://guest:guest@127.0.0.1:{}/%2f", cable.port());
     let good = Town {
@@ -179,7 +179,7 @@ async fn an_exchange_deleted_while_others_are_in_flight_delays_no_other() {
 /// CASE 27, and a kind of bad that is there from the start.
 #[tokio::test]
 async fn an_exchange_that_cannot_be_used_delays_no_other() {
-    let (mongo, rabbit) = (&servers().await.mongo, Rabbit::start().await);
+    let (mongo, rabbit) = (servers().await.mongo, &servers().await.rabbit);
     let (good, bad) = (
         Town::on(mongo, &rabbit.uri()).await.unhurried(),
         Town::on(mongo, &rabbit.uri()).await,

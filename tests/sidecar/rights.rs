@@ -10,15 +10,15 @@ use tokio::process::Command;
 
 use crate::{
     process::{PATIENCE, Sidecar},
-    support::{Checker, Destination, Plain, Rabbit, ReplicaSet, eventually, state},
+    support::{Checker, Destination, Plain, ReplicaSet, eventually, servers, state},
     town::Town,
 };
 
 /// A database that asks who one is.
 struct Guarded {
     mongo: ReplicaSet,
-    /// Its own, since the role names the collection and so the exchange.
-    rabbit: Rabbit,
+    /// A private virtual host, because the role fixes the collection and thereby the exchange.
+    amqp: String,
     tea: Database,
     _key: tempfile::NamedTempFile,
 }
@@ -30,7 +30,7 @@ impl Guarded {
         fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
         let path = key.path().to_str().unwrap();
         let args = ["--auth", "--keyFile", path];
-        let (mongo, rabbit) = tokio::join!(ReplicaSet::start_with(1, &args), Rabbit::start());
+        let mongo = ReplicaSet::start_with(1, &args).await;
         let root = doc! { "role": "root", "db": "admin" };
         // The first user may be made by anyone on this machine.
         let create = doc! { "createUser": "admin", "pwd": "hunter2", "roles": [root] };
@@ -42,7 +42,7 @@ impl Guarded {
         Self {
             tea: admin.database("tea"),
             mongo,
-            rabbit,
+            amqp: servers().await.rabbit.create_vhost().await,
             _key: key,
         }
     }
@@ -75,7 +75,7 @@ impl Guarded {
         Town {
             database: self.tea.clone(),
             mongodb: uri(&self.mongo, user, "tea"),
-            amqp: self.rabbit.uri(),
+            amqp: self.amqp.clone(),
             pots: "tea_pots".into(),
             interval: Duration::from_millis(500),
             beat: Duration::from_secs(2),
@@ -254,7 +254,7 @@ async fn a_service_with_the_rights_of_the_documentation_keeps_what_a_sink_is_owe
     };
     // Registered, and away.
     with_hook().await.shutdown().await;
-    let created = Checker::bind(&guarded.rabbit.uri(), "tea.pots.created").await;
+    let created = Checker::bind(&guarded.amqp.clone(), "tea.pots.created").await;
     let poor = guarded.poor("listed", &listed()).await;
     let service = guarded.service(&poor).open().await.unwrap();
     for pot in 0..10_i64 {
@@ -323,7 +323,7 @@ impl Guarded {
     fn service(&self, database: &Database) -> Builder {
         let pots = Component::new("tea", "pots").labels(Label::system());
         let settings = Settings {
-            amqp: vec![self.rabbit.uri()],
+            amqp: vec![self.amqp.clone()],
             interval: Duration::from_millis(500),
             slot: Some(Slot::WHOLE),
             ..Settings::default()

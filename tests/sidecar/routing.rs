@@ -6,7 +6,7 @@ use lapin::{ExchangeKind, message::BasicGetMessage, types::AMQPValue};
 use crate::{
     process::PATIENCE,
     road::Road,
-    support::{Admin, Rabbit, eventually, servers, unique},
+    support::{Admin, eventually, servers, unique},
     town::{Town, row},
 };
 
@@ -129,8 +129,8 @@ async fn a_routing_key_that_the_user_may_not_write_to_delays_no_other() {
 /// Whether a queue takes a message of these is known for sure only when all that are on their way with it are confirmed.
 #[tokio::test]
 async fn a_queue_that_hangs_holds_up_no_other_of_a_mandatory_exchange() {
-    let rabbit = Rabbit::start().await;
-    let road = Road::on(Town::on(&servers().await.mongo, &rabbit.uri()).await).await;
+    let rabbit = &servers().await.rabbit;
+    let road = Road::on(Town::on(servers().await.mongo, &rabbit.uri()).await).await;
     let (admin, exchange) = (Admin::of(&rabbit.uri()).await, unique("shop"));
     let hangs = admin
         .bound(&exchange, ExchangeKind::Topic, "orders.de")

@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, path::Path, sync::Mutex, time::Duration};
 
 use bson::doc;
 use serde_json::Value;
-use tokio::time::Instant;
 
 use crate::{
     process::{PATIENCE, Sidecar},
@@ -115,7 +114,8 @@ async fn a_hook_that_hangs_delays_neither_the_broker_nor_a_file() {
 #[tokio::test]
 async fn a_slow_hook_holds_up_no_other_collection() {
     let mut town = Town::shared().await.unhurried();
-    town.interval = Duration::from_secs(10);
+    // No poll happens during the test, so only the change stream can deliver to the quick hook.
+    town.interval = Duration::from_secs(600);
     let cups = town.beside();
     let folder = tempfile::tempdir().unwrap();
     let (slow, quick) = (Hook::start().await, Hook::start().await);
@@ -137,17 +137,15 @@ async fn a_slow_hook_holds_up_no_other_collection() {
     }
     town.write(5000).await;
     for _ in 0..20 {
-        let begun = Instant::now();
         let ids = cups.write(1).await;
         eventually(PATIENCE, "the quick one has it", async || {
             let asked = quick.answered(204);
             asked.iter().any(|asked| asked.text().contains(&ids[0]))
         })
         .await;
-        let took = begun.elapsed();
-        assert!(took < Duration::from_secs(2), "{took:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    let backlog = town.unpublished().await;
+    assert!(backlog > 2500, "the quick hook waited for the slow one");
     sidecar.stop().await;
 }
 

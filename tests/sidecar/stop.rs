@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::{
     process::{PATIENCE, Sidecar},
-    support::{Cable, Checker, Rabbit, ReplicaSet, eventually},
+    support::{Cable, Checker, Rabbit, ReplicaSet, eventually, servers},
     town::Town,
 };
 
@@ -16,10 +16,9 @@ const GRACE: Duration = Duration::from_secs(13);
 
 const ROWS: usize = 1000;
 
-/// Servers of its own, with a cable to the broker.
+/// A sidecar with a private MongoDB and a proxy in front of the broker.
 struct Stage {
     mongo: ReplicaSet,
-    rabbit: Rabbit,
     cable: Cable,
     town: Town,
     consumer: Checker,
@@ -28,8 +27,8 @@ struct Stage {
 
 impl Stage {
     /// A thousand rows are on their way, as many of them with the broker as it may have, and no confirm has come.
-    async fn in_flight() -> Self {
-        let (mongo, rabbit) = tokio::join!(ReplicaSet::start(1), Rabbit::start());
+    async fn in_flight(rabbit: &Rabbit) -> Self {
+        let mongo = ReplicaSet::start(1).await;
         let cable = Cable::to(rabbit.port()).await;
         let mut town = Town::on(&mongo, &rabbit.uri()).await.unhurried();
         town.write(1).await;
@@ -48,7 +47,6 @@ impl Stage {
         .await;
         Self {
             mongo,
-            rabbit,
             cable,
             town,
             consumer,
@@ -81,7 +79,7 @@ impl Stage {
 
 #[tokio::test]
 async fn when_all_is_well_nothing_is_repeated() {
-    let mut stage = Stage::in_flight().await;
+    let mut stage = Stage::in_flight(&servers().await.rabbit).await;
     stage.sidecar.signal(Signal::TERM);
     // The confirms come while it drains.
     stage.cable.release();
@@ -91,11 +89,12 @@ async fn when_all_is_well_nothing_is_repeated() {
 
 #[tokio::test]
 async fn without_a_broker() {
-    let mut stage = Stage::in_flight().await;
-    stage.rabbit.kill().await;
+    let rabbit = Rabbit::start().await;
+    let mut stage = Stage::in_flight(&rabbit).await;
+    rabbit.kill().await;
     stage.stops().await;
-    stage.rabbit.start_again().await;
-    stage.consumer = stage.town.consumer_of(&stage.rabbit.uri()).await;
+    rabbit.start_again().await;
+    stage.consumer = stage.town.consumer_of(&rabbit.uri()).await;
     stage.cable.cut();
     stage.cable.mend();
     stage.sidecar = stage.town.sidecar();
@@ -104,11 +103,12 @@ async fn without_a_broker() {
 
 #[tokio::test]
 async fn with_a_broker_that_blocks() {
-    let mut stage = Stage::in_flight().await;
-    stage.rabbit.block().await;
+    let rabbit = Rabbit::start().await;
+    let mut stage = Stage::in_flight(&rabbit).await;
+    rabbit.block().await;
     stage.town.write(10).await;
     stage.stops().await;
-    stage.rabbit.unblock().await;
+    rabbit.unblock().await;
     stage.cable.cut();
     stage.cable.mend();
     stage.sidecar = stage.town.sidecar();
@@ -121,7 +121,7 @@ async fn with_a_broker_that_blocks() {
 
 #[tokio::test]
 async fn without_mongodb() {
-    let mut stage = Stage::in_flight().await;
+    let mut stage = Stage::in_flight(&servers().await.rabbit).await;
     stage.mongo.kill(0).await;
     stage.stops().await;
     stage.mongo.start_again(0).await;
@@ -130,7 +130,7 @@ async fn without_mongodb() {
 
 #[tokio::test]
 async fn with_mongodb_paused_and_a_second_signal_that_ends_it_at_once() {
-    let mut stage = Stage::in_flight().await;
+    let mut stage = Stage::in_flight(&servers().await.rabbit).await;
     stage.mongo.pause(0);
     stage.sidecar.signal(Signal::TERM);
     stage.sidecar.says("stopping").await;
@@ -150,7 +150,7 @@ async fn with_mongodb_paused_and_a_second_signal_that_ends_it_at_once() {
 
 #[tokio::test]
 async fn with_mongodb_paused() {
-    let mut stage = Stage::in_flight().await;
+    let mut stage = Stage::in_flight(&servers().await.rabbit).await;
     stage.mongo.pause(0);
     stage.stops().await;
     stage.mongo.resume(0);

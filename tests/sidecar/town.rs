@@ -24,7 +24,7 @@ impl Town {
     /// On the servers all tests share.
     pub async fn shared() -> Self {
         let servers = servers().await;
-        Self::on(&servers.mongo, &servers.rabbit.uri()).await
+        Self::on(servers.mongo, &servers.rabbit.uri()).await
     }
 
     pub async fn on(mongo: &ReplicaSet, amqp: &str) -> Self {
@@ -77,6 +77,24 @@ impl Town {
         Sidecar::start(&self.settings())
     }
 
+    /// Starts a sidecar with the given configuration file and no broker.
+    pub fn sidecar_with_config(&self, toml: &str) -> Sidecar {
+        let mut settings = self.settings();
+        settings.retain(|(name, _)| *name != "AMQP");
+        Sidecar::start_with_config(settings, toml)
+    }
+
+    /// Runs a CLI command against this database and returns its stdout and stderr.
+    pub async fn cli(&self, args: &[&str], env: &[(&str, &str)]) -> String {
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+        command.args(args).env("TOA_OUTBOX_MONGODB", &self.mongodb);
+        command.env("TOA_OUTBOX_AMQP", &self.amqp);
+        command.env("TOA_ATOMICITY_INTERVAL", "300");
+        command.envs(env.iter().copied());
+        let output = command.output().await.unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    }
+
     pub fn exchange(&self, label: &str) -> String {
         let (namespace, name) = self.pots.split_once('_').unwrap();
         format!("{namespace}.{name}.{label}")
@@ -114,6 +132,16 @@ impl Town {
             (id, row)
         };
         self.insert((0..count).map(updated)).await
+    }
+
+    /// Inserts `count` named events and returns their ids.
+    pub async fn emit(&self, name: &str, count: usize) -> Vec<String> {
+        let named = |_| {
+            let (id, mut row) = row(doc! {});
+            row.insert("event", doc! { "name": name, "payload": { "id": &id } });
+            (id, row)
+        };
+        self.insert((0..count).map(named)).await
     }
 
     async fn insert(&self, rows: impl Iterator<Item = (String, Document)>) -> Vec<String> {

@@ -171,12 +171,14 @@ async fn odd(w: &mut Tea) {
     assert!(rows.iter().all(|row| row.get_i32("lane").unwrap() % 2 == 1));
 }
 
-/// With the broker's refusal, a cycle after the other: the wait grows between attempts.
+/// Watches the row, because the background pump usually retries before an explicit poll can.
 #[then(regex = r#"^the pump finds the row of the pot "(\w+)" and cannot send it$"#)]
 async fn cannot_send(w: &mut Tea, pot: String) {
-    let service = w.service().await;
-    eventually(PATIENCE, "a cycle finds it", async || {
-        service.pass().await.unwrap().unsent == 1
+    let failed = doc! { state::OWED: { "$elemMatch": { "error": { "$exists": true } } } };
+    let find = async || w.rows().find_one(failed.clone()).await.unwrap();
+    let first = eventually(PATIENCE, "the first attempt fails", &find).await;
+    eventually(PATIENCE, "the retry fails and is rescheduled", async || {
+        find().await.is_some_and(|row| row != first)
     })
     .await;
     w.pot = pot;

@@ -22,6 +22,7 @@ mod admin;
 mod authority;
 mod cable;
 mod checker;
+mod clock;
 mod commits;
 mod conformance;
 mod eventually;
@@ -39,6 +40,7 @@ pub use admin::Admin;
 pub use authority::{Authority, Identity};
 pub use cable::Cable;
 pub use checker::{Checker, Delivery};
+pub use clock::ClockOffset;
 pub use commits::{Commits, jumps};
 pub use conformance::{Conduct, Dead, Destination, Plain, Pots, conforms, is_bad};
 pub use eventually::{Outcome, eventually};
@@ -55,7 +57,7 @@ use uuid::Uuid;
 /// The servers all tests of one binary share. A test that breaks a server starts its own.
 pub struct Servers {
     /// One member.
-    pub mongo: ReplicaSet,
+    pub mongo: &'static ReplicaSet,
     /// One node.
     pub rabbit: Rabbit,
 }
@@ -68,10 +70,16 @@ pub async fn servers() -> &'static Servers {
 
     SERVERS
         .get_or_init(|| async {
-            let (mongo, rabbit) = tokio::join!(ReplicaSet::start(1), Rabbit::start());
+            let (mongo, rabbit) = tokio::join!(shared_mongo(), Rabbit::start());
             Servers { mongo, rabbit }
         })
         .await
+}
+
+/// The MongoDB of [`servers`], for tests that need no broker.
+pub async fn shared_mongo() -> &'static ReplicaSet {
+    static MONGO: OnceCell<ReplicaSet> = OnceCell::const_new();
+    MONGO.get_or_init(|| ReplicaSet::start(1)).await
 }
 
 /// A name no other test has: for databases, exchanges, queues.

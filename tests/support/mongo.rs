@@ -101,7 +101,8 @@ impl Mongo {
             client.database("admin").run_command(command),
         )
         .await;
-        client.shutdown().immediate(true).await;
+        // Shutdown waits for the driver's server monitor and has no timeout of its own.
+        let _ = timeout(Duration::from_secs(5), client.shutdown().immediate(true)).await;
         answer.unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()))
     }
 

@@ -110,6 +110,18 @@ impl Rabbit {
         format!("amqp://guest:guest@127.0.0.1:{}/%2f", self.port)
     }
 
+    /// Creates an empty virtual host and returns its URI. Much cheaper than starting a node.
+    pub async fn create_vhost(&self) -> String {
+        let name = unique("vhost");
+        let create = format!(
+            r#"V = <<"{name}">>, User = <<"guest">>, All = <<".*">>,
+            ok = rabbit_vhost:add(V, User),
+            ok = rabbit_auth_backend_internal:set_permissions(User, V, All, All, All, User)."#
+        );
+        self.ctl(&["eval", &create]).await.expect("a virtual host");
+        self.uri().replace("%2f", &name)
+    }
+
     /// Its port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port

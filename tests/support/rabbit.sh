@@ -6,6 +6,9 @@ set -euo pipefail
 data=$1 port=$2 command=$3
 shift 3
 
+prefix=$(cd -P "$(dirname "${BASH_SOURCE[0]}")/../../.servers/current" && pwd)
+export PATH=$prefix/bin:$PATH LANG=C.UTF-8 LC_ALL=C.UTF-8
+
 # Nothing is shared with a broker of the system: name, ports, port mapper, cookie (in HOME),
 # configuration, folders.
 export HOME=$data
@@ -32,4 +35,4 @@ if [[ $command == rabbitmq-server ]]; then
     # Makes the start script become the server instead of waiting for it: signals reach the server.
     export RUNNING_UNDER_SYSTEMD=true
 fi
-exec "/usr/lib/rabbitmq/bin/$command" "$@"
+exec "$prefix/lib/rabbitmq/sbin/$command" "$@"

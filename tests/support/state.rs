@@ -293,8 +293,8 @@ pub async fn are_held(rows: &Rows, until: DateTime) {
 /// of an index one of them may read when nothing is due.
 pub fn looks(rows: &Rows) -> (Document, i32) {
     let asked = doc! { "ns": rows.namespace().to_string(), "op": "query", "command.filter.owed": { "$type": "object" } };
-    // One or two for each lane.
-    (asked, 2 * 128)
+    // Two scans, each with one key per lane and one that ends it.
+    (asked, 2 * (128 + 1))
 }
 
 fn sink_of(route: &str) -> &str {

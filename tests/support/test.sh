@@ -1,19 +1,93 @@
 #!/usr/bin/env bash
-# Runs all tests, and says once more at the end why some of them failed: the output is long.
+# Runs one tier of the tests, then prints each suite's duration and repeats the failures.
+#
+# Usage: test.sh core|extended
+#
+# `extended` is everything that `core` does not select, so a new test or suite always runs in one
+# of the two.
 set -uo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
+
+# The integration suites of the core tier, with their test name filters. No filter selects the
+# whole suite. These tests must not need Node, Python or a browser.
+declare -A core=(
+    [features]=''
+    [http]='_conform'
+    [inputs]='settings::'
+    [operate]='help:: init:: look::'
+    [sidecar]='file:: follow:: mixed:: toa:: failing_polls'
+    [storm]='replicas_that_are_alike'
+)
+
+# Tests of the extended tier that saturate two cores, by suite. Each runs alone.
+declare -A serial=(
+    [sidecar]='hundred_collections'
+)
+
+# Most tests spend part of their time waiting for servers.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
+# Several brokers share the cores, so give each a single scheduler that is not pinned to one.
+export ERL_FLAGS='+S 1:1' RABBITMQ_SCHEDULER_BIND_TYPE=u
+
+# The test processes and brokers hold many connections at once.
+ulimit -Sn hard
 
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
-# Most tests wait for servers.
-export RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
-cargo test --no-fail-fast --features opentelemetry 2>&1 | tee "$log"
-status=$?
+summary=() status=0
+
+# Usage: run NAME CARGO_ARGUMENT...
+run() {
+    local name=$1 start=$SECONDS result=ok
+    shift
+    cargo test --no-fail-fast --features opentelemetry "$@" 2>&1 | tee -a "$log" ||
+        result=FAILED status=1
+    summary+=("$(printf '%-16s %4d s  %s' "$name" $((SECONDS - start)) "$result")")
+}
+
+# Builds all targets in one invocation, so that they compile in parallel.
+build() {
+    run build --no-run "$@"
+    [[ $status == 0 ]] || exit "$status"
+}
+
+case ${1-} in
+core)
+    suites=("${!core[@]}")
+    build --lib "${suites[@]/#/--test=}"
+    run unit --lib
+    for suite in "${suites[@]}"; do
+        read -ra filters <<<"${core[$suite]}"
+        run "$suite" --test "$suite" -- "${filters[@]}"
+    done
+    ;;
+extended)
+    build
+    run bin --bins
+    run doc --doc --package toa-outbox
+    for path in tests/*.rs tests/*/main.rs; do
+        suite=$(basename "${path%/main.rs}" .rs)
+        read -ra filters <<<"${core[$suite]-}"
+        read -ra alone <<<"${serial[$suite]-}"
+        if [[ ! -v core[$suite] || ${#filters[@]} != 0 ]]; then
+            run "$suite" --test "$suite" -- "${filters[@]/#/--skip=}" "${alone[@]/#/--skip=}"
+        fi
+        if [[ ${#alone[@]} != 0 ]]; then
+            run "$suite (serial)" --test "$suite" -- --test-threads=1 "${alone[@]}"
+        fi
+    done
+    ;;
+*)
+    echo 'usage: test.sh core|extended' >&2
+    exit 2
+    ;;
+esac
 
 if [[ $status != 0 ]]; then
-    echo $'\nWhy tests failed:'
-    # Scenarios mark the step that failed; all other tests are listed at the end of their binary.
+    echo $'\nFailures:'
+    # Cucumber marks the failed step; libtest lists failures at the end of each suite.
     grep -E -A 8 '^ *✘' "$log" | cut -c -400
     sed -n '/^failures:$/,/^test result: /p' "$log" | grep -E -A 8 '^---- |panicked' | cut -c -400
 fi
+printf '%s\n' '' "${summary[@]}"
 exit "$status"

@@ -19,7 +19,7 @@ containers() {
 }
 
 processes() {
-    "$here/install.sh"
+    "$here/install.sh" python
     start mongod "$mongod_port" "$here/mongod.sh" "$run/mongod" "$mongod_port" --replSet rs0
     start rabbit "$rabbit_port" "$here/rabbit.sh" "$run/rabbit" "$rabbit_port" rabbitmq-server
     python3 "$here/initiate.py" "$mongod_port" || ended mongod

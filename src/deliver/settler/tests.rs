@@ -9,12 +9,12 @@ use crate::{
     Component, Label,
     deliver::in_flight::BroughtBy,
     store::state::Transition,
-    support::{row, servers, unique},
+    support::{row, shared_mongo, unique},
 };
 
 /// A collection with this row, and its store.
 async fn written(row: Document) -> (Collection<Document>, Store) {
-    let client = servers().await.mongo.client().await;
+    let client = shared_mongo().await.client().await;
     let database = client.database(&unique("settler"));
     let rows = database.collection("pots_outbox");
     rows.insert_one(row).await.unwrap();
@@ -23,8 +23,11 @@ async fn written(row: Document) -> (Collection<Document>, Store) {
 
 /// One for a collection without rows, and the rows that are in flight.
 async fn settler(store: impl FnOnce(Store) -> Store) -> (Settler, Arc<InFlight>) {
-    let servers = servers().await;
-    let database = servers.mongo.client().await.database(&unique("settler"));
+    let database = shared_mongo()
+        .await
+        .client()
+        .await
+        .database(&unique("settler"));
     let pots = Component::new("tea", "pots").labels([Label::created()]);
     let mut routes = pots.routes(Some(&[])).unwrap();
     let to_hook = pots.routes_to(&"hook".into(), &["*".into()]);

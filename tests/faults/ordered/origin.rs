@@ -10,27 +10,25 @@ use super::{Log, SINK, cursor, open, patience, rig, write};
 use crate::{
     rig::{PATIENCE, Rig, soak},
     support::{
-        Commits, ReplicaSet, eventually,
+        Commits, ReplicaSet, eventually, id,
         state::{self, OWED},
     },
 };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_origin_beside_an_expiry_of_seconds_misses_nothing() {
-    // Its server looks for what has expired every second.
-    let set = ReplicaSet::start_with(1, &["--setParameter", "ttlMonitorSleepSecs=1"]).await;
+    // The TTL monitor is off until pinning starts, so that no row expires during a slow setup.
+    let set = ReplicaSet::start_with(1, &["--setParameter", "ttlMonitorEnabled=false"]).await;
     let amqp = crate::support::servers().await.rabbit.uri();
     let mut rig = Rig::new(&set.uri(), &amqp).await;
     let held = if soak() { 20_000 } else { 2_000 };
-    rig.settings.retention = Some(Retention::For(Duration::from_secs(5)));
+    rig.settings.retention = Some(Retention::For(Duration::from_secs(15)));
     let _checker = rig.consume("created").await;
     let before = rig.open().await;
     // Published by one who did not know the sink.
-    let until =
-        |left: i64| bson::DateTime::from_millis(bson::DateTime::now().timestamp_millis() + left);
-    let minute = until(60_000);
+    let expired = bson::DateTime::from_millis(0);
     rig.seed(held, |row, _| {
-        row.extend(state::done(minute));
+        row.extend(state::done(expired));
     })
     .await;
     let held: BTreeSet<String> = rig.ids(doc! {}).await.into_iter().collect();
@@ -51,17 +49,34 @@ async fn an_origin_beside_an_expiry_of_seconds_misses_nothing() {
         rig.count(doc! { "published": true }).await > more
     })
     .await;
-    // To expire in three seconds, long before all of it can be kept one by one.
-    let soon = doc! { "$set": state::done(until(3000 - 5000)) };
-    let those = state::done(minute);
-    rig.rows().update_many(those, soon).await.unwrap();
     let there: BTreeSet<String> = rig.ids(doc! {}).await.into_iter().collect();
     assert!(there.is_superset(&held), "nothing has expired yet");
+    let updates = [doc! { "$match": { "operationType": "update" } }];
+    let mut updates = rig.rows().watch().pipeline(updates).await.unwrap();
     let pots = Outbox::builder(&rig.database, rig.component.clone(), rig.settings.clone())
         .sink_with(SINK, ["*"], log.clone(), SinkOptions::ordered())
         .open()
         .await
         .unwrap();
+
+    // Pinning, which uses transactions, is slow. Every row must be renewed before it starts.
+    let mut unrenewed = held.clone();
+    loop {
+        let update = tokio::time::timeout(PATIENCE, updates.next()).await;
+        let update = update.expect("pinning starts").unwrap().unwrap();
+        if update.txn_number.is_some() {
+            break;
+        }
+        let fields = update.update_description.unwrap().updated_fields;
+        if fields.contains_key("publishedAt") {
+            unrenewed.remove(&id(&update.document_key.unwrap()));
+        }
+    }
+    assert_eq!(unrenewed.len(), 0, "rows left to expire during pinning");
+    let admin = rig.database.client().database("admin");
+    let enable_ttl = doc! { "setParameter": 1, "ttlMonitorEnabled": true };
+    admin.run_command(enable_ttl).await.unwrap();
+
     let written = writing.await.unwrap();
     let order = commits.all(written, patience()).await;
     let expected: BTreeSet<String> = there.into_iter().chain(order).collect();

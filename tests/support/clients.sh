@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
-# Brings what other languages need into .servers/node and .servers/python: the packages of this project, as links, and
-# the clients that they, the writers in examples/writers and the consumers in tests/consumers use. Scripts find them by
-# NODE_PATH=.servers/node/node_modules PYTHONPATH=.servers/python. Does nothing when they are there. For `install.sh
-# foreign`, which has brought node, npm and pip.
+# Installs the libraries that the client packages, example writers and test consumers need, and links
+# this project's own packages next to them. Called by `install.sh clients`. To use the result, set
+# NODE_PATH=.servers/node/node_modules and PYTHONPATH=.servers/python.
 set -euo pipefail
 # Into the project itself, also where `tests` is a link to it.
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -11,18 +10,13 @@ node=.servers/node python=.servers/python
 packages=(packages/js/package.json tests/consumers/package.json)
 requirements=(packages/python/tests/requirements.txt tests/consumers/requirements.txt)
 
-fail() {
-    echo "foreign.sh: $*" >&2
-    exit 1
-}
-
 # Has a folder filled by the rest, unless it was, for the same files and the same version of the language:
 # compiled parts fit no other. One that is half filled is begun anew.
 fill() {
     local folder=$1 contents=$2
     shift 2
     [[ ! -f $folder/contents || $(<"$folder/contents") != "$contents" ]] || return 0
-    echo "foreign.sh: $folder" >&2
+    echo "Installing $folder" >&2
     rm -rf "$folder"
     mkdir -p "$folder"
     "$@"
@@ -46,11 +40,7 @@ install_python() {
     ln -s ../../packages/python/python/toa_outbox "$python"
 }
 
-version=$(node --version)
-[[ $version =~ ^v([0-9]+) && ${BASH_REMATCH[1]} -ge 18 ]] ||
-    fail "node $version is too old for the clients; put 18 or later in PATH"
-
-fill "$node" "$version $(cat "${packages[@]}")" install_node
+fill "$node" "$(node --version) $(cat "${packages[@]}")" install_node
 fill "$python" "$(python3 --version) $(cat "${requirements[@]}")" install_python
 # Modules and types of `import` are looked up beside the package, and not in NODE_PATH.
 [[ -e packages/js/node_modules ]] || ln -sfn "../../$node/node_modules" packages/js/node_modules

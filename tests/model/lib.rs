@@ -1,0 +1,35 @@
+//! Builds the membership protocol and its model checker with optimisations.
+//!
+//! The checker is CPU-bound, and Cargo sets the optimisation level per package. This package
+//! therefore compiles the same source files on their own, without the rest of the library.
+
+#![cfg(test)]
+
+#[path = "../../src"]
+#[allow(
+    dead_code,
+    unused_imports,
+    reason = "the rest of the library uses these items"
+)]
+mod library {
+    pub mod clock;
+    pub mod lane;
+    mod slots {
+        mod protocol;
+    }
+}
+use library::{clock, lane};
+
+/// Replaces the library's error type, which `lane` needs only to parse settings.
+mod error {
+    pub type Result<T> = std::result::Result<T, Error>;
+
+    #[derive(Debug)]
+    pub struct Error;
+
+    impl Error {
+        pub fn text(_setting: &str, _value: &str, _expected: &str) -> Self {
+            Self
+        }
+    }
+}

@@ -1,0 +1,82 @@
+#!/usr/bin/env bash
+# Reports every missing prerequisite in one message. Installs nothing.
+#
+# Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
+set -euo pipefail
+cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
+
+missing=()
+
+has() {
+    command -v "$1" >/dev/null
+}
+
+# Succeeds if `COMMAND --version` prints MINIMUM or a later version.
+has_version() {
+    local command=$1 minimum=$2
+    [[ $("$command" --version 2>/dev/null) =~ [0-9]+\.[0-9]+ ]] &&
+        printf '%s\n' "$minimum" "${BASH_REMATCH[0]}" | sort -C -V
+}
+
+# Records a missing program and the package that provides it.
+package() {
+    missing+=("$1: use your package manager (Debian: apt install $2)")
+}
+
+if [[ " $* " =~ \ (rust|servers)\  ]]; then
+    has cc || package 'a C compiler' build-essential
+fi
+
+for group in "$@"; do
+    case $group in
+    rust)
+        minimum=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+        has_version cargo "$minimum" || missing+=("Rust $minimum or later: https://rustup.rs")
+        ;;
+    conda)
+        has micromamba || has mamba || has conda || missing+=(
+            'micromamba, mamba or conda, to download MongoDB and RabbitMQ (needs no root):
+    https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html')
+        ;;
+    servers)
+        if [[ $OSTYPE != linux* ]]; then
+            missing+=('Linux: the test servers run nowhere else, but the demo can use Docker')
+        elif ! has setsid || ! has setpriv; then
+            package 'setsid and setpriv' util-linux
+        fi
+        [[ $PWD != *[[:space:]]* ]] ||
+            missing+=('a path without spaces, which the Erlang start scripts need: move this checkout')
+        ;;
+    python)
+        has python3 || package 'Python 3' python3
+        ;;
+    clients)
+        python3 -m pip --version >/dev/null 2>&1 || package 'Python 3 with pip' python3-pip
+        { has_version node 18.0 && has npm; } ||
+            missing+=('Node.js 18 or later, with npm: https://nodejs.org')
+        ;;
+    browser)
+        has chromium || package Chromium chromium
+        ;;
+    valgrind)
+        has valgrind || package Valgrind valgrind
+        ;;
+    debezium)
+        # Without a JDK, the benchmark skips the comparison with Debezium.
+        has javac || continue
+        python3 -m pip --version >/dev/null 2>&1 || package 'Python 3 with pip' python3-pip
+        [[ -e /usr/share/java/amqp-client.jar ]] ||
+            package 'the RabbitMQ Java client' librabbitmq-client-java
+        ;;
+    *)
+        echo "prerequisites.sh: unknown group: $group" >&2
+        exit 2
+        ;;
+    esac
+done
+
+if [[ ${#missing[@]} != 0 ]]; then
+    echo 'Missing prerequisites. Install them, then run the command again:'
+    printf '  - %s\n' "${missing[@]}"
+    exit 1
+fi >&2
