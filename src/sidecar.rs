@@ -67,7 +67,7 @@ pub(crate) struct Sidecar {
     registry: Registry,
     /// Since when it has its sinks, by the server's clock, in milliseconds since the epoch.
     began: i64,
-    /// The outbox collections that were there when it first looked; unknown where they are declared.
+    /// The outboxes that had rows at startup. Unset if components are declared.
     old: OnceLock<HashSet<String>>,
     relay: Relay,
     /// Told when a row comes of a collection that is not known.
@@ -107,7 +107,8 @@ impl Sidecar {
         let registry = Registry::new(database);
         let cache = RegistryCache::open(registry.clone()).await?;
         let sidecar = Self {
-            began: cache.now(),
+            // `cache.now()` runs ahead by the latency of the read, which would skip new rows.
+            began: cache.known().read,
             old: OnceLock::new(),
             database: database.clone(),
             streams: connections.streams.clone(),
@@ -191,8 +192,9 @@ impl Sidecar {
         let is_taken_up = |name: &str| locked(&self.taken_up).contains(name);
         let mut new = Vec::new();
         let all = found(&self.database, is_taken_up).await?;
-        // Those too that are left alone for now: if they are followed later, they are no newer for that.
-        let names = all.iter().map(|found| found.component.rows());
+        // An empty outbox has no backlog for `start = "now"` to skip, so it counts as new.
+        let non_empty = all.iter().filter(|found| !found.is_empty);
+        let names = non_empty.map(|found| found.component.rows());
         self.old.get_or_init(|| names.collect());
         for found in all {
             let Some(alone) = found.left_alone_by_sidecar else {

@@ -213,9 +213,9 @@ impl SinkOptions {
         Self::default()
     }
 
-    /// As webhooks are usually treated: [`Policy::webhook`], and nothing that was made before.
+    /// Like [`new`](Self::new), with the retry schedule of [`Policy::webhook`].
     pub fn webhook() -> Self {
-        Self::new().policy(Policy::webhook()).from_now()
+        Self::new().policy(Policy::webhook())
     }
 
     /// In the order of the commits, from the oldest row that is still in the outbox, up to 128 rows at a time; a row's labels in

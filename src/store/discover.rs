@@ -29,6 +29,7 @@ const LOOKED_INTO: usize = 100;
 /// A collection that is called like an outbox.
 pub(crate) struct Found {
     pub(crate) component: Component,
+    pub(crate) is_empty: bool,
     /// Why nobody looks after it, if it is none of ours.
     pub(crate) left_alone: Option<LeftAlone>,
     /// The same of a sidecar that was told of no component. It does not know the labels of a service with the library, and whether the
@@ -94,6 +95,7 @@ impl Found {
         };
         Self {
             component,
+            is_empty,
             left_alone,
             left_alone_by_sidecar,
         }

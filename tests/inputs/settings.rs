@@ -402,7 +402,7 @@ start = "now"
 
 const SINKS: &str = r#"
 log | "standard output" | "lanes" | "backlog" | "backoff"
-hook | "http://a" | "lanes" | "now" | "webhook"
+hook | "http://a" | "lanes" | "backlog" | "webhook"
 warehouse | "standard output" | "ordered" | "origin" | "webhook"
 record | "standard output" | "audit" | "now" | "flat"
 "#;

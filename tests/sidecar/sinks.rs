@@ -246,7 +246,7 @@ async fn sinks_that_begin_now_have_the_first_events_of_a_database() {
         "[[sink]]\nname = \"log\"\nkind = \"file\"\nlabels = [\"*.created\"]\npath = {log:?}\n\
          order = \"ordered\"\nstart = \"now\"\n"
     );
-    let text = hook(&server.url("/pots")) + "policy = \"webhook\"\n" + &ordered;
+    let text = hook(&server.url("/pots")) + "start = \"now\"\n" + &ordered;
     let sidecar = start(&town, &file, &text, true);
     sidecar.says("there is no outbox collection yet").await;
     let ids = town.write(20).await;
@@ -266,7 +266,7 @@ async fn a_webhook_has_the_first_events_of_a_collection_that_is_new() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("x.toml");
     let server = Hook::start().await;
-    let text = hook(&server.url("/pots")) + "policy = \"webhook\"\n";
+    let text = hook(&server.url("/pots")) + "start = \"now\"\n";
     town.write(1).await;
     let sidecar = start(&town, &file, &text, true);
     town.settled().await;

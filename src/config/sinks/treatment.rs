@@ -32,7 +32,7 @@ pub(super) fn treatment(section: &Section<'_>) -> Result<(SinkOptions, Words)> {
         _ => policy(section, options)?,
     };
     let mut options = safety(section, options)?;
-    let start = start(section, order, policy)?;
+    let start = start(section, order)?;
     options.is_from_now = start == "now";
     let words = Words {
         order,
@@ -99,8 +99,8 @@ fn nothing_is_given_up(section: &Section<'_>) -> Result<&'static str> {
     }
 }
 
-/// A webhook begins now unless it is told otherwise; but what is to be in order is to be complete.
-fn start(section: &Section<'_>, order: &str, policy: &str) -> Result<&'static str> {
+/// Reads `start`. A sink skips existing rows only if it is set to `now` explicitly.
+fn start(section: &Section<'_>, order: &str) -> Result<&'static str> {
     let start = section.word("start", &STARTS)?;
     let expected = match (order == "lanes", start) {
         (true, Some("origin")) => {
@@ -112,7 +112,6 @@ fn start(section: &Section<'_>, order: &str, policy: &str) -> Result<&'static st
              published before comes too"
         }
         (_, Some(start)) => return Ok(start),
-        (true, None) if policy == "webhook" => return Ok("now"),
         (true, None) => return Ok("backlog"),
         (false, None) => return Ok("origin"),
     };
