@@ -302,8 +302,10 @@ impl Component {
             routes.push(self.by_name(sink, NAMES));
             return routes;
         }
-        let fits_some = |pattern: &&String| pattern::reach(pattern, &prefix) != Reach::None;
-        let names: BTreeSet<&String> = patterns.iter().filter(fits_some).collect();
+        let names: BTreeSet<&str> = patterns
+            .iter()
+            .flat_map(|pattern| pattern::strip_prefix(pattern, &prefix))
+            .collect();
         let labels = names.iter().map(|pattern| format!("{NAMES}:{pattern}"));
         routes.extend(labels.map(|label| self.by_name(sink, &label)));
         routes
@@ -530,8 +532,11 @@ mod tests {
     fn a_sink_gets_labels_and_names_that_fit_its_patterns() {
         let system = ["created", "updated", "deleted"];
         assert_eq!(wanted(&["tea.pots.*", "x"]), [&system[..], &["*"]].concat());
-        assert_eq!(wanted(&["*.placed", "tea.cups.*"]), ["*:*.placed"]);
-        let both = ["created", "*:*.paid", "*:tea.pots.created"];
+        assert_eq!(
+            wanted(&["*.placed", "tea.cups.*"]),
+            ["*:*.placed", "*:placed"]
+        );
+        let both = ["created", "*:*.paid", "*:created", "*:paid"];
         assert_eq!(wanted(&["tea.pots.created", "*.paid"]), both);
         assert_eq!(wanted(&["tea_pots.*", "created"]), [""; 0]);
     }
@@ -539,10 +544,10 @@ mod tests {
     #[test]
     fn which_names_a_route_carries_is_in_its_label() {
         let carried = |label: &str, name: &str| carries(&RouteId::new("hook", label), name);
-        assert!(carried("*", "tea.pots.placed"));
-        assert!(carried("*:*.placed", "tea.pots.placed"));
-        assert!(!carried("*:*.paid", "tea.pots.placed"));
-        assert!(!carried("placed", "tea.pots.placed"));
+        assert!(carried("*", "placed"));
+        assert!(carried("*:p*d", "placed"));
+        assert!(!carried("*:paid", "placed"));
+        assert!(!carried("placed", "placed"));
     }
 
     #[test]

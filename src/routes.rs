@@ -39,8 +39,10 @@ impl fmt::Debug for Route {
     }
 }
 
-/// Whether a route carries messages by this name, which has its component before it. That follows from its label alone, so every replica
-/// knows it, whatever it serves.
+/// Returns `true` if the route carries events called `name`.
+///
+/// Neither `name` nor the pattern in the route's label includes the component. Instances may know
+/// one outbox under different component names, and must still agree on the routes of a row.
 ///
 /// Each pattern of a sink is a route of its own. So if a pattern is added, rows owe it at once, also while replicas run that do not know it
 /// yet: one route for all names would be done as soon as one of those had sent nothing.
@@ -93,10 +95,7 @@ impl Route {
     pub(crate) fn name_of<'a>(&'a self, event: &'a Content) -> Option<&'a str> {
         match event {
             Content::Change(_) => self.label.as_ref().map(Label::name),
-            Content::Named(named) => {
-                let whole = named.whole(&self.message_type.component);
-                carries(&self.id, &whole).then_some(&named.name)
-            }
+            Content::Named(named) => carries(&self.id, &named.name).then_some(&named.name),
         }
     }
 
@@ -278,9 +277,7 @@ impl Routes {
             return true;
         }
         match event {
-            Content::Named(named) => {
-                !self.all.is_empty() && !carries(route, &named.whole(self.component()))
-            }
+            Content::Named(named) => !carries(route, &named.name),
             Content::Change(_) => {
                 let mut alike = self.all.iter().filter(|one| one.id.label == route.label);
                 let first = alike.next();
@@ -329,11 +326,11 @@ mod tests {
         let covers = |label: &str, other: &str| {
             covers(&RouteId::new("hook", label), &RouteId::new("hook", other))
         };
-        assert!(covers("*", "*:tea.pots.placed"));
-        assert!(covers("*:tea.pots.p*", "*:tea.pots.placed"));
-        assert!(covers("*:tea.*d", "*:tea.*.pla*d"));
-        assert!(!covers("*:tea.pots.placed", "*:tea.pots.p*"));
-        assert!(!covers("*:tea.*d", "*:tea.*"));
+        assert!(covers("*", "*:placed"));
+        assert!(covers("*:p*", "*:placed"));
+        assert!(covers("*:order.*d", "*:order.*.pla*d"));
+        assert!(!covers("*:placed", "*:p*"));
+        assert!(!covers("*:order.*d", "*:order.*"));
         assert!(!covers("*:*.placed", "*"));
         assert!(!covers("*", "placed"), "a change");
     }

@@ -54,13 +54,6 @@ pub(crate) struct Named {
     pub(crate) headers: Document,
 }
 
-impl Named {
-    /// Its name with that of its component before it, as patterns see it.
-    pub(crate) fn whole(&self, component: &str) -> String {
-        format!("{component}.{}", self.name)
-    }
-}
-
 /// The longest name of a message, in letters: with the component before it, it still is the name of an exchange.
 const LONGEST_NAME: usize = 128;
 

@@ -67,15 +67,15 @@ const LEAST_WAIT: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Subject {
     Change,
-    /// A message by this name, with the component before it.
+    /// An event with this name.
     Named(Arc<str>),
 }
 
 impl Subject {
-    pub(super) fn of(event: &Content, component: &str) -> Self {
+    pub(super) fn of(event: &Content) -> Self {
         match event {
             Content::Change(_) => Self::Change,
-            Content::Named(named) => Self::Named(named.whole(component).into()),
+            Content::Named(named) => Self::Named(named.name.as_str().into()),
         }
     }
 }
@@ -585,7 +585,7 @@ pub(crate) async fn abandon(
         routes.makes_nothing(route, &row.event)
             || match &row.event {
                 Content::Change(_) => false,
-                Content::Named(named) => has_other(&named.whole(routes.component())),
+                Content::Named(named) => has_other(&named.name),
             }
     };
     let (owing, mut are_more) = store.owing_at_all(route, is_registered, is_unmet).await?;

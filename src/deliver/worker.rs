@@ -194,7 +194,7 @@ impl Worker {
         let mut answered = Answered::new(&row.id, job.attempts.clone());
         answered.pending = job.lease.by_writer.then_some(row.pending);
         answered.outcome.by_writer = job.lease.by_writer;
-        answered.outcome.event = Some(Subject::of(&row.event, sink.served.component()));
+        answered.outcome.event = Some(Subject::of(&row.event));
         let mut messages = Vec::new();
         for route in job.attempts.routes.iter() {
             match job.message(route) {

@@ -35,25 +35,42 @@ pub(crate) fn reach<'p>(pattern: &'p str, start: &str) -> Reach<'p> {
         let rest = pattern.strip_prefix(start).filter(|rest| !rest.is_empty());
         return rest.map_or(Reach::None, Reach::One);
     }
-    // What may be left of the pattern once `start` is read. A star may stand for any part of it.
-    let mut left = past_star(pattern);
-    for c in start.chars() {
-        let read = |rest: &&'p str| match rest.strip_prefix('*') {
+    match strip_prefix(pattern, start).as_slice() {
+        [] => Reach::None,
+        [rest] if rest.chars().all(|c| c == '*') => Reach::All,
+        _ => Reach::Some,
+    }
+}
+
+/// Returns the patterns that are left of `pattern` after matching `prefix`.
+///
+/// A non-empty `name` matches one of them exactly if `prefix + name` matches `pattern`. There can
+/// be several, because a `*` may end inside the prefix or after it: stripping `shop.orders.` from
+/// `*.placed` leaves `placed` and `*.placed`.
+pub(crate) fn strip_prefix<'p>(pattern: &'p str, prefix: &str) -> Vec<&'p str> {
+    let mut suffixes = past_star(pattern);
+    for c in prefix.chars() {
+        let advance = |rest: &&'p str| match rest.strip_prefix('*') {
             Some(_) => vec![*rest],
             None => rest.strip_prefix(c).map(past_star).unwrap_or_default(),
         };
-        left = left.iter().flat_map(read).flat_map(past_star).collect();
-        left.sort_unstable_by_key(|rest| rest.len());
-        left.dedup();
+        suffixes = suffixes
+            .iter()
+            .flat_map(advance)
+            .flat_map(past_star)
+            .collect();
+        suffixes.sort_unstable_by_key(|rest| rest.len());
+        suffixes.dedup();
     }
-    let is_star = |rest: &&str| !rest.is_empty() && rest.chars().all(|c| c == '*');
-    if left.iter().any(is_star) {
-        Reach::All
-    } else if left.iter().any(|rest| !rest.is_empty()) {
-        Reach::Some
-    } else {
-        Reach::None
+    // Each pattern costs a route, so drop those that another one covers.
+    let mut widest: Vec<&str> = Vec::new();
+    for suffix in suffixes {
+        if !suffix.is_empty() && !widest.iter().any(|other| fits(other, suffix)) {
+            widest.retain(|other| !fits(suffix, other));
+            widest.push(suffix);
+        }
     }
+    widest
 }
 
 /// A pattern as it is, and without the stars that it begins with: they may stand for nothing.
@@ -125,6 +142,17 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4096))]
+
+        #[test]
+        fn stripping_a_prefix_preserves_matches(
+            pattern in "[ab.*]{0,6}", prefix in "[ab.]{0,4}", name in "[ab.]{1,4}",
+        ) {
+            let stripped = strip_prefix(&pattern, &prefix);
+            let is_match = stripped.iter().any(|rest| fits(rest, &name));
+            prop_assert_eq!(is_match, fits(&pattern, &(prefix + &name)));
+        }
+
         #[test]
         fn what_fits_is_reached(
             pattern in "[ab.*]{0,6}", start in "[ab.]{0,4}", rest in "[ab.]{1,4}",

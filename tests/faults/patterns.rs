@@ -113,9 +113,8 @@ async fn a_wider_pattern_still_gets_what_waits() {
     hook.is_away.store(true, Relaxed);
     let pots = hook.open(&rig, &["placed"], SinkOptions::new()).await;
     place(&pots, 1).await;
-    let route = format!("hook/*:{}", rig.exchange("placed"));
     eventually(PATIENCE, "the broker has its part", async || {
-        state::count_owing(&rig.rows(), &[&route]).await == 1
+        state::count_owing(&rig.rows(), &["hook/*:placed"]).await == 1
     })
     .await;
     pots.shutdown().await;
@@ -213,7 +212,7 @@ async fn a_live_handler_is_not_given_up_by_another_service() {
     web.shutdown().await;
     let dead = state::dead(&rig.rows()).await;
     let dead: Vec<&str> = dead.iter().map(|dead| dead.route.as_str()).collect();
-    assert_eq!(dead, [format!("gone/*:{}", rig.exchange("placed"))]);
+    assert_eq!(dead, ["gone/*:placed"]);
     assert_eq!(hook.taken(), [1]);
 }
 

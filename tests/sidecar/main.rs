@@ -11,6 +11,7 @@ mod file;
 mod five;
 mod follow;
 mod many;
+mod mixed;
 mod ordered;
 mod ours;
 mod process;

@@ -229,7 +229,7 @@ async fn replica(stage: Arc<Stage>, number: u64, seed: u64, sinks: &[&str]) {
         });
         let taken = in_flight.take(&row.id, &wanted, BroughtBy::Read(&read), true, |free| free);
         let mut answered = Answered::new(&row.id, wanted.only(taken));
-        answered.outcome.event = Some(Subject::of(&row.event, routes.component()));
+        answered.outcome.event = Some(Subject::of(&row.event));
         for route in taken.iter() {
             let fate = stage.deliver(
                 &id,

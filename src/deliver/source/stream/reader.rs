@@ -165,7 +165,7 @@ impl Stream {
                 return item;
             }
         };
-        let event = Subject::of(&row.event, self.routes().component());
+        let event = Subject::of(&row.event);
         (item.made, item.event) = (Some(row.made()), Some(event));
         let (row, is_whole) = (Arc::new(row), self.order.is_whole);
         let position: Option<Arc<str>> = item.token.as_ref().and_then(position).map(Arc::from);
