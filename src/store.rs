@@ -130,6 +130,7 @@ impl Store {
         Err(Malformed {
             id: row.id.to_string(),
             problem: problem.into(),
+            is_toa_managed: false,
         })
     }
 
@@ -186,7 +187,7 @@ impl Store {
             "lane": in_lanes(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
-        self.find(due, Some(ensure::due_keys()), batch).await
+        self.find(due, Some(ensure::DUE_INDEX), batch).await
     }
 
     /// The rows in `lanes` that owe one of these labels to a sink, which may be tried by now, a time of the server's in milliseconds. What
@@ -201,16 +202,22 @@ impl Store {
         lanes: &[u8],
         batch: u32,
     ) -> Result<Batches> {
-        let due = match is_ordered {
-            true => doc! { "$lte": now },
-            false => doc! { "$not": { "$gt": now } },
-        };
+        let mut delivery = doc! { "sink": sink, "label": { "$in": labels } };
+        if is_ordered {
+            delivery.insert("due", doc! { "$lte": now });
+        } else {
+            // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
+            delivery.insert(
+                "$or",
+                vec![doc! { "due": { "$lte": now } }, doc! { "due": null }],
+            );
+        }
         let due = doc! {
             "published": false,
             "lane": in_lanes(lanes),
-            "owed": { "$elemMatch": { "sink": sink, "label": { "$in": labels }, "due": due } },
+            "owed": { "$elemMatch": delivery },
         };
-        self.find(due, Some(ensure::owed_keys()), batch).await
+        self.find(due, Some(ensure::DELIVERIES_INDEX), batch).await
     }
 
     /// The rows of `ids` that owe something, due or not.
@@ -225,8 +232,8 @@ impl Store {
         within(&self.rows, "reading on what is due", batches.try_next()).await
     }
 
-    async fn find(&self, filter: Document, keys: Option<Document>, batch: u32) -> Result<Batches> {
-        let found = by_index(keys, |hint| {
+    async fn find(&self, filter: Document, index: Option<&str>, batch: u32) -> Result<Batches> {
+        let found = by_index(index, |hint| {
             let options = FindOptions::builder().hint(hint).build();
             let rows = self.rows.find(filter.clone()).with_options(options);
             let rows = rows.batch_size(batch);
@@ -235,14 +242,14 @@ impl Store {
         within(&self.rows, "reading what is due", found).await
     }
 
-    /// Runs a pipeline by the index on `keys`.
+    /// Runs a pipeline on the named index.
     async fn aggregate(
         &self,
         stages: &[Document],
-        keys: Document,
+        index: &str,
         options: AggregateOptions,
     ) -> Result<Cursor<RawDocumentBuf>, DriverError> {
-        let asked = by_index(Some(keys), |hint| {
+        let asked = by_index(Some(index), |hint| {
             let mut options = options.clone();
             options.hint = hint;
             let rows = self.rows.aggregate(stages.to_vec()).with_options(options);
@@ -266,7 +273,10 @@ impl Store {
         let (mut owing, mut are_more) = (Vec::new(), false);
         for filter in [Some(these), is_registered.then_some(everything)] {
             let Some(filter) = filter else { continue };
-            let found = self.rows.find(filter).limit(AT_ONCE);
+            let found = self
+                .rows
+                .find(codec::exclude_toa_managed(filter))
+                .limit(AT_ONCE);
             let seen = |row: RawDocumentBuf| Some((codec::row_id_in(&row)?, seen(&row)));
             let found = async { found.await?.map_ok(seen).try_collect::<Vec<_>>().await };
             let found = within(&self.rows, "looking for rows", found).await?;
@@ -316,7 +326,10 @@ impl Store {
 
     /// The ids of some rows, no more than one update is for.
     async fn some(&self, filter: Document) -> Result<Vec<Bson>> {
-        let found = self.rows.find(filter).limit(AT_ONCE);
+        let found = self
+            .rows
+            .find(codec::exclude_toa_managed(filter))
+            .limit(AT_ONCE);
         let found = found.projection(doc! { "_id": 1 });
         let found = all(&self.rows, "looking for rows", found).await?;
         Ok(found.iter().filter_map(|row| codec::id_in(row)).collect())
@@ -331,7 +344,10 @@ impl Store {
         };
         let updated = self
             .rows
-            .update_many(transition.filter, transition.update)
+            .update_many(
+                codec::exclude_toa_managed(transition.filter),
+                transition.update,
+            )
             .hint(Hint::Keys(doc! { "_id": 1 }))
             .write_concern(WriteConcern::majority());
         let updated = within(&self.rows, "writing down what became of rows", updated).await?;
@@ -400,12 +416,12 @@ async fn upsert(
     }
 }
 
-/// Asks by the index on `keys` or, where an administrator has not made it yet, as the server sees fit.
+/// Runs a query with a hint for the named index, or without one if that index does not exist.
 async fn by_index<T, Asked: IntoFuture<Output = Result<T, DriverError>>>(
-    keys: Option<Document>,
+    index: Option<&str>,
     ask: impl Fn(Option<Hint>) -> Asked,
 ) -> Result<T, DriverError> {
-    match ask(keys.map(Hint::Keys)).await {
+    match ask(index.map(|name| Hint::Name(name.into()))).await {
         Err(error) if code(&error) == Some(BAD_HINT) => ask(None).await,
         answer => answer,
     }

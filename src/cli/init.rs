@@ -75,7 +75,13 @@ impl Init {
         let work: Vec<String> = lacks.iter().map(Lack::work).collect();
         let told = json!({ "collection": collection, "work": work, "done": !self.dry_run });
         let text = match work.as_slice() {
-            _ if !self.dry_run => format!("{collection}: ready"),
+            _ if !self.dry_run => {
+                let warnings = lacks
+                    .iter()
+                    .filter(|lack| matches!(lack, Lack::ForeignTtl { .. }))
+                    .map(|lack| format!("\nwarning: {lack}; {}", lack.remedy(collection)));
+                format!("{collection}: ready{}", warnings.collect::<String>())
+            }
             [] => format!("{collection}: nothing to do"),
             work => {
                 let lines = work.iter().map(|one| format!("{collection}: would {one}"));

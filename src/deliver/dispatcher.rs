@@ -283,6 +283,16 @@ impl Dispatcher {
             tally.count(|pass| pass.malformed += 1);
         }
         let mut reports = locked(&self.malformed);
+        if malformed.is_toa_managed {
+            // Toa writes every row this way, so throttle the log per outbox and not per row.
+            return reports.first(self.store.collection(), |seen| {
+                tracing::warn!(
+                    collection = self.store.name(),
+                    seen,
+                    "{malformed}; such rows are left untouched, keep Toa running to deliver them"
+                );
+            });
+        }
         reports.first(&malformed.id, |seen| {
             tracing::error!(
                 collection = self.store.name(),

@@ -18,6 +18,23 @@ pub(crate) struct Malformed {
     /// Its `_id`, in whatever form it has.
     pub(crate) id: String,
     pub(super) problem: String,
+    /// The row is valid, but [only Toa can deliver it](is_toa_managed).
+    pub(crate) is_toa_managed: bool,
+}
+
+/// The array in which newer versions of Toa list the destinations that still need a row.
+pub(super) const OUTSTANDING: &str = "outstanding";
+
+/// Returns `true` if the row lists Toa's destinations. We do not serve them, so marking the row as
+/// published would lose the event.
+pub(super) fn is_toa_managed(raw: &RawDocument) -> bool {
+    raw.get_array(OUTSTANDING).is_ok()
+}
+
+/// Restricts a filter to the rows that we may modify. Every update of rows goes through this.
+pub(super) fn exclude_toa_managed(mut filter: Document) -> Document {
+    filter.insert(OUTSTANDING, bson::doc! { "$not": { "$type": "array" } });
+    filter
 }
 
 /// The field with the digest of the event, binary of no particular kind.
@@ -90,10 +107,17 @@ pub(super) fn id(id: &RowId) -> Bson {
 /// Reads a row as any writer may have spelled it. One that carries a digest has to match it.
 pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
     let id = raw.get("_id").ok().flatten();
+    let is_toa_managed = is_toa_managed(raw);
     let malformed = |problem: &str| Malformed {
         id: id.map_or_else(|| "without _id".into(), shown),
         problem: problem.into(),
+        is_toa_managed,
     };
+    if is_toa_managed {
+        return Err(malformed(
+            "it has an `outstanding` array of Toa destinations",
+        ));
+    }
     let row = Row {
         id: id
             .and_then(row_id)

@@ -25,12 +25,17 @@ use crate::{
 };
 
 /// Server codes that mean there is no index to drop, or that another process has made it with another expiry.
-const INDEX_NOT_FOUND: i32 = 27;
+pub(super) const INDEX_NOT_FOUND: i32 = 27;
 const INDEX_OPTIONS_CONFLICT: i32 = 85;
 
-/// The name of the index that reaps; the others have those that the driver makes of their keys. Where somebody has made one by hand, it has such a
-/// name too: who replaces that one never drops this one.
-const RETENTION: &str = "publishedAt_1_published";
+// Queries hint indexes by name: a hint by keys fails if another index, such as Toa's, has the same
+// keys. The name also tells our TTL index from one that we must not modify.
+pub(super) const DUE_INDEX: &str = "toa_outbox_due";
+pub(super) const DELIVERIES_INDEX: &str = "toa_outbox_deliveries";
+pub(super) const DEAD_INDEX: &str = "toa_outbox_dead";
+pub(super) const TTL_INDEX: &str = "toa_outbox_ttl";
+#[cfg(feature = "sidecar")]
+pub(super) const ID_INDEX: &str = "_id_";
 
 /// What every row has.
 pub(super) const FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
@@ -39,7 +44,8 @@ pub(super) const FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
 /// ever read. For an administrator; repeating it changes nothing.
 ///
 /// Published rows are kept for the `retention`. With none they are kept for as long as before, and for a day where the collection is
-/// new.
+/// new. Indexes that other software created are never modified: if one of them is a TTL index on
+/// `publishedAt`, it decides the retention.
 ///
 /// # Errors
 ///
@@ -107,22 +113,22 @@ impl Store {
         let mut missing = Vec::new();
         for lack in survey::indexes(&found, retention) {
             match lack {
-                Lack::Index(keys) | Lack::IndexDiffers(keys) => {
+                Lack::Index(keys) => {
                     missing.extend(read_by().into_iter().filter(|index| index.keys == keys));
                 }
                 Lack::Retention(retention) => missing.push(retention_index(retention)),
-                Lack::RetentionOfAll(retention) => {
-                    self.drop_expiry(&found).await?;
-                    missing.push(retention_index(retention));
+                Lack::ForeignTtl { .. } => {
+                    let remedy = lack.remedy(self.collection());
+                    tracing::warn!(collection = self.name(), "{lack}; {remedy}");
                 }
                 // The index that stands is given another expiry, and not dropped.
                 Lack::RetentionDiffers { wanted, .. } => {
                     let seconds = i64::try_from(wanted.as_secs()).unwrap_or(i64::MAX);
-                    let index = doc! { "name": RETENTION, "expireAfterSeconds": seconds };
+                    let index = doc! { "name": TTL_INDEX, "expireAfterSeconds": seconds };
                     let command = doc! { "collMod": self.rows.name(), "index": index };
                     self.database.run_command(command).await?;
                 }
-                Lack::RetentionUnwanted => self.drop_expiry(&found).await?,
+                Lack::RetentionUnwanted => self.drop_ttl_index().await?,
                 // No matter of indexes.
                 _ => {}
             }
@@ -160,53 +166,44 @@ impl Store {
         self.database.run_command(command).await.map(|_| ())
     }
 
-    /// Drops the indexes by which the server deletes rows, under whatever name.
-    async fn drop_expiry(&self, found: &[IndexModel]) -> Result<(), DriverError> {
-        for index in found.iter().filter(|index| survey::reaps(index)) {
-            let options = index.options.as_ref();
-            let name = options.and_then(|options| options.name.as_ref());
-            let command = doc! { "dropIndexes": self.rows.name(), "index": name };
-            match self.database.run_command(command).await {
-                // Another process was first.
-                Err(error) if code(&error) == Some(INDEX_NOT_FOUND) => {}
-                dropped => drop(dropped?),
-            }
+    async fn drop_ttl_index(&self) -> Result<(), DriverError> {
+        match self.rows.drop_index(TTL_INDEX).await {
+            // Another instance dropped it first.
+            Err(error) if code(&error) == Some(INDEX_NOT_FOUND) => Ok(()),
+            dropped => dropped,
         }
-        Ok(())
     }
 }
 
 /// The indexes that rows are read by. Each has the rows that it is for and no others, so that a healthy system has hardly any in them.
 pub(super) fn read_by() -> [IndexModel; 3] {
-    let partial = |keys, only| {
-        let options = IndexOptions::builder().partial_filter_expression(only);
+    let partial = |name: &str, keys, only| {
+        let options = IndexOptions::builder()
+            .name(name.to_owned())
+            .partial_filter_expression(only);
         index(keys, options.build())
     };
     let owes_everything = doc! { "published": false, "owed": null };
     let says_what = doc! { "published": false, "owed": { "$exists": true } };
     [
-        partial(due_keys(), owes_everything),
-        partial(owed_keys(), says_what),
-        partial(dead_keys(), doc! { "dead": { "$exists": true } }),
+        partial(DUE_INDEX, doc! { "lane": 1, "pending": 1 }, owes_everything),
+        partial(
+            DELIVERIES_INDEX,
+            doc! { "owed.sink": 1, "owed.label": 1, "lane": 1, "owed.due": 1 },
+            says_what,
+        ),
+        partial(
+            DEAD_INDEX,
+            doc! { "dead.sink": 1, "dead.at": 1 },
+            doc! { "dead": { "$exists": true } },
+        ),
     ]
-}
-
-pub(super) fn due_keys() -> Document {
-    doc! { "lane": 1, "pending": 1 }
-}
-
-pub(super) fn owed_keys() -> Document {
-    doc! { "owed.sink": 1, "owed.label": 1, "lane": 1, "owed.due": 1 }
-}
-
-pub(super) fn dead_keys() -> Document {
-    doc! { "dead.sink": 1, "dead.at": 1 }
 }
 
 /// What the server's TTL monitor reaps by: published rows alone, whatever date another document has.
 pub(super) fn retention_index(retention: Duration) -> IndexModel {
     let options = IndexOptions::builder()
-        .name(RETENTION.to_owned())
+        .name(TTL_INDEX.to_owned())
         .partial_filter_expression(doc! { "published": true })
         .expire_after(retention)
         .build();

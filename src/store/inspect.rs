@@ -252,16 +252,16 @@ pub(crate) async fn find<'a>(
         let of_store = match kind {
             // The first part has the new ones.
             Kind::Unpublished => unpublished()[usize::from(!with_new)..].to_vec(),
-            Kind::Failing => vec![(Kept::Partly.filter(), Some(Kept::Partly.keys()))],
+            Kind::Failing => vec![(Kept::Partly.filter(), Some(Kept::Partly.index()))],
             Kind::Unreadable => store.suspects(true),
             Kind::Published => vec![(doc! { "published": true }, None)],
             Kind::Any => vec![(doc! {}, None)],
         };
         let is_wanted =
             move |row: &RawDocument| kind != Kind::Unreadable || store.problem(row).is_some();
-        for (of_part, keys) in of_store {
+        for (of_part, index) in of_store {
             let filter = doc! { "$and": [of_part, filter.clone()] };
-            let cursor = store.cursor(filter, keys, options.clone()).await?;
+            let cursor = store.cursor(filter, index, options.clone()).await?;
             let rows = store.read("reading rows", cursor);
             let rows = rows
                 .try_filter_map(move |row| ready(Ok(is_wanted(&row).then_some((collection, row)))));
@@ -285,10 +285,10 @@ impl Store {
     async fn cursor(
         &self,
         filter: Document,
-        keys: Option<Document>,
+        index: Option<&str>,
         options: FindOptions,
     ) -> Result<Cursor<RawDocumentBuf>> {
-        let found = by_index(keys, |hint| {
+        let found = by_index(index, |hint| {
             let mut options = options.clone();
             options.hint = hint;
             options.read_concern = Some(ReadConcern::majority());
@@ -326,13 +326,13 @@ impl Store {
 }
 
 /// Rows that are owed to somebody and that a replica finds, and the index that has them.
-fn unpublished() -> [(Document, Option<Document>); 2] {
+fn unpublished() -> [(Document, Option<&'static str>); 2] {
     // Each lane by name, so that the index gives the order as well, where it can.
     let lanes: Vec<i32> = (0..i32::from(LANES)).collect();
     [Kept::Whole, Kept::Partly].map(|kept| {
         let mut filter = kept.filter();
         filter.insert("lane", doc! { "$in": lanes.clone() });
-        (filter, Some(kept.keys()))
+        (filter, Some(kept.index()))
     })
 }
 

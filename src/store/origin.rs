@@ -64,12 +64,16 @@ impl Cursors {
     /// Has what is published stay for its whole retention once more. It is quick: to keep it takes much longer, and the server
     /// would reap some before its turn.
     async fn renew(&self) -> Result<()> {
-        // By the time it is asked: what is renewed is not found again.
-        let before = doc! { "$lt": ["$publishedAt", "$$NOW"] };
-        let before = doc! { "published": true, "$expr": before };
+        // Dead letters have no `publishedAt` and must not get one, or the TTL index deletes them.
+        // The update repeats the condition, because a row can be dead-lettered after it was listed.
+        let expiring = doc! { "published": true, "publishedAt": { "$type": "date" } };
+        let expiring = codec::exclude_toa_managed(expiring);
+        // `$$NOW` is fixed for the cursor, so it does not return renewed rows again.
+        let before =
+            doc! { "$and": [&expiring, { "$expr": { "$lt": ["$publishedAt", "$$NOW"] } }] };
         let mut ids = self.ids(vec![(before, doc! { "publishedAt": 1 })]);
         while let Some(some) = ids.next().await? {
-            let which = doc! { "_id": { "$in": some }, "published": true };
+            let which = doc! { "$and": [{ "_id": { "$in": some } }, &expiring] };
             let anew = vec![doc! { "$set": { "publishedAt": "$$NOW" } }];
             let renewed = self.rows.rows.update_many(which, anew);
             within(&self.all, KEEPING, renewed).await?;
@@ -125,7 +129,8 @@ impl Cursors {
                 return Ok(None);
             }
             let kept = state::kept(ids, own, known);
-            let pinned = self.rows.rows.update_many(kept.filter, kept.update);
+            let filter = codec::exclude_toa_managed(kept.filter);
+            let pinned = self.rows.rows.update_many(filter, kept.update);
             let kept = pinned.session(&mut session).await?.matched_count;
             session.commit_transaction().await?;
             Ok(Some(kept))
@@ -225,7 +230,7 @@ impl Cursors {
             "published": false,
             "$or": [{ "owed": null }, { "owed": self.untimed(routes) }],
         };
-        let found = self.rows.rows.find(owes);
+        let found = self.rows.rows.find(codec::exclude_toa_managed(owes));
         let found = found.read_concern(ReadConcern::majority());
         let seen =
             |row: RawDocumentBuf| Some((codec::row_id_in(&row)?, self.rows.decode(&row).is_ok()));
@@ -285,14 +290,34 @@ mod tests {
     use crate::{
         Component, Label,
         store::{FRESH, Store},
-        support::{servers, unique},
+        support::{shared_mongo, unique},
     };
 
     const ROWS: &str = "pots_outbox";
 
+    /// The process may stop right after the renewal, before it has pinned any row.
+    #[tokio::test]
+    async fn renewal_keeps_dead_letters_out_of_ttl_index() {
+        let client = shared_mongo().await.client().await;
+        let database = client.database(&unique("origin"));
+        let rows = database.collection::<Document>(ROWS);
+        let epoch = bson::DateTime::from_millis(0);
+        let dead = doc! { "sink": "hook", "label": "created", "at": epoch };
+        let dead = doc! { "_id": "dead", "published": true, "dead": [dead] };
+        let delivered = doc! { "_id": "delivered", "published": true, "publishedAt": epoch };
+        rows.insert_many([&dead, &delivered]).await.unwrap();
+
+        let cursors = Cursors::new(&Store::new(&database, ROWS), "new");
+        cursors.renew().await.unwrap();
+
+        let find = async |id| rows.find_one(doc! { "_id": id }).await.unwrap().unwrap();
+        assert_eq!(find("dead").await, dead);
+        assert!(*find("delivered").await.get_datetime("publishedAt").unwrap() > epoch);
+    }
+
     #[tokio::test]
     async fn a_row_is_kept_though_its_transaction_fails_for_longer_than_the_registry_is_fresh() {
-        let client = servers().await.mongo.client().await;
+        let client = shared_mongo().await.client().await;
         let database = client.database(&unique("origin"));
         let pots = Component::new("tea", "pots").labels([Label::created()]);
         let mut routes = pots.routes(Some(&[])).unwrap();

@@ -21,9 +21,6 @@ pub(crate) enum Lack {
     /// An index that rows are read by, on these keys.
     #[error("the index {} is missing, so whoever reads by it reads every row", plain(.0))]
     Index(Document),
-    /// There is one on the same keys, which has other rows.
-    #[error("the index {} is not the partial one that rows are read by", plain(.0))]
-    IndexDiffers(Document),
     /// The index that reaps.
     #[error("the TTL index {{ publishedAt: 1 }} is missing, so published rows stay for ever")]
     Retention(Duration),
@@ -34,11 +31,13 @@ pub(crate) enum Lack {
         wanted.as_secs()
     )]
     RetentionDiffers { found: Duration, wanted: Duration },
-    /// Somebody has made another, which has more than what is published.
+    /// A TTL index that we did not create, and therefore never modify.
     #[error(
-        "the index {{ publishedAt: 1 }} is not the TTL index on published: true alone, so a row that is owed again may be deleted"
+        "the TTL index {name} was not created by toa-outbox and is left unchanged: it deletes rows \
+         {} s after their publishedAt, regardless of the retention setting",
+        expiry.as_secs()
     )]
-    RetentionOfAll(Duration),
+    ForeignTtl { name: String, expiry: Duration },
     /// Published rows are to be kept for ever, and are reaped.
     #[error("published rows are reaped by a TTL index, and the setting says to keep them for ever")]
     RetentionUnwanted,
@@ -56,9 +55,6 @@ impl Lack {
         match self {
             Self::Collection => "create the collection with its indexes and validator".into(),
             Self::Index(keys) => format!("create the index {}", plain(keys)),
-            Self::IndexDiffers(keys) => {
-                format!("fail: drop the index {} first", plain(keys))
-            }
             Self::Retention(span) => {
                 let seconds = span.as_secs();
                 format!("create the TTL index {{ publishedAt: 1 }} of {seconds} s")
@@ -67,10 +63,7 @@ impl Lack {
                 let seconds = wanted.as_secs();
                 format!("set the expiry of {{ publishedAt: 1 }} to {seconds} s")
             }
-            Self::RetentionOfAll(span) => format!(
-                "replace the index {{ publishedAt: 1 }} by a TTL index of {} s on published: true",
-                span.as_secs()
-            ),
+            Self::ForeignTtl { name, .. } => format!("leave the TTL index {name} unchanged"),
             Self::RetentionUnwanted => "drop the TTL index { publishedAt: 1 }".into(),
             Self::Validator => "install the validator".into(),
             Self::ValidatorDiffers => "replace the validator".into(),
@@ -81,20 +74,17 @@ impl Lack {
     pub(crate) fn remedy(&self, collection: &str) -> String {
         let init = format!("toa-outbox init {collection}");
         match self {
-            Self::IndexDiffers(keys) => {
-                let keys = plain(keys);
-                format!("run db.{collection}.dropIndex({keys}), then: {init}")
-            }
+            Self::ForeignTtl { name, .. } => format!(
+                "to let toa-outbox manage retention, run db.{collection}.dropIndex({name:?}), \
+                 then: {init} --retention SECONDS"
+            ),
             _ => format!("run: {init}"),
         }
     }
 
-    /// Whether replicas do not work as they should without it, or rows may be lost.
+    /// Whether replicas do not work as they should without it.
     pub(crate) fn is_grave(&self) -> bool {
-        matches!(
-            self,
-            Self::Index(_) | Self::IndexDiffers(_) | Self::RetentionOfAll(_)
-        )
+        matches!(self, Self::Index(_))
     }
 }
 
@@ -125,15 +115,24 @@ impl Store {
 
 /// What is missing or different of the indexes.
 pub(super) fn indexes(found: &[IndexModel], retention: Option<Retention>) -> Vec<Lack> {
-    let lacks = ensure::read_by().into_iter().filter_map(|wanted| {
-        let has_keys = |index: &&IndexModel| same_keys(&index.keys, &wanted.keys);
-        match found.iter().find(has_keys) {
-            None => Some(Lack::Index(wanted.keys)),
-            Some(index) if only(index) != only(&wanted) => Some(Lack::IndexDiffers(wanted.keys)),
-            Some(_) => None,
-        }
-    });
-    lacks.chain(expiry(found, retention)).collect()
+    // The server refuses to create an equivalent index under a second name.
+    let exists = |wanted: &IndexModel| {
+        found
+            .iter()
+            .any(|index| same_keys(&index.keys, &wanted.keys) && only(index) == only(wanted))
+    };
+    let missing = ensure::read_by().into_iter().filter(|index| !exists(index));
+    let foreign = ttl_indexes(found)
+        .filter(|(name, _)| *name != ensure::TTL_INDEX)
+        .map(|(name, expiry)| Lack::ForeignTtl {
+            name: name.to_owned(),
+            expiry,
+        });
+    missing
+        .map(|index| Lack::Index(index.keys))
+        .chain(expiry(found, retention))
+        .chain(foreign)
+        .collect()
 }
 
 /// Whether nobody has prepared the collection yet, and so nobody has decided how long its rows are kept: every version has read
@@ -144,43 +143,33 @@ pub(super) fn is_new(found: &[IndexModel]) -> bool {
 
 /// How long published rows are kept; none: for ever.
 pub(super) fn kept(found: &[IndexModel]) -> Option<Duration> {
-    let reaping = found.iter().filter(|index| reaps(index));
-    expires(reaping.max_by_key(|index| has_published_alone(index))?)
+    ttl_indexes(found).map(|(_, expiry)| expiry).min()
 }
 
-fn expiry(found: &[IndexModel], retention: Option<Retention>) -> Option<Lack> {
-    let kept = kept(found);
-    let wanted = match retention {
-        Some(Retention::For(wanted)) => Some(wanted),
-        Some(Retention::Forever) => None,
-        None => kept.or(is_new(found).then_some(DEFAULT_RETENTION)),
-    };
-    let Some(wanted) = wanted else {
-        return kept.map(|_| Lack::RetentionUnwanted);
-    };
-    let mut reaping = found.iter().filter(|index| reaps(index));
-    if reaping.any(|index| !has_published_alone(index)) {
-        return Some(Lack::RetentionOfAll(wanted));
-    }
-    match kept {
-        None => Some(Lack::Retention(wanted)),
-        Some(found) if found != wanted => Some(Lack::RetentionDiffers { found, wanted }),
-        Some(_) => None,
+/// Compares our own TTL index with the retention setting. It is not added next to a foreign one.
+fn expiry(indexes: &[IndexModel], retention: Option<Retention>) -> Option<Lack> {
+    let own = ttl_indexes(indexes).find(|(name, _)| *name == ensure::TTL_INDEX);
+    match (own, retention) {
+        (Some((_, found)), Some(Retention::For(wanted))) if found != wanted => {
+            Some(Lack::RetentionDiffers { found, wanted })
+        }
+        (Some(_), Some(Retention::Forever)) => Some(Lack::RetentionUnwanted),
+        _ if kept(indexes).is_some() => None,
+        (_, Some(Retention::For(wanted))) => Some(Lack::Retention(wanted)),
+        (_, None) if is_new(indexes) => Some(Lack::Retention(DEFAULT_RETENTION)),
+        _ => None,
     }
 }
 
-/// Whether the server deletes what an index has, some time after the date of publication.
-pub(super) fn reaps(index: &IndexModel) -> bool {
-    same_keys(&index.keys, &bson::doc! { "publishedAt": 1 }) && expires(index).is_some()
-}
-
-/// Whether an index has nothing but published rows.
-fn has_published_alone(index: &IndexModel) -> bool {
-    only(index) == Some(&bson::doc! { "published": true })
-}
-
-fn expires(index: &IndexModel) -> Option<Duration> {
-    index.options.as_ref()?.expire_after
+/// Returns the name and expiry of each TTL index on `publishedAt`.
+fn ttl_indexes(indexes: &[IndexModel]) -> impl Iterator<Item = (&str, Duration)> {
+    indexes
+        .iter()
+        .filter(|index| index.keys.contains_key("publishedAt"))
+        .filter_map(|index| {
+            let options = index.options.as_ref()?;
+            Some((options.name.as_deref()?, options.expire_after?))
+        })
 }
 
 fn only(index: &IndexModel) -> Option<&Document> {
@@ -224,6 +213,7 @@ mod tests {
     fn plain(expires: Option<Duration>) -> IndexModel {
         let mut index = ensure::retention_index(DAY);
         let options = index.options.as_mut().unwrap();
+        options.name = Some("publishedAt_1".into());
         options.partial_filter_expression = None;
         options.expire_after = expires;
         index
@@ -245,8 +235,18 @@ mod tests {
         assert_eq!(expiry(&kept, None), None, "for ever");
         assert_eq!(expiry(&of(ensure::retention_index(HOUR)), None), None);
         assert_eq!(expiry(&of(plain(None)), None), None, "for ever");
-        let by_hand = of(plain(Some(HOUR)));
-        assert_eq!(expiry(&by_hand, None), Some(Lack::RetentionOfAll(HOUR)));
+    }
+
+    #[test]
+    fn foreign_ttl_index_is_only_reported() {
+        let found = [ensure::read_by().to_vec(), vec![plain(Some(DAY))]].concat();
+        for retention in [None, Some(Retention::For(HOUR)), Some(Retention::Forever)] {
+            let (name, expiry) = ("publishedAt_1".into(), DAY);
+            assert_eq!(
+                indexes(&found, retention),
+                [Lack::ForeignTtl { name, expiry }]
+            );
+        }
     }
 
     #[test]
@@ -260,10 +260,7 @@ mod tests {
         assert_eq!(expiry(ensure::retention_index(DAY), Some(HOUR)), differs);
         let unwanted = Some(Lack::RetentionUnwanted);
         assert_eq!(expiry(ensure::retention_index(DAY), None), unwanted);
-        assert_eq!(expiry(plain(Some(DAY)), None), unwanted);
         assert_eq!(expiry(plain(None), None), None);
-        let replaced = Some(Lack::RetentionOfAll(HOUR));
-        assert_eq!(expiry(plain(Some(DAY)), Some(HOUR)), replaced);
         let missing = Some(Lack::Retention(HOUR));
         assert_eq!(expiry(plain(None), Some(HOUR)), missing);
     }
@@ -276,10 +273,7 @@ mod tests {
         let missing: Vec<Lack> = keys.map(Lack::Index).collect();
         assert_eq!(indexes(&[], asked), missing);
         let mut found = read_by.clone();
-        found[0] = IndexModel::builder().keys(ensure::due_keys()).build();
-        assert_eq!(
-            indexes(&found, asked),
-            [Lack::IndexDiffers(ensure::due_keys())]
-        );
+        found[0].options = None;
+        assert_eq!(indexes(&found, asked), missing[..1]);
     }
 }

@@ -66,11 +66,11 @@ impl Kept<'_> {
         }
     }
 
-    pub(super) fn keys(self) -> Document {
+    pub(super) fn index(self) -> &'static str {
         match self {
-            Self::Whole => ensure::due_keys(),
-            Self::Partly | Self::OwedTo(_) => ensure::owed_keys(),
-            Self::Dead | Self::DeadOf(_) | Self::DeadAtAll => ensure::dead_keys(),
+            Self::Whole => ensure::DUE_INDEX,
+            Self::Partly | Self::OwedTo(_) => ensure::DELIVERIES_INDEX,
+            Self::Dead | Self::DeadOf(_) | Self::DeadAtAll => ensure::DEAD_INDEX,
         }
     }
 }
@@ -198,7 +198,7 @@ impl Store {
         let lanes: Vec<i32> = (0..i32::from(LANES)).collect();
         filter.extend(doc! { "lane": { "$in": lanes }, "pending": { "$gte": f64::NEG_INFINITY } });
         let options = FindOneOptions::builder()
-            .hint(Hint::Keys(Kept::Whole.keys()))
+            .hint(Hint::Name(Kept::Whole.index().into()))
             .sort(doc! { "pending": 1 })
             .projection(doc! { "pending": 1 })
             .max_time(LONGEST);
@@ -214,7 +214,7 @@ impl Store {
     #[cfg(feature = "sidecar")]
     pub(crate) async fn first_by_lane(&self, kept: Kept<'_>) -> Result<Vec<bson::Bson>> {
         let first = |lane: u8| {
-            by_index(Some(kept.keys()), move |hint| {
+            by_index(Some(kept.index()), move |hint| {
                 let mut of_lane = kept.filter();
                 of_lane.insert("lane", i32::from(lane));
                 let options = FindOneOptions::builder().hint(hint);
@@ -343,7 +343,7 @@ impl Store {
     ) -> Result<Vec<RawDocumentBuf>, DriverError> {
         let stages = [&[doc! { "$match": kept.filter() }], stages].concat();
         let options = AggregateOptions::builder().max_time(longest).build();
-        let found = self.aggregate(&stages, kept.keys(), options).await?;
+        let found = self.aggregate(&stages, kept.index(), options).await?;
         found.try_collect().await
     }
 }

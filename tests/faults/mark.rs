@@ -187,23 +187,18 @@ async fn a_row_that_cannot_be_marked_delays_no_other_mark() {
     assert_eq!(created.count(), 21);
 }
 
-/// An index somebody made by hand under a name of their own is the same index.
 #[tokio::test]
-async fn a_retention_index_of_another_name_is_changed_too() {
+async fn foreign_ttl_index_is_not_modified() {
     let mut rig = Rig::shared().await;
     let by_hand = doc! {
         "createIndexes": rig.rows().name(),
         "indexes": [{ "key": { "publishedAt": 1 }, "name": "mine", "expireAfterSeconds": 5 }],
     };
     rig.database.run_command(by_hand).await.unwrap();
-    let minute = Duration::from_secs(60);
-    for (retention, expiry) in [
-        (Retention::For(minute), Some(minute)),
-        (Retention::Forever, None),
-    ] {
+    for retention in [Retention::For(Duration::from_secs(60)), Retention::Forever] {
         rig.settings.retention = Some(retention);
         rig.open().await.shutdown().await;
-        assert_eq!(rig.expiry().await, expiry);
+        assert_eq!(rig.expiry().await, Some(Duration::from_secs(5)));
     }
 }
 

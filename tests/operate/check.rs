@@ -98,9 +98,14 @@ async fn missing_and_different_indexes() {
     finds(
         &ran,
         "wrong",
-        "is not the partial one that rows are read by",
-        "dropIndex",
+        &format!("index {} is missing", state::shown(&state::due_index())),
+        "toa-outbox init",
     );
+    stage.run(&["init"]).await.ends_with(0);
+    let names = stage.rows().list_index_names().await.unwrap();
+    for name in ["lane_1_pending_1", "toa_outbox_due"] {
+        assert!(names.contains(&name.to_owned()), "{names:?}");
+    }
 }
 
 #[tokio::test]

@@ -66,7 +66,7 @@ async fn one_that_cannot_be_followed_keeps_no_other_from_it() {
         .keys(doc! { "elsewhere": 1 })
         .options(
             mongodb::options::IndexOptions::builder()
-                .name("publishedAt_1_published".to_owned())
+                .name("toa_outbox_ttl".to_owned())
                 .build(),
         )
         .build();
@@ -92,10 +92,7 @@ async fn one_that_cannot_be_followed_keeps_no_other_from_it() {
         metrics.contains(&format!("toa_outbox_unfollowed_collections {count}\n"))
     };
     assert!(unfollowed(1).await);
-    bad.rows()
-        .drop_index("publishedAt_1_published")
-        .await
-        .unwrap();
+    bad.rows().drop_index("toa_outbox_ttl").await.unwrap();
     bad.settled().await;
     eventually(PATIENCE, "all are followed", async || unfollowed(0).await).await;
     assert!(sidecar.stop().await.success());

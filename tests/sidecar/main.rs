@@ -23,5 +23,6 @@ mod routing;
 mod share;
 mod sinks;
 mod stop;
+mod toa;
 mod town;
 mod trouble;

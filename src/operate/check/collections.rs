@@ -103,7 +103,12 @@ impl Findings {
             "were changed after they were written",
             "; restore or delete them, they are not sent",
         );
-        if !unreadable.is_complete && unreadable.malformed.rows + unreadable.altered.rows == 0 {
+        tell(
+            &unreadable.toa_managed,
+            "only Toa can deliver",
+            "; keep Toa running, toa-outbox neither sends nor modifies them",
+        );
+        if !unreadable.is_complete && unreadable.count() == 0 {
             self.warn(
                 &name,
                 "rows that nobody can read were looked for in vain for 10 s",

@@ -1,9 +1,12 @@
 //! When rows were done.
 
-use bson::{DateTime, RawDocument, doc};
+use bson::{DateTime, Document, RawDocument, RawDocumentBuf, doc};
 use mongodb::options::Hint;
 
-use super::super::{BAD_HINT, Store, all, codec, within};
+use super::super::{
+    BAD_HINT, Store, all, codec,
+    ensure::{INDEX_NOT_FOUND, TTL_INDEX},
+};
 use crate::error::Result;
 
 /// How many of them are looked at.
@@ -22,18 +25,8 @@ impl Store {
     /// The rows that were done from one moment until another, as far as they are kept. None where no index tells.
     pub(crate) async fn done_within(&self, from: i64, until: i64) -> Result<Done> {
         let [from, until] = [from, until].map(DateTime::from_millis);
-        let keys = doc! { "publishedAt": 1 };
-        let found = self
-            .rows
-            .find(doc! { "published": true, "publishedAt": { "$gte": from, "$lt": until } })
-            .sort(keys.clone())
-            .projection(keys.clone())
-            .hint(Hint::Keys(keys))
-            .limit(MOST as i64 + 1);
-        let found = match all(&self.rows, "looking for rows that were done", found).await {
-            Err(error) if error.has_code(BAD_HINT) => Vec::new(),
-            found => found?,
-        };
+        let range = doc! { "$gte": from, "$lt": until };
+        let found = self.find_published(range, 1, MOST as i64 + 1).await?;
         let more = found.len() > MOST;
         let rows = found.iter().take(MOST).filter_map(|row| done(row));
         Ok(Done {
@@ -44,19 +37,36 @@ impl Store {
 
     /// When a row was last done for good, because every sink that it was owed to has it. None where no index tells.
     pub(crate) async fn done_last(&self) -> Result<Option<DateTime>> {
+        let found = self.find_published(doc! { "$exists": true }, -1, 1).await?;
+        Ok(found
+            .first()
+            .and_then(|row| row.get_datetime("publishedAt").ok()))
+    }
+
+    /// Finds rows by `publishedAt`, using our TTL index or else another index on that field.
+    /// Without a usable index it returns nothing, rather than scan the collection.
+    async fn find_published(
+        &self,
+        range: Document,
+        direction: i32,
+        limit: i64,
+    ) -> Result<Vec<RawDocumentBuf>> {
         let keys = doc! { "publishedAt": 1 };
-        let newest = self
-            .rows
-            .find_one(doc! { "published": true, "publishedAt": { "$exists": true } })
-            .sort(doc! { "publishedAt": -1 })
-            .projection(keys.clone())
-            .hint(Hint::Keys(keys));
-        let attempted = "looking for the last row that was done";
-        match within(&self.rows, attempted, newest).await {
-            Ok(newest) => Ok(newest.and_then(|row| row.get_datetime("publishedAt").ok())),
-            Err(error) if error.has_code(BAD_HINT) => Ok(None),
-            Err(error) => Err(error),
+        for hint in [Hint::Name(TTL_INDEX.into()), Hint::Keys(keys.clone())] {
+            let found = self
+                .rows
+                .find(doc! { "published": true, "publishedAt": &range })
+                .sort(doc! { "publishedAt": direction })
+                .projection(keys.clone())
+                .hint(hint)
+                .limit(limit);
+            match all(&self.rows, "listing published rows", found).await {
+                // The hint matches no index, or several.
+                Err(error) if error.has_code(BAD_HINT) || error.has_code(INDEX_NOT_FOUND) => {}
+                found => return found,
+            }
         }
+        Ok(Vec::new())
     }
 }
 

@@ -46,14 +46,22 @@ pub(crate) struct Unreadable {
     pub(crate) malformed: Faults,
     /// Changed after they were written.
     pub(crate) altered: Faults,
+    /// Rows that only Toa can deliver.
+    pub(crate) toa_managed: Faults,
     /// Whether there was time for all of them.
     pub(crate) is_complete: bool,
+}
+
+impl Unreadable {
+    pub(crate) fn count(&self) -> u64 {
+        self.malformed.rows + self.altered.rows + self.toa_managed.rows
+    }
 }
 
 impl Store {
     /// Where rows may be that nobody can publish, as far as the server can tell, and the index that has them. Those that say neither
     /// that they are published nor that they are not are in none: they are looked for where `everywhere` is asked for.
-    pub(super) fn suspects(&self, everywhere: bool) -> Vec<(Document, Option<Document>)> {
+    pub(super) fn suspects(&self, everywhere: bool) -> Vec<(Document, Option<&'static str>)> {
         let uuid = |byte: u8| bson::Uuid::from_bytes([byte; 16]);
         // Binary values are compared by length, then by subtype: between these two there are UUIDs alone.
         let is_uuid = doc! { "_id": { "$gte": uuid(0), "$lte": uuid(255) } };
@@ -61,6 +69,7 @@ impl Store {
             doc! { "$nor": [ensure::validator()] },
             doc! { "$and": [{ "_id": { "$type": "binData" } }, { "$nor": [is_uuid] }] },
             doc! { "pending": { "$in": [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] } },
+            doc! { codec::OUTSTANDING: { "$type": "array" } },
             // The server cannot tell whether it is the right one.
             doc! { codec::DIGEST: { "$ne": null } },
         ];
@@ -70,13 +79,13 @@ impl Store {
         let unpublished = [Kept::Whole, Kept::Partly].map(|kept| {
             let mut filter = kept.filter();
             filter.insert("$or", suspect.clone());
-            (filter, Some(kept.keys()))
+            (filter, Some(kept.index()))
         });
         // Less than any date, or more: an index is asked for that, and not for a type.
         let undated = doc! { "$not": { "$gte": bson::DateTime::MIN } };
         let undone = doc! { "published": true, "publishedAt": undated, "dead": null };
         let mut all = unpublished.to_vec();
-        all.push((undone, Some(doc! { "publishedAt": 1 })));
+        all.push((undone, Some(ensure::TTL_INDEX)));
         if everywhere {
             all.push((doc! { "published": { "$nin": [true, false] } }, None));
         }
@@ -89,17 +98,18 @@ impl Store {
         let begun = Instant::now();
         let mut found = Unreadable::default();
         let looked = async {
-            for (filter, keys) in self.suspects(!is_guarded) {
+            for (filter, index) in self.suspects(!is_guarded) {
                 let options = FindOptions::builder().max_time(LONGEST).build();
-                let mut rows = self.cursor(filter, keys, options).await?;
+                let mut rows = self.cursor(filter, index, options).await?;
                 let attempted = "looking for rows that nobody can publish";
                 while within(&self.rows, attempted, rows.advance()).await? {
-                    if begun.elapsed() > LONGEST
-                        || found.malformed.rows + found.altered.rows >= MOST_COUNTED
-                    {
+                    if begun.elapsed() > LONGEST || found.count() >= MOST_COUNTED {
                         return Ok(false);
                     }
                     match self.problem(rows.current()) {
+                        Some(problem) if codec::is_toa_managed(rows.current()) => {
+                            found.toa_managed.add(problem)
+                        }
                         Some(problem) if problem.ends_with(codec::ALTERED) => {
                             found.altered.add(problem)
                         }

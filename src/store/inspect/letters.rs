@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::{
     super::{
         Store, all, codec,
+        ensure::ID_INDEX,
         state::{self, Dead, RouteId},
         waiting::Kept,
         within,
@@ -86,8 +87,8 @@ impl Letter {
 }
 
 impl Selection {
-    /// The stages that find those of one collection, each as a row with one dead letter, and the keys of the index that has them.
-    fn stages(&self, collection: &str) -> (Vec<Document>, Document) {
+    /// The stages that find those of one collection, each as a row with one dead letter, and the name of the index that has them.
+    fn stages(&self, collection: &str) -> (Vec<Document>, &'static str) {
         let mut fits = given([
             ("sink", self.sink.as_deref()),
             ("label", self.label.as_deref()),
@@ -101,12 +102,12 @@ impl Selection {
             true => doc! { "$exists": true },
             false => doc! { "$elemMatch": fits.clone() },
         } };
-        let keys = match self.ids.is_empty() {
-            true => Kept::Dead.keys(),
+        let index = match self.ids.is_empty() {
+            true => Kept::Dead.index(),
             false => {
                 let ids: Vec<Bson> = self.ids.iter().flat_map(|row| ids(row)).collect();
                 rows.insert("_id", doc! { "$in": ids });
-                doc! { "_id": 1 }
+                ID_INDEX
             }
         };
         let mut stages = vec![doc! { "$match": rows }];
@@ -136,7 +137,7 @@ impl Selection {
             doc! { "$sort": { "dead.at": if self.newest { -1 } else { 1 }, "_id": 1 } },
         ]);
         stages.extend(limit);
-        (stages, keys)
+        (stages, index)
     }
 }
 
@@ -146,14 +147,14 @@ impl Store {
         &self,
         which: &Selection,
     ) -> Result<impl Stream<Item = Result<Letter>> + use<'_>> {
-        let (mut stages, keys) = which.stages(self.collection());
+        let (mut stages, index) = which.stages(self.collection());
         // As in a row.
         stages.push(doc! { "$set": { "dead": ["$dead"] } });
         let options = AggregateOptions::builder()
             .allow_disk_use(true)
             .batch_size(BATCH)
             .build();
-        let found = self.aggregate(&stages, keys, options);
+        let found = self.aggregate(&stages, index, options);
         let found = within(&self.rows, LOOKING, found).await?;
         let rows = self.read(LOOKING, found);
         Ok(rows.try_filter_map(|row| ready(Ok(Letter::of(&row)))))
@@ -161,12 +162,12 @@ impl Store {
 
     /// How many there are of them.
     pub(crate) async fn count_letters(&self, which: &Selection) -> Result<u64> {
-        let (mut stages, keys) = which.stages(self.collection());
+        let (mut stages, index) = which.stages(self.collection());
         // The order does not matter, and without it the server can stop at the limit.
         stages.retain(|stage| !stage.contains_key("$sort"));
         stages.push(doc! { "$count": "letters" });
         let options = AggregateOptions::builder().allow_disk_use(true).build();
-        let counted = self.aggregate(&stages, keys, options);
+        let counted = self.aggregate(&stages, index, options);
         let counted = all(&self.rows, LOOKING, counted).await?;
         let number = counted
             .first()

@@ -6,7 +6,7 @@ use bson::{RawDocumentBuf, doc};
 use mongodb::options::AggregateOptions;
 
 use super::{
-    super::{Store, all, waiting::Kept},
+    super::{Store, all, ensure::TTL_INDEX, waiting::Kept},
     Kind, Wanted, unpublished, without_content,
 };
 use crate::error::Result;
@@ -43,28 +43,28 @@ impl Store {
         let fits = wanted.into_filter(true);
         // Of these an index knows the order.
         let ordered = match kind {
-            Kind::Published => Some((doc! { "published": true }, doc! { "publishedAt": 1 })),
+            Kind::Published => Some((doc! { "published": true }, TTL_INDEX)),
             Kind::Failing => None,
             _ => {
                 let [(whole, _), _] = unpublished();
-                Some((whole, Kept::Whole.keys()))
+                Some((whole, Kept::Whole.index()))
             }
         };
         let mut parts = Vec::new();
-        if let Some((filter, keys)) = ordered {
+        if let Some((filter, index)) = ordered {
             let these = doc! { "$match": { "$and": [filter, fits.clone()] } };
-            parts.push(([vec![these, order.clone()], own.clone()].concat(), keys));
+            parts.push(([vec![these, order.clone()], own.clone()].concat(), index));
         }
         // Of these no index knows more than the sink, so the first that it has are put in order.
         if kind != Kind::Published {
             let these = vec![partly, window, doc! { "$match": fits }];
-            parts.push(([these, own, vec![order]].concat(), Kept::Partly.keys()));
+            parts.push(([these, own, vec![order]].concat(), Kept::Partly.index()));
         }
         let mut found = Vec::new();
-        for (mut stages, keys) in parts {
+        for (mut stages, index) in parts {
             stages.extend(page.clone());
             let options = AggregateOptions::builder().max_time(LONGEST).build();
-            let rows = self.aggregate(&stages, keys, options);
+            let rows = self.aggregate(&stages, index, options);
             found.extend(all(&self.rows, "looking for rows", rows).await?);
         }
         Ok(found)

@@ -155,7 +155,7 @@ impl Stream {
         let (row, owes) = match self.dispatcher.store.decode(raw) {
             Ok(read) => read,
             // It goes on without the row, which is found when it is mended; what has no id of ours never can be.
-            Err(malformed) if gives_up || item.row.is_none() => {
+            Err(malformed) if gives_up || item.row.is_none() || malformed.is_toa_managed => {
                 self.dispatcher.unreadable(&malformed, None);
                 return item;
             }
