@@ -38,6 +38,7 @@ pub(crate) mod standalone;
 pub(crate) mod worker;
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -89,6 +90,7 @@ pub(crate) struct Relay {
     pub(crate) leases: Leases,
     pub(crate) dispatchers: Dispatchers,
     registry: Arc<RegistryCache>,
+    pub(crate) poll_errors: watch::Sender<PollErrors>,
     /// Where loops are started.
     tasks: mpsc::UnboundedSender<Task>,
     is_hurried: watch::Receiver<bool>,
@@ -101,6 +103,9 @@ pub(crate) struct Relay {
     /// Resolves when nothing runs any more, to the rows that the shutdown left.
     left: Shared<BoxFuture<'static, Left>>,
 }
+
+/// The error of each pump whose latest poll failed, by collection and [sink](Sweep::sink).
+pub(crate) type PollErrors = BTreeMap<(String, Option<Arc<str>>), String>;
 
 /// A loop, by when it has to end.
 pub(super) enum Task {
@@ -178,6 +183,7 @@ impl Relay {
             leases: membership.leases,
             dispatchers,
             registry,
+            poll_errors: watch::Sender::default(),
             tasks,
             is_hurried,
             _dropped: stop.clone().drop_guard(),
@@ -270,7 +276,7 @@ impl Relay {
         let each = each.flat_map(|of| of.sinks.iter().map(|sink| sweep(of, Some(sink))));
         let sweeps: Vec<_> = everything.into_iter().chain(each).collect();
         for each in &sweeps {
-            self.run_beside(sweep::run(each.clone()));
+            self.run_beside(sweep::run(each.clone(), self.poll_errors.clone()));
         }
         let streams = ordered.sinks.iter();
         for stream in streams.filter_map(|sink| Stream::new(&ordered, sink)) {

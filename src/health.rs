@@ -111,6 +111,12 @@ impl Health {
         self.say("collections", (!problems.is_empty()).then(check));
     }
 
+    /// Fails readiness for as long as a poll error is set.
+    pub(crate) fn set_poll_error(&self, error: Option<String>) {
+        let check = error.map(|error| Check::new(NOT_OK, "polling", error));
+        self.say("polling", check);
+    }
+
     /// In place of what was said under this name before.
     fn say(&self, name: &str, check: Option<Check>) {
         let mut said = locked(&self.0.said);

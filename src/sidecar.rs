@@ -160,10 +160,13 @@ impl Sidecar {
         }
     }
 
-    /// Tells how many lanes are owned, whenever that changes; until a loop died, whose end is that of all.
+    /// Keeps the lane count and poll errors in [`Health`] up to date. Returns if a relay task dies.
     pub(crate) async fn tell(&self) {
         let mut assigned = self.relay.leases.assigned();
+        let mut poll_errors = self.relay.poll_errors.subscribe();
         loop {
+            let first_error = poll_errors.borrow_and_update().values().next().cloned();
+            self.health.set_poll_error(first_error);
             assigned.mark_unchanged();
             let dispatchers = self.relay.dispatchers.all();
             let lanes = dispatchers
@@ -177,6 +180,7 @@ impl Sidecar {
             });
             tokio::select! {
                 Ok(()) = assigned.changed() => {}
+                Ok(()) = poll_errors.changed() => {}
                 () = self.relay.dead.cancelled() => return self.health.died("a loop of the relay"),
             }
         }

@@ -270,3 +270,37 @@ async fn metric(sidecar: &Sidecar, name: &str) -> Option<f64> {
     let line = metrics.lines().find(|line| line.starts_with(name))?;
     line.rsplit_once(' ')?.1.parse().ok()
 }
+
+#[tokio::test]
+async fn failing_polls_fail_readiness() {
+    let mongo = ReplicaSet::start(1).await;
+    let town = Town::on(&mongo, &servers().await.rabbit.uri()).await;
+    town.write(1).await;
+    let mut settings = town.settings();
+    settings.push(("LISTEN", "127.0.0.1:0".into()));
+    let sidecar = Sidecar::start(&settings);
+    town.settled().await;
+    let wait_for_status = async |expected: u16| {
+        eventually(PATIENCE, &format!("/readyz is {expected}"), async || {
+            let (status, body) = sidecar.get("/readyz").await;
+            (status == expected).then_some(body)
+        })
+        .await
+    };
+    wait_for_status(200).await;
+
+    let namespace = town.rows().namespace().to_string();
+    let data = doc! { "failCommands": ["find"], "namespace": &namespace, "errorCode": 8 };
+    mongo
+        .fail_command(doc! { "mode": "alwaysOn", "data": data })
+        .await;
+    let body = wait_for_status(503).await;
+    assert!(
+        body.contains("polling: NOT OK") && body.contains(&namespace),
+        "{body}"
+    );
+    assert_eq!(sidecar.get("/livez").await.0, 200);
+
+    mongo.fail_off().await;
+    wait_for_status(200).await;
+}

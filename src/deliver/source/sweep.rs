@@ -18,6 +18,7 @@ use futures::future::select_all;
 use tokio::sync::{Mutex, watch};
 
 use super::super::{
+    PollErrors,
     dispatcher::{Dispatcher, routes_to},
     in_flight::BroughtBy,
     pass::Tally,
@@ -52,7 +53,7 @@ pub(in super::super) struct Sweep {
 
 /// Sweeps whenever there may be something to find: each interval, and sooner where something has happened. Sweeps never overlap. Ends only by
 /// being dropped.
-pub(in super::super) async fn run(sweep: Arc<Mutex<Sweep>>) {
+pub(in super::super) async fn run(sweep: Arc<Mutex<Sweep>>, errors: watch::Sender<PollErrors>) {
     let (dispatcher, workers): (_, Vec<Arc<Worker>>) = {
         let sweep = sweep.lock().await;
         let workers = sweep.served().map(|sink| sink.worker.clone());
@@ -84,21 +85,26 @@ pub(in super::super) async fn run(sweep: Arc<Mutex<Sweep>>) {
         asked.mark_unchanged();
         lanes.seen();
         open.iter_mut().for_each(watch::Receiver::mark_unchanged);
-        sweep.lock().await.reported().await;
+        sweep.lock().await.poll(&errors).await;
         tokio::time::sleep_until(swept + PACE).await;
     }
 }
 
 impl Sweep {
-    async fn reported(&mut self) {
+    /// Polls once, and sets or clears this pump's entry in `errors`.
+    async fn poll(&mut self, errors: &watch::Sender<PollErrors>) {
         let begun = Instant::now();
+        let key = (self.dispatcher.store.name(), self.sink.clone());
         match self.once(None).await {
-            Ok(0) => {}
             Ok(rows) => {
-                tracing::debug!(rows, sink = self.sink.as_deref(), took = ?begun.elapsed(), "swept")
+                errors.send_if_modified(|errors| errors.remove(&key).is_some());
+                if rows > 0 {
+                    tracing::debug!(rows, sink = self.sink.as_deref(), took = ?begun.elapsed(), "swept");
+                }
             }
             Err(error) => {
-                tracing::warn!(%error, "a search for rows that wait failed, the next one goes on")
+                tracing::warn!(%error, "polling the outbox failed, retrying at the next interval");
+                errors.send_modify(|errors| drop(errors.insert(key, error.to_string())));
             }
         }
     }
