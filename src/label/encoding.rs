@@ -103,10 +103,16 @@ impl Encoding {
     }
 }
 
-/// A value as text: a text as it is, anything else as its plain JSON.
+/// Formats a value for a header or routing key: a string unquoted, anything else as JSON.
+///
+/// JSON has no non-finite numbers, so they become `NaN`, `Infinity` and `-Infinity`.
 pub(crate) fn text(value: &Bson) -> Result<String, BoxError> {
-    if let Bson::String(text) = value {
-        return Ok(text.clone());
+    match value {
+        Bson::String(text) => return Ok(text.clone()),
+        Bson::Double(number) if number.is_nan() => return Ok("NaN".into()),
+        Bson::Double(f64::INFINITY) => return Ok("Infinity".into()),
+        Bson::Double(f64::NEG_INFINITY) => return Ok("-Infinity".into()),
+        _ => {}
     }
     Ok(match serde_json::to_value(Plain(value))? {
         serde_json::Value::String(text) => text,

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::{
     process::PATIENCE,
-    support::eventually,
+    support::{Admin, eventually},
     town::{Town, row},
 };
 
@@ -103,4 +103,46 @@ async fn rows_of_later_are_sent_later_and_those_of_a_clock_that_is_ahead_a_littl
             .all(|delivery| delivery.message_id != late)
     );
     assert!(sidecar.stop().await.success());
+}
+
+#[tokio::test]
+async fn non_finite_headers_are_sent_as_text() {
+    let town = Town::shared().await;
+    let consumer = town.consumer().await;
+    let (id, mut row) = row(doc! {});
+    let headers = doc! { "nan": f64::NAN, "max": f64::INFINITY, "min": f64::NEG_INFINITY };
+    row.insert("headers", headers);
+    town.rows().insert_one(row).await.unwrap();
+    town.write(100).await;
+    let _sidecar = town.sidecar();
+    consumer.wait_for(101, PATIENCE).await;
+
+    let received = consumer.received();
+    let message = received.iter().find(|message| message.message_id == id);
+    let headers = message.unwrap().properties.headers().as_ref().unwrap();
+    for (name, text) in [("nan", "NaN"), ("max", "Infinity"), ("min", "-Infinity")] {
+        assert_eq!(headers.inner()[name].as_long_string(), Some(&text.into()));
+    }
+}
+
+#[tokio::test]
+async fn reserved_headers_do_not_block_stream_queues() {
+    let town = Town::shared().await;
+    let admin = Admin::of(&town.amqp).await;
+    admin.stream(&town.exchange("created")).await;
+    let consumer = town.consumer().await;
+    for headers in [
+        doc! { "x-stream-filter-value": 5 },
+        doc! { "x-stream-filter-value": true },
+        doc! { "x-amqp-1.0-properties": "abc" },
+        doc! { "x-amqp-1.0-app-properties": "abc" },
+        doc! { "x-amqp-1.0-message-annotations": "abc" },
+    ] {
+        let (_, mut row) = row(doc! {});
+        row.insert("headers", headers);
+        town.rows().insert_one(row).await.unwrap();
+    }
+    let _sidecar = town.sidecar();
+    town.settled().await;
+    consumer.wait_for(5, PATIENCE).await;
 }

@@ -32,6 +32,13 @@ pub(super) type Identity = (String, String);
 /// RabbitMQ takes these headers for lists of more routing keys, and closes the channel for any other value.
 const ROUTING: [&str; 2] = ["CC", "BCC"];
 
+/// RabbitMQ decodes headers with this prefix as binary AMQP 1.0 sections when it writes to a stream,
+/// and closes the connection if that fails.
+const AMQP_1_0_PREFIX: &str = "x-amqp-1.0-";
+
+/// RabbitMQ closes the connection if a stream receives anything but a string in this header.
+const STREAM_FILTER: &str = "x-stream-filter-value";
+
 /// The longest time after which RabbitMQ lets a message expire, in milliseconds.
 const LONGEST_EXPIRATION: u128 = u32::MAX as u128;
 
@@ -54,11 +61,11 @@ impl Envelope {
         };
         let (mut headers, mut size) = (FieldTable::default(), 0);
         let all = message.amqp_headers().map_err(|error| error.to_string())?;
-        let all = all
-            .iter()
-            .filter(|(name, _)| !ROUTING.contains(&name.as_str()));
+        let all = all.iter().filter(|(name, _)| {
+            !ROUTING.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
+        });
         for (name, value) in all {
-            if let Some((value, length)) = header(value)? {
+            if let Some((value, length)) = header(name, value)? {
                 // A type and a length besides.
                 size += name.len() + length + 6;
                 headers.insert(short("a header's name", name)?, value);
@@ -108,17 +115,20 @@ impl Envelope {
 }
 
 /// A header as AMQP has it, and the bytes of its value; none for a null. What AMQP has no type for goes as its JSON.
-fn header(value: &Bson) -> Result<Option<(AMQPValue, usize)>, String> {
+fn header(name: &str, value: &Bson) -> Result<Option<(AMQPValue, usize)>, String> {
+    let as_text = || {
+        let text = text(value).map_err(|error| format!("a header: {error}"))?;
+        let length = text.len();
+        Ok::<_, String>((AMQPValue::LongString(text.into()), length))
+    };
     Ok(Some(match value {
         Bson::Null | Bson::Undefined => return Ok(None),
+        _ if name == STREAM_FILTER => as_text()?,
         Bson::Boolean(value) => (AMQPValue::Boolean(*value), 1),
         Bson::Int32(number) => (AMQPValue::LongInt(*number), 4),
         Bson::Int64(number) => (AMQPValue::LongLongInt(*number), 8),
-        Bson::Double(number) => (AMQPValue::Double(*number), 8),
-        other => {
-            let text = text(other).map_err(|error| format!("a header: {error}"))?;
-            let length = text.len();
-            (AMQPValue::LongString(text.into()), length)
-        }
+        // RabbitMQ closes the connection if it cannot decode a NaN or an infinity.
+        Bson::Double(number) if number.is_finite() => (AMQPValue::Double(*number), 8),
+        _ => as_text()?,
     }))
 }
