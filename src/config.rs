@@ -98,6 +98,7 @@ pub struct Settings {
     /// others take its lanes. `TOA_ATOMICITY_INTERVAL`, milliseconds.
     pub beat: Duration,
     /// Whether collection and indexes are created at start, default yes. `TOA_OUTBOX_ENSURE`, 0 or 1.
+    /// Also lets the first [`Outbox::create`](crate::Outbox::create) create the entity collection.
     pub ensure: bool,
     /// How much the outbox holds before [`append`](crate::Outbox::append), and all else that writes a row, is refused with
     /// [`Error::Ceiling`], default no limit. `TOA_OUTBOX_CEILING`: rows (`100000`), or bytes (`64MiB`, `KiB`, `GiB`).

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bson::Document;
 use mongodb::{ClientSession, Collection, Database};
+use tokio::sync::OnceCell;
 use tokio_util::sync::DropGuard;
 
 use crate::{
@@ -65,6 +66,8 @@ struct Inner {
     settings: Settings,
     database: Database,
     entities: Collection<Document>,
+    /// Set after the first attempt to create the entity collection.
+    entities_ensured: OnceCell<()>,
     store: Store,
     routes: Arc<Routes>,
     /// Whether the server has transactions.

@@ -11,7 +11,7 @@ use std::{
 
 use futures::{FutureExt, future::BoxFuture};
 use mongodb::Database;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 
 use super::{
     Inner, Mode, Outbox, Transaction, commit::tells_transient, gate::Gate, subscription::Hub,
@@ -491,6 +491,7 @@ impl Builder {
         let inner = Inner {
             gate,
             entities: self.database.collection(&self.component.entities()),
+            entities_ensured: OnceCell::new(),
             store: self.store(),
             component: self.component,
             database: self.database,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bson::{Bson, DateTime, Document, RawDocumentBuf, doc, oid::ObjectId};
-use mongodb::options::ReturnDocument;
+use mongodb::options::{ReturnDocument, WriteConcern};
 
 use super::Outbox;
 use crate::{
@@ -25,6 +25,10 @@ impl Outbox {
     /// Inserts an entity and emits its event. `_version` is set to 1, and `_id` to a new ObjectId where
     /// there is none. Returns the state as it was stored.
     ///
+    /// The first call also creates the entity collection if it is missing, unless
+    /// [`ensure`](crate::Settings::ensure) is off. Concurrent calls wait for that step before their
+    /// transaction timeout starts. If it fails, the insert creates the collection instead.
+    ///
     /// # Errors
     ///
     /// As [`transaction`](Self::transaction); an entity with the same `_id` is an [`Error::Driver`].
@@ -39,8 +43,25 @@ impl Outbox {
             input: input.into(),
             ..Change::created(entity.clone())
         };
+        if self.inner.settings.ensure {
+            let ensured = &self.inner.entities_ensured;
+            ensured.get_or_init(|| self.ensure_entities()).await;
+        }
         self.save(change).await?;
         Ok(entity)
+    }
+
+    /// Creates the entity collection outside a transaction.
+    ///
+    /// Otherwise every concurrent first insert creates its own copy, and all but one conflict at
+    /// commit. On a busy server, that can take longer than the transaction timeout.
+    async fn ensure_entities(&self) {
+        let inner = &self.inner;
+        let create = inner.database.create_collection(inner.entities.name());
+        // The commit that follows waits for a majority.
+        let create = create.write_concern(WriteConcern::nodes(1));
+        // The collection may exist already. The insert reports any failure that matters.
+        let _ = tokio::time::timeout(inner.settings.transaction_timeout, create).await;
     }
 
     /// Reads the entity with this `_id`, changes its state, and writes it back unless others have changed

@@ -123,6 +123,9 @@ impl Outbox {
     /// it where [`Debug`] shows it, as a field does, a boxed error or one of `anyhow`. If it does not, and the server has ended
     /// the transaction, the body is run again five times at most: it may be a conflict, or a duplicate key.
     ///
+    /// Create the collections that the body inserts into beforehand. Concurrent transactions that
+    /// create the same collection conflict, and may time out on a busy server.
+    ///
     /// On a standalone server there are no transactions: the body runs once, and what it did stays done if it fails.
     ///
     /// ```no_run

@@ -7,7 +7,11 @@ use std::{
 
 use bson::{Document, doc};
 use futures::{FutureExt, future::join_all};
-use mongodb::{Client, IndexModel, options::IndexOptions};
+use mongodb::{
+    Client, IndexModel,
+    event::{EventHandler, command::CommandEvent},
+    options::{ClientOptions, IndexOptions},
+};
 use toa_outbox::{Error, Event, Outbox};
 use tokio::sync::{Mutex, MutexGuard, OnceCell};
 
@@ -257,6 +261,30 @@ async fn after_an_error_in_a_transaction_nothing_hangs() {
         },
     )
     .await;
+}
+
+#[tokio::test]
+async fn concurrent_first_creates_do_not_conflict() {
+    let mut rig = Rig::shared().await;
+    let (sender, conflicts) = std::sync::mpsc::channel();
+    let uri = servers().await.mongo.uri();
+    let mut options = ClientOptions::parse(uri).await.unwrap();
+    options.command_event_handler = Some(EventHandler::callback(move |event| {
+        if let CommandEvent::Failed(event) = event
+            && event.command_name == "commitTransaction"
+        {
+            sender.send(event.failure).unwrap();
+        }
+    }));
+    let client = Client::with_options(options).unwrap();
+    rig.database = client.database(rig.namespace());
+    let pots = rig.open().await;
+
+    for created in join_all((0..20).map(|_| pots.create(doc! {}, doc! {}))).await {
+        created.unwrap();
+    }
+    pots.shutdown().await;
+    assert_eq!(conflicts.try_iter().count(), 0);
 }
 
 /// CASE 5.
