@@ -50,6 +50,7 @@ Feature: Shutdown
     And an interval of 2000 ms
     When the pot "first" is created
     Then "created" arrives for the pot "first"
+    And every row is marked
     When the broker has gone quiet
     And 3 pots are created by 1 task
     And the service is shut down

@@ -104,19 +104,16 @@ async fn who_uses_the_keyboard_keeps_his_place_when_a_page_would_be_drawn_again(
 #[tokio::test]
 async fn payloads_can_be_hidden() {
     let stage = Stage::with(&[("CONSOLE_PAYLOADS", "0")]).await;
-    let ids = stage.town.write(1).await;
-    stage.town.settled().await;
+    let id = stage.publish_row().await;
     let browser = Browser::start().await;
     for path in ["/row", "/api/row"] {
-        browser
-            .open(&stage.page(&format!("{path}?id={}", ids[0])))
-            .await;
+        browser.open(&stage.page(&format!("{path}?id={id}"))).await;
         browser.sees("shop").await;
         assert!(!browser.text().await.contains("glass"), "{path}");
     }
     let by_value = "/api/rows?state=published&field=state.material&value=nothing";
     browser.open(&stage.page(by_value)).await;
-    browser.sees(&ids[0]).await;
+    browser.sees(&id).await;
 
     stage.sends_by_name("brewed", "pot-4711").await;
     browser.open(&stage.page("/rows?state=published")).await;

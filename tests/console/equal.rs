@@ -60,7 +60,13 @@ async fn the_page_the_command_and_the_database_say_the_same() {
     let waiting = rows.count_documents(doc! { "published": false });
     assert_eq!(waiting.await.unwrap(), 7);
 
-    let all = shown(&browser, &stage, "/api/status").await;
+    // The console caches the status and the failures at startup, each for its own time.
+    let all = eventually(PATIENCE, "the status is up to date", async || {
+        let all = shown(&browser, &stage, "/api/status").await;
+        let is_current = all["sinks"][0]["dead"] == 4;
+        is_current.then_some(all)
+    })
+    .await;
     let command = said(&stage, &["status"]).await;
     for (field, number) in [("unpublished", 7), ("published", 4)] {
         assert_eq!(all["collections"][0][field], number, "{all}");
@@ -70,7 +76,12 @@ async fn the_page_the_command_and_the_database_say_the_same() {
         assert_eq!(all["sinks"][0][field], number, "{all}");
         assert_eq!(command[1][field], number, "{command:?}");
     }
-    let failures = shown(&browser, &stage, "/api/failures").await;
+    let failures = eventually(PATIENCE, "the failures are up to date", async || {
+        let failures = shown(&browser, &stage, "/api/failures").await;
+        let is_current = failures[1]["deliveries"] == 4;
+        is_current.then_some(failures)
+    })
+    .await;
     let command = said(&stage, &["failures"]).await;
     let told = |failures: &[Value]| -> Vec<(Value, Value, Value)> {
         let fields = failures.iter().map(|one| {
@@ -98,8 +109,7 @@ async fn the_page_the_command_and_the_database_say_the_same() {
 #[tokio::test]
 async fn a_number_says_that_there_may_be_more() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let rows = stage.town.rows();
     let dead = |_| {
         let (_, mut row) = row(doc! {});
@@ -123,8 +133,7 @@ async fn a_number_says_that_there_may_be_more() {
 #[tokio::test]
 async fn no_page_comes_twice() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let rows = stage.town.rows();
     let dead = (0..150).map(|_| row(doc! {}).1).collect();
     state::insert_dead(&rows, dead, "shop/created").await;
@@ -153,21 +162,19 @@ async fn no_page_comes_twice() {
 #[tokio::test]
 async fn published_rows_are_found_whatever_sink_is_chosen() {
     let stage = Stage::new().await;
-    let ids = stage.town.write(1).await;
-    stage.town.settled().await;
+    let id = stage.publish_row().await;
     let browser = Browser::start().await;
     let search = "/rows?state=published&sink=shop&label=created";
     browser.open(&stage.page(search)).await;
     browser.sees("not searched by sink").await;
-    browser.sees(&ids[0]).await;
+    browser.sees(&id).await;
 }
 
 /// Somebody who searches once more, and then discards all that fit, must not discard those of other sinks.
 #[tokio::test]
 async fn a_search_keeps_its_sink_though_that_was_removed() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let dead = vec![row(doc! {}).1];
     state::insert_dead(&stage.town.rows(), dead, "gone/created").await;
     let browser = Browser::start().await;
@@ -181,8 +188,7 @@ async fn a_search_keeps_its_sink_though_that_was_removed() {
 #[tokio::test]
 async fn the_number_of_what_is_tried_again_leads_to_the_rows_of_that_sink() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let browser = Browser::start().await;
     browser.open(&stage.page("/sinks")).await;
     browser.sees("Tried again").await;

@@ -53,8 +53,7 @@ async fn a_stuck_row_is_found_read_mended_and_sent_again() {
 async fn one_exchange_without_a_queue_does_not_make_a_sink_that_takes_nothing() {
     let amqp = servers().await.rabbit.uri();
     let stage = Stage::with(&[("AMQP", amqp.as_str())]).await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let browser = stage.signed_in(ANNA).await;
     browser.open(&stage.page("/sinks")).await;
     browser.sees("it has no queue").await;
@@ -111,8 +110,7 @@ async fn what_is_discarded_is_asked_for_once_more_and_written_down() {
 #[tokio::test]
 async fn who_leaves_a_review_is_where_he_came_from() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let dead = vec![row(Document::new()).1];
     state::insert_dead(&stage.town.rows(), dead, "shop/created").await;
     let browser = stage.signed_in(ANNA).await;
@@ -129,8 +127,7 @@ async fn who_leaves_a_review_is_where_he_came_from() {
 #[tokio::test]
 async fn what_is_selected_is_discarded_alone() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let rows = stage.town.rows();
     let (_, mut twice) = row(Document::new());
     twice.extend(state::given_up(["shop/created", "shop/deleted"]));
@@ -154,8 +151,7 @@ async fn what_is_selected_is_discarded_alone() {
 #[tokio::test]
 async fn a_whole_page_of_dead_letters_can_be_selected_through_a_proxy() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let rows = stage.town.rows();
     let many = (0..100).map(|_| row(Document::new()).1).collect();
     state::insert_dead(&rows, many, "shop/created").await;
@@ -197,8 +193,7 @@ async fn what_dies_while_somebody_reads_a_review_is_not_discarded() {
 #[tokio::test]
 async fn what_cannot_be_sent_again_says_why_and_what_to_do() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let dead = vec![row(Document::new()).1];
     state::insert_dead(&stage.town.rows(), dead, "shop/steeped").await;
     let browser = stage.signed_in(ANNA).await;
@@ -212,8 +207,7 @@ async fn what_cannot_be_sent_again_says_why_and_what_to_do() {
 #[tokio::test]
 async fn an_action_takes_no_more_than_fits_into_memory() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let many = (0..20_001).map(|_| row(Document::new()).1).collect();
     state::insert_dead(&stage.town.rows(), many, "shop/created").await;
     let browser = stage.signed_in(ANNA).await;
@@ -230,8 +224,7 @@ async fn an_action_takes_no_more_than_fits_into_memory() {
 #[tokio::test]
 async fn a_replay_of_many_goes_on_without_its_page_and_can_be_stopped() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let rows = stage.town.rows();
     let many: Vec<Document> = (0..9000).map(|_| row(Document::new()).1).collect();
     state::insert_dead(&rows, many, "shop/created").await;

@@ -9,8 +9,7 @@ use crate::{
 #[tokio::test]
 async fn a_sink_is_paused_and_resumed_from_its_page() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     let browser = stage.signed_in(ANNA).await;
     browser.click("Sinks").await;
     browser.sees("works").await;
@@ -43,8 +42,7 @@ async fn a_sink_is_paused_and_resumed_from_its_page() {
 #[tokio::test]
 async fn a_sink_whose_first_message_is_waited_for_is_paused_again_by_a_stop() {
     let stage = Stage::new().await;
-    stage.town.write(1).await;
-    stage.town.settled().await;
+    stage.publish_row().await;
     stage.hook.answers(|_| Reply::status(500));
     let database = &stage.town.database;
     state::pause(database, "shop").await;

@@ -7,8 +7,8 @@ use tempfile::TempDir;
 
 use crate::{
     browser::Browser,
-    process::Sidecar,
-    support::{Hook, servers},
+    process::{PATIENCE, Sidecar},
+    support::{Hook, eventually, servers},
     town::{Town, row},
 };
 
@@ -19,7 +19,7 @@ pub const SCREEN: &str = "screen-0123456789abcdefghij";
 pub struct Stage {
     pub town: Town,
     pub hook: Hook,
-    _sidecar: Sidecar,
+    sidecar: Sidecar,
     /// Where the console is.
     pub console: String,
     _folder: TempDir,
@@ -69,7 +69,7 @@ impl Stage {
             console: format!("http://{}", address.trim()),
             town,
             hook,
-            _sidecar: sidecar,
+            sidecar,
             _folder: folder,
         }
     }
@@ -88,11 +88,28 @@ impl Stage {
         browser
     }
 
+    /// Writes a row, waits until the console lists it as published, and returns its id.
+    pub async fn publish_row(&self) -> String {
+        let id = self.town.write(1).await.remove(0);
+        self.wait_until_listed(&id).await;
+        id
+    }
+
+    /// The console caches the list of outboxes at startup, before the test's outbox exists.
+    async fn wait_until_listed(&self, id: &str) {
+        self.town.settled().await;
+        eventually(PATIENCE, "the console lists the row", async || {
+            let (_, rows) = self.sidecar.get("/api/rows?state=published").await;
+            rows.contains(id)
+        })
+        .await;
+    }
+
     /// A message by name, written as any language does, and waits until it has left.
     pub async fn sends_by_name(&self, name: &str, key: &str) {
-        let (_, mut row) = row(doc! {});
+        let (id, mut row) = row(doc! {});
         row.insert("event", doc! { "name": name, "payload": {}, "key": key });
         self.town.rows().insert_one(row).await.unwrap();
-        self.town.settled().await;
+        self.wait_until_listed(&id).await;
     }
 }

@@ -103,7 +103,7 @@ async fn unusable(place: String, scheme: &str, cause: &str) {
     commit(&pots, 3, |_| doc! {}).await;
     let key = format!("{scheme}://{}", place.replace("%2f", "/"));
     let lines = || log.ours(&key);
-    eventually(Duration::from_secs(15), &key, async || {
+    eventually(PATIENCE, &key, async || {
         lines()
             .iter()
             .any(|line| line.contains("cannot connect") && line.contains(cause))
@@ -113,7 +113,7 @@ async fn unusable(place: String, scheme: &str, cause: &str) {
     let begun = Instant::now();
     let left = pots.shutdown().await;
     assert!(
-        begun.elapsed() < Duration::from_secs(2),
+        begun.elapsed() < rig.settings.grace / 2,
         "{:?}",
         begun.elapsed()
     );

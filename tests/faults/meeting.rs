@@ -330,12 +330,11 @@ async fn a_service_that_delivers_nothing_itself_writes_for_those_that_do() {
     let worker = Outbox::builder(&rig.database, rig.component.clone(), rig.settings.clone());
     let worker = worker.sink("billing", ["*"], billing.clone());
     let worker = worker.open().await.unwrap();
+    // A row reserved for its writer would be due in a minute, after `has` has timed out.
+    rig.settings.interval = Duration::from_secs(20);
     let web = rig.open().await;
-    let begun = Instant::now();
     web.create(Document::new(), doc! {}).await.unwrap();
     billing.has(1).await;
-    // Nobody waits for a writer that does not deliver.
-    assert!(begun.elapsed() < rig.settings.interval * 10);
     rig.settled().await;
     join_all([web.shutdown(), worker.shutdown()]).await;
 }

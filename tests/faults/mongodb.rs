@@ -13,7 +13,7 @@ use bson::doc;
 use toa_outbox::{Event, Outbox};
 
 use crate::{
-    rig::Rig,
+    rig::{PATIENCE, Rig},
     support::{ReplicaSet, eventually, servers},
 };
 
@@ -99,6 +99,8 @@ async fn dies_under_load(members: usize, times: usize) {
     })
     .await;
     pots.shutdown().await;
+    let rows = rig.ids(doc! {}).await;
+    created.wait_for(rows.len(), PATIENCE).await;
     let delivered: HashSet<i32> = created
         .received()
         .iter()
@@ -109,7 +111,6 @@ async fn dies_under_load(members: usize, times: usize) {
         .collect();
     let lost: Vec<_> = committed.difference(&delivered).collect();
     assert!(lost.is_empty(), "lost {lost:?}");
-    let rows = rig.ids(doc! {}).await;
     let ids: HashSet<String> = created
         .received()
         .into_iter()

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use crate::{
     rig::{PATIENCE, Rig, soak},
     support::{
-        id,
+        eventually, id,
         state::{self, Cursor, Failed},
     },
 };
@@ -176,6 +176,15 @@ async fn write(pots: &Outbox, count: usize) {
 /// Where the sink is.
 async fn cursor(rig: &Rig) -> Option<Cursor> {
     state::cursor(&rig.rows(), SINK).await
+}
+
+/// Waits for the stream phase. Rows committed earlier may be delivered from the backlog, without a
+/// position or resume token.
+async fn wait_for_stream(rig: &Rig) {
+    eventually(PATIENCE, "the sink follows the change stream", async || {
+        cursor(rig).await.is_some_and(|cursor| cursor.is_streaming)
+    })
+    .await;
 }
 
 async fn dead(rig: &Rig) -> Vec<Failed> {

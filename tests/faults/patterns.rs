@@ -197,9 +197,10 @@ async fn a_live_handler_is_not_given_up_by_another_service() {
     hook.is_away.store(true, Relaxed);
     let billing = consume(&rig, "billing", "placed", late, &hook).await;
     let gone = consume(&rig, "gone", "placed", soon, &hook).await;
-    gone.shutdown().await;
     let web = consume(&rig, "web", "paid", soon, &hook).await;
     place(&web, 1).await;
+    // Stop it only now, so that its grace period cannot expire before the row is written.
+    gone.shutdown().await;
     eventually(
         PATIENCE,
         "the handler that is gone is given up",

@@ -170,7 +170,7 @@ fn stages(plan: &Document) -> Vec<String> {
 #[tokio::test]
 async fn a_row_left_by_a_crash_is_recovered_after_the_gap() {
     let mut rig = Rig::shared().await;
-    rig.settings.interval = Duration::from_millis(500);
+    rig.settings.interval = Duration::from_secs(1);
     let gap = rig.settings.gap();
     let created = rig.consume("created").await;
     let pots = rig.open().await;

@@ -252,12 +252,26 @@ async fn a_queue_may_be_a_classic_queue() {
 async fn a_shorter_wait_is_shorter() {
     let rig = Rig::shared().await;
     let long = billing(&rig).retry_after(Duration::from_secs(3600));
-    let (_, reading) = read(&rig, long, second_time).await;
+    async fn fail_order_one(order: Delivery) -> Result<(), BoxError> {
+        if order.json::<i32>()? == 1 {
+            return Err("not yet".into());
+        }
+        Ok(())
+    }
+    let (_, reading) = read(&rig, long, fail_order_one).await;
     let pots = rig.open().await;
     place(&pots, 1).await;
     let waiting = format!("{}.retry.3600000ms", name(&rig));
     eventually(PATIENCE, "the first one waits", async || {
         look(&rig, &waiting).await.unwrap().message_count() == 1
+    })
+    .await;
+    // Order 1 is acknowledged after it reaches the retry queue; aborting earlier would redeliver
+    // it. Orders are handled sequentially, so the inbox entry of the next one implies the ack.
+    place(&pots, 0).await;
+    let inbox = rig.database.collection::<bson::Document>("inbox");
+    eventually(PATIENCE, "the next order is committed", async || {
+        inbox.count_documents(bson::doc! {}).await.unwrap() == 1
     })
     .await;
     reading.abort();

@@ -61,6 +61,7 @@ async fn a_message_that_was_set_apart_and_is_returned_stays() {
     assert_eq!(rig.count(doc! { "published": true }).await, 1);
     let home = rig.consume("home").await;
     rig.settled().await;
+    home.wait_for(300, PATIENCE).await;
     assert_eq!(home.distinct(), 300);
     pots.shutdown().await;
 }
@@ -93,6 +94,11 @@ async fn outboxes_that_share_a_connection_do_not_share_answers() {
     taken.wait_for(rows, PATIENCE).await;
     rig.settled().await;
 
+    eventually(PATIENCE, "the accepted rows are marked", async || {
+        let depth = u64::from(admin.depth(&full).await);
+        depth > 0 && refused.count(doc! { "published": true }).await >= depth
+    })
+    .await;
     let sent = refused.count(doc! { "published": true }).await;
     assert_eq!(sent, u64::from(admin.depth(&full).await));
     pots.shutdown().await;

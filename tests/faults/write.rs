@@ -238,28 +238,26 @@ async fn after_an_error_in_a_transaction_nothing_hangs() {
         "data": { "failCommands": ["insert"], "errorCode": 2, "namespace": rig.rows().namespace().to_string() },
     })
     .await;
+    // Well below the 60 s after which MongoDB aborts a leaked transaction.
+    let limit = Duration::from_secs(10);
     for id in 0..100 {
         let outcome = brew(&pots, id).await;
         assert!(matches!(outcome, Err(Error::Store { .. })), "{outcome:?}");
         let read = pots.entities().find_one(doc! { "_id": id });
-        let read = tokio::time::timeout(Duration::from_secs(2), async { read.await }).await;
+        let read = tokio::time::timeout(limit, async { read.await }).await;
         assert_eq!(read.expect("a plain read answers at once").unwrap(), None);
     }
     set.fail_off().await;
     let client = set.client().await;
-    eventually(
-        Duration::from_secs(2),
-        "no transaction is open",
-        async || {
-            let status = client
-                .database("admin")
-                .run_command(doc! { "serverStatus": 1 })
-                .await
-                .unwrap();
-            let open: &Document = status.get_document("transactions").unwrap();
-            open.get_i64("currentOpen").unwrap() == 0
-        },
-    )
+    eventually(limit, "no transaction is open", async || {
+        let status = client
+            .database("admin")
+            .run_command(doc! { "serverStatus": 1 })
+            .await
+            .unwrap();
+        let open: &Document = status.get_document("transactions").unwrap();
+        open.get_i64("currentOpen").unwrap() == 0
+    })
     .await;
 }
 

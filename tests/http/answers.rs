@@ -22,7 +22,7 @@ async fn asked(hook: &Hook, times: usize) {
 }
 
 /// With this answer nothing is taken; with another, then, all of it is.
-async fn owed_while(says: Reply) -> Vec<String> {
+async fn owed_while(says: Reply, told: &str) {
     let (pots, hook) = (Pots::new(&mongodb().await).await, Hook::start().await);
     let answer = says.clone();
     hook.answers(move |_| answer.clone());
@@ -36,8 +36,12 @@ async fn owed_while(says: Reply) -> Vec<String> {
     let outbox = builder.open().await.unwrap();
     pots.make(&outbox, 0..3).await;
     asked(&hook, 1).await;
-    let lines = || log.ours(&name);
-    eventually(PATIENCE, "it is told", async || !lines().is_empty()).await;
+    // On a busy machine, the first attempt may time out and log a different reason.
+    let what = format!("{says:?} is logged as {told:?}");
+    eventually(PATIENCE, &what, async || {
+        log.ours(&name).iter().any(|line| line.contains(told))
+    })
+    .await;
     pots.owed("all of it is owed", |owed| owed == 3).await;
     hook.answers(|_| Reply::status(200));
     pots.owed("in the end nothing is", |owed| owed == 0).await;
@@ -46,7 +50,6 @@ async fn owed_while(says: Reply) -> Vec<String> {
         let leaked = log.all(secret);
         assert!(leaked.is_empty(), "{says:?}: {leaked:?}");
     }
-    lines()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -82,11 +85,7 @@ async fn what_is_not_taken_is_owed_until_it_is() {
         (Reply::Nonsense, "no HTTP"),
         (Reply::Endless(400), "400"),
     ] {
-        let lines = owed_while(says.clone()).await;
-        assert!(
-            lines.iter().any(|line| line.contains(told)),
-            "{says:?}: {lines:?}"
-        );
+        owed_while(says, told).await;
     }
 }
 

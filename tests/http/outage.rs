@@ -188,7 +188,9 @@ async fn after_an_outage(
     }
     pots.make(&outbox, 0..20).await;
     eventually(PATIENCE, "nobody is there", async || {
-        !log.ours(&name).is_empty()
+        // An ordered sink logs its takeover before the first attempt.
+        let is_takeover = |line: &String| line.contains("is given its rows by this replica");
+        !log.ours(&name).iter().all(is_takeover)
     })
     .await;
     hook.come_back().await;

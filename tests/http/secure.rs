@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::{
     PATH, PATIENCE,
     conformance::entities,
-    flat, http,
+    flat,
     log::Log,
     mongodb, patient,
     support::{Authority, Hook, Identity, Pots, Reply, eventually, unique},
@@ -54,12 +54,13 @@ async fn secured(hook: &Hook, identity: &Identity) -> u16 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_destination_is_believed_by_its_own_authority_and_no_other() {
-    let (pots, hook) = (Pots::new(&mongodb().await).await, Hook::start().await);
+    let (mut pots, hook) = (Pots::new(&mongodb().await).await, Hook::start().await);
+    pots.settings.sink_timeout = PATIENCE;
     let (ours, strange) = (Authority::new(), Authority::new());
     let port = secured(&hook, &ours.issue("hook", &["localhost"])).await;
     let url = format!("https://localhost:{port}{PATH}");
     let (log, name) = (Log::read(), unique("hook"));
-    let sink = http(url).ca(strange.ca()).build().unwrap();
+    let sink = patient(url).ca(strange.ca()).build().unwrap();
     let builder = pots
         .builder()
         .sink_with(&name, [pots.labels()], sink, flat());

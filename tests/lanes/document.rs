@@ -175,7 +175,7 @@ async fn ids(stage: &Stage) -> Vec<String> {
 
 /// As the README says.
 async fn it_can_be_read() {
-    let stage = Stage::shared().await;
+    let stage = Stage::shared().await.unhurried();
     let crew = stage.start(2);
     stage.whole(&crew).await;
     let group = stage.document().await.unwrap();

@@ -185,7 +185,9 @@ async fn while_mongodb_is_away_nothing_is_owned() {
     set.kill(0).await;
     eventually(PATIENCE, "all know that they own nothing", async || {
         let knows = |replica: &Replica| replica.count("no sign of life was acknowledged") >= 1;
-        crew.iter().all(knows)
+        // The log line may come from a lease that lapsed before MongoDB was killed.
+        let now = timeline::now();
+        crew.iter().all(knows) && crew.iter().all(|replica| replica.share(now) == 0)
     })
     .await;
     let now = timeline::now();

@@ -34,6 +34,8 @@ pub fn is_one() -> bool {
 
 #[tokio::main(worker_threads = 2)]
 pub async fn run() -> ExitCode {
+    // Installed first, because a test may stop a replica that is still starting.
+    let mut term = signal(SignalKind::terminate()).unwrap();
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(Teller)).unwrap();
     let variable = |name| std::env::var(name).unwrap();
     let settings = Settings::from_env().unwrap();
@@ -56,7 +58,6 @@ pub async fn run() -> ExitCode {
     let (rate, rates) = watch::channel(0);
     std::thread::spawn(move || listen(&rate));
     let writing = tokio::spawn(write(seats[0].clone(), rates));
-    let mut term = signal(SignalKind::terminate()).unwrap();
     term.recv().await;
     writing.abort();
     let left = futures::future::join_all(seats.iter().map(Outbox::shutdown)).await;

@@ -94,7 +94,9 @@ fn cups(stage: &Stage) -> Collection<Document> {
 async fn each_component_is_seen_as_its_replicas_see_it() {
     let beside = Beside::start().await;
     let stage = &beside.stage;
-    // Nobody sends what is not due.
+    // Bind first: the delivery that `owing` has outstanding is due at once, unlike the other rows.
+    let exchange = format!("{}.pots.boiled", stage.namespace);
+    let boiled = Checker::bind(&stage.amqp, &exchange).await;
     let owing = owing(row("owing", -3600), ["amqp/boiled"]);
     stage.insert([row("soon", -3600), owing]).await;
     cups(stage).insert_one(row("cup", -3600)).await.unwrap();
@@ -112,8 +114,6 @@ async fn each_component_is_seen_as_its_replicas_see_it() {
 
     let exchange = format!("{}.cups.created", stage.namespace);
     let created = Checker::bind(&stage.amqp, &exchange).await;
-    let exchange = format!("{}.pots.boiled", stage.namespace);
-    let boiled = Checker::bind(&stage.amqp, &exchange).await;
     // Replicas do it, and so by all labels that any of them has.
     let ran = stage.run(&["publish", "cup", "soon"]).await.ends_with(0);
     ran.line("sent 2 rows as 3 messages, 0 failed, 2 marked");

@@ -15,16 +15,16 @@ async fn rows_are_listed_oldest_first_over_all_components() {
     let stage = Stage::new().await;
     stage
         .insert([
-            row("b", 20),
-            row("d", 5),
-            row("soon", -60),
-            published(row("done", 90)),
+            row("b", 1200),
+            row("d", 300),
+            row("soon", -3600),
+            published(row("done", 5400)),
         ])
         .await;
     let cups = stage
         .database
         .collection(&format!("{}_cups_outbox", stage.namespace));
-    cups.insert_many([row("a", 30), with(row("c", 10), "lane", 100)])
+    cups.insert_many([row("a", 1800), with(row("c", 600), "lane", 100)])
         .await
         .unwrap();
 
@@ -36,7 +36,7 @@ async fn rows_are_listed_oldest_first_over_all_components() {
     };
     assert_eq!(ids(&[]).await, "a b c d soon");
     assert_eq!(ids(&["--limit", "2"]).await, "a b");
-    assert_eq!(ids(&["--older-than", "7s"]).await, "a b c");
+    assert_eq!(ids(&["--older-than", "7m"]).await, "a b c");
     assert_eq!(ids(&["--lane", "100"]).await, "c");
     assert_eq!(ids(&["--component", &stage.component()]).await, "b d soon");
     assert_eq!(ids(&["--published"]).await, "done");

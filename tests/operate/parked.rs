@@ -75,12 +75,12 @@ async fn what_fails_for_good_is_parked_and_returned_to_its_own_queue() {
     });
     orders.await.unwrap();
     let list = ["parked", "list", &name, "--json"];
-    eventually(PATIENCE, "one is parked", async || {
+    let listed = eventually(PATIENCE, "one is parked", async || {
         let ran = stage.run(&list).await;
-        ran.code == Some(0) && ran.json().len() == 1
+        (ran.code == Some(0) && ran.json().len() == 1).then_some(ran)
     })
     .await;
-    let parked = stage.run(&list).await.ends_with(0).json().remove(0);
+    let parked = listed.ends_with(0).json().remove(0);
     assert_eq!(
         (&parked["body"], &parked["attempts"]),
         (&2.into(), &3.into()),
@@ -100,6 +100,7 @@ async fn what_fails_for_good_is_parked_and_returned_to_its_own_queue() {
     })
     .await;
     assert!(stage.run(&list).await.ends_with(0).json().is_empty());
+    others.wait_for(3, PATIENCE).await;
     assert_eq!(others.count(), 3, "the others have each once");
     let stranger = stage.run(&["parked", "list", "nobody"]).await.ends_with(1);
     assert!(stranger.err.contains("nobody.parked"), "{stranger:?}");

@@ -49,7 +49,7 @@ async fn arrived(consumer: &Checker, expected: &BTreeSet<String>) {
 
 /// Rows that were there before are the pump's, the later ones the tail's: its cycles are far apart.
 async fn sends(config: Option<&str>, is_bare_sent: bool) {
-    let mut town = Town::shared().await;
+    let mut town = Town::shared().await.unhurried();
     town.interval = Duration::from_secs(60);
     let consumer = town.consumer().await;
     let (swept, first) = rows();

@@ -131,6 +131,7 @@ async fn a_full_queue_floods_no_other_of_its_exchange() {
     healthy.wait_for(before + 5, PATIENCE / 2).await;
     admin.delete_queue(&full).await;
     town.settled().await;
+    healthy.wait_for(rows + 10, PATIENCE).await;
     assert_eq!(healthy.distinct(), rows + 10);
     assert!(sidecar.stop().await.success());
 }
@@ -168,6 +169,7 @@ async fn an_exchange_without_a_queue_is_said_once() {
     town.write(100).await;
     town.settled().await;
     let said = format!("exchange {exchange} has no queue, messages are dropped");
+    sidecar.says(&said).await;
     assert_eq!(sidecar.said(&said).len(), 1);
     let gauge = format!("toa_outbox_exchange_without_queue{{exchange=\"{exchange}\"}}");
     shows(&sidecar, "/metrics", &format!("{gauge} 1")).await;
@@ -220,6 +222,7 @@ async fn an_exchange_that_keeps_its_messages_back_is_named_and_delays_no_other()
     let gauge = format!("toa_outbox_exchange_resting{{exchange=\"{wrong}\"}}");
     shows(&sidecar, "/metrics", &format!("{gauge} 1")).await;
     shows(&sidecar, "/readyz", &format!("{wrong} for ")).await;
+    sidecar.says("does not take its messages").await;
     let said = sidecar.said("does not take its messages");
     assert!(
         said.len() == 1 && said[0].contains("durable fanout"),

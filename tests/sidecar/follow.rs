@@ -13,7 +13,7 @@ use crate::{
 
 #[tokio::test]
 async fn what_a_foreign_service_commits_is_published_at_once_and_marked() {
-    let mut town = Town::shared().await;
+    let mut town = Town::shared().await.unhurried();
     // So long that the pump has no part in it.
     town.interval = Duration::from_secs(60);
     town.write(1).await;
@@ -59,6 +59,7 @@ async fn collections_are_followed_as_they_appear() {
     sidecar.says("no outbox collection yet").await;
     town.change().await;
     town.settled().await;
+    consumer.wait_for(1, PATIENCE).await;
     assert_eq!(consumer.count(), 1);
     assert!(sidecar.stop().await.success());
 }

@@ -153,12 +153,14 @@ async fn what_is_written_as_soon_as_it_begins_waits_for_its_turn_too() {
     let sidecar = road.start_with_broker(&road.sink("warehouse", "order = \"ordered\""));
     sidecar.says(OWNER).await;
     road.has("warehouse", 1).await;
-    let first = road.town.write(1).await.remove(0);
+    // The hook must refuse the row before the sidecar can see it.
+    let (first, refused) = row(doc! { "material": "glass" });
     road.hook
         .answers(move |asked| match asked.text().contains(&first) {
             true => Reply::status(503),
             false => Reply::status(204),
         });
+    road.town.rows().insert_one(refused).await.unwrap();
     let order = [road.town.write(50).await, road.town.write(50).await].concat();
     consumer.wait_for(102, PATIENCE).await;
     eventually(PATIENCE, "the first was tried a few times", async || {
@@ -553,17 +555,21 @@ async fn what_holds_up_an_ordered_sink_is_named_once() {
     sidecar.says(&id).await;
     let since = async || {
         let listed = road.asked(&["sinks", "list", "--json"]).await;
-        let trouble = listed[0]["troubles"][0].clone();
-        assert!(trouble["reason"].to_string().contains(&id), "{listed:?}");
-        trouble["since"].as_str().expect("a time").to_owned()
+        let trouble = &listed[0]["troubles"][0];
+        let is_named = trouble["reason"].to_string().contains(&id);
+        is_named.then(|| trouble["since"].as_str().expect("a time").to_owned())
     };
-    let held_up = since().await;
+    // The sidecar logs the row first and saves the failure to the registry afterwards.
+    let held_up = eventually(PATIENCE, "`sinks list` names the row", async || {
+        since().await
+    })
+    .await;
     let before = sidecar.said("").len();
     // Time is the subject: whoever begins anew each second says so each second.
     tokio::time::sleep(Duration::from_secs(6)).await;
     let more = sidecar.said("").split_off(before);
     assert!(more.len() <= 2, "{more:#?}");
-    assert_eq!(since().await, held_up);
+    assert_eq!(since().await, Some(held_up));
     let mended = doc! { "$set": { "event.state.temperature": 20 } };
     let of = doc! { "_id": cold.get("_id") };
     road.town.rows().update_one(of, mended).await.unwrap();

@@ -87,6 +87,7 @@ async fn an_empty_one_is_left_alone_until_its_first_row() {
     assert_eq!(indexes(&town.rows()).await.len(), 1, "that of _id alone");
     town.change().await;
     town.settled().await;
+    consumer.wait_for(1, PATIENCE).await;
     assert_eq!(consumer.count(), 1);
     assert!(state::is_indexed(&town.rows()).await);
     assert!(sidecar.stop().await.success());

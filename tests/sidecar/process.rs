@@ -4,6 +4,7 @@ use std::{
     io::{BufRead, BufReader},
     process::{Child, Command, ExitStatus, Stdio},
     sync::{Arc, Mutex},
+    thread::JoinHandle,
     time::Duration,
 };
 
@@ -22,6 +23,8 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 pub struct Sidecar {
     child: Child,
     said: Arc<Mutex<Vec<String>>>,
+    /// Copies stderr into `said` until the pipe closes.
+    reader: JoinHandle<()>,
     config: Option<NamedTempFile>,
 }
 
@@ -41,7 +44,7 @@ impl Sidecar {
         let mut child = command.spawn().unwrap();
         let said = Arc::new(Mutex::new(Vec::new()));
         let (heard, lines) = (said.clone(), BufReader::new(child.stderr.take().unwrap()));
-        std::thread::spawn(move || {
+        let reader = std::thread::spawn(move || {
             for line in lines.lines().map_while(Result::ok) {
                 heard.lock().unwrap().push(line);
             }
@@ -49,6 +52,7 @@ impl Sidecar {
         Self {
             child,
             said,
+            reader,
             config: None,
         }
     }
@@ -68,7 +72,8 @@ impl Sidecar {
         let said = self.says("shows /livez").await;
         let (_, address) = said.split_once("address=").unwrap();
         let mut stream = TcpStream::connect(address.trim()).await.unwrap();
-        let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        let request =
+            format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.unwrap();
@@ -110,9 +115,11 @@ impl Sidecar {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
+    /// Waits until the process has exited and its whole log has been read.
     pub async fn exits(&mut self) -> ExitStatus {
         eventually(PATIENCE, "the sidecar exits", async || {
-            self.child.try_wait().unwrap()
+            let status = self.child.try_wait().unwrap();
+            status.filter(|_| self.reader.is_finished())
         })
         .await
     }

@@ -100,6 +100,7 @@ async fn a_user_with_just_the_role_runs_it() {
     town.settled().await;
     town.change().await;
     town.settled().await;
+    consumer.wait_for(2, PATIENCE).await;
     assert_eq!(consumer.count(), 2);
     let warned = sidecar.said(" WARN ");
     assert!(warned.is_empty(), "{warned:?}");

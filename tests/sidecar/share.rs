@@ -137,6 +137,8 @@ async fn rows_written_while_the_tail_opens_arrive_once_and_soon() {
             "round {round}: {:?}",
             begun.elapsed()
         );
+        // The startup log line shows that the SIGTERM handler is installed.
+        joining.says("toa-outbox").await;
         assert!(joining.stop().await.success());
     }
     town.settled().await;

@@ -1,9 +1,11 @@
 //! A database of a test's own with a service that writes its rows by itself, and a consumer.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bson::{Document, doc};
-use mongodb::{Client, Collection, Database, options::WriteConcern};
+use mongodb::{
+    Client, Collection, Database, error::TRANSIENT_TRANSACTION_ERROR, options::WriteConcern,
+};
 
 use crate::{
     process::{PATIENCE, Sidecar},
@@ -160,25 +162,34 @@ impl Town {
         .await;
     }
 
-    /// Entity and row in one transaction; the row's id.
+    /// Inserts an entity and its row in one transaction, and returns the row's id.
+    ///
+    /// Retries transient errors: a starting sidecar locks the outbox to build its indexes.
     pub async fn change(&self) -> String {
         let (id, row) = row(doc! { "material": "clay" });
+        let deadline = Instant::now() + PATIENCE;
+        while let Err(error) = self.commit(row.clone()).await {
+            let is_transient = error.contains_label(TRANSIENT_TRANSACTION_ERROR);
+            assert!(is_transient && Instant::now() < deadline, "{error}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        id
+    }
+
+    async fn commit(&self, row: Document) -> mongodb::error::Result<()> {
         let entities: Collection<Document> = self.database.collection(&self.pots);
-        let mut session = self.database.client().start_session().await.unwrap();
+        let mut session = self.database.client().start_session().await?;
         session
             .start_transaction()
             .write_concern(WriteConcern::majority())
-            .await
-            .unwrap();
+            .await?;
         entities
             .insert_one(doc! { "material": "clay" })
             .session(&mut session)
-            .await
-            .unwrap();
+            .await?;
         let rows: Collection<Document> = self.database.collection(self.rows().name());
-        rows.insert_one(row).session(&mut session).await.unwrap();
-        session.commit_transaction().await.unwrap();
-        id
+        rows.insert_one(row).session(&mut session).await?;
+        session.commit_transaction().await
     }
 
     pub async fn unpublished(&self) -> u64 {

@@ -3,7 +3,7 @@
 use bson::doc;
 use toa_outbox::{Label, SinkOptions};
 
-use super::{Log, SINK, cursor, open, rig, write};
+use super::{Log, SINK, cursor, open, rig, wait_for_stream, write};
 use crate::{
     rig::{PATIENCE, Rig, soak},
     support::{ReplicaSet, eventually, state},
@@ -14,6 +14,7 @@ async fn lost(token: impl Fn(&str) -> String) {
     let rig = rig().await;
     let log = Log::default();
     let pots = open(&rig, &log, SinkOptions::ordered()).await;
+    wait_for_stream(&rig).await;
     write(&pots, 10).await;
     log.has(10).await;
     rig.settled().await;
@@ -73,6 +74,7 @@ async fn a_stream_that_breaks_and_cannot_be_opened_for_a_while_goes_on_where_it_
     rig.component = rig.bare().labels([Label::sync()]);
     let log = Log::default();
     let pots = open(&rig, &log, SinkOptions::ordered()).await;
+    wait_for_stream(&rig).await;
     write(&pots, 10).await;
     log.has(10).await;
     rig.settled().await;

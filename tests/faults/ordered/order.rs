@@ -11,7 +11,7 @@ use futures::future::join_all;
 use toa_outbox::{Component, Outbox, SinkOptions};
 use tokio::{runtime::Runtime, sync::watch};
 
-use super::{Log, SINK, cursor, open, patience, rig, write};
+use super::{Log, SINK, cursor, open, patience, rig, wait_for_stream, write};
 use crate::{
     rig::{PATIENCE, Rig, soak},
     support::{Commits, eventually, id, jumps, row, state},
@@ -22,6 +22,7 @@ async fn rows_come_in_the_order_of_their_commits_and_not_in_that_of_their_ids() 
     let rig = rig().await;
     let log = Log::default();
     let pots = open(&rig, &log, SinkOptions::ordered()).await;
+    wait_for_stream(&rig).await;
     write(&pots, 1).await;
     log.has(1).await;
     // Its id is older than those that follow, and it commits after them.
@@ -224,6 +225,7 @@ async fn a_late_save_of_an_earlier_owner_changes_nothing() {
     let rig = rig().await;
     let log = Log::default();
     let pots = open(&rig, &log, SinkOptions::ordered()).await;
+    wait_for_stream(&rig).await;
     write(&pots, 10).await;
     log.has(10).await;
     let last = log.rows().pop();

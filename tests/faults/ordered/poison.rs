@@ -9,7 +9,7 @@ use std::{
 use bson::doc;
 use toa_outbox::{BoxError, Label, Message, Outbox, Policy, Sink, SinkOptions, Verdict};
 
-use super::{Log, SINK, cursor, dead, dead_row, open, patience, rig, write};
+use super::{Log, SINK, cursor, dead, dead_row, open, patience, rig, wait_for_stream, write};
 use crate::{
     rig::{PATIENCE, Rig, soak},
     support::{Commits, eventually, state},
@@ -22,6 +22,7 @@ async fn poison(bad: impl Fn(&Log) -> &Mutex<BTreeSet<String>>) -> (Rig, Log, Ou
     let log = Log::default();
     // In the stream.
     let pots = open(&rig, &log, SinkOptions::ordered()).await;
+    wait_for_stream(&rig).await;
     let commits = Commits::of(&rig.rows()).await;
     let poisoned = uuid::Uuid::now_v7();
     bad(&log).lock().unwrap().insert(poisoned.to_string());
@@ -118,7 +119,11 @@ async fn how_often_a_row_has_failed_is_known_to_whoever_is_the_owner() {
     let attempts: Vec<u32> = log.0.lone.lock().unwrap().iter().map(|one| one.1).collect();
     let each = (1..=dead[0].attempts).map(|times| times as u32);
     assert_eq!(attempts, each.collect::<Vec<_>>(), "none anew");
-    assert_eq!(cursor(&rig).await.unwrap().failures, 0, "it is forgotten");
+    // The cursor is saved after the rows are marked.
+    eventually(PATIENCE, "the failure count is cleared", async || {
+        cursor(&rig).await.unwrap().failures == 0
+    })
+    .await;
     pots.shutdown().await;
 }
 
