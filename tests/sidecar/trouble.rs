@@ -10,6 +10,8 @@ use crate::{
     town::{Town, row},
 };
 
+const STREAM_ENDED: &str = "the change stream ended";
+
 /// CASE 6.
 #[tokio::test]
 async fn a_standalone_server_is_refused_in_one_line() {
@@ -40,15 +42,15 @@ async fn a_lost_history_is_a_new_stream() {
         town.write(2).await;
     }
     eventually(PATIENCE, "the stream was lost", async || {
-        !sidecar.said("286").is_empty() || !sidecar.said("the tail ended").is_empty()
+        !sidecar.said(STREAM_ENDED).is_empty()
     })
     .await;
     eventually(PATIENCE, "all arrive", async || consumer.distinct() == 101).await;
     town.settled().await;
     assert!(
-        sidecar.said("the tail ended").len() <= 2,
+        sidecar.said(STREAM_ENDED).len() <= 2,
         "{:?}",
-        sidecar.said("the tail ended")
+        sidecar.said(STREAM_ENDED)
     );
     assert!(sidecar.stop().await.success());
     assert_eq!(consumer.count(), 101, "none twice");
@@ -97,7 +99,7 @@ async fn an_event_too_large_for_the_stream_goes_by_the_pump() {
     })
     .await;
     assert_eq!(consumer.count(), 103, "none twice");
-    assert!(sidecar.said("the tail ended").len() <= 2);
+    assert!(sidecar.said(STREAM_ENDED).len() <= 2);
     assert!(sidecar.stop().await.success());
 }
 
