@@ -140,6 +140,8 @@ impl Relay {
             loops: mut sending,
             stop,
         } = workers;
+        // Delivery can start before the registrar's first read completes.
+        registrar::apply_pauses(&all, &registry.known());
         let dispatchers = Dispatchers {
             workers: all.into(),
             ..Dispatchers::default()

@@ -238,9 +238,7 @@ impl Registrar {
                 }
             }
         }
-        for sink in own(&self.dispatchers.workers) {
-            sink.paused(known.paused.contains_key(sink.name()));
-        }
+        apply_pauses(&self.dispatchers.workers, &known);
         let until = Instant::now() + STRETCH;
         for sink in &known.sinks {
             let dispatchers = self.dispatchers.all();
@@ -489,6 +487,13 @@ pub(crate) fn given_up(sink: &Sink) -> Option<Duration> {
 
 fn own(workers: &[Arc<Worker>]) -> impl Iterator<Item = &Batched> {
     workers.iter().filter_map(|worker| worker.own.as_ref())
+}
+
+/// Pauses or resumes each sink to match the registry snapshot.
+pub(super) fn apply_pauses(workers: &[Arc<Worker>], known: &Known) {
+    for sink in own(workers) {
+        sink.paused(known.paused.contains_key(sink.name()));
+    }
 }
 
 /// Waits until the destination of one of them asks for a pause.

@@ -74,6 +74,16 @@ impl Sink for BackSoon {
     }
 }
 
+/// Accepts and counts every message.
+struct Counter(Arc<AtomicUsize>);
+
+impl Sink for Counter {
+    async fn deliver(&self, batch: &[Message]) -> Result<Vec<Verdict>, BoxError> {
+        self.0.fetch_add(batch.len(), Relaxed);
+        Ok(vec![Verdict::Accepted; batch.len()])
+    }
+}
+
 /// Takes messages one by one, and never answers for those of the label `sync`.
 struct HalfHung;
 
@@ -322,5 +332,37 @@ async fn a_handler_that_hangs_holds_up_no_other_of_its_name() {
         })
         .await;
     }
+    pots.shutdown().await;
+}
+
+#[tokio::test]
+async fn paused_sink_receives_nothing_during_startup() {
+    let set = ReplicaSet::start(1).await;
+    let mut rig = Rig::new(&set.uri(), "").await;
+    rig.settings.amqp.clear();
+    rig.seed(5, |_, _| {}).await;
+    state::pause(&rig.database, "hook").await;
+    // Slow registry reads let the first poll finish before the first refresh.
+    let registry = format!("{}.outbox_sinks", rig.namespace());
+    let data = doc! {
+        "failCommands": ["find"], "namespace": registry,
+        "blockConnection": true, "blockTimeMS": 500,
+    };
+    set.fail_command(doc! { "mode": "alwaysOn", "data": data })
+        .await;
+
+    let delivered = Arc::<AtomicUsize>::default();
+    let pots = Outbox::builder(&rig.database, rig.component.clone(), rig.settings.clone())
+        .sink("hook", ["*"], Counter(delivered.clone()))
+        .open()
+        .await
+        .unwrap();
+    pots.pass().await.unwrap();
+    assert_eq!(delivered.load(Relaxed), 0);
+
+    set.fail_off().await;
+    state::resume(&rig.database, "hook").await;
+    rig.settled().await;
+    assert_eq!(delivered.load(Relaxed), 5);
     pots.shutdown().await;
 }
