@@ -117,6 +117,20 @@ impl RegistryCache {
         self.look().await
     }
 
+    /// Ensures that the snapshot has every route registered for `collection` before this call.
+    ///
+    /// Call it between reading rows and updating them. An older snapshot may lack a sink that was
+    /// registered before the rows were committed, and the update would complete them without it.
+    pub(super) async fn sync_routes(&self, collection: &str) -> Result<()> {
+        let routes = self.registry.routes(collection).await?;
+        let known = self.known();
+        let is_new = |route| known.served(collection, route).is_none();
+        if routes.iter().any(is_new) {
+            self.read().await?;
+        }
+        Ok(())
+    }
+
     #[cfg(test)]
     pub(super) fn act_once_on(&self, old: Arc<Known>) {
         *self.old.lock().expect("no panic") = Some(old);
@@ -343,7 +357,7 @@ impl Registrar {
             || known.served(collection, route).is_some_and(Served::is_over);
         let registered = known.registrations(collection, &dispatcher.routes);
         let (store, routes) = (&dispatcher.store, &dispatcher.routes);
-        Ok(is_unserved && abandon(store, routes, route, &registered).await?)
+        Ok(is_unserved && abandon(store, routes, route, &registered, &self.cache.registry).await?)
     }
 
     /// Forgets dead letters that their sink's policy keeps no longer.

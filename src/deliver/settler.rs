@@ -10,6 +10,9 @@
 //! where that much time may have passed by the clock of this process, it reads the registry again and settles the rows once
 //! more. That is safe to repeat.
 //!
+//! Before each batch it also checks for newly registered routes, so a sink receives every row that
+//! was committed after its registration.
+//!
 //! Whatever the server says that may pass is repeated for as long as it takes: until then the rows are remembered as
 //! [unwritten](super::in_flight), and beyond a bound nothing more is taken.
 
@@ -376,6 +379,11 @@ impl Settler {
                 None => groups.push((outcome, vec![row.clone()])),
             }
         }
+        let mut backoff = waits();
+        while let Err(error) = self.registry.sync_routes(self.store.collection()).await {
+            tracing::warn!(%error, rows = ready.len(), "cannot record deliveries, retrying");
+            tokio::time::sleep(backoff.next().unwrap_or_default()).await;
+        }
         let mut refused = HashSet::new();
         for (outcome, ids) in groups {
             refused.extend(self.settle(&ids, outcome).await);
@@ -568,6 +576,7 @@ pub(crate) async fn abandon(
     routes: &Routes,
     route: &RouteId,
     known: &Registrations,
+    registry: &Registry,
 ) -> Result<bool> {
     let mut registered = known.routes.iter();
     let is_registered = registered.any(|registered| registered.route == *route);
@@ -589,6 +598,12 @@ pub(crate) async fn abandon(
             }
     };
     let (owing, mut are_more) = store.owing_at_all(route, is_registered, is_unmet).await?;
+    // A route registered since `known` was read may need these rows, so start over.
+    let current = registry.routes(store.collection()).await?;
+    let is_known = |route: &RouteId| known.routes.iter().any(|known| known.route == *route);
+    if !current.iter().all(is_known) {
+        return Ok(true);
+    }
     // While the route is registered, rows that were just written owe it too, so a busy collection always has some. Those that others settle
     // meanwhile name the route, and are found once it is leaving.
     are_more |= !is_registered && !owing.is_empty();
@@ -620,6 +635,7 @@ pub(crate) async fn hasten(
     routes: &[RouteId],
     registry: &RegistryCache,
 ) -> Result<()> {
+    registry.sync_routes(store.collection()).await?;
     let read = registry.fresh().await?;
     let known = read.registrations(store.collection(), &Routes::default());
     let hastened = state::hastened(rows, routes, &known);

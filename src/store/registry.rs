@@ -369,6 +369,20 @@ impl Registry {
         Ok(known)
     }
 
+    /// Returns the routes that are registered for one outbox. Much cheaper than
+    /// [`look`](Self::look) in a database with many outboxes.
+    pub(crate) async fn routes(&self, collection: &str) -> Result<Vec<RouteId>> {
+        let found = self
+            .sinks
+            .find(doc! { "_id.collection": collection })
+            .projection(doc! { "kind": 1, "routes": 1, "now": "$$NOW" })
+            .read_concern(ReadConcern::majority());
+        let documents = all(&self.sinks, "reading the routes of an outbox", found).await?;
+        let sinks = documents.iter().filter_map(registered);
+        let routes = sinks.flat_map(|sink| sink.routes);
+        Ok(routes.map(|served| served.route).collect())
+    }
+
     fn hidden(&self) -> Error {
         let database = self.sinks.namespace().db;
         let lack = Lack {

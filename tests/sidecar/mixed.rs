@@ -1,5 +1,7 @@
 //! Discovery, and sidecars that know one outbox under different component names.
 
+use std::time::Duration;
+
 use bson::doc;
 
 use crate::{
@@ -140,4 +142,24 @@ async fn discovering_sidecar_keeps_deliveries_of_shared_sink() {
     let _declared = start_declared(&town, &sink).await;
     town.settled().await;
     assert_eq!(count_delivered(&hook, &ids), 5);
+}
+
+#[tokio::test]
+async fn running_sidecar_keeps_deliveries_of_new_sink() {
+    let (mut town, hook) = (Town::shared().await.unhurried(), Hook::start().await);
+    // The default, with which the registry is refreshed only every four seconds.
+    town.interval = Duration::from_secs(5);
+    town.emit("paid", 1).await;
+    let _running = town.sidecar_with_config(LOG_SINK);
+    town.settled().await;
+
+    // Register the sink directly, so that the rows are written before the next refresh.
+    state::register(&town.rows(), "hook/*:placed", false).await;
+    let ids = town.emit("placed", 50).await;
+    wait_for_log_sink(&town).await;
+    assert_eq!(town.unpublished().await, 50);
+
+    let _declared = start_declared(&town, &webhook(&hook, "shop.orders.placed")).await;
+    town.settled().await;
+    assert_eq!(count_delivered(&hook, &ids), 50);
 }

@@ -130,7 +130,8 @@ async fn a_route_that_nobody_serves_ends_while_rows_are_written() {
     // So that the server does not refuse the update where this test is slow.
     known.read += 60_000;
     let route = &settler.routes.all[0].id;
-    let are_more = abandon(&settler.store, &settler.routes, route, &known).await;
+    let registry = Registry::new(&rows.client().database(&rows.namespace().db));
+    let are_more = abandon(&settler.store, &settler.routes, route, &known, &registry).await;
     assert!(!are_more.unwrap());
     let dead = doc! { "dead.sink": &*route.sink, "dead.label": &*route.label };
     assert_eq!(rows.count_documents(dead).await.unwrap(), 1);
