@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::{
     process::PATIENCE,
-    support::{Admin, eventually},
+    support::{Admin, eventually, state},
     town::{Town, row},
 };
 
@@ -146,4 +146,29 @@ async fn reserved_headers_do_not_block_stream_queues() {
     let _sidecar = town.sidecar();
     town.settled().await;
     consumer.wait_for(5, PATIENCE).await;
+}
+
+#[tokio::test]
+async fn invalid_stream_filter_values_are_reported_and_block_nothing() {
+    let town = Town::shared().await;
+    let admin = Admin::of(&town.amqp).await;
+    admin.stream(&town.exchange("created")).await;
+    let consumer = town.consumer().await;
+    for value in ["a\0".into(), "a".repeat(4097), "a".repeat(4096)] {
+        let (_, mut row) = row(doc! {});
+        row.insert("headers", doc! { "x-stream-filter-value": value });
+        town.rows().insert_one(row).await.unwrap();
+    }
+    town.write(10).await;
+    let _sidecar = town.sidecar();
+    consumer.wait_for(11, PATIENCE).await;
+    eventually(PATIENCE, "both rows name the header", async || {
+        let failed = state::failed(&town.rows()).await;
+        let errors = failed.iter().map(|delivery| &delivery.error);
+        errors
+            .filter(|error| error.contains("x-stream-filter-value"))
+            .count()
+            == 2
+    })
+    .await;
 }

@@ -36,8 +36,10 @@ const ROUTING: [&str; 2] = ["CC", "BCC"];
 /// and closes the connection if that fails.
 const AMQP_1_0_PREFIX: &str = "x-amqp-1.0-";
 
-/// RabbitMQ closes the connection if a stream receives anything but a string in this header.
+/// RabbitMQ closes the connection if a stream receives anything but a string in this header. It
+/// treats a string as binary if it contains NUL or is longer than [`MAX_STREAM_FILTER_BYTES`].
 const STREAM_FILTER: &str = "x-stream-filter-value";
+const MAX_STREAM_FILTER_BYTES: usize = 4096;
 
 /// The longest time after which RabbitMQ lets a message expire, in milliseconds.
 const LONGEST_EXPIRATION: u128 = u32::MAX as u128;
@@ -119,7 +121,13 @@ fn header(name: &str, value: &Bson) -> Result<Option<(AMQPValue, usize)>, String
     let as_text = || {
         let text = text(value).map_err(|error| format!("a header: {error}"))?;
         let length = text.len();
-        Ok::<_, String>((AMQPValue::LongString(text.into()), length))
+        if name == STREAM_FILTER && (length > MAX_STREAM_FILTER_BYTES || text.contains('\0')) {
+            return Err(format!(
+                "header `{STREAM_FILTER}` must be at most {MAX_STREAM_FILTER_BYTES} bytes and \
+                 contain no NUL; correct the row or delete it"
+            ));
+        }
+        Ok((AMQPValue::LongString(text.into()), length))
     };
     Ok(Some(match value {
         Bson::Null | Bson::Undefined => return Ok(None),
