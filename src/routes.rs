@@ -222,7 +222,8 @@ impl Routes {
             count => Err(Error::Component {
                 component,
                 problem: format!(
-                    "{count} labels to sinks, each counted once a sink; at most {}",
+                    "{count} labels to sinks, each counted once a sink; at most {}. A pattern that \
+                     starts with `*` can count more than once: spell out the component",
                     RouteSet::MOST
                 ),
             }),
