@@ -8,10 +8,11 @@ mod fitness;
 use std::{
     collections::{HashMap, HashSet},
     mem::{Discriminant, discriminant},
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use bson::DateTime;
 use futures::{StreamExt, stream};
 use mongodb::Database;
 use tokio::{
@@ -36,8 +37,8 @@ use crate::{
     sinks::amqp::Amqp,
     slots::Membership,
     store::{
-        LeftAlone, Store, Upkeep, found,
-        registry::{Known, Registry},
+        Found, LeftAlone, Store, Upkeep, found,
+        registry::{FirstStart, Known, Registry},
         rights::{Right, Rights},
         undeclared,
     },
@@ -65,10 +66,8 @@ pub(crate) struct Sidecar {
     streams: Database,
     configuration: Arc<Configuration>,
     registry: Registry,
-    /// Since when it has its sinks, by the server's clock, in milliseconds since the epoch.
-    began: i64,
-    /// The outboxes that had rows at startup. Unset if components are declared.
-    old: OnceLock<HashSet<String>>,
+    /// The first start of each `start = "now"` sink, by name. Empty if components are declared.
+    first_starts: HashMap<String, FirstStart>,
     relay: Relay,
     /// Told when a row comes of a collection that is not known.
     unknown: Arc<Notify>,
@@ -106,10 +105,10 @@ impl Sidecar {
         let membership = Membership::of_database(settings, &connections.groups);
         let registry = Registry::new(database);
         let cache = RegistryCache::open(registry.clone()).await?;
-        let sidecar = Self {
-            // `cache.now()` runs ahead by the latency of the read, which would skip new rows.
-            began: cache.known().read,
-            old: OnceLock::new(),
+        // `cache.now()` runs ahead by the latency of the read, which would skip new rows.
+        let started_at = DateTime::from_millis(cache.known().read);
+        let mut sidecar = Self {
+            first_starts: HashMap::new(),
             database: database.clone(),
             streams: connections.streams.clone(),
             relay: Relay::start(settings, membership, workers, cache),
@@ -122,7 +121,7 @@ impl Sidecar {
         };
         sidecar.relay.register();
         match all {
-            true => sidecar.begin().await?,
+            true => sidecar.begin(started_at).await?,
             false => sidecar.follow().await?,
         }
         match sidecar.configuration.settings.defer {
@@ -150,8 +149,9 @@ impl Sidecar {
                 let rest = self.configuration.settings.interval.saturating_sub(PACE);
                 let _ = timeout(rest, self.unknown.notified()).await;
             }
-            let problems = match self.found().await {
-                Ok(found) => self.take_up(found).await,
+            let is_taken_up = |name: &str| locked(&self.taken_up).contains(name);
+            let problems = match found(&self.database, is_taken_up).await {
+                Ok(found) => self.take_up(self.filter_followable(found)).await,
                 Err(error) => vec![error.to_string()],
             };
             for problem in problems {
@@ -191,15 +191,9 @@ impl Sidecar {
         self.relay.shutdown().await
     }
 
-    /// The outbox collections that are new. Those that are left alone it names once, and looks at them again the next time.
-    async fn found(&self) -> Result<Vec<Component>> {
-        let is_taken_up = |name: &str| locked(&self.taken_up).contains(name);
+    /// Returns the discovered outboxes that this sidecar may follow. Logs each of the others once.
+    fn filter_followable(&self, all: Vec<Found>) -> Vec<Component> {
         let mut new = Vec::new();
-        let all = found(&self.database, is_taken_up).await?;
-        // An empty outbox has no backlog for `start = "now"` to skip, so it counts as new.
-        let non_empty = all.iter().filter(|found| !found.is_empty);
-        let names = non_empty.map(|found| found.component.rows());
-        self.old.get_or_init(|| names.collect());
         for found in all {
             let Some(alone) = found.left_alone_by_sidecar else {
                 new.push(found.component);
@@ -215,13 +209,24 @@ impl Sidecar {
                 _ => tracing::info!("{text}"),
             }
         }
-        Ok(new)
+        new
     }
 
     /// Follows all there is at the start, even if that is nothing.
-    async fn begin(&self) -> Result<()> {
-        let found = self.found().await?;
+    async fn begin(&mut self, started_at: DateTime) -> Result<()> {
+        let all = found(&self.database, |_| false).await?;
+        let non_empty = all.iter().filter(|found| !found.is_empty);
+        let non_empty: Vec<String> = non_empty.map(|found| found.component.rows()).collect();
+        let found = self.filter_followable(all);
         self.fits(&found).await?;
+        let sinks = self.configuration.sinks.iter();
+        for sink in sinks.filter(|sink| sink.options.is_from_now) {
+            let start = self
+                .registry
+                .record_first_start(&sink.name, started_at, &non_empty)
+                .await?;
+            self.first_starts.insert(sink.name.clone(), start);
+        }
         if found.is_empty() {
             tracing::info!("there is no outbox collection yet; they are followed as they appear");
             self.relay.take_up(Vec::new()).await;
@@ -382,7 +387,7 @@ impl Sidecar {
         enrol(
             &self.registry,
             known,
-            self.began(&component.rows()),
+            &self.began(&component.rows()),
             &store,
             &mut routes,
             &self.relay.dispatchers.workers,
@@ -394,10 +399,12 @@ impl Sidecar {
         Ok(Some((store, Arc::new(routes))))
     }
 
-    /// When its sinks began, if that was before there was this collection.
-    fn began(&self, rows: &str) -> Option<i64> {
-        let is_new = self.old.get().is_some_and(|old| !old.contains(rows));
-        is_new.then_some(self.began)
+    /// Returns the first start of each sink that first ran before `outbox` had any rows.
+    fn began(&self, outbox: &str) -> HashMap<&str, DateTime> {
+        self.first_starts
+            .iter()
+            .filter_map(|(sink, start)| Some((sink.as_str(), start.before_first_row(outbox)?)))
+            .collect()
     }
 
     fn routes(&self, component: &Component) -> Result<Routes> {

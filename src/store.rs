@@ -43,7 +43,7 @@ use state::Transition;
 
 pub(crate) use codec::{Malformed, decode, encode, row_id_in as row_id, seal};
 #[cfg(feature = "sidecar")]
-pub(crate) use discover::{LeftAlone, found, is_row, others, undeclared};
+pub(crate) use discover::{Found, LeftAlone, found, is_row, others, undeclared};
 pub use ensure::init;
 #[cfg(test)]
 pub(crate) use state::FRESH;

@@ -1,6 +1,7 @@
 //! From what is declared to an outbox that runs.
 
 use std::{
+    collections::HashMap,
     collections::HashSet,
     sync::{
         Arc, Weak,
@@ -421,7 +422,7 @@ impl Builder {
         enrol(
             &registry,
             &known,
-            None,
+            &HashMap::new(),
             &store,
             &mut routes,
             &workers.all,

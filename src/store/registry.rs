@@ -5,6 +5,8 @@
 //! [another file](super::cursors).) Everybody who marks rows reads all of it, so a
 //! change takes effect when every live replica has looked again.
 
+#[cfg(feature = "sidecar")]
+mod first_start;
 mod lost;
 #[cfg(feature = "sidecar")]
 mod operate;
@@ -32,6 +34,9 @@ use crate::{
     row::Date,
     sinks::{Kind, Pause, SinkOptions},
 };
+
+#[cfg(feature = "sidecar")]
+pub(crate) use first_start::FirstStart;
 
 /// The collection, in the database of the rows.
 pub(crate) const COLLECTION: &str = "outbox_sinks";
@@ -424,6 +429,7 @@ impl Registry {
         if known.named(sink).all(|sink| is_removed(&sink)) {
             let pause = doc! { "_id": { "sink": sink } };
             self.delete(attempted, pause).await?;
+            self.delete(attempted, first_start_id(sink)).await?;
         }
         Ok(())
     }
@@ -545,6 +551,10 @@ fn without(field: &str, named: &Document) -> Document {
 
 fn id(collection: &str, sink: &str) -> Document {
     doc! { "_id": { "collection": collection, "sink": sink } }
+}
+
+fn first_start_id(sink: &str) -> Document {
+    doc! { "_id": { "firstStart": sink } }
 }
 
 /// None if the document says something else, such as that a sink is paused.

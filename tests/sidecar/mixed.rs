@@ -145,6 +145,23 @@ async fn discovering_sidecar_keeps_deliveries_of_shared_sink() {
 }
 
 #[tokio::test]
+async fn start_now_survives_restart_before_first_row() {
+    for order in ["lanes", "ordered"] {
+        let (town, hook) = (Town::shared().await, Hook::start().await);
+        town.cli(&["init", town.rows().name()], &[]).await;
+        let sink = webhook(&hook, "*") + &format!("start = 'now'\norder = '{order}'");
+        let first = town.sidecar_with_config(&sink);
+        first.says("there is no outbox collection yet").await;
+        first.stop().await;
+
+        let ids = town.emit("placed", 20).await;
+        let _second = town.sidecar_with_config(&sink);
+        town.settled().await;
+        assert_eq!(count_delivered(&hook, &ids), 20, "{order}");
+    }
+}
+
+#[tokio::test]
 async fn running_sidecar_keeps_deliveries_of_new_sink() {
     let (mut town, hook) = (Town::shared().await.unhurried(), Hook::start().await);
     // The default, with which the registry is refreshed only every four seconds.

@@ -340,7 +340,7 @@ pub async fn resume(database: &Database, sink: &str) {
 
 /// Whether anything at all is known of a sink.
 pub async fn is_known(database: &Database, sink: &str) -> bool {
-    let any = doc! { "$or": [{ "_id.sink": sink }, { "_id.cursor.sink": sink }] };
+    let any = doc! { "$or": [{ "_id.sink": sink }, { "_id.cursor.sink": sink }, { "_id.firstStart": sink }] };
     count(&sinks(database), any).await > 0
 }
 
