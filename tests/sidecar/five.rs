@@ -18,7 +18,7 @@ fn commands() -> String {
 /// With links to the project's parts and servers of its own; what `cargo install` would bring is the binary that is tested.
 fn script() -> String {
     let commands = commands();
-    let install = "cargo install --path .\n";
+    let install = "cargo install --locked --path .\n";
     assert!(commands.contains(install));
     let commands = commands.replace(install, "");
     let binary = Path::new(env!("CARGO_BIN_EXE_toa-outbox"));
