@@ -150,10 +150,16 @@ impl Sidecar {
                 let _ = timeout(rest, self.unknown.notified()).await;
             }
             let is_taken_up = |name: &str| locked(&self.taken_up).contains(name);
-            let problems = match found(&self.database, is_taken_up).await {
+            let mut problems = match found(&self.database, is_taken_up).await {
                 Ok(found) => self.take_up(self.filter_followable(found)).await,
                 Err(error) => vec![error.to_string()],
             };
+            // Restores the records if the registry was deleted. Otherwise this writes nothing.
+            for (sink, start) in &self.first_starts {
+                if let Err(error) = self.registry.record_start(sink, start).await {
+                    problems.push(error.to_string());
+                }
+            }
             for problem in problems {
                 reports.alike(&problem, |times| tracing::error!(times, "{problem}"));
             }
@@ -216,16 +222,16 @@ impl Sidecar {
     async fn begin(&mut self, started_at: DateTime) -> Result<()> {
         let all = found(&self.database, |_| false).await?;
         let non_empty = all.iter().filter(|found| !found.is_empty);
-        let non_empty: Vec<String> = non_empty.map(|found| found.component.rows()).collect();
+        let start = FirstStart {
+            at: started_at,
+            non_empty_outboxes: non_empty.map(|found| found.component.rows()).collect(),
+        };
         let found = self.filter_followable(all);
         self.fits(&found).await?;
         let sinks = self.configuration.sinks.iter();
         for sink in sinks.filter(|sink| sink.options.is_from_now) {
-            let start = self
-                .registry
-                .record_first_start(&sink.name, started_at, &non_empty)
-                .await?;
-            self.first_starts.insert(sink.name.clone(), start);
+            let first = self.registry.record_start(&sink.name, &start).await?;
+            self.first_starts.insert(sink.name.clone(), first);
         }
         if found.is_empty() {
             tracing::info!("there is no outbox collection yet; they are followed as they appear");

@@ -652,6 +652,9 @@ pub(crate) async fn remove(
     // A replica that has it still goes on where it was.
     if !removal.served {
         registry.forget_place(name).await?;
+        if removal.collection.is_none() && removal.label.is_none() {
+            registry.forget_start(name).await?;
+        }
     }
     Ok(removed)
 }

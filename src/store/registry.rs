@@ -377,9 +377,11 @@ impl Registry {
     /// Returns the routes that are registered for one outbox. Much cheaper than
     /// [`look`](Self::look) in a database with many outboxes.
     pub(crate) async fn routes(&self, collection: &str) -> Result<Vec<RouteId>> {
+        // A range, because a filter on `_id.collection` cannot use the `_id` index.
+        let bound = |sink: Bson| doc! { "collection": collection, "sink": sink };
         let found = self
             .sinks
-            .find(doc! { "_id.collection": collection })
+            .find(doc! { "_id": { "$gte": bound(Bson::MinKey), "$lte": bound(Bson::MaxKey) } })
             .projection(doc! { "kind": 1, "routes": 1, "now": "$$NOW" })
             .read_concern(ReadConcern::majority());
         let documents = all(&self.sinks, "reading the routes of an outbox", found).await?;
@@ -429,7 +431,6 @@ impl Registry {
         if known.named(sink).all(|sink| is_removed(&sink)) {
             let pause = doc! { "_id": { "sink": sink } };
             self.delete(attempted, pause).await?;
-            self.delete(attempted, first_start_id(sink)).await?;
         }
         Ok(())
     }
@@ -551,10 +552,6 @@ fn without(field: &str, named: &Document) -> Document {
 
 fn id(collection: &str, sink: &str) -> Document {
     doc! { "_id": { "collection": collection, "sink": sink } }
-}
-
-fn first_start_id(sink: &str) -> Document {
-    doc! { "_id": { "firstStart": sink } }
 }
 
 /// None if the document says something else, such as that a sink is paused.

@@ -145,23 +145,6 @@ async fn discovering_sidecar_keeps_deliveries_of_shared_sink() {
 }
 
 #[tokio::test]
-async fn start_now_survives_restart_before_first_row() {
-    for order in ["lanes", "ordered"] {
-        let (town, hook) = (Town::shared().await, Hook::start().await);
-        town.cli(&["init", town.rows().name()], &[]).await;
-        let sink = webhook(&hook, "*") + &format!("start = 'now'\norder = '{order}'");
-        let first = town.sidecar_with_config(&sink);
-        first.says("there is no outbox collection yet").await;
-        first.stop().await;
-
-        let ids = town.emit("placed", 20).await;
-        let _second = town.sidecar_with_config(&sink);
-        town.settled().await;
-        assert_eq!(count_delivered(&hook, &ids), 20, "{order}");
-    }
-}
-
-#[tokio::test]
 async fn running_sidecar_keeps_deliveries_of_new_sink() {
     let (mut town, hook) = (Town::shared().await.unhurried(), Hook::start().await);
     // The default, with which the registry is refreshed only every four seconds.
@@ -179,4 +162,74 @@ async fn running_sidecar_keeps_deliveries_of_new_sink() {
     let _declared = start_declared(&town, &webhook(&hook, "shop.orders.placed")).await;
     town.settled().await;
     assert_eq!(count_delivered(&hook, &ids), 50);
+}
+
+/// Starts and stops a sidecar while there is no row to find.
+async fn run_without_rows(town: &Town, sink: &str) {
+    let sidecar = town.sidecar_with_config(sink);
+    sidecar.says("there is no outbox collection yet").await;
+    sidecar.stop().await;
+}
+
+async fn assert_rows_written_while_stopped_arrive(town: &Town, hook: &Hook, sink: &str) {
+    let ids = town.emit("placed", 20).await;
+    let _sidecar = town.sidecar_with_config(sink);
+    town.settled().await;
+    assert_eq!(count_delivered(hook, &ids), 20, "{sink}");
+}
+
+#[tokio::test]
+async fn start_now_survives_restart_before_first_row() {
+    for order in ["lanes", "ordered"] {
+        let (town, hook) = (Town::shared().await, Hook::start().await);
+        town.cli(&["init", town.rows().name()], &[]).await;
+        let sink = webhook(&hook, "*") + &format!("start = 'now'\norder = '{order}'");
+        run_without_rows(&town, &sink).await;
+        assert_rows_written_while_stopped_arrive(&town, &hook, &sink).await;
+    }
+}
+
+#[tokio::test]
+async fn start_now_delivers_first_rows_of_emptied_outbox() {
+    let (town, hook) = (Town::shared().await, Hook::start().await);
+    town.emit("placed", 1).await;
+    let mistyped = town.sidecar_with_config(&(webhook(&hook, "typo.*") + "start = 'now'"));
+    mistyped.says("no label of it is consumed").await;
+    mistyped.stop().await;
+    town.rows().drop().await.unwrap();
+
+    let sink = webhook(&hook, "*") + "start = 'now'";
+    run_without_rows(&town, &sink).await;
+    assert_rows_written_while_stopped_arrive(&town, &hook, &sink).await;
+}
+
+#[tokio::test]
+async fn start_now_survives_deleted_registry() {
+    let (town, hook) = (Town::shared().await, Hook::start().await);
+    let sink = webhook(&hook, "*") + "start = 'now'";
+    let sidecar = town.sidecar_with_config(&sink);
+    sidecar.says("there is no outbox collection yet").await;
+    let registry = town.database.collection::<bson::Document>("outbox_sinks");
+    registry.drop().await.unwrap();
+    eventually(PATIENCE, "the first start is restored", async || {
+        state::is_known(&town.database, "hook").await
+    })
+    .await;
+    sidecar.stop().await;
+    assert_rows_written_while_stopped_arrive(&town, &hook, &sink).await;
+}
+
+#[tokio::test]
+async fn removing_sink_forgets_its_first_start() {
+    let (town, hook) = (Town::shared().await, Hook::start().await);
+    town.cli(&["init", town.rows().name()], &[]).await;
+    let sink = webhook(&hook, "*") + "start = 'now'";
+    run_without_rows(&town, &sink).await;
+    state::register(&town.rows(), "hook/*", false).await;
+    let output = town.cli(&["sinks", "remove", "hook", "--yes"], &[]).await;
+
+    let ids = town.emit("placed", 5).await;
+    let _sidecar = town.sidecar_with_config(&sink);
+    town.settled().await;
+    assert_eq!(count_delivered(&hook, &ids), 0, "{output}");
 }
