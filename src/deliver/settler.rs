@@ -97,11 +97,20 @@ pub(crate) struct Answered {
     is_early: bool,
     /// Who counts, and whether its sink has all of the row.
     tallies: Vec<(Tally, bool)>,
-    /// Somebody who waits until this answer is written, which then does not wait for other rows. Dropped if it will not be written.
+    /// Set by the change stream of an ordered sink, which waits for the update. The update is then
+    /// written without lingering. Dropped if nothing will be written.
     pub(super) waits: Option<oneshot::Sender<()>>,
 }
 
 impl Answered {
+    /// Returns `true` if the sender claimed these routes in [`InFlight`].
+    ///
+    /// The change stream of an ordered sink claims nothing, so its updates must not release a
+    /// claim: the pump may already be delivering the same route.
+    fn holds_claim(&self) -> bool {
+        self.waits.is_none()
+    }
+
     /// Whether the last of these routes, those to one sink, are done by it.
     fn is_last_of(&self, routes: RouteSet) -> bool {
         !self.is_early
@@ -214,7 +223,6 @@ impl Answered {
         outcome.others.extend(later.others);
         outcome.by_writer &= later.by_writer;
         self.tallies.extend(other.tallies);
-        self.waits = self.waits.take().or(other.waits);
     }
 }
 
@@ -346,6 +354,9 @@ impl Settler {
         if answered.is_early {
             return batch.reserve(answered);
         }
+        if !answered.holds_claim() {
+            return batch.ready(answered);
+        }
         let (routes, left) = (answered.attempts.routes, answered.left());
         let is_last = self.in_flight.answered(&answered.row, routes, left);
         if !left.is_empty() {
@@ -358,12 +369,11 @@ impl Settler {
             before.join(answered);
             answered = before;
         }
-        match is_last || answered.waits.is_some() {
-            true => batch.ready(answered),
-            false => {
-                let row = answered.row.clone();
-                batch.waiting.insert(row, (Instant::now(), answered));
-            }
+        if is_last {
+            batch.ready(answered);
+        } else {
+            let row = answered.row.clone();
+            batch.waiting.insert(row, (Instant::now(), answered));
         }
     }
 
@@ -400,6 +410,7 @@ impl Settler {
         let written = ready
             .iter()
             .zip(&made)
+            .filter(|(answered, _)| answered.holds_claim())
             .map(|(answered, made)| (&answered.row, answered.outcome.routes(), made));
         self.in_flight.written(written, &refused);
         if ready.iter().any(|answered| !answered.left().is_empty()) {

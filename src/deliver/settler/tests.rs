@@ -86,6 +86,55 @@ async fn what_the_last_worker_answered_is_written_after_it_has_gone() {
     assert_eq!(in_flight.counts().unwritten, 0);
 }
 
+/// A change stream makes a row due, and the pump delivers it before that update is acknowledged.
+#[tokio::test]
+async fn stream_update_does_not_release_a_delivery_of_the_pump() {
+    let (started, mut updates) = mpsc::unbounded_channel();
+    let gated = move |update: Transition| {
+        let (proceed, gate) = oneshot::channel::<()>();
+        started.send(proceed).unwrap();
+        gate.map(|_| update).boxed()
+    };
+    let (settler, in_flight) = settler(|store| store.carried_by(Arc::new(gated))).await;
+    let (answers, inbox) = mpsc::unbounded_channel();
+    let settling = tokio::spawn(settler.run(inbox, CancellationToken::new()));
+    let (row, wanted) = (RowId::new(), Attempts::first(RouteSet::of(0)));
+    let claim = || {
+        let read = in_flight.read();
+        in_flight.take(&row, &wanted, BroughtBy::Read(&read), true, |free| free)
+    };
+
+    let (ack, mut acked) = oneshot::channel();
+    let mut made_due = Answered::new(&row, wanted.clone());
+    let fate = Fate::Postponed {
+        attempt: Default::default(),
+        after: Duration::ZERO,
+        error: "missed by the stream".into(),
+    };
+    made_due.add(0, Some(fate));
+    made_due.waits = Some(ack);
+    answers.send(made_due).unwrap();
+    let first_update = updates.recv().await.unwrap();
+
+    assert_eq!(claim(), wanted.routes);
+    let mut delivered = Answered::new(&row, wanted.clone());
+    delivered.add(0, Some(Fate::Done));
+    answers.send(delivered).unwrap();
+    in_flight.until(|counts| counts.unwritten == 1).await;
+
+    // The stream's update is retried if its registry snapshot expires, so release every attempt.
+    drop(first_update);
+    loop {
+        tokio::select! {
+            biased;
+            acked = &mut acked => break acked.unwrap(),
+            update = updates.recv() => drop(update),
+        }
+    }
+    assert!(claim().is_empty(), "the pump can send the row again");
+    settling.abort();
+}
+
 /// The sink has accepted one message of the row, and goes away before it answers for the other. So only the first answer is written.
 #[test]
 fn a_pass_is_not_over_before_the_first_answer_for_a_row_is_written() {

@@ -8,7 +8,7 @@ use std::{
 
 use bson::doc;
 use futures::future::join_all;
-use toa_outbox::{Component, Outbox, SinkOptions};
+use toa_outbox::{Component, Label, Outbox, SinkOptions};
 use tokio::{runtime::Runtime, sync::watch};
 
 use super::{Log, SINK, cursor, open, patience, rig, wait_for_stream, write};
@@ -266,4 +266,36 @@ async fn beside_the_broker_each_has_its_share_whoever_is_first() {
     rig.settled().await;
     assert_eq!((checker.count(), log.rows().len()), (500, 500));
     pots.shutdown().await;
+}
+
+/// An instance that lacks a label moves the cursor past rows that still need that label. The next
+/// owner makes those rows due, and its pump polls while these updates are still running.
+#[tokio::test(flavor = "multi_thread")]
+async fn label_missed_by_the_previous_owner_is_delivered_once() {
+    // Concurrent outboxes advance the majority commit point, which exposes half-finished updates.
+    join_all((0..8).map(|_| deliver_missed_label())).await;
+}
+
+async fn deliver_missed_label() {
+    const ROWS: usize = 400;
+    let mut rig = rig().await;
+    let log = Log::default();
+    let both_labels = rig.bare().labels([Label::created(), Label::sync()]);
+    rig.component = both_labels.clone();
+    let first = open(&rig, &log, SinkOptions::ordered()).await;
+    wait_for_stream(&rig).await;
+    first.shutdown().await;
+
+    rig.component = rig.bare().labels([Label::created()]);
+    let without_sync = open(&rig, &log, SinkOptions::ordered()).await;
+    rig.seed(ROWS as i64, |_, _| {}).await;
+    log.has(ROWS).await;
+    without_sync.shutdown().await;
+    assert_eq!(log.rows().len(), ROWS);
+
+    rig.component = both_labels;
+    let last = open(&rig, &log, SinkOptions::ordered()).await;
+    rig.settled().await;
+    last.shutdown().await;
+    assert_eq!(log.rows().len(), 2 * ROWS);
 }
