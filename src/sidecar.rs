@@ -393,7 +393,7 @@ impl Sidecar {
         enrol(
             &self.registry,
             known,
-            &self.began(&component.rows()),
+            &self.first_starts_for(&component.rows()),
             &store,
             &mut routes,
             &self.relay.dispatchers.workers,
@@ -406,7 +406,7 @@ impl Sidecar {
     }
 
     /// Returns the first start of each sink that first ran before `outbox` had any rows.
-    fn began(&self, outbox: &str) -> HashMap<&str, DateTime> {
+    fn first_starts_for(&self, outbox: &str) -> HashMap<&str, DateTime> {
         self.first_starts
             .iter()
             .filter_map(|(sink, start)| Some((sink.as_str(), start.before_first_row(outbox)?)))

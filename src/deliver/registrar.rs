@@ -412,8 +412,8 @@ fn is_to_renew(dispatcher: &Dispatcher, known: &Known) -> bool {
 /// A sink that begins now begins once, for all collections: what is written to a new one later is owed to it from the first row on. So it counts
 /// what was `known` before any of the collections was registered that are taken up together.
 ///
-/// `began` has the first start, by the server's clock, of each sink that first ran before this
-/// collection had any rows. Such a sink has no backlog to skip here.
+/// `first_starts` has the start time, by the server's clock, of each sink that first ran before
+/// this collection had any rows. Such a sink has no backlog to skip here.
 ///
 /// Where a pattern of a sink was made wider, the routes that it had before are served too.
 ///
@@ -427,7 +427,7 @@ fn is_to_renew(dispatcher: &Dispatcher, known: &Known) -> bool {
 pub(crate) async fn enrol(
     registry: &Registry,
     known: &Known,
-    began: &HashMap<&str, DateTime>,
+    first_starts: &HashMap<&str, DateTime>,
     store: &Store,
     routes: &mut Routes,
     sinks: &[Arc<Worker>],
@@ -452,13 +452,14 @@ pub(crate) async fn enrol(
         let mut before = known.named(name).filter(|known| !known.is_leaving());
         // A sink that is registered for this collection had a cursor. If that is missing, somebody has deleted it, and the sink does not begin now.
         let has_begun = before.any(|known| is_new || known.collection == store.collection());
-        let is_from_now = sink.options.is_from_now && !has_begun && !began.contains_key(&**name);
+        let is_from_now =
+            sink.options.is_from_now && !has_begun && !first_starts.contains_key(&**name);
         cursors.begin(start, is_from_now).await?;
         begun.push(cursors);
     }
     for sink in sinks {
-        let began = began.get(&*sink.name).copied();
-        let since = register(registry, store.collection(), routes, sink, began, settings).await?;
+        let start = first_starts.get(&*sink.name).copied();
+        let since = register(registry, store.collection(), routes, sink, start, settings).await?;
         // An ordered one is given what is committed from now on, whenever it was made.
         if sink.options.is_from_now && sink.options.order.is_none() {
             let earlier = known.named(&sink.name).map(|known| known.since);

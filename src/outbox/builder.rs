@@ -1,8 +1,7 @@
 //! From what is declared to an outbox that runs.
 
 use std::{
-    collections::HashMap,
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},

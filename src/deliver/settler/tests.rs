@@ -88,7 +88,7 @@ async fn what_the_last_worker_answered_is_written_after_it_has_gone() {
 
 /// A change stream makes a row due, and the pump delivers it before that update is acknowledged.
 #[tokio::test]
-async fn stream_update_does_not_release_a_delivery_of_the_pump() {
+async fn stream_update_keeps_pump_claim() {
     let (started, mut updates) = mpsc::unbounded_channel();
     let gated = move |update: Transition| {
         let (proceed, gate) = oneshot::channel::<()>();
