@@ -17,12 +17,6 @@ impl Reports {
         self.first(&gist(problem), say);
     }
 
-    /// The next time that it comes up, it is new.
-    #[cfg(feature = "amqp")]
-    pub(crate) fn forget(&mut self, subject: &str) {
-        self.seen.remove(subject);
-    }
-
     /// Calls `say` if `subject` is new, or for each time it has come up ten times as often as when it
     /// was last said, with how often that was.
     pub(crate) fn first(&mut self, subject: &str, say: impl FnOnce(u64)) {
@@ -74,18 +68,6 @@ mod tests {
             reports.first("x", |times| said.push(times));
         }
         assert_eq!(said, [1, 10, 100, 1000]);
-    }
-
-    #[cfg(feature = "amqp")]
-    #[test]
-    fn what_has_ended_is_said_when_it_comes_again() {
-        let (mut reports, mut said) = (Reports::default(), 0);
-        for _ in 0..3 {
-            reports.first("x", |_| said += 1);
-            reports.first("x", |_| said += 1);
-            reports.forget("x");
-        }
-        assert_eq!(said, 3);
     }
 
     #[test]

@@ -16,10 +16,7 @@ use crate::{
     clock::Term,
     error::Result,
     row::Row,
-    sinks::{
-        AMQP, Message,
-        amqp::{NO_QUEUE, OR_HEADERS},
-    },
+    sinks::{AMQP, Message},
     slots::Census,
     store::{
         Attempt, RouteId,
@@ -307,22 +304,8 @@ fn trouble(delivery: &Delivery, made: &Made, known: &Known, collection: &str) ->
         _ => None,
     };
     let mut troubles = known.troubles(collection, &delivery.route.sink);
-    // A topic or direct exchange may have queues for some routing keys only. The trouble names those that have none.
-    let is_taken = |trouble: &str| {
-        let key = match made {
-            Made::Message(message) => message.address.as_ref().map(|address| &*address.key),
-            _ => None,
-        };
-        let key = format!("{:?}", key.unwrap_or_default());
-        // A reason that was cut off, or counts "more" keys, may mean this one too.
-        let names_all = trouble.contains(OR_HEADERS) && !trouble.contains(" more, ");
-        trouble.starts_with(NO_QUEUE) && names_all && !trouble.contains(&key)
-    };
     let concerns = |reason: &str| match (reason.strip_prefix("exchange "), exchange) {
-        (Some(of), Some(exchange)) => {
-            let trouble = of.strip_prefix(&format!("{exchange}: "));
-            trouble.is_some_and(|trouble| !is_taken(trouble))
-        }
+        (Some(of), Some(exchange)) => of.starts_with(&format!("{exchange}: ")),
         (Some(_), None) => false,
         (None, _) => is_owed,
     };

@@ -5,7 +5,7 @@
 //!     │                    └─ for each exchange, declared before use:
 //!     │                         ├─ main       the channel that everything goes on
 //!     │                         ├─ mandatory  that of messages that have to get into a queue, in rounds; one more for each round that hangs
-//!     │                         └─ apart      that of suspects, one at a time
+//!     │                         └─ isolated   that of suspects, one at a time
 //!     └─ run ── connects, waits for the connection to end, connects again
 //! ```
 //!
@@ -14,12 +14,13 @@
 //! The client's own recovery is not used: a connection that ends resolves everything on it as not
 //! sent, and the next one begins anew. *Sent* means an ack whose message was not returned.
 
-mod beacon;
+mod backoff;
+mod channel;
 mod envelope;
 mod exchange;
 mod link;
-mod pipe;
-mod rounds;
+mod mandatory;
+mod monitor;
 mod session;
 #[cfg(feature = "sidecar")]
 pub(crate) mod survey;
@@ -34,16 +35,16 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Answer, Destination, Message, Open, Places};
 use crate::{config::Settings, error::Result, report::Reports};
-use beacon::Beacon;
 use exchange::Exchanges;
+use monitor::ConnectionMonitor;
 use session::Session;
 
 #[cfg(feature = "sidecar")]
-pub(crate) use beacon::Broker;
-#[cfg(feature = "sidecar")]
-pub(crate) use exchange::{NO_QUEUE, OR_HEADERS, wanted};
+pub(crate) use exchange::wanted;
 pub(crate) use exchange::{Trouble, Troubles, declare};
 pub(crate) use link::{Link, Node};
+#[cfg(feature = "sidecar")]
+pub(crate) use monitor::Broker;
 
 /// A connection of its own, for who reads from queues: to the first node that has one, or why there is none.
 pub(crate) async fn connect(nodes: &[Node]) -> Result<Link, String> {
@@ -86,7 +87,7 @@ struct Shared {
     exchanges: Exchanges,
     /// Whether there is a connection.
     open: watch::Sender<Open>,
-    beacon: Beacon,
+    monitor: ConnectionMonitor,
 }
 
 impl Amqp {
@@ -106,7 +107,7 @@ impl Amqp {
             places: Places::new(settings.inflight),
             exchanges: Exchanges::new(settings.inflight, settings.interval),
             open: watch::Sender::new(Open::Nothing),
-            beacon: Beacon::new(),
+            monitor: ConnectionMonitor::new(),
         });
         let session = watch::Sender::new(None);
         let stop = CancellationToken::new();
@@ -140,12 +141,12 @@ impl Amqp {
     /// How the connection is; it is not up before it says so.
     #[cfg(feature = "sidecar")]
     pub(crate) fn state(&self) -> watch::Receiver<Broker> {
-        self.shared.beacon.state.subscribe()
+        self.shared.monitor.state.subscribe()
     }
 
     /// What is wrong with which exchange at the moment: those that take nothing, and those that have no queue.
     pub(crate) fn troubles(&self) -> watch::Receiver<Troubles> {
-        self.shared.exchanges.troubles.subscribe()
+        self.shared.exchanges.issues.subscribe()
     }
 
     /// How many rows may be on their way to the broker, for all who share the connection.
@@ -172,7 +173,7 @@ impl Destination for Amqp {
     }
 
     fn troubles(&self) -> Vec<String> {
-        let troubles = self.shared.exchanges.troubles.borrow();
+        let troubles = self.shared.exchanges.issues.borrow();
         let told = troubles
             .iter()
             .map(|(exchange, Trouble { reason, keeps, .. })| match keeps {
@@ -180,7 +181,7 @@ impl Destination for Amqp {
                 false => format!("exchange {exchange}: {reason}, {DROPPED}"),
             });
         // Without a connection, what is known of exchanges is old.
-        match self.shared.beacon.trouble() {
+        match self.shared.monitor.trouble() {
             Some(trouble) => vec![trouble],
             None => told.collect(),
         }
@@ -193,7 +194,7 @@ impl Destination for Amqp {
     /// Cuts the connection. It is built anew.
     fn cut(&self) {
         if let Some(session) = self.session.borrow().as_ref() {
-            session.cut();
+            session.abort();
         }
     }
 }
@@ -208,15 +209,15 @@ impl Shared {
             let address = link.address.clone();
             tracing::info!(address, "connected to the broker");
             let session = Arc::new(Session::new(link, self.clone()));
-            self.beacon.up();
+            self.monitor.up();
             current.send_replace(Some(session.clone()));
             self.open.send_replace(Open::All);
             let again = Instant::now() + PACE;
             let ended = session.run(&stop).await;
             self.open.send_replace(Open::Nothing);
             current.send_replace(None);
-            session.cut();
-            self.beacon.away(ended.clone());
+            session.abort();
+            self.monitor.away(ended.clone());
             if stop.is_cancelled() {
                 return;
             }
@@ -243,7 +244,7 @@ impl Shared {
                     Err(error) => error,
                 };
                 let address = node.address();
-                self.beacon.away(format!("{address}: {error}"));
+                self.monitor.away(format!("{address}: {error}"));
                 // By its cause, so that one that takes another's place is not kept quiet.
                 reports.first(&format!("{address}: {error}"), |times| {
                     tracing::warn!(address, %error, times, "cannot connect to the broker, trying on");

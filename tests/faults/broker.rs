@@ -54,7 +54,7 @@ async fn every_publication_resolves_whatever_ends_it() {
                 0 | 1 => rabbit.close_all_connections().await,
                 2 => {
                     cable.swallow_back();
-                    let is_silence = |line: &String| line.contains("stayed away");
+                    let is_silence = |line: &String| line.contains("confirm timed out");
                     eventually(PATIENCE, "the silence is noticed", async || {
                         log.ours(&port).iter().any(is_silence)
                     })

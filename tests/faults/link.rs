@@ -146,7 +146,7 @@ async fn a_broker_that_blocks_holds_nothing_up_and_gets_everything_later() {
     eventually(PATIENCE, "it is told", async || {
         log.ours(&key)
             .iter()
-            .any(|line| line.contains("blocks the connection"))
+            .any(|line| line.contains("broker blocked the connection"))
     })
     .await;
     let before = memory(std::process::id());
@@ -157,7 +157,7 @@ async fn a_broker_that_blocks_holds_nothing_up_and_gets_everything_later() {
     assert!(
         !log.ours(&key)
             .iter()
-            .any(|line| line.contains("stayed away"))
+            .any(|line| line.contains("confirm timed out"))
     );
     assert!(grown < 30, "{grown} MiB more");
     rabbit.unblock().await;
@@ -280,7 +280,7 @@ async fn a_channel_that_hangs_holds_up_nothing_for_longer_than_its_time() {
     assert!(
         log.ours(&key)
             .iter()
-            .any(|line| line.contains("stayed away"))
+            .any(|line| line.contains("confirm timed out"))
     );
     assert!(
         !log.ours(&key)

@@ -222,8 +222,8 @@ async fn an_exchange_that_keeps_its_messages_back_is_named_and_delays_no_other()
     let gauge = format!("toa_outbox_exchange_resting{{exchange=\"{wrong}\"}}");
     shows(&sidecar, "/metrics", &format!("{gauge} 1")).await;
     shows(&sidecar, "/readyz", &format!("{wrong} for ")).await;
-    sidecar.says("does not take its messages").await;
-    let said = sidecar.said("does not take its messages");
+    sidecar.says("publish failed, retrying later").await;
+    let said = sidecar.said("publish failed, retrying later");
     assert!(
         said.len() == 1 && said[0].contains("durable fanout"),
         "{said:?}"

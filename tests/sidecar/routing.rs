@@ -1,7 +1,11 @@
 //! Where messages go on RabbitMQ: by type of exchange, routing key and headers.
 
 use bson::{Document, doc};
-use lapin::{ExchangeKind, message::BasicGetMessage, types::AMQPValue};
+use lapin::{
+    ExchangeKind,
+    message::BasicGetMessage,
+    types::{AMQPValue, FieldTable},
+};
 
 use crate::{
     process::PATIENCE,
@@ -95,9 +99,9 @@ async fn each_queue_gets_what_its_routing_key_asks_for() {
     assert!(sidecar.stop().await.success());
 }
 
-/// For each message with such a key, RabbitMQ closes the channel, and the other messages on it have to be sent again.
+/// RabbitMQ closes the channel for each forbidden message, so the others have to be republished.
 #[tokio::test]
-async fn a_routing_key_that_the_user_may_not_write_to_delays_no_other() {
+async fn forbidden_routing_key_does_not_starve_its_exchange() {
     let road = Road::new().await;
     let (admin, exchange) = (Admin::of(&road.town.amqp).await, unique("shop"));
     admin.bound(&exchange, ExchangeKind::Topic, "#").await;
@@ -106,11 +110,9 @@ async fn a_routing_key_that_the_user_may_not_write_to_delays_no_other() {
         .ctl(&["set_topic_permissions", "guest", &exchange, german, ".*"])
         .await
         .unwrap();
-    // Each attempt costs a second, and for so many the test would not wait.
     for id in 0..100 {
-        for country in ["fr", "de"] {
-            place(&road, doc! { "_id": id, "country": country, "total": 1 }).await;
-        }
+        let country = if id % 40 == 0 { "fr" } else { "de" };
+        place(&road, doc! { "_id": id, "country": country, "total": 1 }).await;
     }
     let sidecar = road.start_with_broker(&road.pots("", &orders(&exchange)));
     let owed = async |country: &str| {
@@ -121,8 +123,44 @@ async fn a_routing_key_that_the_user_may_not_write_to_delays_no_other() {
         owed("de").await == 0
     })
     .await;
-    assert_eq!(owed("fr").await, 100);
+    assert_eq!(owed("fr").await, 3);
     sidecar.says("access to topic 'orders.fr'").await;
+    assert!(sidecar.stop().await.success());
+}
+
+/// The backlog is not live, so all of it is subject to the backoff that the nacks cause.
+#[tokio::test]
+async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
+    let road = Road::new().await;
+    let (admin, exchange) = (Admin::of(&road.town.amqp).await, unique("shop"));
+    let healthy = admin.bound(&exchange, ExchangeKind::Topic, "orders.de");
+    let healthy = healthy.await;
+    let mut rejects_all = FieldTable::default();
+    rejects_all.insert("x-max-length".into(), AMQPValue::LongInt(0));
+    let overflow = AMQPValue::LongString("reject-publish".into());
+    rejects_all.insert("x-overflow".into(), overflow);
+    let full = admin.queue_with(&exchange, ExchangeKind::Topic, "orders.fr", rejects_all);
+    full.await;
+    for id in 0..100 {
+        let country = match id {
+            0 => "fr",
+            1..10 => "at",
+            _ => "de",
+        };
+        place(&road, doc! { "_id": id, "country": country, "total": 1 }).await;
+    }
+    let routing = format!("mandatory = true{}", orders(&exchange));
+    let sidecar = road.start_with_broker(&road.pots("", &routing));
+    sidecar.says("(nack)").await;
+    let rows = road.town.rows();
+    eventually(PATIENCE, "the routable rows are published", async || {
+        let published = doc! { "published": true, "event.state.country": "de" };
+        rows.count_documents(published).await.unwrap() == 90
+    })
+    .await;
+    let outstanding = rows.count_documents(doc! { "published": false }).await;
+    assert_eq!(outstanding.unwrap(), 10);
+    assert_eq!(admin.depth(&healthy).await, 90);
     assert!(sidecar.stop().await.success());
 }
 

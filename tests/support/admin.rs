@@ -94,7 +94,8 @@ impl Admin {
         self.channel.basic_get(queue.into(), options).await.unwrap()
     }
 
-    async fn queue_with(
+    /// Declares and binds a durable queue with these arguments, and returns its name.
+    pub async fn queue_with(
         &self,
         exchange: &str,
         kind: ExchangeKind,

@@ -20,6 +20,10 @@ pub(super) struct Envelope {
     pub(super) properties: BasicProperties,
     /// Whether it counts as sent only if a queue takes it.
     pub(super) is_mandatory: bool,
+    /// Whether this is the first attempt, made right after the commit.
+    pub(super) is_live: bool,
+    /// Starts at 1 and grows with each rejection of this message.
+    pub(super) attempt: u32,
     pub(super) body: Vec<u8>,
     /// Within which it may be given to a channel.
     pub(super) term: Term,
@@ -109,6 +113,8 @@ impl Envelope {
             key: short("the routing key", &address.key)?,
             properties,
             is_mandatory: route.mandatory,
+            is_live: message.is_live,
+            attempt: message.attempt,
             identity: (message.id, route.label.clone()),
             body: message.body,
             term: message.term,

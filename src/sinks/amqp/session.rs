@@ -1,4 +1,4 @@
-//! The life of one connection: what is published on it, and what becomes of that.
+//! Publishes on one connection and classifies the broker's responses.
 
 use std::{
     collections::HashMap,
@@ -20,11 +20,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Shared,
+    backoff::MAX_BACKOFF,
+    channel::{ChannelSlot, ConfirmChannel},
     envelope::Envelope,
-    exchange::{Exchange, Way, declare, wanted},
+    exchange::{CONFIRM_TIMED_OUT, Exchange, PublishMode, declare, wanted},
     link::Link,
-    pipe::{Open, Pipe},
-    rounds::Rounds,
+    mandatory::MandatoryBatcher,
 };
 use crate::{
     label::address::ExchangeType,
@@ -32,75 +33,66 @@ use crate::{
     sinks::{Answer, Message},
 };
 
-/// How often a message is put on a channel again because others closed the last one under it.
-const STRIKES: usize = 8;
+/// How often one delivery is published while other messages keep closing its channel.
+const MAX_PUBLISHES: usize = 8;
 
-/// Why a message counts as not sent whose confirm did not come in time.
-const SILENCE: &str = "the confirm stayed away";
+/// How long a message waits for its turn to be sent alone, and how long it may keep it.
+const TURN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why a message counts as not sent that was on its way when the connection ended.
-const LOST: &str = "the connection was lost before the confirm";
+/// How long an exchange may be stalled before the connection is checked.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a message waits for its turn, and how long others wait for it then.
-const TURN: Duration = Duration::from_secs(3);
+/// How long that check may take to open a channel.
+const OPEN_CHANNEL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a message waits that no queue wants.
-const UNROUTED_WAIT: Duration = Duration::from_secs(60);
+/// Backoff for an exchange type the broker does not know. Before RabbitMQ 3.13, each attempt to
+/// declare one closes the connection.
+const UNKNOWN_TYPE_BACKOFF: Duration = Duration::from_secs(600);
 
-/// How long it may take to open a channel, before the connection is of no use.
-const OPENING: Duration = Duration::from_secs(15);
-
-/// How long an exchange is left alone whose type the broker does not know: it costs the connection each time it is declared.
-const IMPOSSIBLE: Duration = Duration::from_secs(600);
-
-/// How long an exchange may be silent before it is found out whether the whole connection is.
-const DOUBT: Duration = Duration::from_secs(5);
+const CONNECTION_LOST: &str = "connection lost before the publisher confirm";
 
 pub(super) struct Session {
     pub(super) sink: Arc<Shared>,
     link: Link,
-    /// When it began.
-    born: Instant,
-    /// Whether the broker has ended it for something that was on its way.
-    is_broken: AtomicBool,
-    /// Cancelled when the connection is over, with everything on it.
-    dead: CancellationToken,
-    /// By exchange.
+    connected_at: Instant,
+    /// Set when the broker closes the connection because of a message.
+    has_failed: AtomicBool,
+    aborted: CancellationToken,
+    /// Held while an exchange that may have failed the previous connection sends a message.
+    turn: tokio::sync::Mutex<()>,
     channels: Mutex<HashMap<String, Arc<Channels>>>,
 }
 
-/// The channels of one exchange: what happens to them concerns no other.
+/// The channels of one exchange. No other exchange uses them.
 pub(super) struct Channels {
     exchange: Arc<Exchange>,
-    /// Set once it is declared. From then on it is left alone: one that is deleted while the connection lasts would come back without its
-    /// queues, and swallow what is published to it.
+    /// The exchange is declared once per connection. Redeclaring a deleted exchange would bring it
+    /// back without bindings, and it would drop every message.
     declared: tokio::sync::OnceCell<()>,
-    /// The one that everything goes on,
-    main: Pipe,
-    /// but for messages that count as sent only if a queue takes them,
-    mandatory: Rounds,
-    /// and for suspects, one at a time.
-    apart: Pipe,
-    /// Held while a suspect is tried.
-    probing: tokio::sync::Mutex<()>,
+    main: ChannelSlot,
+    mandatory: MandatoryBatcher,
+    /// Carries suspects, one at a time under `isolated_lock`.
+    isolated: ChannelSlot,
+    isolated_lock: tokio::sync::Mutex<()>,
 }
 
-/// What became of one publication.
+/// The result of one publish.
 pub(super) enum Outcome {
+    /// lapin attaches a return to the next confirm, so it may belong to another message.
     Acked(Option<BasicReturnMessage>),
     Nacked(Option<BasicReturnMessage>),
-    /// Acked, and its own message came back.
+    /// This mandatory message was returned.
     Returned,
-    /// The broker closed the channel, and said why; it was not for the exchange.
-    Closed(String),
-    /// Nothing can be published to the exchange, or the confirm stayed away for too long. Why, in one line.
-    Resting(String),
-    /// The channel was not there any more, or something became suspect while it waited for one; it was not sent.
-    Unsent,
-    /// Nothing more will be heard on this connection.
-    Dead,
-    /// It may not leave from here any more; it was not sent.
-    Late,
+    /// The broker closed the channel because of this or another message.
+    ChannelClosed(String),
+    /// The exchange cannot be used, or the confirm timed out.
+    Unavailable(String),
+    /// Not sent, because the channel closed or the publish mode changed first.
+    NotSent,
+    /// The channel or connection is gone. The message may have been delivered.
+    Interrupted,
+    /// Not sent, because the lease on its lane expired.
+    LeaseExpired,
 }
 
 impl Session {
@@ -108,60 +100,66 @@ impl Session {
         Self {
             sink,
             link,
-            born: Instant::now(),
-            is_broken: AtomicBool::new(false),
-            dead: CancellationToken::new(),
+            connected_at: Instant::now(),
+            has_failed: AtomicBool::new(false),
+            aborted: CancellationToken::new(),
+            turn: tokio::sync::Mutex::default(),
             channels: Mutex::default(),
         }
     }
 
-    /// Lives until the connection ends, and says why it did.
+    /// Runs until the connection ends, and returns the reason.
     pub(super) async fn run(&self, stop: &CancellationToken) -> String {
-        let mut events = std::pin::pin!(self.link.connection().events_listener());
+        let mut events = pin!(self.link.connection().events_listener());
         if self.link.connection().status().blocked() {
-            self.block("since before anyone listened");
+            self.on_blocked("already blocked when connecting");
         }
-        // Not every end of a connection is an event.
-        let mut look = tokio::time::interval(Duration::from_secs(1));
-        let mut useless = std::pin::pin!(self.useless());
+        // lapin does not emit an event for every way a connection can end.
+        let mut status_check = tokio::time::interval(Duration::from_secs(1));
+        let mut stalled = pin!(self.stalled());
         loop {
             tokio::select! {
                 () = stop.cancelled() => {
                     self.link.close().await;
-                    return "asked to stop".into();
+                    return "shutting down".into();
                 }
-                () = self.dead.cancelled() => return "cut".into(),
-                () = &mut useless => return "the broker opens no channel on it any more".into(),
+                () = self.aborted.cancelled() => return "aborted".into(),
+                () = &mut stalled => return "timed out opening a channel".into(),
                 event = events.next() => match event {
-                    Some(Event::ConnectionBlocked(reason)) => self.block(&reason),
-                    Some(Event::ConnectionUnblocked) => self.unblock(),
+                    Some(Event::ConnectionBlocked(reason)) => self.on_blocked(&reason),
+                    Some(Event::ConnectionUnblocked) => {
+                        let address = &self.link.address;
+                        tracing::info!(address, "broker unblocked the connection");
+                        self.sink.monitor.up();
+                    }
                     Some(Event::Error(error)) if !self.is_open() => return error.to_string(),
                     Some(_) => {}
-                    None => return "the client ended".into(),
+                    None => return "the AMQP client stopped".into(),
                 },
-                _ = look.tick() => if !self.is_open() {
+                _ = status_check.tick() => if !self.is_open() {
                     return "the connection is closed".into();
                 },
             }
         }
     }
 
-    /// Resolves when the broker does not even open a channel, while an exchange is silent. It then reads nothing more of this connection,
-    /// as it does while a channel waits for a queue, and goes on sending heartbeats.
-    async fn useless(&self) {
-        let mut wait = DOUBT;
+    /// Resolves when an exchange is stalled and the broker does not open a channel either. A broker
+    /// that waits for a queue can stop reading the connection while it still sends heartbeats.
+    async fn stalled(&self) {
+        let monitor = &self.sink.monitor;
+        let is_stalled =
+            |channels: &Arc<Channels>| channels.exchange.is_stalled(STALL_TIMEOUT, monitor);
+        let mut delay = STALL_TIMEOUT;
         loop {
-            tokio::time::sleep(wait).await;
-            let is_silent =
-                |channels: &Arc<Channels>| channels.exchange.is_silent(DOUBT, &self.sink.beacon);
-            if !locked(&self.channels).values().any(is_silent) {
-                wait = DOUBT;
+            tokio::time::sleep(delay).await;
+            if !locked(&self.channels).values().any(is_stalled) {
+                delay = STALL_TIMEOUT;
                 continue;
             }
             tokio::select! {
-                // Whatever the answer is. The channel is closed with this.
-                _ = self.link.connection().create_channel() => wait = (wait * 2).min(DOUBT * 12),
-                () = self.sink.beacon.patience_ends(OPENING) => return,
+                // Any response will do. Dropping the channel closes it.
+                _ = self.link.connection().create_channel() => delay = (delay * 2).min(MAX_BACKOFF),
+                () = monitor.timeout(OPEN_CHANNEL_TIMEOUT) => return,
             }
         }
     }
@@ -170,359 +168,307 @@ impl Session {
         self.link.connection().status().connected()
     }
 
-    /// Ends the connection with everything on it, at once. Whatever was not confirmed counts as not
-    /// sent, and can no longer leave.
-    pub(super) fn cut(&self) {
+    /// Drops the connection. Unconfirmed messages stay outstanding, and buffered ones are not sent.
+    pub(super) fn abort(&self) {
         self.link.socket.cut();
-        self.dead.cancel();
+        self.aborted.cancel();
     }
 
-    fn block(&self, reason: &str) {
-        tracing::warn!(
-            address = self.link.address,
-            reason,
-            "the broker blocks the connection; publications wait"
-        );
-        self.sink.beacon.blocked(reason);
+    fn on_blocked(&self, reason: &str) {
+        let address = &self.link.address;
+        tracing::warn!(address, reason, "broker blocked the connection");
+        self.sink.monitor.blocked(reason);
     }
 
-    fn unblock(&self) {
-        tracing::info!(
-            address = self.link.address,
-            "the broker takes publications again"
-        );
-        self.sink.beacon.up();
-    }
-
-    /// Publishes one message when its exchange has a place for it, apart if it is suspect.
+    /// Publishes a message once its exchange admits it, and waits for the outcome.
     pub(super) async fn deliver(self: &Arc<Self>, message: Message) -> Answer {
-        // None is less than the protocol's least, 4096.
-        let frame = self.link.connection().configuration().frame_max();
-        let frame = frame.max(4096) as usize;
-        let is_new = message.is_live;
-        let envelope = match Envelope::new(message, frame) {
+        // 4096 is the protocol's minimum frame size.
+        let frame_max = self.link.connection().configuration().frame_max().max(4096);
+        let envelope = match Envelope::new(message, frame_max as usize) {
             Ok(envelope) => Arc::new(envelope),
             Err(reason) => return Answer::Rejected(reason),
         };
-        let beacon = &self.sink.beacon;
         let channels = self.channels(envelope.exchange.as_str());
-        let (exchange, key) = (&channels.exchange, envelope.key.as_str());
-        let _place = match exchange.enter(key, is_new, beacon).await {
-            Ok(place) => place,
-            Err(waits) => return waits,
+        let (exchange, monitor) = (&channels.exchange, &self.sink.monitor);
+        let _permit = match exchange.acquire(&envelope, monitor).await {
+            Ok(permit) => permit,
+            Err(retry) => return retry,
         };
-        let turn = tokio::select! {
-            // Hardly any message needs one.
-            biased;
-            turn = exchange.turn(key) => turn,
-            () = self.dead.cancelled() => return Answer::busy(LOST),
-            () = beacon.patience_ends(TURN) => return self.resting("others are tried before it"),
-        };
-        let mut attempts = pin!(self.attempts(&channels, &envelope));
-        if turn.is_some() {
-            // The one before may have ended it.
-            if self.is_broken.load(Relaxed) || !self.is_open() {
-                return Answer::busy(LOST);
+        let mut send = pin!(self.send(&channels, &envelope));
+        if exchange.needs_turn() {
+            let _turn = tokio::select! {
+                turn = self.turn.lock() => turn,
+                () = self.aborted.cancelled() => return Answer::busy(CONNECTION_LOST),
+                () = monitor.timeout(TURN_TIMEOUT) => {
+                    return self.retry_later("sending one at a time after a connection error");
+                }
+            };
+            // The previous turn may have failed the connection, or cleared the last suspect.
+            if self.has_failed.load(Relaxed) || !self.is_open() {
+                return Answer::busy(CONNECTION_LOST);
             }
-            tokio::select! {
-                answer = &mut attempts => return answer,
-                () = beacon.patience_ends(TURN) => exchange.is_tried(key),
+            if exchange.needs_turn() {
+                tokio::select! {
+                    answer = &mut send => return answer,
+                    () = monitor.timeout(TURN_TIMEOUT) => exchange.end_turns(),
+                }
             }
-            drop(turn);
         }
-        attempts.await
+        send.await
     }
 
-    /// Publishes it, again where others close the channel under it.
-    async fn attempts(
-        self: &Arc<Self>,
-        channels: &Arc<Channels>,
-        envelope: &Arc<Envelope>,
-    ) -> Answer {
-        for _ in 0..STRIKES {
-            let outcome = match channels.exchange.way(envelope) {
-                Way::Rests(answer) => return answer,
-                Way::Apart => return self.probe(channels, envelope).await,
-                Way::Common if envelope.is_mandatory => {
+    /// Publishes a message, and republishes it if its channel closes.
+    async fn send(self: &Arc<Self>, channels: &Arc<Channels>, envelope: &Arc<Envelope>) -> Answer {
+        let exchange = &channels.exchange;
+        for _ in 0..MAX_PUBLISHES {
+            let outcome = match exchange.publish_mode(envelope) {
+                PublishMode::Blocked(retry) => return retry,
+                PublishMode::Isolated => return self.send_isolated(channels, envelope).await,
+                PublishMode::Shared if envelope.is_mandatory => {
                     channels.mandatory.publish(self, channels, envelope).await
                 }
-                Way::Common => self.publish(channels, &channels.main, envelope).await,
+                PublishMode::Shared => self.publish(channels, &channels.main, envelope).await,
             };
             match outcome {
-                Outcome::Closed(_) => channels.exchange.sets_apart(envelope, None),
-                Outcome::Unsent => {}
-                outcome => return self.conclude(channels, envelope, outcome),
+                Outcome::ChannelClosed(_) => exchange.on_channel_error(envelope),
+                Outcome::NotSent => {}
+                outcome => return self.record(exchange, envelope, outcome),
             }
         }
-        self.resting("the channel was closed under it again and again")
+        self.retry_later("the broker closed the channel repeatedly")
     }
 
-    /// Tries one suspect alone.
-    async fn probe(&self, channels: &Channels, envelope: &Envelope) -> Answer {
-        let _alone = channels.probing.lock().await;
-        let exchange = &channels.exchange;
-        // The message before it may have shown that the user may not write to this routing key. Each further attempt delays those that wait by a
-        // second.
-        if let Way::Rests(answer) = exchange.way(envelope) {
-            return answer;
-        }
-        let outcome = self.publish(channels, &channels.apart, envelope).await;
-        if let Outcome::Closed(reason) = outcome {
-            exchange.sets_apart(envelope, Some(reason.clone()));
-            if reason.contains(FORBIDDEN_KEY) {
-                exchange.forbids(envelope.key.as_str(), &reason);
+    /// Publishes a suspect alone on a channel, so any error or return is its own.
+    async fn send_isolated(&self, channels: &Channels, envelope: &Envelope) -> Answer {
+        let _guard = tokio::select! {
+            biased;
+            guard = channels.isolated_lock.lock() => guard,
+            // Reopening the channel takes a second, so a queue of messages that keep closing it
+            // would hold the exchange's permits for minutes.
+            () = self.sink.monitor.timeout(TURN_TIMEOUT), if envelope.attempt > 1 => {
+                return self.retry_later("sending one at a time after a channel error");
             }
-            return Answer::Rejected(reason);
-        }
-        if matches!(outcome, Outcome::Acked(_) | Outcome::Nacked(_)) {
-            exchange.clears(envelope);
-        }
-        let outcome = match outcome {
-            // Alone on its channel, what comes back is the message itself.
-            Outcome::Acked(Some(_)) if envelope.is_mandatory => Outcome::Returned,
-            outcome => outcome,
         };
-        self.conclude(channels, envelope, outcome)
+        let exchange = &channels.exchange;
+        // The previous suspect may have shown that the exchange is unusable.
+        if let PublishMode::Blocked(retry) = exchange.publish_mode(envelope) {
+            return retry;
+        }
+        match self.publish(channels, &channels.isolated, envelope).await {
+            Outcome::ChannelClosed(reason) => {
+                exchange.on_channel_error(envelope);
+                Answer::Rejected(reason)
+            }
+            Outcome::Acked(Some(_)) if envelope.is_mandatory => {
+                self.record(exchange, envelope, Outcome::Returned)
+            }
+            outcome => self.record(exchange, envelope, outcome),
+        }
     }
 
-    /// Has the exchange learn from what became of a message.
-    fn conclude(&self, channels: &Channels, envelope: &Envelope, outcome: Outcome) -> Answer {
-        let (exchange, key) = (&channels.exchange, envelope.key.as_str());
-        let is_fanout = envelope.exchange_type == ExchangeType::Fanout;
+    /// Updates the exchange's state with an outcome, and converts it for the relay.
+    fn record(&self, exchange: &Exchange, envelope: &Envelope, outcome: Outcome) -> Answer {
         match outcome {
-            Outcome::Acked(returned) => {
-                // Of a round, it may be another's.
-                match returned.filter(|_| !envelope.is_mandatory) {
-                    // The key is that of the message that came back, which may be another's, too.
-                    Some(returned) if !is_fanout => {
-                        exchange.misses_queue(returned.delivery.routing_key.as_str(), false);
-                    }
-                    returned => exchange.takes(key, returned.is_some()),
-                }
+            Outcome::Acked(Some(_)) if !envelope.is_mandatory => {
+                exchange.on_return(envelope);
                 Answer::Accepted
             }
-            Outcome::Nacked(_) => {
-                // All queues of a fanout get a message, whatever its key.
-                let key = (!is_fanout).then_some(key);
-                exchange.refuses(key, "a queue refused it (nack)")
+            // For a mandatory message, an attached return belongs to another one in its batch.
+            Outcome::Acked(_) => {
+                exchange.on_ack(envelope);
+                Answer::Accepted
             }
-            Outcome::Returned if is_fanout => {
-                exchange.refuses(None, "no queue takes it (returned)")
+            Outcome::Nacked(_) => exchange.on_refusal(envelope, "a queue refused it (nack)"),
+            // A fanout that returns one message returns all of them.
+            Outcome::Returned if envelope.exchange_type == ExchangeType::Fanout => {
+                exchange.on_refusal(envelope, "it has no queue (returned)")
             }
-            // Others go where there are queues for them.
             Outcome::Returned => {
-                exchange.misses_queue(key, true);
-                // The same for all of them, so that they are written down together.
-                let reason = "no queue takes messages with its routing key, or with its headers";
-                Answer::resting(UNROUTED_WAIT.max(self.sink.interval), reason)
+                exchange.on_return(envelope);
+                let reason = "no queue is bound for its routing key or headers (returned)";
+                Answer::resting(MAX_BACKOFF.max(self.sink.interval), reason)
             }
-            Outcome::Closed(reason) | Outcome::Resting(reason) => self.resting(reason),
-            Outcome::Unsent => Answer::busy("the channel was closed"),
-            Outcome::Dead => Answer::busy(LOST),
-            // Whose it is now is for the next cycle to say.
-            Outcome::Late => Answer::busy("its lane is not this replica's any more"),
+            Outcome::ChannelClosed(reason) | Outcome::Unavailable(reason) => {
+                self.retry_later(reason)
+            }
+            Outcome::NotSent => Answer::busy("the channel was closed"),
+            Outcome::Interrupted => Answer::busy(CONNECTION_LOST),
+            Outcome::LeaseExpired => Answer::busy("the lease on its lane expired"),
         }
     }
 
-    /// Messages like this one need not be tried before the next cycle.
-    fn resting(&self, reason: impl Into<String>) -> Answer {
+    fn retry_later(&self, reason: impl Into<String>) -> Answer {
         Answer::resting(self.sink.interval, reason)
     }
 
-    /// Gives one message to a channel of its exchange and waits for what becomes of it.
+    /// Publishes a message on the channel in `slot` and waits for its confirm.
     pub(super) async fn publish(
         &self,
         channels: &Channels,
-        pipe: &Pipe,
+        slot: &ChannelSlot,
         envelope: &Envelope,
     ) -> Outcome {
-        let opened = tokio::select! {
-            opened = pipe.open(self.link.connection(), &self.dead) => opened,
-            () = self.dead.cancelled() => return Outcome::Dead,
+        let exchange = &channels.exchange;
+        let channel = tokio::select! {
+            opened = slot.open(self.link.connection(), &self.aborted) => match opened {
+                Ok(channel) => channel,
+                Err(error) => return self.classify(exchange, envelope, &error),
+            },
+            () = self.aborted.cancelled() => return Outcome::Interrupted,
         };
-        let open = match opened {
-            Ok(open) => open,
-            Err(error) => return self.failed(&channels.exchange, envelope, &error),
-        };
-        let declare = || self.declare(channels, &open, envelope);
+        let declare = || self.declare(exchange, &channel, envelope);
         if let Err(outcome) = channels.declared.get_or_try_init(declare).await {
             return outcome;
         }
-        // While it waited for the channel, it or its exchange may have been found to close it.
-        match channels.exchange.way(envelope) {
-            Way::Common => {}
-            Way::Apart if std::ptr::eq(pipe, &channels.apart) => {}
-            _ => return Outcome::Unsent,
+        // The mode may have changed while the channel was opening.
+        match exchange.publish_mode(envelope) {
+            PublishMode::Shared => {}
+            PublishMode::Isolated if std::ptr::eq(slot, &channels.isolated) => {}
+            _ => return Outcome::NotSent,
         }
         if !envelope.term.holds() {
-            return Outcome::Late;
+            return Outcome::LeaseExpired;
         }
-        let patience = channels.exchange.patience(self.sink.confirm_timeout);
-        let handed = Instant::now();
+        let timeout = exchange.confirm_timeout(self.sink.confirm_timeout);
+        let sent_at = Instant::now();
         tokio::select! {
-            // The broker says why it ends the connection. That has to be read before the end itself is noticed.
+            // Prefer the broker's reason for closing the connection to the bare cancellation.
             biased;
-            confirmed = open.publish(envelope) => match confirmed {
+            confirm = channel.publish(envelope) => match confirm {
                 Ok(Confirmation::Nack(returned)) => Outcome::Nacked(returned),
                 Ok(Confirmation::Ack(returned)) => {
-                    self.sink.beacon.meters.publish.record(handed.elapsed());
+                    self.sink.monitor.meters.publish.record(sent_at.elapsed());
                     Outcome::Acked(returned)
                 }
-                // Confirms are selected on every channel of a pipe.
-                Ok(Confirmation::NotRequested) => Outcome::Resting(SILENCE.into()),
-                Err(error) => self.failed(&channels.exchange, envelope, &error),
+                // Does not happen, as every channel is in confirm mode.
+                Ok(Confirmation::NotRequested) => Outcome::Unavailable(CONFIRM_TIMED_OUT.into()),
+                Err(error) => self.classify(exchange, envelope, &error),
             },
-            () = open.over.cancelled() => Outcome::Dead,
-            () = self.sink.beacon.patience_ends(patience) => {
-                self.silence(&channels.exchange, handed, pipe, &open);
-                Outcome::Resting(SILENCE.into())
+            () = channel.retired.cancelled() => Outcome::Interrupted,
+            () = self.sink.monitor.timeout(timeout) => {
+                tracing::warn!(
+                    address = self.link.address,
+                    exchange = exchange.name,
+                    "{CONFIRM_TIMED_OUT}, reopening the channel"
+                );
+                exchange.on_timeout(sent_at);
+                slot.retire(&channel);
+                Outcome::Unavailable(CONFIRM_TIMED_OUT.into())
             }
         }
     }
 
-    /// Declares the exchange, durable and of its type.
+    /// Declares the exchange, and blocks it if the broker refuses.
     async fn declare(
         &self,
-        channels: &Channels,
-        open: &Open,
+        exchange: &Exchange,
+        channel: &ConfirmChannel,
         envelope: &Envelope,
     ) -> Result<(), Outcome> {
-        // Another message may just have tried to declare this exchange, and been refused.
-        if let Way::Rests(_) = channels.exchange.way(envelope) {
-            return Err(Outcome::Unsent);
+        // The declaration may have just failed for another message.
+        if let PublishMode::Blocked(_) = exchange.publish_mode(envelope) {
+            return Err(Outcome::NotSent);
         }
-        let name = envelope.exchange.clone();
-        let declared = declare(&open.channel, name, envelope.exchange_type, false);
-        let problem = tokio::select! {
-            declared = declared => match declared {
+        let (name, kind) = (envelope.exchange.clone(), envelope.exchange_type);
+        let reason = tokio::select! {
+            declared = declare(&channel.channel, name, kind, false) => match declared {
                 Ok(()) => return Ok(()),
-                // Brokers before 3.13 close the connection, so this is not to be tried again soon.
-                Err(error) if is_unknown(&error, envelope.exchange_type) => {
-                    let problem = format!(
-                        "the broker does not know exchanges of the type {}; enable the plugin that has them",
-                        envelope.exchange_type
-                    );
-                    channels.exchange.shuts(&problem, IMPOSSIBLE);
-                    return Err(Outcome::Dead);
+                // Concurrent declarations fail with the same error, so match on the type.
+                Err(error) if error.to_string().contains(&format!("exchange type '{kind}'")) => {
+                    let reason = format!("unknown exchange type {kind}: enable its broker plugin");
+                    exchange.block(&reason, UNKNOWN_TYPE_BACKOFF);
+                    return Err(Outcome::Interrupted);
                 }
-                // Its channel was closed for what came before, or the connection was ended: that says nothing of its type.
+                // The channel or connection closed for a reason unrelated to the declaration.
                 Err(error)
                     if !self.is_open()
                         || error.is_amqp_hard_error()
                         || matches!(error.kind(), ErrorKind::InvalidChannelState(..)) =>
                 {
-                    return Err(self.failed(&channels.exchange, envelope, &error));
+                    return Err(self.classify(exchange, envelope, &error));
                 }
-                Err(error) => why_refused(&error, envelope.exchange_type),
+                Err(error) => describe_declare_error(&error, kind),
             },
-            () = self.dead.cancelled() => return Err(Outcome::Dead),
-            () = self.sink.beacon.patience_ends(self.sink.confirm_timeout) => {
-                "the broker does not answer when it is declared".into()
+            () = self.aborted.cancelled() => return Err(Outcome::Interrupted),
+            () = self.sink.monitor.timeout(self.sink.confirm_timeout) => {
+                "timed out declaring the exchange".into()
             }
         };
-        channels.exchange.shuts(&problem, self.sink.interval / 2);
-        Err(Outcome::Resting(problem))
+        exchange.block(&reason, self.sink.interval / 2);
+        Err(Outcome::Unavailable(reason))
     }
 
-    /// What an error means for a message that was on the channel, or was to go there.
-    fn failed(&self, exchange: &Exchange, envelope: &Envelope, error: &lapin::Error) -> Outcome {
+    /// Maps a lapin error to the outcome of a message that was on the channel or waiting for it.
+    fn classify(&self, exchange: &Exchange, envelope: &Envelope, error: &lapin::Error) -> Outcome {
         use AMQPHardError::{INTERNALERROR, NOTALLOWED, RESOURCEERROR};
         let reason = match error.kind() {
             ErrorKind::ProtocolError(error) => {
-                let said = error.get_message().as_str();
+                let text = error.get_message().as_str();
                 match error.kind() {
-                    AMQPErrorKind::Soft(_) if is_about_exchange(said) => said,
-                    AMQPErrorKind::Soft(_) => return Outcome::Closed(said.into()),
-                    // The broker ends a connection so for something that was asked of it there: a stream is lost, it cannot store an
-                    // exchange, or this user may open no more channels. That was this message, or another that was on its way.
+                    AMQPErrorKind::Soft(_) if is_exchange_error(text) => text,
+                    AMQPErrorKind::Soft(_) => return Outcome::ChannelClosed(text.into()),
+                    // Caused by a request on this connection, for example a publish to a lost
+                    // stream or opening more channels than the user is allowed.
                     AMQPErrorKind::Hard(INTERNALERROR | NOTALLOWED | RESOURCEERROR) => {
-                        self.is_broken.store(true, Relaxed);
-                        let is_fanout = envelope.exchange_type == ExchangeType::Fanout;
-                        exchange.breaks(envelope.key.as_str(), is_fanout, self.born, said);
-                        return Outcome::Dead;
+                        self.has_failed.store(true, Relaxed);
+                        exchange.on_connection_error(envelope, self.connected_at, text);
+                        return Outcome::Interrupted;
                     }
-                    AMQPErrorKind::Hard(_) => return Outcome::Dead,
+                    AMQPErrorKind::Hard(_) => return Outcome::Interrupted,
                 }
             }
             ErrorKind::ChannelsLimitReached => {
-                self.close_idle();
-                "the broker allows no more channels on a connection"
+                self.close_idle_channels();
+                "reached the broker's channel limit for the connection"
             }
-            ErrorKind::InvalidChannelState(..) if self.is_open() => return Outcome::Unsent,
-            _ => return Outcome::Dead,
+            ErrorKind::InvalidChannelState(..) if self.is_open() => return Outcome::NotSent,
+            _ => return Outcome::Interrupted,
         };
-        exchange.shuts(reason, self.sink.interval / 2);
-        Outcome::Resting(reason.into())
+        exchange.block(reason, self.sink.interval / 2);
+        Outcome::Unavailable(reason.into())
     }
 
-    /// Makes room for the channels of others.
-    fn close_idle(&self) {
+    fn close_idle_channels(&self) {
         let all = locked(&self.channels);
         for channels in all.values().filter(|channels| channels.exchange.is_idle()) {
-            channels.main.end();
-            channels.mandatory.end();
-            channels.apart.end();
+            channels.main.close();
+            channels.mandatory.close();
+            channels.isolated.close();
         }
-    }
-
-    /// A confirm stayed away: one of the queues cannot answer. Whatever is on the channel counts as not sent.
-    fn silence(&self, exchange: &Exchange, handed: Instant, pipe: &Pipe, open: &Arc<Open>) {
-        if open.over.is_cancelled() {
-            return;
-        }
-        tracing::warn!(
-            address = self.link.address,
-            exchange = exchange.name,
-            "a confirm stayed away too long, its channel is rebuilt"
-        );
-        exchange.is_mute(handed, SILENCE);
-        pipe.retire(open);
     }
 
     fn channels(&self, exchange: &str) -> Arc<Channels> {
-        let new = || {
-            Arc::new(Channels {
-                exchange: self.sink.exchanges.get(exchange),
-                declared: tokio::sync::OnceCell::default(),
-                main: Pipe::default(),
-                mandatory: Rounds::default(),
-                apart: Pipe::default(),
-                probing: tokio::sync::Mutex::default(),
-            })
-        };
         let mut all = locked(&self.channels);
-        // Nearly every message finds them.
         if let Some(channels) = all.get(exchange) {
             return channels.clone();
         }
-        all.entry(exchange.to_owned()).or_insert_with(new).clone()
+        let channels = Arc::new(Channels {
+            exchange: self.sink.exchanges.get(exchange),
+            declared: tokio::sync::OnceCell::default(),
+            main: ChannelSlot::default(),
+            mandatory: MandatoryBatcher::default(),
+            isolated: ChannelSlot::default(),
+            isolated_lock: tokio::sync::Mutex::default(),
+        });
+        all.insert(exchange.to_owned(), channels.clone());
+        channels
     }
 }
 
-/// How the broker says that the user may not publish with a routing key.
-const FORBIDDEN_KEY: &str = "access to topic '";
-
-/// Whether the broker has closed a channel for its exchange, and not for one message.
-fn is_about_exchange(said: &str) -> bool {
-    // Other messages may have routing keys to which this user may write.
-    said.contains("exchange '") && !said.contains(FORBIDDEN_KEY)
+/// Returns `true` if a channel error applies to the whole exchange. A topic permission error names
+/// the exchange too, but applies only to the message.
+fn is_exchange_error(text: &str) -> bool {
+    text.contains("exchange '") && !text.contains("access to topic '")
 }
 
-/// Whether the broker has no exchanges of this type. What was under way at the same moment fails with the same error.
-fn is_unknown(error: &lapin::Error, exchange_type: ExchangeType) -> bool {
-    let said = error.to_string();
-    said.contains(&format!("exchange type '{exchange_type}'"))
-}
-
-/// Why an exchange cannot be declared: first what to do, since the end may be cut off where it is kept.
-fn why_refused(error: &lapin::Error, exchange_type: ExchangeType) -> String {
+/// Puts the hint first, because stored errors are truncated.
+fn describe_declare_error(error: &lapin::Error, kind: ExchangeType) -> String {
     match error.kind() {
         ErrorKind::ProtocolError(error) => {
-            let said = error.get_message().as_str();
-            let wanted = wanted(exchange_type, said);
-            format!("{wanted}; the broker says: {said}")
+            let text = error.get_message().as_str();
+            format!("{}; broker error: {text}", wanted(kind, text))
         }
-        _ => format!("declaring it: {error}"),
+        _ => format!("failed to declare the exchange: {error}"),
     }
 }
 
@@ -531,8 +477,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_routing_key_that_is_forbidden_is_no_fault_of_its_exchange() {
-        for (said, is_of_all) in [
+    fn topic_permission_error_is_not_an_exchange_error() {
+        for (text, expected) in [
             ("NOT_FOUND - no exchange 'shop' in vhost '/'", true),
             (
                 "ACCESS_REFUSED - access to exchange 'shop' in vhost '/' refused for user 'me'",
@@ -547,7 +493,7 @@ mod tests {
                 false,
             ),
         ] {
-            assert_eq!(is_about_exchange(said), is_of_all, "{said}");
+            assert_eq!(is_exchange_error(text), expected, "{text}");
         }
     }
 }

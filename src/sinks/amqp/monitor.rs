@@ -27,12 +27,12 @@ pub(crate) enum Broker {
     },
 }
 
-pub(super) struct Beacon {
+pub(super) struct ConnectionMonitor {
     pub(super) state: watch::Sender<Broker>,
     pub(super) meters: LinkMeters,
 }
 
-impl Beacon {
+impl ConnectionMonitor {
     pub(super) fn new() -> Self {
         let away = Broker::Away {
             since: Instant::now(),
@@ -89,7 +89,7 @@ impl Beacon {
     }
 
     /// For how long an answer to what was asked then has stayed away. No time passes while the broker takes nothing that is written.
-    pub(super) fn waited(&self, asked: Instant) -> Duration {
+    pub(super) fn elapsed(&self, asked: Instant) -> Duration {
         match &*self.state.borrow() {
             Broker::Up { since } => {
                 let now = tokio::time::Instant::now().into_std();
@@ -100,11 +100,11 @@ impl Beacon {
     }
 
     /// Resolves once an answer to what is asked now has stayed away for so long. Cancel safe.
-    pub(super) async fn patience_ends(&self, patience: Duration) {
-        let (asked, mut left) = (Instant::now(), patience);
+    pub(super) async fn timeout(&self, duration: Duration) {
+        let (asked, mut left) = (Instant::now(), duration);
         while !left.is_zero() {
             tokio::time::sleep(left).await;
-            left = patience.saturating_sub(self.waited(asked));
+            left = duration.saturating_sub(self.elapsed(asked));
         }
     }
 }
@@ -115,17 +115,17 @@ mod tests {
 
     #[test]
     fn who_stays_away_is_away_since_it_went() {
-        let beacon = Beacon::new();
-        let state = beacon.state.subscribe();
-        beacon.up();
+        let monitor = ConnectionMonitor::new();
+        let state = monitor.state.subscribe();
+        monitor.up();
         assert!(matches!(*state.borrow(), Broker::Up { .. }));
-        beacon.blocked("low on memory");
-        beacon.away("it was killed".into());
+        monitor.blocked("low on memory");
+        monitor.away("it was killed".into());
         let gone = match &*state.borrow() {
             Broker::Away { since, reason } if reason == "it was killed" => *since,
             other => panic!("{other:?}"),
         };
-        beacon.away("refused".into());
+        monitor.away("refused".into());
         let still = Broker::Away {
             since: gone,
             reason: "refused".into(),

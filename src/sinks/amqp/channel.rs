@@ -21,22 +21,22 @@ use crate::lock::locked;
 const PACE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(super) struct Pipe {
-    current: Mutex<Option<Arc<Open>>>,
+pub(super) struct ChannelSlot {
+    current: Mutex<Option<Arc<ConfirmChannel>>>,
     /// When it was last opened; held while it is opened.
     opened: tokio::sync::Mutex<Option<Instant>>,
 }
 
-/// One opening of a pipe.
-pub(super) struct Open {
+/// A channel in confirm mode.
+pub(super) struct ConfirmChannel {
     pub(super) channel: Channel,
-    /// Held while a publication is polled; see [`Open::publish`].
+    /// Held while a publication is polled; see [`ConfirmChannel::publish`].
     order: Mutex<()>,
     /// Cancelled when nothing on it will be answered any more.
-    pub(super) over: CancellationToken,
+    pub(super) retired: CancellationToken,
 }
 
-impl Open {
+impl ConfirmChannel {
     /// Publishes and waits for the confirm.
     ///
     /// The client numbers a publication and queues its frames in two steps. Two threads that publish at
@@ -65,13 +65,13 @@ impl Open {
     }
 }
 
-impl Pipe {
+impl ChannelSlot {
     /// The open channel, opening it where there is none. Cancel safe.
     pub(super) async fn open(
         &self,
         connection: &Connection,
         dead: &CancellationToken,
-    ) -> Result<Arc<Open>, lapin::Error> {
+    ) -> Result<Arc<ConfirmChannel>, lapin::Error> {
         if let Some(open) = self.usable() {
             return Ok(open);
         }
@@ -86,10 +86,10 @@ impl Pipe {
         channel
             .confirm_select(ConfirmSelectOptions::default())
             .await?;
-        let open = Arc::new(Open {
+        let open = Arc::new(ConfirmChannel {
             channel,
             order: Mutex::default(),
-            over: dead.child_token(),
+            retired: dead.child_token(),
         });
         *locked(&self.current) = Some(open.clone());
         *opened = Some(Instant::now());
@@ -97,19 +97,19 @@ impl Pipe {
     }
 
     /// Gives up an opening on which an answer stays away: everything on it counts as not sent.
-    pub(super) fn retire(&self, open: &Arc<Open>) {
+    pub(super) fn retire(&self, open: &Arc<ConfirmChannel>) {
         locked(&self.current).take_if(|now| Arc::ptr_eq(now, open));
-        open.over.cancel();
+        open.retired.cancel();
     }
 
     /// The same of whatever is open.
-    pub(super) fn end(&self) {
+    pub(super) fn close(&self) {
         if let Some(open) = locked(&self.current).take() {
-            open.over.cancel();
+            open.retired.cancel();
         }
     }
 
-    fn usable(&self) -> Option<Arc<Open>> {
+    fn usable(&self) -> Option<Arc<ConfirmChannel>> {
         let current = locked(&self.current);
         let open = current.as_ref()?;
         open.channel.status().connected().then(|| open.clone())

@@ -21,8 +21,8 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::{
+    channel::ChannelSlot,
     envelope::{Envelope, Identity},
-    pipe::Pipe,
     session::{Channels, Outcome, Session},
 };
 use crate::lock::locked;
@@ -33,16 +33,16 @@ const QUIET: Duration = Duration::from_millis(1500);
 
 /// The messages of one exchange, and the channel they go on.
 #[derive(Default)]
-pub(super) struct Rounds {
+pub(super) struct MandatoryBatcher {
     /// The messages of the next round, and who waits for what becomes of them.
     waiting: Mutex<Vec<Waiting>>,
     /// The channel of the next round. Held while a round is on it.
-    pipe: Arc<tokio::sync::Mutex<Pipe>>,
+    slot: Arc<tokio::sync::Mutex<ChannelSlot>>,
 }
 
 type Waiting = (Arc<Envelope>, oneshot::Sender<Outcome>);
 
-impl Rounds {
+impl MandatoryBatcher {
     /// Publishes with the next round.
     pub(super) async fn publish(
         &self,
@@ -54,21 +54,21 @@ impl Rounds {
         locked(&self.waiting).push((envelope.clone(), answer));
         tokio::select! {
             biased;
-            outcome = &mut outcome => return outcome.unwrap_or(Outcome::Dead),
-            pipe = self.pipe.clone().lock_owned() => {
+            outcome = &mut outcome => return outcome.unwrap_or(Outcome::Interrupted),
+            slot = self.slot.clone().lock_owned() => {
                 let round = std::mem::take(&mut *locked(&self.waiting));
                 // It goes on if this message is given up.
-                tokio::spawn(see_to(round, pipe, session.clone(), channels.clone()));
+                tokio::spawn(see_to(round, slot, session.clone(), channels.clone()));
             }
         }
         // It is in this round, or in one before.
-        outcome.await.unwrap_or(Outcome::Dead)
+        outcome.await.unwrap_or(Outcome::Interrupted)
     }
 
     /// Gives up the channel, if no round is on it.
-    pub(super) fn end(&self) {
-        if let Ok(pipe) = self.pipe.try_lock() {
-            pipe.end();
+    pub(super) fn close(&self) {
+        if let Ok(slot) = self.slot.try_lock() {
+            slot.close();
         }
     }
 }
@@ -76,20 +76,20 @@ impl Rounds {
 /// Publishes a round, and answers for its messages.
 async fn see_to(
     round: Vec<Waiting>,
-    mut next: OwnedMutexGuard<Pipe>,
+    mut next: OwnedMutexGuard<ChannelSlot>,
     session: Arc<Session>,
     channels: Arc<Channels>,
 ) {
-    let pipe = std::mem::take(&mut *next);
+    let slot = std::mem::take(&mut *next);
     let mut next = Some(next);
     let publish = async |(envelope, answer): Waiting| {
-        let outcome = session.publish(&channels, &pipe, &envelope).await;
+        let outcome = session.publish(&channels, &slot, &envelope).await;
         (envelope, answer, outcome)
     };
     let mut open: FuturesUnordered<_> = round.into_iter().map(publish).collect();
     let quiet = async || {
         for _ in 0..2 {
-            session.sink.beacon.patience_ends(QUIET).await;
+            session.sink.monitor.timeout(QUIET).await;
         }
     };
     // Kept for the whole round: a return may come with another message's confirm, seconds before its own.
@@ -117,7 +117,7 @@ async fn see_to(
     }
     drop(open);
     if let Some(mut next) = next {
-        *next = pipe;
+        *next = slot;
     }
 }
 
@@ -125,14 +125,14 @@ async fn see_to(
 fn leaves_nothing_open(outcome: &Outcome) -> bool {
     matches!(
         outcome,
-        Outcome::Acked(_) | Outcome::Nacked(_) | Outcome::Late
+        Outcome::Acked(_) | Outcome::Nacked(_) | Outcome::LeaseExpired
     )
 }
 
 fn judged(outcome: Outcome, is_returned: bool, is_whole: bool) -> Outcome {
     match outcome {
         Outcome::Acked(_) if is_returned => Outcome::Returned,
-        Outcome::Acked(_) if !is_whole => Outcome::Dead,
+        Outcome::Acked(_) if !is_whole => Outcome::Interrupted,
         other => other,
     }
 }
@@ -157,11 +157,14 @@ mod tests {
         assert!(matches!(judged(acked(), false, true), Outcome::Acked(_)));
         assert!(matches!(judged(acked(), true, true), Outcome::Returned));
         assert!(matches!(judged(acked(), true, false), Outcome::Returned));
-        assert!(matches!(judged(acked(), false, false), Outcome::Dead));
-        let nothing_open = [acked(), Outcome::Nacked(None), Outcome::Late];
+        assert!(matches!(
+            judged(acked(), false, false),
+            Outcome::Interrupted
+        ));
+        let nothing_open = [acked(), Outcome::Nacked(None), Outcome::LeaseExpired];
         assert!(nothing_open.iter().all(leaves_nothing_open));
-        let silent = Outcome::Resting("the confirm stayed away".into());
-        let open = [silent, Outcome::Dead, Outcome::Unsent];
+        let silent = Outcome::Unavailable("timed out".into());
+        let open = [silent, Outcome::Interrupted, Outcome::NotSent];
         assert!(!open.iter().any(leaves_nothing_open));
     }
 }
