@@ -11,7 +11,6 @@ mod init;
 mod log;
 mod options;
 mod output;
-mod parked;
 mod publish;
 mod rows;
 mod run;
@@ -110,8 +109,6 @@ enum Command {
     Sinks(sinks::Sinks),
     #[command(subcommand)]
     Dead(dead::Dead),
-    #[command(subcommand)]
-    Parked(parked::Parked),
     /// Print a script that completes commands and options.
     #[command(after_help = "Example:
   toa-outbox completions bash > /etc/bash_completion.d/toa-outbox")]
@@ -160,7 +157,6 @@ impl Cli {
             Command::Failures(target) => failures::run(&target, options).await,
             Command::Sinks(sinks) => sinks.run(options).await,
             Command::Dead(dead) => dead.run(options).await,
-            Command::Parked(parked) => parked.run(options).await,
             Command::Completions { shell } => completions::run(shell),
         }
     }

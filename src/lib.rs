@@ -33,7 +33,7 @@
 //! | --- | --- |
 //! | [`Outbox`], [`Transaction`] | all an application needs: transactions, entity helpers, shutdown |
 //! | [`Subscription`] | hearing within the process what is committed |
-//! | [`Inbox`], `Queue` | handling each message once, in a consumer |
+//! | [`Inbox`] | handling each message once, in a consumer |
 //! | [`Component`], [`Label`], [`Encoding`] | what is published, under which names, in which form |
 //! | [`ExchangeType`], [`Address`] | where a message goes on RabbitMQ |
 //! | [`Redact`] | what of an event is not to be stored |
@@ -80,8 +80,6 @@ pub mod micro;
 #[cfg(feature = "sidecar")]
 mod operate;
 mod outbox;
-#[cfg(feature = "amqp")]
-mod queue;
 mod redact;
 mod report;
 mod retention;
@@ -115,9 +113,6 @@ pub use lane::{LANES, Slot};
 pub use outbox::{Builder, Event, Heard, Outbox, Subscription, Transaction, Written};
 pub use redact::Redact;
 pub use retention::Retention;
-
-#[cfg(feature = "amqp")]
-pub use queue::{Delivery, Queue};
 pub use row::{Change, RowId};
 #[cfg(feature = "amqp")]
 pub use sinks::amqp::Amqp;

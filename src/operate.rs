@@ -9,7 +9,6 @@
 //! | [`dead`] | dead letters: which there are; to have them delivered again, or to discard them |
 //! | [`history`] | how many rows were done in each minute of the last hour, and how long they took |
 //! | [`live`] | rows as they are committed |
-//! | [`parked`] | messages that a consumer could not handle; to return them to its queue |
 //! | [`publish`] | rows are published again, or at once |
 //! | [`sinks`] | who serves each sink, and what it is owed; to pause, resume and remove one |
 //! | [`check`] | what is wrong, and how to mend it |
@@ -23,7 +22,6 @@ pub(crate) mod failures;
 pub(crate) mod history;
 pub(crate) mod limits;
 pub(crate) mod live;
-pub(crate) mod parked;
 pub(crate) mod publish;
 pub(crate) mod rows;
 pub(crate) mod sinks;

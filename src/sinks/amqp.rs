@@ -41,22 +41,10 @@ use session::Session;
 
 #[cfg(feature = "sidecar")]
 pub(crate) use exchange::wanted;
-pub(crate) use exchange::{Trouble, Troubles, declare};
+pub(crate) use exchange::{Trouble, Troubles};
 pub(crate) use link::{Link, Node};
 #[cfg(feature = "sidecar")]
 pub(crate) use monitor::Broker;
-
-/// A connection of its own, for who reads from queues: to the first node that has one, or why there is none.
-pub(crate) async fn connect(nodes: &[Node]) -> Result<Link, String> {
-    let mut reasons = Vec::new();
-    for node in nodes {
-        match Link::open(node).await {
-            Ok(link) => return Ok(link),
-            Err(error) => reasons.push(format!("{}: {error}", node.address())),
-        }
-    }
-    Err(reasons.join("; "))
-}
 
 /// How it ends what it says of an exchange whose messages nobody gets.
 pub(crate) const DROPPED: &str = "its messages are dropped";

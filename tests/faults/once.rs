@@ -161,3 +161,18 @@ async fn work_that_fails_leaves_no_note_and_a_strange_collection_is_no_inbox() {
     })
     .await;
 }
+
+/// Services may choose their own event ids, so two components can use the same one.
+#[tokio::test]
+async fn inbox_distinguishes_components_with_the_same_row_id() {
+    let rig = Rig::shared().await;
+    let inbox = Inbox::open(&rig.database).await.unwrap();
+    for (component, is_new) in [("tea.pots", true), ("tea.cups", true), ("tea.pots", false)] {
+        let message = lapin::BasicProperties::default()
+            .with_app_id(component.into())
+            .with_message_id("order-7".into())
+            .with_type("placed".into());
+        let handled = inbox.once("billing", &message, async |_| Ok::<_, Error>(()));
+        assert_eq!(handled.await.unwrap().is_some(), is_new, "{component}");
+    }
+}

@@ -1,13 +1,10 @@
 //! TLS to the broker and to MongoDB, with certificates on both sides: what works, and what says why it does not.
 
-use std::{fs, path::Path, pin::pin, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use bson::doc;
-use toa_outbox::{Inbox, Queue, Settings};
-use tokio::{
-    sync::{Mutex, MutexGuard, OnceCell},
-    time::timeout,
-};
+use toa_outbox::Settings;
+use tokio::sync::{Mutex, MutexGuard, OnceCell};
 
 use crate::{
     load::{bulky, commit},
@@ -195,31 +192,6 @@ async fn a_certificate_that_has_expired_is_not_accepted() {
         broker.look_again().await;
     };
     told_until_mended(&broker, |settings| settings, "has expired", mend).await;
-}
-
-/// The certificate is renewed, and its key is not yet. No broker listens there.
-#[tokio::test]
-async fn a_queue_outlives_a_certificate_that_is_half_renewed() {
-    let rig = Rig::shared().await;
-    let authority = Authority::new();
-    let client = authority.issue("client", &[]);
-    let renewed = authority.issue("renewed", &[]);
-    let settings = Settings {
-        amqp: vec!["amqps://localhost:1".into()],
-        amqp_ca: Some(authority.ca()),
-        amqp_cert: Some(client.cert.clone()),
-        amqp_key: Some(client.key),
-        ..rig.settings
-    };
-    let inbox = Inbox::open(&rig.database).await.unwrap();
-    let queue = Queue::new("billing");
-    let reading = queue.consume(settings, inbox, |_, _| Box::pin(async { Ok(()) }));
-    let mut reading = pin!(reading);
-    timeout(Duration::ZERO, &mut reading).await.unwrap_err();
-    fs::copy(&renewed.cert, &client.cert).unwrap();
-    // Time is the subject: it connects again every second.
-    let ended = timeout(Duration::from_secs(3), &mut reading).await;
-    ended.unwrap_err();
 }
 
 /// As without TLS: what a shutdown gave up does not leave when nobody expects it any more.

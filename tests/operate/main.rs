@@ -9,7 +9,6 @@ mod dead;
 mod help;
 mod init;
 mod look;
-mod parked;
 mod publish;
 mod scan;
 mod sinks;

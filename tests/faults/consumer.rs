@@ -1,0 +1,89 @@
+//! Runs the consumer in `examples/consumer` against real servers.
+
+#[path = "../../examples/consumer/billing.rs"]
+mod billing;
+
+use bson::{Document, doc};
+use futures::TryStreamExt;
+use lapin::{Connection, ConnectionProperties, types::AMQPValue};
+use toa_outbox::Event;
+
+use crate::{
+    rig::{PATIENCE, Rig},
+    support::eventually,
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn example_consumer_skips_duplicates_and_dead_letters_failures() {
+    let rig = Rig::shared().await;
+    let queue = format!("{}-billing", rig.namespace());
+    let connection = Connection::connect(&rig.settings.amqp[0], ConnectionProperties::default());
+    let connection = connection.await.unwrap();
+    let channel = connection.create_channel().await.unwrap();
+    billing::declare(&channel, &queue, &rig.exchange("placed"))
+        .await
+        .unwrap();
+    let other_consumer = rig.consume("placed").await;
+
+    let outbox = rig.open().await;
+    let place = async |order: Document| {
+        let event = Event::named("placed", order);
+        let placed = outbox.transaction(async move |tx| tx.emit(event.clone()).await);
+        placed.await.unwrap();
+        rig.settled().await;
+    };
+    place(doc! { "_id": "duplicate", "total": 1.5 }).await;
+    // Resend the row, as a relay does after crashing before it records the delivery.
+    let resend = doc! { "$set": { "published": false }, "$unset": { "publishedAt": 1 } };
+    rig.rows().update_one(doc! {}, resend).await.unwrap();
+    rig.settled().await;
+    place(doc! { "_id": "no total" }).await;
+    place(doc! { "_id": "last", "total": 2.5 }).await;
+
+    let bills = rig.database.collection::<Document>("bills");
+    let finished = async {
+        eventually(PATIENCE, "the last order is billed", async || {
+            bills
+                .count_documents(doc! { "order": "last" })
+                .await
+                .unwrap()
+                > 0
+        })
+        .await;
+        eventually(PATIENCE, "a message is dead-lettered", async || {
+            let dead = channel.basic_get(format!("{queue}.dead").into(), Default::default());
+            dead.await.unwrap()
+        })
+        .await
+    };
+    let dead = tokio::select! {
+        result = billing::consume(&channel, &queue, &rig.database) => panic!("{result:?}"),
+        dead = finished => dead,
+    };
+
+    assert_eq!(dead.data, br#"{"_id":"no total"}"#);
+    let headers = dead.properties.headers().as_ref().unwrap().inner();
+    assert_eq!(
+        headers.get("x-first-death-reason"),
+        Some(&AMQPValue::LongString("delivery_limit".into()))
+    );
+    let billed = bills
+        .find(doc! {})
+        .projection(doc! { "_id": 0 })
+        .sort(doc! { "order": 1 });
+    let billed: Vec<_> = billed.await.unwrap().try_collect().await.unwrap();
+    assert_eq!(
+        billed,
+        [
+            doc! { "order": "duplicate", "total": 1.5 },
+            doc! { "order": "last", "total": 2.5 }
+        ]
+    );
+    other_consumer.wait_for(3, PATIENCE).await;
+    assert_eq!(
+        other_consumer.count(),
+        4,
+        "the duplicate was sent, and retries stayed in the queue"
+    );
+    outbox.shutdown().await;
+}
