@@ -112,14 +112,12 @@ pub struct Settings {
     /// message. A [`consume`](crate::Builder::consume) handler that writes events can wait for itself: if all rows wait for it, there is
     /// never room for its events.
     ///
-    /// Each replica counts by itself, while it writes: once a second, once it has added a sixteenth of the room it
-    /// saw, and before it refuses. So `n` replicas hold more than the ceiling by `n` sixteenths of it at most, if all have counted at a
-    /// time when there was nothing; by `n` thousandths, a row each at least, where all of them go on writing. Beyond that come
-    /// only rows whose transactions others had not committed when it was counted. A replica's own rows count from the moment they are
-    /// written, those of a transaction that was rolled back too, up to the next count.
+    /// The limit is approximate. Each instance counts the backlog about once a second while it
+    /// writes, and adds its own writes since that count. It does not see uncommitted rows or later
+    /// writes of other instances, so `n` instances can briefly use the remaining capacity `n` times.
     ///
-    /// To count a hundred thousand rows takes the server some 150 ms. A replica has it do so for a tenth of the time at most, and beyond that
-    /// once for each thousandth of the ceiling that it writes with hardly any room left, which those rows wait for.
+    /// The write that triggers a count waits for it: about 150 ms per 100,000 rows. Slow counts run
+    /// less often, so that counting takes at most a tenth of the time.
     ///
     /// In bytes, up to a thousand rows are measured exactly. More are estimated by the average of a thousand, those of the lowest
     /// lanes, which are given at random: where the sizes of rows have the standard deviation `s`, that is wrong by more than

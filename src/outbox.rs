@@ -1,11 +1,10 @@
 //! The writer: all an application needs.
 
-mod book;
+mod backlog;
 mod builder;
 pub(crate) mod commit;
 mod entity;
 mod event;
-mod gate;
 mod subscription;
 mod transaction;
 
@@ -29,7 +28,7 @@ use crate::{
     trace,
 };
 
-use gate::{Admission, Gate};
+use backlog::BacklogLimiter;
 use subscription::Hub;
 
 pub use builder::Builder;
@@ -73,8 +72,8 @@ struct Inner {
     /// Whether the server has transactions.
     is_transactional: bool,
     mode: Mode,
-    /// None where it may hold as much as there comes.
-    gate: Option<Arc<Gate>>,
+    /// `None` if the backlog is unlimited.
+    limiter: Option<BacklogLimiter>,
     hub: Hub,
 }
 
@@ -287,11 +286,11 @@ impl Outbox {
                 limit: ROW_LIMIT,
             });
         }
-        let admission = match &self.inner.gate {
-            Some(gate) if makes_room => Some(gate.pass(size)),
-            Some(gate) => Some(gate.admit(size).await?),
-            None => None,
-        };
+        match &self.inner.limiter {
+            Some(limiter) if makes_room => limiter.record(size),
+            Some(limiter) => limiter.admit(size).await?,
+            None => {}
+        }
         // Known before the insert, so that no sweep of this process takes it for a stranger's.
         let held = delivered.dispatcher.in_flight.hold(&row);
         self.inner.store.insert(session, &document).await?;
@@ -300,7 +299,6 @@ impl Outbox {
             is_ours: later.is_none(),
             row,
             held,
-            _admission: admission,
         }))
     }
 
@@ -350,8 +348,6 @@ pub struct Written {
     /// Whether it is to be published from here, at once.
     is_ours: bool,
     held: Option<Held>,
-    /// While its transaction may not have committed, no count of the rows can be relied on to have it.
-    _admission: Option<Admission>,
 }
 
 impl Written {

@@ -14,7 +14,8 @@ use mongodb::Database;
 use tokio::sync::{OnceCell, watch};
 
 use super::{
-    Inner, Mode, Outbox, Transaction, commit::tells_transient, gate::Gate, subscription::Hub,
+    Inner, Mode, Outbox, Transaction, backlog::BacklogLimiter, commit::tells_transient,
+    subscription::Hub,
 };
 #[cfg(feature = "amqp")]
 use crate::sinks::amqp::Amqp;
@@ -482,14 +483,9 @@ impl Builder {
         mode: Mode,
         inbox: Option<Inbox>,
     ) -> Outbox {
-        let gate = match (&mode, self.settings.ceiling) {
-            (Mode::Rows(relay, _), Some(ceiling)) => {
-                Some(Gate::start(ceiling, self.store(), relay))
-            }
-            _ => None,
-        };
+        let limit = self.settings.ceiling;
         let inner = Inner {
-            gate,
+            limiter: limit.map(|limit| BacklogLimiter::new(limit, self.store())),
             entities: self.database.collection(&self.component.entities()),
             entities_ensured: OnceCell::new(),
             store: self.store(),

@@ -181,7 +181,6 @@ impl Outbox {
                 row,
                 is_ours: false,
                 held: None,
-                _admission: None,
             })),
             _ => Err(Error::IdTaken {
                 id: id.to_string(),

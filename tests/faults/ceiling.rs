@@ -74,8 +74,8 @@ async fn several_writers_at_once_exceed_it_by_no_more_than_is_said() {
     })
     .await;
     let rows = rig.count(doc! {}).await;
-    // A sixteenth for each replica, and what the tasks of the others had not committed yet.
-    let most = CEILING + REPLICAS * (CEILING / 16) + (REPLICAS - 1) * TASKS;
+    // Each instance may fill the capacity it last saw, and a count misses uncommitted rows.
+    let most = REPLICAS * (CEILING + TASKS);
     assert!(rows <= most, "{rows}");
     let pots = replicas[0].entities();
     assert_eq!(pots.count_documents(doc! {}).await.unwrap(), rows);
