@@ -47,7 +47,7 @@ Feature: Subscribe
     And a subscription to "tea.pots.*" begins
     And a dead writer leaves 1500 rows
     Then the other subscription hears of 1500 messages
-    And it hears 1024 messages, and that it missed 476
+    And it reports 476 missed messages, then receives 1024
     And every row is marked
 
   Scenario: Who begins after all others have ended

@@ -44,10 +44,6 @@ pub(crate) fn digest(bytes: &[u8]) -> Digest {
     digest
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn document(document: &Document) -> Result<Vec<u8>, bson::error::Error> {
     RawDocumentBuf::try_from(&sorted(document)).map(RawDocumentBuf::into_bytes)
 }
@@ -99,11 +95,11 @@ mod tests {
     fn the_digest_is_what_it_has_always_been() {
         let pot = doc! { "_id": 1, "material": "clay", "b": [2_i64, doc! { "z": 0.5, "a": null }], "é": true };
         let bytes = bytes(&with_input(Change::created(pot), "in"));
-        assert_eq!(hex(&bytes), GOLDEN_BYTES,);
-        assert_eq!(hex(&digest(&bytes)), GOLDEN_DIGEST);
+        assert_eq!(hex::encode(&bytes), GOLDEN_BYTES,);
+        assert_eq!(hex::encode(digest(&bytes)), GOLDEN_DIGEST);
         let shown = Change::created(doc! { "_id": 1, "material": "clay" });
         let shown = event(&with_input(shown, "in").into()).unwrap();
-        let shown = hex(&digest(&shown));
+        let shown = hex::encode(digest(&shown));
         assert!(include_str!("component.rs").contains(&shown), "{shown}");
     }
 

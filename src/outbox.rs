@@ -190,9 +190,9 @@ impl Outbox {
     /// fits `pattern`: `tea.pots.created`, or with `*` for anything: `tea.pots.*`. Whoever writes the row, and whether
     /// the broker is there or not; but only what this outbox delivers to some sink.
     ///
-    /// Made for what may be missed, such as a page that shows what is going on: nothing is kept for a subscriber who is away,
-    /// 1024 messages for one who is slow, and he is told how many he missed. Nobody waits for him, no commit and no
-    /// publication. A message may be heard before it is published.
+    /// Delivery is best effort, which suits live views. A slow subscriber never blocks commits or
+    /// delivery: it keeps the latest 1024 messages and is told how many it missed. A message may
+    /// arrive here before it reaches a sink.
     ///
     /// All subscriptions of an outbox share one change stream, which the user has to be allowed to open: `find` and
     /// `changeStream` on the collection of the rows.

@@ -6,7 +6,7 @@ use bson::{Bson, Document};
 use ring::hmac;
 
 use crate::{
-    canonical::{self, hex},
+    canonical,
     row::{Content, PARTS},
 };
 
@@ -220,11 +220,11 @@ impl How {
             Self::Drop => Bson::Null,
             Self::Digest => {
                 let digest = canonical::digest(&canonical::value(value)?);
-                format!("sha256:{}", hex(&digest)).into()
+                format!("sha256:{}", hex::encode(digest)).into()
             }
             Self::Keyed { key, .. } => {
                 let digest = hmac::sign(key, &canonical::value(value)?);
-                format!("hmac-sha256:{}", hex(digest.as_ref())).into()
+                format!("hmac-sha256:{}", hex::encode(digest)).into()
             }
         };
         Ok(())

@@ -149,7 +149,7 @@ fn signed(token: &Token, text: &str) -> String {
 
 fn signature(token: &Token, text: &str) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA256, token.secret.as_bytes());
-    crate::canonical::hex(hmac::sign(&key, text.as_bytes()).as_ref())
+    hex::encode(hmac::sign(&key, text.as_bytes()))
 }
 
 /// Whether a name is one of this machine, whatever the port.

@@ -1,21 +1,11 @@
 //! Patterns of what is published: `tea.pots.created`, `tea.pots.*`, `*.deleted`. What stands before the last part is the component.
 
-/// Whether a name fits, each `*` standing for any characters or none.
+use wildmatch::WildMatchPattern;
+
+/// Returns `true` if `name` matches `pattern`, in which `*` matches any sequence of characters.
 pub(crate) fn fits(pattern: &str, name: &str) -> bool {
-    let mut parts = pattern.split('*');
-    // Splitting always yields a first part.
-    let head = parts.next().unwrap_or_default();
-    let Some(tail) = parts.next_back() else {
-        return pattern == name;
-    };
-    let rest = name
-        .strip_prefix(head)
-        .and_then(|rest| rest.strip_suffix(tail));
-    rest.is_some_and(|rest| {
-        // The first place is as good as any: it leaves most for those that follow.
-        let left = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
-        left.is_some()
-    })
+    // wildmatch requires a single-character wildcard. A Unicode noncharacter keeps `?` literal.
+    WildMatchPattern::<'*', { char::MAX }>::new(pattern).matches(name)
 }
 
 /// Which names fit a pattern that begin in a certain way.
@@ -112,6 +102,7 @@ mod tests {
             ("*.created", "tea.pots.created_at"),
             ("created", "tea.pots.created"),
             ("t*t", "t"),
+            ("t?a", "tea"),
             ("a*b*b", "ab"),
             ("*ab*bc", "abc"),
             ("", "tea.pots.created"),

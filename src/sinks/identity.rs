@@ -1,8 +1,9 @@
 //! How a destination knows a message: by its id, and by what it says of itself as a [CloudEvent](https://cloudevents.io).
 
-use std::{borrow::Cow, collections::BTreeMap, fmt::Write};
+use std::{borrow::Cow, collections::BTreeMap};
 
 use bson::{Bson, DateTime};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
 
 use super::Message;
@@ -87,27 +88,15 @@ pub(super) fn delivery(message: &Message) -> &'static str {
     }
 }
 
-/// What may stand in a header: all but visible ASCII, and the percent sign, is percent-encoded.
+/// Percent-encodes `%` and everything except visible ASCII, for use in a header value.
 pub(super) fn escaped(text: &str) -> String {
-    encoded(text, |byte| matches!(byte, b'%' | ..=b' ' | 0x7f..))
+    const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+    utf8_percent_encode(text, RESERVED).to_string()
 }
 
-/// The same for a header that is written elsewhere, where blanks and percent signs have a meaning already.
+/// Like [`escaped`], but keeps spaces and `%`, for header values that are already encoded.
 pub(super) fn escaped_but_blanks(text: &str) -> String {
-    encoded(text, |byte| matches!(byte, ..b' ' | 0x7f..))
-}
-
-fn encoded(text: &str, is_strange: impl Fn(u8) -> bool) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if is_strange(byte) {
-            // To a text it does not fail.
-            let _ = write!(encoded, "%{byte:02X}");
-        } else {
-            encoded.push(char::from(byte));
-        }
-    }
-    encoded
+    utf8_percent_encode(text, CONTROLS).to_string()
 }
 
 #[cfg(test)]

@@ -73,16 +73,16 @@ async fn other_hears(w: &mut Tea, count: u64) {
     }
 }
 
-#[then(regex = r"^it hears (\d+) messages, and that it missed (\d+)$")]
-async fn hears_and_missed(w: &mut Tea, count: usize, missed: u64) {
+#[then(regex = r"^it reports (\d+) missed messages, then receives (\d+)$")]
+async fn lags_then_receives(w: &mut Tea, missed: u64, count: usize) {
+    let event = w.hear(0).await;
+    assert!(
+        matches!(event, Some(Heard::Missed(count)) if count == missed),
+        "{event:?}"
+    );
     for _ in 0..count {
         w.hear_message(0).await;
     }
-    let heard = w.hear(0).await;
-    assert!(
-        matches!(heard, Some(Heard::Missed(count)) if count == missed),
-        "{heard:?}"
-    );
 }
 
 #[then("it hears of a gap")]

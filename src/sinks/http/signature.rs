@@ -7,7 +7,7 @@ use ring::hmac;
 
 use super::refused;
 use crate::{
-    canonical::{digest, hex},
+    canonical::digest,
     error::Result,
     sinks::{Message, identity::id},
 };
@@ -47,7 +47,7 @@ impl Key {
 pub(super) fn batch_id(batch: &[Message]) -> String {
     let mut ids: Vec<String> = batch.iter().map(id).collect();
     ids.sort_unstable();
-    format!("batch_{}", hex(&digest(ids.join("\n").as_bytes())))
+    format!("batch_{}", hex::encode(digest(ids.join("\n").as_bytes())))
 }
 
 #[cfg(test)]
