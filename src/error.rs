@@ -1,6 +1,6 @@
 //! What can go wrong, and for each: again or never?
 
-use std::{borrow::Cow, error::Error as StdError, path::PathBuf};
+use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
 
 use crate::ceiling::Ceiling;
 
@@ -181,9 +181,9 @@ pub enum Error {
 }
 
 impl Error {
-    /// Ends a transaction for a reason of the caller's own: what the body returns is aborted and
-    /// handed back as [`Error::Refused`], never retried; unless the reason is an error of the driver's, or shows one, which says that
-    /// the transaction may be run again.
+    /// Creates an [`Error::Refused`], which aborts the transaction when its body returns it.
+    ///
+    /// The body is not retried, unless `reason` or one of its sources is a transient driver error.
     pub fn refused(reason: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         Self::Refused(reason.into())
     }
@@ -286,6 +286,39 @@ impl Error {
 impl From<mongodb::error::Error> for Error {
     fn from(source: mongodb::error::Error) -> Self {
         Self::Driver(Box::new(source))
+    }
+}
+
+/// An error that a transaction body can return: any [`std::error::Error`], a boxed one, or a type
+/// that dereferences to one, such as `anyhow::Error`.
+///
+/// The compiler infers `Marker`, which only keeps the implementations from overlapping.
+pub trait AsStdError<Marker> {
+    /// Returns the first error of the source chain.
+    fn as_std_error(&self) -> &(dyn StdError + 'static);
+}
+
+mod marker {
+    pub enum Concrete {}
+    pub enum Boxed {}
+    pub enum Deref {}
+}
+
+impl<E: StdError + 'static> AsStdError<marker::Concrete> for E {
+    fn as_std_error(&self) -> &(dyn StdError + 'static) {
+        self
+    }
+}
+
+impl AsStdError<marker::Boxed> for Box<dyn StdError> {
+    fn as_std_error(&self) -> &(dyn StdError + 'static) {
+        &**self
+    }
+}
+
+impl<E: Deref<Target = dyn StdError + Send + Sync>> AsStdError<marker::Deref> for E {
+    fn as_std_error(&self) -> &(dyn StdError + 'static) {
+        &**self
     }
 }
 

@@ -4,14 +4,14 @@
 //! note: MongoDB lets one of them commit, and the other finds the note when it is run again. The packages for Node and Python keep the same
 //! notes, so a consumer may change its language.
 
-use std::{fmt::Debug, time::Duration};
+use std::time::Duration;
 
 use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{ClientSession, Collection, Database, IndexModel, options::IndexOptions};
 
 use crate::{
-    error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
+    error::{AsStdError, Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     outbox::commit::{InTransaction, Session, commit, session},
     sinks::Message,
     store::server::Hello,
@@ -201,7 +201,7 @@ impl Inbox {
     ///
     /// What the work returned; [`Error::Unrecognised`] if the message has no id or no label; what keeps the transaction from being
     /// committed.
-    pub async fn once<T, E, F>(
+    pub async fn once<T, E, F, M>(
         &self,
         consumer: &str,
         message: &impl Received,
@@ -209,7 +209,7 @@ impl Inbox {
     ) -> Result<Option<T>, E>
     where
         F: AsyncFnMut(&mut ClientSession) -> Result<T, E>,
-        E: From<Error> + Debug + 'static,
+        E: From<Error> + AsStdError<M>,
     {
         let note = note(consumer, message)?;
         let mut session = session(self.notes.client(), &self.name()).await?;

@@ -103,7 +103,7 @@ pub use ceiling::Ceiling;
 pub use component::Component;
 pub use config::Settings;
 pub use deliver::{Left, pass::Pass};
-pub use error::{Error, Result};
+pub use error::{AsStdError, Error, Result};
 pub use inbox::{Inbox, Received};
 pub use label::{
     BoxError, Encoding, Label,

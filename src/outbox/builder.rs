@@ -14,7 +14,7 @@ use mongodb::Database;
 use tokio::sync::{OnceCell, watch};
 
 use super::{
-    Inner, Mode, Outbox, Transaction, backlog::BacklogLimiter, commit::tells_transient,
+    Inner, Mode, Outbox, Transaction, backlog::BacklogLimiter, commit::transient_label,
     subscription::Hub,
 };
 #[cfg(feature = "amqp")]
@@ -513,5 +513,5 @@ async fn is_of_message(error: &BoxError, has_run: bool, inbox: &Inbox) -> bool {
         return false;
     }
     // MongoDB ends each transaction of a handler that hides an error of the driver, or that changes a record outside the transaction too.
-    tells_transient(error) != Some(true) || has_run && inbox.answers().await
+    transient_label(error.as_ref()) != Some(true) || has_run && inbox.answers().await
 }

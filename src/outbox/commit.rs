@@ -5,8 +5,7 @@
 //! <https://github.com/mongodb/specifications/blob/master/source/transactions-convenient-api/transactions-convenient-api.md>
 
 use std::{
-    any::Any,
-    fmt::Debug,
+    error::Error as StdError,
     panic::AssertUnwindSafe,
     sync::Arc,
     time::{Duration, Instant},
@@ -17,7 +16,7 @@ use bson::{Document, doc};
 use futures::FutureExt;
 use mongodb::{
     Client, ClientSession,
-    error::{TRANSIENT_TRANSACTION_ERROR, UNKNOWN_TRANSACTION_COMMIT_RESULT},
+    error::{Error as DriverError, TRANSIENT_TRANSACTION_ERROR, UNKNOWN_TRANSACTION_COMMIT_RESULT},
     options::WriteConcern,
 };
 use tokio::{
@@ -26,7 +25,7 @@ use tokio::{
 };
 
 use crate::{
-    error::{Error, Result},
+    error::{AsStdError, Error, Result},
     store::primary,
 };
 
@@ -57,7 +56,7 @@ pub(crate) trait InTransaction {
 /// # Errors
 ///
 /// What the body returned, and what keeps the transaction from being started or committed.
-pub(crate) async fn commit<C, T, E, F>(
+pub(crate) async fn commit<C, T, E, F, M>(
     collection: &str,
     patience: Duration,
     context: &mut C,
@@ -66,7 +65,7 @@ pub(crate) async fn commit<C, T, E, F>(
 where
     C: InTransaction,
     F: AsyncFnMut(&mut C) -> Result<T, E>,
-    E: From<Error> + Debug + 'static,
+    E: From<Error> + AsStdError<M>,
 {
     let mut attempts = Attempts::within(patience);
     let mut unexplained = 0;
@@ -92,7 +91,7 @@ where
                 }
             }
             Ok(Err(error)) => {
-                let is_transient = match tells_transient(&error) {
+                let is_transient = match transient_label(error.as_std_error()) {
                     Some(is_transient) => {
                         abort(context.session()).await;
                         is_transient
@@ -219,23 +218,21 @@ async fn abort_or_ended(session: &mut ClientSession) -> bool {
     aborted.is_err_and(|error| error.contains_label(TRANSIENT_TRANSACTION_ERROR))
 }
 
-/// Whether the driver's error, which led to this one, says that the whole transaction may be run again. None if that is not to be
-/// seen.
-pub(crate) fn tells_transient<E: Debug + 'static>(error: &E) -> Option<bool> {
-    match (error as &dyn Any).downcast_ref() {
-        Some(Error::Refused(reason)) => Some(shows_transient(reason).unwrap_or(false)),
-        Some(error) => Some(error.is_transient()),
-        None => shows_transient(error),
+/// Returns whether the driver error behind `error` is labelled `TransientTransactionError`, or
+/// `None` if the source chain contains neither a driver error nor an [`Error`].
+pub(super) fn transient_label(error: &(dyn StdError + 'static)) -> Option<bool> {
+    if let Some(error) = error.downcast_ref::<Error>() {
+        return Some(match error {
+            Error::Refused(reason) => transient_label(reason.as_ref()).unwrap_or(false),
+            _ => error.is_transient(),
+        });
     }
-}
-
-/// The type of a service's own error does not lead to the driver's, but its text does: what wraps an error shows it, and the
-/// driver's shows its labels, after everything that the server has said.
-fn shows_transient(error: &impl Debug) -> Option<bool> {
-    let text = format!("{error:?}");
-    let (_, labels) = text.rsplit_once("labels: {")?;
-    let labels = labels.split('}').next()?;
-    Some(labels.contains(TRANSIENT_TRANSACTION_ERROR))
+    // A transparent wrapper around `Error` exposes only its source, which is boxed.
+    let boxed = error.downcast_ref::<Box<DriverError>>().map(Box::as_ref);
+    match boxed.or(error.downcast_ref()) {
+        Some(driver) => Some(driver.contains_label(TRANSIENT_TRANSACTION_ERROR)),
+        None => transient_label(error.source()?),
+    }
 }
 
 /// Attempts with growing pauses within a deadline.

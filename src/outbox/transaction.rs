@@ -1,6 +1,6 @@
 //! A transaction of the caller's, which writes the rows of its events.
 
-use std::{fmt::Debug, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bson::Document;
 use futures::future::join_all;
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     deliver::standalone,
-    error::{Error, Result},
+    error::{AsStdError, Error, Result},
     row::{Row, RowId},
 };
 
@@ -118,10 +118,11 @@ impl Outbox {
     /// async closure that borrows its surroundings may move between threads, and refuses it within
     /// `tokio::spawn` as "not general enough" (rust-lang/rust#96865).
     ///
-    /// The body returns [`Error`] or an error type of the service's own. It is run again if the server says that the transaction may
-    /// succeed then, as after a write conflict or an election. The driver's error tells, so the service's own has to keep
-    /// it where [`Debug`] shows it, as a field does, a boxed error or one of `anyhow`. If it does not, and the server has ended
-    /// the transaction, the body is run again five times at most: it may be a conflict, or a duplicate key.
+    /// The body may return any [error type](AsStdError) that converts from [`Error`]. It is retried
+    /// after a transient error, such as a write conflict or an election, so a custom error should
+    /// return the driver's error from [`source`](std::error::Error::source). If it does not and the
+    /// server has aborted the transaction, the cause is unknown and the body is retried at most
+    /// five times.
     ///
     /// Create the collections that the body inserts into beforehand. Concurrent transactions that
     /// create the same collection conflict, and may time out on a busy server.
@@ -146,10 +147,10 @@ impl Outbox {
     /// What the body returned; [`Error::Store`] if the transaction cannot be started or committed;
     /// [`Error::OutcomeUnknown`] if the commit was repeated until the deadline without an answer;
     /// on a standalone server [`Error::NotPublished`].
-    pub async fn transaction<T, E, F>(&self, mut body: F) -> Result<T, E>
+    pub async fn transaction<T, E, F, M>(&self, mut body: F) -> Result<T, E>
     where
         F: AsyncFnMut(&mut Transaction) -> Result<T, E>,
-        E: From<Error> + Debug + 'static,
+        E: From<Error> + AsStdError<M>,
     {
         let collection = self.inner.store.name();
         let mut tx = Transaction {

@@ -1,6 +1,6 @@
 //! A transaction is one whatever is consumed, and is run again when the server says so, whatever error the service returns.
 
-use std::{fmt, time::Duration};
+use std::{ops::Deref, time::Duration};
 
 use bson::{Document, doc};
 use mongodb::Collection;
@@ -10,53 +10,34 @@ use tokio::task::JoinSet;
 use crate::rig::Rig;
 
 /// A service's own error type.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 enum Refusal {
-    Database(mongodb::error::Error),
-    #[expect(dead_code, reason = "read by Debug alone")]
-    Outbox(Error),
-    /// It keeps nothing of what went wrong.
+    #[error("database error")]
+    Database(#[from] mongodb::error::Error),
+    #[error(transparent)]
+    Outbox(#[from] Error),
+    /// Hides its cause.
+    #[error("internal error")]
     Unwell,
+    #[error("sold out")]
     SoldOut,
 }
 
-impl std::error::Error for Refusal {}
+/// Dereferences to an error without being one, like `anyhow::Error`.
+#[derive(Debug)]
+struct Report(Refusal);
 
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("refused")
-    }
-}
+impl Deref for Report {
+    type Target = dyn std::error::Error + Send + Sync;
 
-impl From<mongodb::error::Error> for Refusal {
-    fn from(error: mongodb::error::Error) -> Self {
-        Self::Database(error)
-    }
-}
-
-impl From<Error> for Refusal {
-    fn from(error: Error) -> Self {
-        Self::Outbox(error)
-    }
-}
-
-/// Shows an error and what led to it by their texts, as `anyhow` does.
-struct Report(Error);
-
-impl fmt::Debug for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut next: Option<&dyn std::error::Error> = Some(&self.0);
-        while let Some(error) = next {
-            writeln!(f, "{error}")?;
-            next = error.source();
-        }
-        Ok(())
+    fn deref(&self) -> &Self::Target {
+        &self.0
     }
 }
 
 impl From<Error> for Report {
     fn from(error: Error) -> Self {
-        Self(error)
+        Self(error.into())
     }
 }
 
@@ -182,7 +163,7 @@ async fn a_conflict_is_repeated_within_a_report() {
     let taken = pots.transaction(async |tx| {
         runs += 1;
         let taken = conflicting(tx, &stock, runs <= 8).await;
-        taken.map_err(|error| Report(error.into()))
+        taken.map_err(|error| Report::from(Error::from(error)))
     });
     taken.await.unwrap();
     assert_eq!((runs, left(&stock).await), (9, 0));
