@@ -31,8 +31,7 @@ Feature: Recover
       And the service runs
       And 100 rows of a dead writer
       When the pump runs
-      Then the pump has found, published and marked 100 rows
-      And every row has been marked
+      Then every row has been marked
       And "created" has arrived exactly once for each of the 100 pots
 
   Rule: Rows of other writers are read as they are
@@ -92,14 +91,6 @@ Feature: Recover
       And the row of the pot "wordy" owes only amqp/created
       And nothing else arrives
 
-    Scenario: Rows nobody can publish are counted
-      Given a pump that runs only when told
-      And the service runs
-      And a dead writer's row of the pot "broken", with "event" as null
-      And a dead writer's row of the pot "whole"
-      When the pump runs
-      Then the pump has found 1 row to publish and 1 that nobody can
-
     Scenario: Rows nobody can publish do not fill up the batch
       Given a batch of 3 rows
       And 30 rows of a dead writer, with "event" as null
@@ -127,11 +118,10 @@ Feature: Recover
       When 50 pots are created by 4 tasks
       Then every row is in an odd lane
 
-  Rule: What this process knows it could not send leaves as soon as the broker is back
+  Rule: The pump retries a failed first send
 
     Scenario: The broker was away while pots were created
-      Given a pump that runs only when told
-      And the service runs
+      Given the service runs
       And the broker is away
       When 20 pots are created by 4 tasks
       And the broker is back

@@ -12,12 +12,12 @@ Feature: Shutdown
     And every row has been marked
     And "created" has arrived exactly once for each of the 200 pots
 
-  Scenario: What the broker could not take is reported, and leaves after the next start
+  Scenario: Rows written during a broker outage are delivered after a restart
     Given the service runs
     And the broker is away
     When 3 pots are created by 1 task
     And the service is shut down
-    Then it was left that 3 rows had not been sent
+    Then nothing has arrived
     When the broker is back
     And the service starts again
     Then "created" arrives exactly once for each of the 3 pots

@@ -15,7 +15,8 @@ Feature: Write
       And nothing else arrives
 
     Scenario: What a row says
-      Given the broker is away
+      Given the service runs
+      And the broker has gone quiet
       When the pot "blue" is created with { "material": "clay" } and the input { "by": "ann" }
       Then the row of the pot "blue" has the fields _id, lane, published, pending and event
       And its id is a UUID of version 7

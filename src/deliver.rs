@@ -30,7 +30,6 @@ mod gauges;
 mod handover;
 pub(crate) mod in_flight;
 mod lifetime;
-pub(crate) mod pass;
 pub(crate) mod registrar;
 pub(crate) mod settler;
 mod source;
@@ -68,7 +67,6 @@ use gauges::Gauges;
 use handover::Handover;
 use in_flight::InFlight;
 use lifetime::Lifetime;
-use pass::{Pass, Tally};
 use registrar::{Registrar, RegistryCache};
 use settler::{Settler, SweepTimer};
 use source::{
@@ -123,8 +121,6 @@ pub struct Left {
     pub in_flight: usize,
     /// Rows for which a sink has answered, and MongoDB does not have the answer yet; their messages may be sent again.
     pub unwritten: usize,
-    /// Rows of this process's own that some sink has not taken. A message that failed and waits for its next attempt is not counted.
-    pub unsent: usize,
 }
 
 impl Relay {
@@ -327,6 +323,23 @@ impl Relay {
         let _ = self.tasks.send(task);
     }
 
+    /// Polls `collection` once and waits until the outcomes are written or the relay has stopped.
+    pub(crate) async fn run_once(&self, collection: &Collection) -> Result<()> {
+        let poll = async {
+            for sweep in &collection.sweeps {
+                sweep.lock().await.once().await?;
+            }
+            collection.dispatcher.in_flight.flush().await;
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            // A shutdown that times out never releases its in-flight rows.
+            _ = self.left.clone() => Ok(()),
+            result = poll => result,
+        }
+    }
+
     /// Whether the relay is stopping: it delivers no row that is written from now on.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stop.is_cancelled()
@@ -344,18 +357,6 @@ impl Relay {
 pub(crate) struct Collection {
     pub(crate) dispatcher: Arc<Dispatcher>,
     sweeps: Vec<Arc<tokio::sync::Mutex<Sweep>>>,
-}
-
-impl Collection {
-    /// A pass of one sweep after the other, counted together.
-    pub(crate) async fn pass(&self) -> Result<Pass> {
-        let (tally, pass) = Tally::new();
-        for sweep in &self.sweeps {
-            sweep.lock().await.once(Some(&tally)).await?;
-        }
-        drop(tally);
-        Ok(pass.await)
-    }
 }
 
 /// The dispatchers of all collections that this process delivers, and the workers that they give rows to.
@@ -407,7 +408,6 @@ impl Dispatchers {
             let counts = each.in_flight.counts();
             left.in_flight += counts.sent;
             left.unwritten += counts.unwritten;
-            left.unsent += each.in_flight.count_unsent();
         }
         left
     }

@@ -102,7 +102,7 @@ extern crate self as toa_outbox;
 pub use ceiling::Ceiling;
 pub use component::Component;
 pub use config::Settings;
-pub use deliver::{Left, pass::Pass};
+pub use deliver::Left;
 pub use error::{AsStdError, Error, Result};
 pub use inbox::{Inbox, Received};
 pub use label::{

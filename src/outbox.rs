@@ -19,7 +19,7 @@ use crate::{
     clock::millis,
     component::Component,
     config::Settings,
-    deliver::{Collection as Delivered, Left, Relay, in_flight::Held, pass::Pass, worker::Worker},
+    deliver::{Collection as Delivered, Left, Relay, in_flight::Held, worker::Worker},
     error::{Error, Result},
     redact::Redact,
     routes::Routes,
@@ -168,21 +168,31 @@ impl Outbox {
         }
     }
 
-    /// Looks for rows that wait, once; waits until everything it found has had its answer and its mark,
-    /// and says what it did. For tests; rows are looked for without it.
+    /// Polls the outbox once, delivers the rows that are due, and waits until the outcomes of all
+    /// in-flight deliveries are written.
     ///
-    /// While there is no connection to the broker (see [`Amqp::up`](crate::Amqp::up)) it does nothing, and says so with zeros.
-    /// While this replica owns no lane, it only tries again what it could not send; the first replica of a
-    /// component has none for three [beats](Settings::beat), and with [`Settings::slot`] `0/1` all from the start.
-    /// Rows that are not due yet are not found: with [`Settings::defer`] a row is due when it is written.
+    /// The relay polls in the background, so this is mainly useful in tests. A failed delivery is
+    /// not an error: the row stays in the outbox. The poll skips:
+    ///
+    /// - Sinks that are paused or unavailable. See [`Amqp::up`](crate::Amqp::up).
+    /// - Lanes that this instance does not own. The first instance owns none for three
+    ///   [heartbeats](Settings::beat), unless [`Settings::slot`] is `0/1`.
+    /// - Rows that are not due yet. With [`Settings::defer`], a row is due when it is committed.
+    /// - First attempts to ordered sinks, which are fed by a change stream.
+    ///
+    /// Does nothing on a standalone server or after [`shutdown`](Self::shutdown).
     ///
     /// # Errors
     ///
-    /// [`Error::Store`] if the rows cannot be read.
-    pub async fn pass(&self) -> Result<Pass> {
+    /// Returns [`Error::Store`] if the rows cannot be read.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. Deliveries that have started continue in the background.
+    pub async fn run_once(&self) -> Result<()> {
         match &self.inner.mode {
-            Mode::Rows(_, delivered) => delivered.pass().await,
-            Mode::Inline { .. } => Ok(Pass::default()),
+            Mode::Rows(relay, delivered) => relay.run_once(delivered).await,
+            Mode::Inline { .. } => Ok(()),
         }
     }
 
@@ -373,7 +383,7 @@ mod tests {
             |pots| async move { pots.assign(Document::new(), Document::new(), 1).await },
         );
         may_be_spawned(|pots| async move { pots.terminate(1, 1).await });
-        may_be_spawned(|pots| async move { pots.pass().await });
+        may_be_spawned(|pots| async move { pots.run_once().await });
         may_be_spawned(|pots| async move { pots.shutdown().await });
         may_be_spawned(|pots| async move {
             let name = String::from("glass");

@@ -20,6 +20,7 @@ pub(crate) mod waiting;
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBuilder};
 use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
 use futures::TryStreamExt;
 use mongodb::{
@@ -304,7 +305,7 @@ impl Store {
     }
 
     /// The ids of the rows of which a message to a sink has failed, by one of these labels, and is to be tried again later than now, a time of the
-    /// server's in milliseconds. Not those that were written for later, or that the sink still has.
+    /// server's in milliseconds. Not those that were written for later.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn again_later(
         &self,
@@ -312,9 +313,8 @@ impl Store {
         labels: &[&str],
         now: i64,
     ) -> Result<impl futures::Stream<Item = Result<Bson>>> {
-        let has_failed = doc! { "$nin": [null, state::NOT_ANSWERED] };
         let later = doc! {
-            "sink": sink, "label": { "$in": labels }, "due": { "$gt": now }, "error": has_failed,
+            "sink": sink, "label": { "$in": labels }, "due": { "$gt": now }, "error": { "$ne": null },
         };
         let later = doc! { "published": false, "owed": { "$elemMatch": later } };
         let found = self.rows.find(later).projection(doc! { "_id": 1 });
@@ -357,6 +357,17 @@ impl Store {
     fn failed(&self, attempted: &'static str, error: DriverError) -> Error {
         Error::store(attempted, self.name(), error)
     }
+}
+
+/// Returns the delays between retries of a database write: an endless exponential backoff from
+/// 100 ms to 5 s, plus jitter.
+pub(crate) fn retry_delays() -> impl Iterator<Item = Duration> {
+    ExponentialBuilder::default()
+        .with_min_delay(Duration::from_millis(100))
+        .with_max_delay(Duration::from_secs(5))
+        .without_max_times()
+        .with_jitter()
+        .build()
 }
 
 /// Rows that were asked for, as they come.

@@ -5,8 +5,8 @@
 //!
 //! **The right to deliver.** A replica may send a row if it owns the row's lane. It may also send a row that it wrote itself, until an interval
 //! before `pending`, the time that it put into the row: others leave the row alone until then, and the interval is a margin. The right goes with
-//! each message, and is asked for again right before it is sent. Where a sink has a message still when the right ends, the row says so first, and
-//! others keep away from it.
+//! each message, and is asked for again right before it is sent. A call that is still running when the right ends may be repeated
+//! by another instance that owns the lane.
 
 use std::{cell::LazyCell, sync::Arc, time::Duration};
 
@@ -17,7 +17,6 @@ use futures::future::{join_all, select_all};
 
 use super::{
     in_flight::{Attempts, BroughtBy, InFlight},
-    pass::Tally,
     registrar::RegistryCache,
     settler::SweepTimer,
     source::tail::TailPlace,
@@ -29,7 +28,7 @@ use crate::{
     report::Reports,
     routes::{RouteSet, Routes},
     row::{Content, Row, now},
-    slots::{Lanes, Lease, Ownership},
+    slots::{Lease, Ownership},
     store::{Malformed, Owes, Store},
 };
 
@@ -67,28 +66,22 @@ async fn is_free_soon(open: &[&Worker], is_new: bool) -> bool {
 }
 
 impl Dispatcher {
-    /// Delivers a row that this process has just committed, without waiting. What cannot go now is tried again as soon as it can.
+    /// Starts delivering a row that this process has just committed, without waiting.
+    ///
+    /// If a sink cannot take the row now, the pump picks it up at its `pending` time.
     pub(crate) fn publish(&self, row: Row) {
-        let Some(lease) = self.lease(&self.lanes.lanes(), row.lane, row.pending) else {
-            return;
-        };
-        let row = Arc::new(row);
-        let wanted = self.owed(&row, &Owes::Everything, |_| true);
-        let missed = match self.in_flight.has_room() {
-            true => self.offer(&row, &wanted, &lease, BroughtBy::Writer, None),
-            false => wanted.routes,
-        };
-        self.in_flight.unsent(&row.id, row.pending, missed);
+        if let Some(lease) = self.lease(&row)
+            && self.in_flight.has_room()
+        {
+            let wanted = self.owed(&row, &Owes::Everything, |_| true);
+            self.offer(&Arc::new(row), &wanted, &lease, BroughtBy::Writer);
+        }
     }
 
-    /// Delivers what rows owe by some of the routes, due or not and whoever owns their lanes, and waits until what became of it is written.
+    /// Delivers the `only` routes of `rows`, ignoring due times and lanes, and waits until the
+    /// outcomes are written. Returns `false` if the sink was unavailable.
     #[cfg(feature = "sidecar")]
-    pub(crate) async fn deliver(
-        &self,
-        rows: &[RawDocumentBuf],
-        only: RouteSet,
-    ) -> super::pass::Pass {
-        let (tally, pass) = Tally::new();
+    pub(crate) async fn deliver(&self, rows: &[RawDocumentBuf], only: RouteSet) -> bool {
         // The rows were read when no worker had any of them.
         let read = self.in_flight.read();
         let lease = Lease {
@@ -96,38 +89,35 @@ impl Dispatcher {
             term: Term::Endless,
             by_writer: false,
         };
-        for raw in rows {
-            let Some((row, owes)) = self.read(raw, Some(&tally)) else {
-                continue;
-            };
+        let mut is_available = true;
+        for (row, owes) in rows.iter().filter_map(|raw| self.read(raw)) {
             let wanted = self.owed(&row, &owes, |_| true);
-            self.room(only).await;
-            let by = BroughtBy::Read(&read);
-            self.offer(&row, &wanted, &lease, by, Some(&tally));
+            is_available &= self.room(only).await;
+            self.offer(&row, &wanted, &lease, BroughtBy::Read(&read));
         }
-        drop((read, tally));
-        pass.await
+        drop(read);
+        self.in_flight.flush().await;
+        is_available && self.room(only).await
     }
 
     /// The right to deliver a row that this process wrote: by every route for an interval less than `pending` keeps others from it,
     /// and after that what its lane is owned for.
-    pub(super) fn lease(&self, lanes: &Lanes, lane: u8, pending: i64) -> Option<Lease> {
-        let left = i128::from(pending) - i128::from(now()) - self.interval.as_millis() as i128;
+    fn lease(&self, row: &Row) -> Option<Lease> {
+        let left = i128::from(row.pending) - i128::from(now()) - self.interval.as_millis() as i128;
         match u64::try_from(left) {
             Ok(left @ 1..) => Some(Lease {
                 routes: routes_to(&self.sinks),
                 term: Term::Until(Moment::now() + Duration::from_millis(left)),
                 by_writer: true,
             }),
-            _ => lanes.lease(lane),
+            _ => self.lanes.lanes().lease(row.lane),
         }
     }
 
-    /// Which routes of a row may be tried now, and which attempt of each that is. `is_ours` where this process wrote it, and need not
-    /// wait until `pending`.
-    pub(super) fn due(&self, row: &Row, owes: &Owes, is_ours: bool) -> Attempts {
+    /// Which routes of a row may be tried now, and which attempt of each that is.
+    pub(super) fn due(&self, row: &Row, owes: &Owes) -> Attempts {
         let now = LazyCell::new(|| self.registry.now());
-        let is_due = |due: i64| due <= *now || is_ours && due == row.pending;
+        let is_due = |due: i64| due <= *now;
         self.owed(row, owes, |due| due.map_or(!self.is_ordered(), is_due))
     }
 
@@ -160,23 +150,23 @@ impl Dispatcher {
     }
 
     /// Gives these routes of a row to their workers, as far as they have a place for it, nobody in this process is at them, and the
-    /// lease allows. Returns those that their workers should have taken, and did not.
+    /// lease allows.
     pub(super) fn offer(
         &self,
         row: &Arc<Row>,
         wanted: &Attempts,
         lease: &Lease,
         by: BroughtBy<'_>,
-        tally: Option<&Tally>,
-    ) -> RouteSet {
+    ) {
         let wanted = wanted.only(lease.routes);
-        let mut missed = RouteSet::default();
         if wanted.routes.is_empty() {
-            return missed;
+            return;
         }
         let mut places = Vec::new();
         let is_new = !matches!(by, BroughtBy::Read(_));
+        let mut is_duplicate = true;
         let place = |free: RouteSet| {
+            is_duplicate = false;
             let mut taken = RouteSet::default();
             for sink in &self.sinks {
                 let routes = sink.routes.intersection(free);
@@ -185,26 +175,20 @@ impl Dispatcher {
                 }
                 let worker = &sink.worker;
                 let place = worker.takes(is_new).then(|| worker.places.take(is_new));
-                match place.flatten() {
-                    Some(place) => {
-                        taken = taken.union(routes);
-                        places.push((sink, routes, place));
-                    }
-                    None => missed = missed.union(routes),
+                if let Some(place) = place.flatten() {
+                    taken = taken.union(routes);
+                    places.push((sink, routes, place));
                 }
             }
             taken
         };
         let by_lane = !lease.by_writer;
-        let taken = self.in_flight.take(&row.id, &wanted, by, by_lane, place);
-        if taken.is_empty() && missed.is_empty() {
+        self.in_flight.take(&row.id, &wanted, by, by_lane, place);
+        if is_duplicate {
             let concerned = self.concerned(wanted.routes);
             concerned.for_each(|sink| sink.meters.avoided.increment(1));
         }
         for (sink, routes, place) in places {
-            if let Some(tally) = tally {
-                tally.count(|pass| pass.found += 1);
-            }
             let given = sink.worker.jobs.send(Job {
                 row: row.clone(),
                 attempts: wanted.only(routes),
@@ -212,15 +196,12 @@ impl Dispatcher {
                 is_new,
                 place,
                 sink: sink.clone(),
-                tally: tally.cloned(),
             });
             if given.is_err() {
                 // The worker has stopped. The row is left to whoever comes next.
                 self.in_flight.answered(&row.id, routes, routes);
-                missed = missed.union(routes);
             }
         }
-        missed
     }
 
     /// Waits until some worker has a place for what a read brings next, for a slow one only if all are slow. Returns whether any sink
@@ -260,28 +241,21 @@ impl Dispatcher {
     }
 
     /// A row that may be published, and what it owes. One that nobody can publish is reported.
-    pub(super) fn read(
-        &self,
-        raw: &RawDocument,
-        tally: Option<&Tally>,
-    ) -> Option<(Arc<Row>, Owes)> {
+    pub(super) fn read(&self, raw: &RawDocument) -> Option<(Arc<Row>, Owes)> {
         match self.store.decode(raw) {
             Ok((row, owes)) => Some((Arc::new(row), owes)),
             Err(malformed) => {
-                self.unreadable(&malformed, tally);
+                self.unreadable(&malformed);
                 None
             }
         }
     }
 
     /// Tells of a row that nobody can read.
-    pub(super) fn unreadable(&self, malformed: &Malformed, tally: Option<&Tally>) {
+    pub(super) fn unreadable(&self, malformed: &Malformed) {
         self.sinks
             .iter()
             .for_each(|sink| sink.meters.malformed.increment(1));
-        if let Some(tally) = tally {
-            tally.count(|pass| pass.malformed += 1);
-        }
         let mut reports = locked(&self.malformed);
         if malformed.is_toa_managed {
             // Toa writes every row this way, so throttle the log per outbox and not per row.
@@ -302,18 +276,12 @@ impl Dispatcher {
         });
     }
 
-    /// Whether this process delivers an event that it writes now, so that others leave the row alone for a while. If none of its sinks takes the
-    /// event, those of other programs need not wait for them: whoever owns the lane delivers it. While this replica owns none, there may be nobody
-    /// yet who does.
+    /// Returns `true` if a sink of this process can take `event` right after its commit.
+    ///
+    /// Otherwise the row should be due immediately, so that the pump does not wait for the gap.
     pub(crate) fn delivers(&self, event: &Content) -> bool {
-        let is_left = || {
-            let owns = !self.lanes.lanes().list().is_empty();
-            let known = self.registry.known();
-            owns && known.has_others(self.store.collection(), &self.routes)
-        };
-        let concerned = self.routes.concerning(event);
-        let mut sinks = self.concerned(concerned).peekable();
-        sinks.peek().is_some() && (sinks.any(|sink| sink.worker.takes(true)) || !is_left())
+        let mut sinks = self.concerned(self.routes.concerning(event));
+        sinks.any(|sink| sink.worker.takes(true))
     }
 
     /// Whether somebody would deliver a row that is written now. Else it would stay for ever.

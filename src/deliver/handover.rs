@@ -6,8 +6,8 @@
 //! Whoever joins the group has registered what it serves, and owns nothing before the others have let go. They look at the registry first,
 //! so from then on no row is done that is not done for what is new.
 //!
-//! A row of this process's own needs none of that, `pending` keeps it from others; but what could not be sent is made due, so that they
-//! need not wait.
+//! Rows sent by the commit hook are not drained: their `pending` time keeps the next owner away. A
+//! call that outlasts the drain, or that time, may be repeated by the next owner.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,18 +17,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Dispatchers, dispatcher::Dispatcher, in_flight::Counts, registrar::RegistryCache,
-    settler::leave_to_others, worker::Worker,
+    worker::Worker,
 };
 use crate::slots::Order;
 
 /// How long what is in flight is waited for.
 const DRAIN: Duration = Duration::from_secs(10);
 
-/// How long the last steps may take: what a cut resolves, and one update.
+/// How long the last steps may take: what a cut resolves, and one registry read.
 const REST: Duration = Duration::from_secs(2);
-
-/// How many rows are left to others by one update.
-const AT_ONCE: usize = 1000;
 
 pub(crate) struct Handover {
     pub(crate) dispatchers: Dispatchers,
@@ -72,7 +69,8 @@ impl Handover {
             let is_concerned = |worker: &&Arc<Worker>| {
                 let has_some = |each: &Arc<Dispatcher>| {
                     let own = each.routes.to(&worker.name);
-                    !own.intersection(each.in_flight.unreserved()).is_empty()
+                    !own.intersection(each.in_flight.routes_sent_by_lane())
+                        .is_empty()
                 };
                 let is_ordered = worker.options.order.is_some();
                 order.at_once || is_ordered || dispatchers.iter().any(has_some)
@@ -88,7 +86,6 @@ impl Handover {
             let _ = tokio::time::timeout(REST, resolved).await;
         }
         if !order.at_once {
-            join_all(dispatchers.iter().map(|each| release(each))).await;
             // Where it cannot be read, the server refuses what is written by an old one.
             let _ = tokio::time::timeout(REST, self.registry.read()).await;
         }
@@ -114,33 +111,5 @@ impl Handover {
         };
         self.hurry.send_replace(false);
         order
-    }
-}
-
-/// Leaves what could not be sent to whoever has its lane next, now rather than when `pending` says. Not a row that some worker here has still,
-/// nor what comes meanwhile.
-pub(super) async fn release(dispatcher: &Dispatcher) {
-    let mut most = dispatcher.in_flight.count_unsent();
-    loop {
-        let rows = dispatcher.in_flight.take_idle(AT_ONCE.min(most));
-        if rows.is_empty() {
-            return;
-        }
-        most -= rows.len();
-        match tokio::time::timeout(REST, leave_to_others(&dispatcher.store, &rows)).await {
-            Ok(Ok(_)) => tracing::debug!(rows = rows.len(), "left to the next owner"),
-            // Nothing but time is lost.
-            Ok(Err(error)) => {
-                tracing::warn!(%error, rows = rows.len(), "the next owner has them when they are due");
-                return;
-            }
-            Err(_) => {
-                tracing::warn!(
-                    rows = rows.len(),
-                    "no answer; the next owner has them when they are due"
-                );
-                return;
-            }
-        }
     }
 }

@@ -28,8 +28,7 @@
 //! [of its kind](InFlight::room) is taken.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
-    ops::Bound,
+    collections::{BTreeSet, HashMap, HashSet, VecDeque},
     sync::{Arc, Mutex},
 };
 
@@ -124,8 +123,6 @@ struct State {
     written: VecDeque<(u64, RowId)>,
     /// None while there is no tail.
     tail: Option<Tail>,
-    /// Rows of this process that some sink did not take, while `pending` still keeps others from them.
-    unsent: BTreeMap<RowId, Unsent>,
 }
 
 /// What is kept for the tail.
@@ -154,7 +151,7 @@ enum Lag {
 pub(crate) struct Counts {
     /// With a worker.
     pub(crate) sent: usize,
-    /// The same, because this replica owns their lanes; without those that [others keep away from](InFlight::reserved).
+    /// The same, because this replica owns their lanes.
     pub(crate) sent_by_lane: usize,
     /// Answered, and not written.
     pub(crate) unwritten: usize,
@@ -171,8 +168,6 @@ struct Known {
     /// Whether a transaction that writes it may still be open.
     is_held: bool,
     sent: RouteSet,
-    /// The routes among `sent` that the row keeps all other replicas from for now.
-    reserved: RouteSet,
     unwritten: RouteSet,
     /// Up to which attempt of which routes.
     written: Attempts,
@@ -184,14 +179,6 @@ struct Known {
     is_tailed: bool,
     /// Whether what is with a worker, or not written yet, was brought by a read.
     is_read: bool,
-}
-
-/// A row that this process wrote, and some sink did not take.
-struct Unsent {
-    /// Until then, nobody else delivers it.
-    pending: i64,
-    /// The routes to those sinks.
-    routes: RouteSet,
 }
 
 /// By whom a row is brought.
@@ -279,20 +266,11 @@ impl InFlight {
         let mut state = locked(&self.state);
         let is_last = state.change(id, |known| {
             known.sent = known.sent.without(routes);
-            known.reserved = known.reserved.without(routes);
             known.unwritten = known.unwritten.union(routes.without(left));
         });
         drop(state);
         self.eased.notify_waiters();
         is_last
-    }
-
-    /// The row says that nobody else may try these routes for now, which are with a worker: no hand-over need wait for them.
-    pub(crate) fn reserved(&self, id: &RowId, routes: RouteSet) {
-        locked(&self.state).change(id, |known| {
-            known.reserved = known.reserved.union(known.sent.intersection(routes));
-        });
-        self.eased.notify_waiters();
     }
 
     /// What became of some routes of these rows is written, and acknowledged. Remembered are those attempts that must not be taken
@@ -385,65 +363,27 @@ impl InFlight {
         passed.iter().for_each(|(at, id)| state.remove(*at, id));
     }
 
-    /// Remembers a row of this process and the routes whose sinks did not take it, so that it need not wait until `pending`. One
-    /// too many is forgotten: it is found when it is due.
-    pub(crate) fn unsent(&self, id: &RowId, pending: i64, routes: RouteSet) {
-        let State { unsent, .. } = &mut *locked(&self.state);
-        if let Some(known) = unsent.get_mut(id) {
-            known.routes = known.routes.union(routes);
-        } else if !routes.is_empty() && unsent.len() < self.bound {
-            unsent.insert(id.clone(), Unsent { pending, routes });
-        }
-    }
-
-    /// Up to so many of those that lack one of these routes, the next after the `last` by their ids.
-    pub(crate) fn next_unsent(
-        &self,
-        last: Option<&RowId>,
-        limit: usize,
-        routes: RouteSet,
-    ) -> Vec<RowId> {
-        let state = locked(&self.state);
-        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
-        let later = state.unsent.range((from, Bound::Unbounded));
-        let lacking = later.filter(|(_, one)| !one.routes.intersection(routes).is_empty());
-        lacking.take(limit).map(|(id, _)| id.clone()).collect()
-    }
-
-    /// Takes one of them; whether it still was one, and is not left to others by now.
-    pub(crate) fn take_unsent(&self, id: &RowId) -> bool {
-        locked(&self.state).unsent.remove(id).is_some()
-    }
-
-    /// Takes up to so many of those of which no worker has anything, and nothing is to be written.
-    pub(crate) fn take_idle(&self, limit: usize) -> Vec<RowId> {
-        let State { unsent, rows, .. } = &mut *locked(&self.state);
-        let is_idle = |id: &&RowId| !rows.get(id).is_some_and(Known::is_at_work);
-        let idle: Vec<RowId> = unsent.keys().filter(is_idle).take(limit).cloned().collect();
-        // `idle` is in the order of the ids, as the map is.
-        unsent.retain(|id, _| idle.binary_search(id).is_err());
-        idle
-    }
-
-    /// Makes room for more where there is none: those that are due by now are found by whoever owns their lanes.
-    pub(crate) fn forget_due(&self, now: i64) {
-        let mut state = locked(&self.state);
-        if state.unsent.len() >= self.bound {
-            state.unsent.retain(|_, unsent| unsent.pending > now);
-        }
-    }
-
-    /// How many of those there are.
-    pub(crate) fn count_unsent(&self) -> usize {
-        locked(&self.state).unsent.len()
-    }
-
-    /// The routes of rows that are with a worker because this replica owns their lanes, and that the row does not keep others from.
-    pub(crate) fn unreserved(&self) -> RouteSet {
+    /// Returns the routes that are being sent under a lane lease.
+    pub(crate) fn routes_sent_by_lane(&self) -> RouteSet {
         let state = locked(&self.state);
         let rows = state.rows.values().filter(|known| known.by_lane);
-        let unreserved = rows.map(|known| known.sent.without(known.reserved));
-        unreserved.fold(RouteSet::default(), RouteSet::union)
+        rows.fold(RouteSet::default(), |all, known| all.union(known.sent))
+    }
+
+    /// Waits until the rows that are in flight now have their outcomes written. Cancel safe.
+    ///
+    /// Rows that are claimed later are not awaited, so this also completes under constant load.
+    pub(crate) async fn flush(&self) {
+        let ids: Vec<RowId> = locked(&self.state).rows.keys().cloned().collect();
+        for id in &ids {
+            let is_claimed = || {
+                locked(&self.state)
+                    .rows
+                    .get(id)
+                    .is_some_and(Known::is_claimed)
+            };
+            self.until(|_| !is_claimed()).await;
+        }
     }
 
     pub(crate) fn counts(&self) -> Counts {
@@ -477,19 +417,20 @@ impl InFlight {
 }
 
 impl Known {
-    fn is_at_work(&self) -> bool {
-        self.is_held || !self.sent.is_empty() || !self.unwritten.is_empty()
+    /// Returns `true` if a route is being sent, or its outcome is not written yet.
+    fn is_claimed(&self) -> bool {
+        !self.sent.is_empty() || !self.unwritten.is_empty()
     }
 }
 
 impl Counts {
     /// Changes the counts of whatever a row is.
     fn change(&mut self, row: &Known, change: impl Fn(&mut usize)) {
-        let is_unreserved = !row.sent.without(row.reserved).is_empty();
+        let is_sent = !row.sent.is_empty();
         let is_unwritten = !row.unwritten.is_empty();
         let kinds = [
-            (!row.sent.is_empty(), &mut self.sent),
-            (row.by_lane && is_unreserved, &mut self.sent_by_lane),
+            (is_sent, &mut self.sent),
+            (row.by_lane && is_sent, &mut self.sent_by_lane),
             (is_unwritten, &mut self.unwritten),
             (row.by_lane && is_unwritten, &mut self.unwritten_by_lane),
             (row.is_read && is_unwritten, &mut self.unwritten_of_reads),
@@ -509,7 +450,7 @@ impl State {
         change(known);
         self.counts.change(known, |count| *count += 1);
         let is_last = known.sent.is_empty();
-        if !known.is_at_work() && known.written.routes.is_empty() {
+        if !known.is_held && !known.is_claimed() && known.written.routes.is_empty() {
             self.rows.remove(id);
         }
         is_last

@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, future::pending, sync::Arc, time::Duration};
 
-use futures::future::{join_all, select_all};
+use futures::future::select_all;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -10,7 +10,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Dispatchers, Left, Task, handover::release, worker::Worker};
+use super::{Dispatchers, Left, Task, worker::Worker};
 use crate::clock::at;
 
 /// How long leaving may take, at the least: when the grace is used up.
@@ -55,7 +55,6 @@ impl Lifetime {
         tracing::info!(
             in_flight = left.in_flight,
             unwritten = left.unwritten,
-            unsent = left.unsent,
             "stopped; the outbox keeps all that is not done, also what is not counted here"
         );
         left
@@ -98,7 +97,6 @@ impl Lifetime {
         let least = Instant::now() + FAREWELL;
         let until = until.map_or(least, |until| until.max(least));
         let left = timeout_at(until, async {
-            join_all(self.dispatchers.all().iter().map(|each| release(each))).await;
             while let Some(ended) = self.membership.join_next().await {
                 self.check(ended);
             }

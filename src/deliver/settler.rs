@@ -24,7 +24,6 @@ use std::{
     time::Duration,
 };
 
-use backon::{BackoffBuilder, ExponentialBuilder};
 use bson::{Bson, DateTime, RawDocument};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -34,7 +33,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     in_flight::{Attempts, InFlight},
-    pass::Tally,
     registrar::RegistryCache,
     worker::Recipient,
 };
@@ -46,7 +44,8 @@ use crate::{
     store::{
         Dead, Fate, Registrations, RouteId, Store,
         registry::Registry,
-        state::{self, NOT_ANSWERED, Registered},
+        retry_delays,
+        state::{self, Registered},
     },
 };
 
@@ -62,9 +61,6 @@ const ONE_BATCH: Duration = Duration::from_millis(1);
 
 /// How much later than it is due something is looked for: the server's clock is known only so well.
 const LATE: Duration = Duration::from_millis(20);
-
-/// Before an update that failed is repeated, at first.
-const LEAST_WAIT: Duration = Duration::from_millis(100);
 
 /// An event is a change of a record, or a message by name. This decides which routes its row owes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -89,14 +85,8 @@ pub(crate) struct Answered {
     /// The routes that it speaks of.
     pub(super) attempts: Attempts,
     pub(super) outcome: Outcome,
-    /// Until when nobody else delivers the row, because this process wrote it. None: others may.
-    pub(super) pending: Option<i64>,
     /// The row owes its sink these routes as well. Their answers come later, since the worker hands in each as it comes.
     owed_besides: RouteSet,
-    /// Whether this is a [reservation](Self::reservation). The answer comes later, and takes its place.
-    is_early: bool,
-    /// Who counts, and whether its sink has all of the row.
-    tallies: Vec<(Tally, bool)>,
     /// Set by the change stream of an ordered sink, which waits for the update. The update is then
     /// written without lingering. Dropped if nothing will be written.
     pub(super) waits: Option<oneshot::Sender<()>>,
@@ -113,8 +103,7 @@ impl Answered {
 
     /// Whether the last of these routes, those to one sink, are done by it.
     fn is_last_of(&self, routes: RouteSet) -> bool {
-        !self.is_early
-            && !self.outcome.done.intersection(routes).is_empty()
+        !self.outcome.done.intersection(routes).is_empty()
             && self.owing().intersection(routes).is_empty()
     }
 
@@ -135,52 +124,21 @@ impl Answered {
             row: row.clone(),
             attempts,
             outcome: Outcome::default(),
-            pending: None,
             owed_besides: RouteSet::default(),
-            is_early: false,
-            tallies: Vec::new(),
             waits: None,
         }
     }
 
-    /// Returns the answers that have come, and keeps the routes `under_way`, whose answers are still to come. A pass counts the row by what is
-    /// kept, and is not over before both are written.
-    pub(super) fn split(&mut self, under_way: RouteSet, tally: Option<&Tally>) -> Self {
-        let rest = Self {
-            owed_besides: self.owing().without(under_way),
-            ..self.only(under_way)
-        };
+    /// Splits off the outcomes received so far. `self` keeps the routes that are `under_way`.
+    pub(super) fn split(&mut self, under_way: RouteSet) -> Self {
+        let mut rest = Self::new(&self.row, self.attempts.only(under_way));
+        rest.owed_besides = self.owing().without(under_way);
+        rest.outcome.by_writer = self.outcome.by_writer;
+        rest.outcome.event = self.outcome.event.clone();
         let mut said = mem::replace(self, rest);
         said.attempts = said.attempts.only(said.attempts.routes.without(under_way));
         said.owed_besides = said.owed_besides.union(under_way);
-        said.tallies
-            .extend(tally.map(|tally| (tally.clone(), false)));
         said
-    }
-
-    /// The same row with these routes alone, of which nothing is said yet.
-    fn only(&self, routes: RouteSet) -> Self {
-        let mut only = Self::new(&self.row, self.attempts.only(routes));
-        only.pending = self.pending;
-        only.outcome.by_writer = self.outcome.by_writer;
-        only.outcome.event = self.outcome.event.clone();
-        only
-    }
-
-    /// Reserves the messages that are `under_way` when the right to deliver the row ends: other replicas leave them alone for as long as
-    /// `patience`.
-    pub(super) fn reservation(&self, under_way: RouteSet, patience: Duration) -> Self {
-        let mut reservation = self.only(under_way);
-        reservation.is_early = true;
-        for route in under_way.iter() {
-            let later = Fate::Postponed {
-                attempt: self.attempts.of(route),
-                after: patience,
-                error: NOT_ANSWERED.into(),
-            };
-            reservation.add(route, Some(later));
-        }
-        reservation
     }
 
     /// What became of one of its routes; none: it is [left](Self::left).
@@ -190,16 +148,6 @@ impl Answered {
             Some(other) => self.outcome.others.push((route, other)),
             None => {}
         }
-    }
-
-    /// Has somebody count it, once all is said.
-    pub(super) fn count(&mut self, tally: Tally) {
-        let is_done = self.owing().is_empty();
-        tally.count(|pass| match is_done {
-            true => pass.published += 1,
-            false => pass.unsent += 1,
-        });
-        self.tallies.push((tally, is_done));
     }
 
     /// The attempts that must not be made again: none of a route that was left, or only has to wait.
@@ -222,7 +170,6 @@ impl Answered {
         outcome.done = outcome.done.union(later.done);
         outcome.others.extend(later.others);
         outcome.by_writer &= later.by_writer;
-        self.tallies.extend(other.tallies);
     }
 }
 
@@ -351,18 +298,12 @@ impl Settler {
     }
 
     fn take(&self, batch: &mut Batch, mut answered: Answered) {
-        if answered.is_early {
-            return batch.reserve(answered);
-        }
         if !answered.holds_claim() {
             return batch.ready(answered);
         }
         let (routes, left) = (answered.attempts.routes, answered.left());
         let is_last = self.in_flight.answered(&answered.row, routes, left);
         if !left.is_empty() {
-            if let Some(pending) = answered.pending {
-                self.in_flight.unsent(&answered.row, pending, left);
-            }
             self.timer.now();
         }
         if let Some((_, mut before)) = batch.waiting.remove(&answered.row) {
@@ -378,9 +319,7 @@ impl Settler {
     }
 
     /// Writes all of these, for as long as it takes.
-    async fn write(&self, mut ready: Vec<Answered>) {
-        // A batch may have the answer for a row, and what was said of it before. The answer is written last, so that it stands.
-        ready.sort_by_key(|answered| !answered.is_early);
+    async fn write(&self, ready: Vec<Answered>) {
         let mut groups: Vec<(&Outcome, Vec<RowId>)> = Vec::new();
         // In the order in which they were read, which is the server's.
         for Answered { row, outcome, .. } in &ready {
@@ -389,7 +328,7 @@ impl Settler {
                 None => groups.push((outcome, vec![row.clone()])),
             }
         }
-        let mut backoff = waits();
+        let mut backoff = retry_delays();
         while let Err(error) = self.registry.sync_routes(self.store.collection()).await {
             tracing::warn!(%error, rows = ready.len(), "cannot record deliveries, retrying");
             tokio::time::sleep(backoff.next().unwrap_or_default()).await;
@@ -403,9 +342,6 @@ impl Settler {
             let is_done = |answered: &&Answered| answered.is_last_of(sink.routes);
             sink.meters.marked(ready.iter().filter(is_done).count());
         }
-        for Answered { row, attempts, .. } in ready.extract_if(.., |answered| answered.is_early) {
-            self.in_flight.reserved(&row, attempts.routes);
-        }
         let made: Vec<Attempts> = ready.iter().map(Answered::made).collect();
         let written = ready
             .iter()
@@ -417,19 +353,16 @@ impl Settler {
             // The rows name now what was left of them, so that other sweeps find it.
             self.timer.now();
         }
-        for Answered { tallies, waits, .. } in ready {
-            for (tally, is_done) in tallies {
-                tally.count(|pass| pass.marked += u64::from(is_done));
-            }
+        for waits in ready.into_iter().filter_map(|answered| answered.waits) {
             // Nobody waits who was stopped meanwhile.
-            let _ = waits.map(|waits| waits.send(()));
+            let _ = waits.send(());
         }
     }
 
     /// Writes the same of these rows, for as long as it takes. Where the server refuses one of them for good, they are halved until it is alone;
     /// which those were.
     async fn settle(&self, ids: &[RowId], outcome: &Outcome) -> Vec<RowId> {
-        let (mut parts, mut refused, mut waits) = (vec![ids], Vec::new(), waits());
+        let (mut parts, mut refused, mut waits) = (vec![ids], Vec::new(), retry_delays());
         while let Some(part) = parts.pop() {
             match (self.once(part, outcome).await, part) {
                 (Ok(true), _) => {}
@@ -533,14 +466,6 @@ impl Batch {
         self.since.get_or_insert_with(Instant::now);
         self.is_awaited |= answered.waits.is_some();
         self.ready.push(answered);
-    }
-
-    /// The right to deliver a row has ended. Other replicas may soon send what it owes, so the answers that have come do not wait for the others.
-    fn reserve(&mut self, reservation: Answered) {
-        if let Some((_, before)) = self.waiting.remove(&reservation.row) {
-            self.ready(before);
-        }
-        self.ready(reservation);
     }
 
     /// Takes as many of those that are ready as one update is for, if they are that many or have waited long enough. The others wait anew.
@@ -678,21 +603,6 @@ pub(crate) async fn expire(store: &Store, sink: &str, before: DateTime) -> Resul
         }
         store.apply(state::expired(&rows, sink, before)).await?;
     }
-}
-
-/// Gives up the right to rows that this process wrote and could not send: whoever owns their lanes may have them now, and not only at `pending`.
-pub(super) async fn leave_to_others(store: &Store, rows: &[RowId]) -> Result<()> {
-    store.apply(state::left_to_others(rows)).await.map(drop)
-}
-
-/// How long to wait before each repetition of a write that may pass.
-pub(crate) fn waits() -> impl Iterator<Item = Duration> {
-    ExponentialBuilder::default()
-        .with_min_delay(LEAST_WAIT)
-        .with_max_delay(Duration::from_secs(5))
-        .without_max_times()
-        .with_jitter()
-        .build()
 }
 
 #[cfg(test)]

@@ -111,7 +111,6 @@ async fn once(
         is_new: true,
         place,
         sink: Arc::new(sink),
-        tally: None,
     });
     // The worker may answer for each message by itself.
     while let Some(next) = answer.recv().await {

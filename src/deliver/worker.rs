@@ -8,7 +8,6 @@ use std::{
     future::poll_fn,
     sync::{Arc, Mutex},
     task::Poll,
-    time::Duration,
 };
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -20,7 +19,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     in_flight::Attempts,
-    pass::Tally,
     settler::{Answered, Subject},
 };
 #[cfg(feature = "amqp")]
@@ -132,8 +130,6 @@ pub(super) struct Job {
     pub(super) is_new: bool,
     pub(super) place: Place,
     pub(super) sink: Arc<Recipient>,
-    /// Who counts, if somebody does.
-    pub(super) tally: Option<Tally>,
 }
 
 /// A sink, and what all rows of one collection have in common on their way to it.
@@ -192,7 +188,6 @@ impl Worker {
         let (row, sink) = (&job.row, &*job.sink);
         let _flying = sink.meters.flying();
         let mut answered = Answered::new(&row.id, job.attempts.clone());
-        answered.pending = job.lease.by_writer.then_some(row.pending);
         answered.outcome.by_writer = job.lease.by_writer;
         answered.outcome.event = Some(Subject::of(&row.event));
         let mut messages = Vec::new();
@@ -218,49 +213,25 @@ impl Worker {
         // is `under_way` stays here.
         let hand_in = |answered: &mut Answered, under_way: RouteSet| {
             if !under_way.is_empty() && answered.attempts.routes != under_way {
-                let said = answered.split(under_way, job.tally.as_ref());
-                let _ = sink.answers.send(said);
+                let _ = sink.answers.send(answered.split(under_way));
             }
         };
-        let mut is_reserved = false;
         if !answered.outcome.others.is_empty() {
             hand_in(&mut answered, under_way);
         }
         while !under_way.is_empty() {
-            let answers = tokio::select! {
-                biased;
-                answers = answers(&mut sent) => answers,
-                // A sink of the application's own may take its time. What the broker does not confirm in time is repeated.
-                () = job.lease.term.ended(), if self.own.is_some() && !is_reserved => {
-                    // A label that makes no message of the row is done, too. Whoever hands over the lane would wait for it, and cut the sink.
-                    hand_in(&mut answered, under_way);
-                    let patience = self.own.as_ref().map_or(Duration::ZERO, |own| own.patience());
-                    let _ = sink.answers.send(answered.reservation(under_way, patience));
-                    is_reserved = true;
-                    continue;
-                }
-            };
-            for (routes, answer) in answers {
+            for (routes, answer) in answers(&mut sent).await {
                 under_way = under_way.without(routes);
                 for route in routes.iter() {
                     let attempt = job.attempts.of(route);
                     sink.count(&row.id, route, attempt, &answer);
                     let fate = sink.conclude(&row.id, route, attempt, answer.clone());
-                    // The sink did not take it: another replica may send it now.
-                    let free = || Fate::Postponed {
-                        attempt,
-                        after: Duration::ZERO,
-                        error: "it was not sent in time".into(),
-                    };
-                    answered.add(route, fate.or_else(|| is_reserved.then(free)));
+                    answered.add(route, fate);
                 }
             }
             hand_in(&mut answered, under_way);
         }
         drop(job.place);
-        if let Some(tally) = job.tally {
-            answered.count(tally);
-        }
         // The settler outlives the workers.
         let _ = sink.answers.send(answered);
     }
@@ -419,6 +390,8 @@ fn fate(answer: Answer, attempt: Attempt, policy: &Policy) -> Option<Fate> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

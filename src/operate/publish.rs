@@ -27,7 +27,6 @@ use crate::{
     deliver::{
         Relay,
         dispatcher::Dispatcher,
-        pass::Pass,
         registrar::RegistryCache,
         settler::{hasten, repeat},
         worker::Workers,
@@ -335,7 +334,7 @@ impl<F: FnMut(Event)> Publication<'_, F> {
                     let rows = collection.store.with_ids(&ids).await?;
                     let pass = self.pass(dispatcher, &rows, wanted).await;
                     // The broker has all of them, and those that are still owed cannot be changed.
-                    (pass.found > 0 && pass.unsent == 0).then_some(
+                    pass.then_some(
                         "it was sent and cannot be marked, so it will be sent again: delete the row, or mend it",
                     )
                 }
@@ -364,9 +363,9 @@ impl<F: FnMut(Event)> Publication<'_, F> {
         dispatcher: &Dispatcher,
         rows: &[RawDocumentBuf],
         wanted: &[RouteId],
-    ) -> Pass {
+    ) -> bool {
         let Some((relay, amqp)) = &self.own else {
-            return Pass::default();
+            return false;
         };
         let mut broker = amqp.state();
         let tell = &mut self.tell;
@@ -387,12 +386,12 @@ impl<F: FnMut(Event)> Publication<'_, F> {
                 pass = &mut delivering => break pass,
                 () = self.stop.cancelled() => {
                     relay.shutdown().await;
-                    return Pass::default();
+                    return false;
                 }
                 Ok(()) = broker.changed() => trouble(&broker.borrow_and_update()),
             }
         };
-        if pass.found == 0 {
+        if !pass {
             trouble(&broker.borrow());
             let _ = self.stop.run_until_cancelled(amqp.up()).await;
         }

@@ -247,11 +247,6 @@ impl Shared {
         *self.cuts.borrow()
     }
 
-    /// How long it may have a message at the longest, once it was given it.
-    pub(crate) fn patience(&self) -> Duration {
-        self.timeout + LEAST_REST
-    }
-
     /// This replica takes over rows that another has delivered until now.
     pub(crate) fn takes_over(&self) {
         locked(&self.pacing).begins_anew(now());

@@ -14,10 +14,11 @@ use super::{
     codec,
     cursors::{self, Cursors},
     registry::Registry,
+    retry_delays,
     state::{self, Registrations, RouteId},
     within, within_time,
 };
-use crate::{deliver::settler::waits, error::Result, routes::Routes, row::RowId};
+use crate::{error::Result, routes::Routes, row::RowId};
 
 /// How many rows are kept by one transaction: it is short, since who marks one of them meanwhile has to wait.
 const AT_ONCE: usize = 1000;
@@ -93,7 +94,7 @@ impl Cursors {
     /// Whether it was still to be done.
     async fn pin_these(&self, ids: &[Bson], own: &[RouteId], routes: &Routes) -> Result<bool> {
         let registry = Registry::new(&self.rows.database);
-        let mut waits = waits();
+        let mut waits = retry_delays();
         loop {
             let read = registry.look().await?;
             let known = read.registrations(self.rows.collection(), routes);

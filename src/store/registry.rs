@@ -204,12 +204,6 @@ impl Known {
         self.of(collection).any(|sink| !sink.is_leaving())
     }
 
-    /// Whether rows of `collection` owe something that is not among these routes.
-    pub(crate) fn has_others(&self, collection: &str, routes: &Routes) -> bool {
-        let mut owed = self.of(collection).flat_map(|sink| &sink.routes);
-        owed.any(|served| routes.find(&served.route).is_none())
-    }
-
     /// The registration of a route that rows of `collection` owe; none if they do not owe it.
     pub(crate) fn served(&self, collection: &str, route: &RouteId) -> Option<&Served> {
         let mut routes = self.of(collection).flat_map(|sink| &sink.routes);

@@ -17,7 +17,7 @@
 //! **What is registered was read some time ago.** A row that does not say what it owes, owes every registered route, and
 //! whoever settles it has to know them. A replica that was frozen for an hour does not. So every update says when the
 //! registry was read, and the server refuses it if that is [`FRESH`] ago by its own clock. A refusal looks like a row that
-//! somebody else has settled: nothing matches. The [settler](crate::deliver::settler) tells the two apart by its own clock.
+//! somebody else has settled: nothing matches. The caller tells the two apart by its own clock.
 //!
 //! **`due`** is when a route may be tried next, in milliseconds since the epoch by the server's clock, and a promise that nobody
 //! else does before. For a route that nobody has tried it is the row's `pending`. A route to an ordered sink has none: its
@@ -40,9 +40,6 @@ pub(crate) const FRESH: Duration = match cfg!(test) {
 
 /// The most that is kept of why something failed, in characters.
 const LONGEST_ERROR: usize = 256;
-
-/// Why a message that a sink still has is not to be sent by others.
-pub(crate) const NOT_ANSWERED: &str = "the sink has it and has not answered yet";
 
 /// What the label of a route begins with that carries messages by name: `*` for all of them, `*:` and a pattern for some. No label of a change does.
 pub(crate) const NAMES: &str = "*";
@@ -417,24 +414,6 @@ pub(super) fn kept(ids: &[Bson], routes: &[RouteId], known: &Registrations) -> T
         doc! { "$set": { "owed": { "$cond": [stays, "$owed", more] } } }
     });
     Transition::new(filter, &known.routes, changes)
-}
-
-/// What this process wrote and could not send is left to whoever has its lane now: it need not wait until `pending`.
-pub(crate) fn left_to_others(ids: &[RowId]) -> Transition {
-    let at_once = |field: &str| doc! { "$min": [field, now()] };
-    let untried = doc! { "$eq": ["$$this.due", "$pending"] };
-    let owed = doc! { "$cond": [
-        { "$isArray": "$owed" },
-        changed(&untried, &doc! { "due": at_once("$$this.due") }),
-        "$$REMOVE",
-    ] };
-    let filter = doc! { "_id": { "$in": bsons(ids) }, "published": false };
-    // One that is due keeps the moment since when it has been.
-    let change = doc! { "$set": { "owed": owed, "pending": at_once("$pending") } };
-    Transition {
-        filter,
-        update: vec![change].into(),
-    }
 }
 
 /// Those of which something is owed or dead. `publishedAt` does not tell: somebody may have set a row back by hand and left it.

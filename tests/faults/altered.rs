@@ -4,6 +4,7 @@ use bson::{Document, doc};
 use toa_outbox::{Error, Event, Outbox, Redact, RowId};
 
 use crate::{
+    log::Log,
     rig::{PATIENCE, Rig},
     support::{Checker, Mongo, id, servers},
 };
@@ -19,6 +20,7 @@ fn ids(consumer: &Checker) -> Vec<String> {
 
 #[tokio::test]
 async fn a_row_that_was_edited_is_not_sent_and_delays_no_other() {
+    let log = Log::read();
     let mut rig = Rig::shared().await;
     rig.component = rig.component.clone().integrity(true);
     rig.settings.defer = true;
@@ -45,12 +47,14 @@ async fn a_row_that_was_edited_is_not_sent_and_delays_no_other() {
     let good = rig
         .ids(doc! { "event.state.material": { "$ne": "gold" } })
         .await;
-    let pass = pots.pass().await.unwrap();
-    assert_eq!(pass.malformed, 1);
+    pots.run_once().await.unwrap();
+    let edited = rig.ids(doc! { "event.state.material": "gold" }).await;
+    let reported = log.ours(edited.iter().next().unwrap());
+    assert!(reported.iter().any(|line| line.starts_with("ERROR")));
     created.wait_for(3, PATIENCE).await;
     assert!(ids(&created).iter().all(|id| good.contains(id)));
     // Again, and nothing more.
-    assert_eq!(pots.pass().await.unwrap().malformed, 1);
+    pots.run_once().await.unwrap();
     assert_eq!(created.count(), 3);
     rig.settled_but(1).await;
     // Mended, it leaves.
@@ -61,7 +65,7 @@ async fn a_row_that_was_edited_is_not_sent_and_delays_no_other() {
         )
         .await
         .unwrap();
-    pots.pass().await.unwrap();
+    pots.run_once().await.unwrap();
     created.wait_for(4, PATIENCE).await;
     rig.settled().await;
 }

@@ -61,7 +61,7 @@ async fn what_cannot_be_delivered_yet_is_not_read() {
     let profile: Collection<Document> = rig.database.collection("system.profile");
     let (asked, most) = state::looks(&rig.rows());
     for _ in 0..3 {
-        pots.pass().await.unwrap();
+        pots.run_once().await.unwrap();
     }
     rig.database
         .run_command(doc! { "profile": 0 })

@@ -117,7 +117,7 @@ async fn unusable(place: String, scheme: &str, cause: &str) {
         "{:?}",
         begun.elapsed()
     );
-    assert_eq!(left.unsent, 3, "{left:?}");
+    assert_eq!((left.in_flight, left.unwritten), (0, 0));
     assert_eq!(rig.count(doc! { "published": false }).await, 3);
     let told = log.all("s3cr3t-w0rd");
     assert!(told.is_empty(), "{told:#?}");

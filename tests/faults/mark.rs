@@ -182,7 +182,7 @@ async fn a_row_that_cannot_be_marked_delays_no_other_mark() {
         rig.count(doc! { "published": true }).await == 20
     })
     .await;
-    assert_eq!(pots.pass().await.unwrap().found, 0);
+    pots.run_once().await.unwrap();
     pots.shutdown().await;
     assert_eq!(created.count(), 21);
 }

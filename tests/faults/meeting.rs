@@ -162,8 +162,8 @@ async fn a_replica_that_joins_while_a_sink_is_paused_repeats_nothing() {
     let (written, other) = tokio::join!(write, join);
     created.wait_for(written, PATIENCE).await;
     // What is sent again is sent by the next cycles.
-    other.pass().await.unwrap();
-    pots.pass().await.unwrap();
+    other.run_once().await.unwrap();
+    pots.run_once().await.unwrap();
     join_all([pots.shutdown(), other.shutdown()]).await;
     assert_eq!(created.count(), written);
 }
@@ -196,16 +196,16 @@ async fn a_sink_of_the_writer_that_is_paused_holds_up_no_other_service() {
     join_all([reader.shutdown(), writer.shutdown()]).await;
 }
 
-/// Nobody else would send what a replica writes in its first seconds, when it owns no lanes.
+/// The first sends fail before the writer owns any lanes.
 #[tokio::test]
-async fn a_sink_that_fails_for_a_moment_has_its_events_from_a_writer_without_lanes() {
+async fn failed_first_sends_are_retried_once_writer_owns_lanes() {
     let mut rig = Rig::shared().await;
     rig.settings.amqp.clear();
     let builder = Outbox::builder(&rig.database, rig.component.clone(), rig.settings.clone());
     let reader = builder.sink("other", ["*"], slow(0, Duration::ZERO));
     let reader = reader.open().await.unwrap();
     rig.settings.slot = None;
-    rig.settings.beat = Duration::from_secs(20);
+    rig.settings.beat = Duration::from_secs(1);
     let has_failed = Arc::new(AtomicBool::new(false));
     let fails_once = Notes::of(move || {
         let is_first = !has_failed.swap(true, Relaxed);
@@ -257,39 +257,40 @@ async fn an_event_for_later_stays_one_when_an_ordered_sink_of_another_service_ha
         rig.count(doc! { "owed": { "$exists": true } }).await == 1
     })
     .await;
-    pots.pass().await.unwrap();
+    pots.run_once().await.unwrap();
     assert!(SystemTime::now() < later, "the machine is too slow");
     assert_eq!(created.count(), 0);
     eventually(PATIENCE, "it is due", async || {
-        pots.pass().await.unwrap().found == 1
+        pots.run_once().await.unwrap();
+        created.count() == 1
     })
     .await;
-    created.wait_for(1, PATIENCE).await;
     assert!(SystemTime::now() >= later);
     join_all([pots.shutdown(), other.shutdown()]).await;
 }
 
-/// `pending` keeps others from a row for some time, and a handler may need more.
+/// The writer picks a lane that it owns, so no other pump finds the row when it becomes due.
 #[tokio::test]
-async fn what_a_slow_handler_has_still_is_given_to_no_other() {
+async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
     let mut rig = Rig::shared().await;
     rig.settings.interval = Duration::from_secs(2);
     let handler = slow(1, Duration::from_secs(14));
-    let open = async || {
-        let builder = Outbox::builder(&rig.database, rig.component.clone(), rig.settings.clone());
+    let open = async |slot: &str| {
+        let mut settings = rig.settings.clone();
+        settings.slot = Some(slot.parse().unwrap());
+        let builder = Outbox::builder(&rig.database, rig.component.clone(), settings);
         builder.sink("slow", ["*"], handler.clone()).open().await
     };
-    // Both have all lanes, as while they do not agree yet.
-    let (one, other) = (open().await.unwrap(), open().await.unwrap());
+    let (one, other) = (open("0/2").await.unwrap(), open("1/2").await.unwrap());
     commit(&one, 1, |_| doc! {}).await;
     rig.settled().await;
     assert_eq!(Vec::from_iter(handler.given().into_values()), [1]);
     join_all([one.shutdown(), other.shutdown()]).await;
 }
 
-/// Its lanes go to the newcomer while it is at their rows, and nobody else is given these.
+/// The handler outlasts the drain, so the rebalance aborts the call.
 #[tokio::test]
-async fn a_hand_over_waits_for_no_slow_handler_and_repeats_nothing() {
+async fn rebalance_repeats_only_the_in_flight_call() {
     let mut rig = Rig::shared().await;
     rig.settings.slot = None;
     rig.settings.beat = Duration::from_secs(1);
@@ -302,6 +303,7 @@ async fn a_hand_over_waits_for_no_slow_handler_and_repeats_nothing() {
     let one = open(&busy).await.unwrap();
     rig.seed(1, |_, _| {}).await;
     busy.has(1).await;
+    let in_flight = busy.given().into_keys().next().unwrap();
     let begun = Instant::now();
     let other = open(&free).await.unwrap();
     rig.seed(256, |_, _| {}).await;
@@ -316,6 +318,8 @@ async fn a_hand_over_waits_for_no_slow_handler_and_repeats_nothing() {
     for (row, times) in others {
         *all.entry(row).or_default() += times;
     }
+    assert_eq!(all.remove(&in_flight), Some(2));
+    assert_eq!(all.len(), 256);
     assert!(all.values().all(|times| *times == 1), "{all:?}");
     join_all([one.shutdown(), other.shutdown()]).await;
 }

@@ -54,9 +54,9 @@ async fn a_message_that_was_set_apart_and_is_returned_stays() {
         !log.ours("(returned)").is_empty()
     })
     .await;
-    // A pass tries whatever is not on its way already.
+    // Each poll tries whatever is not on its way already.
     for _ in 0..3 {
-        pots.pass().await.unwrap();
+        pots.run_once().await.unwrap();
     }
     assert_eq!(rig.count(doc! { "published": true }).await, 1);
     let home = rig.consume("home").await;
@@ -131,10 +131,7 @@ async fn exactly_what_is_returned_stays() {
             sent("home").await == half as u64
         })
         .await;
-        eventually(PATIENCE, "everything has been tried", async || {
-            pots.pass().await.unwrap().found == 0
-        })
-        .await;
+        pots.run_once().await.unwrap();
         let kept = doc! { "published": false, "event.state.to": "nowhere" };
         assert_eq!(rig.count(kept).await, half as u64);
         pots.shutdown().await;

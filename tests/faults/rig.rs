@@ -165,7 +165,7 @@ impl Rig {
         };
         profile(2).await;
         for _ in 0..passes {
-            pots.pass().await.unwrap();
+            pots.run_once().await.unwrap();
         }
         profile(0).await;
         let profile: Collection<Document> = self.database.collection("system.profile");

@@ -151,7 +151,7 @@ async fn what_a_sink_that_is_away_is_owed_is_read_for_no_other() {
     let pots = rig.quiet(away).await;
     told(&asked).await;
     // Waits for the end of the cycle that it was asked in.
-    pots.pass().await.unwrap();
+    pots.run_once().await.unwrap();
     let queries = rig.profiled(&pots, PASSES).await;
     // Two a cycle for the broker, whose loop's own first cycle may fall among them, and none for the other.
     let expected = 2 * PASSES..=2 * (PASSES + 1);
@@ -357,7 +357,7 @@ async fn paused_sink_receives_nothing_during_startup() {
         .open()
         .await
         .unwrap();
-    pots.pass().await.unwrap();
+    pots.run_once().await.unwrap();
     assert_eq!(delivered.load(Relaxed), 0);
 
     set.fail_off().await;

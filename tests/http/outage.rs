@@ -265,7 +265,7 @@ async fn one_that_is_gone_is_asked_for_nothing_until_it_is_resumed() {
         hook.answers(|_| Reply::status(204));
         pots.make(&outbox, 1..10).await;
         for _ in 0..3 {
-            outbox.pass().await.unwrap();
+            outbox.run_once().await.unwrap();
         }
         assert_eq!(hook.asked().len(), 1, "nothing is sent while it is paused");
         pots.resume(&name).await;

@@ -63,7 +63,7 @@ async fn where_there_is_nothing_to_say_nobody_is_called() {
         .sink_with("hook", [pots.labels()], sink, flat());
     let outbox = builder.open().await.unwrap();
     for _ in 0..3 {
-        outbox.pass().await.unwrap();
+        outbox.run_once().await.unwrap();
     }
     assert_eq!(hook.connections(), 0);
     pots.make(&outbox, 0..1).await;

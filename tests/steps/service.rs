@@ -85,21 +85,6 @@ async fn nudged(w: &mut Tea) {
     w.service().await.nudge();
 }
 
-#[then(regex = r"^the pump has found, published and marked (\d+) rows$")]
-fn passed(w: &mut Tea, rows: u64) {
-    let pass = w.pass.expect("a cycle");
-    assert_eq!(
-        (pass.found, pass.published, pass.marked, pass.unsent),
-        (rows, rows, rows, 0)
-    );
-}
-
-#[then(regex = r"^the pump has found (\d+) rows? to publish and (\d+) that nobody can$")]
-fn passed_over(w: &mut Tea, found: u64, malformed: u64) {
-    let pass = w.pass.expect("a cycle");
-    assert_eq!((pass.found, pass.malformed), (found, malformed));
-}
-
 #[when("the service is shut down")]
 async fn shut_down(w: &mut Tea) {
     let services = std::mem::take(&mut w.services);
@@ -119,16 +104,10 @@ async fn leaves_nothing(w: &mut Tea) {
     nothing_left(w);
 }
 
-#[then(regex = r"^it was left that (\d+) rows? had not been sent$")]
-fn unsent(w: &mut Tea, rows: usize) {
-    let left = w.left.expect("a shutdown");
-    assert_eq!((left.unsent, left.in_flight, left.unwritten), (rows, 0, 0));
-}
-
 #[then(regex = r"^it was left that (\d+) rows? may or may not have been sent$")]
 fn in_flight(w: &mut Tea, rows: usize) {
     let left = w.left.expect("a shutdown");
-    assert_eq!((left.in_flight, left.unsent, left.unwritten), (rows, 0, 0));
+    assert_eq!((left.in_flight, left.unwritten), (rows, 0));
 }
 
 #[given("the broker is away")]

@@ -6,7 +6,7 @@ use bson::{Document, doc};
 use cucumber::World;
 use mongodb::{Client, Collection, Database};
 use serde_json::Value;
-use toa_outbox::{Amqp, Left, Outbox, Pass, Result, Settings, Slot, Subscription};
+use toa_outbox::{Amqp, Left, Outbox, Result, Settings, Slot, Subscription};
 use tokio::task::JoinHandle;
 
 use super::{consumer::Consumer, declare::Declared, seed, sinks::Destination};
@@ -57,7 +57,6 @@ pub struct Tea {
     pub refusal: Option<String>,
     /// The message that was spoken of last.
     pub delivery: Option<Delivery>,
-    pub pass: Option<Pass>,
     pub left: Option<Left>,
     pub subscriptions: Vec<Subscription>,
     /// The sinks of the services' own.
@@ -113,7 +112,6 @@ impl Tea {
             running: None,
             refusal: None,
             delivery: None,
-            pass: None,
             left: None,
             subscriptions: Vec::new(),
             sinks: Vec::new(),
@@ -233,7 +231,7 @@ impl Tea {
     pub async fn pump(&mut self) {
         self.service().await;
         for service in &self.services {
-            self.pass = Some(service.pass().await.unwrap());
+            service.run_once().await.unwrap();
         }
     }
 

@@ -232,14 +232,11 @@ impl<'a> Repeated<'a> {
     /// Whether a message was in flight when the fault struck: taken and not yet written down as done, or on its way. It is repeated
     /// once for that.
     fn explains(&mut self, taken: &Arrival) -> bool {
-        let Strike {
-            fault, begin, end, ..
-        } = self.strike;
+        let Strike { begin, end, .. } = self.strike;
         let is_settled = begin.saturating_duration_since(taken.before) > SETTLED;
         let is_later = taken.after.saturating_duration_since(*end) > SETTLED;
         let is_known = self.messages.contains(&taken.message);
-        // Who is told to stop finishes what is in flight.
-        if *fault == Fault::Stop || is_settled || is_later || is_known {
+        if is_settled || is_later || is_known {
             return false;
         }
         if taken.after > *begin {
@@ -259,7 +256,9 @@ impl Strike {
     /// it had read. An ordered sink is given 128 rows at a time, by one replica.
     fn on_their_way(&self, sink: &str) -> usize {
         let replicas = match self.fault {
-            Fault::Kill | Fault::Stop | Fault::Freeze => self.struck.len(),
+            Fault::Kill | Fault::Freeze => self.struck.len(),
+            // A deploy rebalances the lanes, which may repeat the in-flight calls of any instance.
+            Fault::Stop => REPLICAS,
             Fault::Broker | Fault::Database | Fault::Webhook => REPLICAS,
         };
         let rows = if sink == LOG {

@@ -203,3 +203,20 @@ fn what_is_in_flight_by_the_right_to_a_lane_is_counted_apart() {
         }
     );
 }
+
+#[test]
+fn flush_waits_only_for_rows_claimed_before_it() {
+    let rows = InFlight::new(10);
+    let first = one(FIRST, 0);
+    let _uncommitted = rows.hold(&row("held")).unwrap();
+    take(&rows, "a", &first);
+    let mut flush = std::pin::pin!(rows.flush());
+    assert!(flush.as_mut().now_or_never().is_none());
+
+    take(&rows, "later", &first);
+    rows.answered(&id("a"), first.routes, RouteSet::default());
+    assert!(flush.as_mut().now_or_never().is_none(), "not written yet");
+
+    written(&rows, "a", &first);
+    assert!(flush.now_or_never().is_some());
+}

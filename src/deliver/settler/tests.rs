@@ -135,40 +135,6 @@ async fn stream_update_keeps_pump_claim() {
     settling.abort();
 }
 
-/// The sink has accepted one message of the row, and goes away before it answers for the other. So only the first answer is written.
-#[test]
-fn a_pass_is_not_over_before_the_first_answer_for_a_row_is_written() {
-    let (tally, pass) = Tally::new();
-    let mut pass = pin!(pass);
-    let both = Attempts::first(RouteSet::from_iter([0, 1]));
-    let mut answered = Answered::new(&RowId::new(), both);
-    answered.add(0, Some(Fate::Done));
-    let said = answered.split(RouteSet::of(1), Some(&tally));
-    answered.add(1, None);
-    answered.count(tally);
-    Batch::default().ready(answered);
-    assert!(pass.as_mut().now_or_never().is_none());
-    drop(said);
-    let pass = pass.as_mut().now_or_never().expect("all is written");
-    assert_eq!((pass.published, pass.unsent), (0, 1));
-}
-
-/// Otherwise another replica would send once more what the sink has accepted.
-#[test]
-fn what_a_sink_has_of_a_row_does_not_wait_once_the_right_to_it_has_ended() {
-    let (row, second) = (RowId::new(), RouteSet::of(1));
-    let both = Attempts::first(RouteSet::from_iter([0, 1]));
-    let mut answered = Answered::new(&row, both);
-    answered.add(0, Some(Fate::Done));
-    let mut batch = Batch::default();
-    let said = answered.split(second, None);
-    batch.waiting.insert(row, (Instant::now(), said));
-    batch.reserve(answered.reservation(second, Duration::from_secs(30)));
-    let done = batch.ready.iter().map(|answered| answered.outcome.done);
-    let done: Vec<RouteSet> = done.collect();
-    assert_eq!(done, [RouteSet::of(0), RouteSet::default()]);
-}
-
 /// A busy collection always has rows that were just written, and owe every route that is registered.
 #[tokio::test]
 async fn a_route_that_nobody_serves_ends_while_rows_are_written() {

@@ -40,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 use super::super::{
     dispatcher::Dispatcher,
     in_flight::Attempts,
-    settler::{Answered, Subject, waits},
+    settler::{Answered, Subject},
     worker::Recipient,
 };
 use crate::{
@@ -54,7 +54,7 @@ use crate::{
     store::{
         Attempt, Fate,
         cursors::{Cursor, Cursors, Phase},
-        documents, feed,
+        documents, feed, retry_delays,
     },
 };
 use bisection::{Ask, Bisection, Outcome, Then};
@@ -675,7 +675,7 @@ impl<'a> Delivery<'a> {
 
     async fn save(&mut self, row: Option<&RowId>, token: Option<&Bson>) -> Result<(), Ended> {
         self.saved = Instant::now();
-        let (cursors, mut waits) = (&self.owner.stream.cursors, waits());
+        let (cursors, mut waits) = (&self.owner.stream.cursors, retry_delays());
         loop {
             match cursors.save(self.cursor, row, token).await {
                 Ok(saved) => return is_ours(saved),

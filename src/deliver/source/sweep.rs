@@ -8,7 +8,6 @@
 //! that did not fit into a batch comes first in the next, as it was when that batch was read.
 
 use std::{
-    collections::HashSet,
     mem,
     sync::Arc,
     time::{Duration, Instant},
@@ -21,21 +20,16 @@ use super::super::{
     PollErrors,
     dispatcher::{Dispatcher, routes_to},
     in_flight::BroughtBy,
-    pass::Tally,
     worker::{Recipient, Worker},
 };
 use crate::{
     clock::{at, every},
     error::Result,
     routes::RouteSet,
-    row::{Row, RowId, now},
     sinks::Open,
-    slots::Lease,
+    slots::Lanes,
     store::{Batches, documents},
 };
-
-/// How many rows one read by id asks for: above 200 the server sorts.
-const IDS: usize = 200;
 
 /// The least time from one sweep to the next that nobody asked for.
 const PACE: Duration = Duration::from_millis(50);
@@ -95,7 +89,7 @@ impl Sweep {
     async fn poll(&mut self, errors: &watch::Sender<PollErrors>) {
         let begun = Instant::now();
         let key = (self.dispatcher.store.name(), self.sink.clone());
-        match self.once(None).await {
+        match self.once().await {
             Ok(rows) => {
                 errors.send_if_modified(|errors| errors.remove(&key).is_some());
                 if rows > 0 {
@@ -107,16 +101,6 @@ impl Sweep {
                 errors.send_modify(|errors| drop(errors.insert(key, error.to_string())));
             }
         }
-    }
-
-    /// Hands over all that is due; how many rows that was.
-    pub(in super::super) async fn once(&mut self, tally: Option<&Tally>) -> Result<u64> {
-        let _timed = self.served().next().map(|sink| sink.meters.cycle());
-        let unsent = match self.sink {
-            None => self.unsent(tally).await?,
-            Some(_) => 0,
-        };
-        Ok(unsent + self.owned(tally).await?)
     }
 
     fn served(&self) -> impl Iterator<Item = &Arc<Recipient>> {
@@ -131,8 +115,11 @@ impl Sweep {
         routes_to(self.served())
     }
 
-    /// Sweeps the lanes that are owned, beginning where the last sweep was cut short.
-    async fn owned(&mut self, tally: Option<&Tally>) -> Result<u64> {
+    /// Dispatches every due row in the owned lanes and returns the number of rows.
+    ///
+    /// Starts at the lane where the previous poll was interrupted.
+    pub(in super::super) async fn once(&mut self) -> Result<u64> {
+        let _timed = self.served().next().map(|sink| sink.meters.cycle());
         let lanes = self.dispatcher.lanes.only(self.routes()).lanes();
         let list = lanes.list();
         self.served().for_each(|sink| sink.meters.lanes(list.len()));
@@ -149,9 +136,7 @@ impl Sweep {
             if some.is_empty() || !is_open {
                 continue;
             }
-            // What was read by the right to these lanes leaves by it or not at all: once it has ended, others may have published it.
-            let right = |row: &Row| lanes.lease(row.lane);
-            let (swept, cut) = self.hand_over(self.due(&some), right, false, tally).await?;
+            let (swept, cut) = self.dispatch(&some, &lanes).await?;
             rows += swept;
             if let Some(lane) = cut {
                 self.first = lane;
@@ -161,49 +146,34 @@ impl Sweep {
         Ok(rows)
     }
 
-    /// Hands over the rows that are `found`, each by the right that it has. How many that were, and in which lane it was cut short: never where they
-    /// are this process's own (`is_ours`), of which it remembers again what cannot be sent.
-    async fn hand_over(
-        &self,
-        found: impl Future<Output = Result<Batches>>,
-        mut right: impl FnMut(&Row) -> Option<Lease>,
-        is_ours: bool,
-        tally: Option<&Tally>,
-    ) -> Result<(u64, Option<u8>)> {
+    /// Dispatches the due rows of `lanes`. Returns the number of rows and, if the poll was
+    /// interrupted, the lane where it stopped.
+    ///
+    /// `leases` must predate the query: once they expire, another instance may deliver these rows.
+    async fn dispatch(&self, lanes: &[u8], leases: &Lanes) -> Result<(u64, Option<u8>)> {
         let (dispatcher, mut rows) = (&self.dispatcher, 0);
         let in_flight = &dispatcher.in_flight;
-        // Announced before the first batch is asked for, so nobody may have polled `found`. The documents of a batch may be as they were when the batch
+        // Announced before the first batch is asked for. The documents of a batch may be as they were when the batch
         // before it was read: they count as brought by the `earlier` read.
         let (mut earlier, mut latest) = (in_flight.read(), in_flight.read());
-        let mut batches = found.await?;
+        let mut batches = self.due(lanes).await?;
         while let Some(batch) = dispatcher.store.next(&mut batches).await? {
             for raw in documents(&batch) {
-                let Some((row, owes)) = dispatcher.read(raw, tally) else {
+                let Some((row, owes)) = dispatcher.read(raw) else {
                     continue;
                 };
-                let lease = right(&row);
-                if is_ours && lease.is_none() {
-                    continue;
-                }
+                let lease = leases.lease(row.lane);
                 let has_room = dispatcher.room(self.routes()).await;
                 let is_valid = earlier.is_valid();
-                let Some(lease) = lease.filter(|_| is_ours || has_room && is_valid) else {
+                let Some(lease) = lease.filter(|_| has_room && is_valid) else {
                     // The read began too long ago. The rows are read again at once, and not after the interval.
                     if !is_valid {
                         dispatcher.timer.now();
                     }
                     return Ok((rows, Some(row.lane)));
                 };
-                // A hand-over may have left the row to other replicas while it was read. Then it is not remembered any more.
-                if is_ours && !(is_valid && in_flight.take_unsent(&row.id)) {
-                    continue;
-                }
-                let wanted = dispatcher.due(&row, &owes, is_ours);
-                let by = BroughtBy::Read(&earlier);
-                let missed = dispatcher.offer(&row, &wanted, &lease, by, tally);
-                if is_ours {
-                    in_flight.unsent(&row.id, row.pending, missed);
-                }
+                let wanted = dispatcher.due(&row, &owes);
+                dispatcher.offer(&row, &wanted, &lease, BroughtBy::Read(&earlier));
                 rows += 1;
             }
             earlier = mem::replace(&mut latest, in_flight.read());
@@ -231,41 +201,6 @@ impl Sweep {
                     .await
             }
         }
-    }
-
-    /// Tries again what this process wrote and could not send, while `pending` keeps others from it.
-    async fn unsent(&self, tally: Option<&Tally>) -> Result<u64> {
-        let Dispatcher {
-            in_flight, store, ..
-        } = &*self.dispatcher;
-        in_flight.forget_due(now());
-        let (mut rows, mut last) = (0, None);
-        // Rows that are committed meanwhile, or cannot be sent now either, are left to the next sweep.
-        let mut left = in_flight.count_unsent();
-        while left > 0 {
-            let open = self.served().filter(|sink| sink.worker.takes(false));
-            let ids = in_flight.next_unsent(last.as_ref(), IDS.min(left), routes_to(open));
-            if ids.is_empty() {
-                break;
-            }
-            left = left.saturating_sub(ids.len());
-            let lanes = self.dispatcher.lanes.lanes();
-            // Rows that need not be remembered: they are published or deleted, or the owner of their lane finds them.
-            let mut gone: HashSet<&RowId> = ids.iter().collect();
-            let right = |row: &Row| {
-                let lease = self.dispatcher.lease(&lanes, row.lane, row.pending)?;
-                gone.remove(&row.id);
-                Some(lease)
-            };
-            let found = store.unpublished(&ids, self.batch);
-            let (again, _) = self.hand_over(found, right, true, tally).await?;
-            for id in gone {
-                in_flight.take_unsent(id);
-            }
-            last = ids.last().cloned();
-            rows += again;
-        }
-        Ok(rows)
     }
 }
 

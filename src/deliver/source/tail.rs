@@ -243,7 +243,7 @@ impl Followed {
     /// Hands over a row if it is due, and ours. What cannot go now is left to a sweep.
     async fn take(&self, inserted: &Inserted) {
         let dispatcher = &self.dispatcher;
-        let Some((row, owes)) = inserted.row().and_then(|raw| dispatcher.read(raw, None)) else {
+        let Some((row, owes)) = inserted.row().and_then(|raw| dispatcher.read(raw)) else {
             return;
         };
         // Clocks of writers differ a little.
@@ -257,8 +257,8 @@ impl Followed {
         if !dispatcher.room_soon().await {
             return dispatcher.timer.after(LAG);
         }
-        let wanted = dispatcher.due(&row, &owes, false);
-        dispatcher.offer(&row, &wanted, &lease, BroughtBy::Tail, None);
+        let wanted = dispatcher.due(&row, &owes);
+        dispatcher.offer(&row, &wanted, &lease, BroughtBy::Tail);
         self.tailed.increment(1);
     }
 }

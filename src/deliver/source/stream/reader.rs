@@ -156,7 +156,7 @@ impl Stream {
             Ok(read) => read,
             // It goes on without the row, which is found when it is mended; what has no id of ours never can be.
             Err(malformed) if gives_up || item.row.is_none() || malformed.is_toa_managed => {
-                self.dispatcher.unreadable(&malformed, None);
+                self.dispatcher.unreadable(&malformed);
                 return item;
             }
             Err(malformed) => {
