@@ -4,14 +4,12 @@ mod check;
 mod completions;
 mod config;
 mod console;
-mod dead;
 mod failure;
-mod failures;
 mod init;
 mod log;
 mod options;
 mod output;
-mod publish;
+mod replay;
 mod rows;
 mod run;
 mod sinks;
@@ -24,7 +22,10 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand, error::ErrorKind};
 use clap_complete::Shell;
 
-use crate::config::masked;
+use crate::{
+    config::masked,
+    operate::{limits::Limits, replay::Operation},
+};
 use failure::{Outcome, say};
 use options::Options;
 use target::Target;
@@ -77,38 +78,53 @@ enum Command {
     #[command(after_help = "Example:
   toa-outbox check --mongodb 'mongodb://localhost/tea?replicaSet=rs0' --amqp amqp://localhost")]
     Check(Target),
-    /// Show what waits in each component, for how long, and who sees to it.
+    /// Show the backlog, the running relays, the sinks and why deliveries fail.
     ///
     /// Unpublished rows are counted one by one: a million take some seconds. The number of published rows is an estimate. If replicas know
     /// different labels, several can own the same lane. The broker is asked where --amqp or TOA_OUTBOX_AMQP says where it is.
     #[command(after_help = "Example:
   toa-outbox status --json | jq 'select(.oldestSeconds > 60)'")]
     Status(Target),
-    List(rows::List),
-    /// Show a row and the messages it renders to. Nothing is sent.
+    /// List rows, oldest first; by default the outstanding ones.
+    #[command(after_help = "Examples:
+  toa-outbox list --component tea.pots --older-than 5m
+  toa-outbox list --state dead --sink billing --newest")]
+    List(rows::Selector),
+    /// Show a row, the state of each of its deliveries, and its rendered messages.
     #[command(after_help = "Example:
   toa-outbox show 0190163d-8694-739b-8f0c-1d3a9d2b6c11")]
-    Show(rows::OneRow),
-    /// Show what became of a row: to each sink by name and label, whether it is done, owed, dead, or never was owed.
+    Show {
+        /// The row id, as printed by `list`
+        id: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Have the relays send deliveries again; by default the dead letters.
     ///
-    /// A message that is owed says when it is tried next, how often it has failed, and why. Done means that nothing is owed any more. A label
-    /// whose condition does not hold is skipped, or done where that condition is not known here.
+    /// Dead and delivered deliveries become outstanding. An outstanding delivery only has its
+    /// backoff cleared, and keeps its order and schedule. An id without --sink, --label or --state
+    /// replays the row's unfinished deliveries, or all of them if the row is fully delivered.
+    /// Exits with 1 if a row given by id was not changed.
+    #[command(after_help = "Examples:
+  toa-outbox replay 0190163d-8694-739b-8f0c-1d3a9d2b6c11 --sink amqp
+  toa-outbox replay --sink billing --since 2h --limit 0 --canary --approval OPS-17
+  toa-outbox replay --sink billing --state retrying --limit 0")]
+    Replay {
+        #[command(flatten)]
+        change: replay::Change,
+        #[command(flatten)]
+        limits: Limits,
+    },
+    /// Permanently discard dead letters.
+    ///
+    /// A row with no outstanding or dead deliveries left expires after the retention period.
+    /// Exits with 1 if a row given by id was not changed.
     #[command(after_help = "Example:
-  toa-outbox deliveries 0190163d-8694-739b-8f0c-1d3a9d2b6c11")]
-    Deliveries(rows::OneRow),
-    Publish(publish::Publish),
+  toa-outbox discard --sink billing --until 90d --dry-run")]
+    Discard(replay::Change),
     Tail(tail::Tail),
-    /// Show why deliveries fail, one line for all that failed alike, the largest number first.
-    ///
-    /// LOOK AT says what to look at first: the destination, if nothing has arrived since; the message, if others have. Rows are counted up to
-    /// 10 000 of a kind.
-    #[command(after_help = "Example:
-  toa-outbox failures --json | jq 'select(.state == \"dead\")'")]
-    Failures(Target),
     #[command(subcommand)]
     Sinks(sinks::Sinks),
-    #[command(subcommand)]
-    Dead(dead::Dead),
     /// Print a script that completes commands and options.
     #[command(after_help = "Example:
   toa-outbox completions bash > /etc/bash_completion.d/toa-outbox")]
@@ -149,14 +165,18 @@ impl Cli {
             Command::Init(init) => init.run(options).await,
             Command::Check(target) => check::run(&target, options).await,
             Command::Status(target) => status::run(&target, options).await,
-            Command::List(list) => list.run(options).await,
-            Command::Show(row) => row.show(options).await,
-            Command::Deliveries(row) => row.deliveries(options).await,
-            Command::Publish(publish) => publish.run(options).await,
+            Command::List(selector) => rows::list(&selector, options).await,
+            Command::Show { id, target } => rows::show(&id, &target, options).await,
+            Command::Replay { change, limits } => {
+                change.run(Operation::Replay, &limits, options).await
+            }
+            Command::Discard(change) => {
+                change
+                    .run(Operation::Discard, &Limits::default(), options)
+                    .await
+            }
             Command::Tail(tail) => tail.run(options).await,
-            Command::Failures(target) => failures::run(&target, options).await,
             Command::Sinks(sinks) => sinks.run(options).await,
-            Command::Dead(dead) => dead.run(options).await,
             Command::Completions { shell } => completions::run(shell),
         }
     }

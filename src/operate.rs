@@ -6,23 +6,19 @@
 //! | [`status`] | what waits in each collection, for how long, and who sees to it |
 //! | [`rows`] | rows that are looked for, and what became of one of them, route by route |
 //! | [`failures`] | why deliveries fail, and how many for each reason |
-//! | [`dead`] | dead letters: which there are; to have them delivered again, or to discard them |
 //! | [`history`] | how many rows were done in each minute of the last hour, and how long they took |
 //! | [`live`] | rows as they are committed |
-//! | [`publish`] | rows are published again, or at once |
+//! | [`replay`] | replays or discards deliveries |
 //! | [`sinks`] | who serves each sink, and what it is owed; to pause, resume and remove one |
 //! | [`check`] | what is wrong, and how to mend it |
-//!
-//! Whatever changes what a row owes is done by the [settler](crate::deliver::settler).
 
 pub(crate) mod check;
-pub(crate) mod dead;
 pub(crate) mod difference;
 pub(crate) mod failures;
 pub(crate) mod history;
 pub(crate) mod limits;
 pub(crate) mod live;
-pub(crate) mod publish;
+pub(crate) mod replay;
 pub(crate) mod rows;
 pub(crate) mod sinks;
 pub(crate) mod status;

@@ -396,6 +396,18 @@ impl Answer {
     }
 }
 
+/// The part of a sink that a health issue affects.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum IssueScope {
+    /// The whole sink.
+    Sink,
+    /// One exchange, whose messages stay outstanding.
+    Exchange(String),
+    /// One exchange, whose messages the broker drops because no queue is bound.
+    Dropping(String),
+}
+
 /// Where the messages of one sink go. Its [worker](crate::deliver::worker) gives it one at a time, and has many under way.
 pub(crate) trait Destination: Send + Sync + 'static {
     /// Delivers one message, and answers once its fate is known. Dropped, the message may still leave.
@@ -405,7 +417,7 @@ pub(crate) trait Destination: Send + Sync + 'static {
     fn open(&self) -> watch::Receiver<Open>;
 
     /// What is wrong with parts of it, a line each, where others may take messages.
-    fn troubles(&self) -> Vec<String> {
+    fn troubles(&self) -> Vec<(IssueScope, String)> {
         Vec::new()
     }
 

@@ -132,6 +132,8 @@ impl Store {
             id: row.id.to_string(),
             problem: problem.into(),
             is_toa_managed: false,
+            #[cfg(feature = "sidecar")]
+            is_altered: false,
         })
     }
 
@@ -302,26 +304,6 @@ impl Store {
         let named = doc! { "sink": &*route.sink, "label": &*route.label };
         self.some(doc! { "published": false, "owed": { "$elemMatch": named } })
             .await
-    }
-
-    /// The ids of the rows of which a message to a sink has failed, by one of these labels, and is to be tried again later than now, a time of the
-    /// server's in milliseconds. Not those that were written for later.
-    #[cfg(feature = "sidecar")]
-    pub(crate) async fn again_later(
-        &self,
-        sink: &str,
-        labels: &[&str],
-        now: i64,
-    ) -> Result<impl futures::Stream<Item = Result<Bson>>> {
-        let later = doc! {
-            "sink": sink, "label": { "$in": labels }, "due": { "$gt": now }, "error": { "$ne": null },
-        };
-        let later = doc! { "published": false, "owed": { "$elemMatch": later } };
-        let found = self.rows.find(later).projection(doc! { "_id": 1 });
-        let found = within(&self.rows, "looking for rows", found).await?;
-        let ids = found.try_filter_map(async |row| Ok(codec::id_in(&row)));
-        let name = self.name();
-        Ok(ids.map_err(move |error| Error::store("looking for rows", &name, error)))
     }
 
     /// The ids of some rows, no more than one update is for.

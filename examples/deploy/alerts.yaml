@@ -9,7 +9,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: 'Events of {{ $labels.component }} wait for {{ $value | humanizeDuration }}'
-          description: 'Open the page Failures of the console, or run: toa-outbox failures'
+          description: 'Open the page Failures of the console, or run: toa-outbox status'
 
       - alert: ToaOutboxIsSilent
         expr: absent(toa_outbox_oldest_unpublished_seconds)
@@ -32,7 +32,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: '{{ $value }} dead letters of {{ $labels.component }} for the sink {{ $labels.sink }}'
-          description: 'Open the page Failures of the console, or run: toa-outbox dead list --newest'
+          description: 'Open the page Failures of the console, or run: toa-outbox list --state dead --newest'
 
       - alert: ToaOutboxSinkIsPaused
         expr: max by (sink) (toa_outbox_sink_paused) == 1
@@ -55,7 +55,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: 'Some rows of {{ $labels.component }} cannot be read, and are not sent'
-          description: 'Run: toa-outbox list --unreadable'
+          description: 'Run: toa-outbox list --state unreadable'
 
       - alert: ToaOutboxExchangeTakesNothing
         expr: max by (exchange) (toa_outbox_exchange_resting) > 0

@@ -10,7 +10,6 @@ use anstream::AutoStream;
 use clap::builder::styling::{AnsiColor, Style};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
-use serde_json::json;
 
 /// A column of a table: its name, and what one thing has there.
 pub(super) type Column<T> = (&'static str, fn(&T) -> String);
@@ -79,12 +78,6 @@ impl Output {
             true => self.json(document),
             false => self.line(text),
         }
-    }
-
-    /// Prints remarks about the result, a line each.
-    pub(super) fn notes(&mut self, lines: &[String]) -> io::Result<()> {
-        let mut lines = lines.iter();
-        lines.try_for_each(|line| self.print(&json!({ "note": line }), line))
     }
 
     /// The names of columns that [`row`](Self::row) fills, for people only.

@@ -1,6 +1,4 @@
-//! `sinks`: what destinations there are, which are paused, and what each keeps from being deleted.
-
-use std::collections::BTreeSet;
+//! The `sinks pause`, `sinks resume` and `sinks remove` commands.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -20,24 +18,14 @@ use crate::operate::{
     span,
 };
 
-/// List the sinks of services, pause, resume and retry one, remove one that is gone.
+/// Pause, resume or remove a sink.
 ///
 /// For all replicas at once, and for as long as nothing else is said: it stands in the database, and each replica looks
 /// there every TOA_OUTBOX_INTERVAL.
 #[derive(Subcommand)]
-#[command(after_help = "Examples:
-  toa-outbox sinks list
+#[command(after_help = "Example:
   toa-outbox sinks pause billing --reason 'the ledger is being migrated'")]
 pub(super) enum Sinks {
-    /// List every sink: whether somebody serves it, what it is owed, which row it pins, and why that waits.
-    ///
-    /// A row that a sink is owed is kept until it has it, however long that takes: PINS is the oldest of them, and how old it is.
-    /// A label that nobody serves is given up after seven days, one of a handler in a service after 15 minutes: what is owed becomes dead letters.
-    /// A replica says every five minutes that it has a sink: one that nobody serves may have been served for so long after it was
-    /// seen. Rows are counted up to 10 000 of a kind.
-    #[command(after_help = "Example:
-  toa-outbox sinks list --json | jq 'select(.paused or (.served | not))'")]
-    List(Target),
     /// Have no replica deliver to a sink until it is resumed.
     ///
     /// Replicas stop within TOA_OUTBOX_INTERVAL. What the sink is owed is kept, and every row that owes it. One that is paused
@@ -45,7 +33,7 @@ pub(super) enum Sinks {
     #[command(after_help = "Example:
   toa-outbox sinks pause billing --reason 'the ledger is being migrated'")]
     Pause {
-        /// The sink, as `sinks list` prints it
+        /// The sink, as `status` prints it
         name: String,
         /// Why, for whoever looks at it later
         #[arg(long, value_name = "TEXT", default_value = "by an operator")]
@@ -59,22 +47,13 @@ pub(super) enum Sinks {
     #[command(after_help = "Example:
   toa-outbox sinks resume billing --circuit 0190163d8694739b8f0c1d3a9d2b6c11 --canary")]
     Resume {
-        /// The sink, as `sinks list` prints it
+        /// The sink, as `status` prints it
         name: String,
-        /// The circuit that paused the sink; `sinks list` shows it
+        /// The circuit that paused the sink; `status` shows it
         #[arg(long, value_name = "ID")]
         circuit: String,
         #[command(flatten)]
         limits: Limits,
-    },
-    /// Have what failed tried again now, and not when its next attempt is due.
-    ///
-    /// For when its destination is repaired. Replicas begin within TOA_OUTBOX_INTERVAL. Dead deliveries stay dead: `dead replay` sends those.
-    #[command(after_help = "Example:
-  toa-outbox sinks retry billing")]
-    Retry {
-        /// The sink, as `sinks list` prints it
-        name: String,
     },
     /// Forget a sink that no service has any more, or a label of it, and release what it is owed.
     ///
@@ -87,53 +66,35 @@ pub(super) enum Sinks {
 impl Sinks {
     pub(super) async fn run(self, options: &Options) -> Outcome {
         match self {
-            Self::List(target) => list(&target, options).await,
             Self::Pause { name, reason } => pause(&name, &reason, options).await,
             Self::Resume {
                 name,
                 circuit,
                 limits,
             } => resume(&name, &circuit, &limits, options).await,
-            Self::Retry { name } => retry(&name, options).await,
             Self::Remove(removal) => remove(&removal, options).await,
         }
     }
 }
 
-/// The columns that `sinks list` and `status` print of a sink.
+/// The columns that `status` prints of a sink.
 pub(super) const COLUMNS: [Column<Sink>; 10] = [
     ("SINK", |sink| sink.sink.clone()),
     ("COLLECTION", |sink| sink.collection.clone()),
     ("KIND", |sink| sink.kind.into()),
     ("MODE", |sink| sink.mode.clone()),
     ("STATE", state),
-    ("OWED", |sink| counted(sink.owed, sink.owed_more)),
-    ("PINS", |sink| {
+    ("OUTSTANDING", |sink| counted(sink.owed, sink.owed_more)),
+    ("OLDEST", |sink| {
         let pinned = sink.pins.as_ref();
         or_dash(pinned.map(|oldest| format!("{} {}", span(oldest.age.max(0)), oldest.row)))
     }),
-    ("AGAIN LATER", |sink| {
+    ("RETRYING", |sink| {
         counted(sink.again_later, sink.again_later_more)
     }),
     ("DEAD", |sink| counted(sink.dead, sink.dead_more)),
-    ("WHY", why),
+    ("REASON", why),
 ];
-
-async fn list(target: &Target, options: &Options) -> Outcome {
-    let (_, outboxes) = target.open(options).await?;
-    let sinks = sinks::find(&outboxes).await?;
-    let mut output = Output::new(options.json);
-    output.list(&COLUMNS, &sinks)?;
-    if !output.is_json {
-        // A pause is that of a name, whatever collections it is fed from.
-        let mut names = BTreeSet::new();
-        let each = sinks.iter().filter(|sink| names.insert(&sink.sink));
-        for line in each.filter_map(paused) {
-            output.line(format_args!("\n{line}"))?;
-        }
-    }
-    Ok(())
-}
 
 /// Whether somebody serves a sink, and all of its labels.
 fn state(sink: &Sink) -> String {
@@ -161,7 +122,7 @@ pub(super) fn counted(number: u64, more: bool) -> String {
 }
 
 /// How it came to be, and how it ends.
-fn paused(sink: &Sink) -> Option<String> {
+pub(super) fn paused(sink: &Sink) -> Option<String> {
     let (name, pause) = (&sink.sink, sink.paused.as_ref()?);
     let advice = pause.advice_seconds.map(seconds);
     let advice = advice.map(|span| format!("; the destination asked to be left alone for {span}"));
@@ -199,14 +160,6 @@ async fn resume(name: &str, circuit: &str, limits: &Limits, options: &Options) -
     let done = json!({ "sink": name, "done": is_done });
     let mut output = Output::to_whoever_reads(options.json);
     Ok(output.print(&done, format_args!("{name}: {what}"))?)
-}
-
-async fn retry(name: &str, options: &Options) -> Outcome {
-    let database = options.configuration()?.database().await?;
-    let rows = sinks::retry(&database, name, &CancellationToken::new()).await?;
-    let done = json!({ "sink": name, "rows": rows });
-    let text = format!("{name}: {rows} rows that waited after a failure are tried now");
-    Ok(Output::to_whoever_reads(options.json).print(&done, text)?)
 }
 
 async fn remove(removal: &Removal, options: &Options) -> Outcome {

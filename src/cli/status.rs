@@ -1,5 +1,7 @@
 //! `status`: what waits, for how long, and who sees to it.
 
+use std::collections::BTreeSet;
+
 use futures::try_join;
 use serde_json::json;
 
@@ -10,20 +12,27 @@ use super::{
     sinks,
     target::Target,
 };
-use crate::operate::status::{CollectionStatus, Node, Replica, Status, broker, replicas, status};
+use crate::operate::{
+    failures::{Blame, Failure, failures},
+    status::{CollectionStatus, Node, Replica, Status, broker, replicas, status},
+};
 
 pub(super) async fn run(target: &Target, options: &Options) -> Outcome {
     let (configuration, outboxes) = target.open(options).await?;
     let broker = broker(&configuration.settings);
     let (state, broker) = try_join!(status(&outboxes, None), broker)?;
+    let failures = failures(&outboxes.collections, &state.sinks).await?;
     let mut output = Output::new(options.json);
     match output.is_json {
         true => {
             output.documents(&state.collections)?;
             output.documents(&state.sinks)?;
             output.documents(&broker)?;
+            for failure in &failures {
+                output.json(&json!({ "failure": failure }))?;
+            }
         }
-        false => tables(&mut output, &state, &broker)?,
+        false => tables(&mut output, &state, &failures, &broker)?,
     }
     for (collection, alone) in &outboxes.alone {
         let left = json!({ "collection": collection, "leftAlone": alone.to_string() });
@@ -60,7 +69,37 @@ const REPLICAS: [Column<Replica>; 5] = [
     ("UNPUBLISHED", |one| one.unpublished.to_string()),
 ];
 
-fn tables(output: &mut Output, state: &Status, broker: &[Node]) -> std::io::Result<()> {
+const FAILURES: [Column<Failure>; 7] = [
+    ("DELIVERIES", |failure| {
+        sinks::counted(failure.reason.deliveries, failure.more)
+    }),
+    ("STATE", |failure| {
+        if failure.reason.is_dead {
+            "dead"
+        } else {
+            "outstanding"
+        }
+        .into()
+    }),
+    ("SINK", |failure| failure.reason.sink.clone()),
+    ("LABELS", |failure| {
+        Vec::from_iter(failure.reason.labels.clone()).join(",")
+    }),
+    ("SINCE", |failure| or_dash(failure.reason.since)),
+    ("LIKELY CAUSE", |failure| match failure.blame {
+        Blame::Destination => "destination".into(),
+        Blame::Message => "message".into(),
+        Blame::Unknown => "-".into(),
+    }),
+    ("ERROR", |failure| failure.reason.error.clone()),
+];
+
+fn tables(
+    output: &mut Output,
+    state: &Status,
+    failures: &[Failure],
+    broker: &[Node],
+) -> std::io::Result<()> {
     output.table(&COMPONENTS, &state.collections)?;
     let replicas = replicas(&state.collections);
     if !replicas.is_empty() {
@@ -71,7 +110,15 @@ fn tables(output: &mut Output, state: &Status, broker: &[Node]) -> std::io::Resu
         output.line("")?;
         output.table(&sinks::COLUMNS, &state.sinks)?;
     }
+    if !failures.is_empty() {
+        output.line("")?;
+        output.table(&FAILURES, failures)?;
+    }
     output.line("")?;
+    // A sink is listed once per collection, but paused as a whole.
+    for line in BTreeSet::from_iter(state.sinks.iter().filter_map(sinks::paused)) {
+        output.line(line)?;
+    }
     if broker.is_empty() {
         output.line("broker: not asked, neither --amqp nor TOA_OUTBOX_AMQP says where it is")?;
     }

@@ -1,7 +1,7 @@
 //! What is done from the pages. An action goes on when its page is closed, can be stopped, and is written down.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -33,14 +33,14 @@ use crate::{
     lock::locked,
     operate::{
         Date, Problem,
-        dead::{Became, Found, Seen, Treatment, tried},
         limits::{HARD_ROWS, Limits, approval},
         refuse,
-        sinks::{MOST, is_cut, pause, resume, retry},
+        replay::{Operation, Plan, SkipReason},
+        sinks::{MOST, pause, resume},
     },
     store::{
-        RouteId,
-        inspect::Selection,
+        Dead, RouteId,
+        inspect::{Filter, StateFilter},
         journal::{Action, Ended},
         registry::Registry,
     },
@@ -50,7 +50,10 @@ use crate::{
 const QUICK: Duration = Duration::from_secs(1);
 
 /// How many dead letters are shown of those that are about to be sent or discarded.
-const EXAMPLES: u32 = 10;
+const EXAMPLES: usize = 10;
+
+/// How long a replay waits for the next delivery attempt before it reports its result.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The most dead letters that one action takes. It has them in memory, about 1 KB each, beside what this process delivers.
 const AT_ONCE: u32 = 20_000;
@@ -77,6 +80,14 @@ enum What {
 }
 
 impl What {
+    fn operation(self) -> Operation {
+        if self == Self::Discard {
+            Operation::Discard
+        } else {
+            Operation::Replay
+        }
+    }
+
     /// Whether this action is done to dead letters, and not to a sink.
     fn is_about_dead(self) -> bool {
         matches!(self, Self::Replay | Self::Discard)
@@ -96,35 +107,43 @@ impl What {
 }
 
 /// The dead letters that something is to be done to. Who means all of them has to say so.
-fn meant(fields: &Fields) -> Result<Selection, Problem> {
+fn meant(fields: &Fields) -> Result<Filter, Problem> {
     let are_selected = fields.get("only").is_some();
     if are_selected && fields.get("letter").is_none() {
         let problem = "No row is selected. Go back and select at least one.";
         return Err(Problem::Because(problem.into()));
     }
-    let selection = selection(fields);
-    if selection.check(fields.get("collection").is_some()).is_err() {
+    let narrowing = [
+        "id",
+        "letter",
+        "sink",
+        "label",
+        "reason",
+        "collection",
+        "all",
+    ];
+    if narrowing.iter().all(|name| fields.get(name).is_none()) {
         let problem = "This would mean every dead letter there is. Name rows, a sink, a label, a reason or a collection, or say all=1.";
         return Err(Problem::Because(problem.into()));
     }
-    Ok(Selection {
+    Ok(Filter {
         until: fields.read("until", argument::moment)?,
-        ..selection
+        ..selection(fields)
     })
 }
 
-/// The dead letters that fit.
-pub(super) fn selection(fields: &Fields) -> Selection {
-    let letters: Vec<_> = fields.all("letter").map(letter).collect();
-    let rows = letters.iter().map(|(_, row, _)| row.as_str());
-    Selection {
+/// Builds a filter for dead letters from the request's fields.
+pub(super) fn selection(fields: &Fields) -> Filter {
+    let dead_letters: Vec<_> = fields.all("letter").map(letter).collect();
+    let rows = dead_letters.iter().map(|(_, row, _)| row.as_str());
+    Filter {
         ids: fields.all("id").chain(rows).map(str::to_owned).collect(),
-        letters,
+        dead_letters,
+        state: Some(StateFilter::Dead),
         sink: fields.text("sink"),
-        label: fields.text("label"),
+        labels: fields.all("label").map(str::to_owned).collect(),
         reason: fields.text("reason"),
-        all: fields.get("all").is_some(),
-        ..Selection::default()
+        ..Filter::default()
     }
 }
 
@@ -151,7 +170,11 @@ fn limits(fields: &Fields) -> Result<Limits, Problem> {
 
 /// What an action is about, in words.
 fn subject(fields: &Fields) -> String {
-    let Selection { ids, letters, .. } = selection(fields);
+    let Filter {
+        ids,
+        dead_letters: letters,
+        ..
+    } = selection(fields);
     let rows = match (letters.as_slice(), ids.as_slice()) {
         ([], []) => None,
         ([], [id]) => Some(format!("row {id}")),
@@ -229,14 +252,11 @@ async fn carry_out(
     progress: Arc<Progress>,
 ) {
     let outcome = match what {
-        What::Replay => match limits(&fields) {
-            Ok(limits) => treated(&console, &fields, &progress, Some(&limits)).await,
-            Err(problem) => Err(problem),
-        },
-        What::Discard => treated(&console, &fields, &progress, None).await,
+        What::Replay | What::Discard | What::Retry => {
+            apply(&console, what, &fields, &progress).await
+        }
         What::Pause => paused(&console, &fields).await,
         What::Resume => resumed(&console, &fields, &progress).await,
-        What::Retry => retried(&console, &fields, &progress).await,
     };
     let ended = Ended {
         at: DateTime::now(),
@@ -254,69 +274,85 @@ async fn carry_out(
     console.changed().await;
 }
 
-/// Replays dead letters within the limits, or discards them if there are none; what came of it.
-async fn treated(
+/// Runs a replay, discard or retry and describes its result.
+async fn apply(
     console: &Console,
+    what: What,
     fields: &Fields,
     progress: &Progress,
-    limits: Option<&Limits>,
 ) -> Result<String, Problem> {
-    let (database, outboxes) = (&console.database, console.outboxes().await?);
-    let selection = Selection {
+    let outboxes = console.outboxes().await?;
+    let mut filter = Filter {
         limit: AT_ONCE,
         ..meant(fields)?
     };
+    if what == What::Retry {
+        filter.state = Some(StateFilter::Retrying);
+    }
+    let limits = if what == What::Replay {
+        limits(fields)?
+    } else {
+        Limits::default()
+    };
     let collections = narrowed(&outboxes, fields);
-    let mut treatment = Treatment::of(&selection, database, collections, limits, false).await?;
-    let found = treatment.treated.found;
-    progress.total.store(found, Ordering::Relaxed);
-    let mut sent = Vec::new();
-    let tell = |one: &Found, problem: Option<&str>| {
+    let mut plan = Plan::new(what.operation(), &console.database, collections, filter).await?;
+    progress
+        .total
+        .store(plan.summary.remaining, Ordering::Relaxed);
+    let mut skipped = BTreeMap::<String, u64>::new();
+    let report = |_: &str, _: &RouteId, reason: Option<&SkipReason>| {
         progress.done.fetch_add(1, Ordering::Relaxed);
-        if problem.is_none() && limits.is_some() {
-            sent.push(one.clone());
+        if let Some(reason) = reason {
+            *skipped
+                .entry(format!("were skipped: {reason}"))
+                .or_default() += 1;
         }
     };
-    let ended = treatment.run(&progress.stop, tell).await;
-    let treated = &treatment.treated;
-    progress.done.store(treated.done, Ordering::Relaxed);
-    ended?;
-    let (mut became, mut idle, mut discarded) = (Became::default(), Vec::new(), 0);
-    if limits.is_some() {
-        idle = treatment.seen.idle(database).await?;
-        match idle.is_empty() {
-            true => became = tried(&sent, &progress.stop).await?,
-            false => became.owed = treated.done,
+    let result = plan.run(&limits, false, &progress.stop, report).await;
+    let summary = &plan.summary;
+    progress.done.store(summary.deliveries, Ordering::Relaxed);
+    result?;
+
+    let warnings = plan.warnings().await?;
+    let mut counts = match what {
+        What::Discard => vec![(summary.deliveries, "were discarded")],
+        What::Retry => vec![(summary.deliveries, "are tried now")],
+        _ => {
+            let timeout = if warnings.is_empty() {
+                IDLE_TIMEOUT
+            } else {
+                Duration::ZERO
+            };
+            let outcomes = plan.outcomes(timeout, &progress.stop).await?;
+            vec![
+                (outcomes.delivered, "arrived"),
+                (outcomes.retrying, "failed again, and are tried later"),
+                (outcomes.dead, "are dead again"),
+                (outcomes.outstanding, "wait to be sent"),
+            ]
         }
-    } else {
-        discarded = treated.done;
-    }
-    let parts = [
-        (became.taken, "arrived"),
-        (became.again_later, "failed again, and are tried later"),
-        (became.dead, "are dead again"),
-        (became.owed, "wait to be sent"),
-        (discarded, "were discarded"),
-        (treated.skipped, "were not dead any more"),
-        (
-            treated.unserved,
-            "stay dead, because no replica has had their label for long: start one that has it, and send them again",
-        ),
-        (treated.left - treated.unserved, "were left as they were"),
-    ];
-    let parts = parts.into_iter().filter(|(number, _)| *number > 0);
-    let parts = parts.map(|(number, what)| format!("{} {what}", count(number, false)));
-    let mut parts: Vec<String> = parts.chain(idle).collect();
-    if found >= AT_ONCE.into() {
-        let most = count(AT_ONCE.into(), false);
+    };
+    counts.extend(
+        skipped
+            .iter()
+            .map(|(reason, number)| (*number, reason.as_str())),
+    );
+    counts.push((summary.remaining, "were left as they were"));
+    counts.retain(|(number, _)| *number > 0);
+    let parts = counts
+        .iter()
+        .map(|(number, what)| format!("{} {what}", count(*number, false)));
+    let mut parts: Vec<String> = parts.chain(warnings).collect();
+    if summary.more {
+        let max = count(AT_ONCE.into(), false);
         parts.push(format!(
-            "one action takes the {most} oldest at the most; for the others, do it again, or choose a label if these stay dead"
+            "one action covers at most {max} rows; for the others, do it again or narrow the search"
         ));
     }
-    Ok(match parts.is_empty() {
-        true => "nothing was dead".into(),
-        false => parts.join("; "),
-    })
+    if parts.is_empty() {
+        return Ok("no delivery matched".into());
+    }
+    Ok(parts.join("; "))
 }
 
 async fn paused(console: &Console, fields: &Fields) -> Result<String, Problem> {
@@ -344,24 +380,13 @@ async fn resumed(
     })
 }
 
-async fn retried(
-    console: &Console,
-    fields: &Fields,
-    progress: &Progress,
-) -> Result<String, Problem> {
-    let sink = fields.get("sink").unwrap_or_default();
-    let rows = retry(&console.database, sink, &progress.stop).await?;
-    progress.done.store(rows, Ordering::Relaxed);
-    Ok(format!("{} are tried now", count(rows, false)))
-}
-
 /// What would be done, so that somebody can look at it before it is.
 pub(super) struct Review {
     what: What,
     asked: Fields,
     number: u64,
     more: bool,
-    examples: Vec<Found>,
+    examples: Vec<(String, Dead)>,
     notes: Vec<String>,
 }
 
@@ -391,18 +416,24 @@ impl View for Review {
         // Dead letters that come while somebody reads this page are left alone.
         let now = Registry::new(&console.database).look().await?.now();
         review.asked = fields.with("until", &Date(now + 1).to_string());
-        let mut selection = meant(&review.asked)?;
-        selection.limit = u32::try_from(MOST).unwrap_or(u32::MAX);
-        review.number = selection.count(collections).await?;
-        review.more = is_cut(review.number);
-        selection.limit = EXAMPLES;
-        review.examples = selection.find(collections).await?;
-        if review.what == What::Replay {
-            let mut seen = Seen::default();
-            let examples = review.examples.iter();
-            examples.for_each(|one| seen.add(one, &selection));
-            review.notes = seen.idle(&console.database).await?;
-        }
+        let limit = u32::try_from(MOST).unwrap_or(u32::MAX);
+        let filter = Filter {
+            limit,
+            ..meant(&review.asked)?
+        };
+        let plan = Plan::new(
+            review.what.operation(),
+            &console.database,
+            collections,
+            filter,
+        )
+        .await?;
+        (review.number, review.more) = (plan.summary.remaining, plan.summary.more);
+        let examples = plan.dead_letters().take(EXAMPLES);
+        review.examples = examples
+            .map(|(id, dead)| (id.to_owned(), dead.clone()))
+            .collect();
+        review.notes = plan.warnings().await?;
         Ok(review)
     }
 
@@ -495,10 +526,9 @@ impl Review {
     }
 }
 
-fn example(one: &Found) -> Vec<Markup> {
-    let dead = &one.letter.dead;
+fn example((id, dead): &(String, Dead)) -> Vec<Markup> {
     vec![
-        link(&one.letter.row),
+        link(id),
         html! { (dead.route) },
         ago(dead.at),
         html! { (dead.error) },

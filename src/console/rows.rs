@@ -16,11 +16,12 @@ use super::{
 use crate::{
     argument,
     operate::{
-        Collection, Outboxes, Problem, dead, refuse,
-        rows::{Found, PAGES, Page, page, up_to},
+        Collection, Outboxes, Problem, refuse,
+        rows::{PAGES, Page, page},
     },
     store::{
-        inspect::{Kind, WINDOW, Wanted, ids},
+        Dead,
+        inspect::{Filter, Found, StateFilter, WINDOW, ids},
         registry::Registry,
     },
 };
@@ -33,21 +34,16 @@ pub(super) struct Rows {
     has_fields: bool,
     /// Which page of them it is, counted from zero.
     number: usize,
-    listed: Listed,
-}
-
-enum Listed {
-    Rows(Page<Found>),
-    /// Dead letters, the newest first.
-    Dead(Page<dead::Found>),
+    filter: Filter,
+    page: Page,
 }
 
 /// How the states of a row are called in the address bar, and on the page.
-const STATES: [(&str, &str, Kind); 4] = [
-    ("waiting", "waiting", Kind::Unpublished),
-    ("failing", "waiting, and says why", Kind::Failing),
-    ("dead", "dead letter", Kind::Any),
-    ("published", "published", Kind::Published),
+const STATES: [(&str, &str, StateFilter); 4] = [
+    ("waiting", "waiting", StateFilter::Outstanding),
+    ("failing", "waiting, and says why", StateFilter::Retrying),
+    ("dead", "dead letter", StateFilter::Dead),
+    ("published", "published", StateFilter::Delivered),
 ];
 
 /// The collections that are meant, all unless one is named.
@@ -69,22 +65,11 @@ impl View for Rows {
         let collections = narrowed(&outboxes, fields);
         let has_fields = console.configuration.program.console_payloads;
         let number = number(fields)?;
-        let listed = match fields.get("state") {
-            Some("dead") => {
-                let mut wanted = selection(fields);
-                wanted.limit = up_to(number);
-                wanted.newest = true;
-                Listed::Dead(Page::cut(wanted.find(collections).await?, number))
-            }
-            _ => {
-                let wanted = wanted(fields, has_fields)?;
-                let mut page = page(collections, &known, &wanted, number).await?;
-                if !has_fields {
-                    page.rows.iter_mut().for_each(|one| one.row.key = None);
-                }
-                Listed::Rows(page)
-            }
-        };
+        let filter = filter(fields, has_fields)?;
+        let mut page = page(collections, &known, &filter, number).await?;
+        if !has_fields {
+            page.rows.iter_mut().for_each(|found| found.row.key = None);
+        }
         Ok(Self {
             asked: fields.clone(),
             outboxes,
@@ -97,23 +82,22 @@ impl View for Rows {
                 .collect(),
             has_fields,
             number,
-            listed,
+            filter,
+            page,
         })
     }
 
     fn json(&self) -> Value {
-        match &self.listed {
-            Listed::Rows(page) => json!(page),
-            Listed::Dead(page) => json!(page),
-        }
+        json!(self.page)
     }
 
     fn draw(&self, visitor: &Visitor) -> Markup {
         html! {
             (self.search())
-            @match &self.listed {
-                Listed::Rows(page) => (self.rows(page)),
-                Listed::Dead(page) => (self.dead(page, visitor)),
+            @if self.filter.state() == StateFilter::Dead {
+                (self.dead(&self.page, visitor))
+            } @else {
+                (self.rows(&self.page))
             }
         }
     }
@@ -126,7 +110,7 @@ fn number(fields: &Fields) -> Result<usize, Problem> {
         let number = number.filter(|number| (1..=PAGES).contains(number));
         number.ok_or_else(|| {
             format!(
-                "expected 1 to {PAGES}; to see other rows, narrow the search, or run `toa-outbox list --limit 0` or `toa-outbox dead list --limit 0`"
+                "expected 1 to {PAGES}; to see other rows, narrow the search, or run `toa-outbox list --limit 0`"
             )
         })
     };
@@ -134,25 +118,30 @@ fn number(fields: &Fields) -> Result<usize, Problem> {
 }
 
 /// What is looked for, as the address bar says it.
-fn wanted(fields: &Fields, has_fields: bool) -> Result<Wanted, Problem> {
+fn filter(fields: &Fields, has_fields: bool) -> Result<Filter, Problem> {
     let state = fields.get("state").unwrap_or(STATES[0].0);
     let known = STATES.iter().find(|(name, ..)| *name == state);
     let (.., kind) = known.ok_or_else(|| {
         let names: Vec<&str> = STATES.iter().map(|(name, ..)| *name).collect();
         refuse("state", state, format!("expected {}", names.join(", ")))
     })?;
-    // A published row does not say any more to whom it was owed.
-    let says_it = |_: &String| *kind != Kind::Published;
-    let labels = fields.all("label").map(str::to_owned);
-    Ok(Wanted {
-        kind: *kind,
-        sink: fields.text("sink").filter(says_it),
-        labels: labels.filter(says_it).collect(),
-        reason: fields.text("reason").filter(says_it),
-        due_for: fields.read("older", argument::span)?,
-        filter: field(fields).filter(|_| has_fields),
-        ..Wanted::default()
-    })
+    let mut filter = Filter {
+        state: Some(*kind),
+        newest: true,
+        ..selection(fields)
+    };
+    // Replay and discard ignore age and event fields, so the dead letter page must not use them.
+    if *kind == StateFilter::Dead {
+        return Ok(filter);
+    }
+    filter.until = fields.read("older", argument::moment)?;
+    filter.condition = field(fields).filter(|_| has_fields);
+    if *kind == StateFilter::Delivered {
+        (filter.sink, filter.reason) = (None, None);
+    } else {
+        filter.newest = filter.condition.is_some();
+    }
+    Ok(filter)
 }
 
 /// A field of the event, which may be of any type that looks like the text.
@@ -209,7 +198,7 @@ impl Rows {
         names.iter().any(|name| self.asked.get(name).is_some())
     }
 
-    fn rows(&self, page: &Page<Found>) -> Markup {
+    fn rows(&self, page: &Page) -> Markup {
         let is_published = self.asked.get("state") == Some("published");
         html! {
             @if self.asked.get("field").is_some() {
@@ -243,7 +232,7 @@ impl Rows {
         }
     }
 
-    fn dead(&self, page: &Page<dead::Found>, visitor: &Visitor) -> Markup {
+    fn dead(&self, page: &Page, visitor: &Visitor) -> Markup {
         let names = ["collection", "sink", "label", "reason"];
         let asked = || {
             names
@@ -251,9 +240,9 @@ impl Rows {
                 .filter_map(|name| Some((*name, self.asked.get(name)?)))
         };
         let all = |what| address("/review", asked().chain([("what", what), ("all", "1")]));
-        let cells = |one: &dead::Found| {
-            let (id, dead) = (&one.letter.row, &one.letter.dead);
-            let letter = format!("{}|{id}|{}", one.collection(), dead.route);
+        let cells = |(one, dead): (&Found, &Dead)| {
+            let id = &one.row.id;
+            let letter = format!("{}|{id}|{}", one.collection, dead.route);
             vec![
                 html! {
                     @if visitor.may_act {
@@ -271,7 +260,10 @@ impl Rows {
         };
         let listed = table(
             &["Row", "Collection", "Sink and label", "Given up", "Why"],
-            page.rows.iter().map(cells),
+            page.rows
+                .iter()
+                .flat_map(|found| self.filter.dead(found).map(move |dead| (found, dead)))
+                .map(cells),
         );
         html! {
             @if self.is_asked_for(&["older", "field"]) {

@@ -12,7 +12,6 @@ use std::{cell::LazyCell, sync::Arc, time::Duration};
 
 use bson::RawDocument;
 #[cfg(feature = "sidecar")]
-use bson::RawDocumentBuf;
 use futures::future::{join_all, select_all};
 
 use super::{
@@ -76,28 +75,6 @@ impl Dispatcher {
             let wanted = self.owed(&row, &Owes::Everything, |_| true);
             self.offer(&Arc::new(row), &wanted, &lease, BroughtBy::Writer);
         }
-    }
-
-    /// Delivers the `only` routes of `rows`, ignoring due times and lanes, and waits until the
-    /// outcomes are written. Returns `false` if the sink was unavailable.
-    #[cfg(feature = "sidecar")]
-    pub(crate) async fn deliver(&self, rows: &[RawDocumentBuf], only: RouteSet) -> bool {
-        // The rows were read when no worker had any of them.
-        let read = self.in_flight.read();
-        let lease = Lease {
-            routes: only,
-            term: Term::Endless,
-            by_writer: false,
-        };
-        let mut is_available = true;
-        for (row, owes) in rows.iter().filter_map(|raw| self.read(raw)) {
-            let wanted = self.owed(&row, &owes, |_| true);
-            is_available &= self.room(only).await;
-            self.offer(&row, &wanted, &lease, BroughtBy::Read(&read));
-        }
-        drop(read);
-        self.in_flight.flush().await;
-        is_available && self.room(only).await
     }
 
     /// The right to deliver a row that this process wrote: by every route for an interval less than `pending` keeps others from it,

@@ -174,7 +174,7 @@ pub(super) struct Registrar {
     /// By which it is known who said something.
     me: String,
     /// What was said to be wrong with which sink, and when.
-    told: HashMap<Arc<str>, (Vec<Arc<str>>, Instant)>,
+    told: HashMap<Arc<str>, (Vec<(crate::sinks::IssueScope, Arc<str>)>, Instant)>,
     /// For how long nobody has said which routes are served.
     silence: Silence,
 }

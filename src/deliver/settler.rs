@@ -557,27 +557,6 @@ pub(crate) async fn abandon(
     Ok(are_more)
 }
 
-/// Has finished rows published once more by these routes. How many that were.
-#[cfg(feature = "sidecar")]
-pub(crate) async fn repeat(store: &Store, rows: &[Bson], routes: &[RouteId]) -> Result<u64> {
-    store.apply(state::repeated(rows, routes)).await
-}
-
-/// Has what rows owe by these routes delivered now, and not when it is due.
-#[cfg(feature = "sidecar")]
-pub(crate) async fn hasten(
-    store: &Store,
-    rows: &[Bson],
-    routes: &[RouteId],
-    registry: &RegistryCache,
-) -> Result<()> {
-    registry.sync_routes(store.collection()).await?;
-    let read = registry.fresh().await?;
-    let known = read.registrations(store.collection(), &Routes::default());
-    let hastened = state::hastened(rows, routes, &known);
-    store.apply(hastened).await.map(drop)
-}
-
 /// Takes a route that was removed off some of the rows that say that they owe it, and says off how many. None where there are no more, or it
 /// is registered again.
 pub(crate) async fn release(

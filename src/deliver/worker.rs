@@ -22,7 +22,7 @@ use super::{
     settler::{Answered, Subject},
 };
 #[cfg(feature = "amqp")]
-use crate::sinks::{AMQP, amqp::Amqp};
+use crate::sinks::{AMQP, IssueScope, amqp::Amqp};
 use crate::{
     config::Settings,
     label::BoxError,
@@ -162,10 +162,13 @@ impl Worker {
     }
 
     /// Why its sink takes nothing, if that was the last that it said, and what is wrong with parts of it.
-    pub(super) fn troubles(&self) -> Vec<Arc<str>> {
+    pub(super) fn troubles(&self) -> Vec<(IssueScope, Arc<str>)> {
         let parts = self.destination.troubles();
-        let parts = parts.iter().map(|trouble| kept_error(trouble));
+        let parts = parts
+            .into_iter()
+            .map(|(scope, reason)| (scope, kept_error(&reason)));
         let own = locked(&self.trouble).clone();
+        let own = own.map(|reason| (IssueScope::Sink, reason));
         own.into_iter().chain(parts).collect()
     }
 
@@ -319,7 +322,7 @@ impl Recipient {
                 label,
                 attempts = attempt.attempts + 1,
                 reason = &**error,
-                "the message is given up, and its row becomes a dead letter; mend the cause, then: toa-outbox dead replay {}",
+                "the message is given up, and its row becomes a dead letter; mend the cause, then: toa-outbox replay {}",
                 row
             );
         }

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bson::{Bson, Document, RawDocument};
+use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -16,52 +17,38 @@ use crate::{
     clock::Term,
     error::Result,
     row::Row,
-    sinks::{AMQP, Message},
+    sinks::{AMQP, IssueScope, Message},
     slots::Census,
     store::{
         Attempt, RouteId,
-        inspect::{Glance, Kind, RouteState, Rows, WINDOW, Wanted, find, ids},
+        inspect::{Filter, Found, Glance, Merged, RouteState, WINDOW, ids},
         registry::{Known, Registry, Served},
     },
 };
 
-/// A row that was found.
-#[derive(Serialize)]
-pub(crate) struct Found {
-    pub(crate) component: String,
-    pub(crate) collection: String,
-    #[serde(flatten)]
-    pub(crate) row: Glance,
-    /// Why nobody can publish it.
-    pub(crate) problem: Option<String>,
-}
-
-/// Rows of several collections, in one order, each with the number of its collection. At most so many of all collections together; zero: all.
-/// If a sink is asked for, the registry says which collections feed it.
-pub(crate) async fn search(outboxes: &Outboxes, mut wanted: Wanted) -> Result<Rows<'_>> {
-    if let Some(sink) = &wanted.sink {
-        let known = Registry::new(&outboxes.database).look().await?;
-        let feeding = known.named(sink).filter(|sink| !sink.is_leaving());
-        let feeding = feeding.map(|sink| sink.collection.clone()).collect();
-        wanted.fed_by = Some(feeding);
-    }
-    let is_whole = wanted.kind == Kind::Unreadable;
-    let stores = outboxes.collections.iter().map(|one| &one.store);
-    find(stores, wanted, is_whole).await
-}
-
-impl Found {
-    pub(crate) fn new(collection: &Collection, raw: &RawDocument, kind: Kind) -> Self {
-        Self {
-            component: collection.component.id(),
-            collection: collection.name().to_owned(),
-            row: Glance::of(raw),
-            problem: match kind {
-                Kind::Unreadable => collection.store.problem(raw),
-                _ => None,
-            },
+/// Streams the rows of `collections` that match `filter`, in time order.
+pub(crate) async fn search<'a: 'f, 'f>(
+    collections: &'a [Collection],
+    known: &Known,
+    filter: &'f Filter,
+) -> Result<Merged<'f, (&'a Collection, Found)>> {
+    let mut streams = Vec::new();
+    for collection in collections {
+        let feeds_sink = filter.sink.as_ref().is_none_or(|name| {
+            known
+                .of(collection.name())
+                .any(|sink| sink.sink == *name && !sink.is_leaving())
+        });
+        for stream in collection
+            .store
+            .query(&collection.component.id(), filter, feeds_sink)
+            .await?
+        {
+            streams.push(stream.map_ok(move |found| (collection, found)).boxed());
         }
     }
+    let limit = filter.max_rows().map_or(u64::MAX, u64::from);
+    Merged::new(streams, |(_, found)| filter.sort_key(&found.row), limit).await
 }
 
 /// How many rows are on a page.
@@ -70,61 +57,35 @@ const ON_A_PAGE: usize = 100;
 /// How many pages there are at most: each costs as much as all pages before it together.
 pub(crate) const PAGES: usize = WINDOW / ON_A_PAGE;
 
-/// Some of the rows, or of the dead letters, that are wanted. Pages are counted from zero.
+/// One page of a search.
 #[derive(Serialize)]
-pub(crate) struct Page<T> {
-    pub(crate) rows: Vec<T>,
-    /// Whether there is another page after it.
+pub(crate) struct Page {
+    pub(crate) rows: Vec<Found>,
+    /// Whether another page follows.
     pub(crate) more: bool,
 }
 
-impl<T> Page<T> {
-    /// The page with this number, of what was found [up to](up_to) its end.
-    pub(crate) fn cut(found: Vec<T>, number: usize) -> Self {
-        let mut rows: Vec<T> = found.into_iter().skip(number * ON_A_PAGE).collect();
-        let more = rows.len() > ON_A_PAGE;
-        rows.truncate(ON_A_PAGE);
-        Self { rows, more }
-    }
-}
-
-/// How many rows have to be found for a page: those of the pages before it too, and one that says whether there is another page.
-pub(crate) fn up_to(number: usize) -> u32 {
-    u32::try_from((number + 1) * ON_A_PAGE + 1).unwrap_or(u32::MAX)
-}
-
-/// A page of the rows that are wanted, counted from zero and below [`PAGES`]: those that have waited for longest come first, and of
-/// published rows the newest. A filter of the operator's own is tried on the newest rows of each collection, [`WINDOW`] of a kind.
+/// Returns page `number` of the rows that match `filter`. Pages count from zero to [`PAGES`].
 pub(crate) async fn page(
     collections: &[Collection],
     known: &Known,
-    wanted: &Wanted,
+    filter: &Filter,
     number: usize,
-) -> Result<Page<Found>> {
-    let is_newest_first = wanted.kind == Kind::Published || wanted.filter.is_some();
-    let wanted = Wanted {
-        limit: up_to(number),
-        ..wanted.clone()
+) -> Result<Page> {
+    let filter = Filter {
+        // One extra row shows whether another page follows.
+        limit: u32::try_from((number + 1) * ON_A_PAGE + 1).unwrap_or(u32::MAX),
+        is_bounded: true,
+        ..filter.clone()
     };
-    let mut rows = Vec::new();
-    for collection in collections {
-        let feeds = |sink: &String| {
-            let mut named = known.named(sink).filter(|sink| !sink.is_leaving());
-            named.any(|sink| sink.collection == collection.name())
-        };
-        if !wanted.sink.as_ref().is_none_or(feeds) {
-            continue;
-        }
-        let page = collection.store.page(wanted.clone(), is_newest_first);
-        for row in page.await? {
-            rows.push(Found::new(collection, &row, wanted.kind));
-        }
+    let (mut matches, mut rows) = (search(collections, known, &filter).await?, Vec::new());
+    while let Some((_, found)) = matches.next().await? {
+        rows.push(found);
     }
-    rows.sort_by_key(|found| found.row.published_at.or(found.row.pending));
-    if is_newest_first {
-        rows.reverse();
-    }
-    Ok(Page::cut(rows, number))
+    let mut rows = rows.split_off(rows.len().min(number * ON_A_PAGE));
+    let more = rows.len() > ON_A_PAGE;
+    rows.truncate(ON_A_PAGE);
+    Ok(Page { rows, more })
 }
 
 /// What became of a row on its way to one sink by one label.
@@ -157,7 +118,9 @@ pub(crate) struct Delivery {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum State {
     /// Nothing is owed any more.
+    #[serde(rename = "delivered")]
     Done,
+    #[serde(rename = "outstanding")]
     Owed,
     Dead,
     /// It never was.
@@ -167,8 +130,8 @@ pub(crate) enum State {
 impl State {
     pub(crate) fn word(self) -> &'static str {
         match self {
-            Self::Done => "done",
-            Self::Owed => "owed",
+            Self::Done => "delivered",
+            Self::Owed => "outstanding",
             Self::Dead => "dead",
             Self::Skipped => "skipped",
         }
@@ -304,12 +267,10 @@ fn trouble(delivery: &Delivery, made: &Made, known: &Known, collection: &str) ->
         _ => None,
     };
     let mut troubles = known.troubles(collection, &delivery.route.sink);
-    let concerns = |reason: &str| match (reason.strip_prefix("exchange "), exchange) {
-        (Some(of), Some(exchange)) => of.starts_with(&format!("{exchange}: ")),
-        (Some(_), None) => false,
-        (None, _) => is_owed,
-    };
-    let trouble = troubles.find(|trouble| concerns(&trouble.reason))?;
+    let trouble = troubles.find(|trouble| match &trouble.scope {
+        IssueScope::Sink => is_owed,
+        IssueScope::Exchange(name) | IssueScope::Dropping(name) => Some(&**name) == exchange,
+    })?;
     Some(trouble.reason.clone())
 }
 

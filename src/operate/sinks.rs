@@ -4,7 +4,6 @@
 
 use std::{
     collections::BTreeSet,
-    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -25,11 +24,7 @@ use super::{
     seconds,
 };
 use crate::{
-    config::masked,
-    deliver::{
-        registrar::RegistryCache,
-        settler::{self, hasten},
-    },
+    deliver::settler,
     error::Result,
     sinks::{AMQP, Pause},
     slots::{Census, Group},
@@ -46,9 +41,6 @@ const ABREAST: usize = 4;
 
 /// The most rows that are counted of a kind: looking must not be a load when a lot is owed.
 pub(crate) const MOST: u64 = 10_000;
-
-/// How many rows are changed together.
-const AT_ONCE: usize = 1000;
 
 /// Whether counting ended at [`MOST`], so that there may be more.
 pub(crate) fn is_cut(number: u64) -> bool {
@@ -79,15 +71,21 @@ pub(crate) struct Sink {
     /// How long ago somebody said so.
     pub(crate) last_served_seconds: u64,
     /// Those of its labels that nobody serves.
+    #[serde(rename = "orphaned")]
     pub(crate) unserved: Vec<Unserved>,
     pub(crate) paused: Option<Pause>,
     /// How many rows are kept for it, [`MOST`] of a kind.
+    #[serde(rename = "outstanding")]
     pub(crate) owed: u64,
+    #[serde(rename = "outstandingMore")]
     pub(crate) owed_more: bool,
     /// The row that has been kept for longest.
+    #[serde(rename = "oldest")]
     pub(crate) pins: Option<Oldest>,
     /// How many deliveries have failed, and are tried again later.
+    #[serde(rename = "retrying")]
     pub(crate) again_later: u64,
+    #[serde(rename = "retryingMore")]
     pub(crate) again_later_more: bool,
     /// Why one of those failed.
     pub(crate) error: Option<String>,
@@ -108,14 +106,7 @@ pub(crate) struct Unserved {
     pub(crate) given_up_in_seconds: u64,
 }
 
-/// The sinks that these collections feed, by who is there now and what is registered.
-pub(crate) async fn find(outboxes: &Outboxes) -> Result<Vec<Sink>> {
-    let census = Census::take(&outboxes.database).await?;
-    let known = Registry::new(&outboxes.database).look().await?;
-    sinks(&outboxes.collections, &census, &known).await
-}
-
-/// The same, where that is known already.
+/// Returns the status of every sink that these collections feed.
 pub(crate) async fn sinks(
     collections: &[Collection],
     census: &Census,
@@ -258,15 +249,8 @@ impl Unserved {
     }
 }
 
-/// A line for somebody who asked for a sink that is not registered; none if it is.
-pub(crate) async fn unknown_sink(name: &str, database: &Database) -> Result<Option<String>> {
-    let known = Registry::new(database).look().await?;
-    let told = stranger(name, &known, database);
-    Ok(told.map(|told| format!("{}: {told}", masked(name))))
-}
-
 /// Tells somebody that no sink has this name, and which names there are; none if a sink has it.
-fn stranger(name: &str, known: &Known, database: &Database) -> Option<String> {
+pub(crate) fn stranger(name: &str, known: &Known, database: &Database) -> Option<String> {
     let registered = known.sinks.iter().filter(|sink| !sink.is_leaving());
     let names: BTreeSet<&str> = registered.map(|sink| sink.sink.as_str()).collect();
     if names.contains(name) {
@@ -280,7 +264,7 @@ fn stranger(name: &str, known: &Known, database: &Database) -> Option<String> {
 }
 
 /// Refuses a name that no sink has.
-fn named(name: &str, known: &Known, database: &Database) -> Result<()> {
+pub(super) fn named(name: &str, known: &Known, database: &Database) -> Result<()> {
     let expected = stranger(name, known, database);
     expected.map_or(Ok(()), |expected| Err(refuse("sink", name, expected)))
 }
@@ -314,35 +298,6 @@ pub(crate) async fn pause(
     }
 }
 
-/// Has what waits for a sink after an attempt that failed tried now, and not when it is due. How many rows that are.
-pub(crate) async fn retry(
-    database: &Database,
-    name: &str,
-    stop: &CancellationToken,
-) -> Result<u64, Problem> {
-    let registry = RegistryCache::open(Registry::new(database)).await?;
-    let known = registry.known();
-    named(name, &known, database)?;
-    let mut rows = 0;
-    for sink in known.named(name) {
-        let store = Store::new(database, &sink.collection);
-        let routes = sink.routes.iter().map(|served| served.route.clone());
-        let routes: Vec<RouteId> = routes.collect();
-        let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
-        let later = store.again_later(name, &labels, registry.now()).await?;
-        let mut later = pin!(later.try_chunks(AT_ONCE));
-        while let Some(ids) = later.next().await {
-            let ids = ids.map_err(|broken| broken.1)?;
-            hasten(&store, &ids, &routes, &registry).await?;
-            rows += ids.len() as u64;
-            if stop.is_cancelled() {
-                return Ok(rows);
-            }
-        }
-    }
-    Ok(rows)
-}
-
 /// Has replicas deliver to a sink again that is paused by this very circuit; whether it was paused. Where its limits say so, it waits, and
 /// pauses the sink again if the sink refuses what it gets first or takes too little in time, or if somebody stops this.
 pub(crate) async fn resume(
@@ -360,7 +315,7 @@ pub(crate) async fn resume(
         return Ok(false);
     };
     if pause.circuit != circuit {
-        let expected = "the sink is paused by another circuit and stays so; `toa-outbox sinks list` shows by which, and why";
+        let expected = "the sink is paused by another circuit and stays so; `toa-outbox status` shows by which, and why";
         return Err(refuse("circuit", circuit, expected).into());
     }
     let paused = Resumed {
@@ -468,7 +423,7 @@ impl Resumed<'_> {
     }
 
     async fn fits(&self, limits: &Limits, owed: &Waiting) -> Result<()> {
-        limits.allow(owed.rows, "toa-outbox sinks list")?;
+        limits.allow(owed.rows, "toa-outbox status")?;
         let is_more = is_cut(owed.rows);
         if let Some(most) = limits.max_rows.filter(|&most| owed.rows > most || is_more) {
             let expected = format!(
@@ -503,7 +458,7 @@ impl Resumed<'_> {
         loop {
             if let Some(pause) = self.registry.look().await?.paused.get(name) {
                 return Err(Problem::Because(format!(
-                    "{name}: was paused again: {}; `toa-outbox sinks list` tells more",
+                    "{name}: was paused again: {}; `toa-outbox status` tells more",
                     pause.reason
                 )));
             }
@@ -531,7 +486,7 @@ impl Resumed<'_> {
 /// What is to be removed of a sink.
 #[derive(Args)]
 pub(crate) struct Removal {
-    /// The sink, as `sinks list` prints it
+    /// The sink, as `status` prints it
     pub(crate) name: String,
     /// Only as it is fed from this outbox collection, such as tea_pots_outbox
     #[arg(long, value_name = "NAME")]
@@ -560,7 +515,9 @@ pub(crate) struct Removed {
     pub(crate) sink: String,
     pub(crate) collection: String,
     /// How many rows it was owed, and how many deliveries to it were dead: [`MOST`] of a kind.
+    #[serde(rename = "outstanding")]
     pub(crate) owed: u64,
+    #[serde(rename = "outstandingMore")]
     pub(crate) owed_more: bool,
     pub(crate) dead: u64,
     pub(crate) dead_more: bool,
@@ -619,7 +576,7 @@ pub(crate) async fn remove(
         going.push((sink, routes));
     }
     if going.is_empty() {
-        let expected = format!("{name} is owed no such thing; see `toa-outbox sinks list`");
+        let expected = format!("{name} is owed no such thing; see `toa-outbox status`");
         let (option, value) = match (removal.label.as_deref(), removal.collection.as_deref()) {
             (Some(label), _) => ("--label", label),
             (None, collection) => ("--collection", collection.unwrap_or_default()),

@@ -160,17 +160,23 @@ impl Destination for Amqp {
         self.shared.open.subscribe()
     }
 
-    fn troubles(&self) -> Vec<String> {
+    fn troubles(&self) -> Vec<(super::IssueScope, String)> {
         let troubles = self.shared.exchanges.issues.borrow();
         let told = troubles
             .iter()
             .map(|(exchange, Trouble { reason, keeps, .. })| match keeps {
-                true => format!("exchange {exchange}: {reason}"),
-                false => format!("exchange {exchange}: {reason}, {DROPPED}"),
+                true => (
+                    super::IssueScope::Exchange(exchange.clone()),
+                    format!("exchange {exchange}: {reason}"),
+                ),
+                false => (
+                    super::IssueScope::Dropping(exchange.clone()),
+                    format!("exchange {exchange}: {reason}, {DROPPED}"),
+                ),
             });
         // Without a connection, what is known of exchanges is old.
         match self.shared.monitor.trouble() {
-            Some(trouble) => vec![trouble],
+            Some(trouble) => vec![(super::IssueScope::Sink, trouble)],
             None => told.collect(),
         }
     }

@@ -20,6 +20,9 @@ pub(crate) struct Malformed {
     pub(super) problem: String,
     /// The row is valid, but [only Toa can deliver it](is_toa_managed).
     pub(crate) is_toa_managed: bool,
+    /// The event does not match its digest.
+    #[cfg(feature = "sidecar")]
+    pub(super) is_altered: bool,
 }
 
 /// The array in which newer versions of Toa list the destinations that still need a row.
@@ -112,6 +115,8 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
         id: id.map_or_else(|| "without _id".into(), shown),
         problem: problem.into(),
         is_toa_managed,
+        #[cfg(feature = "sidecar")]
+        is_altered: false,
     };
     if is_toa_managed {
         return Err(malformed(
@@ -127,7 +132,11 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
         event: event(raw).map_err(|problem| malformed(&problem))?,
     };
     match is_altered(raw, &row.event) {
-        true => Err(malformed(ALTERED)),
+        true => Err(Malformed {
+            #[cfg(feature = "sidecar")]
+            is_altered: true,
+            ..malformed(ALTERED)
+        }),
         false => Ok(row),
     }
 }
@@ -137,7 +146,7 @@ pub(super) fn is_bare(raw: &RawDocument) -> bool {
     matches!(raw.get(DIGEST), Ok(None | Some(RawBsonRef::Null)))
 }
 
-pub(super) const ALTERED: &str = "event does not match digest, it was changed after it was written";
+const ALTERED: &str = "event does not match digest, it was changed after it was written";
 
 /// Whether the event is another than the digest says; not where there is none.
 fn is_altered(raw: &RawDocument, event: &Content) -> bool {

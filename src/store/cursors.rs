@@ -226,6 +226,7 @@ pub(super) fn trouble(document: &Document) -> Option<Trouble> {
     Some(Trouble {
         sink: of.get_str("sink").ok()?.to_owned(),
         collection: Some(of.get_str("collection").ok()?.to_owned()),
+        scope: crate::sinks::IssueScope::Sink,
         reason: format!("it is held up by row {row}: {error}"),
         since: registry::date(failed, "since"),
     })

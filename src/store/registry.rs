@@ -32,7 +32,7 @@ use crate::{
     error::{Error, Result, UNAUTHORIZED},
     routes::Routes,
     row::Date,
-    sinks::{Kind, Pause, SinkOptions},
+    sinks::{IssueScope, Kind, Pause, SinkOptions},
 };
 
 #[cfg(feature = "sidecar")]
@@ -127,6 +127,7 @@ pub(crate) struct Trouble {
     /// The collection whose rows it concerns; none: all of them.
     #[serde(skip)]
     pub(super) collection: Option<String>,
+    pub(crate) scope: IssueScope,
     pub(crate) reason: String,
     pub(crate) since: Option<Date>,
 }
@@ -135,7 +136,7 @@ impl Trouble {
     /// Whether the trouble is that of one exchange, and others take messages. Rows that wait for that exchange say so themselves.
     #[cfg(feature = "sidecar")]
     pub(crate) fn is_partial(&self) -> bool {
-        self.reason.starts_with("exchange ")
+        self.scope != IssueScope::Sink
     }
 }
 
@@ -473,7 +474,7 @@ impl Registry {
         &self,
         sink: &str,
         replica: &str,
-        reasons: &[Arc<str>],
+        reasons: &[(IssueScope, Arc<str>)],
     ) -> Result<()> {
         let id = doc! { "_id": { "trouble": sink } };
         let attempted = "writing down what is wrong with a sink";
@@ -483,7 +484,10 @@ impl Registry {
             mine.insert("trouble.by", replica);
             return self.delete(attempted, mine).await.map(drop);
         }
-        let reasons: Vec<&str> = reasons.iter().map(|reason| &**reason).collect();
+        let encode = |(scope, reason): &(IssueScope, Arc<str>)| {
+            bson::serialize_to_bson(&(scope, &**reason)).ok()
+        };
+        let reasons: Vec<Bson> = reasons.iter().filter_map(encode).collect();
         let reasons = doc! { "$literal": reasons };
         let is_same = doc! { "$eq": ["$trouble.reasons", reasons.clone()] };
         let since = doc! { "$cond": [is_same, "$trouble.since", "$$NOW"] };
@@ -608,14 +612,16 @@ fn troubles(document: &Document) -> Option<Vec<Trouble>> {
     let now = document.get_datetime("now").copied().ok()?;
     let at = trouble.get_datetime("at").copied().ok()?;
     let reasons = trouble.get_array("reasons").ok()?.iter();
-    let one = |reason: &str| Trouble {
+    let reasons = reasons.filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
+    let one = |(scope, reason)| Trouble {
         sink: sink.to_owned(),
         collection: None,
-        reason: reason.to_owned(),
+        scope,
+        reason,
         since: date(trouble, "since"),
     };
     let is_recent = now.saturating_duration_since(at) < TROUBLE;
-    is_recent.then(|| reasons.filter_map(Bson::as_str).map(one).collect())
+    is_recent.then(|| reasons.map(one).collect())
 }
 
 pub(super) fn date(document: &Document, field: &str) -> Option<Date> {

@@ -362,34 +362,37 @@ pub(crate) fn expired(ids: &[Bson], sink: &str, before: DateTime) -> Transition 
     Transition::new(filter, &[], [change])
 }
 
-/// Finished rows are published once more by these routes, given up or not. Other dead letters stay.
-pub(crate) fn repeated(ids: &[Bson], routes: &[RouteId]) -> Transition {
-    let owed: Vec<Document> = routes
-        .iter()
-        .map(|route| {
-            doc! { "sink": literal(&route.sink), "label": literal(&route.label), "due": now(), "replays": 1_i64 }
-        })
-        .collect();
-    let again: Vec<Bson> = routes.iter().map(spelled).collect();
-    let dead = without("$dead", &doc! { "$in": [name(), again] });
-    let change = doc! { "$set": { "owed": owed, "dead": dead } };
-    let filter = doc! { "_id": { "$in": ids.to_vec() }, "published": true };
+/// Makes a completed delivery outstanding again, leaving the row's other deliveries as they are.
+/// Does not match if the delivery is outstanding or dead.
+pub(crate) fn reopened(id: &Bson, route: &RouteId) -> Transition {
+    let (sink, label) = (&*route.sink, &*route.label);
+    let absent = doc! { "$not": { "$elemMatch": { "sink": sink, "label": label } } };
+    let filter = doc! {
+        "_id": id.clone(),
+        "$or": [{ "published": true }, { "owed": { "$type": "array" } }],
+        "owed": &absent,
+        "dead": &absent,
+    };
+    // A completed delivery has no entry, so there is no earlier `replays` to increment.
+    let entry =
+        doc! { "sink": literal(sink), "label": literal(label), "due": now(), "replays": 1_i64 };
+    let change = doc! { "$set": { "owed": { "$concatArrays": ["$owed", [entry]] } } };
     Transition::new(filter, &[], [change])
 }
 
-/// What these rows owe by these routes is due now, whatever was said before.
-pub(crate) fn hastened(ids: &[Bson], routes: &[RouteId], known: &Registrations) -> Transition {
-    let filter = doc! {
-        "_id": { "$in": ids.to_vec() },
-        "published": false,
-        "$expr": is_fresh(known.read),
+/// Makes a failed delivery due now. Does not match a delivery that was never attempted, which
+/// keeps its schedule, or one that an ordered sink's cursor schedules.
+pub(crate) fn backoff_cleared(id: &Bson, route: &RouteId) -> Transition {
+    let failed = doc! {
+        "sink": &*route.sink,
+        "label": &*route.label,
+        "error": { "$exists": true },
+        "due": { "$type": "number" },
     };
-    let named: Vec<Bson> = routes.iter().map(spelled).collect();
-    // One to an ordered sink has no time of its own.
-    let fits = doc! { "$and": [{ "$in": [name(), named] }, { "$isNumber": "$$this.due" }] };
+    let filter = doc! { "_id": id.clone(), "published": false, "owed": { "$elemMatch": failed } };
     let due = doc! { "due": { "$min": ["$$this.due", now()] } };
-    let change = doc! { "$set": { "owed": changed(&fits, &due) } };
-    Transition::new(filter, &known.routes, [change])
+    let change = doc! { "$set": { "owed": changed(&is_of(route), &due) } };
+    Transition::new(filter, &[], [change])
 }
 
 /// A route that was removed is owed no more by these rows, which say that they owe it. What was given up stays. Refused where it may have

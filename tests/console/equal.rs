@@ -72,7 +72,7 @@ async fn the_page_the_command_and_the_database_say_the_same() {
         assert_eq!(all["collections"][0][field], number, "{all}");
         assert_eq!(command[0][field], number, "{command:?}");
     }
-    for (field, number) in [("owed", 7), ("againLater", 7), ("dead", 4)] {
+    for (field, number) in [("outstanding", 7), ("retrying", 7), ("dead", 4)] {
         assert_eq!(all["sinks"][0][field], number, "{all}");
         assert_eq!(command[1][field], number, "{command:?}");
     }
@@ -82,7 +82,11 @@ async fn the_page_the_command_and_the_database_say_the_same() {
         is_current.then_some(failures)
     })
     .await;
-    let command = said(&stage, &["failures"]).await;
+    let command = said(&stage, &["status"]).await;
+    let command: Vec<Value> = command
+        .iter()
+        .filter_map(|line| line.get("failure").cloned())
+        .collect();
     let told = |failures: &[Value]| -> Vec<(Value, Value, Value)> {
         let fields = failures.iter().map(|one| {
             let field = |name: &str| one[name].clone();
@@ -98,7 +102,7 @@ async fn the_page_the_command_and_the_database_say_the_same() {
         ("waiting", 7),
         ("failing", 7),
         ("dead", 4),
-        ("published", 4),
+        ("published", 0),
     ] {
         let listed = shown(&browser, &stage, &format!("/api/rows?state={state}")).await;
         assert_eq!(listed["rows"].as_array().unwrap().len(), number, "{state}");

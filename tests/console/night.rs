@@ -201,7 +201,7 @@ async fn what_cannot_be_sent_again_says_why_and_what_to_do() {
         .open(&stage.page("/review?what=replay&sink=shop"))
         .await;
     browser.click("Send 1 again").await;
-    browser.sees("no replica has had their label").await;
+    browser.sees("the sink no longer has this label").await;
 }
 
 #[tokio::test]

@@ -131,7 +131,7 @@ async fn rows_no_pump_finds_are_named_by_list_and_check() {
     let name = town(stage, &bad).await;
     let _run = stage.sidecar(&name, "");
     good_is_published(stage, &name).await;
-    let listed = said(stage, &name, &["list", "--unreadable"]).await;
+    let listed = said(stage, &name, &["list", "--state", "unreadable"]).await;
     for row in &bad {
         let (id, column) = (id(row), id(row) + "\t");
         let line = listed.lines().find(|line| line.starts_with(&column));

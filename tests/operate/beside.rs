@@ -2,7 +2,7 @@
 
 use std::{io::Write, time::Duration};
 
-use bson::{Document, doc};
+use bson::Document;
 use mongodb::Collection;
 use serde_json::Value;
 use tempfile::NamedTempFile;
@@ -114,33 +114,37 @@ async fn each_component_is_seen_as_its_replicas_see_it() {
 
     let exchange = format!("{}.cups.created", stage.namespace);
     let created = Checker::bind(&stage.amqp, &exchange).await;
-    // Replicas do it, and so by all labels that any of them has.
-    let ran = stage.run(&["publish", "cup", "soon"]).await.ends_with(0);
-    ran.line("sent 2 rows as 3 messages, 0 failed, 2 marked");
+    // A replay covers every label that any relay has registered.
+    stage.insert([published(row("done", 1))]).await;
+    let cup = published(row("done-cup", 1));
+    cups(stage).insert_one(cup).await.unwrap();
+    let ran = stage
+        .run(&["replay", "done-cup", "done"])
+        .await
+        .ends_with(0);
+    ran.line("replayed 2 rows");
     created.wait_for(1, PATIENCE).await;
-    boiled.wait_for(1, PATIENCE).await;
-    let cup = cups(stage)
-        .find_one(doc! { "_id": "cup" })
-        .await
-        .unwrap()
-        .unwrap();
-    assert!(state::done_at(&cup).is_some(), "{cup}");
-    let pot = stage
-        .rows()
-        .find_one(doc! { "_id": "soon" })
-        .await
-        .unwrap()
-        .unwrap();
-    assert!(state::done_at(&pot).is_some(), "{pot}");
+    // One message each for `owing` and `done`.
+    boiled.wait_for(2, PATIENCE).await;
 
-    // What a webhook has refused stays dead.
+    // A dead letter of another sink stays dead.
     let mut refused = row("refused", 1);
     refused.extend(state::given_up(["hook/created"]));
     stage.insert([refused]).await;
-    let ran = stage.run(&["publish", "refused"]).await.ends_with(0);
-    ran.line("sent 1 rows as 2 messages, 0 failed");
-    // After those of `soon` and `owing`.
+    let ran = stage
+        .run(&["replay", "refused", "--sink", "amqp"])
+        .await
+        .ends_with(0);
+    ran.line("replayed 1 rows");
     boiled.wait_for(3, PATIENCE).await;
+    // The command returns before the relays have recorded the deliveries.
+    eventually(PATIENCE, "the replay is recorded", async || {
+        state::failed(&stage.rows())
+            .await
+            .iter()
+            .all(|one| one.is_dead)
+    })
+    .await;
     let dead = state::failed(&stage.rows()).await;
     assert!(
         dead.iter().all(|one| one.is_dead) && dead.len() == 1,

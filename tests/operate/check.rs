@@ -16,7 +16,7 @@ use crate::{
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-pub async fn declare_topic(uri: &str, name: &str) {
+async fn declare_topic(uri: &str, name: &str) {
     let connection = Connection::connect(uri, ConnectionProperties::default())
         .await
         .unwrap();
@@ -124,7 +124,7 @@ async fn rows_no_pump_can_read_and_routes_nobody_knows() {
         &ran,
         "wrong",
         "2 rows that nobody can read",
-        "list --unreadable",
+        "list --state unreadable",
     );
     assert!(
         ran.line("rows that nobody can read")
@@ -149,7 +149,7 @@ async fn published_rows_that_never_expire() {
             &ran,
             "wrong",
             "1 rows that nobody can read",
-            "list --unreadable",
+            "list --state unreadable",
         );
         let said = ran.line("rows that nobody can read");
         assert!(
@@ -168,7 +168,7 @@ async fn rows_that_were_changed_after_they_were_written() {
         &ran,
         "wrong",
         "1 rows that were changed after they were written",
-        "list --unreadable",
+        "list --state unreadable",
     );
     assert!(
         ran.line("were changed").contains("row altered: "),

@@ -1,4 +1,4 @@
-//! `dead` and `deliveries`: what was given up is looked at, sent again once, or discarded.
+//! Listing, showing, replaying and discarding dead letters.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
 /// The ids of the rows of failed deliveries, as the program prints them.
 async fn dead(stage: &Stage) -> Vec<String> {
     let listed = stage
-        .quick(&["dead", "list", "--json", "--limit", "0"])
+        .quick(&["list", "--state", "dead", "--json", "--limit", "0"])
         .await
         .ends_with(0);
     let id = |one: &serde_json::Value| one["id"].as_str().unwrap().to_owned();
@@ -31,18 +31,18 @@ async fn five_hundred_are_replayed_by_two_at_once_and_each_is_sent_once() {
     assert_eq!(stage.sink("till").await["dead"], 510);
     let all = dead(&stage).await;
     assert_eq!(all.len(), 510);
-    let listed = stage.quick(&["dead", "list"]).await.ends_with(0);
+    let listed = stage.quick(&["list", "--state", "dead"]).await.ends_with(0);
     assert_eq!(listed.out.lines().count(), 100);
 
     let discarded: Vec<&str> = all[..10].iter().map(String::as_str).collect();
-    let discard = [&["dead", "discard"], &discarded[..]].concat();
+    let discard = [&["discard"], &discarded[..]].concat();
     stage
         .quick(&discard)
         .await
         .ends_with(0)
-        .line("discarded 10 deliveries");
+        .line("discarded 10 rows");
     let before = stage
-        .quick(&["dead", "replay", "--all", "--limit", "0"])
+        .quick(&["replay", "--state", "dead", "--limit", "0"])
         .await
         .ends_with(2);
     assert!(
@@ -53,9 +53,9 @@ async fn five_hundred_are_replayed_by_two_at_once_and_each_is_sent_once() {
 
     till.now(Conduct::Takes);
     let replay = [
-        "dead",
         "replay",
-        "--all",
+        "--state",
+        "dead",
         "--limit",
         "0",
         "--approval",
@@ -68,8 +68,8 @@ async fn five_hundred_are_replayed_by_two_at_once_and_each_is_sent_once() {
             .ends_with(0)
             .json()
             .into_iter()
-            .find(|line| !line["replayed"].is_null());
-        summary.unwrap()["replayed"].as_u64().unwrap()
+            .find(|line| !line["rows"].is_null());
+        summary.unwrap()["rows"].as_u64().unwrap()
     };
     assert_eq!(replayed(one) + replayed(other), 500);
     stage.failed_come_to(0, 0).await;
@@ -77,11 +77,11 @@ async fn five_hundred_are_replayed_by_two_at_once_and_each_is_sent_once() {
     assert_eq!((taken.len(), till.replays()), (500, 500));
     assert!(taken.values().all(|&times| times == 1));
     assert!(discarded.iter().all(|id| !taken.contains_key(*id)));
-    let nothing = stage
-        .quick(&["dead", "replay", discarded[0]])
-        .await
-        .ends_with(0);
-    nothing.line("nothing is dead");
+    let again = stage.quick(&["discard", discarded[0]]).await.ends_with(1);
+    assert!(
+        again.err.contains("none of its deliveries matches"),
+        "{again:?}"
+    );
     pots.shutdown().await;
 }
 
@@ -97,32 +97,32 @@ async fn one_is_replayed_after_the_retention_and_to_its_sink_alone() {
     stage.rows_come_to(2, doc! { "published": true }).await;
     state::expire(&stage.rows()).await;
     let all = dead(&stage).await;
-    let told = stage.quick(&["deliveries", &all[0]]).await.ends_with(0);
-    told.line("no such account");
-    let shown = stage.quick(&["dead", "show", &all[0]]).await.ends_with(0);
+    let told = stage.quick(&["show", &all[0]]).await.ends_with(0);
+    assert!(told.line("bad ").contains("no such account"), "{told:?}");
+    let shown = stage.quick(&["show", &all[0]]).await.ends_with(0);
     assert!(
         shown.out.contains("\"material\": \"clay\"") && shown.out.contains("dead"),
         "{shown:?}"
     );
 
     let dry = stage
-        .quick(&["dead", "replay", &all[0], "--dry-run"])
+        .quick(&["replay", &all[0], "--dry-run"])
         .await
         .ends_with(0);
-    dry.line("would replay 1 deliveries");
+    dry.line("would replay 1 rows (1 deliveries");
     // It fails again, and nothing else goes.
     let canary = stage
-        .quick(&["dead", "replay", "--sink", "bad", "--canary"])
+        .quick(&["replay", "--sink", "bad", "--canary"])
         .await
         .ends_with(1);
-    assert!(canary.err.contains("was given up again"), "{canary:?}");
+    assert!(canary.err.contains("was dead-lettered again"), "{canary:?}");
     assert_eq!(dead(&stage).await.len(), 2);
     bad.now(Conduct::Takes);
     let canary = stage
-        .quick(&["dead", "replay", "--sink", "bad", "--canary"])
+        .quick(&["replay", "--sink", "bad", "--canary"])
         .await
         .ends_with(0);
-    canary.line("replayed 2 deliveries");
+    canary.line("replayed 2 rows");
     stage.failed_come_to(0, 0).await;
     assert_eq!(
         (bad.taken().len(), bad.replays(), good.replays()),
@@ -175,12 +175,15 @@ async fn what_became_of_a_row_is_told_sink_by_sink() {
     let id = dead(&stage).await[0].clone();
     let states = async || {
         let told = stage
-            .quick(&["deliveries", &id, "--json"])
+            .quick(&["show", &id, "--json"])
             .await
             .ends_with(0)
             .json();
-        let mut states: Vec<(String, String)> = told
+        let mut states: Vec<(String, String)> = told[0]["messages"]
+            .as_array()
+            .unwrap()
             .iter()
+            .map(|message| &message["delivery"])
             .filter(|state| state["label"] == "created")
             .map(|state| {
                 let text = |field: &str| state[field].as_str().unwrap().to_owned();
@@ -191,22 +194,24 @@ async fn what_became_of_a_row_is_told_sink_by_sink() {
         states
     };
     let expected = [
-        ("amqp", "done"),
-        ("away", "owed"),
+        ("amqp", "delivered"),
+        ("away", "outstanding"),
         ("bad", "dead"),
         ("gone", "dead"),
-        ("good", "done"),
-        ("stuck", "owed"),
+        ("good", "delivered"),
+        ("stuck", "outstanding"),
     ]
     .map(|(sink, state)| (sink.to_owned(), state.to_owned()));
     assert_eq!(states().await, expected, "{rows:?}");
-    let told = stage.quick(&["deliveries", &id]).await.ends_with(0);
-    let stuck = told.line("the till is stuck");
+    let told = stage.quick(&["show", &id]).await.ends_with(0);
+    let stuck = told.line("stuck  ");
     assert!(
-        stuck.contains("owed") && stuck.contains(" in 23h "),
+        stuck.contains("outstanding")
+            && stuck.contains("the till is stuck")
+            && stuck.contains(" in 23h "),
         "{told:?}"
     );
-    let is_deleted = |line: &&str| line.contains("deleted");
+    let is_deleted = |line: &&str| line.contains(" deleted ");
     for line in told.out.lines().filter(is_deleted) {
         assert!(
             line.contains("skipped") && line.contains("does not hold"),
@@ -217,7 +222,7 @@ async fn what_became_of_a_row_is_told_sink_by_sink() {
     let sink = stage.sink("gone").await;
     assert_eq!(sink["dead"], 1);
     let sink = stage.sink("stuck").await;
-    assert_eq!((&sink["dead"], &sink["againLater"]), (&0.into(), &1.into()));
+    assert_eq!((&sink["dead"], &sink["retrying"]), (&0.into(), &1.into()));
     assert!(
         sink["error"]
             .as_str()
@@ -226,29 +231,34 @@ async fn what_became_of_a_row_is_told_sink_by_sink() {
         "{sink}"
     );
     let one = stage
-        .quick(&["dead", "list", "--sink", "gone", "--label", "created"])
+        .quick(&[
+            "list", "--state", "dead", "--sink", "gone", "--label", "created",
+        ])
         .await;
     one.ends_with(0).line("no such account");
     let none = stage
-        .quick(&["dead", "list", "--label", "updated"])
+        .quick(&["list", "--state", "dead", "--label", "updated"])
         .await
         .ends_with(0);
     assert_eq!((none.out.as_str(), none.err.as_str()), ("", ""));
-    for (command, is_data) in [("list", true), ("replay", false), ("discard", false)] {
-        let misspelt = ["dead", command, "--sink", "goon"];
-        let ran = stage.quick(&misspelt).await.ends_with(0);
-        let told = if is_data { &ran.err } else { &ran.out };
+    for (command, code) in [("list", 0), ("replay", 2), ("discard", 2)] {
+        let ran = stage
+            .quick(&[command, "--sink", "goon"])
+            .await
+            .ends_with(code);
         assert!(
-            told.contains("goon: there is no such sink; there are amqp, away"),
+            ran.err
+                .contains("there is no such sink; there are amqp, away"),
             "{ran:?}"
         );
     }
-    let owed = stage
-        .quick(&["dead", "replay", &id, "--sink", "stuck"])
+    let paused = stage
+        .quick(&["replay", &id, "--sink", "away"])
         .await
-        .ends_with(0);
-    owed.line("stuck/created is owed");
-    stage.quick(&["deliveries", "nothing"]).await.ends_with(1);
+        .ends_with(1);
+    paused.line("away/created: skipped: already outstanding");
+    assert!(paused.err.contains("sink away is paused"), "{paused:?}");
+    stage.quick(&["show", "nothing"]).await.ends_with(1);
 }
 
 /// A sink that begins now is owed nothing that was there before; but what was given up was owed to it.
@@ -276,7 +286,10 @@ async fn what_is_replayed_reaches_a_sink_that_was_registered_anew_and_begins_now
         .ends_with(0);
     till.now(Conduct::Takes);
     let pots = open().await;
-    stage.quick(&["dead", "replay", "--all"]).await.ends_with(0);
+    stage
+        .quick(&["replay", "--state", "dead"])
+        .await
+        .ends_with(0);
     stage.failed_come_to(0, 0).await;
     stage.rows_come_to(3, doc! { "published": true }).await;
     assert_eq!(till.taken().len(), 3);

@@ -20,11 +20,10 @@ async fn every_command_has_an_example_and_the_exit_codes_are_told() {
         "status",
         "list",
         "show",
-        "publish",
+        "replay",
         "tail",
         "sinks",
-        "dead",
-        "deliveries",
+        "discard",
         "completions",
     ] {
         assert!(
@@ -45,7 +44,7 @@ async fn shells_can_complete() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = toa_outbox(&["completions", shell]).await.ends_with(0);
         assert!(
-            script.out.contains("toa-outbox") && script.out.contains("publish"),
+            script.out.contains("toa-outbox") && script.out.contains("replay"),
             "{shell}"
         );
     }
@@ -59,20 +58,15 @@ async fn wrong_arguments_are_named() {
             &["list", "--where", "{lane: 1}"][..],
             "expected a MongoDB filter",
         ),
-        (&["list", "--older-than", "5"], "such as 5m"),
+        (&["list", "--older-than", "5"], "such as 2h"),
         (&["list", "--lane", "128"], "128"),
-        (&["list", "--all", "--published"], "cannot be used with"),
-        (
-            &["list", "--published", "--sink", "till"],
-            "cannot be used with",
-        ),
-        (&["publish"], "required"),
-        (&["publish", "--where", "{}"], "--yes"),
-        (&["publish", "x", "--where", "{}"], "cannot be used with"),
+        (&["list", "--state", "gone"], "possible values"),
+        (&["replay", "--where", "{}"], "--state"),
+        (&["discard", "--state", "delivered"], "only dead letters"),
         (&["status"], "TOA_OUTBOX_MONGODB"),
-        (&["dead", "replay"], "--all"),
-        (&["dead", "discard"], "--all"),
-        (&["dead", "list", "--since", "yesterday"], "such as 2h"),
+        (&["replay"], "--state dead"),
+        (&["discard"], "--state dead"),
+        (&["list", "--since", "yesterday"], "such as 2h"),
         (
             &["sinks", "resume", "till"],
             "toa-outbox: the following required arguments were not provided: --circuit <ID>; --help",

@@ -39,8 +39,11 @@ async fn rows_are_listed_oldest_first_over_all_components() {
     assert_eq!(ids(&["--older-than", "7m"]).await, "a b c");
     assert_eq!(ids(&["--lane", "100"]).await, "c");
     assert_eq!(ids(&["--component", &stage.component()]).await, "b d soon");
-    assert_eq!(ids(&["--published"]).await, "done");
-    assert_eq!(ids(&["--all", "--limit", "0"]).await, "a b c d soon done");
+    assert_eq!(ids(&["--state", "delivered"]).await, "done");
+    assert_eq!(
+        ids(&["--state", "all", "--limit", "0"]).await,
+        "a b c d done soon"
+    );
     assert_eq!(
         ids(&["--where", r#"{"_id": {"$gt": "b"}}"#]).await,
         "c d soon"
@@ -136,7 +139,7 @@ async fn rows_that_no_pump_can_read_are_listed_with_the_reason() {
         ])
         .await;
     let listed = stage
-        .run(&["list", "--unreadable", "--json"])
+        .run(&["list", "--state", "unreadable", "--json"])
         .await
         .ends_with(0)
         .json();
@@ -160,7 +163,7 @@ async fn rows_that_were_changed_after_they_were_written_are_listed_and_shown_and
         .unwrap();
     for limit in ["0", "2"] {
         let listed = stage
-            .run(&["list", "--unreadable", "--json", "--limit", limit])
+            .run(&["list", "--state", "unreadable", "--json", "--limit", limit])
             .await;
         let listed = listed.ends_with(0).json();
         let mut ids: Vec<_> = listed
@@ -171,15 +174,10 @@ async fn rows_that_were_changed_after_they_were_written_are_listed_and_shown_and
         assert_eq!(ids, ["altered", "stray"], "each once");
     }
     let shown = stage.run(&["show", "altered"]).await.ends_with(0);
-    assert!(
-        shown.line("nobody can read it").contains("digest"),
-        "{shown:?}"
-    );
+    assert!(shown.line("unreadable: ").contains("digest"), "{shown:?}");
     assert!(!shown.out.contains("amqp/created"), "{shown:?}");
-    let sent = stage
-        .run(&["publish", "altered", "--yes"])
-        .await
-        .ends_with(1);
+    state::register(&stage.rows(), "amqp/created", false).await;
+    let sent = stage.run(&["replay", "altered"]).await.ends_with(1);
     assert!(format!("{sent:?}").contains("digest"), "{sent:?}");
 }
 
@@ -195,7 +193,14 @@ async fn where_integrity_is_asked_for_a_row_without_a_digest_is_told_as_well() {
     std::fs::write(file.path(), text).unwrap();
     let config = file.path().to_str().unwrap();
     let listed = stage
-        .run(&["list", "--unreadable", "--json", "--config", config])
+        .run(&[
+            "list",
+            "--state",
+            "unreadable",
+            "--json",
+            "--config",
+            config,
+        ])
         .await;
     let listed = listed.ends_with(0).json();
     assert_eq!(listed.len(), 1, "{listed:?}");
@@ -214,7 +219,7 @@ async fn where_integrity_is_asked_for_a_row_without_a_digest_is_told_as_well() {
         "{checked:?}"
     );
     let without = stage
-        .run(&["list", "--unreadable", "--json"])
+        .run(&["list", "--state", "unreadable", "--json"])
         .await
         .ends_with(0);
     assert!(without.json().is_empty());
@@ -267,7 +272,7 @@ async fn a_row_is_shown_with_its_messages_by_any_form_of_its_id() {
     let shown = stage.run(&["show", &simple]).await.ends_with(0);
     shown.line(&format!("\"message_id\": \"{uuid}\""));
     let malformed = stage.run(&["show", "7"]).await.ends_with(0);
-    malformed.line("nobody can read it: row 7: _id is neither");
+    malformed.line("unreadable: row 7: _id is neither");
     let missing = stage.run(&["show", "8"]).await.ends_with(1);
     assert!(missing.err.contains("no row 8"), "{missing:?}");
 }
@@ -346,13 +351,13 @@ async fn a_published_row_owes_nothing() {
         .await
         .ends_with(0)
         .json()[0];
-    assert_eq!(shown["messages"][0]["delivery"]["state"], "done", "{shown}");
+    assert_eq!(
+        shown["messages"][0]["delivery"]["state"], "delivered",
+        "{shown}"
+    );
     assert_eq!(shown["collection"], stage.outbox());
-    stage
-        .run(&["show", "done"])
-        .await
-        .ends_with(0)
-        .line("amqp/created (done)");
+    let shown = stage.run(&["show", "done"]).await.ends_with(0);
+    assert!(shown.line(" created ").contains("delivered"), "{shown:?}");
 }
 
 #[tokio::test]
@@ -383,9 +388,5 @@ async fn rows_are_read_from_the_primary_whatever_is_preferred() {
         stage.mongodb
     );
     stage.run(&["show", "x"]).await.ends_with(0);
-    stage
-        .run(&["publish", "x", "--mark"])
-        .await
-        .ends_with(0)
-        .line("1 marked");
+    stage.run(&["list"]).await.ends_with(0).line("due for");
 }

@@ -9,7 +9,7 @@ mod dead;
 mod help;
 mod init;
 mod look;
-mod publish;
+mod replay;
 mod scan;
 mod sinks;
 mod stage;

@@ -28,7 +28,7 @@ async fn no_command_reads_all_that_is_published() {
         &["status"],
         &["list"],
         &["list", "--where", r#"{"event.state.material": "clay"}"#],
-        &["publish", "--where", r#"{"published": false}"#, "--dry-run"],
+        &["replay", "--state", "outstanding", "--dry-run"],
     ] {
         stage.run(args).await;
     }
@@ -60,7 +60,7 @@ async fn all_dead_letters_are_listed_and_few_are_in_memory() {
     state::insert_dead(&stage.rows(), dead, "till/created").await;
     // Nobody reads on, so the command stays where it is.
     let begins = async |limit: &str| {
-        let mut command = stage.command(&["dead", "list", "--limit", limit]);
+        let mut command = stage.command(&["list", "--state", "dead", "--limit", limit]);
         let mut listing = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(listing.stdout.take().unwrap()).lines();
         let first = lines.next_line().await.unwrap();

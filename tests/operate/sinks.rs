@@ -33,9 +33,9 @@ async fn one_is_paused_by_a_circuit_and_resumed_by_no_other() {
     stage.owing_come_to(20, &["till/created"]).await;
     assert_eq!(till.taken().len() as u64, before);
     let sink = stage.sink("till").await;
-    assert_eq!(sink["owed"], 20);
-    let pinned = sink["pins"]["row"].as_str().unwrap().to_owned();
-    let table = stage.quick(&["sinks", "list"]).await.ends_with(0);
+    assert_eq!(sink["outstanding"], 20);
+    let pinned = sink["oldest"]["row"].as_str().unwrap().to_owned();
+    let table = stage.quick(&["status"]).await.ends_with(0);
     assert!(
         table.line("till is paused").contains("a count"),
         "{table:?}"
@@ -47,15 +47,14 @@ async fn one_is_paused_by_a_circuit_and_resumed_by_no_other() {
         checked.line("it is paused: a count").contains(circuit),
         "{checked:?}"
     );
-    let status = stage.quick(&["status"]).await.ends_with(0);
-    assert!(status.line("till ").contains("paused"), "{status:?}");
+    assert!(table.line(&pinned).contains("paused"), "{table:?}");
 
     let wrong = stage
         .quick(&["sinks", "resume", "till", "--circuit", "other"])
         .await
         .ends_with(2);
     assert!(
-        wrong.err.contains("sinks list") && !wrong.err.contains(circuit),
+        wrong.err.contains("toa-outbox status") && !wrong.err.contains(circuit),
         "{wrong:?}"
     );
     assert_eq!(stage.sink("till").await["paused"]["circuit"], circuit);
@@ -164,12 +163,21 @@ async fn one_that_was_repaired_has_at_once_what_failed_before() {
     let owed = doc! { "sink": "till", "label": "created", "due": tomorrow, "replays": 0_i64, "attempts": 0_i64 };
     let later = with(row("later", -86_400), "owed", vec![owed]);
     stage.insert([later]).await;
-    let ran = stage.quick(&["sinks", "retry", "till", "--json"]).await;
+    let ran = stage
+        .quick(&["replay", "--state", "retrying", "--sink", "till", "--json"])
+        .await;
     assert_eq!(ran.ends_with(0).json()[0]["rows"], 3);
     eventually(PATIENCE, "it has them", async || till.taken().len() == 3).await;
-    let ran = stage.quick(&["sinks", "retry", "till"]).await.ends_with(0);
-    ran.line("0 rows");
-    let ran = stage.quick(&["sinks", "retry", "tilt"]).await.ends_with(2);
+    stage.failed_come_to(0, 0).await;
+    let ran = stage
+        .quick(&["replay", "--state", "retrying", "--sink", "till"])
+        .await
+        .ends_with(0);
+    ran.line("replayed 0 rows");
+    let ran = stage
+        .quick(&["replay", "--state", "retrying", "--sink", "tilt"])
+        .await
+        .ends_with(2);
     assert!(ran.err.contains("there is no such sink"), "{ran:?}");
     pots.shutdown().await;
 }
@@ -186,7 +194,7 @@ async fn one_that_is_gone_is_removed_and_its_rows_released() {
     stage.owing_come_to(30, &["till/created"]).await;
     let sink = stage.sink("till").await;
     assert_eq!(
-        (&sink["served"], &sink["owed"]),
+        (&sink["served"], &sink["outstanding"]),
         (&false.into(), &30.into())
     );
     let checked = stage.quick(&["check"]).await;
@@ -207,7 +215,7 @@ async fn one_that_is_gone_is_removed_and_its_rows_released() {
         .line("30 rows would be released");
     let meant = stage.quick(&["sinks", "remove", "till"]).await.ends_with(2);
     assert!(meant.err.contains("add --yes"), "{meant:?}");
-    assert_eq!(stage.sink("till").await["owed"], 30);
+    assert_eq!(stage.sink("till").await["outstanding"], 30);
     stage
         .quick(&["sinks", "remove", "till", "--yes"])
         .await
@@ -257,7 +265,7 @@ async fn a_label_that_the_next_version_has_no_more_is_removed_alone() {
     let served = stage.quick(&remove("created")).await.ends_with(1);
     assert!(served.err.contains("is served by"), "{served:?}");
     let stranger = stage.quick(&remove("boiled")).await.ends_with(2);
-    assert!(stranger.err.contains("sinks list"), "{stranger:?}");
+    assert!(stranger.err.contains("toa-outbox status"), "{stranger:?}");
     for label in ["updated", "deleted"] {
         let removed = stage.quick(&remove(label)).await.ends_with(0);
         removed.line("5 rows released");
@@ -325,8 +333,8 @@ async fn one_that_is_paused_for_longer_than_the_retention_loses_nothing() {
     .await;
     stage.rows_come_to(10, doc! { "published": false }).await;
     let sink = stage.sink("till").await;
-    assert_eq!(sink["owed"], 10);
-    assert!(sink["pins"]["seconds"].as_i64().unwrap() >= 0, "{sink}");
+    assert_eq!(sink["outstanding"], 10);
+    assert!(sink["oldest"]["seconds"].as_i64().unwrap() >= 0, "{sink}");
     pots.shutdown().await;
     stage
         .quick(&["sinks", "remove", "till", "--yes"])
@@ -337,11 +345,7 @@ async fn one_that_is_paused_for_longer_than_the_retention_loses_nothing() {
     assert!(!state::is_registered(&stage.database, "till").await);
     let paused = state::paused(&stage.database, "till").await;
     assert!(paused.is_none(), "should it come back, it begins anew");
-    let listed = stage
-        .quick(&["sinks", "list", "--json"])
-        .await
-        .ends_with(0)
-        .json();
+    let listed = stage.quick(&["status", "--json"]).await.ends_with(0).json();
     assert!(
         listed.iter().all(|sink| sink["sink"] != "till"),
         "{listed:?}"
@@ -364,12 +368,12 @@ async fn a_number_says_to_programs_too_that_there_may_be_more() {
         (&sink["dead"], &sink["deadMore"]),
         (&10_000.into(), &true.into())
     );
-    assert_eq!(sink["againLaterMore"], false);
+    assert_eq!(sink["retryingMore"], false);
     let later = bson::DateTime::from_millis(bson::DateTime::now().timestamp_millis() + 3_600_000);
     state::insert_later(&rows, many("later"), "till/created", later).await;
     let sink = stage.sink("till").await;
     assert_eq!(
-        (&sink["againLater"], &sink["againLaterMore"]),
+        (&sink["retrying"], &sink["retryingMore"]),
         (&10_000.into(), &true.into())
     );
 }

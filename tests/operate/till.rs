@@ -168,9 +168,9 @@ impl Stage {
         tried.into_inner() - 1
     }
 
-    /// What `sinks list` says of one.
+    /// What `status` says of one.
     pub async fn sink(&self, name: &str) -> Value {
-        let listed = self.quick(&["sinks", "list", "--json"]).await.ends_with(0);
+        let listed = self.quick(&["status", "--json"]).await.ends_with(0);
         let mut listed = listed.json().into_iter();
         listed.find(|sink| sink["sink"] == name).expect(name)
     }

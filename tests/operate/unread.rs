@@ -2,7 +2,10 @@
 
 use bson::doc;
 
-use crate::stage::{Stage, row, unread, with};
+use crate::{
+    stage::{Stage, published, row, unread},
+    support::state,
+};
 
 #[tokio::test]
 async fn collections_are_prepared_all_the_same() {
@@ -16,16 +19,19 @@ async fn collections_are_prepared_all_the_same() {
 }
 
 #[tokio::test]
-async fn rows_are_sent_and_marked_all_the_same() {
+async fn replay_completes_when_stdout_is_closed() {
     let stage = Stage::new().await;
-    let rows = (0..20).map(|number| row(format!("row-{number}"), 1));
-    stage.insert(rows).await;
-    stage.insert([with(row("bad", 1), "lane", 128)]).await;
-    let publish = stage.command(&["publish", "--where", "{}", "--yes", "--mark"]);
-    unread(publish).await.ends_with(1);
+    state::register(&stage.rows(), "amqp/created", false).await;
+    stage.insert([row("outstanding", 9)]).await;
+    stage
+        .insert((0..20).map(|number| published(row(format!("row-{number}"), 1))))
+        .await;
+    unread(stage.command(&["replay", "--state", "all"]))
+        .await
+        .ends_with(0);
     let rows = stage.rows();
-    let marked = rows.count_documents(doc! { "published": true });
-    assert_eq!(marked.await.unwrap(), 20);
+    let outstanding = rows.count_documents(doc! { "published": false });
+    assert_eq!(outstanding.await.unwrap(), 21);
 }
 
 #[tokio::test]

@@ -167,7 +167,7 @@ async fn rows_that_wait_for_a_label_without_a_replica_do_not_wait_in_silence() {
     town.owned(&old).await;
     let ids = town.write(1).await;
     created.wait_for(2, PATIENCE).await;
-    for args in [&["check"][..], &["show", &ids[0]], &["deliveries", &ids[0]]] {
+    for args in [&["check"][..], &["show", &ids[0]]] {
         let output = road.operate(args).await;
         let said = String::from_utf8(output.stdout).unwrap();
         assert!(tells(&said), "{args:?} says:\n{said}");

@@ -146,9 +146,12 @@ async fn a_full_queue_is_to_blame_and_not_the_messages_that_it_refuses() {
     let sidecar = start(&town);
     healthy.wait_for(5, PATIENCE).await;
     let mut refused = String::new();
-    eventually(PATIENCE, "failures says it", async || {
-        let answer = asks(&town, &["failures"]).await;
-        let line = answer.lines().find(|line| line.contains("nack"));
+    eventually(PATIENCE, "status lists the failure", async || {
+        let answer = asks(&town, &["status"]).await;
+        let line = answer
+            .lines()
+            .skip_while(|line| !line.starts_with("DELIVERIES"))
+            .find(|line| line.contains("nack"));
         refused = line.unwrap_or_default().to_owned();
         !refused.is_empty()
     })
@@ -197,7 +200,10 @@ async fn check_and_show_name_an_exchange_without_a_queue() {
     })
     .await;
     let shown = asks(&town, &["show", &ids[0]]).await;
-    assert!(shown.contains("replicas say: it has no queue"), "{shown}");
+    assert!(
+        shown.contains(&format!("{said}: it has no queue")),
+        "{shown}"
+    );
     assert!(sidecar.stop().await.success());
 }
 

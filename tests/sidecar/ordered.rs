@@ -349,18 +349,21 @@ async fn it_is_operated_as_any_other() {
     .await;
     let ids = road.town.write(3).await;
     eventually(PATIENCE, "it is owed them", async || {
-        let listed = road.asked(&["sinks", "list", "--json"]).await;
+        let listed = road.asked(&["status", "--json"]).await;
         let of = |sink: &&Value| sink["sink"] == "warehouse";
         let sink = listed.iter().find(of).unwrap();
         assert_eq!(
             (&sink["mode"], &sink["served"]),
             (&"ordered".into(), &true.into())
         );
-        sink["owed"] == 3
+        sink["outstanding"] == 3
     })
     .await;
-    let delivery = road.asked(&["deliveries", &ids[0], "--json"]).await;
-    assert!(delivery[0].to_string().contains("owed"), "{delivery:?}");
+    let delivery = road.asked(&["show", &ids[0], "--json"]).await;
+    assert_eq!(
+        delivery[0]["messages"][0]["delivery"]["state"], "outstanding",
+        "{delivery:?}"
+    );
     let status = road.asked(&["status", "--json"]).await;
     assert!(
         status
@@ -381,8 +384,11 @@ async fn it_is_operated_as_any_other() {
     .await;
     road.has("warehouse", 4).await;
     road.town.settled().await;
-    let delivery = road.asked(&["deliveries", &ids[0], "--json"]).await;
-    assert!(delivery[0].to_string().contains("done"), "{delivery:?}");
+    let delivery = road.asked(&["show", &ids[0], "--json"]).await;
+    assert_eq!(
+        delivery[0]["messages"][0]["delivery"]["state"], "delivered",
+        "{delivery:?}"
+    );
     let (_, metrics) = sidecar.get("/metrics").await;
     assert!(
         metrics.contains("toa_outbox_cursor_lag_seconds{"),
@@ -554,16 +560,14 @@ async fn what_holds_up_an_ordered_sink_is_named_once() {
     };
     sidecar.says(&id).await;
     let since = async || {
-        let listed = road.asked(&["sinks", "list", "--json"]).await;
-        let trouble = &listed[0]["troubles"][0];
+        let listed = road.asked(&["status", "--json"]).await;
+        let sink = listed.iter().find(|line| line["troubles"].is_array())?;
+        let trouble = &sink["troubles"][0];
         let is_named = trouble["reason"].to_string().contains(&id);
         is_named.then(|| trouble["since"].as_str().expect("a time").to_owned())
     };
     // The sidecar logs the row first and saves the failure to the registry afterwards.
-    let held_up = eventually(PATIENCE, "`sinks list` names the row", async || {
-        since().await
-    })
-    .await;
+    let held_up = eventually(PATIENCE, "`status` names the row", async || since().await).await;
     let before = sidecar.said("").len();
     // Time is the subject: whoever begins anew each second says so each second.
     tokio::time::sleep(Duration::from_secs(6)).await;

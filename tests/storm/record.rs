@@ -194,9 +194,9 @@ impl Record {
                 writeln!(story, "  {} said: {line}", replica.name).unwrap();
             }
         }
-        let told = replicas[0].operate(&["deliveries", row]).await;
+        let told = replicas[0].operate(&["show", row]).await;
         told.lines()
-            .for_each(|line| writeln!(story, "  deliveries says: {line}").unwrap());
+            .for_each(|line| writeln!(story, "  show says: {line}").unwrap());
         story
     }
 }

@@ -195,13 +195,16 @@ impl Stage {
     }
 
     async fn dead(&self) -> Vec<Message> {
-        let list = ["dead", "list", "--json", "--limit", "0"];
+        let list = ["list", "--state", "dead", "--json", "--limit", "0"];
         let listed = self.replicas[0].operate(&list).await;
-        let dead = listed.lines().map(|line| {
-            let line: Value = serde_json::from_str(line).unwrap();
-            let text = |key: &str| line[key].as_str().unwrap().to_owned();
-            assert_eq!(line["sink"], HOOK, "{line}");
-            (HOOK, text("id"), text("label"))
+        let dead = listed.lines().flat_map(|line| {
+            let row: Value = serde_json::from_str(line).unwrap();
+            let text = |value: &Value| value.as_str().unwrap().to_owned();
+            let letters = row["dead"].as_array().unwrap().iter().map(|letter| {
+                assert_eq!(letter["sink"], HOOK, "{row}");
+                (HOOK, text(&row["id"]), text(&letter["label"]))
+            });
+            letters.collect::<Vec<_>>()
         });
         let mut dead: Vec<Message> = dead.collect();
         dead.sort();

@@ -74,7 +74,10 @@ class Readme(unittest.TestCase):
                 time.sleep(0.02)
 
         place(1)
-        toa_outbox(name, "publish", "--where", "{}", "--yes")
+        # The relay marks the row as delivered shortly after it has sent it.
+        while db.orders_outbox.count_documents({"published": True}) < 1:
+            time.sleep(0.02)
+        toa_outbox(name, "replay", "--state", "delivered")
         place(2)
         orders = [str(order["_id"]) for order in db.orders.find()]
         self.assertEqual(sorted(bill["order"] for bill in db.bills.find()), sorted(orders))

@@ -6,7 +6,7 @@ use super::{ASK_AGAIN, Findings, Level, Observed};
 use crate::{
     error::Result,
     operate::{Collection, seconds, sinks::Sink, status::Status},
-    sinks::amqp::DROPPED,
+    sinks::IssueScope,
     slots::{self, Group, SHARE},
     store::{
         RouteId,
@@ -87,7 +87,7 @@ impl Findings {
                     faults.first.join("; ")
                 ),
                 format!(
-                    "see them with `toa-outbox list --unreadable --component {component}`{remedy}"
+                    "see them with `toa-outbox list --state unreadable --component {component}`{remedy}"
                 ),
             );
         };
@@ -186,7 +186,7 @@ impl Findings {
             self.warn(
                 name,
                 format!("{rows} rows wait, the oldest for {} s", age.as_secs()),
-                "`toa-outbox list` names them, and `toa-outbox deliveries ID` says what becomes of one",
+                "`toa-outbox list` names them, and `toa-outbox show ID` says what becomes of one",
             );
         }
     }
@@ -293,11 +293,13 @@ impl Findings {
             for trouble in &sink.troubles {
                 // The same is true of all that feed it.
                 if told.insert(trouble.reason.clone()) {
-                    let remedy = match trouble.reason.ends_with(DROPPED) {
-                        true => {
-                            "bind a queue, then send again what was dropped: `toa-outbox publish`"
+                    let remedy = match trouble.scope {
+                        IssueScope::Dropping(_) => {
+                            "bind a queue, then resend the dropped messages: `toa-outbox replay --sink amqp --state delivered --since TIME`"
                         }
-                        false => "mend that; what is owed then goes out by itself",
+                        IssueScope::Sink | IssueScope::Exchange(_) => {
+                            "mend that; what is owed then goes out by itself"
+                        }
                     };
                     self.warn(&format!("sink {name}"), trouble.reason.clone(), remedy);
                 }
@@ -330,7 +332,7 @@ impl Findings {
                     &subject,
                     format!("{} {more}deliveries are dead", sink.dead),
                     format!(
-                        "see why with `toa-outbox dead list --sink {name}`, mend the cause, and replay or discard them"
+                        "see why with `toa-outbox list --state dead --sink {name}`, mend the cause, and replay or discard them"
                     ),
                 );
             }

@@ -110,7 +110,11 @@ impl Store {
                         Some(problem) if codec::is_toa_managed(rows.current()) => {
                             found.toa_managed.add(problem)
                         }
-                        Some(problem) if problem.ends_with(codec::ALTERED) => {
+                        Some(problem)
+                            if self
+                                .decode(rows.current())
+                                .is_err_and(|error| error.is_altered) =>
+                        {
                             found.altered.add(problem)
                         }
                         Some(problem) => found.malformed.add(problem),

@@ -30,11 +30,6 @@ pub(crate) fn ids(text: &str) -> Vec<Bson> {
     ids
 }
 
-/// Whether a row is meant by a text.
-pub(crate) fn is(raw: &RawDocument, text: &str) -> bool {
-    id(raw) == text || codec::id_in(raw).is_some_and(|id| ids(text).contains(&id))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

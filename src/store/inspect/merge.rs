@@ -39,12 +39,6 @@ impl<'a, T> Merged<'a, T> {
         })
     }
 
-    /// Ends after `limit` more.
-    pub(crate) fn at_most(mut self, limit: u64) -> Self {
-        self.left = self.left.min(limit);
-        self
-    }
-
     /// The next item. Not cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<T>> {
         let waiting = self.parts.iter_mut().filter(|part| part.next.is_some());
@@ -55,16 +49,5 @@ impl<'a, T> Merged<'a, T> {
         self.left -= 1;
         let following = part.rest.try_next().await?;
         Ok(std::mem::replace(&mut part.next, following))
-    }
-
-    /// At most `most` items; none at the end. Not cancel safe.
-    pub(crate) async fn next_batch(&mut self, most: usize) -> Result<Option<Vec<T>>> {
-        let mut batch = Vec::new();
-        while batch.len() < most
-            && let Some(item) = self.next().await?
-        {
-            batch.push(item);
-        }
-        Ok((!batch.is_empty()).then_some(batch))
     }
 }

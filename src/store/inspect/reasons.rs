@@ -34,7 +34,7 @@ pub(crate) struct Reason {
 }
 
 fn state<S: Serializer>(is_dead: &bool, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(if *is_dead { "dead" } else { "owed" })
+    to.serialize_str(if *is_dead { "dead" } else { "outstanding" })
 }
 
 impl Store {

@@ -1,0 +1,391 @@
+//! The row query behind `list`, `replay`, `discard` and the console.
+
+use std::time::Duration;
+
+use bson::{Bson, DateTime, Document, RawDocument, doc};
+use clap::{Args, ValueEnum};
+use futures::{Stream, StreamExt, TryStreamExt, future::ready, stream::BoxStream};
+use mongodb::options::AggregateOptions;
+use serde::Serialize;
+
+use super::{Glance, ids, without_content};
+use crate::{
+    argument,
+    error::Result,
+    lane::LANES,
+    row::EventKind,
+    store::{
+        Dead, RouteId, Store, codec,
+        ensure::{ID_INDEX, TTL_INDEX},
+        waiting::Kept,
+        within,
+    },
+};
+
+/// The number of rows that a [bounded](Filter::is_bounded) query examines per index.
+pub(crate) const WINDOW: usize = 10_000;
+
+/// The server-side time limit of a bounded query.
+const BOUNDED_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Rows per cursor batch. Bounds memory use when a listing has no limit.
+const BATCH_SIZE: u32 = 1000;
+
+/// The delivery state that a [`Filter`] selects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum StateFilter {
+    /// Not delivered yet
+    Outstanding,
+    /// Outstanding after a failed attempt
+    Retrying,
+    /// Dead-lettered
+    Dead,
+    /// Delivered to every sink, or to the one given with --sink
+    Delivered,
+    /// Malformed or altered, so it cannot be delivered
+    Unreadable,
+    /// Outstanding, dead-lettered or delivered
+    All,
+}
+
+/// Selects rows, and deliveries within them.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct Filter {
+    /// Row ids, as printed by `list`
+    #[arg(value_name = "ID")]
+    pub(crate) ids: Vec<String>,
+    /// Only rows in this state
+    #[arg(long)]
+    pub(crate) state: Option<StateFilter>,
+    /// Only deliveries to this sink
+    #[arg(long, value_name = "NAME")]
+    pub(crate) sink: Option<String>,
+    /// Only deliveries with this label; can be repeated
+    #[arg(long = "label", value_name = "LABEL")]
+    pub(crate) labels: Vec<String>,
+    /// Only deliveries whose last error is exactly this text
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) reason: Option<String>,
+    /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such as 2h)
+    #[arg(long, value_name = "TIME", value_parser = argument::moment)]
+    pub(crate) since: Option<DateTime>,
+    /// Only rows that became due, dead or delivered before this time
+    #[arg(long, visible_alias = "older-than", value_name = "TIME", value_parser = argument::moment)]
+    pub(crate) until: Option<DateTime>,
+    /// Only rows in this lane
+    #[arg(long, value_parser = clap::value_parser!(u8).range(0..128))]
+    pub(crate) lane: Option<u8>,
+    /// Only rows that match this MongoDB filter
+    #[arg(long = "where", value_name = "JSON", value_parser = argument::filter)]
+    pub(crate) condition: Option<Document>,
+    /// Maximum number of rows, or 0 for no limit; ignored if ids are given
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    pub(crate) limit: u32,
+    /// Start with the newest row
+    #[arg(long)]
+    pub(crate) newest: bool,
+    /// If not empty, only these dead letters, each as collection, row id and route.
+    #[arg(skip)]
+    pub(crate) dead_letters: Vec<(String, String, RouteId)>,
+    /// Caps the cost of a console page by examining only [`WINDOW`] rows where no index helps.
+    #[arg(skip)]
+    pub(crate) is_bounded: bool,
+}
+
+/// A row that matched a [`Filter`].
+#[derive(Serialize)]
+pub(crate) struct Found {
+    pub(crate) component: String,
+    pub(crate) collection: String,
+    #[serde(flatten)]
+    pub(crate) row: Glance,
+    /// Why the row is unreadable. Checked only for named ids and [`StateFilter::Unreadable`].
+    pub(crate) problem: Option<String>,
+    pub(crate) bytes: u64,
+    #[serde(skip)]
+    pub(crate) stored_id: Bson,
+    #[serde(skip)]
+    pub(crate) kind: EventKind,
+}
+
+/// The rows of a query that one index covers. The scans of a query are disjoint.
+struct Scan {
+    /// The condition that the index answers.
+    base: Document,
+    index: Option<&'static str>,
+    /// The remaining conditions, including the time range.
+    rest: Document,
+    time_field: &'static str,
+    /// Whether the index returns rows in `time_field` order.
+    is_sorted: bool,
+}
+
+impl Filter {
+    /// Returns the selected state: by default any for named ids, and otherwise outstanding.
+    pub(crate) fn state(&self) -> StateFilter {
+        self.state.unwrap_or(if self.ids.is_empty() {
+            StateFilter::Outstanding
+        } else {
+            StateFilter::All
+        })
+    }
+
+    /// Returns the maximum number of rows, if there is one.
+    pub(crate) fn max_rows(&self) -> Option<u32> {
+        (self.limit > 0 && self.ids.is_empty()).then_some(self.limit)
+    }
+
+    /// Returns `true` if a delivery on `route` with this last error is selected.
+    pub(crate) fn matches(&self, route: &RouteId, error: Option<&str>) -> bool {
+        self.sink.as_ref().is_none_or(|sink| **sink == *route.sink)
+            && (self.labels.is_empty() || self.labels.iter().any(|label| **label == *route.label))
+            && (self.reason.is_none() || self.reason.as_deref() == error)
+    }
+
+    /// Returns the selected dead letters of a row.
+    pub(crate) fn dead<'a>(&'a self, found: &'a Found) -> impl Iterator<Item = &'a Dead> {
+        found.row.dead.iter().filter(move |dead| {
+            let at = DateTime::from_millis(dead.at.0);
+            let is_listed = |(collection, id, route): &(String, String, RouteId)| {
+                (collection, id, route) == (&found.collection, &found.row.id, &dead.route)
+            };
+            self.matches(&dead.route, Some(&dead.error))
+                && self.since.is_none_or(|since| at >= since)
+                && self.until.is_none_or(|until| at < until)
+                && (self.dead_letters.is_empty() || self.dead_letters.iter().any(is_listed))
+        })
+    }
+
+    /// Returns the key by which the scans of a query are merged, lowest first.
+    pub(crate) fn sort_key(&self, row: &Glance) -> Option<i64> {
+        let sign = if self.newest { -1 } else { 1 };
+        if self.state() == StateFilter::Dead {
+            return row.dead.iter().map(|dead| dead.at.0 * sign).min();
+        }
+        Some(row.published_at.or(row.pending)?.0.saturating_mul(sign))
+    }
+
+    /// Returns the time range as a condition on `field`, or an empty document if there is none.
+    fn range(&self, field: &str) -> Document {
+        let bounds = [("$gte", self.since), ("$lt", self.until)].into_iter();
+        let bounds = bounds.filter_map(|(operator, time)| {
+            let time = match field {
+                "pending" => Bson::from(time?.timestamp_millis()),
+                _ => Bson::from(time?),
+            };
+            Some((operator.to_owned(), time))
+        });
+        let bounds: Document = bounds.collect();
+        if bounds.is_empty() {
+            return bounds;
+        }
+        doc! { field: bounds }
+    }
+
+    /// Returns the scans that answer this filter. New and delivered rows do not name their sinks,
+    /// so they match only if the collection `feeds_sink`.
+    fn scans(&self, store: &Store, feeds_sink: bool) -> Vec<Scan> {
+        let state = self.state();
+        let mut entry = Document::new();
+        entry.extend(
+            self.sink
+                .iter()
+                .map(|sink| ("sink".to_owned(), Bson::from(sink))),
+        );
+        if !self.labels.is_empty() {
+            entry.insert("label", doc! { "$in": &self.labels });
+        }
+        if let Some(reason) = &self.reason {
+            entry.insert("error", reason);
+        } else if state == StateFilter::Retrying {
+            entry.insert("error", doc! { "$exists": true });
+        }
+        let has = |field: &str, entry: &Document| {
+            if entry.is_empty() {
+                return Document::new();
+            }
+            doc! { field: { "$elemMatch": entry } }
+        };
+        let scan = |base, index, time_field, is_sorted, rest: Document| Scan {
+            rest: doc! { "$and": [rest, self.range(time_field)] },
+            base,
+            index,
+            time_field,
+            is_sorted,
+        };
+        let by_pending =
+            |kept: Kept<'_>, rest| scan(kept.filter(), Some(kept.index()), "pending", false, rest);
+
+        // Listing every lane lets the server merge the index ranges in `pending` order.
+        let mut new = Kept::Whole.filter();
+        new.insert("lane", doc! { "$in": Vec::from_iter(0..i32::from(LANES)) });
+        let new = scan(new, Some(Kept::Whole.index()), "pending", true, doc! {});
+        let delivered = doc! { "published": true, "publishedAt": { "$gte": DateTime::MIN } };
+        let delivered = scan(delivered, Some(TTL_INDEX), "publishedAt", true, doc! {});
+        let partial = self.sink.as_deref().map_or(Kept::Partly, Kept::OwedTo);
+        let partial = by_pending(partial, has("owed", &entry));
+        let is_implied = feeds_sink && self.reason.is_none();
+        let unfinished =
+            |rest: Document| [Kept::Partly, Kept::Dead].map(|kept| by_pending(kept, rest.clone()));
+
+        let mut scans = Vec::new();
+        match state {
+            StateFilter::Outstanding => {
+                scans.extend(is_implied.then_some(new));
+                scans.push(partial);
+            }
+            StateFilter::Retrying => scans.push(partial),
+            StateFilter::Dead => {
+                entry.extend(self.range("at"));
+                scans.push(Scan {
+                    base: doc! { "$and": [Kept::DeadAtAll.filter(), has("dead", &entry)] },
+                    index: Some(Kept::DeadAtAll.index()),
+                    rest: doc! {},
+                    time_field: "dead.at",
+                    is_sorted: false,
+                });
+            }
+            StateFilter::Delivered if is_implied => {
+                scans.push(delivered);
+                if self.sink.is_some() {
+                    scans.extend(unfinished(
+                        doc! { "$nor": [has("owed", &entry), has("dead", &entry)] },
+                    ));
+                }
+            }
+            StateFilter::Delivered => {}
+            StateFilter::All if is_implied => {
+                scans.extend([new, delivered]);
+                scans.extend(unfinished(doc! {}));
+            }
+            StateFilter::All => {
+                scans.extend(unfinished(
+                    doc! { "$or": [has("owed", &entry), has("dead", &entry)] },
+                ));
+            }
+            StateFilter::Unreadable => {
+                let suspects = store.suspects(true).into_iter();
+                scans.extend(
+                    suspects.map(|(base, index)| scan(base, index, "pending", false, doc! {})),
+                );
+            }
+        }
+        if self.ids.is_empty() || scans.is_empty() {
+            return scans;
+        }
+        // Named rows take one lookup by `_id`. Without further conditions it also finds rows that
+        // are too malformed for any scan.
+        let is_any = state == StateFilter::All && self.since.or(self.until).is_none();
+        let ids: Vec<Bson> = self.ids.iter().flat_map(|id| ids(id)).collect();
+        let any = scans
+            .iter()
+            .map(|scan| doc! { "$and": [&scan.base, &scan.rest] });
+        vec![Scan {
+            base: doc! { "_id": { "$in": ids } },
+            index: Some(ID_INDEX),
+            rest: if is_any && is_implied {
+                doc! {}
+            } else {
+                doc! { "$or": Vec::from_iter(any) }
+            },
+            time_field: scans[0].time_field,
+            is_sorted: false,
+        }]
+    }
+
+    /// Returns `true` if rows are read with their events, so that they can be validated.
+    fn validates(&self) -> bool {
+        self.state() == StateFilter::Unreadable || !self.ids.is_empty()
+    }
+
+    fn pipeline(&self, scan: Scan) -> Vec<Document> {
+        // Only the client can tell whether a row is unreadable, so the server cannot sort or limit.
+        let is_exact = self.state() != StateFilter::Unreadable;
+        let direction = if self.newest { -1 } else { 1 };
+        let sort = is_exact.then(|| doc! { "$sort": { scan.time_field: direction } });
+        let window = self.is_bounded.then(|| doc! { "$limit": WINDOW as i64 });
+        let mut stages = vec![doc! { "$match": scan.base }];
+        if !scan.is_sorted && scan.index != Some(Kept::DeadAtAll.index()) {
+            stages.extend(window.clone());
+        }
+        stages.push(doc! { "$match": scan.rest });
+        stages.extend(
+            self.lane
+                .map(|lane| doc! { "$match": { "lane": i32::from(lane) } }),
+        );
+        stages.extend(sort.clone().filter(|_| scan.is_sorted));
+        if let Some(condition) = &self.condition {
+            stages.extend(window);
+            stages.push(doc! { "$match": condition });
+        }
+        stages.push(doc! { "$set": {
+            "_bytes": { "$bsonSize": "$$ROOT" },
+            "_hasState": { "$eq": [{ "$type": "$event.state" }, "object"] },
+        } });
+        stages.extend((!self.validates()).then(|| doc! { "$project": without_content() }));
+        stages.extend(sort.filter(|_| !scan.is_sorted));
+        let limit = self.max_rows().filter(|_| is_exact);
+        stages.extend(limit.map(|limit| doc! { "$limit": i64::from(limit) }));
+        stages
+    }
+}
+
+impl Store {
+    /// Returns the rows that match `filter`, as streams that are each in [`Filter::sort_key`] order.
+    pub(crate) async fn query(
+        &self,
+        component: &str,
+        filter: &Filter,
+        feeds_sink: bool,
+    ) -> Result<Vec<BoxStream<'_, Result<Found>>>> {
+        let options = AggregateOptions::builder()
+            .allow_disk_use(true)
+            .batch_size(BATCH_SIZE)
+            .max_time(filter.is_bounded.then_some(BOUNDED_TIMEOUT))
+            .build();
+        let (validates, state) = (filter.validates(), filter.state());
+        let mut streams = Vec::new();
+        for scan in filter.scans(self, feeds_sink) {
+            let (index, stages) = (scan.index.unwrap_or(ID_INDEX), filter.pipeline(scan));
+            let cursor = self.aggregate(&stages, index, options.clone());
+            let cursor = within(&self.rows, "querying rows", cursor).await?;
+            let component = component.to_owned();
+            let rows = self.read(cursor).try_filter_map(move |raw| {
+                let found = self.found(&component, &raw, validates);
+                let is_match = state != StateFilter::Unreadable || found.problem.is_some();
+                ready(Ok(is_match.then_some(found)))
+            });
+            streams.push(rows.boxed());
+        }
+        Ok(streams)
+    }
+
+    /// Turns a cursor into a stream with a timeout on each read.
+    fn read(
+        &self,
+        cursor: mongodb::Cursor<bson::RawDocumentBuf>,
+    ) -> impl Stream<Item = Result<bson::RawDocumentBuf>> + use<'_> {
+        futures::stream::try_unfold(cursor, move |mut cursor| async move {
+            let next = within(&self.rows, "reading rows", cursor.try_next()).await?;
+            Ok(next.map(|row| (row, cursor)))
+        })
+    }
+
+    fn found(&self, component: &str, raw: &RawDocument, validates: bool) -> Found {
+        let row = Glance::of(raw);
+        let is_named = row.name.is_some() && !raw.get_bool("_hasState").unwrap_or(false);
+        Found {
+            component: component.to_owned(),
+            collection: self.collection().to_owned(),
+            problem: validates.then(|| self.problem(raw)).flatten(),
+            bytes: codec::whole(raw, "_bytes").unwrap_or(0).unsigned_abs(),
+            stored_id: codec::id_in(raw).unwrap_or(Bson::Null),
+            kind: if is_named {
+                EventKind::Named
+            } else {
+                EventKind::Change
+            },
+            row,
+        }
+    }
+}
