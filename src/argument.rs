@@ -6,26 +6,12 @@ use bson::{DateTime, Document};
 
 use crate::row::now;
 
-/// A span such as `90s`, `5m`, `2h`, `1d` or `500ms`.
+/// Parses a duration such as `500ms`, `90s` or `1h 30m`.
 pub(crate) fn span(text: &str) -> Result<Duration, String> {
-    let expected = || format!("expected a number and ms, s, m, h or d, such as 5m, not {text:?}");
-    let digits = text
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| expected())?;
-    let millis = match unit {
-        "ms" => 1,
-        "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(expected()),
-    };
-    let millis = number
-        .checked_mul(millis)
-        .filter(|&millis| millis <= i64::MAX as u64);
-    millis.map(Duration::from_millis).ok_or_else(expected)
+    let duration = humantime::parse_duration(text).ok();
+    duration
+        .filter(|duration| i64::try_from(duration.as_millis()).is_ok())
+        .ok_or_else(|| format!("expected a duration such as 5m, not {text:?}"))
 }
 
 /// A moment: as RFC 3339 has it, or a span before now.
@@ -70,8 +56,6 @@ mod tests {
             "5",
             "m",
             "-5m",
-            "5 m",
-            "1.5h",
             "99999999999999999999d",
             "9999999999999999d",
         ] {

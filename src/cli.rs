@@ -56,7 +56,7 @@ enum Command {
     /// signal ends it at once.
     #[command(after_help = "Examples:
   toa-outbox run --mongodb 'mongodb://localhost/tea?replicaSet=rs0' --amqp amqp://localhost
-  toa-outbox run --config toa-outbox.toml --listen 9464 --log json")]
+  toa-outbox run --config toa-outbox.toml --listen 9464 --log-format json")]
     Run,
     /// Show what waits, what failed and why, and send it again, in a browser; `run --listen` shows the same.
     ///

@@ -54,11 +54,11 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
-    config::Settings,
     error::Result,
     lock::locked,
     report::Reports,
     routes::Routes,
+    settings::Settings,
     slots::{Leases, Membership},
     store::Store,
 };
@@ -205,7 +205,7 @@ impl Relay {
             self.registry.settles(store.collection());
             let timer = Arc::<SweepTimer>::default();
             // All collections together remember as many rows as one alone would, but each at least those in flight, or of a few updates.
-            let remembered = self.settings.inflight as usize * (REMEMBERED / total).max(1);
+            let remembered = self.settings.max_in_flight as usize * (REMEMBERED / total).max(1);
             let remembered = remembered.max(5 * settler::MOST);
             let in_flight = InFlight::new(remembered);
             let (answers, inbox) = mpsc::unbounded_channel();

@@ -111,9 +111,9 @@ pub enum Error {
         limit: usize,
     },
 
-    /// The outbox holds as much as it may; see [`Settings::ceiling`](crate::Settings::ceiling). Nothing was written.
+    /// The outbox holds as much as it may; see [`Settings::backlog_limit`](crate::Settings::backlog_limit). Nothing was written.
     #[error(
-        "writing a row: the outbox holds {} and no more, nothing was written; try again once some of it is published, or raise TOA_OUTBOX_CEILING",
+        "writing a row: the outbox holds {} and no more, nothing was written; try again once some of it is published, or raise TOA_OUTBOX_BACKLOG_LIMIT",
         .ceiling.in_words()
     )]
     Ceiling {

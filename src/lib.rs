@@ -62,6 +62,7 @@ mod ceiling;
 pub mod cli;
 mod clock;
 mod component;
+#[cfg(feature = "sidecar")]
 mod config;
 #[cfg(feature = "sidecar")]
 mod console;
@@ -85,6 +86,7 @@ mod report;
 mod retention;
 mod routes;
 mod row;
+mod settings;
 #[cfg(feature = "sidecar")]
 mod sidecar;
 mod sinks;
@@ -101,7 +103,6 @@ extern crate self as toa_outbox;
 
 pub use ceiling::Ceiling;
 pub use component::Component;
-pub use config::Settings;
 pub use deliver::Left;
 pub use error::{AsStdError, Error, Result};
 pub use inbox::{Inbox, Received};
@@ -113,6 +114,7 @@ pub use lane::{LANES, Slot};
 pub use outbox::{Builder, Event, Heard, Outbox, Subscription, Transaction, Written};
 pub use redact::Redact;
 pub use retention::Retention;
+pub use settings::Settings;
 pub use row::{Change, RowId};
 #[cfg(feature = "amqp")]
 pub use sinks::amqp::Amqp;

@@ -115,7 +115,7 @@ impl Meters {
         self.marked.increment(rows as u64);
     }
 
-    /// A row is on its way until what is returned is dropped. Worry when it stays at `TOA_OUTBOX_INFLIGHT`.
+    /// A row is on its way until what is returned is dropped. Worry when it stays at `TOA_OUTBOX_MAX_IN_FLIGHT`.
     pub(crate) fn flying(&self) -> Flying {
         self.in_flight.increment(1);
         Flying(self.in_flight.clone())

@@ -18,12 +18,12 @@ use tokio_util::sync::DropGuard;
 use crate::{
     clock::millis,
     component::Component,
-    config::Settings,
     deliver::{Collection as Delivered, Left, Relay, in_flight::Held, worker::Worker},
     error::{Error, Result},
     redact::Redact,
     routes::Routes,
     row::{Content, Row, RowId, now},
+    settings::Settings,
     store::{Store, encode, seal},
     trace,
 };
@@ -176,7 +176,7 @@ impl Outbox {
     ///
     /// - Sinks that are paused or unavailable. See [`Amqp::up`](crate::Amqp::up).
     /// - Lanes that this instance does not own. The first instance owns none for three
-    ///   [heartbeats](Settings::beat), unless [`Settings::slot`] is `0/1`.
+    ///   [heartbeats](Settings::heartbeat), unless [`Settings::slot`] is `0/1`.
     /// - Rows that are not due yet. With [`Settings::defer`], a row is due when it is committed.
     /// - First attempts to ordered sinks, which are fed by a change stream.
     ///

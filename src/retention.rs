@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 /// # use std::time::Duration;
 /// use toa_outbox::Retention;
 ///
-/// assert_eq!("3600".parse::<Retention>().unwrap(), Retention::For(Duration::from_secs(3600)));
+/// assert_eq!("1h".parse::<Retention>().unwrap(), Retention::For(Duration::from_secs(3600)));
 /// assert_eq!("forever".parse::<Retention>().unwrap(), Retention::Forever);
 /// assert!("0".parse::<Retention>().is_err(), "at once, or for ever?");
 /// ```
@@ -29,7 +29,7 @@ const MOST: u64 = i32::MAX as u64;
 
 /// What a text has to be.
 pub(crate) const EXPECTED: &str =
-    "whole seconds from 1 to 2147483647, or `forever`; rows are never deleted at once";
+    "`forever`, or a duration such as \"7d\" in whole seconds from 1s to 2147483647s";
 
 impl Retention {
     /// Whether the server can keep rows for so long.
@@ -47,7 +47,7 @@ impl FromStr for Retention {
     fn from_str(text: &str) -> Result<Self> {
         let retention = match text {
             FOREVER => Some(Self::Forever),
-            seconds => seconds.parse().ok().map(Duration::from_secs).map(Self::For),
+            duration => humantime::parse_duration(duration).ok().map(Self::For),
         };
         retention
             .filter(|retention| retention.is_usable())
@@ -59,7 +59,7 @@ impl FromStr for Retention {
 impl fmt::Display for Retention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::For(span) => write!(f, "{}", span.as_secs()),
+            Self::For(span) => write!(f, "{}s", span.as_secs_f64()),
             Self::Forever => f.write_str(FOREVER),
         }
     }

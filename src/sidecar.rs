@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::{
     component::Component,
-    config::{Configuration, sinks::Declared},
+    config::{Configuration, sinks::SinkConfig},
     deliver::{
         Left, Relay,
         registrar::{RegistryCache, enrol},
@@ -338,7 +338,7 @@ impl Sidecar {
             let Ok(routes) = self.routes(component) else {
                 continue;
             };
-            let is_owed = |sink: &&Declared| !routes.to(&sink.name).is_empty();
+            let is_owed = |sink: &&SinkConfig| !routes.to(&sink.name).is_empty();
             for sink in sinks.iter().filter(is_owed) {
                 let is_ordered = sink.options.order.is_some();
                 let fits = known.fits(&component.rows(), &sink.name, is_ordered);
@@ -360,7 +360,7 @@ impl Sidecar {
         match sinks.find(|sink| sink.name == *value) {
             Some(sink) => {
                 let (name, origin) = (format!("sink {value}, order"), sink.order_origin.clone());
-                Error::setting(name, origin, sink.words.order, expected)
+                Error::setting(name, origin, value, expected)
             }
             None => error,
         }
@@ -383,7 +383,7 @@ impl Sidecar {
         let store = Store::new(&self.database, &component.rows())
             .followed_by(&self.streams)
             .wanting_digest(component.integrity);
-        let upkeep = Upkeep::begin(&store, settings.ensure, settings.retention).await?;
+        let upkeep = Upkeep::begin(&store, settings.auto_migrate, settings.retention).await?;
         let had = Rights::ask(&self.database).await?;
         may(
             &self.database,

@@ -155,9 +155,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     clock::{Moment, Term},
-    config::Settings,
     lane::{LANES, Slot},
     routes::{RouteSet, Routes},
+    settings::Settings,
     store::RouteId,
 };
 use binding::{Bindings, Coming, Grant};
@@ -246,7 +246,7 @@ impl Membership {
         let (orders, inbox) = mpsc::unbounded_channel();
         let (unfit, is_unfit) = watch::channel(Unfit::default());
         let leave = CancellationToken::new();
-        let bindings = |me| Bindings::new(slots.clone(), me, settings.beat, coming);
+        let bindings = |me| Bindings::new(slots.clone(), me, settings.heartbeat, coming);
         let keeping: BoxFuture<'static, ()> = match settings.slot {
             Some(slot) => {
                 let bindings = bindings(format!("static slots of {}", slot.count()));
@@ -257,7 +257,7 @@ impl Membership {
                 let replica = mongo::Replica::new(mongo::Place {
                     id,
                     slots: slots.clone(),
-                    beat: settings.beat,
+                    beat: settings.heartbeat,
                     assigned,
                     orders,
                     unfit: is_unfit,

@@ -142,7 +142,7 @@ impl Hook {
     async fn beside(&self, stage: &Stage, town: &Town) -> Sidecar {
         let config = self.config.path().join("toa-outbox.toml");
         let sink = format!(
-            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nurl = \"http://{}/\"\nlabels = [\"*\"]\nsecret = \"taken\"\nsafety = false\n",
+            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nurl = \"http://{}/\"\nevents = [\"*\"]\nsecret = \"taken\"\nrate_limit = false\n",
             self.address
         );
         std::fs::write(&config, sink).unwrap();

@@ -32,7 +32,7 @@ spec:
           env:
             - { name: TOA_OUTBOX_MONGODB_FILE, value: /secrets/mongodb }
             - { name: TOA_OUTBOX_AMQP_FILE, value: /secrets/amqp }
-            - { name: TOA_OUTBOX_LOG, value: json }
+            - { name: TOA_OUTBOX_LOG_FORMAT, value: json }
           ports:
             - { name: outbox, containerPort: 9464 }
           livenessProbe:
@@ -43,7 +43,7 @@ spec:
           readinessProbe:
             httpGet: { path: /readyz, port: outbox }
             periodSeconds: 5
-          # For events of more than 50 KB, set TOA_OUTBOX_INFLIGHT to 200, or give it more memory.
+          # For events of more than 50 KB, set TOA_OUTBOX_MAX_IN_FLIGHT to 200, or give it more memory.
           resources:
             requests: { cpu: 100m, memory: 64Mi }
             limits: { memory: 256Mi } # no limit of CPU: whoever is throttled for seconds loses its lanes

@@ -43,7 +43,7 @@ spec:
           env:
             - { name: TOA_OUTBOX_MONGODB_FILE, value: /secrets/mongodb }
             - { name: TOA_OUTBOX_AMQP_FILE, value: /secrets/amqp }
-            - { name: TOA_OUTBOX_LOG, value: json }
+            - { name: TOA_OUTBOX_LOG_FORMAT, value: json }
           ports:
             - { name: outbox, containerPort: 9464 }
           livenessProbe:
@@ -52,7 +52,7 @@ spec:
             failureThreshold: 3
           # No readinessProbe: a Pod is ready when all its containers are, and a broker that is away would keep clients
           # from a service that can work without it. Let an alert look at /readyz, or at the metrics.
-          # For events of more than 50 KB, set TOA_OUTBOX_INFLIGHT to 200, or give it more memory.
+          # For events of more than 50 KB, set TOA_OUTBOX_MAX_IN_FLIGHT to 200, or give it more memory.
           resources:
             requests: { cpu: 50m, memory: 64Mi }
             limits: { memory: 256Mi } # no limit of CPU: whoever is throttled for seconds loses its lanes

@@ -7,7 +7,7 @@
 const outboxes = ['tea_pots_outbox'] // those it publishes; to add one, db.updateRole('toaOutbox', …)
 
 // Creates collections and indexes and applies a changed retention. Leave it out where an administrator runs
-// `toa-outbox init` instead, and set TOA_OUTBOX_ENSURE=0.
+// `toa-outbox init` instead, and set TOA_OUTBOX_AUTO_MIGRATE=0.
 const ensure = ['createCollection', 'createIndex', 'dropIndex', 'collMod']
 
 const at = (collection, actions) => ({ resource: { db: db.getName(), collection }, actions })

@@ -31,7 +31,7 @@ impl Target {
         };
         let expected = format!("the database has no outbox collection; {remedy}");
         // The one of the two that the database comes from.
-        let key = match configuration.given.contains_key("database") {
+        let key = match configuration.layer.values.contains_key("database") {
             true => "database",
             false => "mongodb",
         };

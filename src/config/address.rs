@@ -1,167 +1,158 @@
-//! How messages are addressed on RabbitMQ, as the file says it for a component, and for a label of its own.
+//! The AMQP addressing keys that components and labels share.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bson::Bson;
+use secrecy::{ExposeSecret, SecretString};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::file::Section;
 use crate::{
-    component::Component,
     error::Result,
     label::{
-        BoxError, Label,
+        BoxError,
         address::{Address, ExchangeType},
         cel::Template,
     },
     sinks::Message,
 };
 
-/// The keys that say it, besides `exchange`.
-pub(super) const KEYS: [&str; 5] = [
-    "exchange_type",
-    "routing_key",
-    "headers",
-    "priority",
-    "expiration",
-];
+/// Header templates by name. Values may be credentials, so they serialize as `…`.
+#[derive(Default, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Headers(BTreeMap<String, SecretString>);
 
-/// The parts of an address as the file writes them; none where it does not say one.
-struct AddressTemplates {
-    key: Option<Template>,
+impl Serialize for Headers {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        output.collect_map(self.0.keys().map(|name| (name, "…")))
+    }
+}
+
+/// The addressing keys of one table, as written.
+pub(super) struct AddressKeys<'a> {
+    pub(super) exchange_type: Option<ExchangeType>,
+    pub(super) routing_key: Option<&'a str>,
+    pub(super) headers: &'a Headers,
+    pub(super) priority: Option<&'a str>,
+    pub(super) expiration: Option<&'a str>,
+}
+
+/// Compiled [`AddressKeys`].
+pub(super) struct AddressTemplates {
+    routing_key: Option<Template>,
     priority: Option<Template>,
+    /// Evaluates to milliseconds.
     expiration: Option<Template>,
-    /// By name.
     headers: Vec<(String, Template)>,
 }
 
-/// Gives a component the address that its section says, for all of its messages.
-pub(super) fn of_component(mut component: Component, section: &Section<'_>) -> Result<Component> {
-    let mut templates = AddressTemplates::read(section, section)?;
-    refuse_useless_key(section, &templates, exchange_type(section)?)?;
-    for (name, value) in templates.take_fixed() {
-        component = component.header(name, value.fixed().unwrap_or_default());
+impl AddressKeys<'_> {
+    /// Compiles the templates and validates constant values.
+    pub(super) fn compile(
+        &self,
+        namespace: &str,
+        name: &str,
+        section: &Section<'_>,
+    ) -> Result<AddressTemplates> {
+        let parse =
+            |text: &str| Template::parse(text, &[("{namespace}", namespace), ("{name}", name)]);
+        let compile = |key: &str, text: Option<&str>| {
+            let template = text.map(parse).transpose();
+            template.map_err(|problem| section.error(key, problem))
+        };
+        let routing_key = compile("routing_key", self.routing_key)?;
+        if routing_key.is_some() && self.exchange_type.unwrap_or_default() == ExchangeType::Fanout {
+            let problem = "a fanout exchange ignores routing keys; set exchange_type = \"topic\"";
+            return Err(section.error("routing_key", problem));
+        }
+        let priority = compile("priority", self.priority)?;
+        if let Some(text) = priority.as_ref().and_then(Template::fixed) {
+            integer::<u8>(text.into(), u8::MAX)
+                .map_err(|error| section.error("priority", error))?;
+        }
+        let mut expiration = compile("expiration", self.expiration)?;
+        if let Some(text) = expiration.as_ref().and_then(Template::fixed) {
+            let duration = humantime::parse_duration(text).ok();
+            let millis = duration.and_then(|duration| u32::try_from(duration.as_millis()).ok());
+            let expected = "expected a duration of at most 49 days, such as \"10m\"";
+            let millis = millis.ok_or_else(|| section.error("expiration", expected))?;
+            expiration = compile("expiration", Some(&millis.to_string()))?;
+        }
+        let mut headers = Vec::new();
+        for (name, text) in &self.headers.0 {
+            // The parser's message may quote the value.
+            let expected = "expected text with valid CEL expressions in braces, such as {state.id}";
+            let template = parse(text.expose_secret())
+                .map_err(|_| section.error(&format!("headers.{name}"), expected))?;
+            headers.push((name.clone(), template));
+        }
+        Ok(AddressTemplates {
+            routing_key,
+            priority,
+            expiration,
+            headers,
+        })
     }
-    Ok(match templates.is_empty() {
-        true => component,
-        false => component.address(move |message| templates.address(message)),
-    })
-}
-
-/// Gives a label the address that its own section says, and in what that leaves open the component's.
-pub(super) fn of_label(
-    label: Label,
-    section: &Section<'_>,
-    component: &Section<'_>,
-) -> Result<Label> {
-    let own = AddressTemplates::read(section, component)?;
-    let exchange_type = label.exchange_type.or(exchange_type(component)?);
-    refuse_useless_key(section, &own, exchange_type)?;
-    if own.is_empty() {
-        return Ok(label);
-    }
-    let mut all = AddressTemplates::read(component, component)?;
-    all.take_fixed();
-    all.key = own.key.or(all.key);
-    all.priority = own.priority.or(all.priority);
-    all.expiration = own.expiration.or(all.expiration);
-    all.headers.extend(own.headers);
-    Ok(label.address(move |message| all.address(message)))
-}
-
-/// Somebody who writes a routing key wants queues to choose by it.
-fn refuse_useless_key(
-    section: &Section<'_>,
-    templates: &AddressTemplates,
-    exchange_type: Option<ExchangeType>,
-) -> Result<()> {
-    let exchange_type = exchange_type.unwrap_or_default();
-    if templates.key.is_none() || exchange_type != ExchangeType::Fanout {
-        return Ok(());
-    }
-    let written = section.text_or_number("routing_key")?.unwrap_or_default();
-    let problem = "a fanout gives every message to every queue, whatever its key; write exchange_type = \"topic\" as well";
-    Err(section.fault("routing_key", &written, problem.into()))
-}
-
-pub(super) fn exchange_type(section: &Section<'_>) -> Result<Option<ExchangeType>> {
-    section.choice("exchange_type", &ExchangeType::ALL, ExchangeType::name)
 }
 
 impl AddressTemplates {
-    fn read(section: &Section<'_>, component: &Section<'_>) -> Result<Self> {
-        let namespace = component.required("namespace")?;
-        let name = component.required("name")?;
-        let names = [("{namespace}", &*namespace), ("{name}", &*name)];
-        let template = |key: &str, written: &str| {
-            Template::parse(written, &names).map_err(|problem| section.fault(key, written, problem))
-        };
-        let one = |key: &str| {
-            let written = section.text_or_number(key)?;
-            written.map(|written| template(key, &written)).transpose()
-        };
-        // A number without braces is checked as the file is read, and not only when a message is sent.
-        let number = |key: &str, most: u64| {
-            let template = one(key)?;
-            let fixed = template.as_ref().and_then(Template::fixed);
-            match fixed.map(|text| whole(key, text.into(), most)) {
-                Some(Err(problem)) => {
-                    let written = section.text_or_number(key)?.unwrap_or_default();
-                    Err(section.fault(key, &written, problem))
-                }
-                _ => Ok(template),
-            }
-        };
-        let headers = section.pairs("headers")?.into_iter();
-        let headers = headers.map(|(name, written)| Ok((name, template("headers", &written)?)));
-        Ok(Self {
-            key: one("routing_key")?,
-            priority: number("priority", u8::MAX.into())?,
-            expiration: number("expiration", u32::MAX.into())?,
-            headers: headers.collect::<Result<_>>()?,
-        })
+    /// Fills the parts that a label leaves unset from its component.
+    pub(super) fn inherit(self, mut component: Self) -> Self {
+        component.take_fixed_headers();
+        component.headers.extend(self.headers);
+        Self {
+            routing_key: self.routing_key.or(component.routing_key),
+            priority: self.priority.or(component.priority),
+            expiration: self.expiration.or(component.expiration),
+            headers: component.headers,
+        }
     }
 
-    /// Takes out the headers that are the same for every message. The component adds them, so that no address has to.
-    fn take_fixed(&mut self) -> Vec<(String, Template)> {
+    /// Removes and returns the constant headers, which the component adds to every message.
+    pub(super) fn take_fixed_headers(&mut self) -> Vec<(String, Template)> {
         let is_fixed = |(_, value): &mut (String, Template)| value.fixed().is_some();
         self.headers.extract_if(.., is_fixed).collect()
     }
 
-    fn is_empty(&self) -> bool {
-        self.key.is_none()
+    pub(super) fn is_empty(&self) -> bool {
+        self.routing_key.is_none()
             && self.priority.is_none()
             && self.expiration.is_none()
             && self.headers.is_empty()
     }
 
-    fn address(&self, message: &Message) -> Result<Address, BoxError> {
-        let key = self.key.as_ref().map(|key| key.text(message)).transpose();
-        let key = key.map_err(|problem| format!("routing_key: {problem}"))?;
+    pub(super) fn render(&self, message: &Message) -> Result<Address, BoxError> {
+        let key = self.routing_key.as_ref().map(|key| key.text(message));
+        let key = key
+            .transpose()
+            .map_err(|error| format!("routing_key: {error}"))?;
         let mut address = Address::key(key.unwrap_or_default());
-        let number = |field: &str, template: &Option<Template>, most: u64| match template {
-            Some(template) => whole(field, value(field, template, message)?, most),
-            None => Ok(None),
-        };
-        let priority = number("priority", &self.priority, u8::MAX.into())?;
-        // `whole` refuses numbers above 255.
-        address.priority = priority.map(|priority| priority as u8);
-        let millis = number("expiration", &self.expiration, u32::MAX.into())?;
-        address.expiration = millis.map(Duration::from_millis);
-        for (name, value) in &self.headers {
-            let value = self::value(&format!("header {name}"), value, message)?;
-            address = address.header(name, value);
+        if let Some(template) = &self.priority {
+            let priority = template
+                .value(message)
+                .and_then(|value| integer(value, u8::MAX));
+            address.priority = priority.map_err(|error| format!("priority: {error}"))?;
+        }
+        if let Some(template) = &self.expiration {
+            let millis = template
+                .value(message)
+                .and_then(|value| integer(value, u32::MAX));
+            let millis = millis.map_err(|error| format!("expiration: {error}"))?;
+            address.expiration = millis.map(|millis| Duration::from_millis(millis.into()));
+        }
+        for (name, template) in &self.headers {
+            let value = template.value(message);
+            address = address.header(
+                name,
+                value.map_err(|error| format!("header {name}: {error}"))?,
+            );
         }
         Ok(address)
     }
 }
 
-fn value(field: &str, template: &Template, message: &Message) -> Result<Bson, String> {
-    let value = template.value(message);
-    value.map_err(|problem| format!("{field}: {problem}"))
-}
-
-/// A whole number up to `most`; none where a message has none.
-fn whole(field: &str, value: Bson, most: u64) -> Result<Option<u64>, String> {
+/// Converts `value` to an unsigned integer whose type has the maximum `max`. Null becomes `None`.
+fn integer<T: TryFrom<u64> + std::fmt::Display>(value: Bson, max: T) -> Result<Option<T>, String> {
     let number = match value {
         Bson::Null => return Ok(None),
         Bson::Int32(number) => u64::try_from(number).ok(),
@@ -170,7 +161,8 @@ fn whole(field: &str, value: Bson, most: u64) -> Result<Option<u64>, String> {
         Bson::String(text) => text.parse().ok(),
         _ => None,
     };
-    let number = number.filter(|number| *number <= most);
-    let expected = || format!("{field}: expected a whole number from 0 to {most}");
-    number.map(Some).ok_or_else(expected)
+    let number = number.and_then(|number| T::try_from(number).ok());
+    number
+        .map(Some)
+        .ok_or_else(|| format!("expected an integer from 0 to {max}"))
 }

@@ -1,25 +1,34 @@
-//! What only the program needs to know, not the library in somebody's process.
+//! Settings that only the binary uses.
 
-use std::{
-    fmt,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+use std::net::{Ipv4Addr, SocketAddr};
+
+use secrecy::SecretString;
+use serde::{Deserialize, Deserializer};
+
+use crate::{
+    error::Result,
+    settings::{de::parse, layer::Layer},
 };
 
-use super::given::Given;
-use crate::error::Result;
+/// Minimum length of a console token, to resist guessing.
+const MIN_TOKEN_LEN: usize = 20;
 
-/// The settings that only the program `toa-outbox` has, and no service with the library.
-#[derive(Debug)]
+/// Listener, console and logging settings.
+#[derive(Debug, Deserialize)]
+#[serde(default)]
 pub(crate) struct Program {
-    /// Where health, metrics and the console are shown; none: nowhere.
+    /// Address of the health, metrics and console endpoints. `None` disables them.
+    #[serde(deserialize_with = "listen_address")]
     pub(crate) listen: Option<SocketAddr>,
-    /// Who may use the console from elsewhere, and who may act.
+    /// Loaded from the file that the `console_tokens` setting names.
+    #[serde(skip)]
     pub(crate) console_tokens: Vec<Token>,
-    /// Whether the console shows what is in events and messages.
+    /// Whether the console shows event and message payloads.
     pub(crate) console_payloads: bool,
-    /// Whether a line of the log is a JSON document, and not text for people.
+    #[serde(rename = "log_format", deserialize_with = "is_json")]
     pub(crate) logs_json: bool,
-    /// What is logged, as a filter of `tracing`: `info`, or `warn,toa_outbox=debug`.
+    /// A `tracing` filter, such as `warn,toa_outbox=debug`.
+    #[serde(deserialize_with = "log_filter")]
     pub(crate) log_level: String,
 }
 
@@ -36,131 +45,112 @@ impl Default for Program {
 }
 
 impl Program {
-    pub(super) fn set(&mut self, given: &Given) -> Result<()> {
-        match given.key.name {
-            "listen" => self.listen = Some(address(given)?),
-            "console_tokens" => self.console_tokens = tokens(given)?,
-            "console_payloads" => self.console_payloads = given.switch()?,
-            "log" => {
-                self.logs_json = match given.value.trim() {
-                    "text" => false,
-                    "json" => true,
-                    _ => return Err(given.refuse("text or json")),
-                };
-            }
-            "log_level" => self.log_level = filter(given)?,
-            // The file itself, which was read before.
-            _ => {}
+    pub(super) fn load(layer: &Layer) -> Result<Self> {
+        let mut program: Self = layer.deserialize()?;
+        if layer.values.contains_key("console_tokens") {
+            let (path, text) = layer.read_file("console_tokens")?;
+            program.console_tokens =
+                tokens(&text).map_err(|problem| layer.error("console_tokens", &path, problem))?;
         }
-        Ok(())
+        Ok(program)
     }
 }
 
-/// A port alone is one of this machine only: who wants to be reached from elsewhere has to say so.
-fn address(given: &Given) -> Result<SocketAddr> {
-    let text = given.value.trim();
-    if let Ok(port) = text.parse() {
-        return Ok((IpAddr::from(Ipv4Addr::LOCALHOST), port).into());
-    }
-    let local = text.strip_prefix("localhost:");
-    local
-        .map_or_else(|| text.to_owned(), |port| format!("127.0.0.1:{port}"))
-        .parse()
-        .map_err(|_| {
-            given.refuse("an address and a port, such as 127.0.0.1:9090 or [::]:9090, or a port")
-        })
+/// A bare port binds to loopback, so that remote access is always explicit.
+fn listen_address<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAddr>, D::Error> {
+    let expected = "a port, or an address such as 127.0.0.1:9090 or [::]:9090";
+    parse(input, expected, |text| {
+        match text
+            .strip_prefix("localhost:")
+            .unwrap_or(text)
+            .parse::<u16>()
+        {
+            Ok(port) => Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port))),
+            Err(_) => text.parse().ok(),
+        }
+    })
 }
 
-/// `tracing` takes a misspelt level for the name of a module, and then logs all of that.
-fn filter(given: &Given) -> Result<String> {
-    const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
-    let is_level = |text: &str| LEVELS.contains(&text);
+fn is_json<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {
+    let convert = |text: &str| ["text", "json"].contains(&text).then(|| text == "json");
+    parse(input, "text or json", convert)
+}
+
+/// Requires a level in every directive, because `tracing` treats a misspelled level as a target.
+fn log_filter<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    let is_level = |text: &str| ["off", "error", "warn", "info", "debug", "trace"].contains(&text);
     let is_directive = |text: &str| match text.trim().rsplit_once('=') {
         Some((target, level)) => !target.is_empty() && is_level(level),
         None => is_level(text.trim()),
     };
-    if given.value.split(',').all(is_directive) {
-        Ok(given.value.trim().to_owned())
-    } else {
-        Err(given.refuse(
-            "off, error, warn, info, debug or trace, also per module: warn,toa_outbox=debug",
-        ))
-    }
+    let expected = "off, error, warn, info, debug or trace, or a filter like warn,toa_outbox=debug";
+    parse(input, expected, |text| {
+        text.split(',').all(is_directive).then(|| text.to_owned())
+    })
 }
 
-/// The shortest token: nobody guesses so many characters.
-const SHORTEST: usize = 20;
-
-/// Somebody who may look, or look and act.
-#[derive(Clone, PartialEq, Eq)]
+/// A console access token.
+#[derive(Clone, Debug)]
 pub(crate) struct Token {
     pub(crate) name: String,
+    /// Whether the token grants write access.
     pub(crate) may_act: bool,
-    pub(crate) secret: String,
+    pub(crate) secret: SecretString,
 }
 
-/// Without the secret.
-impl fmt::Debug for Token {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name)
-    }
-}
-
-/// Reads a file with a name, a right and a token on each line.
-fn tokens(given: &Given) -> Result<Vec<Token>> {
-    let text = given.content()?;
-    let lines = text.lines().map(str::trim).enumerate();
-    let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+/// Parses lines of the form `NAME read|write TOKEN`, skipping blank lines and `#` comments.
+fn tokens(text: &str) -> Result<Vec<Token>, String> {
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-@".contains(c);
     let mut tokens: Vec<Token> = Vec::new();
-    for (index, line) in lines {
-        let refuse = |problem: &str| given.fault(format!("line {}: {problem}", index + 1));
-        let token = token(line).ok_or_else(|| {
-            refuse("expected a name, the word read or act, and a token of 20 characters or more")
-        })?;
-        if tokens.iter().any(|known| known.name == token.name) {
-            return Err(refuse("there is another token for that name"));
+    for (number, line) in (1..).zip(text.lines()) {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [] => {}
+            [first, ..] if first.starts_with('#') => {}
+            [name, ..] if tokens.iter().any(|token| token.name == name) => {
+                return Err(format!("line {number}: duplicate token name"));
+            }
+            [name, access @ ("read" | "write"), secret]
+                if name.chars().all(is_name_char) && secret.len() >= MIN_TOKEN_LEN =>
+            {
+                tokens.push(Token {
+                    name: name.to_owned(),
+                    may_act: access == "write",
+                    secret: secret.into(),
+                });
+            }
+            _ => {
+                return Err(format!(
+                    "line {number}: expected a name, `read` or `write`, and a token of at least \
+                     {MIN_TOKEN_LEN} characters"
+                ));
+            }
         }
-        tokens.push(token);
     }
     Ok(tokens)
 }
 
-fn token(line: &str) -> Option<Token> {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    let [name, right, secret] = words.as_slice() else {
-        return None;
-    };
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-@".contains(c);
-    let is_usable = name.chars().all(is_plain) && secret.len() >= SHORTEST;
-    is_usable.then_some(Token {
-        name: (*name).to_owned(),
-        may_act: match *right {
-            "read" => false,
-            "act" => true,
-            _ => return None,
-        },
-        secret: (*secret).to_owned(),
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use secrecy::ExposeSecret;
+
     use super::*;
 
     #[test]
-    fn a_line_is_a_name_a_right_and_a_long_token() {
+    fn token_lines_have_name_access_and_long_secret() {
         let secret = "0123456789abcdefghij";
-        let read = token(&format!("screen read {secret}")).unwrap();
-        assert!(!read.may_act && read.name == "screen" && read.secret == secret);
-        assert!(token(&format!("anna  act\t{secret}")).unwrap().may_act);
-        for line in [
+        let text = format!("# comment\n\nscreen read {secret}\nanna  write\t{secret}");
+        let parsed = tokens(&text).unwrap();
+        assert!(parsed[0].name == "screen" && !parsed[0].may_act && parsed[1].may_act);
+        assert_eq!(parsed[0].secret.expose_secret(), secret);
+        assert!(!format!("{parsed:?}").contains(secret));
+        for text in [
             format!("anna {secret}"),
-            format!("anna write {secret}"),
-            format!("an.na act {secret}"),
-            "anna act short".to_owned(),
+            format!("anna admin {secret}"),
+            format!("an.na write {secret}"),
+            format!("anna read {secret}\nanna write {secret}"),
+            "anna write short".to_owned(),
         ] {
-            assert!(token(&line).is_none(), "{line}");
+            assert!(!tokens(&text).unwrap_err().contains(secret), "{text}");
         }
-        assert!(!format!("{read:?}").contains(secret));
     }
 }

@@ -21,6 +21,7 @@ use axum::{
 };
 use maud::{Markup, html};
 use ring::hmac;
+use secrecy::ExposeSecret;
 
 use super::{
     Console,
@@ -127,8 +128,14 @@ impl Access {
     fn token(&self, secret: &str) -> Option<&Token> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, NAME.as_bytes());
         let given = hmac::sign(&key, secret.trim().as_bytes());
-        let fits =
-            |token: &&Token| hmac::verify(&key, token.secret.as_bytes(), given.as_ref()).is_ok();
+        let fits = |token: &&Token| {
+            hmac::verify(
+                &key,
+                token.secret.expose_secret().as_bytes(),
+                given.as_ref(),
+            )
+            .is_ok()
+        };
         self.tokens.iter().find(fits)
     }
 
@@ -148,7 +155,7 @@ fn signed(token: &Token, text: &str) -> String {
 }
 
 fn signature(token: &Token, text: &str) -> String {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, token.secret.as_bytes());
+    let key = hmac::Key::new(hmac::HMAC_SHA256, token.secret.expose_secret().as_bytes());
     hex::encode(hmac::sign(&key, text.as_bytes()))
 }
 
@@ -284,7 +291,7 @@ mod tests {
         let token = |name: &str, may_act, secret: String| Token {
             name: name.into(),
             may_act,
-            secret,
+            secret: secret.into(),
         };
         let tokens = vec![
             token("anna", true, SECRET.into()),

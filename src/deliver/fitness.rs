@@ -6,7 +6,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::Dispatchers;
-use crate::{config::Settings, slots::Unfit};
+use crate::{settings::Settings, slots::Unfit};
 
 /// How long nothing may be written before the lanes are left to others: a few cycles, and longer than an election.
 const LEAST_PATIENCE: Duration = Duration::from_secs(30);
@@ -26,7 +26,7 @@ pub(super) async fn run(
     told: watch::Sender<Unfit>,
     stop: CancellationToken,
 ) {
-    let mut look = tokio::time::interval(settings.beat / 2);
+    let mut look = tokio::time::interval(settings.heartbeat / 2);
     let now = Instant::now();
     let mut well = Well {
         sinks: vec![now; dispatchers.workers.len()],
@@ -65,7 +65,7 @@ impl Well {
         }
         let patience = LEAST_PATIENCE.max(settings.interval * 5);
         let is_writing = now - self.written_at < patience;
-        let is_unfit = |seen: Instant| !is_writing || now - seen >= settings.beat * 6;
+        let is_unfit = |seen: Instant| !is_writing || now - seen >= settings.heartbeat * 6;
         let workers = dispatchers.workers.iter().zip(&self.sinks);
         let unfit = workers.filter(|(_, seen)| is_unfit(**seen));
         Arc::new(unfit.map(|(worker, _)| worker.name.clone()).collect())

@@ -26,11 +26,11 @@ use super::{
 };
 use crate::{
     clock::every,
-    config::Settings,
     error::Result,
     lock::locked,
     report::Reports,
     routes::Routes,
+    settings::Settings,
     sinks::{Batched, Kind, Pause},
     store::{
         RouteId, Store,

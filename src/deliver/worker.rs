@@ -24,13 +24,13 @@ use super::{
 #[cfg(feature = "amqp")]
 use crate::sinks::{AMQP, IssueScope, amqp::Amqp};
 use crate::{
-    config::Settings,
     label::BoxError,
     lock::locked,
     metrics::{Failure, Meters},
     report::Reports,
     routes::{RouteSet, Routes},
     row::{Content, Row, RowId, now},
+    settings::Settings,
     sinks::{
         Answer, Batched, Destination, Erased, Message, Next, Open, Place, Places, Policy,
         SinkOptions,
@@ -85,7 +85,7 @@ impl Workers {
         // It ends once nobody has the sink any more.
         tokio::spawn(feeding);
         let destination = Arc::new(batched.clone());
-        let places = Places::new(settings.inflight);
+        let places = Places::new(settings.max_in_flight);
         self.add(name, options, destination, Some(batched), places);
     }
 

@@ -5,7 +5,10 @@ use std::{fmt, time::Duration};
 use bson::{Bson, Document};
 
 /// The type of an exchange, which decides what its queues get.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Deserialize, serde::Serialize,
+)]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum ExchangeType {
     /// Every queue gets every message. The default.
@@ -19,18 +22,11 @@ pub enum ExchangeType {
     Headers,
     /// Each message goes to one queue, the same for equal routing keys. The broker needs the plugin
     /// `rabbitmq_consistent_hash_exchange`.
+    #[serde(rename = "x-consistent-hash")]
     ConsistentHash,
 }
 
 impl ExchangeType {
-    pub(crate) const ALL: [Self; 5] = [
-        Self::Fanout,
-        Self::Topic,
-        Self::Direct,
-        Self::Headers,
-        Self::ConsistentHash,
-    ];
-
     /// As the protocol calls it, and the configuration file.
     pub(crate) fn name(self) -> &'static str {
         match self {

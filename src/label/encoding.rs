@@ -27,7 +27,8 @@ use super::BoxError;
 /// | regular expression | `/pattern/options` | the same |
 /// | symbol, code, min key, max key | text | the same |
 /// | undefined, DBPointer | `null` | nil |
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Encoding {
     /// Plain JSON, `application/json`. The default.
@@ -38,20 +39,13 @@ pub enum Encoding {
     /// MongoDB Extended JSON v2, canonical, `application/json`.
     CanonicalJson,
     /// MessagePack, `application/msgpack`.
+    #[serde(rename = "msgpack")]
     MessagePack,
     /// The document as BSON, `application/bson`. Payloads that are no documents cannot be rendered.
     Bson,
 }
 
 impl Encoding {
-    pub(crate) const ALL: [Self; 5] = [
-        Self::Json,
-        Self::RelaxedJson,
-        Self::CanonicalJson,
-        Self::MessagePack,
-        Self::Bson,
-    ];
-
     /// As the configuration file calls it.
     pub(crate) fn name(self) -> &'static str {
         match self {

@@ -21,7 +21,6 @@ use super::{
 use crate::sinks::amqp::Amqp;
 use crate::{
     component::Component,
-    config::Settings,
     deliver::{
         Relay,
         registrar::{RegistryCache, enrol},
@@ -31,6 +30,7 @@ use crate::{
     inbox::Inbox,
     label::BoxError,
     routes::Routes,
+    settings::Settings,
     sinks::{
         AMQP, Consumer, Erased, Handler, Kind, Message, Policy, Sink, SinkOptions, Unreachable,
         unusable_name,
@@ -105,7 +105,7 @@ impl Builder {
     ///
     /// What a row owes to a sink is remembered under its name: under another name it is another sink. Opening registers it: rows
     /// are owed to it from when every live replica has seen that, within an [interval](Settings::interval), whether any replica has it
-    /// at the moment or not. It is delivered to by all replicas at once, each in its lanes, in no order. At most [`Settings::inflight`] rows are on
+    /// at the moment or not. It is delivered to by all replicas at once, each in its lanes, in no order. At most [`Settings::max_in_flight`] rows are on
     /// their way to it, whatever the other sinks do.
     pub fn sink(
         self,
@@ -416,7 +416,7 @@ impl Builder {
             );
         }
         // Whoever delivers the rows sees to their collection.
-        let is_ensured = self.settings.ensure && is_consumed;
+        let is_ensured = self.settings.auto_migrate && is_consumed;
         let upkeep = Upkeep::begin(&store, is_ensured, self.settings.retention).await?;
         let workers = self.workers(&routes)?;
         enrol(
@@ -483,7 +483,7 @@ impl Builder {
         mode: Mode,
         inbox: Option<Inbox>,
     ) -> Outbox {
-        let limit = self.settings.ceiling;
+        let limit = self.settings.backlog_limit;
         let inner = Inner {
             limiter: limit.map(|limit| BacklogLimiter::new(limit, self.store())),
             entities: self.database.collection(&self.component.entities()),

@@ -26,7 +26,7 @@ impl Outbox {
     /// there is none. Returns the state as it was stored.
     ///
     /// The first call also creates the entity collection if it is missing, unless
-    /// [`ensure`](crate::Settings::ensure) is off. Concurrent calls wait for that step before their
+    /// [`auto_migrate`](crate::Settings::auto_migrate) is off. Concurrent calls wait for that step before their
     /// transaction timeout starts. If it fails, the insert creates the collection instead.
     ///
     /// # Errors
@@ -43,7 +43,7 @@ impl Outbox {
             input: input.into(),
             ..Change::created(entity.clone())
         };
-        if self.inner.settings.ensure {
+        if self.inner.settings.auto_migrate {
             let ensured = &self.inner.entities_ensured;
             ensured.get_or_init(|| self.ensure_entities()).await;
         }

@@ -3,8 +3,8 @@
 use mongodb::Database;
 
 use crate::{
-    config::Settings,
     error::{Error, Result},
+    settings::Settings,
     store::{
         feed::{Collections, Feed},
         rights::{NAMELESS, Right, Rights},

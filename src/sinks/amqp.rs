@@ -34,7 +34,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Answer, Destination, Message, Open, Places};
-use crate::{config::Settings, error::Result, report::Reports};
+use crate::{error::Result, report::Reports, settings::Settings};
 use exchange::Exchanges;
 use monitor::ConnectionMonitor;
 use session::Session;
@@ -92,8 +92,8 @@ impl Amqp {
             nodes: Node::list(settings)?,
             interval: settings.interval,
             confirm_timeout: settings.confirm_timeout,
-            places: Places::new(settings.inflight),
-            exchanges: Exchanges::new(settings.inflight, settings.interval),
+            places: Places::new(settings.max_in_flight),
+            exchanges: Exchanges::new(settings.max_in_flight, settings.interval),
             open: watch::Sender::new(Open::Nothing),
             monitor: ConnectionMonitor::new(),
         });

@@ -39,7 +39,7 @@ use super::{
     safety::Safety,
 };
 use crate::{
-    clock::at, config::Settings, label::BoxError, lock::locked, report::Reports, row::now,
+    clock::at, label::BoxError, lock::locked, report::Reports, row::now, settings::Settings,
 };
 
 /// The most messages of one batch.

@@ -86,7 +86,7 @@ impl Store {
                     %error,
                     "not allowed to create the outbox collection, its indexes or a changed retention; \
                      have an administrator run: {}toa-outbox init --database {} {}; \
-                     TOA_OUTBOX_ENSURE=0 silences this",
+                     TOA_OUTBOX_AUTO_MIGRATE=0 silences this",
                     retention.unwrap_or_default(),
                     self.database.name(),
                     self.rows.name(),

@@ -76,7 +76,7 @@ impl Lack {
         match self {
             Self::ForeignTtl { name, .. } => format!(
                 "to let toa-outbox manage retention, run db.{collection}.dropIndex({name:?}), \
-                 then: {init} --retention SECONDS"
+                 then: {init} --retention DURATION"
             ),
             _ => format!("run: {init}"),
         }

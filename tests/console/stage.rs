@@ -45,9 +45,12 @@ impl Stage {
             std::fs::write(&path, text).unwrap();
             path
         };
-        let tokens = write("tokens", format!("anna act {ANNA}\nscreen read {SCREEN}\n"));
+        let tokens = write(
+            "tokens",
+            format!("anna write {ANNA}\nscreen read {SCREEN}\n"),
+        );
         let sink = format!(
-            "[[sink]]\nname = \"shop\"\nkind = \"http\"\nlabels = [\"*\"]\nurl = \"{}\"\nsecret = \"whsec_c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==\"\n",
+            "[[sink]]\nname = \"shop\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{}\"\nsecret = \"whsec_c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==\"\n",
             hook.url("/events")
         );
         let file = write("toa-outbox.toml", sink);

@@ -26,7 +26,7 @@ fn hold(rig: &mut Rig, ceiling: Ceiling) {
     rig.settings = Settings {
         // Nobody listens there.
         amqp: vec!["amqp://127.0.0.1:1".into()],
-        ceiling: Some(ceiling),
+        backlog_limit: Some(ceiling),
         ..rig.settings.clone()
     };
 }
@@ -200,7 +200,7 @@ async fn a_count_that_fails_refuses_nothing() {
 async fn it_has_no_meaning_where_no_rows_are_written() {
     let mongo = Mongo::standalone().await;
     let mut rig = Rig::new(&mongo.uri(), &servers().await.rabbit.uri()).await;
-    rig.settings.ceiling = Some(Ceiling::Rows(1));
+    rig.settings.backlog_limit = Some(Ceiling::Rows(1));
     let pots = rig.open().await;
     for _ in 0..3 {
         assert!(taken(create(&pots, 1).await));
@@ -212,7 +212,7 @@ async fn it_has_no_meaning_where_no_rows_are_written() {
 async fn what_a_handler_emits_finds_room_in_a_full_outbox() {
     let mut rig = Rig::shared().await;
     rig.settings.amqp.clear();
-    rig.settings.ceiling = Some(Ceiling::Rows(4));
+    rig.settings.backlog_limit = Some(Ceiling::Rows(4));
     let full = Arc::new(Semaphore::new(0));
     let builder = Outbox::builder(&rig.database, rig.component.clone(), rig.settings.clone());
     let open = builder.consume_once("billing", rig.exchange("created"), {

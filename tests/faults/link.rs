@@ -133,7 +133,7 @@ async fn a_broker_that_blocks_holds_nothing_up_and_gets_everything_later() {
     rig.settings.amqp = vec![rabbit.uri()];
     rig.settings.grace = Duration::from_secs(3);
     rig.settings.confirm_timeout = Duration::from_secs(2);
-    rig.settings.inflight = 200;
+    rig.settings.max_in_flight = 200;
     let taken = Checker::queue(&rabbit.uri(), &rig.exchange("created")).await;
     let pots = rig.open().await;
     commit(&pots, 10, |_| doc! {}).await;

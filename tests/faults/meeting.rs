@@ -131,7 +131,7 @@ async fn who_writes_need_not_start_after_who_consumes() {
 async fn a_replica_that_joins_while_a_sink_is_paused_repeats_nothing() {
     let mut rig = Rig::shared().await;
     rig.settings.slot = None;
-    rig.settings.beat = Duration::from_secs(1);
+    rig.settings.heartbeat = Duration::from_secs(1);
     rig.settings.interval = Duration::from_secs(2);
     let created = rig.consume("created").await;
     let open = async || {
@@ -205,7 +205,7 @@ async fn failed_first_sends_are_retried_once_writer_owns_lanes() {
     let reader = builder.sink("other", ["*"], slow(0, Duration::ZERO));
     let reader = reader.open().await.unwrap();
     rig.settings.slot = None;
-    rig.settings.beat = Duration::from_secs(1);
+    rig.settings.heartbeat = Duration::from_secs(1);
     let has_failed = Arc::new(AtomicBool::new(false));
     let fails_once = Notes::of(move || {
         let is_first = !has_failed.swap(true, Relaxed);
@@ -293,7 +293,7 @@ async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
 async fn rebalance_repeats_only_the_in_flight_call() {
     let mut rig = Rig::shared().await;
     rig.settings.slot = None;
-    rig.settings.beat = Duration::from_secs(1);
+    rig.settings.heartbeat = Duration::from_secs(1);
     rig.settings.interval = Duration::from_secs(1);
     let (busy, free) = (slow(1, Duration::from_secs(20)), slow(0, Duration::ZERO));
     let open = async |handler: &Notes<_>| {

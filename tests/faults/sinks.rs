@@ -167,7 +167,7 @@ async fn what_a_sink_that_is_away_is_owed_is_read_for_no_other() {
 #[tokio::test]
 async fn a_sink_that_hangs_keeps_no_backlog_from_one_that_comes_back() {
     let mut rig = Rig::shared().await;
-    rig.settings.inflight = 4;
+    rig.settings.max_in_flight = 4;
     rig.seed(50, |_, _| {}).await;
     let (hung, taken) = (Arc::<Notify>::default(), Arc::<AtomicUsize>::default());
     let back = BackSoon {

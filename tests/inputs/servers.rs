@@ -106,7 +106,7 @@ async fn an_exchange_of_another_type_is_named_with_the_remedy() {
 #[tokio::test]
 async fn the_last_line_of_a_json_log_is_json() {
     let stage = stage().await;
-    let wrong = "--log json --mongodb mongodb://me:hunter2@127.0.0.1:1/?{SOON}";
+    let wrong = "--log-format json --mongodb mongodb://me:hunter2@127.0.0.1:1/?{SOON}";
     let mut run = stage.sidecar("tea", wrong);
     run.says(|_| false).await;
     let last = run.said.last().unwrap();

@@ -29,21 +29,22 @@ fn wrong_variables() {
         r#"
 TOA_OUTBOX_INTERVALL=hunter2 => TOA_OUTBOX_INTERVALL | did you mean TOA_OUTBOX_INTERVAL?
 TOA_OUTBOX_MONGO=mongodb://me:hunter2@db => TOA_OUTBOX_MONGO | did you mean TOA_OUTBOX_MONGODB?
-TOA_OUTBOX_XYZZY_PLUGH=1 => no such setting; there are TOA_OUTBOX_MONGODB
-TOA_OUTBOX_INTERVAL=5s => TOA_OUTBOX_INTERVAL (environment): "5s" | whole number from 10 to 3600000
-TOA_OUTBOX_INTERVAL=9 => "9" | from 10 to 3600000
-TOA_OUTBOX_INTERVAL=mongodb://me:hunter2@db => TOA_OUTBOX_INTERVAL | whole number
-TOA_OUTBOX_BATCH=0 => TOA_OUTBOX_BATCH | from 1 to 10000
-TOA_OUTBOX_RETENTION=-1 => TOA_OUTBOX_RETENTION | from 1 to 2147483647
-TOA_OUTBOX_RETENTION=0 => TOA_OUTBOX_RETENTION | at once | `forever`
-TOA_OUTBOX_INFLIGHT=1e3 => TOA_OUTBOX_INFLIGHT | from 1 to 100000
-TOA_OUTBOX_DEFER=yes => TOA_OUTBOX_DEFER | expected 0 or 1
-TOA_OUTBOX_ENSURE= => TOA_OUTBOX_ENSURE | expected 0 or 1
-TOA_OUTBOX_CEILING=64MB => TOA_OUTBOX_CEILING (environment): "64MB" | such as 100000 | 64MiB
+TOA_OUTBOX_XYZZY_PLUGH=1 => unknown setting; expected one of TOA_OUTBOX_MONGODB
+TOA_OUTBOX_INTERVAL=soon => TOA_OUTBOX_INTERVAL (environment) | a duration such as "30s"
+TOA_OUTBOX_INTERVAL=9 => "9ms" | from 10ms to 1h
+TOA_OUTBOX_INTERVAL=mongodb://me:hunter2@db => TOA_OUTBOX_INTERVAL | a duration
+TOA_OUTBOX_BATCH=0 => TOA_OUTBOX_BATCH | positive integer
+TOA_OUTBOX_BATCH=10001 => TOA_OUTBOX_BATCH | from 1 to 10000
+TOA_OUTBOX_RETENTION=-1 => TOA_OUTBOX_RETENTION | from 1s to 2147483647s
+TOA_OUTBOX_RETENTION=0 => TOA_OUTBOX_RETENTION | from 1s | `forever`
+TOA_OUTBOX_MAX_IN_FLIGHT=1e3 => TOA_OUTBOX_MAX_IN_FLIGHT | positive integer
+TOA_OUTBOX_DEFER=hunter2 => TOA_OUTBOX_DEFER | expected a boolean
+TOA_OUTBOX_AUTO_MIGRATE= => TOA_OUTBOX_AUTO_MIGRATE | expected a value
+TOA_OUTBOX_BACKLOG_LIMIT=64XB => TOA_OUTBOX_BACKLOG_LIMIT (environment) | such as 100000 | 64MiB
 TOA_OUTBOX_SLOT=3/3 => TOA_OUTBOX_SLOT | such as 0/2
-TOA_ATOMICITY_INTERVAL=2s => TOA_ATOMICITY_INTERVAL | from 10 to 60000
-TOA_OUTBOX_DATABASE= => TOA_OUTBOX_DATABASE | leave it out
-TOA_OUTBOX_MONGODB= => TOA_OUTBOX_MONGODB | leave it out
+TOA_ATOMICITY_INTERVAL=2m => TOA_ATOMICITY_INTERVAL | from 10ms to 1m
+TOA_OUTBOX_DATABASE= => TOA_OUTBOX_DATABASE | omit it
+TOA_OUTBOX_MONGODB= => TOA_OUTBOX_MONGODB | omit it
 TOA_OUTBOX_MONGODB=http://me:hunter2@db => TOA_OUTBOX_MONGODB (environment) | connection string such as
 TOA_OUTBOX_MONGODB=mongodb://me:hun ter2/hunter2@db => percent-encoded
 TOA_OUTBOX_MONGODB=mongodb://me:hunter2@db/?w=majority&tls=maybe => TOA_OUTBOX_MONGODB | connection string
@@ -51,15 +52,15 @@ TOA_OUTBOX_AMQP=me:hunter2@mq => TOA_OUTBOX_AMQP (environment) | neither amqp no
 TOA_OUTBOX_AMQP=amqp://a http://me:hunter2@b => URI 2 of 2 | neither amqp nor amqps
 TOA_OUTBOX_AMQP=amqp://me:hunter2@mq:port => URI 1 of 1 | percent-encode
 TOA_OUTBOX_LISTEN=everywhere => TOA_OUTBOX_LISTEN | 127.0.0.1:9090
-TOA_OUTBOX_LISTEN=127.0.0.1:99999 => TOA_OUTBOX_LISTEN | an address and a port
-TOA_OUTBOX_LOG=yaml => TOA_OUTBOX_LOG | text or json
+TOA_OUTBOX_LISTEN=127.0.0.1:99999 => TOA_OUTBOX_LISTEN | a port, or an address
+TOA_OUTBOX_LOG_FORMAT=yaml => TOA_OUTBOX_LOG_FORMAT | text or json
 TOA_OUTBOX_LOG_LEVEL=verbose => TOA_OUTBOX_LOG_LEVEL | warn,toa_outbox=debug
-TOA_OUTBOX_CONFIG=nowhere.toml => TOA_OUTBOX_CONFIG (environment): "nowhere.toml" | cannot be read | check its path
-TOA_OUTBOX_CONFIG=folder => TOA_OUTBOX_CONFIG | cannot be read
-TOA_OUTBOX_MONGODB_FILE=nowhere => TOA_OUTBOX_MONGODB_FILE | "nowhere" | cannot be read
+TOA_OUTBOX_CONFIG=nowhere.toml => TOA_OUTBOX_CONFIG (environment): "nowhere.toml" | cannot read | check its path
+TOA_OUTBOX_CONFIG=folder => TOA_OUTBOX_CONFIG | cannot read
+TOA_OUTBOX_MONGODB_FILE=nowhere => TOA_OUTBOX_MONGODB_FILE | "nowhere" | cannot read
 TOA_OUTBOX_MONGODB_FILE=empty => TOA_OUTBOX_MONGODB_FILE | the file is empty
 TOA_OUTBOX_MONGODB_FILE=secret => TOA_OUTBOX_MONGODB_FILE | from secret | connection string such as
-TOA_OUTBOX_AMQP_FILE=folder => TOA_OUTBOX_AMQP_FILE | cannot be read
+TOA_OUTBOX_AMQP_FILE=folder => TOA_OUTBOX_AMQP_FILE | cannot read
 TOA_OUTBOX_AMQP_FILE=secret => TOA_OUTBOX_AMQP_FILE | from secret | neither amqp nor amqps
 "#,
     );
@@ -74,14 +75,14 @@ fn wrong_flags() {
     judge(
         flags,
         r#"
---interval 5s => --interval (command line): "5s" | whole number
+--interval 5000 => --interval (command line) | a duration such as
 --intervall 5 => --intervall | --interval
 --slot half => --slot | such as 0/2
---defer=maybe => --defer | 0 or 1
+--defer=maybe => --defer | a boolean
 --listen ::1 => --listen | [::]:9090
 --log-level infoo => --log-level | info
---config nowhere.toml => --config (command line) | cannot be read
---mongodb mongodb://me:hunter2@db --mongodb-file secret => --mongodb-file | --mongodb is set as well | keep one
+--config nowhere.toml => --config (command line) | cannot read
+--mongodb mongodb://me:hunter2@db --mongodb-file secret => --mongodb-file | --mongodb is also set | remove one
 mongodb://me:hunter2@db => unexpected argument | …@db | --help
 --mongodb => --mongodb | value is required
 --amqp amqps://me:hunter2@ => --amqp (command line)
@@ -98,27 +99,32 @@ fn wrong_files() {
     judge(
         file,
         r#"
-interval = => toa-outbox.toml line 1 | not TOML
-batch = 1\nmongodb = mongodb://me:hunter2@db => toa-outbox.toml line 2 | not TOML
-mongodb = "mongodb://me:hunter2@db => toa-outbox.toml line 1 | not TOML
+interval = => toa-outbox.toml line 1 | invalid TOML
+batch = 1\nmongodb = mongodb://me:hunter2@db => toa-outbox.toml line 2 | invalid TOML
+mongodb = "mongodb://me:hunter2@db => toa-outbox.toml line 1 | invalid TOML
 batch = 1\nbatch = 2 => toa-outbox.toml line 2 | duplicate key
 \nintervall = 5 => intervall (toa-outbox.toml line 2) | did you mean interval?
 components = 5 => components | did you mean component?
-config = "x" => config | no such setting
-password = "hunter2" => password | no such setting
-interval = "5000" => interval (toa-outbox.toml line 1): "a text" | whole number, without quotes
-interval = 1.5 => "a fraction" | whole number
-interval = -5 => interval | from 10 to 3600000
-defer = 1 => defer | true or false
-ceiling = "64MiB" => ceiling (toa-outbox.toml line 1) | no such setting
-retention = true => retention | a whole number, or "forever"
-mongodb = 5 => mongodb | a text in quotes
+config = "x" => config | unknown setting
+password = "hunter2" => password | unknown setting
+interval = 5000 => interval (toa-outbox.toml line 1) | a duration such as "30s"
+interval = "-5s" => interval | a duration
+batch = 1.5 => batch | positive integer
+defer = "hunter2" => defer | a boolean
+backlog_limit = "64MiB" => backlog_limit (toa-outbox.toml line 1) | unknown setting
+retention = 3600 => retention | `forever`, or a duration
+mongodb = ["mongodb://me:hunter2@db"] => mongodb | expected a string
 mongodb = "mongodb://me:hunter2@" => mongodb (toa-outbox.toml line 1) | connection string
-amqp = [5] => amqp | a list of texts
-listen = true => listen | or a port
-[component]\nname = "pots" => component | under [[component]]
-[[component]]\nname = "pots" => component ?.pots, namespace (toa-outbox.toml line 1) | must not be missing
-amqp = "amqp://me:hunter2@mq"\namqp_file = "secret" => amqp_file (toa-outbox.toml line 2) | amqp is set as well
+\nmongodb = "mongodb://me:hunter2@${NO_SUCH_HOST}" => mongodb (toa-outbox.toml line 2) | NO_SUCH_HOST is not set
+mongodb = "mongodb://me:${hunter2@db" => mongodb | $${
+amqp = [["hunter2"]] => amqp | array of strings
+amqp = [] => amqp | non-empty
+listen = true => listen | a port
+sink = "hunter2" => sink | expected a sequence
+sink = ["hunter2"] => sink[0] | a [[sink]] table
+[component]\nname = "pots" => component | expected a sequence
+[[component]]\nname = "pots" => component[0].namespace (toa-outbox.toml line 1) | required
+amqp = "amqp://me:hunter2@mq"\namqp_file = "secret" => amqp_file (toa-outbox.toml line 2) | amqp is also set
 "#,
     );
 }
@@ -134,29 +140,32 @@ fn wrong_components() {
     judge(
         component,
         r#"
-encodng = "json" => component tea.pots, encodng (toa-outbox.toml line 4) | did you mean encoding?
-encoding = "jsn" => component tea.pots, encoding | "jsn" | did you mean json?
-encoding = 1 => encoding | a text in quotes
-mandatory = "no" => mandatory | true or false
-integrity = 1 => integrity | true or false
-headers = { tenant = 1 } => headers | a table of texts
-labels = "created" => labels | a list of texts
-labels = ["create"] => labels | did you mean created? | [[component.label]]
+encodng = "json" => component[0].encodng (toa-outbox.toml line 4) | unknown setting | `encoding`
+encoding = "jsn" => component[0].encoding | `json` | `msgpack`
+encoding = 1 => encoding | expected one of
+mandatory = "maybe" => mandatory | a boolean
+integrity = 2 => integrity | a boolean
+headers = "hunter2" => headers | a map
+labels = "created" => labels | a sequence
+labels = ["create"] => labels | expected created | [[component.label]]
 labels = ["created", "created"] => component tea.pots | "created" is declared twice | toa-outbox.toml line 3
-exchange = "{namespace}.{lable}" => component tea.pots, exchange (toa-outbox.toml line 4) | {label}
-exchange_type = "topics" => exchange_type | did you mean topic?
+exchange = "{namespace}.{lable}" => component[0].exchange (toa-outbox.toml line 4) | {label}
+exchange_type = "topics" => exchange_type | `topic` | `x-consistent-hash`
+routing_key = "pots" => routing_key | fanout
+expiration = 60000 => expiration | a duration
+headers = { token = "{hunter2}" } => headers.token | CEL
 routing_key = "pots.{stat.colour}" => routing_key | no variable stat
 routing_key = "state.colour" => routing_key | put it in braces: {state.colour}
 routing_key = "{state.colour" => routing_key | without its }
-headers = { colour = "'pot ' + state.colour" } => headers | put it in braces
-priority = true => priority | a text or a whole number
+headers = { colour = "'pot ' + state.colour" } => headers.colour | in braces
+priority = true => priority | from 0 to 255
 [[component.label]]\nname = "hot"\nexchange = "tea.pots.created"\nexchange_type = "topic" => tea.pots.created | fanout for some messages and topic for others
 outbox = "tea_pots" => different collections
 collection = "a$b" => "a$b" cannot be a collection
 [[component]]\nnamespace = "tea"\nname = "pots" => component tea.pots | declared twice | line 6
 [[component]]\nnamespace = "tea"\nname = "cups"\noutbox = "tea_pots_outbox" => component tea.cups | its own outbox
-label = 1 => label | under [[component.label]]
-[[component.label]]\nwhen = "true" => component tea.pots, name (toa-outbox.toml line 4) | must not be missing
+label = 1 => label | a sequence
+[[component.label]]\nwhen = "true" => component[0].label[0].name (toa-outbox.toml line 4) | required
 [[component.label]]\nname = "created" => "created" is declared twice
 [[component.label]]\nname = "too hot" => "too hot": it has a blank
 "#,
@@ -172,63 +181,71 @@ fn wrong_labels() {
     judge(
         label,
         r#"
-wen = "true" => component tea.pots, label boiled, wen (toa-outbox.toml line 6) | did you mean when?
-when = true => label boiled, when | a text in quotes
-when = "state.temperature >" => component tea.pots, label boiled, when (toa-outbox.toml line 6): "state.temperature >"
+wen = "true" => component[0].label[0].wen (toa-outbox.toml line 6) | `when`
+when = [] => label[0].when | a string
+when = "state.temperature >" => component[0].label[0].when (toa-outbox.toml line 6)
 when = "state.temperature >" => expected a CEL expression; line 1, column
-when = "sate.temperature > 1" => label boiled, when | no variable sate; there are origin, state, trailers, input, payload, key, headers
-when = "length(state) > 1" => label boiled, when | no function length
-when = "1 + 1" => label boiled, when | expected true or false
-payload = "{'t': state.temperature" => label boiled, payload | CEL expression
-payload = "" => label boiled, payload | CEL expression
+when = "sate.temperature > 1" => label[0].when | no variable sate; there are origin, state, trailers, input, payload, key, headers
+when = "length(state) > 1" => label[0].when | no function length
+when = "1 + 1" => label[0].when | expected true or false
+payload = "{'t': state.temperature" => label[0].payload | CEL expression
+payload = "" => label[0].payload | CEL expression
 "#,
     );
     let deep = format!("when = \"{}true{}\"", "(".repeat(3000), ")".repeat(3000));
-    judge(label, &format!("{deep} => label boiled, when"));
+    judge(label, &format!("{deep} => label[0].when"));
 }
 
 #[test]
 fn wrong_sinks() {
     let sink = |text: &str| Given {
-        file: format!("[[sink]]\nlabels = [\"*\"]\n{}", text.replace(r"\n", "\n")),
+        file: format!("[[sink]]\nevents = [\"*\"]\n{}", text.replace(r"\n", "\n")),
         ..Given::default()
     };
     judge(
         sink,
         r#"
-kind = "http" => name (toa-outbox.toml line 1) | must not be missing
-name = "a/b"\nkind = "stdout" => sink a/b, name (toa-outbox.toml line 3): "a/b" | letters, digits
-name = "amqp"\nkind = "stdout" => sink amqp, name | the broker's
-name = "hook" => sink hook, kind | expected one of http, file, stdout
-name = "hook"\nkind = "htp" => sink hook, kind (toa-outbox.toml line 4): "htp" | did you mean http?
-name = "log"\nkind = "file" => sink log, path | must not be missing
-name = "log"\nkind = "file"\npath = "x"\nurl = "http://x" => sink log, url (toa-outbox.toml line 6) | no such setting
-name = "log"\nkind = "file"\npath = "x"\nrotate = 0 => sink log, rotate | at least 1
-name = "log"\nkind = "stdout"\npolicy = "webhok" => sink log, policy | did you mean webhook?
-name = "log"\nkind = "stdout"\nstart = "then" => sink log, start | "then"
-name = "log"\nkind = "stdout"\norder = "orderd" => sink log, order (toa-outbox.toml line 5): "orderd" | did you mean ordered?
-name = "log"\nkind = "stdout"\norder = true => sink log, order | a text in quotes
-name = "log"\nkind = "stdout"\nstart = "origin" => sink log, start (toa-outbox.toml line 5): "origin" | expected backlog
-name = "log"\nkind = "stdout"\norder = "ordered"\nstart = "backlog" => sink log, start (toa-outbox.toml line 6): "backlog" | expected origin
-name = "log"\nkind = "stdout"\norder = "audit"\nstart = "backlog" => sink log, start | expected origin
-name = "log"\nkind = "stdout"\norder = "audit"\nstart = "then" => sink log, start | "then"
-name = "log"\nkind = "stdout"\norder = "audit"\npolicy = "webhook" => sink log, policy (toa-outbox.toml line 6): "webhook" | expected flat | ever given up
-name = "log"\nkind = "stdout"\norder = "audit"\npolicy = "flatt" => sink log, policy | did you mean flat?
-name = "log"\nkind = "stdout"\norder = "audit"\nattempts = 3 => sink log, attempts (toa-outbox.toml line 6): "3" | ever given up
-name = "log"\nkind = "stdout"\norder = "audit"\nattempts = 0 => sink log, attempts | at least 1
-name = "log"\nkind = "stdout"\norder = "ordered"\nsafety = 1 => sink log, safety | true or false
-name = "log"\nkind = "stdout"\nattempts = 0 => sink log, attempts (toa-outbox.toml line 5): "0" | at least 1
-name = "log"\nkind = "stdout"\nattempts = -2 => sink log, attempts | "-2" | at least 1
-name = "log"\nkind = "stdout"\npolicy = "flat"\nattempts = 3 => sink log, attempts (toa-outbox.toml line 6): "3" | nothing up
-name = "log"\nkind = "stdout"\nsafety = 1 => sink log, safety | true or false
-name = "log"\nkind = "stdout"\nbatch_bytes = 5 => sink log, safety | all of
-name = "log"\nkind = "stdout"\nbatch_bytes = 5\nwindow_requests = 1\nwindow_bytes = 4 => sink log, | batch
-name = "log"\nkind = "stdout"\n[[sink]]\nname = "log"\nkind = "stdout"\nlabels = ["*"] => sink log, name (toa-outbox.toml line 6) | another of that name
-name = "hook"\nkind = "http"\nsecret = "hunter2" => sink hook, url | must not be missing
-name = "hook"\nkind = "http"\nurl = "http://x/hunter2" => sink hook, secret | signed
-name = "hook"\nkind = "http"\nurl = "ftp://x/hunter2"\nsecret = "hunter2 and more" => sink hook, url (toa-outbox.toml line 5)
-name = "hook"\nkind = "http"\nurl = "http://x"\nsecret_file = "nowhere" => sink hook, secret_file (toa-outbox.toml line 6) | cannot be read
-name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2 and more"\ntimeout = 20000 => sink hook, timeout | at most 10s
+kind = "http" => sink[0].name (toa-outbox.toml line 1) | required
+name = "a/b"\nkind = "stdout" => sink[0].name (toa-outbox.toml line 3) | letters, digits
+name = "amqp"\nkind = "stdout" => sink[0].name | the broker's
+name = "hook" => sink[0].kind | expected one of `http`, `file`, `stdout`
+name = "hook"\nkind = "hunter2" => sink[0].kind (toa-outbox.toml line 4) | `http`
+name = "log"\nkind = "file" => sink[0].path | required
+name = "log"\nkind = "file"\npath = "x"\nurl = "http://x" => sink[0].url (toa-outbox.toml line 6) | requires kind = "http"
+name = "log"\nkind = "file"\npath = "x"\nmax_size = "0B" => sink[0].max_size | a size such as
+name = "log"\nkind = "file"\npath = "x"\nmax_size = 100 => sink[0].max_size | a size such as
+name = "log"\nkind = "stdout"\npassword = "hunter2" => sink[0].password (toa-outbox.toml line 5) | unknown setting
+name = "log"\nkind = "stdout"\nretry = "webhok" => sink[0].retry | `webhook`
+name = "log"\nkind = "stdout"\nstart = "then" => sink[0].start | `now`
+name = "log"\nkind = "stdout"\norder = "key" => sink[0].order (toa-outbox.toml line 5) | `commit`
+name = "log"\nkind = "stdout"\norder = true => sink[0].order | `commit`
+name = "log"\nkind = "stdout"\nstart = "beginning" => sink[0].start (toa-outbox.toml line 5) | expected "backlog"
+name = "log"\nkind = "stdout"\norder = "commit"\nstart = "backlog" => sink[0].start (toa-outbox.toml line 6) | expected "beginning"
+name = "log"\nkind = "stdout"\norder = "audit"\nstart = "backlog" => sink[0].start | expected "beginning"
+name = "log"\nkind = "stdout"\norder = "audit"\nstart = "then" => sink[0].start | `now`
+name = "log"\nkind = "stdout"\norder = "audit"\nretry = "webhook" => sink[0].retry (toa-outbox.toml line 6) | expected "forever"
+name = "log"\nkind = "stdout"\norder = "audit"\nretry = "forevr" => sink[0].retry | `forever`
+name = "log"\nkind = "stdout"\norder = "audit"\nmax_attempts = 3 => sink[0].max_attempts (toa-outbox.toml line 6) | retries forever
+name = "log"\nkind = "stdout"\norder = "audit"\nmax_attempts = 0 => sink[0].max_attempts | positive integer
+name = "log"\nkind = "stdout"\norder = "commit"\nrate_limit = 5 => sink[0].rate_limit | a boolean, or a table
+name = "log"\nkind = "stdout"\nmax_attempts = 0 => sink[0].max_attempts (toa-outbox.toml line 5) | positive integer
+name = "log"\nkind = "stdout"\nmax_attempts = -2 => sink[0].max_attempts | positive integer
+name = "log"\nkind = "stdout"\nretry = "forever"\nmax_attempts = 3 => sink[0].max_attempts (toa-outbox.toml line 6) | retries forever
+name = "log"\nkind = "stdout"\nrate_limit = "hunter2" => sink[0].rate_limit | a boolean, or a table
+name = "log"\nkind = "stdout"\nrate_limit = { requests = 5 } => sink[0].rate_limit.bytes (toa-outbox.toml line 5) | required
+name = "log"\nkind = "stdout"\nrate_limit = { requests = 1, bytes = "4B", batch_bytes = "5B" } => sink[0].rate_limit.batch_bytes | at most
+name = "log"\nkind = "stdout"\nrate_limit = { requests = 1, bytes = "4B", per = "1s" } => sink[0].rate_limit.per | "1m"
+name = "log"\nkind = "stdout"\n[[sink]]\nname = "log"\nkind = "stdout" => sink[1].name (toa-outbox.toml line 6) | duplicate
+name = "log"\nkind = "stdout"\n[[sink]]\nname = "b"\nkind = "stdout"\nevents = [] => sink[1].events | at least one
+name = "hook"\nkind = "http"\nsecret = "hunter2" => sink[0].url | required
+name = "hook"\nkind = "http"\nsecret = ["hunter2"] => sink[0].secret (toa-outbox.toml line 5) | expected a string
+name = "hook"\nkind = "http"\nsecret = hunter2 => toa-outbox.toml line 5 | invalid TOML
+name = "hook"\nkind = "http"\nurl = "http://x/hunter2" => sink[0].secret | signed
+name = "hook"\nkind = "http"\nurl = "ftp://x/hunter2"\nsecret = "hunter2 and more" => sink[0].url (toa-outbox.toml line 5)
+name = "hook"\nkind = "http"\nurl = "http://x"\nsecret_file = "nowhere" => sink[0].secret_file (toa-outbox.toml line 6) | cannot be read
+name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2"\nsecret_file = "secret" => sink[0].secret_file | also set
+name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2 and more"\ntimeout = "20s" => sink[0].timeout | at most 10s
+name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2 and more"\nbatch_size = 2 => sink[0].batch_size | expected 1
 "#,
     );
 }
@@ -247,7 +264,7 @@ fn layers_that_contradict_each_other() {
     };
     judge(
         both,
-        "=> TOA_OUTBOX_MONGODB_FILE | TOA_OUTBOX_MONGODB is set as well",
+        "=> TOA_OUTBOX_MONGODB_FILE | TOA_OUTBOX_MONGODB is also set",
     );
     let strange = |_: &str| Given {
         file: POTS.into(),
@@ -260,11 +277,11 @@ fn layers_that_contradict_each_other() {
     );
     // What is overridden has to be right all the same.
     let overridden = |_: &str| Given {
-        file: "interval = 1".into(),
-        args: vec!["--interval".into(), "100".into()],
+        file: "interval = '1ms'".into(),
+        args: vec!["--interval".into(), "100ms".into()],
         ..Given::default()
     };
-    judge(overridden, "=> interval (toa-outbox.toml line 1): \"1\"");
+    judge(overridden, "=> interval (toa-outbox.toml line 1): \"1ms\"");
 }
 
 /// A file that uses all there is, and the layers over it.
@@ -275,9 +292,9 @@ fn what_holds_is_shown_with_its_origin_and_without_passwords() {
         file: ALL.into(),
         env: vec![
             ("TOA_OUTBOX_BATCH".into(), "60".into()),
-            ("TOA_OUTBOX_INFLIGHT".into(), "7".into()),
+            ("TOA_OUTBOX_MAX_IN_FLIGHT".into(), "7".into()),
         ],
-        args: ["--json", "--inflight", "8"].map(str::to_owned).into(),
+        args: ["--json", "--max-in-flight", "8"].map(str::to_owned).into(),
     };
     let text = String::from_utf8(config(directory.path(), &given).stdout).unwrap();
     assert!(!text.contains("hunter2"), "{text}");
@@ -291,7 +308,7 @@ fn what_holds_is_shown_with_its_origin_and_without_passwords() {
         assert_eq!(setting["origin"], origin, "{name}");
     }
     for (row, sink) in SINKS.trim().lines().zip(shown["sinks"].as_array().unwrap()) {
-        let shown = [&sink["to"], &sink["order"], &sink["start"], &sink["policy"]];
+        let shown = [&sink["to"], &sink["order"], &sink["start"], &sink["retry"]];
         let shown = shown.map(ToString::to_string).join(" | ");
         assert_eq!(format!("{} | {shown}", sink["name"].as_str().unwrap()), row);
     }
@@ -300,7 +317,7 @@ fn what_holds_is_shown_with_its_origin_and_without_passwords() {
     assert_eq!(pots["encoding"], "msgpack");
     assert_eq!(pots["labels"].to_string(), r#"["created","sync","boiled"]"#);
 
-    let boiled = &pots["when"]["boiled"];
+    let boiled = &pots["label"][0]["when"];
     assert!(boiled.as_str().unwrap().contains(">= 100"), "{pots}");
     assert_eq!(pots["origin"], "toa-outbox.toml line 11");
     let consumed = ("TOA_EVENTS_TEA_POTS".into(), "created boiled".into());
@@ -314,8 +331,8 @@ fn what_holds_is_shown_with_its_origin_and_without_passwords() {
     for part in [
         "created boiled ",
         "environment: TOA_EVENTS_TEA_POTS",
-        "boiled: origin != null",
-        "boiled: {'id': state._id",
+        "when: origin != null",
+        "payload: {'id': state._id",
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
@@ -354,10 +371,29 @@ fn secrets_come_from_files_and_layers_lie_over_each_other() {
     assert_eq!(settings["config"]["origin"], "command line: --config");
 }
 
+#[test]
+fn variables_expand_after_parsing() {
+    let directory = TempDir::new().unwrap();
+    let given = Given {
+        file: "database = 'a$b-$${c}-${NAME}'\nbatch = '${ROWS}'".into(),
+        env: vec![
+            ("NAME".into(), "x'\ndefer = true".into()),
+            ("ROWS".into(), "7".into()),
+        ],
+        args: vec!["--json".into()],
+    };
+    let output = config(directory.path(), &given);
+    let shown: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let settings = &shown["settings"];
+    assert_eq!(settings["database"]["value"], "a$b-${c}-x'\ndefer = true");
+    assert_eq!(settings["batch"]["value"], 7);
+    assert_eq!(settings["defer"]["value"], false);
+}
+
 const ALL: &str = r#"
 mongodb = "mongodb://me:hunter2@db,db2:2/tea?replicaSet=rs0"
 amqp = ["amqp://me:hunter2@a", "amqp://b/v"]
-interval = 1_000
+interval = "1s"
 batch = 50
 defer = true
 listen = 9090
@@ -368,7 +404,7 @@ name = "pots"
 encoding = "msgpack"
 exchange = "{label}.of.{name}"
 mandatory = true
-headers = { tenant = "t1" }
+headers = { tenant = "hunter2" }
 labels = ["created", "sync"]
 [[component.label]]
 name = "boiled"
@@ -378,41 +414,43 @@ payload = "{'id': state._id, 't': state.temperature}"
 [[sink]]
 name = "log"
 kind = "stdout"
-labels = ["*"]
+events = ["*"]
 [[sink]]
 name = "hook"
 kind = "http"
-labels = ["tea.pots.*"]
+events = ["tea.pots.*"]
 url = "http://a/hunter2"
 secret = "hunter2 and more"
-policy = "webhook"
+rate_limit = { requests = 30, bytes = "2MiB", per = "1m" }
+batch_size = 1
+retry = "webhook"
 [[sink]]
 name = "warehouse"
 kind = "stdout"
-labels = ["*"]
-order = "ordered"
-policy = "webhook"
+events = ["*"]
+order = "commit"
+retry = "webhook"
 [[sink]]
 name = "record"
 kind = "stdout"
-labels = ["*"]
+events = ["*"]
 order = "audit"
 start = "now"
 "#;
 
 const SINKS: &str = r#"
-log | "standard output" | "lanes" | "backlog" | "backoff"
-hook | "http://a" | "lanes" | "backlog" | "webhook"
-warehouse | "standard output" | "ordered" | "origin" | "webhook"
-record | "standard output" | "audit" | "now" | "flat"
+log | "standard output" | "none" | "backlog" | "backoff"
+hook | "http://a" | "none" | "backlog" | "webhook"
+warehouse | "standard output" | "commit" | "beginning" | "webhook"
+record | "standard output" | "audit" | "now" | "forever"
 "#;
 
 const SHOWN: &str = r#"
 mongodb | "mongodb://…@db,db2:2/tea?replicaSet=rs0" | toa-outbox.toml line 2: mongodb
 amqp | ["amqp://…@a","amqp://b/v"] | toa-outbox.toml line 3: amqp
-interval | 1000 | toa-outbox.toml line 4: interval
+interval | "1s" | toa-outbox.toml line 4: interval
 batch | 60 | environment: TOA_OUTBOX_BATCH
-inflight | 8 | command line: --inflight
+max_in_flight | 8 | command line: --max-in-flight
 defer | true | toa-outbox.toml line 6: defer
 listen | "127.0.0.1:9090" | toa-outbox.toml line 7: listen
 retention | null | default

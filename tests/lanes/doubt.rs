@@ -39,7 +39,7 @@ async fn a_paused_replica_comes_back_to_what_is_another_s() {
             "TOA_OUTBOX_AMQP",
             format!("amqp://guest:guest@127.0.0.1:{}/%2f", cable.port()),
         )
-        .with("TOA_OUTBOX_INFLIGHT", BURST);
+        .with("TOA_OUTBOX_MAX_IN_FLIGHT", BURST);
     let mut crew = vec![
         slow.start(),
         stage.casting().start(),

@@ -82,7 +82,7 @@ async fn a_handover_waits_for_confirms_and_marks_and_repeats_nothing() {
     let slow = stage
         .casting()
         .with("TOA_OUTBOX_AMQP", amqp(&cable))
-        .with("TOA_OUTBOX_INFLIGHT", 100);
+        .with("TOA_OUTBOX_MAX_IN_FLIGHT", 100);
     let mut crew = vec![slow.start()];
     stage.whole(&crew).await;
     stage.seed(5_000).await;

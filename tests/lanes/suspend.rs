@@ -84,7 +84,7 @@ impl Scene {
             .of(stage.casting())
             .with("TOA_OUTBOX_MONGODB", stage.mongo_by(link.port()))
             .with("TOA_OUTBOX_AMQP", amqp)
-            .with("TOA_OUTBOX_INFLIGHT", BURST);
+            .with("TOA_OUTBOX_MAX_IN_FLIGHT", BURST);
         Self {
             consumer: stage.consume().await,
             crew: vec![altered(casting).start()],

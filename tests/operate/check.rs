@@ -231,7 +231,7 @@ async fn no_broker_is_missed_where_sinks_take_its_place() {
     let mut stage = prepared().await;
     stage.amqp = String::new();
     let mut file = NamedTempFile::new().unwrap();
-    let text = "[[sink]]\nname = \"out\"\nkind = \"stdout\"\nlabels = [\"*\", \"cup.*\"]\n";
+    let text = "[[sink]]\nname = \"out\"\nkind = \"stdout\"\nevents = [\"*\", \"cup.*\"]\n";
     file.write_all(text.as_bytes()).unwrap();
     let path = file.path().to_str().unwrap().to_owned();
     let path = path.as_str();
@@ -414,7 +414,7 @@ async fn a_replica_that_lives() {
     let stage = Stage::new().await;
     let settings = Settings {
         amqp: vec![stage.amqp.clone()],
-        beat: Duration::from_millis(300),
+        heartbeat: Duration::from_millis(300),
         ..Settings::default()
     };
     let pots = Component::new(&stage.namespace, "pots").labels(Label::system());

@@ -95,7 +95,7 @@ impl Stage {
         let mut settings = Settings {
             amqp: vec![self.amqp.clone()],
             interval: Duration::from_millis(100),
-            beat: Duration::from_millis(300),
+            heartbeat: Duration::from_millis(300),
             ..Settings::default()
         };
         more(&mut settings);

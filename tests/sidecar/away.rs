@@ -111,7 +111,7 @@ async fn neither_the_broker_nor_a_hook_misses_anything_while_its_only_replica_is
 async fn an_ordered_sink_misses_nothing_of_a_label_while_nobody_is_there_who_knows_it() {
     let road = Road::new().await;
     let town = &road.town;
-    let order = "order = \"ordered\"";
+    let order = "order = \"commit\"";
     let few = road.sink_of("warehouse", "\"*.created\"", order);
     let all = road.sink_of("warehouse", "\"*.created\", \"*.updated\"", order);
     town.write(1).await;
@@ -185,7 +185,7 @@ async fn a_sink_that_is_away_misses_nothing_though_the_registry_is_lost() {
     let broker = road.start_with_broker("");
     created.wait_for(1, PATIENCE).await;
     let copy = state::registry(&town.database).await;
-    let text = road.sink("hook", "") + &road.sink("log", "order = \"ordered\"\nstart = \"now\"");
+    let text = road.sink("hook", "") + &road.sink("log", "order = \"commit\"\nstart = \"now\"");
     let mut written = 1;
     for copy in [Vec::new(), copy] {
         let hooks = road.start(&text);

@@ -113,7 +113,7 @@ async fn a_full_queue_floods_no_other_of_its_exchange() {
     let rows = 400;
     town.write(rows).await;
     let mut settings = town.settings();
-    settings.push(("INFLIGHT", "10".into()));
+    settings.push(("MAX_IN_FLIGHT", "10".into()));
     let sidecar = Sidecar::start(&settings);
     town.owned(&sidecar).await;
     // Time is the subject: how often it is repeated while it is refused.

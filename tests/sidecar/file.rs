@@ -16,7 +16,7 @@ fn log(road: &Road) -> PathBuf {
 
 fn sink(path: &Path) -> String {
     format!(
-        "[[sink]]\nname = \"log\"\nkind = \"file\"\nlabels = [\"*\"]\npath = {path:?}\nattempts = 1\n"
+        "[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {path:?}\nmax_attempts = 1\n"
     )
 }
 

@@ -13,7 +13,7 @@ use crate::{
 fn webhook(hook: &Hook, pattern: &str) -> String {
     let url = hook.url("/");
     format!(
-        "[[sink]]\nname = 'hook'\nkind = 'http'\nlabels = ['{pattern}']\nurl = '{url}'\n\
+        "[[sink]]\nname = 'hook'\nkind = 'http'\nevents = ['{pattern}']\nurl = '{url}'\n\
          secret = 'hunter2'\n"
     )
 }
@@ -47,7 +47,7 @@ async fn wait_for_log_sink(town: &Town) {
     .await;
 }
 
-const LOG_SINK: &str = "[[sink]]\nname = 'log'\nkind = 'stdout'\nlabels = ['*']\n";
+const LOG_SINK: &str = "[[sink]]\nname = 'log'\nkind = 'stdout'\nevents = ['*']\n";
 
 async fn assert_first_rows_arrive(sink_option: &str) {
     let (town, hook) = (Town::shared().await, Hook::start().await);
@@ -61,7 +61,7 @@ async fn assert_first_rows_arrive(sink_option: &str) {
 
 #[tokio::test]
 async fn webhook_policy_delivers_first_rows_of_empty_outbox() {
-    assert_first_rows_arrive("policy = 'webhook'").await;
+    assert_first_rows_arrive("retry = 'webhook'").await;
 }
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn start_now_delivers_first_rows_of_empty_outbox() {
 async fn webhook_policy_delivers_backlog() {
     let (town, hook) = (Town::shared().await, Hook::start().await);
     let ids = town.emit("placed", 20).await;
-    let _sidecar = town.sidecar_with_config(&(webhook(&hook, "*") + "policy = 'webhook'"));
+    let _sidecar = town.sidecar_with_config(&(webhook(&hook, "*") + "retry = 'webhook'"));
     town.settled().await;
     assert_eq!(count_delivered(&hook, &ids), 20);
 }
@@ -180,7 +180,7 @@ async fn assert_rows_written_while_stopped_arrive(town: &Town, hook: &Hook, sink
 
 #[tokio::test]
 async fn start_now_survives_restart_before_first_row() {
-    for order in ["lanes", "ordered"] {
+    for order in ["none", "commit"] {
         let (town, hook) = (Town::shared().await, Hook::start().await);
         town.cli(&["init", town.rows().name()], &[]).await;
         let sink = webhook(&hook, "*") + &format!("start = 'now'\norder = '{order}'");

@@ -40,7 +40,7 @@ async fn hold_and_write(town: &Town, each: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_is_in_the_order_of_the_commits_while_the_owner_is_killed() {
     let road = Road::new().await;
-    let text = road.sink("warehouse", "order = \"ordered\"");
+    let text = road.sink("warehouse", "order = \"commit\"");
     let commits = Commits::of(&road.town.rows()).await;
     road.town.write(1).await;
     let mut sidecars = vec![road.start(&text), road.start(&text)];
@@ -79,8 +79,8 @@ async fn it_begins_at_the_origin_or_now() {
     // Each row is to come once, so nobody may lose a sink for a moment.
     road.town.beat = Duration::from_secs(2);
     let before = road.publish_before(300).await;
-    let text = road.sink("warehouse", "order = \"ordered\"")
-        + &road.sink("search", "order = \"ordered\"\nstart = \"now\"");
+    let text = road.sink("warehouse", "order = \"commit\"")
+        + &road.sink("search", "order = \"commit\"\nstart = \"now\"");
     let sidecar = road.start(&text);
     road.has("warehouse", 300).await;
     eventually(PATIENCE, "the other has begun too", async || {
@@ -107,7 +107,7 @@ async fn it_begins_at_the_origin_or_now() {
 async fn it_repeats_nothing_of_a_collection_that_is_new_and_busy() {
     let mut road = Road::new().await;
     road.town.beat = Duration::from_secs(2);
-    let sidecar = road.start(&road.sink("warehouse", "order = \"ordered\""));
+    let sidecar = road.start(&road.sink("warehouse", "order = \"commit\""));
     sidecar.says("there is no outbox collection yet").await;
     let (mut all, begun) = (Vec::new(), Instant::now());
     while begun.elapsed() < Duration::from_secs(10) {
@@ -130,7 +130,7 @@ async fn one_that_begins_holds_up_no_other_sink() {
     session.start_transaction().await.unwrap();
     let held = rows.update_one(doc! {}, doc! { "$currentDate": { "publishedAt": true } });
     held.session(&mut session).await.unwrap();
-    let text = road.sink("warehouse", "order = \"ordered\"") + &road.sink("search", "");
+    let text = road.sink("warehouse", "order = \"commit\"") + &road.sink("search", "");
     let sidecar = road.start(&text);
     road.town.write(1).await;
     road.has("search", 1).await;
@@ -150,7 +150,7 @@ async fn what_is_written_as_soon_as_it_begins_waits_for_its_turn_too() {
     let consumer = road.town.consumer().await;
     // A replica that was there before has left its lanes, so that the next one owns them at once.
     road.publish_before(1).await;
-    let sidecar = road.start_with_broker(&road.sink("warehouse", "order = \"ordered\""));
+    let sidecar = road.start_with_broker(&road.sink("warehouse", "order = \"commit\""));
     sidecar.says(OWNER).await;
     road.has("warehouse", 1).await;
     // The hook must refuse the row before the sidecar can see it.
@@ -183,7 +183,7 @@ async fn an_audit_has_whole_events_and_waits_rather_than_give_one_up() {
     let log = road.folder.path().join("audit.jsonl");
     let text = road.sink("audit", "order = \"audit\"")
         + &format!(
-            "[[sink]]\nname = \"log\"\nkind = \"file\"\norder = \"audit\"\nlabels = [\"*\"]\npath = {log:?}\n"
+            "[[sink]]\nname = \"log\"\nkind = \"file\"\norder = \"audit\"\nevents = [\"*\"]\npath = {log:?}\n"
         );
     let is_bad = ids[7].clone();
     road.hook
@@ -229,7 +229,7 @@ async fn an_audit_has_whole_events_and_waits_rather_than_give_one_up() {
 async fn a_collection_that_appears_has_a_cursor_of_its_own() {
     let road = Road::new().await;
     road.town.write(1).await;
-    let sidecar = road.start(&road.sink("warehouse", "order = \"ordered\""));
+    let sidecar = road.start(&road.sink("warehouse", "order = \"commit\""));
     road.has("warehouse", 1).await;
     let other = Town {
         database: road.town.database.clone(),
@@ -264,7 +264,7 @@ async fn another_order_than_it_is_registered_in_is_refused() {
     let road = Road::new().await;
     road.town.write(1).await;
     let lanes = road.sink("warehouse", "");
-    let ordered = road.sink("warehouse", "order = \"ordered\"");
+    let ordered = road.sink("warehouse", "order = \"commit\"");
     for (was, is) in [(&lanes, &ordered), (&ordered, &lanes)] {
         let sidecar = road.start(was);
         road.town.settled().await;
@@ -294,7 +294,7 @@ async fn another_order_than_it_is_registered_in_is_refused() {
 async fn a_sink_that_was_removed_may_come_back_in_another_order() {
     let road = Road::new().await;
     let with = |order: &str| format!("slot = \"0/1\"\n{}", road.sink("warehouse", order));
-    let (lanes, ordered) = (with(""), with("order = \"ordered\""));
+    let (lanes, ordered) = (with(""), with("order = \"commit\""));
     let remove = [
         "sinks",
         "remove",
@@ -323,7 +323,7 @@ async fn a_sink_that_was_removed_may_come_back_in_another_order() {
 async fn it_is_operated_as_any_other() {
     let road = Road::new().await;
     road.town.write(1).await;
-    let mut settings = road.settings(&road.sink("warehouse", "order = \"ordered\""));
+    let mut settings = road.settings(&road.sink("warehouse", "order = \"commit\""));
     settings.push(("LISTEN", "127.0.0.1:0".into()));
     let sidecar = Sidecar::start(&settings);
     road.has("warehouse", 1).await;
@@ -419,7 +419,7 @@ async fn a_hundred_collections_in_order_delay_nobody() {
         rows.insert_one(row(doc! { "n": 1 }).1).await.unwrap();
     }
     road.town.write(1).await;
-    road.settings(&road.sink("warehouse", "order = \"ordered\""));
+    road.settings(&road.sink("warehouse", "order = \"commit\""));
     let mut settings = road.town.settings();
     settings.push(("CONFIG", road.file().display().to_string()));
     let sidecar = Sidecar::start(&settings);
@@ -462,7 +462,7 @@ async fn unreadable(town: &Town) -> (String, Document) {
 async fn a_row_that_is_mended_reaches_ordered_sinks() {
     let road = Road::new().await;
     let text =
-        road.sink("warehouse", "order = \"ordered\"") + &road.sink("audit", "order = \"audit\"");
+        road.sink("warehouse", "order = \"commit\"") + &road.sink("audit", "order = \"audit\"");
     road.town.write(1).await;
     let sidecar = road.start(&text);
     road.has("warehouse", 1).await;
@@ -489,7 +489,7 @@ async fn a_row_that_is_mended_reaches_ordered_sinks() {
 async fn rows_that_integrity_kept_back_reach_ordered_sinks_without_it() {
     let road = Road::new().await;
     let sinks =
-        road.sink("warehouse", "order = \"ordered\"") + &road.sink("audit", "order = \"audit\"");
+        road.sink("warehouse", "order = \"commit\"") + &road.sink("audit", "order = \"audit\"");
     let pots = |more| road.pots("\"created\"", more) + &sinks;
     // Registers the sinks, so that the rows are owed to them.
     let strict = road.start(&pots("integrity = true"));
@@ -514,7 +514,7 @@ async fn a_row_of_before_that_is_due_later_is_not_kept_for_a_sink_that_begins_no
     let now = bson::DateTime::now().timestamp_millis();
     later.extend(doc! { "_id": "tells no time", "pending": now + 5_000 });
     road.town.rows().insert_one(later).await.unwrap();
-    let sidecar = road.start(&road.sink("search", "order = \"ordered\"\nstart = \"now\""));
+    let sidecar = road.start(&road.sink("search", "order = \"commit\"\nstart = \"now\""));
     road.town.owned(&sidecar).await;
     let id = road.town.change().await;
     road.has("search", 1).await;
@@ -529,7 +529,7 @@ async fn stuck(road: &Road) -> (Sidecar, Document) {
     let sink = road.sink_of(
         "warehouse",
         "\"*.hot\"",
-        "order = \"ordered\"\npolicy = \"flat\"",
+        "order = \"commit\"\nretry = \"forever\"",
     );
     let mut settings = road.settings(&(road.pots("", label) + &sink));
     settings.push(("LISTEN", "127.0.0.1:0".into()));

@@ -229,7 +229,7 @@ async fn service(town: &Town, slot: Option<Slot>) -> Outbox {
     let settings = Settings {
         amqp: vec![town.amqp.clone()],
         interval: town.interval,
-        beat: town.beat,
+        heartbeat: town.beat,
         grace: Duration::from_millis(100),
         slot,
         ..Settings::default()

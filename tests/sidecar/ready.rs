@@ -222,7 +222,7 @@ async fn how_long_rows_wait_is_told_without_an_index_and_without_mongodb() {
     town.write(3).await;
     let mut settings = town.settings();
     settings.push(("LISTEN", "127.0.0.1:0".into()));
-    settings.push(("ENSURE", "0".into()));
+    settings.push(("AUTO_MIGRATE", "0".into()));
     let sidecar = Sidecar::start(&settings);
     eventually(PATIENCE, "three rows wait", async || {
         let waits = metric(&sidecar, "toa_outbox_unpublished_rows{").await;

@@ -180,7 +180,7 @@ async fn an_ordered_sink_that_may_not_be_given_its_stream_does_not_begin() {
     town.change().await;
     let file = tempfile::NamedTempFile::new().unwrap();
     let sink =
-        "[[sink]]\nname = \"log\"\nkind = \"stdout\"\nlabels = [\"*\"]\norder = \"ordered\"\n";
+        "[[sink]]\nname = \"log\"\nkind = \"stdout\"\nevents = [\"*\"]\norder = \"commit\"\n";
     fs::write(file.path(), sink).unwrap();
     let mut settings = town.settings();
     settings.push(("DEFER", "1".into()));

@@ -54,7 +54,7 @@ impl Road {
     /// The same for other labels, as a list of TOML.
     pub fn sink_of(&self, name: &str, labels: &str, more: &str) -> String {
         format!(
-            "[[sink]]\nname = \"{name}\"\nkind = \"http\"\nlabels = [{labels}]\nsafety = false\nurl = \"{}\"\n\
+            "[[sink]]\nname = \"{name}\"\nkind = \"http\"\nevents = [{labels}]\nrate_limit = false\nurl = \"{}\"\n\
              secret = \"whsec_c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==\"\n{more}\n",
             self.hook.url(&format!("/{name}"))
         )

@@ -22,8 +22,8 @@ const SECRET: &str = "c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==";
 
 fn hook(url: &str, labels: &str) -> String {
     format!(
-        "[[sink]]\nname = \"hook\"\nkind = \"http\"\nlabels = [{labels}]\nurl = \"{url}\"\n\
-         secret = \"whsec_{SECRET}\"\nsafety = false\n"
+        "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [{labels}]\nurl = \"{url}\"\n\
+         secret = \"whsec_{SECRET}\"\nrate_limit = false\n"
     )
 }
 
@@ -97,7 +97,7 @@ impl Fleet<'_> {
     async fn of_new(&self, replica: &str) -> Sidecar {
         let hook = hook(&self.server.url("/pots"), "\"*.created\", \"*.updated\"");
         let log = format!(
-            "[[sink]]\nname = \"log\"\nkind = \"file\"\nlabels = [\"*\"]\npath = {:?}\n",
+            "[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {:?}\n",
             self.log(replica)
         );
         self.start(replica, &format!("{hook}{log}")).await

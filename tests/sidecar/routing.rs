@@ -27,7 +27,7 @@ headers = {{ tenant = "t1", trace = "{{headers.traceparent}}", total = "{{state.
 name = "placed"
 payload = "{{'order': state._id}}"
 priority = "{{state.total > 100 ? 9 : 1}}"
-expiration = 600000
+expiration = "10m"
 "#
     )
 }
@@ -274,7 +274,7 @@ async fn headers_of_a_row_reach_webhooks_too() {
     let (several, single) = ("several", "single");
     let text = road.pots("\"created\"", "")
         + &road.sink(several, "")
-        + &road.sink(single, "single = true")
+        + &road.sink(single, "batch_size = 1")
         + &road.sink("cloud", "cloud_events = true");
     let sidecar = road.start(&text);
     let (_, mut written) = row(doc! { "_id": 1 });

@@ -24,8 +24,8 @@ fn start(town: &Town, file: &Path, text: &str, with_broker: bool) -> Sidecar {
 
 fn hook(url: &str) -> String {
     format!(
-        "[[sink]]\nname = \"hook\"\nkind = \"http\"\nlabels = [\"*.created\"]\nurl = \"{url}\"\n\
-         secret = \"whsec_{SECRET}\"\ntimeout = 1000\n"
+        "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [\"*.created\"]\nurl = \"{url}\"\n\
+         secret = \"whsec_{SECRET}\"\ntimeout = \"1s\"\n"
     )
 }
 
@@ -56,7 +56,7 @@ async fn a_file_without_a_broker() {
         folder.path().join("x.toml"),
     );
     let text = format!(
-        "[[sink]]\nname = \"log\"\nkind = \"file\"\nlabels = [\"{}.*\"]\npath = {log:?}\n",
+        "[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"{}.*\"]\npath = {log:?}\n",
         town.pots.replacen('_', ".", 1)
     );
     let mut ids = town.write(20).await;
@@ -82,7 +82,7 @@ async fn a_hook_that_hangs_delays_neither_the_broker_nor_a_file() {
     let server = Hook::start().await;
     server.answers(|_| Reply::Late(Duration::from_secs(3600), Box::new(Reply::status(204))));
     let text = format!(
-        "{}[[sink]]\nname = \"log\"\nkind = \"file\"\nlabels = [\"*\"]\npath = {log:?}\n",
+        "{}[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {log:?}\n",
         hook(&server.url("/pots"))
     );
     let sidecar = start(&town, &file, &text, true);
@@ -124,7 +124,7 @@ async fn a_slow_hook_holds_up_no_other_collection() {
         let labels = town.exchange("*");
         let url = hook.url("/");
         format!(
-            "[[sink]]\nname = \"{name}\"\nkind = \"http\"\nlabels = [\"{labels}\"]\nurl = \"{url}\"\nsecret = \"whsec_{SECRET}\"\n"
+            "[[sink]]\nname = \"{name}\"\nkind = \"http\"\nevents = [\"{labels}\"]\nurl = \"{url}\"\nsecret = \"whsec_{SECRET}\"\n"
         )
     };
     let text = sink("slow", &town, &slow) + &sink("quick", &cups, &quick);
@@ -211,7 +211,7 @@ async fn a_label_that_fails_at_first_is_not_forgotten_for_another_of_its_row() {
             false => Reply::status(204),
         }
     });
-    let sink = road.sink_of("hook", "\"*\"", "single = true");
+    let sink = road.sink_of("hook", "\"*\"", "batch_size = 1");
     let sidecar = road.start(&(road.pots("\"created\", \"sync\"", "") + &sink));
     road.town.owned(&sidecar).await;
     let ids = road.town.write(30).await;
@@ -243,8 +243,8 @@ async fn sinks_that_begin_now_have_the_first_events_of_a_database() {
     );
     let server = Hook::start().await;
     let ordered = format!(
-        "[[sink]]\nname = \"log\"\nkind = \"file\"\nlabels = [\"*.created\"]\npath = {log:?}\n\
-         order = \"ordered\"\nstart = \"now\"\n"
+        "[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*.created\"]\npath = {log:?}\n\
+         order = \"commit\"\nstart = \"now\"\n"
     );
     let text = hook(&server.url("/pots")) + "start = \"now\"\n" + &ordered;
     let sidecar = start(&town, &file, &text, true);

@@ -88,7 +88,7 @@ async fn toa_indexes_survive_every_retention_setting() {
 
 #[tokio::test]
 async fn rows_with_outstanding_array_are_untouched_and_reported() {
-    for order in ["lanes", "ordered", "audit"] {
+    for order in ["none", "commit", "audit"] {
         let town = Town::shared().await;
         let toa_row = |state: Document| {
             let mut row = support::row(doc! {});
@@ -105,7 +105,7 @@ async fn rows_with_outstanding_array_are_untouched_and_reported() {
 
         let file = tempfile::NamedTempFile::new().unwrap();
         let sidecar = town.sidecar_with_config(&format!(
-            "[[sink]]\nname = 'log'\nkind = 'file'\nlabels = ['*']\npath = {:?}\norder = '{order}'",
+            "[[sink]]\nname = 'log'\nkind = 'file'\nevents = ['*']\npath = {:?}\norder = '{order}'",
             file.path()
         ));
         town.owned(&sidecar).await;

@@ -57,12 +57,12 @@ async fn at_once(w: &mut Tea, count: usize) {
 #[given("replicas that agree on their lanes")]
 fn agreed(w: &mut Tea) {
     w.settings.slot = None;
-    w.settings.beat = Duration::from_millis(500);
+    w.settings.heartbeat = Duration::from_millis(500);
 }
 
 #[given(regex = r"^(\d+) s between their signs of life$")]
 fn beat(w: &mut Tea, seconds: u64) {
-    w.settings.beat = Duration::from_secs(seconds);
+    w.settings.heartbeat = Duration::from_secs(seconds);
 }
 
 #[when("one of them is shut down")]

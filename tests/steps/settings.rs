@@ -50,7 +50,7 @@ fn interval(w: &mut Tea, ms: u64) {
 
 #[given(regex = r"^no more than (\d+) rows may wait$")]
 fn ceiling(w: &mut Tea, rows: u64) {
-    w.settings.ceiling = Some(Ceiling::Rows(rows));
+    w.settings.backlog_limit = Some(Ceiling::Rows(rows));
 }
 
 /// Its next cycle comes long after the scenario.

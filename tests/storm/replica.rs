@@ -68,14 +68,14 @@ impl Replica {
             webhook,
         } = at;
         let hook = format!(
-            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nlabels = [\"*\"]\nurl = \"{webhook}\"\n\
-             secret = \"of the tea pots, and long\"\ntimeout = {HOOK_TIMEOUT}\nsafety = false\n"
+            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{webhook}\"\n\
+             secret = \"of the tea pots, and long\"\ntimeout = '{HOOK_TIMEOUT}ms'\nrate_limit = false\n"
         );
         format!(
-            "mongodb = \"{mongodb}\"\namqp = {amqp:?}\nbeat = {BEAT}\ninterval = {INTERVAL}\n\
-             inflight = {INFLIGHT}\nbatch = {INFLIGHT}\nlog_level = \"info,toa_outbox=debug\"\n\
+            "mongodb = \"{mongodb}\"\namqp = {amqp:?}\nheartbeat = '{BEAT}ms'\ninterval = '{INTERVAL}ms'\n\
+             max_in_flight = {INFLIGHT}\nbatch = {INFLIGHT}\nlog_level = \"info,toa_outbox=debug\"\n\
              [[component]]\nnamespace = \"tea\"\nname = \"pots\"\nlabels = {:?}\n\
-             [[sink]]\nname = \"log\"\nkind = \"file\"\nlabels = [\"*\"]\npath = {:?}\norder = \"ordered\"\n{}",
+             [[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {:?}\norder = \"commit\"\n{}",
             serves.labels,
             self.path("jsonl"),
             if serves.has_hook { &hook } else { "" },

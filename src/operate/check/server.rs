@@ -75,8 +75,7 @@ impl Findings {
             self.wrong("privileges", lack.to_string(), lack.remedy());
         }
         for lack in rights.missing(of.useful()) {
-            let without =
-                "an administrator runs `toa-outbox init` instead, and TOA_OUTBOX_ENSURE=0 is set";
+            let without = "an administrator runs `toa-outbox init` instead, and TOA_OUTBOX_AUTO_MIGRATE=0 is set";
             self.warn("privileges", format!("{lack}: {without}"), lack.remedy());
         }
         if self.0.len() == before {
@@ -117,7 +116,7 @@ impl Observed<'_> {
             actions.push("dropIndex");
         }
         let of = |one| Right::all(Collection::name(one), &actions).collect::<Vec<_>>();
-        match settings.ensure {
+        match settings.auto_migrate {
             true => self.collections.iter().flat_map(of).collect(),
             false => Vec::new(),
         }

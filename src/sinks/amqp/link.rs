@@ -19,9 +19,9 @@ use tracing::Dispatch;
 
 use super::tls::{self, Certificates};
 use crate::{
-    config::Settings,
     error::{Error, Result},
     lock::locked,
+    settings::Settings,
     sinks::connect::connect_any,
 };
 

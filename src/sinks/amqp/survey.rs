@@ -10,7 +10,7 @@ use lapin::{
 };
 
 use super::{Link, Node, exchange::declare};
-use crate::{config::Settings, error::Result, label::address::ExchangeType};
+use crate::{error::Result, label::address::ExchangeType, settings::Settings};
 
 /// How long the broker may take over an exchange.
 const PATIENCE: Duration = Duration::from_secs(20);

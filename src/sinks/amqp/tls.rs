@@ -9,8 +9,8 @@ use std::{io, path::PathBuf, sync::Arc};
 use rustls::{AlertDescription as Alert, CertificateError, ClientConfig};
 
 use crate::{
-    config::Settings,
     error::Result,
+    settings::Settings,
     sinks::tls::{Pem, believing},
 };
 

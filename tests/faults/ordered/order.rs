@@ -158,7 +158,7 @@ async fn the_log_is_in_the_order_of_the_commits_while_owners_are_killed_and_go()
     let mut rig = rig().await;
     let count = if soak() { 20_000 } else { 2_000 };
     rig.settings.slot = None;
-    rig.settings.beat = Duration::from_millis(300);
+    rig.settings.heartbeat = Duration::from_millis(300);
     let log = Log::default();
     let uri = crate::support::servers().await.mongo.uri();
     let name = rig.database.name().to_owned();

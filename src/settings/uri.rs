@@ -1,4 +1,4 @@
-//! Connection strings without what is secret in them.
+//! Masks credentials in connection strings.
 
 /// The parameters whose values are shown. Of all others, those that hold passwords and tokens among
 /// them, only the names are.

@@ -1,0 +1,54 @@
+//! Functions for `#[serde(deserialize_with)]`. Their errors never include the value.
+//!
+//! A function that returns `T: From<X>` works for both `X` and `Option<X>` fields.
+
+use std::{str::FromStr, time::Duration};
+
+use config::{Value, ValueKind};
+use serde::{Deserialize, Deserializer, de::Error as _};
+
+use crate::error::Error;
+
+/// Deserializes a string and converts it with `convert`, or fails with "expected `expected`".
+pub(crate) fn parse<'de, D: Deserializer<'de>, X, T: From<X>>(
+    input: D,
+    expected: &str,
+    convert: impl FnOnce(&str) -> Option<X>,
+) -> Result<T, D::Error> {
+    let text = String::deserialize(input).ok();
+    let value = text.and_then(|text| convert(&text)).map(T::from);
+    value.ok_or_else(|| D::Error::custom(format_args!("expected {expected}")))
+}
+
+pub(crate) fn duration<'de, D: Deserializer<'de>, T: From<Duration>>(
+    input: D,
+) -> Result<T, D::Error> {
+    let convert = |text: &str| humantime::parse_duration(text).ok();
+    parse(input, "a duration such as \"30s\"", convert)
+}
+
+pub(crate) fn positive<'de, D: Deserializer<'de>, T: From<u32>>(input: D) -> Result<T, D::Error> {
+    let convert = |text: &str| text.parse::<u32>().ok().filter(|number| *number > 0);
+    parse(input, "a positive integer", convert)
+}
+
+pub(super) fn from_str<'de, D: Deserializer<'de>, T: FromStr<Err = Error>>(
+    input: D,
+) -> Result<Option<T>, D::Error> {
+    match String::deserialize(input)?.parse() {
+        Ok(value) => Ok(Some(value)),
+        Err(Error::Setting { expected, .. }) => Err(D::Error::custom(expected)),
+        Err(error) => Err(D::Error::custom(error)),
+    }
+}
+
+/// Accepts an array of strings or one whitespace-separated string.
+pub(super) fn words<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, D::Error> {
+    let value = Value::deserialize(input)?;
+    let words: Option<Vec<String>> = match &value.kind {
+        ValueKind::String(text) => Some(text.split_whitespace().map(Into::into).collect()),
+        _ => value.try_deserialize().ok(),
+    };
+    let words = words.filter(|words| !words.is_empty());
+    words.ok_or_else(|| D::Error::custom("expected a string or a non-empty array of strings"))
+}

@@ -1,0 +1,76 @@
+//! Reads settings from environment variables.
+
+use std::ffi::OsString;
+
+use config::Map;
+
+use super::layer::{Layer, unknown_name};
+use crate::error::{Error, Result};
+
+const PREFIX: &str = "TOA_OUTBOX_";
+
+/// Every top-level key. Includes the sidecar's, because a service may share its environment.
+pub(crate) const KEYS: [&str; 23] = [
+    "mongodb",
+    "mongodb_file",
+    "database",
+    "amqp",
+    "amqp_file",
+    "amqp_ca",
+    "amqp_cert",
+    "amqp_key",
+    "interval",
+    "batch",
+    "retention",
+    "defer",
+    "max_in_flight",
+    "slot",
+    "heartbeat",
+    "auto_migrate",
+    "backlog_limit",
+    "listen",
+    "console_tokens",
+    "console_payloads",
+    "log_format",
+    "log_level",
+    "config",
+];
+
+/// Returns the name of the variable that sets `key`.
+pub(crate) fn variable(key: &str) -> String {
+    match key {
+        "heartbeat" => "TOA_ATOMICITY_INTERVAL".to_owned(),
+        key => format!("{PREFIX}{}", key.to_uppercase()),
+    }
+}
+
+/// Returns the key that the variable `name` sets.
+pub(crate) fn key(name: &str) -> Option<&'static str> {
+    KEYS.into_iter().find(|key| variable(key) == name)
+}
+
+/// Collects the settings in `vars`. An unknown `TOA_OUTBOX_*` variable is an error.
+pub(crate) fn layer(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<Layer> {
+    let (mut layer, mut events) = (Layer::default(), Map::new());
+    for (name, value) in vars {
+        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        let value = value.trim();
+        if let Some(key) = key(&name) {
+            // Toa defines these variables as bare numbers.
+            let unit = match (key, value.parse::<u64>()) {
+                ("interval" | "heartbeat", Ok(_)) => "ms",
+                ("retention", Ok(_)) => "s",
+                _ => "",
+            };
+            layer.insert(key, format!("{value}{unit}"), &name, "environment");
+        } else if name.starts_with(PREFIX) {
+            let problem = unknown_name(&name, &KEYS.map(variable));
+            return Err(Error::setting(name, "environment", "…", problem));
+        } else if name.starts_with("TOA_EVENTS_") {
+            let labels: Vec<_> = value.split_whitespace().map(str::to_owned).collect();
+            events.insert(name.into_owned(), labels);
+        }
+    }
+    layer.values.insert("events".into(), events.into());
+    layer.finish()
+}

@@ -1,0 +1,160 @@
+//! Untyped configuration values that remember where they were set.
+
+use std::{borrow::Borrow, collections::HashMap, fs};
+
+use config::{ConfigError, Map, Value};
+use serde::de::DeserializeOwned;
+
+use super::masked;
+use crate::error::{Error, Result};
+
+/// The values from one source, or from several merged sources.
+///
+/// Every scalar is a string, so a setting parses the same way in every source.
+#[derive(Default)]
+pub(crate) struct Layer {
+    pub(crate) values: Map<String, Value>,
+    /// Keyed by path, such as `interval` or `sink[0].timeout`.
+    pub(crate) origins: HashMap<String, Origin>,
+}
+
+/// Where a value was set.
+pub(crate) struct Origin {
+    /// The key, variable or flag as the user wrote it.
+    pub(crate) name: String,
+    /// `environment`, `command line`, or a file and line.
+    pub(crate) location: String,
+}
+
+impl Layer {
+    pub(crate) fn insert(&mut self, key: &str, value: String, name: &str, location: &str) {
+        let (name, location) = (name.to_owned(), location.to_owned());
+        self.values.insert(key.into(), value.into());
+        self.origins.insert(key.into(), Origin { name, location });
+    }
+
+    /// Rejects empty values and resolves `mongodb_file` and `amqp_file`.
+    pub(crate) fn finish(mut self) -> Result<Self> {
+        let is_empty = |value: &Value| value.clone().into_string().is_ok_and(|s| s.is_empty());
+        if let Some((key, _)) = self.values.iter().find(|(_, value)| is_empty(value)) {
+            return Err(self.error(key, "", "expected a value; omit it to use the default"));
+        }
+        for (key, file_key) in [("mongodb", "mongodb_file"), ("amqp", "amqp_file")] {
+            let Some(Origin { name, location }) = self.origins.get(file_key) else {
+                continue;
+            };
+            if let Some(other) = self.origins.get(key) {
+                let problem = format!("{} is also set; remove one of them", other.name);
+                return Err(self.error(file_key, "…", problem));
+            }
+            let (path, content) = self.read_file(file_key)?;
+            let (name, location) = (name.clone(), format!("{location}, from {path}"));
+            self.insert(key, content.trim().to_owned(), &name, &location);
+        }
+        Ok(self)
+    }
+
+    /// Returns the path that `key` is set to and the content of that file, which must not be empty.
+    pub(crate) fn read_file(&self, key: &str) -> Result<(String, String)> {
+        let path: String =
+            self.deserialize_value(key, self.values.get(key).cloned().unwrap_or_default())?;
+        let problem = match fs::read_to_string(&path) {
+            Ok(content) if !content.trim().is_empty() => return Ok((path, content)),
+            Ok(_) => "the file is empty".to_owned(),
+            Err(error) => format!("cannot read the file: {error}; check its path and permissions"),
+        };
+        Err(self.error(key, &path, problem))
+    }
+
+    pub(crate) fn deserialize<T: DeserializeOwned>(&self) -> Result<T> {
+        self.deserialize_value("", self.values.clone().into())
+    }
+
+    /// Deserializes `value`, which is located at `path`. Errors never include a value.
+    pub(crate) fn deserialize_value<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        value: Value,
+    ) -> Result<T> {
+        value.try_deserialize().map_err(|error| {
+            let (key, problem) = describe(error);
+            // `config` omits the dot after an index, as in `sink[0]timeout`.
+            let key = key.replace("].", "]").replace(']', "].");
+            self.error(&join(path, &key), "…", problem)
+        })
+    }
+
+    /// Returns where `path` was set or, if it is not set, where its table starts.
+    pub(crate) fn location(&self, path: &str) -> String {
+        match (self.origins.get(path), path.rsplit_once('.')) {
+            (Some(origin), _) => origin.location.clone(),
+            (None, Some((table, _))) => self.location(table),
+            (None, None) => "default".to_owned(),
+        }
+    }
+
+    /// Builds an error for the setting at `path`, named as the user wrote it.
+    pub(crate) fn error(&self, path: &str, value: &str, problem: impl Into<String>) -> Error {
+        let name = self.origins.get(path).map_or(path, |origin| &origin.name);
+        Error::setting(name, self.location(path), masked(value), problem)
+    }
+
+    /// Adds the origin to a validation error about a key or variable of `table`.
+    pub(crate) fn locate(&self, table: &str, error: Error) -> Error {
+        let Error::Setting {
+            name,
+            value,
+            expected,
+            ..
+        } = &error
+        else {
+            return error;
+        };
+        let key = super::env::key(name).unwrap_or(name);
+        self.error(&join(table, key), value, expected)
+    }
+}
+
+/// Joins two key paths, either of which may be empty.
+pub(crate) fn join(table: &str, key: &str) -> String {
+    format!("{table}.{key}").trim_matches('.').to_owned()
+}
+
+/// Splits a deserialization error into a key path and a message without the offending value.
+fn describe(error: ConfigError) -> (String, String) {
+    match error {
+        ConfigError::At { error, key, .. } => {
+            let (field, problem) = describe(*error);
+            (join(&key.unwrap_or_default(), &field), problem)
+        }
+        ConfigError::Type { key, expected, .. } => {
+            (key.unwrap_or_default(), format!("expected {expected}"))
+        }
+        ConfigError::NotFound(key) => (key, "this key is required".to_owned()),
+        error => {
+            // serde reports errors only as text, in the form "<input>, expected <what>".
+            let message = error.to_string();
+            let Some((input, expected)) = message.rsplit_once(", expected ") else {
+                return (String::new(), message);
+            };
+            match input.strip_prefix("unknown field ") {
+                Some(field) => (
+                    field.trim_matches('`').to_owned(),
+                    format!("unknown setting; expected {expected}"),
+                ),
+                None => (String::new(), format!("expected {expected}")),
+            }
+        }
+    }
+}
+
+/// Describes an unknown setting, suggesting the closest `known` name if there is one.
+pub(crate) fn unknown_name<S: Borrow<str>>(name: &str, known: &[S]) -> String {
+    let distance = |known: &&str| strsim::damerau_levenshtein(known, name);
+    match known.iter().map(S::borrow).min_by_key(distance) {
+        Some(closest) if distance(&closest) <= 3 => {
+            format!("unknown setting; did you mean {closest}?")
+        }
+        _ => format!("unknown setting; expected one of {}", known.join(", ")),
+    }
+}
