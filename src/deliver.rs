@@ -37,7 +37,6 @@ pub(crate) mod standalone;
 pub(crate) mod worker;
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -56,7 +55,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::{
     error::Result,
     lock::locked,
-    report::Reports,
+    report::{Reports, TaskErrors},
     routes::Routes,
     settings::Settings,
     slots::{Leases, Membership},
@@ -88,7 +87,7 @@ pub(crate) struct Relay {
     pub(crate) leases: Leases,
     pub(crate) dispatchers: Dispatchers,
     registry: Arc<RegistryCache>,
-    pub(crate) poll_errors: watch::Sender<PollErrors>,
+    pub(crate) errors: TaskErrors,
     /// Where loops are started.
     tasks: mpsc::UnboundedSender<Task>,
     is_hurried: watch::Receiver<bool>,
@@ -101,9 +100,6 @@ pub(crate) struct Relay {
     /// Resolves when nothing runs any more, to the rows that the shutdown left.
     left: Shared<BoxFuture<'static, Left>>,
 }
-
-/// The error of each pump whose latest poll failed, by collection and [sink](Sweep::sink).
-pub(crate) type PollErrors = BTreeMap<(String, Option<Arc<str>>), String>;
 
 /// A loop, by when it has to end.
 pub(super) enum Task {
@@ -181,7 +177,7 @@ impl Relay {
             leases: membership.leases,
             dispatchers,
             registry,
-            poll_errors: watch::Sender::default(),
+            errors: membership.errors,
             tasks,
             is_hurried,
             _dropped: stop.clone().drop_guard(),
@@ -228,6 +224,7 @@ impl Relay {
                 is_hurried: self.is_hurried.clone(),
                 timer: timer.clone(),
                 sinks: all.clone(),
+                errors: self.errors.clone(),
             };
             self.run(Task::Settling(
                 settling.run(inbox, self.sent.clone()).boxed(),
@@ -274,7 +271,7 @@ impl Relay {
         let each = each.flat_map(|of| of.sinks.iter().map(|sink| sweep(of, Some(sink))));
         let sweeps: Vec<_> = everything.into_iter().chain(each).collect();
         for each in &sweeps {
-            self.run_beside(sweep::run(each.clone(), self.poll_errors.clone()));
+            self.run_beside(sweep::run(each.clone(), self.errors.clone()));
         }
         let streams = ordered.sinks.iter();
         for stream in streams.filter_map(|sink| Stream::new(&ordered, sink)) {

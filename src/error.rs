@@ -47,7 +47,7 @@ pub enum Error {
 
     /// MongoDB refused or could not be reached.
     // Without what the driver adds, the raw reply above all.
-    #[error("{attempted} on {collection}: {}", .source.kind)]
+    #[error("{attempted} on {collection}: {}{}", .source.kind, privilege_hint(source))]
     Store {
         /// What was being done, as a phrase.
         attempted: &'static str,
@@ -378,6 +378,15 @@ fn is_refusal(error: &mongodb::error::Error) -> bool {
                 })
         }
     }
+}
+
+/// Returns the fix for an `Unauthorized` error, whose own text names the refused command.
+fn privilege_hint(error: &mongodb::error::Error) -> &'static str {
+    if code(error) != Some(UNAUTHORIZED) {
+        return "";
+    }
+    "; check that the connection string has credentials, and grant that user the privileges for \
+     this operation with db.grantPrivilegesToRole (see examples/deploy/role.js)"
 }
 
 /// How a file can be opened after all, where the system does not say.

@@ -111,10 +111,10 @@ impl Health {
         self.say("collections", (!problems.is_empty()).then(check));
     }
 
-    /// Fails readiness for as long as a poll error is set.
-    pub(crate) fn set_poll_error(&self, error: Option<String>) {
-        let check = error.map(|error| Check::new(NOT_OK, "polling", error));
-        self.say("polling", check);
+    /// Fails readiness for as long as an error of a relay task is set.
+    pub(crate) fn set_relay_error(&self, error: Option<String>) {
+        let check = error.map(|error| Check::new(NOT_OK, "relay", error));
+        self.say("relay", check);
     }
 
     /// In place of what was said under this name before.

@@ -98,7 +98,7 @@ impl Outbox {
     /// # Errors
     ///
     /// [`Error::Component`] and [`Error::Setting`] for what cannot be used, [`Error::Store`] if MongoDB
-    /// cannot be reached or refuses, [`Error::Unfit`] where the user lacks a right, which it names.
+    /// cannot be reached or refuses, for example because the user lacks a privilege.
     pub async fn open(
         database: &Database,
         component: Component,

@@ -1,6 +1,10 @@
 //! Says something the first time, and counts it after that.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+
+use tokio::sync::watch;
+
+use crate::error::Error;
 
 /// How many subjects are remembered. Past it, all are forgotten and may be said once more.
 const MOST: usize = 1000;
@@ -28,6 +32,28 @@ impl Reports {
         if *times == 10_u64.pow(times.ilog10()) {
             say(*times);
         }
+    }
+}
+
+/// The latest error of each relay task that is currently failing. Any entry fails readiness.
+#[derive(Clone, Default)]
+pub(crate) struct TaskErrors(watch::Sender<BTreeMap<String, String>>);
+
+impl TaskErrors {
+    /// Sets the error of `task`, or clears it if `error` is `None`.
+    pub(crate) fn set(&self, task: &str, error: Option<&Error>) {
+        self.0.send_if_modified(|errors| match error {
+            Some(error) => {
+                errors.insert(task.to_owned(), error.to_string());
+                true
+            }
+            None => errors.remove(task).is_some(),
+        });
+    }
+
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<String, String>> {
+        self.0.subscribe()
     }
 }
 

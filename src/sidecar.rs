@@ -37,13 +37,14 @@ use crate::{
     sinks::amqp::Amqp,
     slots::Membership,
     store::{
-        Found, LeftAlone, Store, Upkeep, found,
+        Found, LeftAlone, Store,
+        access::{self, Write},
+        found,
         registry::{FirstStart, Known, Registry},
-        rights::{Right, Rights},
         undeclared,
     },
 };
-use fitness::{check, may};
+use fitness::check;
 
 /// How many collections are prepared at once.
 const AT_ONCE: usize = 16;
@@ -93,7 +94,7 @@ impl Sidecar {
         let settings = &configuration.settings;
         settings.check("settings")?;
         let all = configuration.components.is_empty();
-        check(database, settings, all).await?;
+        check(database, settings).await?;
         let mut workers = Workers::default();
         if let Some(amqp) = &broker {
             workers.broker(amqp);
@@ -166,13 +167,13 @@ impl Sidecar {
         }
     }
 
-    /// Keeps the lane count and poll errors in [`Health`] up to date. Returns if a relay task dies.
+    /// Keeps the lane count and task errors in [`Health`] up to date. Returns if a relay task dies.
     pub(crate) async fn tell(&self) {
         let mut assigned = self.relay.leases.assigned();
-        let mut poll_errors = self.relay.poll_errors.subscribe();
+        let mut errors = self.relay.errors.subscribe();
         loop {
-            let first_error = poll_errors.borrow_and_update().values().next().cloned();
-            self.health.set_poll_error(first_error);
+            let first_error = errors.borrow_and_update().values().next().cloned();
+            self.health.set_relay_error(first_error);
             assigned.mark_unchanged();
             let dispatchers = self.relay.dispatchers.all();
             let lanes = dispatchers
@@ -186,7 +187,7 @@ impl Sidecar {
             });
             tokio::select! {
                 Ok(()) = assigned.changed() => {}
-                Ok(()) = poll_errors.changed() => {}
+                Ok(()) = errors.changed() => {}
                 () = self.relay.dead.cancelled() => return self.health.died("a loop of the relay"),
             }
         }
@@ -383,13 +384,10 @@ impl Sidecar {
         let store = Store::new(&self.database, &component.rows())
             .followed_by(&self.streams)
             .wanting_digest(component.integrity);
-        let upkeep = Upkeep::begin(&store, settings.auto_migrate, settings.retention).await?;
-        let had = Rights::ask(&self.database).await?;
-        may(
-            &self.database,
-            had.as_ref(),
-            Right::to_publish(&component.rows()),
-        )?;
+        access::check(&self.database, store.collection(), Write::Update).await?;
+        if settings.auto_migrate {
+            store.ensure(settings.retention).await?;
+        }
         enrol(
             &self.registry,
             known,
@@ -401,7 +399,6 @@ impl Sidecar {
         )
         .await
         .map_err(|error| self.placed(error))?;
-        self.relay.run_beside(upkeep.run(settings.interval));
         Ok(Some((store, Arc::new(routes))))
     }
 

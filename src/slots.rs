@@ -156,6 +156,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     clock::{Moment, Term},
     lane::{LANES, Slot},
+    report::TaskErrors,
     routes::{RouteSet, Routes},
     settings::Settings,
     store::RouteId,
@@ -171,9 +172,6 @@ pub(crate) use mongo::census::Group;
 /// The collection of the groups, in the database of the rows.
 pub(crate) const COLLECTION: &str = "outbox_slots";
 
-/// What a replica does there, in the words of MongoDB's privileges.
-pub(crate) const ACTIONS: &[&str] = &["find", "insert", "update"];
-
 /// A replica's place among the others: of one component in the library, of all that are followed in a sidecar.
 pub(crate) struct Membership {
     pub(crate) leases: Leases,
@@ -181,6 +179,8 @@ pub(crate) struct Membership {
     pub(crate) orders: mpsc::UnboundedReceiver<Order>,
     /// The sinks for which this replica can do nothing; where another can, it does not keep the lanes from it.
     pub(crate) unfit: watch::Sender<Unfit>,
+    /// Has an entry while the membership collection cannot be written.
+    pub(crate) errors: TaskErrors,
     /// Ends the place in good order.
     pub(crate) leave: CancellationToken,
     /// Keeps the place: a task of its own, which ends some time after `leave`.
@@ -234,6 +234,7 @@ impl Membership {
             },
             orders: mpsc::unbounded_channel().1,
             unfit: watch::channel(Unfit::default()).0,
+            errors: TaskErrors::default(),
             keeping: Box::pin(leave.clone().cancelled_owned()),
             leave,
         }
@@ -246,7 +247,8 @@ impl Membership {
         let (orders, inbox) = mpsc::unbounded_channel();
         let (unfit, is_unfit) = watch::channel(Unfit::default());
         let leave = CancellationToken::new();
-        let bindings = |me| Bindings::new(slots.clone(), me, settings.heartbeat, coming);
+        let errors = TaskErrors::default();
+        let bindings = |me| Bindings::new(slots.clone(), me, settings.heartbeat, coming, errors.clone());
         let keeping: BoxFuture<'static, ()> = match settings.slot {
             Some(slot) => {
                 let bindings = bindings(format!("static slots of {}", slot.count()));
@@ -273,6 +275,7 @@ impl Membership {
             },
             orders: inbox,
             unfit,
+            errors,
             leave,
             keeping,
         }

@@ -1,5 +1,6 @@
 //! Every query on the outbox collection. Only this file and its parts know how a row is spelled.
 
+pub(crate) mod access;
 mod codec;
 pub(crate) mod cursors;
 mod discover;
@@ -11,14 +12,15 @@ pub(crate) mod inspect;
 pub(crate) mod journal;
 pub(crate) mod origin;
 pub(crate) mod registry;
-pub(crate) mod rights;
 pub(crate) mod server;
 pub(crate) mod state;
 pub(crate) mod survey;
-mod upkeep;
 pub(crate) mod waiting;
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
@@ -38,6 +40,8 @@ use crate::{
     clock::millis,
     error::{Error, Result, code},
     lane::LANES,
+    lock::locked,
+    report::Reports,
     row::{Row, RowId},
 };
 use state::Transition;
@@ -51,7 +55,6 @@ pub(crate) use state::FRESH;
 #[cfg(feature = "sidecar")]
 pub(crate) use state::Owed;
 pub(crate) use state::{Attempt, Dead, Fate, NAMES, Owes, Registrations, RouteId, kept_error};
-pub(crate) use upkeep::Upkeep;
 
 /// How long one request may take before it counts as failed. Not a `maxTimeMS`, which adds up over the
 /// life of a cursor: a long drain is no fault.
@@ -75,15 +78,16 @@ pub(crate) struct Store {
     followed: Collection<Document>,
     /// Whether a row without a digest is as bad as one with a wrong one.
     wants_digest: bool,
+    /// Throttles warnings about missing indexes.
+    reports: Arc<Mutex<Reports>>,
     /// What carries updates to the server, where a test has them late or twice.
     #[cfg(test)]
     carry: Option<Carry>,
 }
 
 #[cfg(test)]
-pub(crate) type Carry = std::sync::Arc<
-    dyn Fn(Transition) -> futures::future::BoxFuture<'static, Transition> + Send + Sync,
->;
+pub(crate) type Carry =
+    Arc<dyn Fn(Transition) -> futures::future::BoxFuture<'static, Transition> + Send + Sync>;
 
 impl Store {
     pub(crate) fn new(database: &Database, collection: &str) -> Self {
@@ -94,6 +98,7 @@ impl Store {
             rows: database.collection_with_options(collection, options.build()),
             followed: database.collection(collection),
             wants_digest: false,
+            reports: Arc::default(),
             #[cfg(test)]
             carry: None,
         }
@@ -237,6 +242,17 @@ impl Store {
 
     async fn find(&self, filter: Document, index: Option<&str>, batch: u32) -> Result<Batches> {
         let found = by_index(index, |hint| {
+            if let (Some(index), None) = (index, &hint) {
+                locked(&self.reports).first(index, |times| {
+                    let collection = self.name();
+                    tracing::warn!(
+                        collection,
+                        index,
+                        times,
+                        "index is missing, polling without it; run `toa-outbox init`"
+                    );
+                });
+            }
             let options = FindOptions::builder().hint(hint).build();
             let rows = self.rows.find(filter.clone()).with_options(options);
             let rows = rows.batch_size(batch);

@@ -9,7 +9,7 @@ use mongodb::error::ErrorKind;
 
 use crate::{
     Error,
-    error::{TOO_LONG, UNAUTHORIZED, code},
+    error::{TOO_LONG, code},
     operate::Problem,
 };
 
@@ -119,9 +119,6 @@ fn remedy(error: &mongodb::error::Error) -> &'static str {
             "; check tlsCAFile and tlsCertificateKeyFile in TOA_OUTBOX_MONGODB: PEM files that can be read"
         }
         _ => match code(error) {
-            Some(UNAUTHORIZED) => {
-                "; grant that right, `toa-outbox check` tells all that are missing"
-            }
             Some(TOO_LONG) => {
                 "; ask for less: one --component, a lane, or rows by what an index has: _id, or published: false"
             }

@@ -1,7 +1,5 @@
 //! `init`: the collections, their indexes and their validators.
 
-use std::io;
-
 use clap::Args;
 use serde_json::json;
 
@@ -16,7 +14,7 @@ use crate::{
     config::Configuration,
     init,
     operate::{Outboxes, refuse},
-    store::{Store, survey::Lack},
+    store::{Store, survey::Drift},
 };
 
 /// Create outbox collections with their indexes, retention and validator.
@@ -25,16 +23,13 @@ use crate::{
 /// Safe to repeat.
 #[derive(Args)]
 #[command(after_help = "Example:
-  toa-outbox init --mongodb 'mongodb://localhost/tea?replicaSet=rs0' --dry-run tea_pots_outbox")]
+  toa-outbox init --mongodb 'mongodb://localhost/tea?replicaSet=rs0' tea_pots_outbox")]
 pub(super) struct Init {
     /// The outbox collections, such as tea_pots_outbox [default: those of all components]
     #[arg(value_name = "COLLECTION")]
     collections: Vec<String>,
     #[command(flatten)]
     target: Target,
-    /// Say what would be done, and do nothing
-    #[arg(long)]
-    dry_run: bool,
 }
 
 impl Init {
@@ -59,36 +54,21 @@ impl Init {
         }
         let mut output = Output::to_whoever_reads(options.json);
         for collection in &collections {
-            let store = Store::new(&database, collection);
-            let mut lacks = store.lacks(retention).await;
-            if !self.dry_run {
-                init(&database, collection, retention).await?;
-                // Once it is done, what it took may stay unknown.
-                lacks = Ok(lacks.unwrap_or_default());
-            }
-            self.tell(&mut output, collection, &lacks?)?;
+            init(&database, collection, retention).await?;
+            // The outbox is ready even if this user may not list collections.
+            let drift = Store::new(&database, collection).drift(retention).await;
+            let warnings: Vec<_> = drift
+                .iter()
+                .flatten()
+                .filter(|drift| matches!(drift, Drift::ForeignTtl { .. }))
+                .map(|drift| format!("{drift}; {}", drift.remedy(collection)))
+                .collect();
+            let mut lines = vec![format!("{collection}: ready")];
+            lines.extend(warnings.iter().map(|text| format!("warning: {text}")));
+            let json = json!({ "collection": collection, "warnings": warnings });
+            output.print(&json, lines.join("\n"))?;
         }
         Ok(())
-    }
-
-    fn tell(&self, output: &mut Output, collection: &str, lacks: &[Lack]) -> io::Result<()> {
-        let work: Vec<String> = lacks.iter().map(Lack::work).collect();
-        let told = json!({ "collection": collection, "work": work, "done": !self.dry_run });
-        let text = match work.as_slice() {
-            _ if !self.dry_run => {
-                let warnings = lacks
-                    .iter()
-                    .filter(|lack| matches!(lack, Lack::ForeignTtl { .. }))
-                    .map(|lack| format!("\nwarning: {lack}; {}", lack.remedy(collection)));
-                format!("{collection}: ready{}", warnings.collect::<String>())
-            }
-            [] => format!("{collection}: nothing to do"),
-            work => {
-                let lines = work.iter().map(|one| format!("{collection}: would {one}"));
-                lines.collect::<Vec<_>>().join("\n")
-            }
-        };
-        output.print(&told, text)
     }
 }
 

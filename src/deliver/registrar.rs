@@ -28,12 +28,12 @@ use crate::{
     clock::every,
     error::Result,
     lock::locked,
-    report::Reports,
+    report::{Reports, TaskErrors},
     routes::Routes,
     settings::Settings,
     sinks::{Batched, Kind, Pause},
     store::{
-        RouteId, Store,
+        RouteId, Store, access,
         cursors::Cursors,
         feed,
         registry::{GRACE, KNOWN_TO_ALL, Known, RENEWAL, Registry, Served, Sink, TROUBLE},
@@ -169,6 +169,7 @@ pub(super) struct Registrar {
     dispatchers: Dispatchers,
     settings: Settings,
     reports: Reports,
+    errors: TaskErrors,
     /// When dead letters were looked for that are kept no longer.
     pruned: Instant,
     /// By which it is known who said something.
@@ -186,6 +187,7 @@ impl Registrar {
             dispatchers: relay.dispatchers.clone(),
             settings: relay.settings.clone(),
             reports: Reports::default(),
+            errors: relay.errors.clone(),
             pruned: Instant::now(),
             me: Uuid::now_v7().to_string(),
             told: HashMap::new(),
@@ -207,7 +209,11 @@ impl Registrar {
                     continue;
                 }
             }
-            if let Some(Err(error)) = stop.run_until_cancelled(self.once()).await {
+            let Some(result) = stop.run_until_cancelled(self.once()).await else {
+                break;
+            };
+            self.errors.set("registry", result.as_ref().err());
+            if let Err(error) = result {
                 let problem = error.to_string();
                 self.reports.alike(&problem, |times| {
                     tracing::warn!(
@@ -423,7 +429,7 @@ fn is_to_renew(dispatcher: &Dispatcher, known: &Known) -> bool {
 /// # Errors
 ///
 /// [`Error::Setting`](crate::Error::Setting) where a sink is registered in the other mode,
-/// [`Error::Unfit`](crate::Error::Unfit) where an ordered one could not be given its rows for want of rights.
+/// [`Error::Store`](crate::Error::Store) if MongoDB refuses, for example the change stream of an ordered sink.
 pub(crate) async fn enrol(
     registry: &Registry,
     known: &Known,
@@ -447,7 +453,8 @@ pub(crate) async fn enrol(
         let own = routes.to_mut(name);
         own.for_each(|route| route.is_ordered = true);
         let cursors = Cursors::new(store, name);
-        cursors.allowed().await?;
+        // Check before registering: rows would pile up for a sink that cannot read its stream.
+        access::authorized(feed::Feed::of_one(store).await)?;
         let start = feed::fence_of(store).await?;
         let mut before = known.named(name).filter(|known| !known.is_leaving());
         // A sink that is registered for this collection had a cursor. If that is missing, somebody has deleted it, and the sink does not begin now.

@@ -39,6 +39,7 @@ use super::{
 use crate::{
     clock::at,
     error::Result,
+    report::TaskErrors,
     routes::{RouteSet, Routes, carries},
     row::{Content, EventKind, RowId},
     store::{
@@ -206,6 +207,7 @@ pub(crate) struct Settler {
     pub(super) timer: Arc<SweepTimer>,
     /// Where it is counted for each sink.
     pub(super) sinks: Vec<Arc<Recipient>>,
+    pub(super) errors: TaskErrors,
 }
 
 /// When it is worth looking for rows before the next interval is over.
@@ -363,6 +365,7 @@ impl Settler {
     /// which those were.
     async fn settle(&self, ids: &[RowId], outcome: &Outcome) -> Vec<RowId> {
         let (mut parts, mut refused, mut waits) = (vec![ids], Vec::new(), retry_delays());
+        let task = format!("complete {}", self.store.name());
         while let Some(part) = parts.pop() {
             match (self.once(part, outcome).await, part) {
                 (Ok(true), _) => {}
@@ -382,11 +385,13 @@ impl Settler {
                 // The fault is not that of the rows.
                 (Err(error), _) => {
                     tracing::warn!(%error, rows = part.len(), "what became of rows could not be written, which is repeated");
+                    self.errors.set(&task, Some(&error));
                     parts.push(part);
                     tokio::time::sleep(waits.next().unwrap_or_default()).await;
                 }
             }
         }
+        self.errors.set(&task, None);
         for (_, fate) in &outcome.others {
             if let Fate::Failed { after, .. } | Fate::Postponed { after, .. } = fate {
                 self.timer.after(*after);

@@ -37,9 +37,9 @@ use crate::{
     },
     slots::Membership,
     store::{
-        Store, Upkeep,
+        Store,
+        access::{self, Write},
         registry::Registry,
-        rights::{Right, Rights},
         server::Hello,
     },
 };
@@ -252,9 +252,8 @@ impl Builder {
     ///
     /// [`Error::Component`] and [`Error::Setting`] for what cannot be used, names and patterns of sinks included,
     /// [`Error::Unfit`] for an [ordered](SinkOptions::ordered) sink on a standalone server,
-    /// [`Error::Unfit`] where the user lacks a right that every outbox needs, which it names; where there are sinks, also if what they
-    /// fail to take could not be kept, for want of a collection or of rights,
-    /// [`Error::Store`] if MongoDB cannot be reached or refuses.
+    /// [`Error::Store`] if MongoDB cannot be reached or refuses, for example because the user lacks
+    /// a privilege.
     pub async fn open(mut self) -> Result<Outbox> {
         self.settings.check("builder")?;
         self.gather()?;
@@ -402,10 +401,8 @@ impl Builder {
     async fn relayed(&mut self, mut routes: Routes) -> Result<(Arc<Routes>, Mode)> {
         let store = self.store();
         let registry = Registry::new(&self.database);
-        let write = Right::all(store.collection(), &["insert"]);
-        let needed = Right::to_publish(store.collection()).chain(write);
-        let needed = needed.chain(Right::to_agree());
-        Rights::demand(&self.database, "an outbox needs", needed).await?;
+        access::check(&self.database, store.collection(), Write::Upsert).await?;
+        access::check_shared(&self.database).await?;
         let known = registry.look().await?;
         let is_consumed = !routes.all.is_empty() || known.is_consumed(store.collection());
         if !is_consumed {
@@ -416,8 +413,9 @@ impl Builder {
             );
         }
         // Whoever delivers the rows sees to their collection.
-        let is_ensured = self.settings.auto_migrate && is_consumed;
-        let upkeep = Upkeep::begin(&store, is_ensured, self.settings.retention).await?;
+        if self.settings.auto_migrate && is_consumed {
+            store.ensure(self.settings.retention).await?;
+        }
         let workers = self.workers(&routes)?;
         enrol(
             &registry,
@@ -452,7 +450,6 @@ impl Builder {
             relay.watch(false);
         }
         let mut delivered = relay.take_up(vec![(store, routes.clone())]).await;
-        relay.run_beside(upkeep.run(self.settings.interval));
         // One component, one collection.
         let mode = Mode::Rows(Box::new(relay), delivered.swap_remove(0));
         Ok((routes, mode))

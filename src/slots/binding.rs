@@ -30,9 +30,9 @@ use tokio_util::sync::DropGuard;
 use super::Holder;
 use crate::{
     clock::{Moment, Reading, SharedTerm, millis},
-    error::{UNAUTHORIZED, code},
+    error::Error,
     lock::locked,
-    report::Reports,
+    report::{Reports, TaskErrors},
     routes::RouteSet,
     store::RouteId,
 };
@@ -97,6 +97,7 @@ impl Bindings {
         me: String,
         beat: Duration,
         coming: mpsc::UnboundedReceiver<Coming>,
+        errors: TaskErrors,
     ) -> Self {
         Self {
             claimant: Arc::new(Claimant {
@@ -104,6 +105,7 @@ impl Bindings {
                 me,
                 beat,
                 reports: Mutex::default(),
+                errors,
             }),
             coming,
             renewals: Vec::new(),
@@ -223,6 +225,7 @@ struct Claimant {
     me: String,
     beat: Duration,
     reports: Mutex<Reports>,
+    errors: TaskErrors,
 }
 
 impl Claimant {
@@ -232,22 +235,14 @@ impl Claimant {
             // A replica that delivers nothing must not keep the collection from others.
             return Some(RouteSet::default());
         }
-        let slots = self.slots.namespace();
-        let claims = match self.claim(holder).await {
-            Ok(claims) => claims,
-            // Whoever may not write here cannot be told of others either.
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => {
-                self.report(&format!(
-                    "not allowed to write to {slots}, so nobody notices replicas that are set up in another way: {}",
-                    error.kind,
-                ));
-                return Some(holder.all());
-            }
-            Err(error) => {
-                self.report(&format!("asking {slots} who delivers: {}", error.kind));
-                return None;
-            }
-        };
+        let slots = self.slots.namespace().to_string();
+        let claims = self.claim(holder).await;
+        let claims = claims.map_err(|error| Error::store("claiming routes", slots, error));
+        let task = format!("claim {}", holder.collection);
+        self.errors.set(&task, claims.as_ref().err());
+        let claims = claims
+            .map_err(|error| self.report(&error.to_string()))
+            .ok()?;
         let (mut granted, mut others) = (RouteSet::default(), BTreeSet::new());
         for route in 0..holder.routes.len() {
             match claims.has(&holder.claimed(route)) {

@@ -19,7 +19,6 @@ use mongodb::{Collection, options::ReturnDocument};
 use super::{
     Store, codec, kept_error,
     registry::{self, Trouble},
-    rights::{Right, Rights},
     upsert, within,
 };
 use crate::{error::Result, row::RowId};
@@ -102,12 +101,6 @@ impl Cursors {
 
     pub(super) fn id(&self) -> Document {
         id(self.rows.collection(), &self.sink)
-    }
-
-    /// Refuses a user who may not read the stream, before anything is kept for it.
-    pub(crate) async fn allowed(&self) -> Result<()> {
-        let wanted = Right::to_follow(self.rows.collection());
-        Rights::demand(&self.rows.database, "ordered sinks need", wanted).await
     }
 
     /// Makes it where it is missing, to begin at `start`. Majority: what was committed before is there for whoever reads as a majority has

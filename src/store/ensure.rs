@@ -16,7 +16,7 @@ use mongodb::{
 use super::{
     Store, discover,
     server::Hello,
-    survey::{self, Lack},
+    survey::{self, Drift},
 };
 use crate::{
     error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
@@ -74,10 +74,10 @@ pub async fn init(
 impl Store {
     /// Creates the collection and its indexes where they are missing, and applies the retention if one is asked for.
     /// Losing a race to another process is no error; not being allowed to is reported, with what an administrator has to run, and
-    /// is no error either. Whether the user may.
-    pub(super) async fn ensure(&self, retention: Option<Retention>) -> Result<bool> {
+    /// is no error either.
+    pub(crate) async fn ensure(&self, retention: Option<Retention>) -> Result<()> {
         match self.make(retention).await {
-            Ok(()) => Ok(true),
+            Ok(()) => Ok(()),
             Err(error) if code(&error) == Some(UNAUTHORIZED) => {
                 let retention =
                     retention.map(|retention| format!("TOA_OUTBOX_RETENTION={retention} "));
@@ -91,7 +91,7 @@ impl Store {
                     self.database.name(),
                     self.rows.name(),
                 );
-                Ok(false)
+                Ok(())
             }
             Err(error) => Err(self.failed("creating the outbox collection and its indexes", error)),
         }
@@ -109,28 +109,25 @@ impl Store {
     }
 
     async fn make_once(&self, retention: Option<Retention>) -> Result<(), DriverError> {
-        let found = self.indexes().await?.unwrap_or_default();
-        let mut missing = Vec::new();
-        for lack in survey::indexes(&found, retention) {
-            match lack {
-                Lack::Index(keys) => {
-                    missing.extend(read_by().into_iter().filter(|index| index.keys == keys));
+        let indexes = self.indexes().await?;
+        let mut missing: Vec<_> = survey::missing_indexes(&indexes).collect();
+        for drift in survey::ttl_drift(&indexes, retention) {
+            let Drift::Retention { found, wanted } = drift else {
+                let remedy = drift.remedy(self.collection());
+                tracing::warn!(collection = self.name(), "{drift}; {remedy}");
+                continue;
+            };
+            match (found, wanted) {
+                (_, Retention::Forever) => self.drop_ttl_index().await?,
+                (Retention::Forever, Retention::For(expiry)) => {
+                    missing.push(retention_index(expiry))
                 }
-                Lack::Retention(retention) => missing.push(retention_index(retention)),
-                Lack::ForeignTtl { .. } => {
-                    let remedy = lack.remedy(self.collection());
-                    tracing::warn!(collection = self.name(), "{lack}; {remedy}");
-                }
-                // The index that stands is given another expiry, and not dropped.
-                Lack::RetentionDiffers { wanted, .. } => {
-                    let seconds = i64::try_from(wanted.as_secs()).unwrap_or(i64::MAX);
+                (Retention::For(_), Retention::For(expiry)) => {
+                    let seconds = i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX);
                     let index = doc! { "name": TTL_INDEX, "expireAfterSeconds": seconds };
                     let command = doc! { "collMod": self.rows.name(), "index": index };
                     self.database.run_command(command).await?;
                 }
-                Lack::RetentionUnwanted => self.drop_ttl_index().await?,
-                // No matter of indexes.
-                _ => {}
             }
         }
         if missing.is_empty() {
@@ -146,11 +143,11 @@ impl Store {
         created.await.map(drop)
     }
 
-    /// None where there is no collection.
-    pub(super) async fn indexes(&self) -> Result<Option<Vec<IndexModel>>, DriverError> {
+    /// Lists the indexes. A collection that does not exist has none.
+    pub(super) async fn indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
         match self.rows.list_indexes().await {
-            Ok(indexes) => indexes.try_collect().await.map(Some),
-            Err(error) if code(&error) == Some(NAMESPACE_NOT_FOUND) => Ok(None),
+            Ok(indexes) => indexes.try_collect().await,
+            Err(error) if code(&error) == Some(NAMESPACE_NOT_FOUND) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }

@@ -132,9 +132,10 @@ impl Feed {
             .batch_size(BATCH)
             .selection_criteria(primary());
         let opened = tokio::time::timeout(SILENCE, opened).await;
+        let attempted = "opening the change stream (privileges find, changeStream)";
         let stream = opened
             .unwrap_or_else(|_| Err(silent()))
-            .map_err(|error| Error::store("opening the change stream", &name, error))?;
+            .map_err(|error| Error::store(attempted, &name, error))?;
         Ok(Self {
             stream: stream.with_type(),
             database: name,

@@ -22,14 +22,13 @@ use serde::Serialize;
 
 use super::{
     all, cursors, millis,
-    rights::Lack,
     server::Hello,
     state::{FRESH, Registered, Registrations, RouteId},
     upsert, within,
 };
 use crate::{
     clock::Moment,
-    error::{Error, Result, UNAUTHORIZED},
+    error::{Error, Result},
     routes::Routes,
     row::Date,
     sinks::{IssueScope, Kind, Pause, SinkOptions},
@@ -40,9 +39,6 @@ pub(crate) use first_start::FirstStart;
 
 /// The collection, in the database of the rows.
 pub(crate) const COLLECTION: &str = "outbox_sinks";
-
-/// What a service with sinks of its own does there, in the words of MongoDB's privileges.
-pub(crate) const ACTIONS: &[&str] = &["find", "insert", "update", "remove"];
 
 /// How long it counts what a replica said to be wrong with a sink: it may have died since.
 pub(crate) const TROUBLE: Duration = Duration::from_secs(120);
@@ -334,7 +330,7 @@ impl Registry {
     ///
     /// # Errors
     ///
-    /// [`Error::Unfit`] where the user may not read it: nothing can be said of what a row is owed to then.
+    /// [`Error::Store`] if it cannot be read. Callers must not complete any row then.
     pub(crate) async fn look(&self) -> Result<Known> {
         let asked = Moment::now();
         let with_age = doc! {
@@ -343,10 +339,7 @@ impl Registry {
         };
         let found = self.sinks.find(doc! {}).projection(with_age);
         let found = found.read_concern(ReadConcern::majority());
-        let documents = match all(&self.sinks, "reading which sinks there are", found).await {
-            Err(error) if error.has_code(UNAUTHORIZED) => return Err(self.hidden()),
-            documents => documents?,
-        };
+        let documents = all(&self.sinks, "reading which sinks there are", found).await?;
         let mut known = Known {
             asked,
             ..Known::default()
@@ -383,20 +376,6 @@ impl Registry {
         let sinks = documents.iter().filter_map(registered);
         let routes = sinks.flat_map(|sink| sink.routes);
         Ok(routes.map(|served| served.route).collect())
-    }
-
-    fn hidden(&self) -> Error {
-        let database = self.sinks.namespace().db;
-        let lack = Lack {
-            database: database.clone(),
-            collection: COLLECTION.into(),
-            actions: vec!["find"],
-        };
-        let problem = format!(
-            "which sinks rows are owed to cannot be read: {lack}; {}",
-            lack.remedy()
-        );
-        Error::Unfit { database, problem }
     }
 
     /// Takes those of the routes from a sink that nobody has served for their grace: from when everybody has looked again, rows

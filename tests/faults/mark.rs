@@ -226,20 +226,26 @@ async fn who_may_not_change_the_retention_starts_all_the_same() {
     assert_eq!(rig.expiry().await, Some(Duration::from_secs(86_400)));
 }
 
-/// Collected by nobody else, it would grow for ever and be read whole by each cycle.
 #[tokio::test]
-async fn an_outbox_that_is_dropped_and_written_to_again_has_its_indexes_again() {
+async fn recreated_outbox_is_delivered_without_indexes_until_restart() {
     let mut rig = Rig::shared().await;
     rig.settings.interval = Duration::from_millis(500);
+    let created = rig.consume("created").await;
     let pots = rig.open().await;
-    pots.create(doc! {}, doc! {}).await.unwrap();
-    rig.settled().await;
     rig.rows().drop().await.unwrap();
-    pots.create(doc! {}, doc! {}).await.unwrap();
-    eventually(PATIENCE, "it has its indexes again", async || {
-        state::is_indexed(&rig.rows()).await
+    // Only the pump finds these rows. Each of its two queries hints an index.
+    rig.seed(2, |row, index| {
+        if index == 0 {
+            row.extend(state::owing(["amqp/created"]));
+        }
     })
     .await;
-    assert_eq!(rig.expiry().await, Some(Duration::from_secs(86_400)));
+    created.wait_for(2, PATIENCE).await;
+    rig.settled().await;
     pots.shutdown().await;
+    assert!(!state::is_indexed(&rig.rows()).await);
+
+    rig.open().await.shutdown().await;
+    assert!(state::is_indexed(&rig.rows()).await);
+    assert_eq!(rig.expiry().await, Some(Duration::from_secs(86_400)));
 }

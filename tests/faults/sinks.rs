@@ -216,7 +216,7 @@ async fn a_service_that_cannot_keep_what_fails_does_not_start() {
             .open()
             .await;
         match opened.err() {
-            Some(error @ Error::Unfit { .. }) => error.to_string(),
+            Some(error @ Error::Store { .. }) => error.to_string(),
             other => panic!("it is refused for what is missing: {other:?}"),
         }
     };
@@ -236,7 +236,7 @@ async fn a_service_that_cannot_keep_what_fails_does_not_start() {
     let poor = Client::with_uri_str(uri("poor")).await.unwrap();
     rig.database = poor.database(rig.database.name());
     let lacking = refused(&rig).await;
-    for part in ["lacks remove on", "outbox_sinks", "grantPrivilegesToRole"] {
+    for part in ["find, remove on", "outbox_sinks", "grantPrivilegesToRole"] {
         assert!(lacking.contains(part), "{part}: {lacking}");
     }
 }

@@ -80,16 +80,16 @@ async fn missing_and_different_indexes() {
     finds(
         &ran,
         "wrong",
-        &format!("index {} is missing", state::shown(&state::due_index())),
+        "index toa_outbox_due is missing",
         "toa-outbox init",
     );
     finds(
         &ran,
         "warning",
-        "TTL index { publishedAt: 1 } is missing",
+        "retention of published rows is forever",
         "toa-outbox init",
     );
-    finds(&ran, "warning", "no validator", "toa-outbox init");
+    finds(&ran, "warning", "validator is missing", "toa-outbox init");
     let index = mongodb::IndexModel::builder()
         .keys(state::due_index())
         .build();
@@ -98,7 +98,7 @@ async fn missing_and_different_indexes() {
     finds(
         &ran,
         "wrong",
-        &format!("index {} is missing", state::shown(&state::due_index())),
+        "index toa_outbox_due is missing",
         "toa-outbox init",
     );
     stage.run(&["init"]).await.ends_with(0);
@@ -298,7 +298,7 @@ async fn missing_privileges_by_name() {
     let stage = Stage::on(&uri(user), "").await;
     stage.run(&["init", &stage.outbox()]).await.ends_with(0);
     let ran = stage.run(&["check"]).await;
-    finds(&ran, "ok", "all that is needed", "");
+    finds(&ran, "ok", "no operation of the relay was refused", "");
 
     let admin = Client::with_uri_str(uri(user))
         .await
@@ -322,38 +322,18 @@ async fn missing_privileges_by_name() {
         ..stage
     };
     let ran = stage.run(&["check"]).await.ends_with(1);
-    finds(
-        &ran,
-        "wrong",
-        &format!("lacks changeStream on the database {}", stage.namespace),
-        "grantPrivilegesToRole",
-    );
-    finds(
-        &ran,
-        "wrong",
-        &format!("lacks update on {}.{}", stage.namespace, stage.outbox()),
-        "actions: [\"update\"]",
-    );
-    finds(&ran, "wrong", "lacks insert on", "outbox_slots");
-    finds(
-        &ran,
-        "warning",
-        "lacks collMod, createCollection, createIndex",
-        "toa-outbox init",
-    );
+    for refused in [
+        format!("find, changeStream) on {}", stage.namespace),
+        format!("find, update on {}.{}", stage.namespace, stage.outbox()),
+        format!("find, insert, update on {}.outbox_slots", stage.namespace),
+    ] {
+        finds(&ran, "wrong", &refused, "grantPrivilegesToRole");
+    }
 
     let mut deferred = stage.command(&["check"]);
-    deferred
-        .env("TOA_OUTBOX_DEFER", "1")
-        .env("TOA_OUTBOX_RETENTION", "forever");
+    deferred.env("TOA_OUTBOX_DEFER", "1");
     let ran = run(deferred).await.ends_with(1);
-    assert!(!ran.out.contains("changeStream on the database"), "{ran:?}");
-    finds(
-        &ran,
-        "warning",
-        "lacks collMod, createCollection, createIndex, dropIndex",
-        "toa-outbox init",
-    );
+    assert!(!ran.out.contains("changeStream"), "{ran:?}");
     let library = format!("group {}.{}", stage.namespace, stage.outbox());
     let bound = state::delivered_by(&library, &stage.outbox());
     let slots = admin
@@ -362,7 +342,7 @@ async fn missing_privileges_by_name() {
         .collection("outbox_slots");
     slots.insert_one(bound).await.unwrap();
     let ran = stage.run(&["check"]).await.ends_with(1);
-    assert!(!ran.out.contains("changeStream on the database"), "{ran:?}");
+    assert!(!ran.out.contains("changeStream"), "{ran:?}");
 
     let stage = Stage {
         mongodb: mongo.uri(),
@@ -372,10 +352,10 @@ async fn missing_privileges_by_name() {
     finds(
         &ran,
         "wrong",
-        "the connection string names nobody",
-        "add user and password",
+        "privileges: checking privileges",
+        "connection string has credentials",
     );
-    assert!(!ran.out.contains("nobody is asked"), "{ran:?}");
+    assert!(!ran.out.contains("ok: privileges"), "{ran:?}");
     assert!(!ran.out.contains("no outbox collection"), "{ran:?}");
 
     let stage = Stage {

@@ -381,15 +381,8 @@ async fn a_number_says_to_programs_too_that_there_may_be_more() {
 #[tokio::test]
 async fn init_makes_what_they_need() {
     let stage = Stage::new().await;
-    let would = stage
-        .run(&["init", "--dry-run", &stage.outbox()])
-        .await
-        .ends_with(0);
-    assert!(would.out.contains("would create the"), "{would:?}");
     stage.run(&["init", &stage.outbox()]).await.ends_with(0);
     assert!(state::is_indexed(&stage.rows()).await);
-    let again = stage.run(&["init", "--dry-run"]).await.ends_with(0);
-    again.line("nothing to do");
 }
 
 /// Others have read that it was there: a service of another collection, and one of the same that has no sinks and is no replica.

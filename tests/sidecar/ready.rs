@@ -296,7 +296,7 @@ async fn failing_polls_fail_readiness() {
         .await;
     let body = wait_for_status(503).await;
     assert!(
-        body.contains("polling: NOT OK") && body.contains(&namespace),
+        body.contains("relay: NOT OK") && body.contains(&namespace),
         "{body}"
     );
     assert_eq!(sidecar.get("/livez").await.0, 200);

@@ -129,7 +129,7 @@ async fn a_user_that_lacks_a_privilege_is_told_which() {
         let [said] = said.as_slice() else {
             panic!("{said:?}");
         };
-        for named in [&format!("lacks {lacking} on"), on, "grantPrivilegesToRole"] {
+        for named in [lacking, on, "Unauthorized", "grantPrivilegesToRole"] {
             assert!(said.contains(named), "{said}");
         }
         assert!(sidecar.said("hunter2").is_empty());
@@ -148,7 +148,7 @@ async fn a_collection_that_cannot_be_marked_is_not_followed() {
     let sidecar = town.sidecar();
     let said = sidecar.says("tea_pots_outbox is not followed").await;
     assert!(
-        said.contains("lacks update on tea.tea_pots_outbox"),
+        said.contains("find, update on tea.tea_pots_outbox"),
         "{said}"
     );
     assert_eq!(consumer.count(), 0);
@@ -187,8 +187,7 @@ async fn an_ordered_sink_that_may_not_be_given_its_stream_does_not_begin() {
     settings.push(("CONFIG", file.path().display().to_string()));
     let sidecar = Sidecar::start(&settings);
     let said = sidecar.says("tea_pots_outbox is not followed").await;
-    let lacks =
-        "ordered sinks need more rights: this user lacks changeStream on tea.tea_pots_outbox";
+    let lacks = "privileges find, changeStream";
     assert!(
         said.contains(lacks) && said.contains("grantPrivilegesToRole"),
         "{said}"
@@ -226,6 +225,52 @@ async fn what_is_refused_again_and_again_is_said_ever_more_seldom() {
     let said = sidecar.said(refused);
     // One of each request: a sign of life, and joining again.
     assert!(said.len() <= 4, "{} lines: {said:#?}", said.len());
+}
+
+#[tokio::test]
+async fn revoked_privilege_fails_readiness_and_completes_no_row() {
+    let guarded = Guarded::start().await;
+    // Per-collection privileges, so that `find` can be revoked on the registry alone.
+    let mut rights = listed();
+    rights.push((String::new(), vec!["listCollections".into()]));
+    guarded.poor("relay", &rights).await;
+    let mut town = guarded.town("relay");
+    town.beat = Duration::from_millis(300);
+    town.write(1).await;
+    let mut settings = town.settings();
+    settings.push(("DEFER", "1".into()));
+    settings.push(("LISTEN", "127.0.0.1:0".into()));
+    let sidecar = Sidecar::start(&settings);
+    town.settled().await;
+
+    for (collection, action) in [
+        ("outbox_sinks", "find"),
+        ("tea_pots_outbox", "update"),
+        ("outbox_slots", "update"),
+    ] {
+        guarded.revoke("relay", collection, &[action]).await;
+        town.write(1).await;
+        eventually(PATIENCE, &format!("not ready: {collection}"), async || {
+            let (status, body) = sidecar.get("/readyz").await;
+            status == 503 && body.contains(&format!("on tea.{collection}: "))
+        })
+        .await;
+        if collection == "outbox_sinks" {
+            sidecar.says("cannot record deliveries").await;
+        }
+        // A lease outlives the privilege to renew it, so that row may still be completed.
+        if collection != "outbox_slots" {
+            assert_eq!(town.unpublished().await, 1, "{collection}");
+        }
+
+        guarded.grant("relay", collection, &[action]).await;
+        town.settled().await;
+        eventually(PATIENCE, "ready again", async || {
+            sidecar.get("/readyz").await.0 == 200
+        })
+        .await;
+    }
+    assert!(sidecar.stop().await.success());
 }
 
 /// What the documentation lists, by collection.
@@ -284,11 +329,13 @@ async fn a_service_that_lacks_a_right_of_the_readme_does_not_start_and_names_it(
             let name = format!("no_{action}_{collection}");
             let poor = guarded.poor(&name, &rights).await;
             let opened = guarded.service(&poor).open().await;
-            let Err(Error::Unfit { problem, .. }) = opened.map(drop) else {
-                panic!("{name} is refused for what it lacks");
-            };
-            let lack = format!("lacks {action} on tea.{collection}; grant it");
-            assert!(problem.contains(&lack), "{problem}");
+            let error = opened.map(drop).expect_err(&name).to_string();
+            let (check, refusal) = error.split_once(": ").unwrap();
+            assert!(
+                check.contains(action) && check.ends_with(collection),
+                "{error}"
+            );
+            assert!(refusal.contains("grantPrivilegesToRole"), "{error}");
         }
     }
     // Nor does one without sinks: it cannot know whether others have some.
@@ -298,7 +345,7 @@ async fn a_service_that_lacks_a_right_of_the_readme_does_not_start_and_names_it(
     let silent = Component::new("tea", "pots").labels([]);
     let opened = Outbox::builder(&poor, silent, Settings::default()).open();
     let opened = opened.await.map(drop);
-    assert!(matches!(opened, Err(Error::Unfit { .. })), "{opened:?}");
+    assert!(matches!(opened, Err(Error::Store { .. })), "{opened:?}");
 }
 
 #[tokio::test]

@@ -493,11 +493,6 @@ pub fn due_index() -> Document {
     doc! { "lane": 1, "pending": 1 }
 }
 
-/// The keys of an index as the program prints them.
-pub fn shown(index: &Document) -> String {
-    index.to_string().replace('"', "")
-}
-
 /// Whether a collection has the indexes that every outbox has, and no others.
 pub async fn is_indexed(rows: &Rows) -> bool {
     let found = rows.list_indexes().await.expect("a cursor");

@@ -183,6 +183,7 @@ async fn replica(stage: Arc<Stage>, number: u64, seed: u64, sinks: &[&str]) {
         is_hurried: watch::channel(false).1,
         timer: Arc::default(),
         sinks: Vec::new(),
+        errors: Default::default(),
     };
     let over = CancellationToken::new();
     let settling = tokio::spawn(settler.run(inbox, over.clone()));

@@ -42,6 +42,7 @@ async fn settler(store: impl FnOnce(Store) -> Store) -> (Settler, Arc<InFlight>)
         is_hurried: watch::channel(false).1,
         timer: Arc::default(),
         sinks: Vec::new(),
+        errors: Default::default(),
     };
     (settler, in_flight)
 }

@@ -17,7 +17,6 @@ use futures::future::select_all;
 use tokio::sync::{Mutex, watch};
 
 use super::super::{
-    PollErrors,
     dispatcher::{Dispatcher, routes_to},
     in_flight::BroughtBy,
     worker::{Recipient, Worker},
@@ -25,6 +24,7 @@ use super::super::{
 use crate::{
     clock::{at, every},
     error::Result,
+    report::TaskErrors,
     routes::RouteSet,
     sinks::Open,
     slots::Lanes,
@@ -47,7 +47,7 @@ pub(in super::super) struct Sweep {
 
 /// Sweeps whenever there may be something to find: each interval, and sooner where something has happened. Sweeps never overlap. Ends only by
 /// being dropped.
-pub(in super::super) async fn run(sweep: Arc<Mutex<Sweep>>, errors: watch::Sender<PollErrors>) {
+pub(in super::super) async fn run(sweep: Arc<Mutex<Sweep>>, errors: TaskErrors) {
     let (dispatcher, workers): (_, Vec<Arc<Worker>>) = {
         let sweep = sweep.lock().await;
         let workers = sweep.served().map(|sink| sink.worker.clone());
@@ -86,19 +86,19 @@ pub(in super::super) async fn run(sweep: Arc<Mutex<Sweep>>, errors: watch::Sende
 
 impl Sweep {
     /// Polls once, and sets or clears this pump's entry in `errors`.
-    async fn poll(&mut self, errors: &watch::Sender<PollErrors>) {
+    async fn poll(&mut self, errors: &TaskErrors) {
         let begun = Instant::now();
-        let key = (self.dispatcher.store.name(), self.sink.clone());
+        let task = format!("poll {} {:?}", self.dispatcher.store.name(), self.sink);
         match self.once().await {
             Ok(rows) => {
-                errors.send_if_modified(|errors| errors.remove(&key).is_some());
+                errors.set(&task, None);
                 if rows > 0 {
                     tracing::debug!(rows, sink = self.sink.as_deref(), took = ?begun.elapsed(), "swept");
                 }
             }
             Err(error) => {
                 tracing::warn!(%error, "polling the outbox failed, retrying at the next interval");
-                errors.send_modify(|errors| drop(errors.insert(key, error.to_string())));
+                errors.set(&task, Some(&error));
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::{
     store::{
         RouteId,
         inspect::{Faults, MOST_COUNTED},
-        survey::Lack,
+        survey::Drift,
         waiting::Kept,
     },
 };
@@ -58,21 +58,20 @@ impl Findings {
     ) -> Result<()> {
         let (store, rows) = (&collection.store, collection.name());
         let (name, component) = (store.name(), collection.component.id());
-        let lacks = store.lacks(of.configuration.settings.retention).await?;
-        for lack in &lacks {
-            match lack.is_grave() {
-                true => self.wrong(&name, lack.to_string(), lack.remedy(rows)),
-                false => self.warn(&name, lack.to_string(), lack.remedy(rows)),
+        let drift = store.drift(of.configuration.settings.retention).await?;
+        for drift in &drift {
+            match drift {
+                Drift::Index(_) => self.wrong(&name, drift.to_string(), drift.remedy(rows)),
+                _ => self.warn(&name, drift.to_string(), drift.remedy(rows)),
             }
         }
-        if lacks.contains(&Lack::Collection) {
+        if drift.contains(&Drift::Collection) {
             return Ok(());
         }
         let mut waiting = store.waiting(Kept::Whole, MOST).await?;
         waiting.join(store.waiting(Kept::Partly, MOST).await?);
         self.late(&name, waiting.rows, waiting.age());
-        let is_guarded =
-            !lacks.contains(&Lack::Validator) && !lacks.contains(&Lack::ValidatorDiffers);
+        let is_guarded = !drift.contains(&Drift::Validator);
         let unreadable = store.unreadable(is_guarded).await?;
         let mut tell = |faults: &Faults, what: &str, remedy: &str| {
             let count = match faults.rows {

@@ -2,15 +2,12 @@
 
 use mongodb::Database;
 
-use super::{Findings, Observed};
-use crate::{
-    Retention,
-    operate::Collection,
-    store::{
-        registry::Sink,
-        rights::{NAMELESS, Right, Rights},
-        server::Skew,
-    },
+use super::{Findings, Level, Observed};
+use crate::store::{
+    access::{self, Write},
+    feed::{Collections, Feed},
+    registry::Sink,
+    server::Skew,
 };
 
 impl Findings {
@@ -57,68 +54,32 @@ impl Findings {
         true
     }
 
-    /// What a replica cannot do without, and what it can, with less.
+    /// Runs the privilege checks that a relay runs at startup.
     pub(super) async fn rights(&mut self, of: &Observed<'_>) {
-        let rights = match Rights::ask(of.database).await {
-            Ok(Some(rights)) => rights,
-            Ok(None) => {
-                return match Rights::is_open(of.database).await {
-                    Ok(true) => self.fine("privileges", "nobody is asked to authenticate"),
-                    Ok(false) => self.wrong("privileges", NAMELESS[0], NAMELESS[1]),
-                    Err(error) => self.warn("privileges", error.to_string(), "check them by hand"),
-                };
-            }
-            Err(error) => return self.warn("privileges", error.to_string(), "check them by hand"),
-        };
-        let before = self.0.len();
-        for lack in rights.missing(of.needed()) {
-            self.wrong("privileges", lack.to_string(), lack.remedy());
-        }
-        for lack in rights.missing(of.useful()) {
-            let without = "an administrator runs `toa-outbox init` instead, and TOA_OUTBOX_AUTO_MIGRATE=0 is set";
-            self.warn("privileges", format!("{lack}: {without}"), lack.remedy());
-        }
-        if self.0.len() == before {
-            self.fine("privileges", "all that is needed");
-        }
-    }
-}
-
-impl Observed<'_> {
-    fn needed(&self) -> Vec<Right> {
-        let mut needed = Vec::new();
-        // Services with the library read no change stream of the database.
-        let is_library = |one: &Collection| {
-            let census = self.census.as_ref();
-            census.is_some_and(|census| census.is_of_service(one.name()))
-        };
-        let are_theirs = !self.collections.is_empty() && self.collections.iter().all(is_library);
-        if !self.configuration.settings.defer && !are_theirs {
-            needed.extend(Right::to_follow(""));
-        }
-        if self.configuration.components.is_empty() {
-            needed.extend(Right::to_discover());
-        }
-        for collection in &self.collections {
-            needed.extend(Right::to_publish(collection.name()));
-            if self.known.of(collection.name()).any(Sink::is_ordered) {
-                needed.extend(Right::to_follow(collection.name()));
+        let database = of.database;
+        let mut results = vec![access::check_shared(database).await];
+        // Only sidecars watch the whole database.
+        let mut has_sidecar = of.collections.is_empty();
+        for collection in &of.collections {
+            let name = collection.name();
+            has_sidecar |= !of
+                .census
+                .as_ref()
+                .is_some_and(|all| all.is_of_service(name));
+            results.push(access::check(database, name, Write::Update).await);
+            if of.known.of(name).any(Sink::is_ordered) {
+                results.push(access::authorized(Feed::of_one(&collection.store).await));
             }
         }
-        needed.extend(Right::to_agree());
-        needed
-    }
-
-    fn useful(&self) -> Vec<Right> {
-        let settings = &self.configuration.settings;
-        let mut actions = vec!["listIndexes", "createCollection", "createIndex", "collMod"];
-        if settings.retention == Some(Retention::Forever) {
-            actions.push("dropIndex");
+        if has_sidecar && !of.configuration.settings.defer {
+            let feed = Feed::open(database, &Collections::All, &[]).await;
+            results.push(access::authorized(feed));
         }
-        let of = |one| Right::all(Collection::name(one), &actions).collect::<Vec<_>>();
-        match settings.auto_migrate {
-            true => self.collections.iter().flat_map(of).collect(),
-            false => Vec::new(),
+        if results.iter().all(Result::is_ok) {
+            self.fine("privileges", "no operation of the relay was refused");
+        }
+        for error in results.into_iter().filter_map(Result::err) {
+            self.add(Level::Wrong, "privileges", error.to_string(), None);
         }
     }
 }
