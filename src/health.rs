@@ -80,7 +80,7 @@ impl Health {
         Self(Arc::new(Known {
             broker,
             mongodb: Mutex::new(Err((Instant::now(), "not asked yet".into()))),
-            said: Mutex::new(vec![Check::new(OK, "lanes", "not known yet")]),
+            said: Mutex::new(vec![Check::new(Status::Ok, "lanes", "not known yet")]),
             died: OnceLock::new(),
         }))
     }
@@ -101,19 +101,23 @@ impl Health {
             Ok(lanes) => format!("{lanes} of {LANES}"),
             Err(reason) => format!("none: {reason}"),
         };
-        self.say("lanes", Some(Check::new(OK, "lanes", says)));
+        self.say("lanes", Some(Check::new(Status::Ok, "lanes", says)));
     }
 
     /// How many outbox collections are followed, and why others cannot be. The replica stays ready while any is followed.
     pub(crate) fn collections(&self, followed: usize, problems: &[String]) {
-        let sign = if followed > 0 { WARNING } else { NOT_OK };
+        let sign = if followed > 0 {
+            Status::Warning
+        } else {
+            Status::Failed
+        };
         let check = || Check::new(sign, "collections", problems.join("; "));
         self.say("collections", (!problems.is_empty()).then(check));
     }
 
     /// Fails readiness for as long as an error of a relay task is set.
     pub(crate) fn set_relay_error(&self, error: Option<String>) {
-        let check = error.map(|error| Check::new(NOT_OK, "relay", error));
+        let check = error.map(|error| Check::new(Status::Failed, "relay", error));
         self.say("relay", check);
     }
 
@@ -126,7 +130,7 @@ impl Health {
 
     /// It takes nothing more, and finishes what it has.
     pub(crate) fn draining(&self) {
-        let check = Check::new(NOT_OK, "draining", "it is about to stop");
+        let check = Check::new(Status::Failed, "draining", "it is about to stop");
         self.say("draining", Some(check));
     }
 
@@ -138,9 +142,9 @@ impl Health {
 
     fn alive(&self) -> Check {
         match self.0.died.get() {
-            None => Check::new(OK, "loops", "all of them run"),
+            None => Check::new(Status::Ok, "loops", "all of them run"),
             Some(name) => Check::new(
-                NOT_OK,
+                Status::Failed,
                 "loops",
                 format!("{name} died; restart this process"),
             ),
@@ -156,14 +160,15 @@ impl Health {
 
     fn broker(&self) -> Check {
         let Some((broker, _)) = &self.0.broker else {
-            return Check::new(OK, "broker", "none is configured");
+            return Check::new(Status::Ok, "broker", "none is configured");
         };
         let (sign, says) = match &*broker.borrow() {
-            Broker::Up { .. } => (OK, "connected".into()),
-            Broker::Blocked { reason } => (NOT_OK, format!("blocked: {reason}")),
-            Broker::Away { since, reason } => {
-                (NOT_OK, format!("away {}: {reason}", lasting(*since)))
-            }
+            Broker::Up { .. } => (Status::Ok, "connected".into()),
+            Broker::Blocked { reason } => (Status::Failed, format!("blocked: {reason}")),
+            Broker::Away { since, reason } => (
+                Status::Failed,
+                format!("away {}: {reason}", lasting(*since)),
+            ),
         };
         Check::new(sign, "broker", says)
     }
@@ -185,15 +190,15 @@ impl Health {
             )
         });
         let says: Vec<String> = says.collect();
-        (!says.is_empty()).then(|| Check::new(WARNING, "exchanges", says.join("; ")))
+        (!says.is_empty()).then(|| Check::new(Status::Warning, "exchanges", says.join("; ")))
     }
 
     fn database(&self) -> Check {
         match &*locked(&self.0.mongodb) {
-            Ok(()) => Check::new(OK, "mongodb", "answers"),
+            Ok(()) => Check::new(Status::Ok, "mongodb", "answers"),
             Err((since, reason)) => {
                 let says = format!("silent {}: {reason}", lasting(*since));
-                Check::new(NOT_OK, "mongodb", says)
+                Check::new(Status::Failed, "mongodb", says)
             }
         }
     }
@@ -203,22 +208,35 @@ fn lasting(since: Instant) -> String {
     format!("for {} s", since.elapsed().as_secs())
 }
 
-/// How a thing is, as the answer says it.
-const OK: &str = "ok";
-/// Something is wrong with it, and other rows get through.
-const WARNING: &str = "warning";
-const NOT_OK: &str = "NOT OK";
+/// The result of one health check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Status {
+    Ok,
+    /// Degraded, but other rows are still delivered.
+    Warning,
+    Failed,
+}
+
+impl Status {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Warning => "warning",
+            Self::Failed => "NOT OK",
+        }
+    }
+}
 
 /// One thing that is looked at, and how it is.
 #[derive(Clone)]
 struct Check {
-    sign: &'static str,
+    sign: Status,
     name: &'static str,
     says: String,
 }
 
 impl Check {
-    fn new(sign: &'static str, name: &'static str, says: impl Into<String>) -> Self {
+    fn new(sign: Status, name: &'static str, says: impl Into<String>) -> Self {
         let says = says.into();
         Self { sign, name, says }
     }
@@ -296,19 +314,19 @@ async fn readyz(State(health): State<Health>, headers: HeaderMap) -> Response {
 
 /// A line for each check, or a field for whoever accepts JSON.
 fn answer(checks: &[Check], headers: &HeaderMap, otherwise: StatusCode) -> Response {
-    let are_good = checks.iter().all(|check| check.sign != NOT_OK);
+    let are_good = checks.iter().all(|check| check.sign != Status::Failed);
     let status = if are_good { StatusCode::OK } else { otherwise };
     let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     if accepts.is_some_and(|accept| accept.contains(JSON)) {
         let field = |check: &Check| {
-            let value = json!({ "ok": check.sign == OK, "says": check.says });
+            let value = json!({ "ok": check.sign == Status::Ok, "says": check.says });
             (check.name.to_owned(), value)
         };
         let fields: Map<String, Value> = checks.iter().map(field).collect();
         let whole = json!({ "ok": are_good, "checks": fields });
         return (status, typed(JSON, format!("{whole}\n"))).into_response();
     }
-    let line = |check: &Check| format!("{}: {}: {}\n", check.name, check.sign, check.says);
+    let line = |check: &Check| format!("{}: {}: {}\n", check.name, check.sign.as_str(), check.says);
     let lines: String = checks.iter().map(line).collect();
     (status, typed(TEXT, lines)).into_response()
 }

@@ -163,6 +163,7 @@ use crate::{
 };
 use binding::{Bindings, Coming, Grant};
 
+pub(crate) use binding::ClaimOwner;
 #[cfg(feature = "sidecar")]
 pub(crate) use binding::SHARE;
 pub(crate) use mongo::census::Census;
@@ -251,11 +252,11 @@ impl Membership {
         let bindings = |me| Bindings::new(slots.clone(), me, settings.heartbeat, coming, errors.clone());
         let keeping: BoxFuture<'static, ()> = match settings.slot {
             Some(slot) => {
-                let bindings = bindings(format!("static slots of {}", slot.count()));
+                let bindings = bindings(ClaimOwner::StaticSlots(slot.count()));
                 Box::pin(keep_slot(slot, bindings, assigned, orders, leave.clone()))
             }
             None => {
-                let bindings = bindings(by_group(&id));
+                let bindings = bindings(ClaimOwner::Group(id.clone()));
                 let replica = mongo::Replica::new(mongo::Place {
                     id,
                     slots: slots.clone(),
@@ -357,16 +358,6 @@ impl Leases {
     pub(crate) fn assigned(&self) -> watch::Receiver<()> {
         self.assigned.clone()
     }
-}
-
-/// How `outbox_slots` names the group of this id where it says who delivers a collection.
-pub(crate) fn by_group(id: &str) -> String {
-    format!("group {id}")
-}
-
-/// The same for the replicas of a service with the library.
-pub(crate) fn of_service(database: &Database, collection: &str) -> String {
-    by_group(&format!("{}.{collection}", database.name()))
 }
 
 /// What stands before the names of a component's routes in its group: nothing where it is alone in there.

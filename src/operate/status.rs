@@ -130,7 +130,9 @@ impl CollectionStatus {
             due: backlog.due,
             oldest_seconds: backlog.oldest.map(|millis| millis / 1000),
             published: backlog.published,
-            delivered_by: census.delivered_by(collection.name()).map(str::to_owned),
+            delivered_by: census
+                .delivered_by(collection.name())
+                .map(ToString::to_string),
             replicas: group.as_ref().map(|group| group.members.len()),
             alive: group.as_ref().map(Group::alive),
             owners: group

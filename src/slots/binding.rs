@@ -1,7 +1,7 @@
 //! Who may deliver a route of a collection: the group that asks first, or the replicas with static slots of one count.
 //!
 //! ```js
-//! { _id: { collection }, claims: [{ route: 'amqp/created', by: 'group tea', service: false, until: <date> }, …] }
+//! { _id: { collection }, claims: [{ route: 'amqp/created', by: { group: 'tea' }, service: false, until: <date> }, …] }
 //! ```
 //!
 //! `service` says whether the service that writes the rows has claimed the route. Its static slots go by the same name as those of sidecars.
@@ -14,6 +14,7 @@
 
 use std::{
     collections::BTreeSet,
+    fmt,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -55,6 +56,33 @@ const LET_GO: u32 = 75;
 /// Beats after which a claim ends that was not renewed.
 const CLAIM: u32 = 90;
 
+/// The holder of a claim. Stored as `{ group: <id> }` or `{ staticSlots: <count> }`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum ClaimOwner {
+    /// The members of the group with this id.
+    Group(String),
+    /// The instances configured with one of this many static slots.
+    StaticSlots(u8),
+}
+
+impl ClaimOwner {
+    /// Returns the group of the service that writes `collection` and relays it itself.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn service(database: &str, collection: &str) -> Self {
+        Self::Group(format!("{database}.{collection}"))
+    }
+}
+
+impl fmt::Display for ClaimOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Group(id) => write!(f, "group {id}"),
+            Self::StaticSlots(count) => write!(f, "static slots of {count}"),
+        }
+    }
+}
+
 /// The routes of this replica, and which of them its group may deliver.
 pub(super) struct Bindings {
     claimant: Arc<Claimant>,
@@ -91,10 +119,10 @@ struct Asked {
 }
 
 impl Bindings {
-    /// `me` is the name by which this replica claims routes: `group <id>`, or `static slots of <n>`.
+    /// Routes are claimed on behalf of `me`.
     pub(super) fn new(
         slots: Collection<Document>,
-        me: String,
+        me: ClaimOwner,
         beat: Duration,
         coming: mpsc::UnboundedReceiver<Coming>,
         errors: TaskErrors,
@@ -222,7 +250,7 @@ impl Bindings {
 /// Asks MongoDB for routes, in the name of this replica.
 struct Claimant {
     slots: Collection<Document>,
-    me: String,
+    me: ClaimOwner,
     beat: Duration,
     reports: Mutex<Reports>,
     errors: TaskErrors,
@@ -246,8 +274,10 @@ impl Claimant {
         let (mut granted, mut others) = (RouteSet::default(), BTreeSet::new());
         for route in 0..holder.routes.len() {
             match claims.has(&holder.claimed(route)) {
-                Some(by) if by == self.me => granted.insert(route),
-                by => drop(others.insert(by.unwrap_or("someone unknown"))),
+                Some(by) if *by == self.me => granted.insert(route),
+                by => {
+                    others.insert(by.map_or("someone unknown".into(), ClaimOwner::to_string));
+                }
             }
         }
         if granted != holder.all() {
@@ -257,9 +287,9 @@ impl Claimant {
     }
 
     /// Says which routes others deliver.
-    fn stands_by(&self, holder: &Holder, granted: RouteSet, others: BTreeSet<&str>) {
+    fn stands_by(&self, holder: &Holder, granted: RouteSet, others: BTreeSet<String>) {
         let (me, collection) = (&self.me, &holder.collection);
-        let others: Vec<&str> = others.into_iter().collect();
+        let others: Vec<String> = others.into_iter().collect();
         let others = others.join(" and ");
         let after = (self.beat * CLAIM).as_secs();
         match granted.is_empty() {
@@ -286,7 +316,7 @@ impl Claimant {
         let routes = 0..holder.routes.len();
         let wanted: BTreeSet<String> = routes.map(|route| holder.claimed(route)).collect();
         let wanted = doc! { "$literal": wanted.into_iter().collect::<Vec<_>>() };
-        let me = doc! { "$literal": &self.me };
+        let me = doc! { "$literal": bson::serialize_to_bson(&self.me)? };
         let until = doc! { "$add": ["$$NOW", millis(self.beat * CLAIM)] };
         let is_ours = doc! { "$eq": ["$$this.by", &me] };
         let is_free_or_ours = doc! { "$and": [
@@ -346,8 +376,7 @@ pub(super) struct Claims(Vec<Claim>);
 struct Claim {
     /// The route, or `<sink>/` for all routes to an ordered sink.
     route: String,
-    /// `group <id>`, or `static slots of <n>`.
-    by: String,
+    by: ClaimOwner,
     /// Whether that is the service that writes the rows.
     is_of_service: bool,
     has_ended: bool,
@@ -363,7 +392,7 @@ impl Claims {
             let claim = claim.as_document()?;
             Some(Claim {
                 route: claim.get_str("route").ok()?.to_owned(),
-                by: claim.get_str("by").ok()?.to_owned(),
+                by: bson::deserialize_from_bson(claim.get("by")?.clone()).ok()?,
                 is_of_service: claim.get_bool("service").unwrap_or(false),
                 has_ended: claim.get_datetime("until").is_ok_and(|until| *until <= now),
             })
@@ -384,23 +413,23 @@ impl Claims {
     }
 
     /// The owner of the claim that has this name, if it holds.
-    fn has(&self, name: &str) -> Option<&str> {
+    fn has(&self, name: &str) -> Option<&ClaimOwner> {
         let mut claims = self.0.iter().filter(|claim| !claim.has_ended);
         let claim = claims.find(|claim| claim.route == name)?;
         Some(&claim.by)
     }
 
     /// Who delivers a route.
-    pub(super) fn by(&self, route: &RouteId) -> Option<&str> {
+    pub(super) fn by(&self, route: &RouteId) -> Option<&ClaimOwner> {
         self.has(&route.to_string())
             .or_else(|| self.has(&format!("{}/", route.sink)))
     }
 
     /// The owners of all claims, those whose claims hold before the others.
-    pub(super) fn all(&self) -> Vec<&str> {
+    pub(super) fn all(&self) -> Vec<&ClaimOwner> {
         let mut all = Vec::new();
         for claim in &self.0 {
-            if !all.contains(&&*claim.by) {
+            if !all.contains(&&claim.by) {
                 all.push(&claim.by);
             }
         }
@@ -422,17 +451,20 @@ mod tests {
     #[test]
     fn a_claim_that_has_ended_is_nobodys_and_says_who_delivered_last() {
         let at = DateTime::from_millis;
-        let claim =
-            |route: &str, by: &str, until| doc! { "route": route, "by": by, "until": at(until) };
+        let claim = |route: &str, by: &str, until| doc! { "route": route, "by": { "group": by }, "until": at(until) };
         let document = |claims: Vec<Document>| doc! { "_id": { "collection": "pots" }, "now": at(5), "claims": claims };
+        let group = |id: &str| ClaimOwner::Group(id.into());
         let gone = claim("amqp/sync", "gone", 5);
         let both = document(vec![gone.clone(), claim("log/", "here", 6)]);
         let (collection, claims) = read(&both).unwrap();
         assert_eq!(collection, "pots");
         assert_eq!(claims.by(&RouteId::new("amqp", "sync")), None);
-        assert_eq!(claims.by(&RouteId::new("log", "created")), Some("here"));
-        assert_eq!(claims.all(), ["here", "gone"]);
+        assert_eq!(
+            claims.by(&RouteId::new("log", "created")),
+            Some(&group("here"))
+        );
+        assert_eq!(claims.all(), [&group("here"), &group("gone")]);
         let (_, last) = read(&document(vec![gone])).unwrap();
-        assert_eq!(last.all(), ["gone"]);
+        assert_eq!(last.all(), [&group("gone")]);
     }
 }

@@ -75,7 +75,8 @@ impl Found {
     /// `is_prepared` says whether `init` has prepared it for rows.
     fn new(component: Component, holds: Holds, is_prepared: bool, census: &Census) -> Self {
         let collection = component.rows();
-        let by = census.who_delivers(&collection);
+        let owners = census.who_delivers(&collection);
+        let by: Vec<_> = owners.iter().map(ToString::to_string).collect();
         let is_empty = matches!(holds, Holds::Nothing);
         let left_alone = match holds {
             Holds::Rows => None,

@@ -201,7 +201,7 @@ async fn it_can_be_read() {
     let claims = binding.get_array("claims").unwrap();
     assert_eq!(claims.len(), 2);
     for claim in claims {
-        let by = claim.as_document().unwrap().get_str("by").unwrap();
-        assert_eq!(by, format!("group {}", stage.group()));
+        let by = claim.as_document().unwrap().get_document("by").unwrap();
+        assert_eq!(*by, doc! { "group": stage.group() });
     }
 }

@@ -334,8 +334,8 @@ async fn missing_privileges_by_name() {
     deferred.env("TOA_OUTBOX_DEFER", "1");
     let ran = run(deferred).await.ends_with(1);
     assert!(!ran.out.contains("changeStream"), "{ran:?}");
-    let library = format!("group {}.{}", stage.namespace, stage.outbox());
-    let bound = state::delivered_by(&library, &stage.outbox());
+    let library = format!("{}.{}", stage.namespace, stage.outbox());
+    let bound = state::delivered_by(doc! { "group": library }, &stage.outbox());
     let slots = admin
         .client()
         .database(&stage.namespace)
@@ -472,7 +472,7 @@ async fn lists_of_labels_that_belong_to_nobody() {
 #[tokio::test]
 async fn static_slots_are_no_fault_to_one_who_has_none() {
     let stage = prepared().await;
-    let bound = state::delivered_by("static slots of 2", &stage.outbox());
+    let bound = state::delivered_by(doc! { "staticSlots": 2 }, &stage.outbox());
     stage.slots().insert_one(bound).await.unwrap();
     let ran = stage.run(&["check"]).await.ends_with(0);
     finds(&ran, "ok", "static slots of 2", "");
@@ -495,7 +495,7 @@ async fn a_route_that_nobody_serves() {
     stage
         .group(&[("lives", &["amqp/created", "amqp/updated"])])
         .await;
-    let bound = state::delivered_by(&format!("group {}", stage.namespace), &cups);
+    let bound = state::delivered_by(doc! { "group": &stage.namespace }, &cups);
     stage.slots().insert_one(bound).await.unwrap();
     let beating = async {
         loop {

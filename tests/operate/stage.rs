@@ -95,7 +95,7 @@ impl Stage {
 
     /// Says that a group of the database's name pumps the rows, with members that do not beat.
     pub async fn group(&self, members: &[(&str, &[&str])]) {
-        let bound = state::delivered_by(&format!("group {}", self.namespace), &self.outbox());
+        let bound = state::delivered_by(doc! { "group": &self.namespace }, &self.outbox());
         let epoch = doc! { "number": 1_i64, "nonce": "x" };
         let outbox = self.outbox();
         let member = |(id, routes): &(&str, &[&str])| {

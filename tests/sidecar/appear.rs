@@ -42,7 +42,7 @@ async fn what_another_group_had_is_taken_up_when_it_is_free() {
     let town = Town::shared().await;
     let taken = neighbour(&town).await;
     let slots = town.database.collection::<Document>("outbox_slots");
-    let others = state::delivered_by("group of others", taken.rows().name());
+    let others = state::delivered_by(doc! { "group": "of others" }, taken.rows().name());
     slots.insert_one(&others).await.unwrap();
     town.write(1).await;
     taken.write(1).await;

@@ -311,8 +311,8 @@ async fn the_outbox_of_a_service_that_is_gone_is_followed_if_an_operator_wants_t
     let town = Town::shared().await;
     let created = town.consumer().await;
     let name = town.rows().name().to_owned();
-    let service = format!("group {}.{name}", town.database.name());
-    let mut bound = state::delivered_by(&service, &name);
+    let service = format!("{}.{name}", town.database.name());
+    let mut bound = state::delivered_by(doc! { "group": service }, &name);
     for claim in bound.get_array_mut("claims").unwrap() {
         let long_ago = DateTime::from_millis(0);
         claim.as_document_mut().unwrap().insert("until", long_ago);

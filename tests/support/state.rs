@@ -32,13 +32,15 @@ impl Owed {
 }
 
 /// What `outbox_slots` has of a collection whose messages to RabbitMQ others deliver, for as long as it stands there.
-pub fn delivered_by(others: &str, collection: &str) -> Document {
+pub fn delivered_by(owner: Document, collection: &str) -> Document {
     let until = DateTime::from_millis(i64::from(u32::MAX) * 1000);
     // The group of a service has the name of its collection.
-    let service = others.ends_with(&format!(".{collection}"));
+    let service = owner
+        .get_str("group")
+        .is_ok_and(|id| id.ends_with(&format!(".{collection}")));
     let claim = |label| {
         let route = format!("amqp/{label}");
-        doc! { "route": route, "by": others, "service": service, "until": until }
+        doc! { "route": route, "by": &owner, "service": service, "until": until }
     };
     let claims = ["created", "updated", "deleted", "*"].map(claim);
     doc! { "_id": { "collection": collection }, "claims": claims.to_vec() }

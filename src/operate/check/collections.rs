@@ -7,7 +7,7 @@ use crate::{
     error::Result,
     operate::{Collection, seconds, sinks::Sink, status::Status},
     sinks::IssueScope,
-    slots::{self, Group, SHARE},
+    slots::{ClaimOwner, Group, SHARE},
     store::{
         RouteId,
         inspect::{Faults, MOST_COUNTED},
@@ -36,9 +36,11 @@ impl Findings {
                 self.fine(&name, "indexes, validator and rows are as they should be");
             }
             let Some(census) = census else { continue };
-            let delivered_by = census.delivered_by(collection.name()).unwrap_or_default();
-            if census.is_claimed(collection.name()) {
-                self.bound(of, collection.name(), delivered_by);
+            let delivered_by = census.delivered_by(collection.name());
+            if let Some(owner) = delivered_by
+                && census.is_claimed(collection.name())
+            {
+                self.bound(of, collection.name(), owner);
             }
             // What is true of a group is said once, however many collections are its.
             if told.insert(delivered_by) {
@@ -135,18 +137,19 @@ impl Findings {
     }
 
     /// Whether the collection is delivered in the way this configuration would.
-    fn bound(&mut self, of: &Observed<'_>, collection: &str, delivered_by: &str) {
+    fn bound(&mut self, of: &Observed<'_>, collection: &str, delivered_by: &ClaimOwner) {
         let slot = of.configuration.settings.slot;
         let ours = match slot {
-            Some(slot) => format!("static slots of {}", slot.count()),
-            None => slots::by_group(of.database.name()),
+            Some(slot) => ClaimOwner::StaticSlots(slot.count()),
+            None => ClaimOwner::Group(of.database.name().to_owned()),
         };
         // The group of a service that uses the library.
-        let library = slots::of_service(of.database, collection);
+        let library = ClaimOwner::service(of.database.name(), collection);
         // Whoever has no slot of his own is an operator, or would be told by the replica itself.
-        let is_theirs = delivered_by == library || delivered_by.starts_with("static slots of ");
+        let is_theirs =
+            *delivered_by == library || matches!(delivered_by, ClaimOwner::StaticSlots(_));
         let is_fine = slot.is_none() && is_theirs;
-        if delivered_by.is_empty() || delivered_by == ours || is_fine {
+        if *delivered_by == ours || is_fine {
             return;
         }
         self.wrong(
@@ -190,14 +193,11 @@ impl Findings {
         }
     }
 
-    fn members(&mut self, delivered_by: &str, group: Option<&Group>) {
-        let subject = match delivered_by {
-            "" => "replicas",
-            delivered_by => delivered_by,
-        };
+    fn members(&mut self, delivered_by: Option<&ClaimOwner>, group: Option<&Group>) {
+        let subject = &delivered_by.map_or("replicas".into(), ClaimOwner::to_string);
         let group = match group {
             Some(group) => group,
-            None if delivered_by.starts_with("static") => {
+            None if matches!(delivered_by, Some(ClaimOwner::StaticSlots(_))) => {
                 return self.fine(
                     subject,
                     "who has which lanes is up to the settings of each replica",
@@ -346,7 +346,7 @@ pub(crate) fn at_a_glance(status: &Status) -> Findings {
         let age = one.oldest_seconds.and_then(|age| u64::try_from(age).ok());
         let age = Duration::from_secs(age.unwrap_or(0));
         findings.late(&one.collection, one.unpublished, age);
-        let delivered_by = one.delivered_by.as_deref().unwrap_or_default();
+        let delivered_by = status.census.delivered_by(&one.collection);
         if told.insert(delivered_by) {
             let group = status.census.group_of(&one.collection);
             findings.members(delivered_by, group.as_ref());

@@ -12,7 +12,7 @@ use crate::{
     lane::{LANES, Slot},
     slots::{
         COLLECTION,
-        binding::{self, Claims},
+        binding::{self, ClaimOwner, Claims},
         prefix,
         protocol::{self, Document},
     },
@@ -95,8 +95,8 @@ impl Census {
         Ok(census)
     }
 
-    /// The groups (`group <id>`) and static slots (`static slots of <n>`) that deliver the rows of a collection, before those that did so last.
-    pub(crate) fn who_delivers(&self, collection: &str) -> Vec<&str> {
+    /// Returns the owners of the claims on a collection, live claims first.
+    pub(crate) fn who_delivers(&self, collection: &str) -> Vec<&ClaimOwner> {
         let bound = self.bindings.get(collection);
         bound.map_or_else(Vec::new, Claims::all)
     }
@@ -108,7 +108,7 @@ impl Census {
     }
 
     /// The first that [`who_delivers`](Self::who_delivers) names; none: nobody has delivered yet.
-    pub(crate) fn delivered_by(&self, collection: &str) -> Option<&str> {
+    pub(crate) fn delivered_by(&self, collection: &str) -> Option<&ClaimOwner> {
         self.who_delivers(collection).first().copied()
     }
 
@@ -120,9 +120,11 @@ impl Census {
     /// The replicas that deliver the rows of a collection, but for those with static slots.
     pub(crate) fn group_of(&self, collection: &str) -> Option<Group> {
         let groups = self.who_delivers(collection).into_iter().filter_map(|by| {
-            let id = by.strip_prefix("group ")?;
+            let ClaimOwner::Group(id) = by else {
+                return None;
+            };
             // The group of a whole database is shared by its components.
-            let prefix = prefix(id == self.database, collection);
+            let prefix = prefix(*id == self.database, collection);
             Some(match self.groups.get(id)? {
                 Ok((group, alive)) => Group::of(group, alive, &prefix),
                 Err(foreign) => Group {
@@ -140,7 +142,7 @@ impl Census {
         let bound = self.bindings.get(collection);
         let by = bound.and_then(|bound| bound.by(route));
         by.or_else(|| self.delivered_by(collection))
-            .is_some_and(|by| by.starts_with("static"))
+            .is_some_and(|by| matches!(by, ClaimOwner::StaticSlots(_)))
     }
 }
 
