@@ -56,18 +56,6 @@ impl Output {
         all.iter().try_for_each(|one| self.json(one))
     }
 
-    /// Documents for programs, or a table for people.
-    pub(super) fn list<T: Serialize>(
-        &mut self,
-        columns: &[Column<T>],
-        all: &[T],
-    ) -> io::Result<()> {
-        match self.is_json {
-            true => self.documents(all),
-            false => self.table(columns, all),
-        }
-    }
-
     /// One thing, as a document for programs or as text for people.
     pub(super) fn print(
         &mut self,
