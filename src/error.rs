@@ -2,7 +2,8 @@
 
 use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
 
-use crate::ceiling::Ceiling;
+/// What a user's closure may fail with.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A specialised result of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -113,12 +114,11 @@ pub enum Error {
 
     /// The outbox holds as much as it may; see [`Settings::backlog_limit`](crate::Settings::backlog_limit). Nothing was written.
     #[error(
-        "writing a row: the outbox holds {} and no more, nothing was written; try again once some of it is published, or raise TOA_OUTBOX_BACKLOG_LIMIT",
-        .ceiling.in_words()
+        "writing a row: the outbox holds {limit} and no more, nothing was written; try again once some of it is published, or raise TOA_OUTBOX_BACKLOG_LIMIT"
     )]
     Ceiling {
-        /// As much.
-        ceiling: Ceiling,
+        /// The configured limit with its unit, such as `1000 rows`.
+        limit: String,
     },
 
     /// A value that BSON cannot hold.

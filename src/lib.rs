@@ -50,49 +50,24 @@
 #![warn(missing_docs)]
 // Readers copy the imports of an example, and by default the compiler says nothing of those that are not needed.
 #![doc(test(attr(allow(unused), deny(unused_imports))))]
-// What the sidecar alone uses is in the modules that are gated below, and in some methods that are not worth a gate each.
-#![cfg_attr(not(feature = "sidecar"), allow(dead_code))]
 
 #[cfg(feature = "sidecar")]
-mod argument;
-mod canonical;
-mod ceiling;
+mod admin;
 #[cfg(feature = "sidecar")]
 #[doc(hidden)]
-pub mod cli;
-mod clock;
-mod component;
-#[cfg(feature = "sidecar")]
-mod config;
-#[cfg(feature = "sidecar")]
-mod console;
-mod deliver;
+pub mod app;
+mod client;
 mod error;
-#[cfg(feature = "sidecar")]
-mod health;
-mod inbox;
-mod label;
-mod lane;
-mod lock;
-mod metrics;
+mod membership;
 #[cfg(feature = "micro")]
 #[doc(hidden)]
 pub mod micro;
-#[cfg(feature = "sidecar")]
-mod operate;
-mod outbox;
-mod redact;
-mod report;
-mod retention;
-mod routes;
-mod row;
-mod settings;
-#[cfg(feature = "sidecar")]
-mod sidecar;
-mod sinks;
-mod slots;
+mod model;
+mod relay;
+mod routing;
+mod sink;
 mod store;
-mod trace;
+mod telemetry;
 
 /// The servers that tests within the crate need, and the name by which their support knows the crate.
 #[cfg(test)]
@@ -101,29 +76,32 @@ mod support;
 #[cfg(test)]
 extern crate self as toa_outbox;
 
-pub use ceiling::Ceiling;
-pub use component::Component;
-pub use deliver::Left;
+pub use client::inbox::{Inbox, Received};
+pub use client::outbox::{Builder, Event, Heard, Outbox, Subscription, Transaction, Written};
+pub use error::BoxError;
 pub use error::{AsStdError, Error, Result};
-pub use inbox::{Inbox, Received};
-pub use label::{
-    BoxError, Encoding, Label,
+pub use model::backlog_limit::Ceiling;
+pub use model::lane::{LANES, Slot};
+pub use model::retention::Retention;
+pub use model::row::{Change, RowId};
+pub use model::settings::Settings;
+pub use model::{
+    rate_limit::Safety,
+    retry::{Policy, SinkOptions},
+};
+pub use relay::Left;
+pub use routing::component::Component;
+pub use routing::label::{
+    Encoding, Label,
     address::{Address, ExchangeType},
 };
-pub use lane::{LANES, Slot};
-pub use outbox::{Builder, Event, Heard, Outbox, Subscription, Transaction, Written};
-pub use redact::Redact;
-pub use retention::Retention;
-pub use settings::Settings;
-pub use row::{Change, RowId};
+pub use routing::message::Message;
+pub use routing::redact::Redact;
 #[cfg(feature = "amqp")]
-pub use sinks::amqp::Amqp;
+pub use sink::amqp::Amqp;
 #[cfg(feature = "http")]
-pub use sinks::http::{Http, HttpBuilder};
-pub use sinks::{
-    Message, Policy, Sink, SinkOptions, Unreachable, Verdict, file::JsonLines, safety::Safety,
-    stdout::Stdout,
-};
+pub use sink::http::{Http, HttpBuilder};
+pub use sink::{Sink, Unreachable, Verdict, file::JsonLines, stdout::Stdout};
 pub use store::init;
 
 /// The examples of the documentation compile.

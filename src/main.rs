@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    toa_outbox::cli::main()
+    toa_outbox::app::main()
 }

@@ -5,10 +5,9 @@ use std::{collections::HashSet, hint::black_box};
 use bson::doc;
 
 use crate::{
-    deliver::in_flight::{Attempts, BroughtBy, InFlight},
-    label::Encoding,
-    routes::RouteSet,
-    row::{Change, Row, RowId},
+    model::row::{Change, Row, RowId},
+    relay::in_flight::{Attempts, BroughtBy, InFlight},
+    routing::{label::Encoding, routes::RouteSet},
     store::{decode, encode},
 };
 

@@ -1,21 +1,22 @@
 //! Every query on the outbox collection. Only this file and its parts know how a row is spelled.
 
 pub(crate) mod access;
+#[cfg(feature = "sidecar")]
+pub(crate) mod audit_log;
+pub(crate) mod backfill;
+pub(crate) mod backlog;
+pub(crate) mod change_stream;
 mod codec;
 pub(crate) mod cursors;
 mod discover;
-mod ensure;
-pub(crate) mod feed;
 #[cfg(feature = "sidecar")]
 pub(crate) mod inspect;
-#[cfg(feature = "sidecar")]
-pub(crate) mod journal;
-pub(crate) mod origin;
+pub(crate) mod members;
+mod migrate;
 pub(crate) mod registry;
+pub(crate) mod schema_check;
 pub(crate) mod server;
 pub(crate) mod state;
-pub(crate) mod survey;
-pub(crate) mod waiting;
 
 use std::{
     sync::{Arc, Mutex},
@@ -37,24 +38,27 @@ use mongodb::{
 use serde::de::DeserializeOwned;
 
 use crate::{
-    clock::millis,
     error::{Error, Result, code},
-    lane::LANES,
-    lock::locked,
-    report::Reports,
-    row::{Row, RowId},
+    model::route::RouteId,
+    model::{
+        clock::millis,
+        lane::LANES,
+        lock::locked,
+        row::{Row, RowId},
+    },
+    telemetry::log::Reports,
 };
 use state::Transition;
 
 pub(crate) use codec::{Malformed, decode, encode, row_id_in as row_id, seal};
 #[cfg(feature = "sidecar")]
 pub(crate) use discover::{Found, LeftAlone, found, is_row, others, undeclared};
-pub use ensure::init;
+pub use migrate::init;
 #[cfg(test)]
 pub(crate) use state::FRESH;
 #[cfg(feature = "sidecar")]
 pub(crate) use state::Owed;
-pub(crate) use state::{Attempt, Dead, Fate, NAMES, Owes, Registrations, RouteId, kept_error};
+pub(crate) use state::{Attempt, Dead, Fate, Owes, Registrations, kept_error};
 
 /// How long one request may take before it counts as failed. Not a `maxTimeMS`, which adds up over the
 /// life of a cursor: a long drain is no fault.
@@ -195,7 +199,7 @@ impl Store {
             "lane": in_lanes(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
-        self.find(due, Some(ensure::DUE_INDEX), batch).await
+        self.find(due, Some(migrate::DUE_INDEX), batch).await
     }
 
     /// The rows in `lanes` that owe one of these labels to a sink, which may be tried by now, a time of the server's in milliseconds. What
@@ -225,7 +229,7 @@ impl Store {
             "lane": in_lanes(lanes),
             "owed": { "$elemMatch": delivery },
         };
-        self.find(due, Some(ensure::DELIVERIES_INDEX), batch).await
+        self.find(due, Some(migrate::DELIVERIES_INDEX), batch).await
     }
 
     /// The rows of `ids` that owe something, due or not.

@@ -7,10 +7,7 @@ use bson::{Document, doc};
 use mongodb::Database;
 
 use super::{registry, within};
-use crate::{
-    error::{Result, UNAUTHORIZED},
-    slots,
-};
+use crate::error::{Result, UNAUTHORIZED};
 
 /// A kind of write to a collection.
 #[derive(Clone, Copy)]
@@ -43,7 +40,7 @@ pub(crate) async fn check(database: &Database, collection: &str, write: Write) -
 
 /// Checks access to the membership collection and the registry, which every relay writes.
 pub(crate) async fn check_shared(database: &Database) -> Result<()> {
-    check(database, slots::COLLECTION, Write::Upsert).await?;
+    check(database, super::members::COLLECTION, Write::Upsert).await?;
     check(database, registry::COLLECTION, Write::Upsert).await?;
     check(database, registry::COLLECTION, Write::Remove).await
 }

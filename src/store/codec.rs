@@ -5,7 +5,7 @@ use bson::{
     spec::BinarySubtype,
 };
 
-use crate::{
+use crate::model::{
     canonical,
     lane::LANES,
     row::{Change, Content, Named, Row, RowId, unusable_name},

@@ -21,7 +21,7 @@ use super::{
     registry::{self, Trouble},
     upsert, within,
 };
-use crate::{error::Result, row::RowId};
+use crate::{error::Result, model::row::RowId};
 
 /// The cursor of one sink over one collection.
 #[derive(Clone)]
@@ -219,7 +219,7 @@ pub(super) fn trouble(document: &Document) -> Option<Trouble> {
     Some(Trouble {
         sink: of.get_str("sink").ok()?.to_owned(),
         collection: Some(of.get_str("collection").ok()?.to_owned()),
-        scope: crate::sinks::IssueScope::Sink,
+        scope: crate::model::sink::IssueScope::Sink,
         reason: format!("it is held up by row {row}: {error}"),
         since: registry::date(failed, "since"),
     })

@@ -5,11 +5,11 @@ use bson::{Document, RawDocument, doc};
 use futures::{StreamExt, TryStreamExt, stream};
 use mongodb::{Database, results::CollectionSpecification};
 
-use super::{OUTBOXES, all, by_majority, ensure};
+use super::{OUTBOXES, all, by_majority, migrate};
 use crate::{
-    component::Component,
     error::{Error, Result},
-    slots::Census,
+    routing::component::Component,
+    store::members::snapshot::Census,
 };
 
 /// How many of its first and of its last documents say what a collection holds: one bad row among them must not hide the others.
@@ -194,14 +194,14 @@ async fn listed(database: &Database, filter: Document) -> Result<Vec<CollectionS
 
 fn is_prepared(collection: &CollectionSpecification) -> bool {
     let validator = collection.options.validator.as_ref();
-    validator.is_some_and(ensure::is_validator)
+    validator.is_some_and(migrate::is_validator)
 }
 
 async fn holds(database: &Database, name: &str) -> Result<Holds> {
     let documents = by_majority(database, name);
     // What a field is, and not what is in it: an event may be large.
     let mut types = doc! { "_id": 0 };
-    for field in ensure::FIELDS {
+    for field in migrate::FIELDS {
         types.insert(field, doc! { "$type": format!("${field}") });
     }
     let mut holds = Holds::Nothing;
@@ -210,7 +210,7 @@ async fn holds(database: &Database, name: &str) -> Result<Holds> {
         let sample = sample.limit(SAMPLE).projection(types.clone());
         for document in all(&documents, "looking for rows", sample).await? {
             let is_missing = |field: &&str| matches!(document.get_str(field), Ok("missing"));
-            let lacking: Vec<&str> = ensure::FIELDS.into_iter().filter(is_missing).collect();
+            let lacking: Vec<&str> = migrate::FIELDS.into_iter().filter(is_missing).collect();
             if lacking.is_empty() {
                 return Ok(Holds::Rows);
             }
@@ -222,6 +222,6 @@ async fn holds(database: &Database, name: &str) -> Result<Holds> {
 
 /// Whether a document has what every row has, readable or not.
 pub(crate) fn is_row(document: &RawDocument) -> bool {
-    let mut fields = ensure::FIELDS.into_iter();
+    let mut fields = migrate::FIELDS.into_iter();
     fields.all(|field| matches!(document.get(field), Ok(Some(_))))
 }

@@ -1,11 +1,12 @@
 //! What an operator asks of the rows. Nothing here changes one.
 
-mod done;
-mod faults;
+mod failures;
+mod history;
 mod ids;
+mod malformed;
 mod merge;
+pub(crate) mod parse;
 mod query;
-mod reasons;
 
 use bson::{Bson, Document, RawBsonRef, RawDocument, RawDocumentBuf, doc};
 use mongodb::{
@@ -16,18 +17,19 @@ use serde::Serialize;
 
 use super::{
     Store, all, by_index, codec,
-    state::{self, Dead, Owed, Owes, RouteId},
+    state::{self, Dead, Owed, Owes},
     within,
 };
-use crate::{error::Result, row::Date};
+use crate::model::route::RouteId;
+use crate::{error::Result, model::row::Date};
 
-pub(crate) use done::Done;
-pub(crate) use faults::{Faults, MOST_COUNTED};
+pub(crate) use failures::Reason;
+pub(crate) use history::Done;
 use ids::id;
 pub(crate) use ids::ids;
+pub(crate) use malformed::{Faults, MOST_COUNTED};
 pub(crate) use merge::Merged;
 pub(crate) use query::{Filter, Found, StateFilter, WINDOW};
-pub(crate) use reasons::Reason;
 
 /// A row without what its event says, readable or not.
 #[derive(Debug, Serialize)]

@@ -6,10 +6,10 @@
 //! change takes effect when every live replica has looked again.
 
 #[cfg(feature = "sidecar")]
-mod first_start;
-mod lost;
+mod admin;
 #[cfg(feature = "sidecar")]
-mod operate;
+mod first_start;
+mod recovery;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -23,15 +23,20 @@ use serde::Serialize;
 use super::{
     all, cursors, millis,
     server::Hello,
-    state::{FRESH, Registered, Registrations, RouteId},
+    state::{FRESH, Registered, Registrations},
     upsert, within,
 };
+use crate::model::route::RouteId;
 use crate::{
-    clock::Moment,
     error::{Error, Result},
-    routes::Routes,
-    row::Date,
-    sinks::{IssueScope, Kind, Pause, SinkOptions},
+    model::{
+        clock::Moment,
+        pause::Pause,
+        retry::SinkOptions,
+        row::Date,
+        sink::{IssueScope, Kind},
+    },
+    routing::routes::Routes,
 };
 
 #[cfg(feature = "sidecar")]

@@ -23,13 +23,16 @@
 //! else does before. For a route that nobody has tried it is the row's `pending`. A route to an ordered sink has none: its
 //! cursor says what is next.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bson::{Bson, DateTime, Document, RawBsonRef, RawDocument, doc};
-use serde::{Serialize, Serializer, ser::SerializeStruct};
+use serde::{Serialize, Serializer};
 
 use super::{codec, millis, now};
-use crate::row::{Date, EventKind, RowId};
+use crate::model::{
+    route::RouteId,
+    row::{Date, EventKind, RowId},
+};
 
 /// How long what was read of the registry may be acted upon, by the server's clock.
 pub(crate) const FRESH: Duration = match cfg!(test) {
@@ -40,55 +43,6 @@ pub(crate) const FRESH: Duration = match cfg!(test) {
 
 /// The most that is kept of why something failed, in characters.
 const LONGEST_ERROR: usize = 256;
-
-/// What the label of a route begins with that carries messages by name: `*` for all of them, `*:` and a pattern for some. No label of a change does.
-pub(crate) const NAMES: &str = "*";
-
-/// One label to one sink: what a row owes. A change owes the routes of labels, a message by name those of names.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct RouteId {
-    pub(crate) sink: Arc<str>,
-    pub(crate) label: Arc<str>,
-}
-
-impl RouteId {
-    pub(crate) fn new(sink: &str, label: &str) -> Self {
-        Self {
-            sink: sink.into(),
-            label: label.into(),
-        }
-    }
-
-    /// Which events owe it.
-    pub(crate) fn kind(&self) -> EventKind {
-        match self.label.starts_with(NAMES) {
-            true => EventKind::Named,
-            false => EventKind::Change,
-        }
-    }
-
-    /// Reads `<sink>/<label>`. No sink has a slash in its name.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (sink, label) = text.split_once('/')?;
-        Some(Self::new(sink, label))
-    }
-}
-
-impl fmt::Display for RouteId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.sink, self.label)
-    }
-}
-
-/// As operators are shown it.
-impl Serialize for RouteId {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut route = to.serialize_struct("RouteId", 2)?;
-        route.serialize_field("sink", &*self.sink)?;
-        route.serialize_field("label", &*self.label)?;
-        route.end()
-    }
-}
 
 /// Which attempt to deliver a row by one route something is said of. A later one is greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]

@@ -162,10 +162,7 @@ async fn what_is_there_already_is_found_and_all_else_refused_before_it_is_writte
         panic!("it was written");
     };
     assert!(matches!(
-        error,
-        Error::Ceiling {
-            ceiling: Ceiling::Rows(1)
-        }
+        &error, Error::Ceiling { limit } if limit == "1 rows"
     ));
     assert!(
         error.again() && !error.to_string().contains("secret"),

@@ -12,13 +12,13 @@
     reason = "the rest of the library uses these items"
 )]
 mod library {
-    pub mod clock;
-    pub mod lane;
-    mod slots {
-        mod protocol;
+    mod membership;
+    pub mod model {
+        pub mod clock;
+        pub mod lane;
     }
 }
-use library::{clock, lane};
+use library::model;
 
 /// Replaces the library's error type, which `lane` needs only to parse settings.
 mod error {

@@ -10,14 +10,14 @@ use serde::Serialize;
 
 use super::{Glance, ids, without_content};
 use crate::{
-    argument,
     error::Result,
-    lane::LANES,
-    row::EventKind,
+    model::{lane::LANES, route::RouteId, row::EventKind},
     store::{
-        Dead, RouteId, Store, codec,
-        ensure::{ID_INDEX, TTL_INDEX},
-        waiting::Kept,
+        Dead, Store,
+        backlog::Kept,
+        codec,
+        inspect::parse,
+        migrate::{ID_INDEX, TTL_INDEX},
         within,
     },
 };
@@ -67,16 +67,16 @@ pub(crate) struct Filter {
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
     /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such as 2h)
-    #[arg(long, value_name = "TIME", value_parser = argument::moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse::moment)]
     pub(crate) since: Option<DateTime>,
     /// Only rows that became due, dead or delivered before this time
-    #[arg(long, visible_alias = "older-than", value_name = "TIME", value_parser = argument::moment)]
+    #[arg(long, visible_alias = "older-than", value_name = "TIME", value_parser = parse::moment)]
     pub(crate) until: Option<DateTime>,
     /// Only rows in this lane
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..128))]
     pub(crate) lane: Option<u8>,
     /// Only rows that match this MongoDB filter
-    #[arg(long = "where", value_name = "JSON", value_parser = argument::filter)]
+    #[arg(long = "where", value_name = "JSON", value_parser = parse::filter)]
     pub(crate) condition: Option<Document>,
     /// Maximum number of rows, or 0 for no limit; ignored if ids are given
     #[arg(long, value_name = "N", default_value_t = 100)]

@@ -3,7 +3,7 @@
 use mongodb::Database;
 
 use super::Hello;
-use crate::{error::Result, row::now};
+use crate::{error::Result, model::row::now};
 
 /// By how much clocks may differ before rows are read too early or too late for anyone to notice.
 const MOST_SKEW: i64 = 1000;

@@ -1,0 +1,466 @@
+//! Replays or discards deliveries. This only changes row state; relays do the sending.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use bson::Bson;
+use mongodb::Database;
+use serde::Serialize;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Collection, Problem,
+    limits::{LOOK, Limits},
+    rows::search,
+    sinks::{Unserved, named},
+};
+use crate::{
+    error::Result,
+    model::route::RouteId,
+    model::settings::masked,
+    relay::completer,
+    store::{
+        Dead, Store,
+        inspect::{Filter, Found, Glance, RouteState, StateFilter, ids},
+        members::snapshot::Census,
+        registry::{Known, Registry},
+        state,
+    },
+};
+
+/// The maximum number of rows in a [`Plan`], which is held in memory.
+const MAX_ROWS: u32 = 100_000;
+
+/// How many rows are polled in one query.
+const POLL_SIZE: usize = 1000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Replay,
+    Discard,
+}
+
+/// What to do with one delivery.
+enum Step {
+    /// Replay or discard a dead letter.
+    Dead(Dead),
+    /// Make a completed delivery outstanding again.
+    Resend,
+    /// Retry an outstanding delivery now.
+    ClearBackoff,
+    Skip(SkipReason),
+}
+
+/// Why a selected delivery is left unchanged.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SkipReason {
+    #[error("already outstanding, with no backoff to clear; it keeps its order and schedule")]
+    Outstanding,
+    #[error("the sink no longer has this label; start a relay that has it, then replay again")]
+    Orphaned,
+    #[error("the row is unreadable: {0}")]
+    Unreadable(String),
+    #[error("its state changed concurrently")]
+    Conflict,
+}
+
+/// A row and the steps for its selected deliveries.
+struct Item<'a> {
+    store: &'a Store,
+    id: String,
+    stored_id: Bson,
+    bytes: u64,
+    steps: Vec<(RouteId, Step)>,
+    /// The routes that were changed, or would be in a dry run.
+    changed: Vec<RouteId>,
+}
+
+/// What a [`Plan`] has done so far.
+#[derive(Default, Serialize)]
+pub(crate) struct Summary {
+    /// Rows that were changed, with their changed deliveries and their size.
+    pub(crate) rows: u64,
+    pub(crate) deliveries: u64,
+    pub(crate) bytes: u64,
+    /// Deliveries that were skipped for a [`SkipReason`].
+    pub(crate) skipped: u64,
+    /// Deliveries that were not reached because of a limit or a cancellation.
+    pub(crate) remaining: u64,
+    /// Whether more rows match than the filter's limit allowed.
+    pub(crate) more: bool,
+}
+
+/// The number of replayed deliveries in each state.
+#[derive(Default)]
+pub(crate) struct Outcomes {
+    pub(crate) delivered: u64,
+    pub(crate) retrying: u64,
+    pub(crate) dead: u64,
+    /// Not attempted yet.
+    pub(crate) outstanding: u64,
+    last_error: Option<String>,
+}
+
+/// The deliveries that an operation applies to.
+///
+/// All rows are selected before any is changed. The approval therefore covers exactly these rows,
+/// and a replayed row cannot match the query a second time.
+pub(crate) struct Plan<'a> {
+    operation: Operation,
+    database: &'a Database,
+    known: Known,
+    items: Vec<Item<'a>>,
+    pub(crate) summary: Summary,
+}
+
+impl<'a> Plan<'a> {
+    /// Selects deliveries without changing anything. Without ids or a state, and always for
+    /// [`Operation::Discard`], it selects dead letters.
+    pub(crate) async fn new(
+        operation: Operation,
+        database: &'a Database,
+        collections: &'a [Collection],
+        mut filter: Filter,
+    ) -> Result<Self> {
+        if operation == Operation::Discard || filter.state.is_none() && filter.ids.is_empty() {
+            filter.state = Some(StateFilter::Dead);
+        }
+        let max_rows = filter.max_rows().unwrap_or(MAX_ROWS).min(MAX_ROWS);
+        filter.limit = max_rows + 1;
+        let known = Registry::new(database).look().await?;
+        let (mut items, mut summary, mut seen) = (Vec::new(), Summary::default(), 0);
+        let mut rows = search(collections, &known, &filter).await?;
+        while let Some((collection, found)) = rows.next().await? {
+            if seen == max_rows {
+                summary.more = true;
+                break;
+            }
+            seen += 1;
+            let steps = steps(operation, &filter, &found, &known);
+            summary.remaining += steps.len() as u64;
+            if !steps.is_empty() {
+                items.push(Item {
+                    store: &collection.store,
+                    id: found.row.id,
+                    stored_id: found.stored_id,
+                    bytes: found.bytes,
+                    steps,
+                    changed: Vec::new(),
+                });
+            }
+        }
+        // A removed sink can still have dead letters, so its name is checked only if none matched.
+        if let Some(sink) = filter.sink.as_ref().filter(|_| items.is_empty()) {
+            named(sink, &known, database)?;
+        }
+        Ok(Self {
+            operation,
+            database,
+            known,
+            items,
+            summary,
+        })
+    }
+
+    /// Returns the selected dead letters with their row ids.
+    pub(crate) fn dead_letters(&self) -> impl Iterator<Item = (&str, &Dead)> {
+        self.items.iter().flat_map(|item| {
+            item.steps.iter().filter_map(|(_, step)| match step {
+                Step::Dead(dead) => Some((item.id.as_str(), dead)),
+                _ => None,
+            })
+        })
+    }
+
+    /// Applies the plan until it is complete, a limit is reached or `stop` is cancelled. Calls
+    /// `report` with the row id of each delivery, and the reason if it was skipped.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an approval is missing, the canary is not delivered or the database fails.
+    /// [`summary`](Self::summary) is accurate in any case.
+    pub(crate) async fn run(
+        &mut self,
+        limits: &Limits,
+        dry_run: bool,
+        stop: &CancellationToken,
+        mut report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
+    ) -> Result<(), Problem> {
+        if self.operation == Operation::Replay && !dry_run {
+            self.authorize(limits).await?;
+        }
+        let (started, summary) = (Instant::now(), &mut self.summary);
+        let mut needs_canary = limits.canary && !dry_run;
+        for item in &mut self.items {
+            if stop.is_cancelled()
+                || limits.max_time.is_some_and(|max| started.elapsed() >= max)
+                || limits.max_rows.is_some_and(|max| summary.rows >= max)
+                || limits
+                    .max_bytes
+                    .is_some_and(|max| summary.bytes + item.bytes > max)
+            {
+                break;
+            }
+            for (route, step) in &item.steps {
+                let id = &item.stored_id;
+                let (store, is_replay) = (item.store, self.operation == Operation::Replay);
+                let is_applied = match step {
+                    Step::Skip(_) => false,
+                    _ if dry_run => true,
+                    Step::Dead(dead) if is_replay => completer::replay(store, id, dead).await?,
+                    Step::Dead(dead) => completer::discard(store, id, dead).await?,
+                    Step::Resend => store.apply(state::reopened(id, route)).await? > 0,
+                    Step::ClearBackoff => store.apply(state::backoff_cleared(id, route)).await? > 0,
+                };
+                let skipped = match step {
+                    Step::Skip(reason) => Some(reason),
+                    _ => (!is_applied).then_some(&SkipReason::Conflict),
+                };
+                summary.remaining -= 1;
+                if skipped.is_some() {
+                    summary.skipped += 1;
+                } else {
+                    summary.deliveries += 1;
+                    item.changed.push(route.clone());
+                }
+                report(&item.id, route, skipped);
+            }
+            if item.changed.is_empty() {
+                continue;
+            }
+            summary.rows += 1;
+            summary.bytes += item.bytes;
+            if std::mem::take(&mut needs_canary) {
+                await_canary(item, limits.patience(), stop).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks and records the approval. Clearing a backoff sends nothing new, so it needs none.
+    async fn authorize(&self, limits: &Limits) -> Result<()> {
+        let sends = |(_, step): &(RouteId, Step)| matches!(step, Step::Dead(_) | Step::Resend);
+        let rows = self
+            .items
+            .iter()
+            .filter(|item| item.steps.iter().any(sends));
+        let rows = limits.max_rows.unwrap_or(u64::MAX).min(rows.count() as u64);
+        limits.allow(rows, "toa-outbox replay --dry-run")?;
+        if let Some(approval) = &limits.approval {
+            let steps = self.items.iter().flat_map(|item| &item.steps);
+            let sinks: BTreeSet<&str> = steps.map(|(route, _)| &*route.sink).collect();
+            for sink in sinks {
+                Registry::new(self.database)
+                    .approve(sink, "replay", approval)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns an error message for each of the `requested` ids whose row was not changed.
+    pub(crate) fn unchanged(&self, requested: &[String]) -> Vec<String> {
+        let message = |text: &String| {
+            let (candidates, shown) = (ids(text), masked(text));
+            let is_named =
+                |item: &&Item<'_>| item.id == *text || candidates.contains(&item.stored_id);
+            let items: Vec<_> = self.items.iter().filter(is_named).collect();
+            if items.is_empty() {
+                return Some(format!(
+                    "{shown}: no such row, or none of its deliveries matches; see `toa-outbox show`"
+                ));
+            }
+            let is_unchanged = items.iter().all(|item| item.changed.is_empty());
+            is_unchanged.then(|| format!("{shown}: nothing was changed"))
+        };
+        requested.iter().filter_map(message).collect()
+    }
+
+    /// Returns a warning for each selected sink that is paused or has no running relay.
+    pub(crate) async fn warnings(&self) -> Result<Vec<String>> {
+        if self.operation == Operation::Discard {
+            return Ok(Vec::new());
+        }
+        let mut routes = BTreeSet::new();
+        for item in &self.items {
+            let steps = item.steps.iter();
+            let steps = steps.filter(|(_, step)| !matches!(step, Step::Skip(SkipReason::Orphaned)));
+            routes.extend(steps.map(|(route, _)| (item.store.collection(), route)));
+        }
+        let census = Census::take(self.database).await?;
+        let mut warnings = BTreeSet::new();
+        for (collection, route) in routes {
+            let (sink, group) = (&route.sink, census.group_of(collection).unwrap_or_default());
+            let registration = self.known.served(collection, route);
+            if let Some(pause) = self.known.paused.get(&**sink) {
+                let reason = &pause.reason;
+                warnings.insert(format!(
+                    "sink {sink} is paused ({reason}); its deliveries wait until it is resumed"
+                ));
+            } else if registration
+                .is_none_or(|served| Unserved::of(served, collection, &group, &census).is_some())
+            {
+                warnings.insert(format!("no relay is running for sink {sink} of {collection}; its deliveries wait until one starts"));
+            }
+        }
+        Ok(warnings.into_iter().collect())
+    }
+
+    /// Waits until every replayed delivery was attempted, `stop` is cancelled, or none was
+    /// attempted for `idle_timeout`.
+    pub(crate) async fn outcomes(
+        &self,
+        idle_timeout: Duration,
+        stop: &CancellationToken,
+    ) -> Result<Outcomes> {
+        let mut pending: Vec<&Item<'_>> = self
+            .items
+            .iter()
+            .filter(|item| !item.changed.is_empty())
+            .collect();
+        pending.sort_by_key(|item| item.store.collection());
+        let (mut total, mut progressed) = (Outcomes::default(), Instant::now());
+        while !pending.is_empty() && !stop.is_cancelled() && progressed.elapsed() < idle_timeout {
+            sleep(LOOK).await;
+            let store = pending[0].store;
+            let batch = pending.iter().take(POLL_SIZE);
+            let size = batch
+                .take_while(|item| item.store.collection() == store.collection())
+                .count();
+            let batch: Vec<_> = pending.drain(..size).collect();
+            let ids: Vec<Bson> = batch.iter().map(|item| item.stored_id.clone()).collect();
+            let rows = store.glances(&ids).await?;
+            for item in batch {
+                let row = rows.iter().find(|row| row.id == item.id);
+                if Outcomes::default().add(item, row).outstanding > 0 {
+                    pending.push(item);
+                } else {
+                    total = total.add(item, row);
+                    progressed = Instant::now();
+                }
+            }
+        }
+        total.outstanding = pending.iter().map(|item| item.changed.len() as u64).sum();
+        Ok(total)
+    }
+}
+
+impl Outcomes {
+    /// Counts the changed deliveries of `item`. A missing row was delivered and has expired.
+    fn add(mut self, item: &Item<'_>, row: Option<&Glance>) -> Self {
+        for route in &item.changed {
+            match row.map_or(RouteState::Done, |row| row.state(route)) {
+                RouteState::Done => self.delivered += 1,
+                RouteState::Dead(dead) => {
+                    self.dead += 1;
+                    self.last_error = Some(dead.error.clone());
+                }
+                RouteState::Owed(entry) if entry.attempt.attempts > 0 => self.retrying += 1,
+                RouteState::Untried | RouteState::Owed(_) => self.outstanding += 1,
+            }
+        }
+        self
+    }
+}
+
+/// Decides what to do with each selected delivery of a row.
+fn steps(
+    operation: Operation,
+    filter: &Filter,
+    found: &Found,
+    known: &Known,
+) -> Vec<(RouteId, Step)> {
+    let (row, state) = (&found.row, filter.state());
+    let selects = |wanted| [wanted, StateFilter::All, StateFilter::Unreadable].contains(&state);
+    let registered = known.of(&found.collection).flat_map(|sink| &sink.routes);
+    let registered = registered
+        .map(|served| &served.route)
+        .filter(|route| route.kind() == found.kind);
+    let routes: BTreeSet<&RouteId> = registered
+        .chain(row.left().map(|(_, route, _)| route))
+        .collect();
+    let step = |route: &RouteId| match row.state(route) {
+        RouteState::Dead(dead) => {
+            let is_selected =
+                selects(StateFilter::Dead) && filter.dead(found).any(|other| other == dead);
+            let is_orphaned = operation == Operation::Replay
+                && known.served(&found.collection, route).is_none()
+                && known.named(&route.sink).next().is_some();
+            is_selected.then(|| {
+                if is_orphaned {
+                    Step::Skip(SkipReason::Orphaned)
+                } else {
+                    Step::Dead(dead.clone())
+                }
+            })
+        }
+        RouteState::Owed(entry) => {
+            let has_failed = entry.error.is_some();
+            let is_selected =
+                selects(StateFilter::Outstanding) || state == StateFilter::Retrying && has_failed;
+            let is_backing_off = has_failed && entry.due.is_some_and(|due| due > known.now());
+            let step = if is_backing_off {
+                Step::ClearBackoff
+            } else {
+                Step::Skip(SkipReason::Outstanding)
+            };
+            (is_selected && filter.matches(route, entry.error.as_deref())).then_some(step)
+        }
+        RouteState::Untried => (selects(StateFilter::Outstanding) && filter.matches(route, None))
+            .then_some(Step::Skip(SkipReason::Outstanding)),
+        RouteState::Done => {
+            // A bare id finishes what is unfinished, without duplicates for the other sinks.
+            let is_explicit =
+                filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty();
+            let is_selected =
+                selects(StateFilter::Delivered) && (is_explicit || row.left().next().is_none());
+            (is_selected && filter.matches(route, None)).then_some(Step::Resend)
+        }
+    };
+    let problem = found
+        .problem
+        .as_ref()
+        .filter(|_| operation == Operation::Replay);
+    let unreadable = || problem.map(|problem| Step::Skip(SkipReason::Unreadable(problem.clone())));
+    let steps = routes
+        .into_iter()
+        .filter_map(|route| Some((route.clone(), step(route)?)));
+    steps
+        .map(|(route, step)| (route, unreadable().unwrap_or(step)))
+        .collect()
+}
+
+/// Waits until the replayed deliveries of `item` are delivered, or `stop` is cancelled.
+async fn await_canary(
+    item: &Item<'_>,
+    timeout: Duration,
+    stop: &CancellationToken,
+) -> Result<(), Problem> {
+    let started = Instant::now();
+    while !stop.is_cancelled() {
+        let rows = item
+            .store
+            .glances(std::slice::from_ref(&item.stored_id))
+            .await?;
+        let outcomes = Outcomes::default().add(item, rows.first());
+        let problem = match outcomes.last_error {
+            Some(error) => format!("was dead-lettered again: {error}"),
+            None if outcomes.retrying + outcomes.outstanding == 0 => break,
+            None if started.elapsed() < timeout => {
+                sleep(LOOK).await;
+                continue;
+            }
+            None => format!(
+                "was not delivered within {timeout:?}; check `toa-outbox status` and the relay's log"
+            ),
+        };
+        return Err(Problem::Because(format!(
+            "replay stopped: canary row {} {problem}",
+            item.id
+        )));
+    }
+    Ok(())
+}

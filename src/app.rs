@@ -1,0 +1,9 @@
+//! The `toa-outbox` binary: configuration file, CLI, console, health endpoints and sidecar.
+
+mod cli;
+mod config;
+mod console;
+mod health;
+mod sidecar;
+
+pub use cli::main;

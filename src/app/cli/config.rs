@@ -1,0 +1,130 @@
+//! The `config` command: prints the effective settings and their origins, with secrets masked.
+
+use humantime::format_duration;
+use serde_json::{Map, Value, json};
+
+use super::{failure::Outcome, options::Options, output::Output};
+use crate::app::config::{Configuration, masked};
+
+pub(super) fn run(options: &Options) -> Outcome {
+    let mut output = Output::new(options.json);
+    let all = summary(&options.configuration()?);
+    if output.is_json {
+        return Ok(output.json(&all)?);
+    }
+    let fields = |value: &Value| value.as_object().cloned().unwrap_or_default();
+    for (key, setting) in fields(&all["settings"]) {
+        let (value, origin) = (plain(&setting["value"]), plain(&setting["origin"]));
+        output.line(format_args!("{key:<16} {value:<40} {origin}"))?;
+    }
+    for (variable, labels) in fields(&all["consumed"]) {
+        let labels = plain(&labels);
+        output.line(format_args!(
+            "consumed         {labels:<40} environment: {variable}"
+        ))?;
+    }
+    for (part, title) in [("sinks", "sink"), ("components", "component")] {
+        for table in all[part].as_array().into_iter().flatten() {
+            let (name, origin) = (plain(&table["name"]), plain(&table["origin"]));
+            let name = match &table["namespace"] {
+                Value::String(namespace) => format!("{namespace}.{name}"),
+                _ => name,
+            };
+            output.line(format_args!("\n{title} {name}  {origin}"))?;
+            for (key, value) in fields(table) {
+                // Print each custom label on its own line.
+                let values = match value {
+                    Value::Array(labels) if key == "label" => labels,
+                    value => vec![value],
+                };
+                for value in values.iter().map(plain) {
+                    if value != "-" && !["namespace", "name", "origin"].contains(&&*key) {
+                        output.line(format_args!("  {key:<14} {value}"))?;
+                    }
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn summary(configuration: &Configuration) -> Value {
+    let (settings, program) = (&configuration.settings, &configuration.program);
+    let tokens = program.console_tokens.iter();
+    let values = [
+        ("mongodb", json!(settings.mongodb.as_deref().map(masked))),
+        ("database", json!(settings.database.as_deref().map(masked))),
+        (
+            "amqp",
+            settings.amqp.iter().map(|uri| masked(uri)).collect(),
+        ),
+        ("amqp_ca", json!(settings.amqp_ca)),
+        ("amqp_cert", json!(settings.amqp_cert)),
+        ("amqp_key", json!(settings.amqp_key)),
+        (
+            "interval",
+            format_duration(settings.interval).to_string().into(),
+        ),
+        ("batch", json!(settings.batch)),
+        (
+            "retention",
+            settings.retention.map(|r| r.to_string()).into(),
+        ),
+        ("defer", json!(settings.defer)),
+        ("max_in_flight", json!(settings.max_in_flight)),
+        ("slot", json!(settings.slot.map(|slot| slot.to_string()))),
+        (
+            "heartbeat",
+            format_duration(settings.heartbeat).to_string().into(),
+        ),
+        ("auto_migrate", json!(settings.auto_migrate)),
+        ("listen", json!(program.listen)),
+        ("console_tokens", tokens.map(|token| &*token.name).collect()),
+        ("console_payloads", json!(program.console_payloads)),
+        (
+            "log_format",
+            json!(if program.logs_json { "json" } else { "text" }),
+        ),
+        ("log_level", json!(program.log_level)),
+        ("config", json!(configuration.file)),
+    ];
+    let values = values.into_iter().map(|(key, value)| {
+        let origin = match configuration.layer.origins.get(key) {
+            Some(origin) => format!("{}: {}", origin.location, origin.name),
+            None => "default".to_owned(),
+        };
+        (key.to_owned(), json!({ "value": value, "origin": origin }))
+    });
+    let components = configuration.components.iter().zip(&configuration.sources);
+    let components = components.map(|(component, source)| {
+        let mut summary = component.shown();
+        summary["origin"] = json!(source.origin);
+        for (key, value) in source.written.as_object().into_iter().flatten() {
+            summary[key] = value.clone();
+        }
+        summary
+    });
+    json!({
+        "settings": values.collect::<Map<_, _>>(),
+        "sinks": configuration.sinks.iter().map(|sink| &sink.summary).collect::<Vec<_>>(),
+        "components": components.collect::<Vec<_>>(),
+        "consumed": settings.events,
+    })
+}
+
+/// Formats a value without quotes or brackets. Null and empty values become a dash.
+pub(super) fn plain(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Array(values) if values.is_empty() => "-".to_owned(),
+        Value::Array(values) => values.iter().map(plain).collect::<Vec<_>>().join(" "),
+        Value::Object(fields) if fields.is_empty() => "-".to_owned(),
+        Value::Object(fields) => {
+            let field = |(name, value): (&String, &Value)| format!("{name}: {}", plain(value));
+            let present = fields.iter().filter(|(_, value)| plain(value) != "-");
+            present.map(field).collect::<Vec<_>>().join(", ")
+        }
+        other => other.to_string(),
+    }
+}

@@ -1,0 +1,36 @@
+//! What the process tells while it runs: on standard error, a line each.
+
+use std::io::IsTerminal;
+
+use tracing_subscriber::{
+    EnvFilter, filter::filter_fn, fmt, layer::SubscriberExt, util::SubscriberInitExt,
+};
+
+use crate::app::config::Program;
+
+/// Shows what is told from now on, as text for people or a JSON document a line, coloured on a terminal only.
+/// The level may be all that <https://docs.rs/tracing-subscriber/latest/tracing_subscriber/filter/struct.EnvFilter.html>
+/// describes.
+pub(super) fn show(program: &Program) {
+    let lines = fmt()
+        .with_env_filter(EnvFilter::new(&program.log_level))
+        .with_writer(std::io::stderr)
+        .with_ansi(std::io::stderr().is_terminal());
+    let fit = filter_fn(|metadata| !is_secret(metadata.target()));
+    // Where an application has its own, that one is kept.
+    let _ = match program.logs_json {
+        true => lines
+            .json()
+            .flatten_event(true)
+            .finish()
+            .with(fit)
+            .try_init(),
+        false => lines.finish().with(fit).try_init(),
+    };
+}
+
+/// Whether a line is from the client of the broker, which repeats what is sent byte by byte, messages and the password. No filter shows it;
+/// what matters of it we say ourselves.
+fn is_secret(target: &str) -> bool {
+    target.starts_with("lapin") || target.starts_with("amq_protocol")
+}

@@ -1,0 +1,252 @@
+//! Global command-line options, and the database connections they configure.
+
+use std::time::Duration;
+
+use clap::Args;
+use mongodb::{
+    Client, Database,
+    options::{ClientOptions, ConnectionString},
+};
+use serde::Serialize;
+use serde_json::json;
+
+use super::config::plain;
+use crate::{
+    app::config::Configuration,
+    error::Error,
+    model::settings::{env::KEYS, layer::Layer},
+    sink::amqp::Node,
+    store::server::Hello,
+};
+
+const CONNECTION: &str = "Connection options";
+const RELAY: &str = "Relay options";
+const GENERAL: &str = "General options";
+
+/// Server selection timeout for the first request to MongoDB.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Global options. Each also has a variable and a file key: --log-level is TOA_OUTBOX_LOG_LEVEL and
+/// log_level.
+#[derive(Args, Serialize)]
+pub(super) struct Options {
+    /// MongoDB connection string; its path may name the database [TOA_OUTBOX_MONGODB]
+    #[arg(long, global = true, value_name = "URI", help_heading = CONNECTION)]
+    mongodb: Option<String>,
+    /// File that contains the MongoDB connection string [TOA_OUTBOX_MONGODB_FILE]
+    #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION)]
+    mongodb_file: Option<String>,
+    /// Database name; defaults to the one in the connection string [TOA_OUTBOX_DATABASE]
+    #[arg(long, global = true, value_name = "NAME", help_heading = CONNECTION)]
+    database: Option<String>,
+    /// RabbitMQ URI; give several for failover, tried in order [TOA_OUTBOX_AMQP]
+    #[arg(long, global = true, value_name = "URI", help_heading = CONNECTION)]
+    amqp: Option<Vec<String>>,
+    /// File that contains the RabbitMQ URIs [TOA_OUTBOX_AMQP_FILE]
+    #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION)]
+    amqp_file: Option<String>,
+    /// PEM file with the CA certificates that verify RabbitMQ [TOA_OUTBOX_AMQP_CA]
+    #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION, hide_short_help = true)]
+    amqp_ca: Option<String>,
+    /// PEM file with the client certificate for RabbitMQ [TOA_OUTBOX_AMQP_CERT]
+    #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION, hide_short_help = true)]
+    amqp_cert: Option<String>,
+    /// PEM file with the private key of the client certificate [TOA_OUTBOX_AMQP_KEY]
+    #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION, hide_short_help = true)]
+    amqp_key: Option<String>,
+
+    /// How often to poll for due rows; default 5s [TOA_OUTBOX_INTERVAL]
+    #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
+    interval: Option<String>,
+    /// Maximum rows per query; default 200 [TOA_OUTBOX_BATCH]
+    #[arg(long, global = true, value_name = "ROWS", help_heading = RELAY, hide_short_help = true)]
+    batch: Option<String>,
+    /// Maximum rows in flight per sink; default 1000 [TOA_OUTBOX_MAX_IN_FLIGHT]
+    #[arg(long, global = true, value_name = "ROWS", help_heading = RELAY, hide_short_help = true)]
+    max_in_flight: Option<String>,
+    /// How long to keep published rows, or `forever`; default 1d for a new outbox, otherwise unchanged [TOA_OUTBOX_RETENTION]
+    #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
+    retention: Option<String>,
+    /// Deliver only by polling, not on commit; default false [TOA_OUTBOX_DEFER]
+    #[arg(long, global = true, value_name = "BOOL", help_heading = RELAY, hide_short_help = true,
+        num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    defer: Option<String>,
+    /// Deliver only rows where lane % n == i; by default, instances divide the lanes automatically [TOA_OUTBOX_SLOT]
+    #[arg(long, global = true, value_name = "I/N", help_heading = RELAY, hide_short_help = true)]
+    slot: Option<String>,
+    /// Heartbeat interval; an instance loses its lanes after three missed heartbeats; default 2s [TOA_ATOMICITY_INTERVAL]
+    #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
+    heartbeat: Option<String>,
+    /// Create missing collections and indexes at startup; default true [TOA_OUTBOX_AUTO_MIGRATE]
+    #[arg(long, global = true, value_name = "BOOL", help_heading = RELAY, hide_short_help = true)]
+    auto_migrate: Option<String>,
+
+    /// Configuration file; default toa-outbox.toml, if it exists [TOA_OUTBOX_CONFIG]
+    #[arg(long, global = true, value_name = "PATH", help_heading = GENERAL)]
+    config: Option<String>,
+    /// Address for the console, health probes and metrics; a bare port binds to loopback [TOA_OUTBOX_LISTEN]
+    #[arg(long, global = true, value_name = "ADDR:PORT", help_heading = GENERAL)]
+    listen: Option<String>,
+    /// File of console access tokens, with a name, `read` or `write`, and a token on each line [TOA_OUTBOX_CONSOLE_TOKENS]
+    #[arg(long, global = true, value_name = "PATH", help_heading = GENERAL, hide_short_help = true)]
+    console_tokens: Option<String>,
+    /// Show event and message payloads in the console; default true [TOA_OUTBOX_CONSOLE_PAYLOADS]
+    #[arg(long, global = true, value_name = "BOOL", help_heading = GENERAL, hide_short_help = true)]
+    console_payloads: Option<String>,
+    /// Print JSON, one document per line
+    #[arg(long, global = true, help_heading = GENERAL)]
+    pub(super) json: bool,
+    /// Log format, text or json; default text [TOA_OUTBOX_LOG_FORMAT]
+    #[arg(long, global = true, value_name = "FORMAT", help_heading = GENERAL)]
+    log_format: Option<String>,
+    /// Log level (off, error, warn, info, debug, trace) or a filter such as warn,toa_outbox=debug; default info [TOA_OUTBOX_LOG_LEVEL]
+    #[arg(long, global = true, value_name = "FILTER", help_heading = GENERAL)]
+    log_level: Option<String>,
+}
+
+impl Options {
+    /// Loads the configuration and validates its URIs without connecting.
+    pub(super) fn configuration(&self) -> Result<Configuration, Error> {
+        let configuration = Configuration::load(self.layer()?)?;
+        let settings = &configuration.settings;
+        if let Some(uri) = &settings.mongodb {
+            ConnectionString::parse(uri).map_err(|_| configuration.invalid_uri())?;
+        }
+        if !settings.amqp.is_empty() {
+            Node::list(settings).map_err(|error| configuration.layer.locate("", error))?;
+        }
+        Ok(configuration)
+    }
+
+    fn layer(&self) -> Result<Layer, Error> {
+        let (options, mut layer) = (json!(self), Layer::default());
+        for key in KEYS.into_iter().filter(|key| !options[key].is_null()) {
+            let flag = format!("--{}", key.replace('_', "-"));
+            layer.insert(
+                key,
+                plain(&options[key]).trim().into(),
+                &flag,
+                "command line",
+            );
+        }
+        layer.finish()
+    }
+}
+
+impl Configuration {
+    /// Fails unless a broker or another sink is configured.
+    pub(super) fn wants_sink(&self) -> Result<(), Error> {
+        if !self.settings.amqp.is_empty() || !self.sinks.is_empty() {
+            return Ok(());
+        }
+        let remedy = "set it, or pass --amqp, or declare a [[sink]] in the configuration file";
+        Err(missing("TOA_OUTBOX_AMQP", remedy))
+    }
+
+    /// Connects to the database, failing fast if no server responds. The returned handle uses the
+    /// driver's longer timeout, so that it survives an election.
+    pub(crate) async fn database(&self) -> Result<Database, Error> {
+        Hello::ask(&self.impatient().await?).await?;
+        self.unasked().await
+    }
+
+    /// Returns a handle whose requests fail fast if no server responds.
+    pub(super) async fn impatient(&self) -> Result<Database, Error> {
+        let fail_fast = |options: &mut ClientOptions| {
+            options
+                .server_selection_timeout
+                .get_or_insert(CONNECT_TIMEOUT);
+        };
+        self.opened(fail_fast).await
+    }
+
+    /// Returns a handle without checking that a server responds.
+    pub(crate) async fn unasked(&self) -> Result<Database, Error> {
+        self.opened(|_| {}).await
+    }
+
+    /// Returns a handle with an unbounded pool, because each change stream holds a connection.
+    pub(crate) async fn streams(&self) -> Result<Database, Error> {
+        self.opened(|options| options.max_pool_size = Some(u32::MAX))
+            .await
+    }
+
+    async fn opened(&self, with: impl FnOnce(&mut ClientOptions)) -> Result<Database, Error> {
+        let uri = self.settings.mongodb.as_ref();
+        let uri = uri.ok_or_else(|| missing("TOA_OUTBOX_MONGODB", "set it, or pass --mongodb"))?;
+        let opening = async {
+            let mut options = ClientOptions::parse(uri).await?;
+            with(&mut options);
+            Client::with_options(options)
+        };
+        let client = opening.await.map_err(|error| match error.kind.as_ref() {
+            mongodb::error::ErrorKind::InvalidArgument { .. } => self.invalid_uri(),
+            _ => Error::store("opening connections", "MongoDB", error),
+        })?;
+        match &self.settings.database {
+            Some(name) => Ok(client.database(name)),
+            None => client.default_database().ok_or_else(|| {
+                let remedy =
+                    "set it, pass --database, or name it in the URI: mongodb://host/NAME?…";
+                missing("TOA_OUTBOX_DATABASE", remedy)
+            }),
+        }
+    }
+
+    /// Replaces the driver's error, which may quote the password.
+    fn invalid_uri(&self) -> Error {
+        let expected = "expected a connection string such as \
+            mongodb://user:password@host/?replicaSet=rs0, with user and password percent-encoded";
+        self.refuse("mongodb", "…", expected)
+    }
+
+    /// Builds an error for `key` that says where the key was set.
+    pub(super) fn refuse(
+        &self,
+        key: &str,
+        value: impl AsRef<str>,
+        expected: impl Into<String>,
+    ) -> Error {
+        self.layer.error(key, value.as_ref(), expected)
+    }
+}
+
+fn missing(variable: &str, remedy: &str) -> Error {
+    Error::setting(variable, "not set", "", remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BEGIN: &str = "cargo test --lib documentation -->\n";
+    const END: &str = "<!-- end -->";
+
+    /// Renders the help text of every setting as a Markdown table.
+    fn table() -> String {
+        let command = Options::augment_args(clap::Command::new("toa-outbox"));
+        let row = |argument: &clap::Arg| {
+            let name = KEYS.into_iter().find(|key| argument.get_id() == key)?;
+            let help = argument.get_help()?.to_string().replace('|', "\\|");
+            let (meaning, _) = help.rsplit_once(" [")?;
+            let variable = crate::model::settings::env::variable(name);
+            Some(format!("| `{name}` | `{variable}` | {meaning} |\n"))
+        };
+        let rows: String = command.get_arguments().filter_map(row).collect();
+        format!("\n| setting | variable | meaning |\n| --- | --- | --- |\n{rows}\n")
+    }
+
+    #[test]
+    fn documentation_lists_every_setting() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/settings.md");
+        let page = std::fs::read_to_string(path).unwrap();
+        let (before, rest) = page.split_once(BEGIN).unwrap();
+        let (written, after) = rest.split_once(END).unwrap();
+        let table = table();
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            std::fs::write(path, format!("{before}{BEGIN}{table}{END}{after}")).unwrap();
+        } else {
+            assert_eq!(written, table, "run it again with UPDATE_DOCS=1");
+        }
+    }
+}

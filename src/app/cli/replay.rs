@@ -1,0 +1,107 @@
+//! The `replay` and `discard` commands.
+
+use clap::Args;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    failure::{Failure, Outcome, say},
+    options::Options,
+    output::{Output, bar},
+    rows::Selector,
+};
+use crate::{
+    admin::{
+        limits::Limits,
+        refuse,
+        replay::{Operation, Plan, SkipReason},
+    },
+    model::route::RouteId,
+    store::inspect::StateFilter,
+};
+
+/// The arguments that `replay` and `discard` share.
+#[derive(Args)]
+pub(super) struct Change {
+    #[command(flatten)]
+    selector: Selector,
+    /// Print what would change, without changing it
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl Change {
+    pub(super) async fn run(
+        self,
+        operation: Operation,
+        limits: &Limits,
+        options: &Options,
+    ) -> Outcome {
+        let Selector { filter, target } = self.selector;
+        if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
+            let expected =
+                "pass row ids, --sink or --state; `--state dead` selects all dead letters";
+            return Err(refuse("ID", "", expected).into());
+        }
+        if operation == Operation::Discard
+            && filter.state.is_some_and(|state| state != StateFilter::Dead)
+        {
+            let expected = "only dead letters can be discarded; `toa-outbox sinks remove` drops outstanding deliveries";
+            return Err(refuse("--state", "", expected).into());
+        }
+        let verb = match (operation, self.dry_run) {
+            (Operation::Replay, false) => "replayed",
+            (Operation::Replay, true) => "would replay",
+            (Operation::Discard, false) => "discarded",
+            (Operation::Discard, true) => "would discard",
+        };
+        let (_, outboxes) = target.open(options).await?;
+        let ids = filter.ids.clone();
+        let mut plan =
+            Plan::new(operation, &outboxes.database, &outboxes.collections, filter).await?;
+        // Before running, so that the operator is not left waiting for a canary that cannot arrive.
+        plan.warnings()
+            .await?
+            .iter()
+            .for_each(|warning| say(warning));
+
+        let bar = bar(plan.summary.remaining, "deliveries");
+        let mut output = Output::to_whoever_reads(options.json);
+        let report = |id: &str, route: &RouteId, skipped: Option<&SkipReason>| {
+            bar.inc(1);
+            let skipped = skipped.map(ToString::to_string);
+            let text = match &skipped {
+                Some(reason) => format!("{id} {route}: skipped: {reason}"),
+                None if self.dry_run => format!("{id} {route}"),
+                None => return,
+            };
+            let line = json!({ "id": id, "route": route, "skipped": skipped });
+            // A failed write must not interrupt the operation. Printing the summary reports it.
+            let _ = bar.suspend(|| output.print(&line, text));
+        };
+        let result = plan
+            .run(limits, self.dry_run, &CancellationToken::new(), report)
+            .await;
+        bar.finish_and_clear();
+
+        let summary = &plan.summary;
+        let text = format!(
+            "{verb} {} rows ({} deliveries, {} bytes); {} deliveries skipped, {} remaining",
+            summary.rows, summary.deliveries, summary.bytes, summary.skipped, summary.remaining
+        );
+        let mut document = json!(summary);
+        document["dryRun"] = json!(self.dry_run);
+        output.print(&document, text)?;
+        result?;
+        if summary.more {
+            say(
+                "more rows match than were selected; raise --limit, or continue with a narrower filter",
+            );
+        }
+        let unchanged = plan.unchanged(&ids);
+        if unchanged.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::Because(unchanged.join("\n")))
+    }
+}

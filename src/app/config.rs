@@ -1,0 +1,93 @@
+//! Sidecar configuration.
+//!
+//! Flags override environment variables, which override the file. An invalid value is an error even
+//! if it is overridden.
+
+mod address;
+mod component;
+mod file;
+mod process;
+pub(crate) mod sinks;
+
+use serde::{Deserialize, Deserializer, de::IntoDeserializer};
+
+use crate::admin::Topology;
+use crate::{
+    error::Result,
+    model::settings::{Settings, env, layer::Layer},
+    routing::component::Component,
+};
+use component::{ComponentTable, Source};
+use file::Section;
+use sinks::{SinkConfig, SinkTable};
+
+pub(crate) use crate::model::settings::masked;
+pub(crate) use process::{Program, Token};
+
+/// The validated configuration of the sidecar.
+pub(crate) struct Configuration {
+    pub(crate) settings: Settings,
+    pub(crate) program: Program,
+    /// Declared components. If there are none, the sidecar discovers outbox collections.
+    pub(crate) components: Vec<Component>,
+    /// The declaration of each entry in `components`.
+    pub(crate) sources: Vec<Source>,
+    /// Sinks other than the broker.
+    pub(crate) sinks: Vec<SinkConfig>,
+    /// Path of the configuration file, if one was read.
+    pub(crate) file: Option<String>,
+    /// The merged raw values and their origins.
+    pub(crate) layer: Layer,
+}
+
+/// The arrays of tables in the file.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Tables {
+    component: Vec<ComponentTable>,
+    sink: Vec<SinkTable>,
+}
+
+impl Configuration {
+    /// Loads the file and the environment, and applies `flags` on top.
+    pub(crate) fn load(flags: Layer) -> Result<Self> {
+        let env = env::layer(std::env::vars_os())?;
+        let (file, mut layer) = file::read([&flags, &env])?;
+        for overrides in [env, flags] {
+            // Validate values before they are overridden.
+            Settings::load(&layer)?;
+            layer.deserialize::<Program>()?;
+            layer.values.extend(overrides.values);
+            layer.origins.extend(overrides.origins);
+        }
+        let settings = Settings::load(&layer)?;
+        let tables: Tables = layer.deserialize()?;
+        let root = Section::root(&layer);
+        let (components, sources) = component::build_all(&tables.component, &root, &settings)?;
+        Ok(Self {
+            program: Program::load(&layer)?,
+            sinks: sinks::build_all(&tables.sink, &root, &components)?,
+            settings,
+            components,
+            sources,
+            file,
+            layer,
+        })
+    }
+
+    pub(crate) fn topology(&self) -> Topology<'_> {
+        let sinks = self.sinks.iter();
+        Topology {
+            settings: &self.settings,
+            components: &self.components,
+            sinks: sinks.map(|sink| (&*sink.name, &*sink.patterns)).collect(),
+        }
+    }
+}
+
+/// Deserializes a unit enum from a string. Unlike `config`, it lists the valid variants on error.
+fn variant<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    input: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(String::deserialize(input)?.into_deserializer()).map(Some)
+}

@@ -1,0 +1,216 @@
+//! The `[[component]]` and `[[component.label]]` tables.
+
+use std::collections::{BTreeMap, HashSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{
+    address::{AddressKeys, AddressTemplates, Headers},
+    file::Section,
+    variant,
+};
+use crate::{
+    error::{Error, Result},
+    model::settings::Settings,
+    routing::{
+        component::{Component, unusable_template},
+        label::{Encoding, Label, address::ExchangeType, cel},
+    },
+};
+
+/// The declaration of a component, for the `config` command.
+pub(crate) struct Source {
+    pub(crate) origin: String,
+    /// The keys that a [`Component`] holds only in compiled form.
+    pub(crate) written: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a [[component]] table")]
+pub(super) struct ComponentTable {
+    namespace: String,
+    name: String,
+    collection: Option<String>,
+    outbox: Option<String>,
+    #[serde(deserialize_with = "variant")]
+    encoding: Option<Encoding>,
+    mandatory: bool,
+    cloud_events: bool,
+    integrity: bool,
+    labels: Option<Vec<String>>,
+    label: Vec<LabelTable>,
+    exchange: Option<String>,
+    #[serde(deserialize_with = "variant")]
+    exchange_type: Option<ExchangeType>,
+    routing_key: Option<String>,
+    headers: Headers,
+    priority: Option<String>,
+    expiration: Option<String>,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(
+    default,
+    deny_unknown_fields,
+    expecting = "a [[component.label]] table"
+)]
+struct LabelTable {
+    name: String,
+    when: Option<String>,
+    payload: Option<String>,
+    exchange: Option<String>,
+    #[serde(deserialize_with = "variant")]
+    exchange_type: Option<ExchangeType>,
+    routing_key: Option<String>,
+    headers: Headers,
+    priority: Option<String>,
+    expiration: Option<String>,
+}
+
+/// Validates the components, individually and against each other.
+pub(super) fn build_all(
+    tables: &[ComponentTable],
+    root: &Section<'_>,
+    settings: &Settings,
+) -> Result<(Vec<Component>, Vec<Source>)> {
+    let (mut ids, mut outboxes, mut exchanges) = (HashSet::new(), HashSet::new(), BTreeMap::new());
+    let build = |(index, table): (usize, &ComponentTable)| {
+        let section = root.element("component", index);
+        let (component, origin) = (table.build(&section)?, section.location("name"));
+        let consumed = settings.events.get(&component.variable());
+        let problem = if !ids.insert(component.id()) {
+            Some("declared twice; remove one declaration".to_owned())
+        } else if !outboxes.insert(component.rows()) {
+            let outbox = component.rows();
+            Some(format!(
+                "another component uses {outbox}; give each its own outbox"
+            ))
+        } else {
+            match component.routes(consumed.map(Vec::as_slice)) {
+                Ok(_) => component.contradiction(&mut exchanges),
+                Err(Error::Component { problem, .. }) => Some(problem),
+                Err(error) => return Err(error),
+            }
+        };
+        if let Some(problem) = problem {
+            let (component, problem) = (component.id(), format!("{problem} ({origin})"));
+            return Err(Error::Component { component, problem });
+        }
+        let written = json!({
+            "routing_key": table.routing_key, "headers": table.headers, "priority": table.priority,
+            "expiration": table.expiration, "label": table.label,
+        });
+        Ok((component, Source { origin, written }))
+    };
+    tables.iter().enumerate().map(build).collect()
+}
+
+impl ComponentTable {
+    fn build(&self, section: &Section<'_>) -> Result<Component> {
+        require("namespace", &self.namespace, section)?;
+        require("name", &self.name, section)?;
+        let mut component = Component::new(self.namespace.clone(), self.name.clone())
+            .encoding(self.encoding.unwrap_or_default())
+            .mandatory(self.mandatory)
+            .cloud_events(self.cloud_events)
+            .integrity(self.integrity);
+        if let Some(name) = self.collection.clone() {
+            component = component.collection(name);
+        }
+        if let Some(name) = self.outbox.clone() {
+            component = component.outbox(name);
+        }
+        if let Some(template) = exchange(&self.exchange, section)? {
+            component = component.exchange(template);
+        }
+        if let Some(exchange_type) = self.exchange_type {
+            component = component.exchange_type(exchange_type);
+        }
+        let mut labels = self.system_labels(section)?;
+        for (index, table) in self.label.iter().enumerate() {
+            labels.push(self.custom_label(table, &section.element("label", index), section)?);
+        }
+        let mut address = self.address(section)?;
+        for (name, value) in address.take_fixed_headers() {
+            component = component.header(name, value.fixed().unwrap_or_default());
+        }
+        if !address.is_empty() {
+            component = component.address(move |message| address.render(message));
+        }
+        Ok(component.labels(labels))
+    }
+
+    fn address(&self, section: &Section<'_>) -> Result<AddressTemplates> {
+        let keys = AddressKeys {
+            exchange_type: self.exchange_type,
+            routing_key: self.routing_key.as_deref(),
+            headers: &self.headers,
+            priority: self.priority.as_deref(),
+            expiration: self.expiration.as_deref(),
+        };
+        keys.compile(&self.namespace, &self.name, section)
+    }
+
+    fn system_labels(&self, section: &Section<'_>) -> Result<Vec<Label>> {
+        let Some(names) = &self.labels else {
+            return Ok(Label::system().into());
+        };
+        let label = |name: &String| match name.as_str() {
+            "created" => Ok(Label::created()),
+            "updated" => Ok(Label::updated()),
+            "deleted" => Ok(Label::deleted()),
+            "sync" => Ok(Label::sync()),
+            _ => Err(section.error(
+                "labels",
+                "expected created, updated, deleted or sync; declare others in [[component.label]]",
+            )),
+        };
+        names.iter().map(label).collect()
+    }
+
+    fn custom_label(
+        &self,
+        table: &LabelTable,
+        section: &Section<'_>,
+        parent: &Section<'_>,
+    ) -> Result<Label> {
+        require("name", &table.name, section)?;
+        let mut label = Label::new(table.name.clone());
+        label.exchange = exchange(&table.exchange, section)?;
+        label.exchange_type = table.exchange_type;
+        if let Some(text) = &table.when {
+            label.condition = cel::condition(text).map_err(|error| section.error("when", error))?;
+        }
+        if let Some(text) = &table.payload {
+            label.payload = cel::payload(text).map_err(|error| section.error("payload", error))?;
+        }
+        let keys = AddressKeys {
+            exchange_type: table.exchange_type.or(self.exchange_type),
+            routing_key: table.routing_key.as_deref(),
+            headers: &table.headers,
+            priority: table.priority.as_deref(),
+            expiration: table.expiration.as_deref(),
+        };
+        let address = keys.compile(&self.namespace, &self.name, section)?;
+        if address.is_empty() {
+            return Ok(label);
+        }
+        let address = address.inherit(self.address(parent)?);
+        Ok(label.address(move |message| address.render(message)))
+    }
+}
+
+fn require(key: &str, value: &str, section: &Section<'_>) -> Result<()> {
+    if value.is_empty() {
+        return Err(section.error(key, "this key is required"));
+    }
+    Ok(())
+}
+
+fn exchange(template: &Option<String>, section: &Section<'_>) -> Result<Option<String>> {
+    match template.as_deref().and_then(unusable_template) {
+        Some(problem) => Err(section.error("exchange", problem)),
+        None => Ok(template.clone()),
+    }
+}

@@ -1,0 +1,232 @@
+//! Reads the TOML file and expands `${VAR}` references in its strings.
+
+use std::{fs, io::ErrorKind};
+
+use config::{Map, Value};
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
+};
+
+use crate::{
+    error::{Error, Result},
+    model::settings::{
+        env::KEYS,
+        layer::{Layer, Origin, join, unknown_name},
+    },
+};
+
+const DEFAULT_PATH: &str = "toa-outbox.toml";
+
+/// Reads the file named by the first of `layers` that sets `config`, or else the default file if it
+/// exists. Returns its path and its values.
+pub(super) fn read(layers: [&Layer; 2]) -> Result<(Option<String>, Layer)> {
+    let named = |layer: &'_ Layer| Some(layer.values.get("config")?.to_string());
+    let explicit = layers.iter().find_map(|layer| Some((layer, named(layer)?)));
+    let path = explicit.as_ref().map_or(DEFAULT_PATH, |(_, path)| path);
+    let error = match fs::read_to_string(path) {
+        Ok(text) => return Ok((Some(path.to_owned()), parse(path, &text)?)),
+        Err(error) => error,
+    };
+    let problem = format!("cannot read the file: {error}; check its path and permissions");
+    match &explicit {
+        Some((layer, _)) => Err(layer.error("config", path, problem)),
+        None if error.kind() == ErrorKind::NotFound => Ok((None, Layer::default())),
+        None => Err(Error::setting("config", "default", path, problem)),
+    }
+}
+
+fn parse(file: &str, text: &str) -> Result<Layer> {
+    let location = |offset: usize| {
+        let newlines = text.bytes().take(offset).filter(|byte| *byte == b'\n');
+        format!("{file} line {}", newlines.count() + 1)
+    };
+    let table = DeTable::parse(text).map_err(|error| {
+        // The error's `Display` quotes the line, which may contain a secret.
+        let problem = format!("invalid TOML: {}", error.message().replace('\n', ", "));
+        let offset = error.span().map_or(0, |span| span.start);
+        Error::setting("config", location(offset), "…", problem)
+    })?;
+    let mut known = [KEYS.as_slice(), &["component", "sink"]].concat();
+    known.retain(|key| !["config", "backlog_limit"].contains(key));
+    let mut layer = Layer::default();
+    for (key, value) in table.get_ref() {
+        let key: &str = key.get_ref();
+        if !known.contains(&key) {
+            let problem = unknown_name(key, &known);
+            return Err(Error::setting(
+                key,
+                location(value.span().start),
+                "…",
+                problem,
+            ));
+        }
+        let value = convert(&mut layer, key, value, &location)?;
+        layer.values.insert(key.to_owned(), value);
+    }
+    layer.finish()
+}
+
+/// Converts the TOML value at `path`, expanding variables and recording origins in `layer`.
+fn convert(
+    layer: &mut Layer,
+    path: &str,
+    value: &Spanned<DeValue<'_>>,
+    location: &impl Fn(usize) -> String,
+) -> Result<Value> {
+    let origin = Origin {
+        name: path.to_owned(),
+        location: location(value.span().start),
+    };
+    layer.origins.insert(path.to_owned(), origin);
+    Ok(match value.get_ref() {
+        DeValue::String(text) => expand(text, |name| std::env::var(name).ok())
+            .map_err(|problem| layer.error(path, "…", problem))?
+            .into(),
+        DeValue::Integer(number) => number.to_string().into(),
+        DeValue::Float(number) => number.to_string().into(),
+        DeValue::Boolean(flag) => flag.to_string().into(),
+        DeValue::Datetime(time) => time.to_string().into(),
+        DeValue::Array(items) => {
+            let mut array = Vec::new();
+            for (index, item) in items.iter().enumerate() {
+                array.push(convert(layer, &format!("{path}[{index}]"), item, location)?);
+            }
+            array.into()
+        }
+        DeValue::Table(entries) => {
+            let mut table = Map::new();
+            for (key, value) in entries {
+                let value = convert(layer, &join(path, key.get_ref()), value, location)?;
+                table.insert(key.get_ref().to_string(), value);
+            }
+            table.into()
+        }
+    })
+}
+
+/// Replaces `${NAME}` with the value of the variable and `$${` with `${`. Any other `$` is literal,
+/// and substituted values are not expanded again.
+fn expand(mut text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<String, String> {
+    const HINT: &str = "write $${ for a literal ${";
+    let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let mut expanded = String::new();
+    while let Some((before, after)) = text.split_once("${") {
+        expanded += before;
+        if before.ends_with('$') {
+            expanded.push('{');
+            text = after;
+            continue;
+        }
+        let Some((name, rest)) = after.split_once('}').filter(|(name, _)| is_name(name)) else {
+            return Err(format!("expected a variable such as ${{NAME}}; {HINT}"));
+        };
+        let unset = || format!("environment variable {name} is not set; set it, or {HINT}");
+        expanded += &lookup(name).ok_or_else(unset)?;
+        text = rest;
+    }
+    Ok(expanded + text)
+}
+
+/// The position of a table in the file, used to report errors about its keys.
+pub(super) struct Section<'a> {
+    pub(super) layer: &'a Layer,
+    pub(super) path: String,
+}
+
+impl<'a> Section<'a> {
+    pub(super) fn root(layer: &'a Layer) -> Self {
+        let path = String::new();
+        Self { layer, path }
+    }
+
+    /// Returns the section of element `index` in the array of tables `key`.
+    pub(super) fn element(&self, key: &str, index: usize) -> Self {
+        let path = join(&self.path, &format!("{key}[{index}]"));
+        Self { path, ..*self }
+    }
+
+    pub(super) fn location(&self, key: &str) -> String {
+        self.layer.location(&join(&self.path, key))
+    }
+
+    pub(super) fn error(&self, key: &str, problem: impl Into<String>) -> Error {
+        self.layer.error(&join(&self.path, key), "…", problem)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        app::config::{Program, Tables, component, sinks},
+        model::settings::Settings,
+    };
+
+    /// The documents that contain configuration snippets.
+    const PAGES: [&str; 6] = [
+        include_str!("../../../docs/settings.md"),
+        include_str!("../../../docs/consuming.md"),
+        include_str!("../../../docs/ordering.md"),
+        include_str!("../../../docs/sinks.md"),
+        include_str!("../../../docs/growing.md"),
+        include_str!("../../../docs/console.md"),
+    ];
+
+    fn validate(text: &str) -> Result<()> {
+        let layer = parse("page", text)?;
+        let (settings, root) = (Settings::load(&layer)?, Section::root(&layer));
+        layer.deserialize::<Program>()?;
+        let tables: Tables = layer.deserialize()?;
+        let (components, _) = component::build_all(&tables.component, &root, &settings)?;
+        sinks::build_all(&tables.sink, &root, &components).map(drop)
+    }
+
+    #[test]
+    fn documentation_snippets_are_valid() {
+        validate(include_str!("../../../examples/deploy/toa-outbox.toml")).unwrap();
+        for block in PAGES
+            .iter()
+            .flat_map(|page| page.split("```toml\n").skip(1))
+        {
+            let (text, _) = block.split_once("```").unwrap();
+            // The secret files and variables do not exist here.
+            let text = text.replace("secret_file", "secret").replace("${", "$${");
+            validate(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
+        }
+    }
+
+    #[test]
+    fn documentation_lists_every_component_and_sink_key() {
+        for table in [
+            "[[component]]",
+            "[[component]]\n[[component.label]]",
+            "[[sink]]",
+        ] {
+            let error = validate(&format!("{table}\nunknown = 1")).unwrap_err();
+            let error = error.to_string();
+            let (_, known) = error.split_once("expected one of ").expect(&error);
+            for key in known.split(", ").map(|key| key.trim_matches('`')) {
+                let is_documented = PAGES[0].contains(&format!("\n{key} = "))
+                    || PAGES[0].contains(&format!("`{key}`"));
+                assert!(is_documented || key == "label", "{key} is undocumented");
+            }
+        }
+    }
+
+    #[test]
+    fn expand_replaces_only_braced_variables() {
+        let lookup = |name: &str| (name == "A").then(|| "${B}$".to_owned());
+        for (text, expanded) in [
+            ("x${A}${A}y", "x${B}$${B}$y"),
+            ("$${A} $${", "${A} ${"),
+            ("pa$$word $A ^a$ $", "pa$$word $A ^a$ $"),
+        ] {
+            assert_eq!(expand(text, lookup).unwrap(), expanded);
+        }
+        assert!(expand("${B}", lookup).unwrap_err().contains("B is not set"));
+        for text in ["${hunter2", "${hunter2!}", "${}"] {
+            assert!(!expand(text, lookup).unwrap_err().contains("hunter2"));
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Settings that only the binary uses.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use secrecy::SecretString;
+use serde::{Deserialize, Deserializer};
+
+use crate::{
+    error::Result,
+    model::settings::{de::parse, layer::Layer},
+};
+
+/// Minimum length of a console token, to resist guessing.
+const MIN_TOKEN_LEN: usize = 20;
+
+/// Listener, console and logging settings.
+#[derive(Debug, Deserialize)]
+#[serde(default)]
+pub(crate) struct Program {
+    /// Address of the health, metrics and console endpoints. `None` disables them.
+    #[serde(deserialize_with = "listen_address")]
+    pub(crate) listen: Option<SocketAddr>,
+    /// Loaded from the file that the `console_tokens` setting names.
+    #[serde(skip)]
+    pub(crate) console_tokens: Vec<Token>,
+    /// Whether the console shows event and message payloads.
+    pub(crate) console_payloads: bool,
+    #[serde(rename = "log_format", deserialize_with = "is_json")]
+    pub(crate) logs_json: bool,
+    /// A `tracing` filter, such as `warn,toa_outbox=debug`.
+    #[serde(deserialize_with = "log_filter")]
+    pub(crate) log_level: String,
+}
+
+impl Default for Program {
+    fn default() -> Self {
+        Self {
+            listen: None,
+            console_tokens: Vec::new(),
+            console_payloads: true,
+            logs_json: false,
+            log_level: "info".into(),
+        }
+    }
+}
+
+impl Program {
+    pub(super) fn load(layer: &Layer) -> Result<Self> {
+        let mut program: Self = layer.deserialize()?;
+        if layer.values.contains_key("console_tokens") {
+            let (path, text) = layer.read_file("console_tokens")?;
+            program.console_tokens =
+                tokens(&text).map_err(|problem| layer.error("console_tokens", &path, problem))?;
+        }
+        Ok(program)
+    }
+}
+
+/// A bare port binds to loopback, so that remote access is always explicit.
+fn listen_address<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAddr>, D::Error> {
+    let expected = "a port, or an address such as 127.0.0.1:9090 or [::]:9090";
+    parse(input, expected, |text| {
+        match text
+            .strip_prefix("localhost:")
+            .unwrap_or(text)
+            .parse::<u16>()
+        {
+            Ok(port) => Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port))),
+            Err(_) => text.parse().ok(),
+        }
+    })
+}
+
+fn is_json<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {
+    let convert = |text: &str| ["text", "json"].contains(&text).then(|| text == "json");
+    parse(input, "text or json", convert)
+}
+
+/// Requires a level in every directive, because `tracing` treats a misspelled level as a target.
+fn log_filter<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    let is_level = |text: &str| ["off", "error", "warn", "info", "debug", "trace"].contains(&text);
+    let is_directive = |text: &str| match text.trim().rsplit_once('=') {
+        Some((target, level)) => !target.is_empty() && is_level(level),
+        None => is_level(text.trim()),
+    };
+    let expected = "off, error, warn, info, debug or trace, or a filter like warn,toa_outbox=debug";
+    parse(input, expected, |text| {
+        text.split(',').all(is_directive).then(|| text.to_owned())
+    })
+}
+
+/// A console access token.
+#[derive(Clone, Debug)]
+pub(crate) struct Token {
+    pub(crate) name: String,
+    /// Whether the token grants write access.
+    pub(crate) may_act: bool,
+    pub(crate) secret: SecretString,
+}
+
+/// Parses lines of the form `NAME read|write TOKEN`, skipping blank lines and `#` comments.
+fn tokens(text: &str) -> Result<Vec<Token>, String> {
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-@".contains(c);
+    let mut tokens: Vec<Token> = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [] => {}
+            [first, ..] if first.starts_with('#') => {}
+            [name, ..] if tokens.iter().any(|token| token.name == name) => {
+                return Err(format!("line {number}: duplicate token name"));
+            }
+            [name, access @ ("read" | "write"), secret]
+                if name.chars().all(is_name_char) && secret.len() >= MIN_TOKEN_LEN =>
+            {
+                tokens.push(Token {
+                    name: name.to_owned(),
+                    may_act: access == "write",
+                    secret: secret.into(),
+                });
+            }
+            _ => {
+                return Err(format!(
+                    "line {number}: expected a name, `read` or `write`, and a token of at least \
+                     {MIN_TOKEN_LEN} characters"
+                ));
+            }
+        }
+    }
+    Ok(tokens)
+}
+
+#[cfg(test)]
+mod tests {
+    use secrecy::ExposeSecret;
+
+    use super::*;
+
+    #[test]
+    fn token_lines_have_name_access_and_long_secret() {
+        let secret = "0123456789abcdefghij";
+        let text = format!("# comment\n\nscreen read {secret}\nanna  write\t{secret}");
+        let parsed = tokens(&text).unwrap();
+        assert!(parsed[0].name == "screen" && !parsed[0].may_act && parsed[1].may_act);
+        assert_eq!(parsed[0].secret.expose_secret(), secret);
+        assert!(!format!("{parsed:?}").contains(secret));
+        for text in [
+            format!("anna {secret}"),
+            format!("anna admin {secret}"),
+            format!("an.na write {secret}"),
+            format!("anna read {secret}\nanna write {secret}"),
+            "anna write short".to_owned(),
+        ] {
+            assert!(!tokens(&text).unwrap_err().contains(secret), "{text}");
+        }
+    }
+}

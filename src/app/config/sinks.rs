@@ -1,0 +1,340 @@
+//! The `[[sink]]` tables.
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use bytesize::ByteSize;
+use secrecy::{ExposeSecret, SecretString};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, json};
+
+use super::{file::Section, variant};
+use crate::{
+    error::Result,
+    model::{
+        rate_limit::Safety,
+        retry::{Policy, SinkOptions},
+        settings::{de, layer::join},
+    },
+    routing::component::Component,
+    sink::{Erased, file::JsonLines, http::Http, stdout::Stdout, unusable_name},
+};
+
+const DEFAULT_MAX_FILES: u32 = 5;
+
+/// A validated sink that has not been opened yet.
+pub(crate) struct SinkConfig {
+    pub(crate) name: String,
+    pub(crate) patterns: Vec<String>,
+    pub(crate) options: SinkOptions,
+    pub(crate) destination: Destination,
+    /// Location of the `order` key, for errors about a conflicting registration.
+    pub(crate) order_origin: String,
+    /// What the `config` command prints. Contains no secrets.
+    pub(crate) summary: Value,
+}
+
+pub(crate) enum Destination {
+    Http(Arc<Http>),
+    File {
+        path: PathBuf,
+        /// Maximum file size in bytes, and the number of rotated files to keep.
+        rotation: Option<(u64, usize)>,
+    },
+    Stdout,
+}
+
+impl Destination {
+    pub(crate) async fn open(&self) -> Result<Arc<dyn Erased>> {
+        Ok(match self {
+            Self::Http(http) => http.clone(),
+            Self::Stdout => Arc::new(Stdout::new()),
+            Self::File { path, rotation } => {
+                let file = JsonLines::open(path).await?;
+                match rotation {
+                    Some((bytes, files)) => Arc::new(file.rotated(*bytes, *files)),
+                    None => Arc::new(file),
+                }
+            }
+        })
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a [[sink]] table")]
+pub(super) struct SinkTable {
+    name: String,
+    #[serde(deserialize_with = "variant")]
+    kind: Option<Kind>,
+    events: Option<Vec<String>>,
+    #[serde(deserialize_with = "variant")]
+    order: Option<Order>,
+    #[serde(deserialize_with = "variant")]
+    start: Option<Start>,
+    #[serde(deserialize_with = "variant")]
+    retry: Option<Retry>,
+    #[serde(deserialize_with = "de::positive")]
+    max_attempts: Option<u32>,
+    /// A boolean or a [`RateLimit`] table.
+    rate_limit: Option<config::Value>,
+    url: Option<SecretString>,
+    secret: Option<SecretString>,
+    secret_file: Option<PathBuf>,
+    ca: Option<PathBuf>,
+    #[serde(deserialize_with = "de::duration")]
+    timeout: Option<Duration>,
+    #[serde(deserialize_with = "de::positive")]
+    batch_size: Option<u32>,
+    cloud_events: bool,
+    path: PathBuf,
+    #[serde(deserialize_with = "size")]
+    max_size: Option<u64>,
+    #[serde(deserialize_with = "de::positive")]
+    max_files: Option<u32>,
+}
+
+/// The keys that apply to only one kind of sink.
+const KIND_KEYS: [(Kind, &[&str]); 2] = [
+    (
+        Kind::Http,
+        &[
+            "url",
+            "secret",
+            "secret_file",
+            "ca",
+            "timeout",
+            "batch_size",
+            "cloud_events",
+        ],
+    ),
+    (Kind::File, &["path", "max_size", "max_files"]),
+];
+
+#[derive(Clone, Copy, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Kind {
+    Http,
+    File,
+    Stdout,
+}
+
+#[derive(Clone, Copy, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Order {
+    None,
+    Commit,
+    Audit,
+}
+
+#[derive(Clone, Copy, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Start {
+    Backlog,
+    Beginning,
+    Now,
+}
+
+#[derive(Clone, Copy, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Retry {
+    Backoff,
+    Webhook,
+    Forever,
+}
+
+#[derive(Deserialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a boolean, or a table with `requests` and `bytes`"
+)]
+struct RateLimit {
+    #[serde(deserialize_with = "de::positive")]
+    requests: u64,
+    #[serde(deserialize_with = "size")]
+    bytes: u64,
+    #[serde(default, deserialize_with = "de::duration")]
+    per: Option<Duration>,
+    #[serde(default, deserialize_with = "size")]
+    batch_bytes: Option<u64>,
+}
+
+/// Deserializes a nonzero size that has a unit.
+fn size<'de, D: Deserializer<'de>, T: From<u64>>(input: D) -> Result<T, D::Error> {
+    de::parse(input, "a size such as \"2MiB\"", |text| {
+        let bytes = text.parse::<ByteSize>().ok()?.as_u64();
+        (bytes > 0 && text.ends_with(char::is_alphabetic)).then_some(bytes)
+    })
+}
+
+/// Validates the sinks, individually and against each other and the components.
+pub(super) fn build_all(
+    tables: &[SinkTable],
+    root: &Section<'_>,
+    components: &[Component],
+) -> Result<Vec<SinkConfig>> {
+    let mut sinks: Vec<SinkConfig> = Vec::new();
+    for (index, table) in tables.iter().enumerate() {
+        let section = root.element("sink", index);
+        let sink = table.build(&section)?;
+        if sinks.iter().any(|other| other.name == sink.name) {
+            return Err(section.error("name", "duplicate sink name; names must be unique"));
+        }
+        // A pattern that matches nothing may be meant for a future outbox, so reject only typos.
+        for pattern in &sink.patterns {
+            if let Some(meant) = components.iter().find_map(|one| one.meant(pattern)) {
+                let problem = format!("{pattern:?} matches no event; did you mean {meant}?");
+                return Err(section.error("events", problem));
+            }
+        }
+        sinks.push(sink);
+    }
+    Ok(sinks)
+}
+
+impl SinkTable {
+    fn build(&self, section: &Section<'_>) -> Result<SinkConfig> {
+        if self.name.is_empty() {
+            return Err(section.error("name", "this key is required"));
+        }
+        if let Some(problem) = unusable_name(&self.name) {
+            return Err(section.error("name", problem));
+        }
+        let patterns = self.events.clone().unwrap_or_else(|| vec!["*".into()]);
+        if patterns.is_empty() {
+            let problem = "expected at least one pattern; omit the key to match all events";
+            return Err(section.error("events", problem));
+        }
+        let (destination, address) = self.destination(section)?;
+        let order = self.order.unwrap_or(Order::None);
+        let (mut options, default_start, default_retry) = match order {
+            Order::None => (SinkOptions::new(), Start::Backlog, Retry::Backoff),
+            Order::Commit => (SinkOptions::ordered(), Start::Beginning, Retry::Backoff),
+            Order::Audit => (SinkOptions::audit(), Start::Beginning, Retry::Forever),
+        };
+        let start = self.start.unwrap_or(default_start);
+        options.is_from_now = start == Start::Now;
+        if start != default_start && start != Start::Now {
+            let (default, order) = (json!(default_start), json!(order));
+            let problem = format!("expected {default} or \"now\" with order = {order}");
+            return Err(section.error("start", problem));
+        }
+        let retry = self.retry.unwrap_or(default_retry);
+        if order == Order::Audit && retry != Retry::Forever {
+            let problem = "expected \"forever\": an audit sink never dead-letters a message";
+            return Err(section.error("retry", problem));
+        }
+        match retry {
+            // Keep the default number of attempts, which depends on the order.
+            Retry::Backoff => {}
+            Retry::Webhook => options.policy = Policy::webhook(),
+            Retry::Forever => options.policy = Policy::flat(),
+        }
+        if let Some(attempts) = self.max_attempts {
+            if retry == Retry::Forever {
+                let problem = "this sink retries forever; remove the key";
+                return Err(section.error("max_attempts", problem));
+            }
+            options.policy = options.policy.attempts(attempts);
+        }
+        if let Some(value) = &self.rate_limit {
+            options = options.safety(rate_limit(value, section)?);
+        }
+        let summary = json!({
+            "name": self.name, "kind": self.kind, "to": address, "events": patterns,
+            "order": order, "start": start, "retry": retry, "origin": section.location("name"),
+        });
+        Ok(SinkConfig {
+            name: self.name.clone(),
+            patterns,
+            options,
+            destination,
+            order_origin: section.location("order"),
+            summary,
+        })
+    }
+
+    /// Returns the destination and a description of it that contains no secrets.
+    fn destination(&self, section: &Section<'_>) -> Result<(Destination, String)> {
+        let missing = || section.error("kind", "expected one of `http`, `file`, `stdout`");
+        let kind = self.kind.ok_or_else(missing)?;
+        let is_set = |key: &&&str| {
+            section
+                .layer
+                .origins
+                .contains_key(&join(&section.path, key))
+        };
+        for (owner, keys) in KIND_KEYS.iter().filter(|(owner, _)| *owner != kind) {
+            if let Some(key) = keys.iter().find(is_set) {
+                return Err(section.error(key, format!("requires kind = {}", json!(owner))));
+            }
+        }
+        match kind {
+            Kind::Http => {
+                let http = self.http(section)?;
+                let address = http.address();
+                Ok((Destination::Http(Arc::new(http)), address))
+            }
+            Kind::File if self.path.as_os_str().is_empty() => {
+                Err(section.error("path", "this key is required"))
+            }
+            Kind::File => {
+                let files = self.max_files.unwrap_or(DEFAULT_MAX_FILES) as usize;
+                let (path, rotation) = (self.path.clone(), self.max_size.map(|max| (max, files)));
+                Ok((
+                    Destination::File { path, rotation },
+                    self.path.display().to_string(),
+                ))
+            }
+            Kind::Stdout => Ok((Destination::Stdout, "standard output".into())),
+        }
+    }
+
+    fn http(&self, section: &Section<'_>) -> Result<Http> {
+        let missing = || section.error("url", "this key is required");
+        let mut http = Http::builder(self.url.as_ref().ok_or_else(missing)?.expose_secret());
+        match (&self.secret, &self.secret_file) {
+            (Some(_), Some(_)) => {
+                return Err(section.error("secret_file", "secret is also set; remove one of them"));
+            }
+            (Some(secret), None) => http = http.secret(secret.expose_secret()),
+            (None, Some(path)) => http = http.secret_file(path),
+            (None, None) => {}
+        }
+        if let Some(path) = &self.ca {
+            http = http.ca(path);
+        }
+        if let Some(timeout) = self.timeout {
+            http = http.timeout(timeout);
+        }
+        match self.batch_size {
+            Some(1) => http = http.single(),
+            Some(_) => return Err(section.error("batch_size", "expected 1; omit it to batch")),
+            None => {}
+        }
+        if self.cloud_events {
+            http = http.cloud_events();
+        }
+        let built = http.build();
+        built.map_err(|error| section.layer.locate(&section.path, error))
+    }
+}
+
+/// Parses `rate_limit`: `false` for no limit, `true` for the default limit, or a table.
+fn rate_limit(value: &config::Value, section: &Section<'_>) -> Result<Option<Safety>> {
+    if let Ok(is_enabled) = value.clone().into_bool() {
+        return Ok(is_enabled.then(Safety::default));
+    }
+    let path = join(&section.path, "rate_limit");
+    let limit: RateLimit = section.layer.deserialize_value(&path, value.clone())?;
+    if limit.per.is_some_and(|per| per != Duration::from_secs(60)) {
+        return Err(section.error(
+            "rate_limit.per",
+            "expected \"1m\", the only supported window",
+        ));
+    }
+    let default_batch_bytes = Safety::default().batch_bytes().min(limit.bytes);
+    let batch_bytes = limit.batch_bytes.unwrap_or(default_batch_bytes);
+    if batch_bytes > limit.bytes {
+        return Err(section.error("rate_limit.batch_bytes", "expected at most `bytes`"));
+    }
+    Safety::new(batch_bytes, limit.requests, limit.bytes, 1).map(Some)
+}

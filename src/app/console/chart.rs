@@ -1,0 +1,46 @@
+//! Small charts that the server draws.
+
+use maud::{Markup, html};
+
+use super::view::ago;
+use crate::admin::history::Minute;
+
+const WIDTH: usize = 600;
+const HEIGHT: f64 = 80.0;
+
+/// A bar for each minute; where it has no value, a gap. Each says what it is to who points at it.
+pub(super) fn bars(
+    title: &str,
+    minutes: &[Minute],
+    value: impl Fn(&Minute) -> Option<f64>,
+    tell: impl Fn(f64) -> String,
+) -> Markup {
+    let known = || minutes.iter().filter_map(&value);
+    let most = known().fold(0.0, f64::max);
+    let width = WIDTH as f64 / minutes.len().max(1) as f64;
+    let height = |value: f64| match most > 0.0 {
+        // What is there at all can be seen.
+        true => (value / most * HEIGHT).max(if value > 0.0 { 1.0 } else { 0.0 }),
+        false => 0.0,
+    };
+    let last = known().next_back().map_or_else(|| "-".into(), &tell);
+    let summary = format!("{title}: {last} now, {} at most", tell(most));
+    html! {
+        figure.chart {
+            figcaption { (title) strong { (last) } }
+            svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img" aria-label=(summary) {
+                @for (index, minute) in minutes.iter().enumerate() {
+                    @if let Some(value) = value(minute) {
+                        rect x={ (index as f64 * width) } y=(HEIGHT - height(value)) width=(width - 2.0) height=(height(value)) {
+                            title { (tell(value)) ", " (minute.at) }
+                        }
+                    }
+                }
+            }
+            p.scale {
+                @if let Some(first) = minutes.first() { span { (ago(first.at)) } }
+                span { "at most " (tell(most)) }
+            }
+        }
+    }
+}

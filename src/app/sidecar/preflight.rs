@@ -1,0 +1,32 @@
+//! Startup checks of the server and of the user's privileges.
+
+use mongodb::Database;
+
+use crate::{
+    error::{Error, Result, UNAUTHORIZED},
+    model::settings::Settings,
+    store::{
+        access,
+        change_stream::{Collections, Feed},
+        server::Hello,
+    },
+};
+
+/// Fails if the sidecar could not run against `database`.
+pub(super) async fn check(database: &Database, settings: &Settings) -> Result<()> {
+    if !Hello::ask(database).await?.is_transactional() {
+        let why = "has no transactions and no change streams";
+        return Err(Error::standalone(database, why));
+    }
+    access::check_shared(database).await?;
+    if settings.defer {
+        return Ok(());
+    }
+    match Feed::open(database, &Collections::All, &[]).await {
+        Err(error) if error.has_code(UNAUTHORIZED) => Err(Error::Unfit {
+            database: database.name().to_owned(),
+            problem: format!("{error}, or set TOA_OUTBOX_DEFER=1 to rely on polling"),
+        }),
+        opened => opened.map(drop),
+    }
+}

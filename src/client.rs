@@ -1,0 +1,4 @@
+//! The API that services use to write and consume events.
+
+pub(crate) mod inbox;
+pub(crate) mod outbox;

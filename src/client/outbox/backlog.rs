@@ -1,0 +1,216 @@
+//! Enforces [`Settings::ceiling`](crate::Settings::ceiling) on writes.
+//!
+//! The backlog is estimated as the last count from the database plus what this process has written
+//! since. Writes trigger the counts, so an idle outbox runs no queries.
+
+use std::{
+    sync::Mutex,
+    time::{Duration, Instant},
+};
+
+use crate::{
+    error::{Error, Result},
+    model::{backlog_limit::Ceiling, lock::locked},
+    store::Store,
+};
+
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Minimum time between counts while the estimate is below the limit.
+const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Minimum time between counts at the limit, where a stale estimate rejects writes needlessly.
+const COUNT_INTERVAL_WHEN_FULL: Duration = Duration::from_millis(100);
+
+/// The time between counts is also at least this multiple of the last count's duration.
+const SLOW_COUNT_FACTOR: u32 = 10;
+
+/// Rejects writes while the estimated backlog is at its limit.
+pub(super) struct BacklogLimiter {
+    limit: Ceiling,
+    store: Store,
+    estimate: Mutex<BacklogEstimate>,
+    /// Held while counting, so that concurrent writers share one query.
+    counting: tokio::sync::Mutex<()>,
+}
+
+impl BacklogLimiter {
+    pub(super) fn new(limit: Ceiling, store: Store) -> Self {
+        Self {
+            limit,
+            store,
+            estimate: Mutex::new(BacklogEstimate::new(limit.most())),
+            counting: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Adds a row of `size` bytes to the estimate, recounting first if it is stale. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Ceiling`] if the row would exceed the limit.
+    pub(super) async fn admit(&self, size: usize) -> Result<()> {
+        let weight = self.limit.weight(size);
+        let is_stale = || locked(&self.estimate).is_stale(weight, Instant::now());
+        if is_stale() {
+            // A row that fits the old estimate need not wait for another writer's count.
+            let fits = locked(&self.estimate).fits(weight);
+            let guard = if fits {
+                self.counting.try_lock().ok()
+            } else {
+                Some(self.counting.lock().await)
+            };
+            if guard.is_some() && is_stale() {
+                self.recount().await;
+            }
+        }
+        let mut estimate = locked(&self.estimate);
+        if !estimate.fits(weight) {
+            return Err(Error::Ceiling {
+                limit: self.limit.in_words(),
+            });
+        }
+        estimate.written += weight;
+        Ok(())
+    }
+
+    /// Adds a row of `size` bytes to the estimate without checking the limit.
+    pub(super) fn record(&self, size: usize) {
+        locked(&self.estimate).written += self.limit.weight(size);
+    }
+
+    async fn recount(&self) {
+        let started = Instant::now();
+        let written_before = locked(&self.estimate).written;
+        let backlog = match tokio::time::timeout(COUNT_TIMEOUT, self.store.held(self.limit)).await {
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("timed out after {COUNT_TIMEOUT:?}")),
+        };
+        let previous = locked(&self.estimate).last.replace(Count {
+            backlog: backlog.as_ref().ok().copied(),
+            written_before,
+            finished: Instant::now(),
+            duration: started.elapsed(),
+        });
+        // Log only the first of consecutive failures.
+        if let Err(error) = backlog
+            && previous.is_none_or(|count| count.backlog.is_some())
+        {
+            tracing::warn!(
+                collection = self.store.name(),
+                error,
+                "cannot count the backlog, so its limit is not enforced; run `toa-outbox init {}` \
+                 if indexes are missing",
+                self.store.collection(),
+            );
+        }
+    }
+}
+
+/// The estimated backlog, in the unit of the limit (rows or bytes).
+struct BacklogEstimate {
+    limit: u64,
+    /// Total written by this process, including rolled-back rows.
+    written: u64,
+    last: Option<Count>,
+}
+
+struct Count {
+    /// `None` if the query failed.
+    backlog: Option<u64>,
+    /// The value of [`BacklogEstimate::written`] when the query started.
+    written_before: u64,
+    finished: Instant,
+    duration: Duration,
+}
+
+impl BacklogEstimate {
+    fn new(limit: u64) -> Self {
+        Self {
+            limit,
+            written: 0,
+            last: None,
+        }
+    }
+
+    /// Nothing fits before the first count, and everything fits after a failed one.
+    fn fits(&self, weight: u64) -> bool {
+        self.last.as_ref().is_some_and(|count| {
+            let added = self.written - count.written_before + weight;
+            count
+                .backlog
+                .is_none_or(|backlog| backlog.saturating_add(added) <= self.limit)
+        })
+    }
+
+    fn is_stale(&self, weight: u64, now: Instant) -> bool {
+        let interval = if self.fits(weight) {
+            COUNT_INTERVAL
+        } else {
+            COUNT_INTERVAL_WHEN_FULL
+        };
+        self.last.as_ref().is_none_or(|count| {
+            now >= count.finished + interval.max(count.duration * SLOW_COUNT_FACTOR)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An estimate with a limit of 10, counted after this process had written 100.
+    fn counted(backlog: Option<u64>, finished: Instant, duration: Duration) -> BacklogEstimate {
+        let count = Count {
+            backlog,
+            written_before: 100,
+            finished,
+            duration,
+        };
+        BacklogEstimate {
+            limit: 10,
+            written: 100,
+            last: Some(count),
+        }
+    }
+
+    #[test]
+    fn first_write_waits_for_a_count() {
+        let estimate = BacklogEstimate::new(10);
+        assert!(!estimate.fits(1) && estimate.is_stale(1, Instant::now()));
+    }
+
+    #[test]
+    fn own_writes_are_added_to_the_count() {
+        let mut estimate = counted(Some(8), Instant::now(), Duration::ZERO);
+        assert!(estimate.fits(2) && !estimate.fits(3));
+        estimate.written += 1;
+        assert!(estimate.fits(1) && !estimate.fits(2));
+    }
+
+    #[test]
+    fn recounts_sooner_at_the_limit() {
+        let now = Instant::now();
+        let estimate = counted(Some(9), now, Duration::ZERO);
+        assert!(!estimate.is_stale(2, now));
+        assert!(estimate.is_stale(2, now + COUNT_INTERVAL_WHEN_FULL));
+        assert!(!estimate.is_stale(1, now + COUNT_INTERVAL_WHEN_FULL));
+        assert!(estimate.is_stale(1, now + COUNT_INTERVAL));
+    }
+
+    #[test]
+    fn slow_counts_run_less_often() {
+        let (now, second) = (Instant::now(), Duration::from_secs(1));
+        let estimate = counted(Some(10), now, second);
+        assert!(!estimate.is_stale(1, now + second * 9));
+        assert!(estimate.is_stale(1, now + second * 10));
+    }
+
+    #[test]
+    fn failed_count_rejects_nothing_and_is_retried() {
+        let now = Instant::now();
+        let estimate = counted(None, now, Duration::ZERO);
+        assert!(estimate.fits(11) && !estimate.is_stale(1, now));
+        assert!(estimate.is_stale(1, now + COUNT_INTERVAL));
+    }
+}

@@ -1,0 +1,201 @@
+//! Best-effort, in-process subscriptions to committed messages.
+//!
+//! The server scans the whole oplog for each change stream, so all subscribers of an outbox share
+//! one. It is open only while there are subscribers.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+
+use bson::Timestamp;
+use tokio::sync::broadcast::{self, error::RecvError};
+
+use super::Inner;
+use crate::{
+    error::{Error, Result},
+    model::{clock::Term, lock::locked},
+    relay::Relay,
+    routing::{label::pattern, message::Message, routes::Routes},
+    store::{
+        Store,
+        change_stream::{Feed, Inserted, fence_of},
+    },
+    telemetry::log::Reports,
+};
+
+/// Events buffered per subscriber.
+const CAPACITY: usize = 1024;
+
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+/// A stream of committed messages, created by [`Outbox::subscribe`](crate::Outbox::subscribe).
+pub struct Subscription {
+    events: broadcast::Receiver<Heard>,
+}
+
+/// An event received from a [`Subscription`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Heard {
+    /// A message of a committed row.
+    Message(Arc<Message>),
+    /// The subscriber fell more than 1024 events behind, and this many of the oldest were dropped.
+    Missed(u64),
+    /// The change stream was reopened after an error. An unknown number of messages was skipped.
+    Gap,
+}
+
+impl Subscription {
+    /// Returns the next event in commit order, or `None` once the outbox has stopped. Cancel safe.
+    pub async fn next(&mut self) -> Option<Heard> {
+        match self.events.recv().await {
+            Ok(event) => Some(event),
+            Err(RecvError::Lagged(count)) => Some(Heard::Missed(count)),
+            Err(RecvError::Closed) => None,
+        }
+    }
+}
+
+/// Each subscriber has its own channel, so that messages it did not ask for cannot make it lag.
+struct Subscriber {
+    pattern: String,
+    /// Rows committed up to this cluster time are skipped.
+    since: Timestamp,
+    sender: broadcast::Sender<Heard>,
+}
+
+impl Subscriber {
+    fn matches(&self, name: &str, committed: Option<Timestamp>) -> bool {
+        committed.is_none_or(|at| at > self.since) && pattern::fits(&self.pattern, name)
+    }
+
+    fn send(&self, event: Heard) {
+        // Fails only if the subscription was dropped.
+        let _ = self.sender.send(event);
+    }
+}
+
+/// A weak handle to the running [`Broadcaster`], so that subscriptions end when its task does.
+#[derive(Default)]
+pub(super) struct Hub(tokio::sync::Mutex<Weak<Broadcaster>>);
+
+impl Hub {
+    /// Subscribes to rows committed from now on, opening the change stream if necessary.
+    pub(super) async fn join(
+        &self,
+        outbox: &Inner,
+        pattern: &str,
+        relay: &Relay,
+    ) -> Result<Subscription> {
+        let (sender, events) = broadcast::channel(CAPACITY);
+        let subscriber = Subscriber {
+            pattern: pattern.to_owned(),
+            since: fence_of(&outbox.store).await?,
+            sender,
+        };
+        let mut running = self.0.lock().await;
+        if let Some(broadcaster) = running.upgrade() {
+            let mut subscribers = locked(&broadcaster.subscribers);
+            if !subscribers.is_empty() {
+                subscribers.push(subscriber);
+                return Ok(Subscription { events });
+            }
+        }
+        let feed = Feed::of_one(&outbox.store).await?;
+        let broadcaster = Arc::new(Broadcaster {
+            store: outbox.store.clone(),
+            routes: outbox.routes.clone(),
+            subscribers: Mutex::new(vec![subscriber]),
+        });
+        *running = Arc::downgrade(&broadcaster);
+        relay.run_beside(broadcaster.run(feed));
+        Ok(Subscription { events })
+    }
+}
+
+/// Forwards the change stream to the subscribers.
+struct Broadcaster {
+    store: Store,
+    routes: Arc<Routes>,
+    /// Once this is empty the task exits, and new subscribers must start another.
+    subscribers: Mutex<Vec<Subscriber>>,
+}
+
+impl Broadcaster {
+    async fn run(self: Arc<Self>, mut feed: Feed) {
+        let mut log = Reports::default();
+        while self.has_subscribers() {
+            match feed.next().await {
+                Ok(Some(inserted)) => self.broadcast(&inserted),
+                Ok(None) => {}
+                Err(error) => match self.reopen(error, &mut log).await {
+                    Some(reopened) => feed = reopened,
+                    None => return,
+                },
+            }
+        }
+    }
+
+    /// Removes dropped subscriptions and returns `true` if any remain.
+    fn has_subscribers(&self) -> bool {
+        let mut subscribers = locked(&self.subscribers);
+        subscribers.retain(|subscriber| subscriber.sender.receiver_count() > 0);
+        !subscribers.is_empty()
+    }
+
+    /// Skips rows and labels that fail to decode or render. The relay reports those.
+    fn broadcast(&self, inserted: &Inserted) {
+        let Some(Ok((row, remaining))) = inserted.row().map(|raw| self.store.decode(raw)) else {
+            return;
+        };
+        let row = Arc::new(row);
+        let subscribers = locked(&self.subscribers);
+        // A label that is routed to several sinks is broadcast once.
+        let mut seen = HashSet::new();
+        for route in self
+            .routes
+            .all
+            .iter()
+            .filter(|route| remaining.has(&route.id))
+        {
+            let Some(name) = route.name_of(&row.event) else {
+                continue;
+            };
+            let full_name = format!("{}.{name}", self.routes.component());
+            let mut matching = subscribers
+                .iter()
+                .filter(|subscriber| subscriber.matches(&full_name, inserted.at()))
+                .peekable();
+            if matching.peek().is_some()
+                && seen.insert(name)
+                && let Ok(Some(message)) = route.render(&row, false, &Term::Endless)
+            {
+                let event = Heard::Message(Arc::new(message));
+                matching.for_each(|subscriber| subscriber.send(event.clone()));
+            }
+        }
+    }
+
+    /// Reopens the change stream and reports the gap. Returns `None` if no subscribers remain.
+    async fn reopen(&self, mut error: Error, log: &mut Reports) -> Option<Feed> {
+        while self.has_subscribers() {
+            let collection = self.store.collection();
+            log.alike(&error.to_string(), |times| {
+                tracing::warn!(%error, collection, times, "subscription change stream failed, reconnecting");
+            });
+            tokio::time::sleep(RECONNECT_DELAY).await;
+            match Feed::of_one(&self.store).await {
+                Ok(feed) => {
+                    for subscriber in locked(&self.subscribers).iter() {
+                        subscriber.send(Heard::Gap);
+                    }
+                    return Some(feed);
+                }
+                Err(next) => error = next,
+            }
+        }
+        None
+    }
+}

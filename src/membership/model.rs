@@ -1,0 +1,10 @@
+//! The protocol in a model of everything around it: hosts, their clocks, the network and the store.
+
+mod checks;
+mod explore;
+mod instance;
+mod simulation;
+mod simulation_tests;
+mod store;
+mod variants;
+mod world;

@@ -1,0 +1,15 @@
+//! Data types and settings shared by all layers.
+
+pub(crate) mod backlog_limit;
+pub(crate) mod canonical;
+pub(crate) mod clock;
+pub(crate) mod lane;
+pub(crate) mod lock;
+pub(crate) mod pause;
+pub(crate) mod rate_limit;
+pub(crate) mod retention;
+pub(crate) mod retry;
+pub(crate) mod route;
+pub(crate) mod row;
+pub(crate) mod settings;
+pub(crate) mod sink;

@@ -1,0 +1,219 @@
+//! What is written as bytes that are the same whoever wrote it, in whatever language and order of fields.
+//!
+//! How that is stands where users read it, in [`Component::integrity`](crate::Component::integrity); what becomes of one event, in the
+//! tests below.
+
+use bson::{Bson, Document, JavaScriptCodeWithScope, RawDocumentBuf, doc};
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN};
+
+use crate::model::row::Content;
+
+/// A SHA-256.
+pub(crate) type Digest = [u8; SHA256_OUTPUT_LEN];
+
+/// The bytes of an event, with its headers if it has any. Two events have the same bytes exactly if they are the same.
+///
+/// # Errors
+///
+/// What BSON cannot hold, such as a key with a null character.
+pub(crate) fn event(event: &Content) -> Result<Vec<u8>, bson::error::Error> {
+    let mut all = event.clone().into_document();
+    if !event.headers().is_empty() {
+        all.insert("headers", event.headers());
+    }
+    document(&all)
+}
+
+/// The same without headers: an operation that is repeated may have other ones, such as those of a new trace.
+///
+/// # Errors
+///
+/// As [`event`].
+pub(crate) fn without_headers(event: &Content) -> Result<Vec<u8>, bson::error::Error> {
+    document(&event.clone().into_document())
+}
+
+/// That of the document `{ value }`, since a value by itself has no BSON.
+pub(crate) fn value(value: &Bson) -> Result<Vec<u8>, bson::error::Error> {
+    document(&doc! { "value": value })
+}
+
+pub(crate) fn digest(bytes: &[u8]) -> Digest {
+    let mut digest = Digest::default();
+    digest.copy_from_slice(ring::digest::digest(&SHA256, bytes).as_ref());
+    digest
+}
+
+fn document(document: &Document) -> Result<Vec<u8>, bson::error::Error> {
+    RawDocumentBuf::try_from(&sorted(document)).map(RawDocumentBuf::into_bytes)
+}
+
+fn sorted(document: &Document) -> Document {
+    let mut fields: Vec<(&String, &Bson)> = document.iter().collect();
+    fields.sort_unstable_by_key(|(name, _)| *name);
+    fields
+        .into_iter()
+        .map(|(name, value)| (name.clone(), sorted_value(value)))
+        .collect()
+}
+
+fn sorted_value(value: &Bson) -> Bson {
+    match value {
+        Bson::Document(document) => sorted(document).into(),
+        Bson::Array(values) => values.iter().map(sorted_value).collect(),
+        Bson::JavaScriptCodeWithScope(code) => JavaScriptCodeWithScope {
+            code: code.code.clone(),
+            scope: sorted(&code.scope),
+        }
+        .into(),
+        other => other.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection, prelude::*};
+
+    use super::*;
+    use crate::model::row::{Change, Named};
+
+    fn bytes(change: &Change) -> Vec<u8> {
+        event(&change.clone().into()).unwrap()
+    }
+
+    fn same(one: &Change, other: &Change) -> bool {
+        bytes(one) == bytes(other)
+    }
+
+    fn with_input(change: Change, input: impl Into<Bson>) -> Change {
+        let input = input.into();
+        Change { input, ..change }
+    }
+
+    /// So that what is stored today is read tomorrow, and other languages have something to compare with.
+    #[test]
+    fn the_digest_is_what_it_has_always_been() {
+        let pot = doc! { "_id": 1, "material": "clay", "b": [2_i64, doc! { "z": 0.5, "a": null }], "é": true };
+        let bytes = bytes(&with_input(Change::created(pot), "in"));
+        assert_eq!(hex::encode(&bytes), GOLDEN_BYTES,);
+        assert_eq!(hex::encode(digest(&bytes)), GOLDEN_DIGEST);
+        let shown = Change::created(doc! { "_id": 1, "material": "clay" });
+        let shown = event(&with_input(shown, "in").into()).unwrap();
+        let shown = hex::encode(digest(&shown));
+        assert!(
+            include_str!("../routing/component.rs").contains(&shown),
+            "{shown}"
+        );
+    }
+
+    const GOLDEN_BYTES: &str = "7b00000002696e7075740003000000696e000a6f726967696e00037374617465004f000000105f69640001000000046200260000001230000200000000000000033100130000000a6100017a00000000000000e03f0000026d6174657269616c0005000000636c61790008c3a90001000a747261696c6572730000";
+    const GOLDEN_DIGEST: &str = "dc7924dd141cb1016aa8798400a50ffb68adf307e455512de1449c76922e7f53";
+
+    #[test]
+    fn an_event_is_the_same_whatever_the_order_of_its_fields() {
+        let scope = |scope| {
+            let code = "f".to_owned();
+            Bson::from(JavaScriptCodeWithScope { code, scope })
+        };
+        let one = Change::created(
+            doc! { "a": 1, "b": { "c": f64::NAN, "d": [1, doc! { "e": 1, "f": 2 }] } },
+        );
+        let other = Change::created(
+            doc! { "b": { "d": [1, doc! { "f": 2, "e": 1 }], "c": f64::NAN }, "a": 1 },
+        );
+        assert!(same(&one, &other));
+        let one = with_input(one, scope(doc! { "a": 1, "b": 2 }));
+        let other = with_input(other, scope(doc! { "b": 2, "a": 1 }));
+        assert!(same(&one, &other));
+    }
+
+    #[test]
+    fn and_another_where_anything_differs() {
+        let event = || Change::created(doc! { "a": 1, "b": [1, 2], "c": 0.0 });
+        for other in [
+            Change::created(doc! { "a": 1, "c": 0.0 }),
+            Change::created(doc! { "a": 1, "b": [1, 2], "c": 0.0, "d": 1 }),
+            Change::created(doc! { "a": 1, "b": [2, 1], "c": 0.0 }),
+            Change::created(doc! { "a": 1, "b": [1], "c": 0.0 }),
+            Change::created(doc! { "a": 1_i64, "b": [1, 2], "c": 0.0 }),
+            Change::created(doc! { "a": 1, "b": [1, 2], "c": -0.0 }),
+            Change::created(doc! { "a": 1, "b": { "0": 1, "1": 2 }, "c": 0.0 }),
+            with_input(event(), 1),
+            Change {
+                trailers: doc! {}.into(),
+                ..event()
+            },
+            Change::changed(doc! {}, event().state),
+        ] {
+            assert!(!same(&event(), &other), "{other:?}");
+        }
+    }
+
+    /// Documents of documents and arrays, a few levels deep.
+    fn documents() -> impl Strategy<Value = Document> {
+        let leaf = prop_oneof![
+            any::<i32>().prop_map(Bson::from),
+            any::<i64>().prop_map(Bson::from),
+            any::<f64>().prop_map(Bson::from),
+            ".{0,3}".prop_map(Bson::from),
+            Just(Bson::Null),
+        ];
+        let fields = |value| collection::btree_map("[a-zé]{1,3}", value, 0..5);
+        let value = leaf.prop_recursive(3, 30, 5, move |value| {
+            prop_oneof![
+                collection::vec(value.clone(), 0..4).prop_map(Bson::from),
+                fields(value).prop_map(|fields| Document::from_iter(fields).into()),
+            ]
+        });
+        fields(value.boxed()).prop_map(Document::from_iter)
+    }
+
+    fn reversed(value: Bson) -> Bson {
+        match value {
+            Bson::Document(document) => {
+                let fields = document
+                    .into_iter()
+                    .map(|(name, value)| (name, reversed(value)));
+                let fields: Vec<_> = fields.collect();
+                Document::from_iter(fields.into_iter().rev()).into()
+            }
+            Bson::Array(values) => values.into_iter().map(reversed).collect(),
+            other => other,
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_stored_has_the_digest_of_what_was_written(document in documents()) {
+            let written = value(&document.clone().into()).unwrap();
+            let stored = RawDocumentBuf::try_from(&document).unwrap();
+            let stored = Document::try_from(stored).unwrap();
+            prop_assert_eq!(&written, &value(&stored.into()).unwrap());
+            prop_assert_eq!(&written, &value(&reversed(document.into())).unwrap());
+        }
+    }
+
+    #[test]
+    fn a_message_by_name_is_another_with_another_name_payload_or_key() {
+        let named = |name: &str, payload: i32, key: i32| {
+            let headers = Document::new();
+            let (name, payload, key) = (name.to_owned(), payload.into(), key.into());
+            event(&Content::Named(Named {
+                name,
+                payload,
+                key,
+                headers,
+            }))
+            .unwrap()
+        };
+        assert_eq!(named("a", 1, 1), named("a", 1, 1));
+        for other in [named("b", 1, 1), named("a", 2, 1), named("a", 1, 2)] {
+            assert_ne!(named("a", 1, 1), other);
+        }
+    }
+
+    #[test]
+    fn what_bson_cannot_hold_has_none() {
+        assert!(event(&Change::created(doc! { "a\0b": 1 }).into()).is_err());
+    }
+}

@@ -1,0 +1,56 @@
+//! Route identifiers.
+
+use std::{fmt, sync::Arc};
+
+use serde::{Serialize, Serializer, ser::SerializeStruct};
+
+use super::row::EventKind;
+
+/// What the label of a route begins with that carries messages by name: `*` for all of them, `*:` and a pattern for some. No label of a change does.
+pub(crate) const NAMES: &str = "*";
+
+/// One label to one sink: what a row owes. A change owes the routes of labels, a message by name those of names.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct RouteId {
+    pub(crate) sink: Arc<str>,
+    pub(crate) label: Arc<str>,
+}
+
+impl RouteId {
+    pub(crate) fn new(sink: &str, label: &str) -> Self {
+        Self {
+            sink: sink.into(),
+            label: label.into(),
+        }
+    }
+
+    /// Which events owe it.
+    pub(crate) fn kind(&self) -> EventKind {
+        match self.label.starts_with(NAMES) {
+            true => EventKind::Named,
+            false => EventKind::Change,
+        }
+    }
+
+    /// Reads `<sink>/<label>`. No sink has a slash in its name.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (sink, label) = text.split_once('/')?;
+        Some(Self::new(sink, label))
+    }
+}
+
+impl fmt::Display for RouteId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.sink, self.label)
+    }
+}
+
+/// As operators are shown it.
+impl Serialize for RouteId {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut route = to.serialize_struct("RouteId", 2)?;
+        route.serialize_field("sink", &*self.sink)?;
+        route.serialize_field("label", &*self.label)?;
+        route.end()
+    }
+}

@@ -1,0 +1,356 @@
+//! Library settings: defaults, validation and loading from the environment.
+
+pub(crate) mod de;
+pub(crate) mod env;
+pub(crate) mod layer;
+mod uri;
+
+use std::{collections::HashMap, fmt, path::PathBuf, time::Duration};
+
+use humantime::format_duration;
+use serde::Deserialize;
+
+use crate::{
+    error::{Error, Result},
+    model::{
+        backlog_limit::{self, Ceiling},
+        lane::Slot,
+        retention::{self, Retention},
+    },
+};
+use layer::Layer;
+
+pub(crate) use uri::masked;
+
+/// Settings of an outbox and its relay.
+///
+/// Start from [`Settings::default`] or [`Settings::from_env`] and override fields.
+///
+/// ```
+/// # use std::time::Duration;
+/// use toa_outbox::Settings;
+///
+/// let settings = Settings { interval: Duration::from_secs(1), ..Settings::default() };
+/// assert_eq!(settings.gap(), Duration::from_secs(3));
+/// ```
+#[derive(Clone, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    /// MongoDB connection string. Only the sidecar uses it; the library is given a database.
+    /// Set by `TOA_OUTBOX_MONGODB` or `TOA_OUTBOX_MONGODB_FILE`.
+    pub mongodb: Option<String>,
+    /// Database name. Only the sidecar uses it. Set by `TOA_OUTBOX_DATABASE`.
+    pub database: Option<String>,
+    /// AMQP URIs, tried in order. Set by `TOA_OUTBOX_AMQP` (space-separated) or
+    /// `TOA_OUTBOX_AMQP_FILE`.
+    #[serde(deserialize_with = "de::words")]
+    pub amqp: Vec<String>,
+    /// PEM file with the CA certificates that verify the broker. Defaults to the system roots.
+    /// Set by `TOA_OUTBOX_AMQP_CA`.
+    pub amqp_ca: Option<PathBuf>,
+    /// PEM file with the client certificate chain. Set by `TOA_OUTBOX_AMQP_CERT`.
+    pub amqp_cert: Option<PathBuf>,
+    /// PEM file with the client private key. Set by `TOA_OUTBOX_AMQP_KEY`.
+    pub amqp_key: Option<PathBuf>,
+    /// Poll interval of the pump, from 10 ms to 1 hour. Defaults to 5 s and determines
+    /// [`gap`](Self::gap). Set by `TOA_OUTBOX_INTERVAL`.
+    #[serde(deserialize_with = "de::duration")]
+    pub interval: Duration,
+    /// Maximum rows per read, from 1 to 10,000. Defaults to 200. Set by `TOA_OUTBOX_BATCH`.
+    #[serde(deserialize_with = "de::positive")]
+    pub batch: u32,
+    /// How long published rows are kept. `None` keeps the outbox's current retention, which is one
+    /// day for a new outbox. Set by `TOA_OUTBOX_RETENTION`.
+    #[serde(deserialize_with = "de::from_str")]
+    pub retention: Option<Retention>,
+    /// Skips publishing on commit, so that only the pump delivers. Defaults to `false`.
+    /// Set by `TOA_OUTBOX_DEFER`.
+    pub defer: bool,
+    /// Maximum rows in flight per sink, from 1 to 100,000. Defaults to 1,000. The relay tracks up
+    /// to ten times as many row ids. Set by `TOA_OUTBOX_MAX_IN_FLIGHT`.
+    #[serde(deserialize_with = "de::positive")]
+    pub max_in_flight: u32,
+    /// Static lane assignment. By default, instances divide the lanes among themselves. If one
+    /// instance has a slot, every instance needs a distinct slot with the same `n`.
+    /// Set by `TOA_OUTBOX_SLOT` as `i/n`.
+    #[serde(deserialize_with = "de::from_str")]
+    pub slot: Option<Slot>,
+    /// Heartbeat interval, from 10 ms to 1 minute. Defaults to 2 s. An instance loses its lanes
+    /// after three missed heartbeats. Set by `TOA_ATOMICITY_INTERVAL`.
+    #[serde(deserialize_with = "de::duration")]
+    pub heartbeat: Duration,
+    /// Creates the outbox collection and its indexes at startup, and the entity collection on the
+    /// first [`Outbox::create`](crate::Outbox::create). Defaults to `true`.
+    /// Set by `TOA_OUTBOX_AUTO_MIGRATE`.
+    pub auto_migrate: bool,
+    /// Backlog size at which writes fail with [`Error::Ceiling`]. Unlimited by default.
+    /// Set by `TOA_OUTBOX_BACKLOG_LIMIT` as a row count (`100000`) or a size (`64MiB`).
+    ///
+    /// The backlog consists of unpublished and dead-lettered rows. The limit is approximate: each
+    /// instance counts periodically, so concurrent writers can exceed it, and a failed count
+    /// rejects nothing. It has no effect where no rows are written, such as on a standalone server.
+    ///
+    /// Events from a [`consume_once`](crate::Builder::consume_once) handler count but are never
+    /// rejected. A [`consume`](crate::Builder::consume) handler that writes events can block itself
+    /// if the whole backlog is waiting for that handler.
+    #[serde(deserialize_with = "de::from_str")]
+    pub backlog_limit: Option<Ceiling>,
+    /// The consumed labels of each component, keyed by variable name. A component without an entry
+    /// publishes all its labels. Set by `TOA_EVENTS_<NAMESPACE>_<NAME>` (space-separated), with `_`
+    /// in place of `-` and `.`.
+    pub events: HashMap<String, Vec<String>>,
+    /// How long a transaction is retried, and how long a commit waits for a majority. Does not
+    /// limit the transaction body. Defaults to 10 s.
+    #[serde(skip)]
+    pub transaction_timeout: Duration,
+    /// How long to wait for a publisher confirm on an unblocked connection before reopening the
+    /// channel and treating the message as unsent. Defaults to 60 s.
+    #[serde(skip)]
+    pub confirm_timeout: Duration,
+    /// Timeout for one [`Sink`](crate::Sink) batch or one [handler](crate::Builder::consume) call.
+    /// Defaults to 30 s.
+    #[serde(skip)]
+    pub sink_timeout: Duration,
+    /// How long a [consumer](crate::Builder::consume) or label stays registered while no instance
+    /// serves it. Must cover a rolling deploy plus clock skew. Defaults to 15 minutes; the
+    /// effective minimum is 4 to 16 s, depending on the interval.
+    #[serde(skip)]
+    pub consumer_grace: Duration,
+    /// How long a graceful shutdown waits for in-flight deliveries. Defaults to 10 s.
+    #[serde(skip)]
+    pub grace: Duration,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            mongodb: None,
+            database: None,
+            amqp: Vec::new(),
+            amqp_ca: None,
+            amqp_cert: None,
+            amqp_key: None,
+            interval: Duration::from_secs(5),
+            batch: 200,
+            retention: None,
+            defer: false,
+            max_in_flight: 1000,
+            slot: None,
+            heartbeat: Duration::from_secs(2),
+            auto_migrate: true,
+            backlog_limit: None,
+            events: HashMap::new(),
+            transaction_timeout: Duration::from_secs(10),
+            confirm_timeout: Duration::from_secs(60),
+            sink_timeout: Duration::from_secs(30),
+            consumer_grace: Duration::from_secs(15 * 60),
+            grace: Duration::from_secs(10),
+        }
+    }
+}
+
+/// Omits connection strings, which may contain credentials.
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Settings")
+            .field("mongodb", &self.mongodb.as_ref().map(|_| "…"))
+            .field("database", &self.database)
+            .field("amqp", &format_args!("{} nodes", self.amqp.len()))
+            .field("amqp_ca", &self.amqp_ca)
+            .field("amqp_cert", &self.amqp_cert)
+            .field("amqp_key", &self.amqp_key)
+            .field("interval", &self.interval)
+            .field("batch", &self.batch)
+            .field("retention", &self.retention)
+            .field("defer", &self.defer)
+            .field("max_in_flight", &self.max_in_flight)
+            .field("slot", &self.slot)
+            .field("heartbeat", &self.heartbeat)
+            .field("auto_migrate", &self.auto_migrate)
+            .field("backlog_limit", &self.backlog_limit)
+            .field("events", &self.events)
+            .field("transaction_timeout", &self.transaction_timeout)
+            .field("confirm_timeout", &self.confirm_timeout)
+            .field("sink_timeout", &self.sink_timeout)
+            .field("consumer_grace", &self.consumer_grace)
+            .field("grace", &self.grace)
+            .finish()
+    }
+}
+
+impl Settings {
+    /// Returns the defaults, overridden by the `TOA_*` environment variables.
+    ///
+    /// Durations take units, such as `5s`. As in Toa, a bare number means milliseconds in
+    /// `TOA_OUTBOX_INTERVAL` and `TOA_ATOMICITY_INTERVAL`, and seconds in `TOA_OUTBOX_RETENTION`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Setting`] for an invalid value or an unknown `TOA_OUTBOX_*` variable.
+    pub fn from_env() -> Result<Self> {
+        Self::load(&env::layer(std::env::vars_os())?)
+    }
+
+    /// Deserializes and validates the settings in `layer`.
+    pub(crate) fn load(layer: &Layer) -> Result<Self> {
+        let settings: Self = layer.deserialize()?;
+        let checked = settings.check("settings");
+        checked.map_err(|error| layer.locate("", error))?;
+        Ok(settings)
+    }
+
+    /// Checks that every value is in range. Errors report `origin` as the source of the value.
+    pub(crate) fn check(&self, origin: &'static str) -> Result<()> {
+        const MINUTE: u64 = 60_000;
+        const DAY: u64 = 24 * 60 * MINUTE;
+        let invalid = |name: &str, value: &dyn fmt::Display, expected: &str| {
+            let expected = format!("expected {expected}");
+            Err(Error::setting(name, origin, value.to_string(), expected))
+        };
+        for (name, value, min_millis, max_millis) in [
+            ("interval", self.interval, 10, 60 * MINUTE),
+            ("heartbeat", self.heartbeat, 10, MINUTE),
+            ("transaction_timeout", self.transaction_timeout, 1, DAY),
+            ("confirm_timeout", self.confirm_timeout, 1, DAY),
+            ("sink_timeout", self.sink_timeout, 1, DAY),
+            ("consumer_grace", self.consumer_grace, 1, DAY),
+            ("grace", self.grace, 1, DAY),
+        ] {
+            let [min, max] = [min_millis, max_millis].map(Duration::from_millis);
+            if !(min..=max).contains(&value) {
+                let [value, min, max] = [value, min, max].map(format_duration);
+                return invalid(name, &value, &format!("a duration from {min} to {max}"));
+            }
+        }
+        for (name, value, max) in [
+            ("batch", self.batch, 10_000),
+            ("max_in_flight", self.max_in_flight, 100_000),
+        ] {
+            if !(1..=max).contains(&value) {
+                return invalid(name, &value, &format!("an integer from 1 to {max}"));
+            }
+        }
+        if let Some(limit) = self.backlog_limit.filter(|limit| !limit.is_usable()) {
+            return invalid("backlog_limit", &limit, backlog_limit::EXPECTED);
+        }
+        if let Some(retention) = self.retention.filter(|retention| !retention.is_usable()) {
+            return invalid("retention", &retention, retention::EXPECTED);
+        }
+        Ok(())
+    }
+
+    /// Returns how long the pump leaves a new row to its writer: three intervals, two to cover a
+    /// lane handover and one as margin.
+    pub fn gap(&self) -> Duration {
+        self.interval * 3
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(vars: &[(&str, &str)]) -> Result<Settings> {
+        let vars = vars
+            .iter()
+            .map(|&(name, value)| (name.into(), value.into()));
+        Settings::load(&env::layer(vars)?)
+    }
+
+    fn error(name: &str, value: &str) -> String {
+        load(&[(name, value)]).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn variables_override_defaults() {
+        let settings = load(&[
+            ("PATH", "/bin"),
+            ("TOA_OUTBOX_INTERVAL", "100"),
+            ("TOA_OUTBOX_AMQP", "amqp://a  amqp://b"),
+            ("TOA_OUTBOX_SLOT", "1/2"),
+            ("TOA_OUTBOX_DEFER", "1"),
+            ("TOA_ATOMICITY_INTERVAL", "500"),
+            ("TOA_OUTBOX_BACKLOG_LIMIT", "64MiB"),
+            ("TOA_EVENTS_TEA_POTS", " created  boiled "),
+            ("TOA_EVENTS_TEA_CUPS", ""),
+        ])
+        .unwrap();
+        assert_eq!(settings.gap(), Duration::from_millis(300));
+        assert_eq!(settings.amqp, ["amqp://a", "amqp://b"]);
+        assert_eq!(settings.slot, Slot::new(1, 2));
+        assert_eq!(settings.heartbeat, Duration::from_millis(500));
+        assert!(settings.defer);
+        assert_eq!(settings.backlog_limit, Some(Ceiling::Bytes(64 << 20)));
+        assert_eq!(settings.grace, Settings::default().grace);
+        let events = &settings.events;
+        assert_eq!(events["TOA_EVENTS_TEA_POTS"], ["created", "boiled"]);
+        assert!(events["TOA_EVENTS_TEA_CUPS"].is_empty());
+    }
+
+    #[test]
+    fn retention_variable_takes_seconds_or_units() {
+        let hour = Some(Retention::For(Duration::from_secs(3600)));
+        for value in ["3600", "1h"] {
+            let settings = load(&[("TOA_OUTBOX_RETENTION", value)]).unwrap();
+            assert_eq!(settings.retention, hour);
+        }
+    }
+
+    #[test]
+    fn invalid_value_names_its_variable() {
+        for (name, value) in [
+            ("TOA_OUTBOX_INTERVAL", "soon"),
+            ("TOA_OUTBOX_INTERVAL", "0"),
+            ("TOA_OUTBOX_INTERVAL", ""),
+            ("TOA_OUTBOX_DATABASE", ""),
+            ("TOA_OUTBOX_BATCH", "0"),
+            ("TOA_OUTBOX_BATCH", "-1"),
+            ("TOA_OUTBOX_RETENTION", "0"),
+            ("TOA_OUTBOX_RETENTION", "1.5"),
+            ("TOA_OUTBOX_RETENTION", "99999999999"),
+            ("TOA_OUTBOX_DEFER", "maybe"),
+            ("TOA_OUTBOX_SLOT", "2/2"),
+            ("TOA_OUTBOX_MAX_IN_FLIGHT", "1e3"),
+            ("TOA_OUTBOX_BACKLOG_LIMIT", "0"),
+            ("TOA_OUTBOX_BACKLOG_LIMIT", "64XB"),
+            ("TOA_ATOMICITY_INTERVAL", "5"),
+            ("TOA_ATOMICITY_INTERVAL", "2m"),
+        ] {
+            let text = error(name, value);
+            assert!(text.contains(&format!("{name} (environment)")), "{text}");
+            assert!(text.contains("expected"), "{text}");
+        }
+    }
+
+    #[test]
+    fn check_rejects_out_of_range_values_set_in_code() {
+        let rejects = |change: fn(&mut Settings)| {
+            let mut settings = Settings::default();
+            change(&mut settings);
+            assert!(settings.check("builder").is_err(), "{settings:?}");
+        };
+        rejects(|settings| settings.transaction_timeout = Duration::MAX);
+        rejects(|settings| settings.confirm_timeout = Duration::ZERO);
+        rejects(|settings| settings.grace = Duration::MAX);
+        rejects(|settings| settings.backlog_limit = Some(Ceiling::Bytes(0)));
+        rejects(|settings| settings.retention = Some(Retention::For(Duration::from_millis(500))));
+        assert!(Settings::default().check("builder").is_ok());
+    }
+
+    #[test]
+    fn unknown_variable_suggests_closest_name() {
+        let text = error("TOA_OUTBOX_INTERVALL", "100");
+        assert!(text.contains("did you mean TOA_OUTBOX_INTERVAL?"), "{text}");
+        let text = error("TOA_OUTBOX_XYZZY_PLUGH", "secret");
+        assert!(text.contains("RETENTION") && !text.contains("secret"));
+    }
+
+    #[test]
+    fn debug_omits_credentials() {
+        let settings = load(&[
+            ("TOA_OUTBOX_MONGODB", "mongodb://me:secret@db"),
+            ("TOA_OUTBOX_AMQP", "amqp://me:secret@mq"),
+        ]);
+        assert!(!format!("{:?}", settings.unwrap()).contains("secret"));
+    }
+}

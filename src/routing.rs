@@ -1,0 +1,8 @@
+//! Selects the routes of an event and renders a message for each.
+
+pub(crate) mod cloud_event;
+pub(crate) mod component;
+pub(crate) mod label;
+pub(crate) mod message;
+pub(crate) mod redact;
+pub(crate) mod routes;

@@ -1,0 +1,250 @@
+//! How a payload becomes bytes.
+
+use std::ops::RangeInclusive;
+
+use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
+use bson::{Bson, Document, spec::BinarySubtype};
+use serde::ser::{Serialize, SerializeMap, Serializer};
+
+use crate::error::BoxError;
+
+/// The encoding of message bodies, per component.
+///
+/// [`Json`](Self::Json) and [`MessagePack`](Self::MessagePack) render BSON plainly, for consumers that know
+/// nothing of it:
+///
+/// | BSON | JSON | MessagePack |
+/// | --- | --- | --- |
+/// | document, array, string, boolean, null | the same | the same |
+/// | int32, int64 | number, all 64 bits | integer |
+/// | double | number, a whole one without a fraction; `null` when not finite | float |
+/// | ObjectId | 24 hexadecimal digits | the same |
+/// | UUID (binary subtype 4) | hyphenated text | the same |
+/// | other binary | base64 | bytes |
+/// | date | RFC 3339 in UTC, milliseconds; beyond the years 0–9999 milliseconds since the epoch as a number | the same |
+/// | decimal128 | its text | the same |
+/// | timestamp | `{ "t": seconds, "i": ordinal }` | the same |
+/// | regular expression | `/pattern/options` | the same |
+/// | symbol, code, min key, max key | text | the same |
+/// | undefined, DBPointer | `null` | nil |
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Encoding {
+    /// Plain JSON, `application/json`. The default.
+    #[default]
+    Json,
+    /// MongoDB Extended JSON v2, relaxed, `application/json`.
+    RelaxedJson,
+    /// MongoDB Extended JSON v2, canonical, `application/json`.
+    CanonicalJson,
+    /// MessagePack, `application/msgpack`.
+    #[serde(rename = "msgpack")]
+    MessagePack,
+    /// The document as BSON, `application/bson`. Payloads that are no documents cannot be rendered.
+    Bson,
+}
+
+impl Encoding {
+    /// As the configuration file calls it.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Json => "json",
+            Self::RelaxedJson => "relaxed-json",
+            Self::CanonicalJson => "canonical-json",
+            Self::MessagePack => "msgpack",
+            Self::Bson => "bson",
+        }
+    }
+
+    /// The content type of a body, without parameters: consumers compare it exactly.
+    pub fn content_type(self) -> &'static str {
+        match self {
+            Self::Json | Self::RelaxedJson | Self::CanonicalJson => "application/json",
+            Self::MessagePack => "application/msgpack",
+            Self::Bson => "application/bson",
+        }
+    }
+
+    pub(crate) fn encode(self, payload: &Bson) -> Result<Vec<u8>, BoxError> {
+        match (self, payload) {
+            (_, Bson::Document(document)) => self.encode_document(document),
+            (Self::Json, value) => Ok(serde_json::to_vec(&Plain(value))?),
+            (Self::MessagePack, value) => Ok(rmp_serde::to_vec(&Plain(value))?),
+            (Self::RelaxedJson | Self::CanonicalJson, value) => self.extended(value.clone()),
+            (Self::Bson, _) => {
+                Err("BSON can carry a document only: change payload or encoding".into())
+            }
+        }
+    }
+
+    pub(crate) fn encode_document(self, document: &Document) -> Result<Vec<u8>, BoxError> {
+        match self {
+            Self::Json => Ok(serde_json::to_vec(&PlainDocument(document))?),
+            Self::MessagePack => Ok(rmp_serde::to_vec(&PlainDocument(document))?),
+            Self::Bson => Ok(document.to_vec()?),
+            Self::RelaxedJson | Self::CanonicalJson => self.extended(document.clone().into()),
+        }
+    }
+
+    /// As Extended JSON, canonical or relaxed.
+    fn extended(self, value: Bson) -> Result<Vec<u8>, BoxError> {
+        let json = match self {
+            Self::CanonicalJson => value.into_canonical_extjson(),
+            _ => value.into_relaxed_extjson(),
+        };
+        Ok(serde_json::to_vec(&json)?)
+    }
+}
+
+/// Formats a value for a header or routing key: a string unquoted, anything else as JSON.
+///
+/// JSON has no non-finite numbers, so they become `NaN`, `Infinity` and `-Infinity`.
+pub(crate) fn text(value: &Bson) -> Result<String, BoxError> {
+    match value {
+        Bson::String(text) => return Ok(text.clone()),
+        Bson::Double(number) if number.is_nan() => return Ok("NaN".into()),
+        Bson::Double(f64::INFINITY) => return Ok("Infinity".into()),
+        Bson::Double(f64::NEG_INFINITY) => return Ok("-Infinity".into()),
+        _ => {}
+    }
+    Ok(match serde_json::to_value(Plain(value))? {
+        serde_json::Value::String(text) => text,
+        other => other.to_string(),
+    })
+}
+
+/// A value for consumers that know nothing of BSON. JSON is human-readable to serde, MessagePack is not.
+struct Plain<'a>(&'a Bson);
+
+struct PlainDocument<'a>(&'a Document);
+
+impl Serialize for PlainDocument<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut map = to.serialize_map(Some(self.0.len()))?;
+        for (key, value) in self.0 {
+            map.serialize_entry(key, &Plain(value))?;
+        }
+        map.end()
+    }
+}
+
+impl Serialize for Plain<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Bson::Document(document) => PlainDocument(document).serialize(to),
+            Bson::Array(values) => to.collect_seq(values.iter().map(Plain)),
+            Bson::String(text) | Bson::Symbol(text) | Bson::JavaScriptCode(text) => {
+                to.serialize_str(text)
+            }
+            Bson::JavaScriptCodeWithScope(code) => to.serialize_str(&code.code),
+            Bson::Boolean(value) => to.serialize_bool(*value),
+            Bson::Int32(value) => to.serialize_i32(*value),
+            Bson::Int64(value) => to.serialize_i64(*value),
+            // JavaScript has one type of numbers, and stores large whole ones as doubles.
+            Bson::Double(value)
+                if to.is_human_readable() && value.fract() == 0.0 && value.abs() < EXACT =>
+            {
+                to.serialize_i64(*value as i64)
+            }
+            Bson::Double(value) if value.is_finite() => to.serialize_f64(*value),
+            Bson::ObjectId(id) => to.collect_str(id),
+            Bson::DateTime(date) => match date.try_to_rfc3339_string() {
+                Ok(text) if TOLD.contains(&date.timestamp_millis()) => to.serialize_str(&text),
+                _ => to.serialize_i64(date.timestamp_millis()),
+            },
+            Bson::Decimal128(value) => to.collect_str(value),
+            Bson::Binary(binary) => match (binary.subtype, binary.to_uuid()) {
+                (BinarySubtype::Uuid, Ok(uuid)) => to.collect_str(&uuid),
+                _ if to.is_human_readable() => to.serialize_str(&BASE64.encode(&binary.bytes)),
+                _ => to.serialize_bytes(&binary.bytes),
+            },
+            Bson::Timestamp(stamp) => to.collect_map([("t", stamp.time), ("i", stamp.increment)]),
+            Bson::RegularExpression(regex) => {
+                to.collect_str(&format_args!("/{}/{}", regex.pattern, regex.options))
+            }
+            Bson::MinKey => to.serialize_str("MinKey"),
+            Bson::MaxKey => to.serialize_str("MaxKey"),
+            Bson::Double(_) | Bson::Null | Bson::Undefined | Bson::DbPointer(_) => {
+                to.serialize_unit()
+            }
+        }
+    }
+}
+
+/// Below this, a double has every whole number.
+const EXACT: f64 = 9_007_199_254_740_992.0;
+
+/// The years 0 to 9999, which is what RFC 3339 can tell; in milliseconds since the epoch.
+const TOLD: RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bson::{Binary, DateTime, Timestamp, doc, oid::ObjectId};
+
+    fn sample() -> Document {
+        doc! {
+            "id": ObjectId::from_bytes([1; 12]),
+            "uuid": bson::Uuid::from_bytes([2; 16]),
+            "bytes": Binary { subtype: BinarySubtype::Generic, bytes: vec![0, 255] },
+            "at": DateTime::from_millis(1_700_000_000_123),
+            "far": DateTime::from_millis(i64::MAX),
+            "big": i64::MAX,
+            "half": 0.5,
+            "whole": 3_000_000_000.0,
+            "nan": f64::NAN,
+            "price": "9.99".parse::<bson::Decimal128>().unwrap(),
+            "stamp": Timestamp { time: 7, increment: 8 },
+            "list": [1, "two", null, { "deep": true }],
+        }
+    }
+
+    #[test]
+    fn plain_json_is_what_a_consumer_without_bson_expects() {
+        let body = Encoding::Json.encode_document(&sample()).unwrap();
+        let expected = r#"{"id":"010101010101010101010101","uuid":"02020202-0202-0202-0202-020202020202","bytes":"AP8=","at":"2023-11-14T22:13:20.123Z","far":9223372036854775807,"big":9223372036854775807,"half":0.5,"whole":3000000000,"nan":null,"price":"9.99","stamp":{"t":7,"i":8},"list":[1,"two",null,{"deep":true}]}"#;
+        assert_eq!(String::from_utf8(body).unwrap(), expected);
+    }
+
+    #[test]
+    fn extended_json_keeps_types() {
+        let event = doc! { "n": 1_i64 };
+        let relaxed = Encoding::RelaxedJson.encode_document(&event).unwrap();
+        let canonical = Encoding::CanonicalJson.encode_document(&event).unwrap();
+        assert_eq!(relaxed, br#"{"n":1}"#);
+        assert_eq!(canonical, br#"{"n":{"$numberLong":"1"}}"#);
+    }
+
+    #[test]
+    fn message_pack_reads_back() {
+        let body = Encoding::MessagePack.encode_document(&sample()).unwrap();
+        let value: serde_json::Value = rmp_serde::from_slice(&body).unwrap_or_default();
+        // Bytes are the one thing JSON's model cannot take from MessagePack.
+        assert!(value.is_null());
+        let mut rest = sample();
+        rest.remove("bytes");
+        let body = Encoding::MessagePack.encode_document(&rest).unwrap();
+        let value: serde_json::Value = rmp_serde::from_slice(&body).unwrap();
+        assert_eq!(value["big"], i64::MAX);
+        assert_eq!(value["list"][3]["deep"], true);
+    }
+
+    #[test]
+    fn bson_carries_documents_and_nothing_else() {
+        let body = Encoding::Bson.encode(&sample().into()).unwrap();
+        assert_eq!(
+            Document::from_reader(&body[..]).unwrap().len(),
+            sample().len()
+        );
+        assert!(Encoding::Bson.encode(&Bson::Int32(1)).is_err());
+    }
+
+    #[test]
+    fn a_payload_may_be_any_value() {
+        let values = [(Bson::Null, "null"), (7.into(), "7"), ("x".into(), "\"x\"")];
+        for (value, text) in values {
+            assert_eq!(Encoding::Json.encode(&value).unwrap(), text.as_bytes());
+        }
+    }
+}

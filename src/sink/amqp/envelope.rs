@@ -1,0 +1,150 @@
+//! A message as the protocol carries it.
+
+use bson::Bson;
+use lapin::{
+    BasicProperties,
+    types::{AMQPValue, FieldTable, ShortString},
+};
+
+use crate::{
+    model::clock::Term,
+    routing::{
+        label::{address::ExchangeType, text},
+        message::Message,
+    },
+};
+
+/// What is given to a channel for one message.
+pub(super) struct Envelope {
+    pub(super) exchange: ShortString,
+    pub(super) exchange_type: ExchangeType,
+    pub(super) key: ShortString,
+    pub(super) properties: BasicProperties,
+    /// Whether it counts as sent only if a queue takes it.
+    pub(super) is_mandatory: bool,
+    /// Whether this is the first attempt, made right after the commit.
+    pub(super) is_live: bool,
+    /// Starts at 1 and grows with each rejection of this message.
+    pub(super) attempt: u32,
+    pub(super) body: Vec<u8>,
+    /// Within which it may be given to a channel.
+    pub(super) term: Term,
+    pub(super) identity: Identity,
+}
+
+/// Row and label of a message. It is recognised by them if the broker returns it, and suspected by them if the broker cannot take it.
+pub(super) type Identity = (String, String);
+
+/// RabbitMQ takes these headers for lists of more routing keys, and closes the channel for any other value.
+const ROUTING: [&str; 2] = ["CC", "BCC"];
+
+/// RabbitMQ decodes headers with this prefix as binary AMQP 1.0 sections when it writes to a stream,
+/// and closes the connection if that fails.
+const AMQP_1_0_PREFIX: &str = "x-amqp-1.0-";
+
+/// RabbitMQ closes the connection if a stream receives anything but a string in this header. It
+/// treats a string as binary if it contains NUL or is longer than [`MAX_STREAM_FILTER_BYTES`].
+const STREAM_FILTER: &str = "x-stream-filter-value";
+const MAX_STREAM_FILTER_BYTES: usize = 4096;
+
+/// The longest time after which RabbitMQ lets a message expire, in milliseconds.
+const LONGEST_EXPIRATION: u128 = u32::MAX as u128;
+
+/// What is left of a frame for everything but a message's headers: four short strings and a few numbers.
+const REST_OF_FRAME: usize = 2048;
+
+impl Envelope {
+    /// Fails where a name is longer than the protocol's short strings, or the headers do not fit the one
+    /// frame they have to, of at most `frame` bytes: that is the row's problem. The broker would answer
+    /// the latter by closing the connection.
+    pub(super) fn new(message: Message, frame: usize) -> Result<Self, String> {
+        let route = &message.route;
+        let short = |what: &str, text: &str| {
+            ShortString::try_new(text).map_err(|_| {
+                format!(
+                    "{what} is {} bytes long, AMQP carries at most 255; shorten it, or delete the row",
+                    text.len()
+                )
+            })
+        };
+        let (mut headers, mut size) = (FieldTable::default(), 0);
+        let all = message.amqp_headers().map_err(|error| error.to_string())?;
+        let all = all.iter().filter(|(name, _)| {
+            !ROUTING.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
+        });
+        for (name, value) in all {
+            if let Some((value, length)) = header(name, value)? {
+                // A type and a length besides.
+                size += name.len() + length + 6;
+                headers.insert(short("a header's name", name)?, value);
+            }
+        }
+        let most = frame - REST_OF_FRAME;
+        if size > most {
+            return Err(format!(
+                "its headers have {size} bytes, at most {most} fit a frame of this connection"
+            ));
+        }
+        let mut properties = BasicProperties::default()
+            .with_message_id(short("the row's id", &message.id)?)
+            .with_type(short("the label", &route.label)?)
+            .with_app_id(short("the component", &route.component)?)
+            .with_content_type(route.encoding.content_type().into())
+            .with_delivery_mode(2)
+            .with_headers(headers);
+        if let Some(time) = message.time() {
+            properties = properties.with_timestamp(time);
+        }
+        let address = message.address.map(|address| *address).unwrap_or_default();
+        if let Some(priority) = address.priority {
+            properties = properties.with_priority(priority);
+        }
+        if let Some(wait) = address.expiration {
+            let millis = wait.as_millis();
+            if millis > LONGEST_EXPIRATION {
+                return Err(format!(
+                    "it expires after {} days, RabbitMQ takes at most 49; shorten it, and replay the row",
+                    wait.as_secs() / 86_400
+                ));
+            }
+            properties = properties.with_expiration(short("the expiration", &millis.to_string())?);
+        }
+        Ok(Self {
+            exchange: short("the exchange", &route.exchange)?,
+            exchange_type: route.exchange_type,
+            key: short("the routing key", &address.key)?,
+            properties,
+            is_mandatory: route.mandatory,
+            is_live: message.is_live,
+            attempt: message.attempt,
+            identity: (message.id, route.label.clone()),
+            body: message.body,
+            term: message.term,
+        })
+    }
+}
+
+/// A header as AMQP has it, and the bytes of its value; none for a null. What AMQP has no type for goes as its JSON.
+fn header(name: &str, value: &Bson) -> Result<Option<(AMQPValue, usize)>, String> {
+    let as_text = || {
+        let text = text(value).map_err(|error| format!("a header: {error}"))?;
+        let length = text.len();
+        if name == STREAM_FILTER && (length > MAX_STREAM_FILTER_BYTES || text.contains('\0')) {
+            return Err(format!(
+                "header `{STREAM_FILTER}` must be at most {MAX_STREAM_FILTER_BYTES} bytes and \
+                 contain no NUL; correct the row or delete it"
+            ));
+        }
+        Ok((AMQPValue::LongString(text.into()), length))
+    };
+    Ok(Some(match value {
+        Bson::Null | Bson::Undefined => return Ok(None),
+        _ if name == STREAM_FILTER => as_text()?,
+        Bson::Boolean(value) => (AMQPValue::Boolean(*value), 1),
+        Bson::Int32(number) => (AMQPValue::LongInt(*number), 4),
+        Bson::Int64(number) => (AMQPValue::LongLongInt(*number), 8),
+        // RabbitMQ closes the connection if it cannot decode a NaN or an infinity.
+        Bson::Double(number) if number.is_finite() => (AMQPValue::Double(*number), 8),
+        _ => as_text()?,
+    }))
+}

@@ -1,0 +1,49 @@
+//! Messages for tests.
+
+use std::sync::Arc;
+
+use bson::doc;
+
+use crate::{
+    model::{
+        clock::Term,
+        row::{Change, Row, RowId},
+    },
+    routing::{
+        label::Encoding,
+        message::{Message, MessageType},
+    },
+};
+
+/// One whose payload is JSON.
+pub(crate) fn message(row: &str, body: &str) -> Message {
+    message_of(row, body.as_bytes(), Encoding::Json)
+}
+
+pub(in crate::sink) fn message_of(row: &str, body: &[u8], encoding: Encoding) -> Message {
+    let route = MessageType {
+        component: "tea.pots".into(),
+        label: "created".into(),
+        encoding,
+        ..MessageType::default()
+    };
+    let row = Row {
+        id: RowId::Text(row.into()),
+        lane: 0,
+        pending: 1_767_323_045_000,
+        event: Change::created(doc! { "_id": 7 }).into(),
+    };
+    Message {
+        id: row.id.to_string(),
+        row: Arc::new(row),
+        payload: None,
+        body: body.to_vec(),
+        route: Arc::new(route),
+        address: None,
+        attempt: 1,
+        is_replay: false,
+        is_live: true,
+        position: None,
+        term: Term::Endless,
+    }
+}

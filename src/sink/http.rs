@@ -1,0 +1,306 @@
+//! Webhooks: messages by HTTP, signed.
+//!
+//! ```text
+//!   as many as fit ──► signed request ──┬─ answered ────► verdicts
+//!                                       ├─ failed ──────► the caller halves it
+//!                                       └─ nobody there ► no attempt is counted
+//! ```
+//!
+//! One request at a time on one connection, which is kept. What a destination writes is read up to a bound and kept nowhere: all
+//! texts are ours.
+
+mod body;
+mod builder;
+mod connection;
+mod endpoint;
+mod response;
+mod signature;
+
+use std::{
+    fmt,
+    sync::{Arc, Mutex},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use http_body_util::Full;
+use hyper::{Method, Request, body::Bytes, header};
+use tokio::time::{Instant, timeout_at};
+
+use self::{
+    body::{Content, Form, headers},
+    connection::{Connection, fault},
+    endpoint::Endpoint,
+    response::verdicts,
+    signature::{Key, batch_id},
+};
+use super::{
+    Sink, Unreachable, Verdict,
+    tls::{Pem, believing},
+};
+use crate::{
+    error::{BoxError, Error, Result},
+    model::lock::locked,
+};
+use crate::{
+    model::rate_limit::Safety,
+    routing::{
+        cloud_event::{delivery, id},
+        message::Message,
+    },
+};
+
+pub use builder::HttpBuilder;
+
+/// How long a request may take.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A connection that was idle for longer is not used again. Firewalls and load balancers forget idle connections after some minutes, often without
+/// closing them. A request on such a connection is lost, and nobody answers.
+const LONGEST_IDLE: Duration = Duration::from_secs(60);
+
+/// The most a request carries, in bytes.
+const MOST: usize = 1024 * 1024;
+
+/// A [`Sink`] that sends messages by HTTP/1.1 `POST`, signed as [Standard Webhooks] say, to a URL.
+///
+/// ```
+/// # fn example() -> toa_outbox::Result<()> {
+/// use toa_outbox::Http;
+///
+/// let hook = Http::builder("https://hooks.example/tea")
+///     .secret_file("/run/secrets/hook") // or .secret("whsec_…")
+///     .build()?;
+/// # Ok(()) }
+/// ```
+///
+/// # Requests
+///
+/// | header | |
+/// | --- | --- |
+/// | `webhook-id` | of a batch the same whenever the same messages are in it; of a [single](HttpBuilder::single) message its id |
+/// | `webhook-timestamp` | when it was sent, in seconds since the epoch |
+/// | `webhook-signature` | `v1,` and the HMAC-SHA256 of `id.timestamp.body` in base64 |
+/// | `toa-delivery` | `live`, or `replay` for what an operator asked for again |
+/// | `toa-attempt` | which attempt it is, 1 is the first; the most of those in a batch |
+///
+/// A body is an array of objects, also where there is one message in it. `entity` and `time` are null where nobody knows
+/// them. A payload that is not JSON is base64 text in `data_base64`:
+///
+/// ```json
+/// [{"id":"0193….created","row":"0193…","label":"created","component":"tea.pots","entity":7,"time":"2026-01-02T03:04:05Z",
+///   "attempt":1,"content_type":"application/json","data":{"_id":7}}]
+/// ```
+///
+/// A single message is sent as it is, under its own content type, with `toa-row`, `toa-label`, `toa-component`, `toa-entity` (JSON)
+/// and, where it is known, `toa-time` as headers. As [CloudEvents](HttpBuilder::cloud_events) the type is
+/// `<component>.<label>`, the source the component, the subject the entity, and row, label, attempt and delivery are
+/// the extensions `toarow`, `toalabel`, `toaattempt` and `toadelivery`.
+///
+/// The id of a message is its row, a dot and its label. In ids and headers the percent sign and all but visible ASCII is
+/// percent-encoded, and in an id the dots of the row.
+///
+/// A request whose connection ends without an answer, and has had one before, is sent once more on a new connection.
+///
+/// A body has at most 1 MiB, a batch that is larger is cut. A message that is larger by itself is rejected and not sent.
+///
+/// A backlog, and what is sent again, is limited as [`Safety::default`] says, unless [the options](crate::SinkOptions::safety) say otherwise: at most 2 MiB
+/// in 30 requests a minute from each replica.
+///
+/// # Answers
+///
+/// A destination may say in the body of any answer, in JSON of at most 64 KiB, what becomes of the messages: of all of them,
+/// or of some by their ids. `retry_after` is a whole number of seconds, `circuit` 1 to 128 letters, digits or `_ -`:
+///
+/// ```json
+/// {"disposition":"accepted"}
+/// {"disposition":"retry","retry_after":30}
+/// {"disposition":"paused","circuit":"db-1","retry_after":3600}
+/// {"dispositions":[{"id":"0193….created","disposition":"duplicate"},{"id":"0194….created","disposition":"rejected"}]}
+/// ```
+///
+/// If a disposition cannot be understood, such as `"disposition":"ok"`, a 2xx does not count: the request has [failed](Verdict::Failed). For messages
+/// of which the body says nothing, the status counts:
+///
+/// | status | |
+/// | --- | --- |
+/// | 2xx | [accepted](Verdict::Accepted) |
+/// | 429, 503 | [busy](Verdict::Busy), until `Retry-After` if that is a positive whole number of seconds or a date to come |
+/// | 401, 403, 404, 407, 408, 425 | busy: the destination is not as it should be, or one message is to blame, which then comes after the others |
+/// | 1xx, 3xx | busy; a redirect is never followed |
+/// | 410 | [paused](Verdict::Paused) |
+/// | 409, 413 and every other 4xx | [rejected](Verdict::Rejected) |
+/// | 5xx and others, no whole answer in time | [failed](Verdict::Failed); a batch is halved until what fails is alone |
+///
+/// Where no connection can be made the delivery is [`Unreachable`], and that is nobody's fault.
+///
+/// Nothing that a destination writes is kept, logged or shown, but for a circuit.
+///
+/// [Standard Webhooks]: https://www.standardwebhooks.com
+pub struct Http {
+    endpoint: Endpoint,
+    key: Key,
+    /// Whose signatures are believed; none: whom the system believes.
+    ca: Option<Pem>,
+    timeout: Duration,
+    form: Form,
+    /// The connection of the last request, if it can have another, and since when it is idle.
+    idle: Mutex<Option<(Instant, Connection)>>,
+}
+
+impl Http {
+    /// To send messages to a URL, which begins with `http://` or `https://` and has no user and no password in it.
+    pub fn builder(url: impl Into<String>) -> HttpBuilder {
+        HttpBuilder::new(url.into())
+    }
+
+    /// Where it sends them, as far as that may be shown.
+    pub(crate) fn address(&self) -> String {
+        self.endpoint.address()
+    }
+
+    /// Sends one request, and says what becomes of each message.
+    async fn send(&self, batch: &[Message], content: Content) -> Result<Vec<Verdict>, BoxError> {
+        let ids: Vec<String> = batch.iter().map(id).collect();
+        let request = self
+            .request(batch, content)
+            .map_err(|error| format!("making the request: {error}"))?;
+        let until = Instant::now() + self.timeout;
+        let mut connection = self.connection(until).await?;
+        let mut answer = timeout_at(until, connection.exchange(request.clone())).await;
+        // The destination closes a connection that was idle for long, perhaps just as the request leaves. No message is to
+        // blame for that, and a new connection tells whether one is.
+        if connection.has_answered && matches!(&answer, Ok(Err(error)) if !error.is_parse()) {
+            connection = self.connection(until).await?;
+            answer = timeout_at(until, connection.exchange(request)).await;
+        }
+        let answer = match answer {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(error)) => return Err(fault(&error).into()),
+            Err(_) => return Err(format!("no whole answer within {:?}", self.timeout).into()),
+        };
+        if answer.body().is_some() {
+            *locked(&self.idle) = Some((Instant::now(), connection));
+        }
+        Ok(verdicts(&answer, &ids, SystemTime::now())?)
+    }
+
+    /// The one that is kept, or a new one.
+    async fn connection(&self, until: Instant) -> Result<Connection, Unreachable> {
+        let kept = locked(&self.idle).take();
+        if let Some((since, mut connection)) = kept
+            && since.elapsed() < LONGEST_IDLE
+            && let Ok(true) = timeout_at(until, connection.is_open()).await
+        {
+            return Ok(connection);
+        }
+        let address = self.endpoint.address();
+        let failed =
+            |reason: String| Unreachable::new(format!("connecting to {address}: {reason}"));
+        let tls = match self.endpoint.is_secure {
+            true => {
+                // As the file is now.
+                let config = believing("ca", self.ca.as_ref());
+                let config = config.map_err(|error| failed(error.to_string()))?;
+                Some(Arc::new(config.with_no_client_auth()))
+            }
+            false => None,
+        };
+        let opened = Connection::open(&self.endpoint, tls, until - Instant::now());
+        let reason = match timeout_at(until, opened).await {
+            Ok(Ok(connection)) => return Ok(connection),
+            Ok(Err(error)) => match error.get_ref() {
+                Some(cause) if cause.is::<rustls::Error>() => {
+                    format!("{error}; is it to be believed, and by what `ca`?")
+                }
+                _ => error.to_string(),
+            },
+            Err(_) => format!("nothing within {:?}", self.timeout),
+        };
+        Err(failed(reason))
+    }
+
+    fn request(
+        &self,
+        batch: &[Message],
+        content: Content,
+    ) -> Result<Request<Full<Bytes>>, BoxError> {
+        let id = match batch {
+            [message] if self.form.is_single => id(message),
+            _ => batch_id(batch),
+        };
+        let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
+        let attempt = batch.iter().map(Message::attempt).max().unwrap_or(1);
+        let mut request = Request::builder()
+            .method(Method::POST)
+            .uri(self.endpoint.target())
+            .header(header::CONTENT_TYPE, content.media_type)
+            .header(
+                header::USER_AGENT,
+                concat!("toa-outbox/", env!("CARGO_PKG_VERSION")),
+            )
+            .header(
+                "webhook-signature",
+                self.key.sign(&id, timestamp, &content.bytes),
+            )
+            .header("webhook-id", id)
+            .header("webhook-timestamp", timestamp)
+            .header("toa-delivery", batch.first().map_or("live", delivery))
+            .header("toa-attempt", attempt)
+            .header(header::HOST, self.endpoint.authority.as_str());
+        if let [message] = batch
+            && self.form.is_single
+            && !self.form.is_cloud
+        {
+            for (name, value) in headers(message)? {
+                request = request.header(name, value);
+            }
+        }
+        Ok(request.body(Full::new(content.bytes.into()))?)
+    }
+}
+
+impl Sink for Http {
+    async fn deliver(&self, batch: &[Message]) -> Result<Vec<Verdict>, BoxError> {
+        let content = self.form.content(batch, MOST)?;
+        if content.count < batch.len() {
+            return Err("more than goes into one request".into());
+        }
+        let size = content.bytes.len();
+        if size > MOST {
+            return Ok(vec![Verdict::Rejected(format!(
+                "413, not sent: a body of {size} bytes, over the {MOST} of a request; make the payload of the label smaller"
+            ))]);
+        }
+        self.send(batch, content).await
+    }
+
+    /// One request.
+    fn at_once(&self, batch: &[Message]) -> usize {
+        // What cannot be written is to be found out by trying.
+        let content = self.form.content(batch, MOST);
+        content.map_or(batch.len(), |content| content.count)
+    }
+
+    fn safety(&self) -> Option<Safety> {
+        Some(Safety::default())
+    }
+}
+
+/// A setting that cannot be used.
+fn refused(name: &str, value: &str, expected: &str) -> Error {
+    Error::setting(name, "http sink", value, expected)
+}
+
+/// Without the path of the URL, which may hold a token, and without the secret.
+impl fmt::Debug for Http {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Http")
+            .field("address", &self.endpoint.address())
+            .field("timeout", &self.timeout)
+            .field("form", &self.form)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests;

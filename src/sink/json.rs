@@ -1,0 +1,79 @@
+//! Messages as JSON, written field by field, since a body that is JSON is taken as it is.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use serde::Serialize;
+
+use crate::routing::{cloud_event::time, message::Message};
+use crate::{error::BoxError, routing::label::Encoding};
+
+/// One a message, each with its line break.
+pub(super) fn lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
+    let mut lines = Vec::new();
+    for message in batch {
+        let mut line = Object::default();
+        line.add("row", message.row())?;
+        line.add("label", message.label())?;
+        line.add("component", message.component())?;
+        line.add("time", time(message))?;
+        line.add_entity(message)?;
+        line.add_headers(message)?;
+        line.add_body(message, "body", "body")?;
+        lines.extend(line.end());
+        lines.push(b'\n');
+    }
+    Ok(lines)
+}
+
+/// A JSON object to which fields are added.
+#[derive(Default)]
+pub(super) struct Object(Vec<u8>);
+
+impl Object {
+    pub(super) fn add(&mut self, name: &str, value: impl Serialize) -> Result<(), BoxError> {
+        self.name(name);
+        Ok(serde_json::to_writer(&mut self.0, &value)?)
+    }
+
+    pub(super) fn add_entity(&mut self, message: &Message) -> Result<(), BoxError> {
+        self.add_json("entity", &Encoding::Json.encode(message.entity())?);
+        Ok(())
+    }
+
+    /// Those of its event, if there are any.
+    pub(super) fn add_headers(&mut self, message: &Message) -> Result<(), BoxError> {
+        if !message.headers().is_empty() {
+            let headers = Encoding::Json.encode_document(message.headers())?;
+            self.add_json("headers", &headers);
+        }
+        Ok(())
+    }
+
+    /// Under the one name where it is JSON, else in base64 under the other.
+    pub(super) fn add_body(
+        &mut self,
+        message: &Message,
+        json: &str,
+        base64: &str,
+    ) -> Result<(), BoxError> {
+        if message.content_type() == Encoding::Json.content_type() {
+            self.add_json(json, message.body());
+            return Ok(());
+        }
+        self.add(base64, STANDARD.encode(message.body()))
+    }
+
+    fn add_json(&mut self, name: &str, json: &[u8]) {
+        self.name(name);
+        self.0.extend(json);
+    }
+
+    fn name(&mut self, name: &str) {
+        let before = if self.0.is_empty() { '{' } else { ',' };
+        self.0.extend(format!("{before}\"{name}\":").bytes());
+    }
+
+    pub(super) fn end(mut self) -> Vec<u8> {
+        self.0.push(b'}');
+        self.0
+    }
+}

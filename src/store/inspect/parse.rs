@@ -1,0 +1,90 @@
+//! Arguments of a command that are more than words.
+
+use std::time::Duration;
+
+use bson::{DateTime, Document};
+
+use crate::model::row::now;
+
+/// Parses a duration such as `500ms`, `90s` or `1h 30m`.
+pub(crate) fn span(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).ok();
+    duration
+        .filter(|duration| i64::try_from(duration.as_millis()).is_ok())
+        .ok_or_else(|| format!("expected a duration such as 5m, not {text:?}"))
+}
+
+/// A moment: as RFC 3339 has it, or a span before now.
+pub(crate) fn moment(text: &str) -> Result<DateTime, String> {
+    if let Ok(span) = span(text) {
+        let ago = i64::try_from(span.as_millis()).unwrap_or(i64::MAX);
+        return Ok(DateTime::from_millis(now().saturating_sub(ago)));
+    }
+    DateTime::parse_rfc3339_str(text).map_err(|_| {
+        format!("expected a time such as 2026-01-31T09:00:00Z, or how long ago it is, such as 2h, not {text:?}")
+    })
+}
+
+/// A filter as the shell of MongoDB takes it, in Extended JSON.
+pub(crate) fn filter(text: &str) -> Result<Document, String> {
+    let expected = |problem: String| {
+        format!(
+            "expected a MongoDB filter as JSON, such as '{{\"event.state.material\": \"clay\"}}': {problem}"
+        )
+    };
+    match serde_json::from_str(text) {
+        Ok(serde_json::Value::Object(map)) => {
+            Document::try_from(map).map_err(|error| expected(error.to_string()))
+        }
+        Ok(_) => Err(expected("this is no object".into())),
+        Err(error) => Err(expected(error.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bson::doc;
+
+    #[test]
+    fn spans_are_read() {
+        for (text, seconds) in [("90s", 90), ("5m", 300), ("2h", 7200), ("1d", 86_400)] {
+            assert_eq!(span(text), Ok(Duration::from_secs(seconds)));
+        }
+        for text in [
+            "",
+            "5",
+            "m",
+            "-5m",
+            "99999999999999999999d",
+            "9999999999999999d",
+        ] {
+            assert!(span(text).unwrap_err().contains("such as 5m"), "{text}");
+        }
+    }
+
+    #[test]
+    fn moments_are_times_or_spans_before_now() {
+        let time = "2026-01-31T09:00:00Z";
+        assert_eq!(moment(time).unwrap().try_to_rfc3339_string().unwrap(), time);
+        let hour_ago = moment("1h").unwrap().timestamp_millis();
+        let hour = now() - hour_ago;
+        assert!((3_600_000..3_660_000).contains(&hour), "{hour}");
+        assert!(moment("yesterday").unwrap_err().contains("such as 2h"));
+    }
+
+    #[test]
+    fn filters_are_extended_json() {
+        let id = bson::oid::ObjectId::new();
+        let text = format!(r#"{{"_id": {{"$oid": "{id}"}}, "lane": {{"$gt": 5}}}}"#);
+        assert_eq!(filter(&text), Ok(doc! { "_id": id, "lane": { "$gt": 5 } }));
+        for text in ["", "[]", "{lane: 5}", r#"{"_id": {"$oid": "x"}}"#] {
+            assert!(
+                filter(text)
+                    .unwrap_err()
+                    .starts_with("expected a MongoDB filter"),
+                "{text}"
+            );
+        }
+    }
+}

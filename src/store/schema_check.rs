@@ -1,0 +1,183 @@
+//! Compares an outbox collection with what [`init`](super::init) creates.
+
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use mongodb::IndexModel;
+
+use super::{Store, migrate};
+use crate::{error::Result, model::retention::Retention};
+
+/// The retention of a new outbox, unless one is configured.
+const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
+
+/// A difference between an outbox and its expected schema.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(crate) enum Drift {
+    #[error("the collection does not exist")]
+    Collection,
+    #[error("index {0} is missing or different, so polls may scan the whole collection")]
+    Index(String),
+    #[error("the retention of published rows is {found}, expected {wanted}")]
+    Retention { found: Retention, wanted: Retention },
+    /// A TTL index that we did not create, and therefore never modify.
+    #[error(
+        "the TTL index {name} was not created by toa-outbox and is left unchanged: it deletes rows \
+         {} s after their publishedAt, regardless of the retention setting",
+        expiry.as_secs()
+    )]
+    ForeignTtl { name: String, expiry: Duration },
+    #[error("the validator is missing or different, so malformed rows may be accepted")]
+    Validator,
+}
+
+impl Drift {
+    /// Tells an operator how to fix the drift.
+    pub(crate) fn remedy(&self, collection: &str) -> String {
+        let init = format!("toa-outbox init {collection}");
+        match self {
+            Self::ForeignTtl { name, .. } => format!(
+                "to let toa-outbox manage retention, run db.{collection}.dropIndex({name:?}), \
+                 then: {init} --retention DURATION"
+            ),
+            _ => format!("run: {init}"),
+        }
+    }
+}
+
+impl Store {
+    /// Returns all drift of this outbox. A `retention` of `None` accepts the current one.
+    pub(crate) async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
+        let read = async {
+            let name = bson::doc! { "name": self.rows.name() };
+            let mut collections = self.database.list_collections().filter(name).await?;
+            Ok((collections.try_next().await?, self.indexes().await?))
+        };
+        let (Some(collection), indexes) = read
+            .await
+            .map_err(|error| self.failed("reading indexes and validator", error))?
+        else {
+            return Ok(vec![Drift::Collection]);
+        };
+        let mut drift: Vec<_> = missing_indexes(&indexes)
+            .filter_map(|index| index.options?.name.map(Drift::Index))
+            .chain(ttl_drift(&indexes, retention))
+            .collect();
+        if collection.options.validator != Some(migrate::validator()) {
+            drift.push(Drift::Validator);
+        }
+        Ok(drift)
+    }
+}
+
+/// Returns the query indexes that have no equivalent in `found`. Names are not compared, because
+/// the server refuses to create an equivalent index under a second name.
+pub(super) fn missing_indexes(found: &[IndexModel]) -> impl Iterator<Item = IndexModel> {
+    let filter = |index: &IndexModel| index.options.clone()?.partial_filter_expression;
+    migrate::read_by().into_iter().filter(move |wanted| {
+        !found.iter().any(|index| {
+            index.keys.keys().eq(wanted.keys.keys()) && filter(index) == filter(wanted)
+        })
+    })
+}
+
+/// Compares the TTL indexes on `publishedAt` with `retention`. Our own index is never requested
+/// next to a foreign one.
+pub(super) fn ttl_drift(indexes: &[IndexModel], retention: Option<Retention>) -> Vec<Drift> {
+    let (mut found, mut drift) = (Retention::Forever, Vec::new());
+    for index in indexes {
+        if index.keys.contains_key("publishedAt")
+            && let Some(options) = &index.options
+            && let (Some(name), Some(expiry)) = (options.name.clone(), options.expire_after)
+        {
+            if name == migrate::TTL_INDEX {
+                found = Retention::For(expiry);
+            } else {
+                drift.push(Drift::ForeignTtl { name, expiry });
+            }
+        }
+    }
+    let has_own = found != Retention::Forever;
+    // An outbox without an index on `lane` was never initialized, so no retention was chosen.
+    let is_new = !has_own && !indexes.iter().any(|index| index.keys.contains_key("lane"));
+    if let Some(wanted) = retention.or(is_new.then_some(DEFAULT_RETENTION))
+        && wanted != found
+        && (has_own || drift.is_empty())
+    {
+        drift.push(Drift::Retention { found, wanted });
+    }
+    drift
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Retention::{For, Forever};
+
+    const DAY: Duration = Duration::from_secs(86_400);
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn foreign_index(expiry: Option<Duration>) -> IndexModel {
+        let mut index = migrate::retention_index(DAY);
+        let options = index.options.as_mut().unwrap();
+        options.name = Some("publishedAt_1".into());
+        options.partial_filter_expression = None;
+        options.expire_after = expiry;
+        index
+    }
+
+    fn initialized_with(index: IndexModel) -> Vec<IndexModel> {
+        migrate::read_by().into_iter().chain([index]).collect()
+    }
+
+    fn differs(found: Retention, wanted: Retention) -> [Drift; 1] {
+        [Drift::Retention { found, wanted }]
+    }
+
+    #[test]
+    fn initialized_outbox_has_no_drift() {
+        let indexes = initialized_with(migrate::retention_index(HOUR));
+        assert_eq!(missing_indexes(&indexes).count(), 0);
+        assert_eq!(ttl_drift(&indexes, Some(For(HOUR))), []);
+        assert_eq!(ttl_drift(&migrate::read_by(), Some(Forever)), []);
+    }
+
+    #[test]
+    fn unset_retention_applies_the_default_to_new_outboxes_only() {
+        assert_eq!(ttl_drift(&[], None), differs(Forever, For(DAY)));
+        assert_eq!(ttl_drift(&migrate::read_by(), None), []);
+        assert_eq!(ttl_drift(&[migrate::retention_index(HOUR)], None), []);
+        assert_eq!(ttl_drift(&initialized_with(foreign_index(None)), None), []);
+    }
+
+    #[test]
+    fn foreign_ttl_index_is_only_reported() {
+        let indexes = initialized_with(foreign_index(Some(DAY)));
+        for retention in [None, Some(For(HOUR)), Some(Forever)] {
+            let (name, expiry) = ("publishedAt_1".into(), DAY);
+            let expected = [Drift::ForeignTtl { name, expiry }];
+            assert_eq!(ttl_drift(&indexes, retention), expected);
+        }
+    }
+
+    #[test]
+    fn configured_retention_is_compared_with_own_index() {
+        let own = [migrate::retention_index(DAY)];
+        for wanted in [For(HOUR), Forever] {
+            assert_eq!(ttl_drift(&own, Some(wanted)), differs(For(DAY), wanted));
+        }
+        let plain = [foreign_index(None)];
+        assert_eq!(ttl_drift(&plain, Some(Forever)), []);
+        let missing = differs(Forever, For(HOUR));
+        assert_eq!(ttl_drift(&plain, Some(For(HOUR))), missing);
+    }
+
+    #[test]
+    fn index_with_another_filter_counts_as_missing() {
+        assert_eq!(missing_indexes(&[]).count(), 3);
+        let mut found = migrate::read_by();
+        found[0].options = None;
+        let missing: Vec<_> = missing_indexes(&found).map(|index| index.keys).collect();
+        assert_eq!(missing, [found[0].keys.clone()]);
+    }
+}

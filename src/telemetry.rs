@@ -1,0 +1,5 @@
+//! Metrics, log throttling and trace propagation.
+
+pub(crate) mod log;
+pub(crate) mod metrics;
+pub(crate) mod trace;
