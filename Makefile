@@ -35,11 +35,13 @@ soak: ## run all tests in release mode, with the long fault-injection runs
 	SOAK=1 cargo test --release --features opentelemetry -- --nocapture
 
 # What is not `store`, where a row is spelled, nor the settler, which alone changes what a row owes.
-others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/deliver/settler*'
+others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/relay/completer*'
 
 lint: ## format, clippy, documentation and its links, compose file, and who may change what a row owes
-	@$(support)/prerequisites.sh rust python
+	@$(support)/install.sh rust python deny
 	cargo fmt --check
+	@python3 $(support)/layers.py
+	.servers/deny/bin/cargo-deny --log-level error check licenses bans
 	@! $(others) | xargs grep -nE '"(owed|dead)(\.[a-z]+)?" *:' || { echo 'only src/store spells what a row owes'; exit 1; }
 	@! $(others) | xargs grep -nE '\bstate::' || { echo 'only the settler changes what a row owes'; exit 1; }
 	cargo clippy --workspace --all-targets --features micro,opentelemetry -- -D warnings

@@ -2,6 +2,7 @@
 # Reports every missing prerequisite in one message. Installs nothing.
 #
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
+#                         [deny]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -58,6 +59,7 @@ for group in "$@"; do
     browser)
         has chromium || package Chromium chromium
         ;;
+    deny) ;; # install.sh downloads it.
     valgrind)
         has valgrind || package Valgrind valgrind
         ;;
