@@ -11,7 +11,6 @@
 use std::{cell::LazyCell, sync::Arc, time::Duration};
 
 use bson::RawDocument;
-#[cfg(feature = "sidecar")]
 use futures::future::{join_all, select_all};
 
 use super::{

@@ -21,6 +21,7 @@ use super::{
     completer::{Answered, Subject},
     in_flight::Attempts,
 };
+use crate::model::sink::IssueScope;
 use crate::{
     error::BoxError,
     model::{
@@ -42,10 +43,7 @@ use crate::{
     },
 };
 #[cfg(feature = "amqp")]
-use crate::{
-    model::sink::{AMQP, IssueScope},
-    sink::amqp::Amqp,
-};
+use crate::{model::sink::AMQP, sink::amqp::Amqp};
 
 /// What feeds one sink.
 pub(crate) struct Worker {
