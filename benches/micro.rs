@@ -22,15 +22,15 @@ const REPORT: &str = concat!(
 
 fn main() {
     if let (Ok(name), Ok(rounds)) = (env::var("STEP"), env::var("ROUNDS")) {
-        repeat(&name, rounds.parse().expect("ROUNDS"));
+        run_step(&name, rounds.parse().expect("ROUNDS"));
     } else if env::var_os("INSTRUCTIONS").is_some() {
-        count();
+        count_instructions();
     } else {
-        time();
+        run_criterion();
     }
 }
 
-fn time() {
+fn run_criterion() {
     let mut criterion = Criterion::default().configure_from_args();
     for (name, mut step) in steps() {
         criterion.bench_function(name, |bencher| bencher.iter(&mut step));
@@ -38,24 +38,24 @@ fn time() {
     criterion.final_summary();
 }
 
-fn repeat(name: &str, rounds: u64) {
+fn run_step(name: &str, rounds: u64) {
     let (_, mut step) = steps()
         .into_iter()
-        .find(|(known, _)| *known == name)
+        .find(|(step_name, _)| *step_name == name)
         .expect(name);
     (0..rounds).for_each(|_| step());
 }
 
-fn count() {
-    let before: BTreeMap<String, u64> = fs::read(REPORT)
+fn count_instructions() {
+    let baseline: BTreeMap<String, u64> = fs::read(REPORT)
         .ok()
         .and_then(|report| serde_json::from_slice(&report).ok())
         .unwrap_or_default();
     let mut counts = BTreeMap::new();
     for (name, _) in steps() {
         let count = (instructions(name, ROUNDS * 2) - instructions(name, ROUNDS)) / ROUNDS;
-        let change = before.get(name).map_or_else(String::new, |&before| {
-            let percent = (count as f64 / before as f64 - 1.0) * 100.0;
+        let change = baseline.get(name).map_or_else(String::new, |&baseline| {
+            let percent = (count as f64 / baseline as f64 - 1.0) * 100.0;
             format!(", {percent:+.1} %")
         });
         println!("{name:<8} {count:>7} instructions{change}");
@@ -68,18 +68,18 @@ fn count() {
 
 /// Of a process that does so many rounds, all in all.
 fn instructions(name: &str, rounds: u64) -> u64 {
-    let ran = Command::new("valgrind")
+    let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
         .arg(env::current_exe().expect("this program"))
         .env("STEP", name)
         .env("ROUNDS", rounds.to_string())
         .output()
         .expect("valgrind, which is a package of that name");
-    let said = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success(), "{said}");
-    let collected = said
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+    let collected = stderr
         .lines()
         .find_map(|line| line.split_once("Collected : "));
-    let (_, collected) = collected.expect(&said);
-    collected.trim().parse().expect(&said)
+    let (_, collected) = collected.expect(&stderr);
+    collected.trim().parse().expect(&stderr)
 }

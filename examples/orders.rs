@@ -25,20 +25,22 @@ struct Order {
 }
 
 /// The order and its event are saved together, or neither is.
-async fn place(
+async fn place_order(
     State(orders): State<Outbox>,
     Json(order): Json<Order>,
 ) -> Result<(StatusCode, String), (StatusCode, String)> {
     let id = order.id;
     // `move`: axum wants futures that own what they use.
-    let placed = orders.transaction(async move |tx| {
-        let stored = tx.entities().clone_with_type::<Order>();
-        stored.insert_one(&order).session(tx.session()).await?;
+    let transaction = orders.transaction(async move |tx| {
+        let collection = tx.entities().clone_with_type::<Order>();
+        collection.insert_one(&order).session(tx.session()).await?;
         tx.emit(Event::named("placed", &order).key(id)).await
     });
-    match placed.await {
+    match transaction.await {
         Ok(()) => Ok((StatusCode::CREATED, id.to_hex())),
-        Err(error) if error.again() => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
+        Err(error) if error.is_retryable() => {
+            Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
+        }
         Err(error) => Err((StatusCode::INTERNAL_SERVER_ERROR, error.to_string())),
     }
 }
@@ -67,25 +69,25 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .await?;
 
     let app = Router::new()
-        .route("/orders", post(place))
+        .route("/orders", post(place_order))
         .with_state(orders.clone());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
     // Ctrl-C in a terminal, SIGTERM from systemd and Kubernetes.
-    let mut terminated = signal(SignalKind::terminate())?;
+    let mut sigterm = signal(SignalKind::terminate())?;
     let stop = CancellationToken::new();
-    let serving = axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned());
-    let serving = tokio::spawn(serving.into_future());
+    let server = axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned());
+    let server = tokio::spawn(server.into_future());
     tokio::select! {
         _ = tokio::signal::ctrl_c() => {}
-        _ = terminated.recv() => {}
+        _ = sigterm.recv() => {}
     }
     stop.cancel();
     // A client that never ends its request holds up nothing.
-    if let Ok(served) = tokio::time::timeout(Duration::from_secs(10), serving).await {
-        served??;
+    if let Ok(result) = tokio::time::timeout(Duration::from_secs(10), server).await {
+        result??;
     }
     // What is on its way is sent and written down; the rest waits in the database.
-    let left = orders.shutdown().await;
-    println!("left to the next start: {left:?}");
+    let report = orders.shutdown().await;
+    println!("left to the next start: {report:?}");
     Ok(())
 }

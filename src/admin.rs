@@ -27,9 +27,9 @@ use mongodb::Database;
 
 use crate::{
     error::{Error, Result},
-    model::settings::{Settings, masked},
+    model::settings::{Settings, mask_uris},
     routing::{component::Component, routes::Routes},
-    store::{LeftAlone, Store, found, undeclared},
+    store::{SkipReason, Store, discover, undeclared_outboxes},
 };
 
 pub(crate) use crate::model::row::Date;
@@ -58,10 +58,10 @@ impl Topology<'_> {
 /// What a question is about.
 pub(crate) struct Outboxes {
     pub(crate) database: Database,
-    pub(crate) collections: Vec<Collection>,
+    pub(crate) collections: Vec<OutboxHandle>,
     /// What a sidecar that is told of no component leaves alone of all that is called like an outbox, and why. Some are among the
     /// collections all the same: those that a service publishes itself, or that are empty.
-    pub(crate) alone: Vec<(String, LeftAlone)>,
+    pub(crate) skipped: Vec<(String, SkipReason)>,
 }
 
 impl Outboxes {
@@ -72,72 +72,81 @@ impl Outboxes {
         topology: &Topology<'_>,
         only: &[String],
     ) -> Result<Self> {
-        let (mut components, mut alone) = (topology.components.to_vec(), Vec::new());
+        let (mut components, mut skipped) = (topology.components.to_vec(), Vec::new());
         if components.is_empty() {
-            for found in found(database, |_| false).await? {
-                if let Some(why) = found.left_alone_by_sidecar {
-                    alone.push((found.component.rows(), why));
+            for outbox in discover(database, |_| false).await? {
+                if let Some(reason) = outbox.sidecar_skip_reason {
+                    skipped.push((outbox.component.outbox_collection(), reason));
                 }
-                if found.left_alone.is_none() {
-                    components.push(found.component);
+                if outbox.skip_reason.is_none() {
+                    components.push(outbox.component);
                 }
             }
         } else {
-            let others = undeclared(database, &components).await?.into_iter();
-            alone.extend(others.map(|collection| (collection, LeftAlone::Undeclared)));
+            let undeclared_names = undeclared_outboxes(database, &components)
+                .await?
+                .into_iter();
+            skipped.extend(undeclared_names.map(|collection| (collection, SkipReason::Undeclared)));
         }
         if !only.is_empty() {
-            narrow(&mut components, &mut alone, only, database)?;
+            retain_named(&mut components, &mut skipped, only, database)?;
         }
-        let collection = |component| Collection::new(component, database, topology);
-        let collections: Result<_> = components.into_iter().map(collection).collect();
+        let open = |component| OutboxHandle::new(component, database, topology);
+        let collections: Result<_> = components.into_iter().map(open).collect();
         Ok(Self {
             database: database.clone(),
             collections: collections?,
-            alone,
+            skipped,
         })
     }
 }
 
 /// Leaves nothing but the components that are named. It is an error if there is none of a name.
-fn narrow(
+fn retain_named(
     components: &mut Vec<Component>,
-    alone: &mut Vec<(String, LeftAlone)>,
+    skipped: &mut Vec<(String, SkipReason)>,
     only: &[String],
     database: &Database,
 ) -> Result<()> {
-    let is = |one: &Component, name: &String| one.id() == *name || one.rows() == *name;
-    let is_stranger = |name: &&String| !components.iter().any(|one| is(one, name));
-    if let Some(stranger) = only.iter().find(is_stranger) {
-        let left = alone.iter().find(|(collection, _)| collection == stranger);
-        let known: Vec<String> = components.iter().map(Component::id).collect();
-        let expected = match (left, known.as_slice()) {
-            (Some((_, why)), _) => format!("it is left alone: {why}"),
+    let has_name = |component: &Component, name: &String| {
+        component.id() == *name || component.outbox_collection() == *name
+    };
+    let is_unknown = |name: &&String| !components.iter().any(|component| has_name(component, name));
+    if let Some(unknown) = only.iter().find(is_unknown) {
+        let skip = skipped.iter().find(|(collection, _)| collection == unknown);
+        let ids: Vec<String> = components.iter().map(Component::id).collect();
+        let expected = match (skip, ids.as_slice()) {
+            (Some((_, reason)), _) => format!("it is left alone: {reason}"),
             (None, []) => {
                 let database = database.name();
                 format!("there is no outbox collection in the database {database}")
             }
-            (None, known) => format!("there is no such component; there are {}", known.join(", ")),
+            (None, ids) => format!("there is no such component; there are {}", ids.join(", ")),
         };
-        return Err(refuse("--component", stranger, expected));
+        return Err(invalid_arg("--component", unknown, expected));
     }
-    components.retain(|one| only.iter().any(|name| is(one, name)));
-    alone.retain(|(collection, _)| components.iter().any(|one| one.rows() == *collection));
+    components.retain(|component| only.iter().any(|name| has_name(component, name)));
+    skipped.retain(|(collection, _)| {
+        components
+            .iter()
+            .any(|component| component.outbox_collection() == *collection)
+    });
     Ok(())
 }
 
 /// The outbox collection of one component, as it is configured here.
-pub(crate) struct Collection {
+pub(crate) struct OutboxHandle {
     pub(crate) component: Component,
     pub(crate) store: Store,
     pub(crate) routes: Routes,
 }
 
-impl Collection {
+impl OutboxHandle {
     fn new(component: Component, database: &Database, topology: &Topology<'_>) -> Result<Self> {
         Ok(Self {
             routes: topology.routes(&component)?,
-            store: Store::new(database, &component.rows()).wanting_digest(component.integrity),
+            store: Store::new(database, &component.outbox_collection())
+                .require_digest(component.integrity),
             component,
         })
     }
@@ -149,7 +158,7 @@ impl Collection {
 }
 
 /// A length of time as people say it, in two units at most.
-pub(crate) fn span(millis: i64) -> String {
+pub(crate) fn format_millis(millis: i64) -> String {
     let seconds = millis / 1000;
     match seconds.abs() {
         0..60 => format!("{seconds}s"),
@@ -160,25 +169,25 @@ pub(crate) fn span(millis: i64) -> String {
 }
 
 /// The same of whole seconds.
-pub(crate) fn seconds(seconds: impl TryInto<i64>) -> String {
-    let seconds = seconds.try_into().unwrap_or(i64::MAX);
-    span(seconds.saturating_mul(1000))
+pub(crate) fn format_secs(format_secs: impl TryInto<i64>) -> String {
+    let seconds = format_secs.try_into().unwrap_or(i64::MAX);
+    format_millis(seconds.saturating_mul(1000))
 }
 
 /// Why something that was asked for was not done.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Problem {
+pub(crate) enum AdminError {
     /// The crate says why.
     #[error(transparent)]
-    Error(#[from] Error),
+    Outbox(#[from] Error),
     /// A reason of the operation's own.
     #[error("{0}")]
-    Because(String),
+    Failed(String),
 }
 
 /// An argument that cannot be used. It may be a connection string in the wrong place.
-pub(crate) fn refuse(name: &str, value: &str, expected: impl Into<String>) -> Error {
-    Error::setting(name, "argument", masked(value), expected)
+pub(crate) fn invalid_arg(name: &str, value: &str, expected: impl Into<String>) -> Error {
+    Error::setting(name, "argument", mask_uris(value), expected)
 }
 
 #[cfg(test)]
@@ -186,11 +195,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_have_two_units() {
-        assert_eq!(span(999), "0s");
-        assert_eq!(span(61_000), "1m 1s");
-        assert_eq!(span(7_260_000), "2h 1m");
-        assert_eq!(span(90_000_000), "1d 1h");
-        assert_eq!(seconds(61_u64), "1m 1s");
+    fn durations_show_at_most_two_units() {
+        assert_eq!(format_millis(999), "0s");
+        assert_eq!(format_millis(61_000), "1m 1s");
+        assert_eq!(format_millis(7_260_000), "2h 1m");
+        assert_eq!(format_millis(90_000_000), "1d 1h");
+        assert_eq!(format_secs(61_u64), "1m 1s");
     }
 }

@@ -30,7 +30,7 @@ pub enum Error {
     #[error(
         "the consumer {consumer:?} did not handle a message, since its copies could not be recognised: {missing}"
     )]
-    Unrecognised {
+    MissingMessageId {
         /// Who was to handle it.
         consumer: String,
         /// What is missing, with its name in AMQP.
@@ -48,10 +48,10 @@ pub enum Error {
 
     /// MongoDB refused or could not be reached.
     // Without what the driver adds, the raw reply above all.
-    #[error("{attempted} on {collection}: {}{}", .source.kind, privilege_hint(source))]
+    #[error("{operation} on {collection}: {}{}", .source.kind, privilege_hint(source))]
     Store {
         /// What was being done, as a phrase.
-        attempted: &'static str,
+        operation: &'static str,
         /// The collection it was done on, `<database>.<collection>`.
         collection: String,
         /// What the driver said.
@@ -60,7 +60,7 @@ pub enum Error {
 
     /// The database is of a kind, or the user has too few rights, for what was asked.
     #[error("database {database}: {problem}")]
-    Unfit {
+    Unsupported {
         /// The database.
         database: String,
         /// What is missing, and what to do.
@@ -68,7 +68,7 @@ pub enum Error {
     },
 
     /// A file that messages go to cannot be opened.
-    #[error("opening {}: {source}{}", path.display(), openable(source))]
+    #[error("opening {}: {source}{}", path.display(), open_hint(source))]
     File {
         /// Its path.
         path: PathBuf,
@@ -82,7 +82,7 @@ pub enum Error {
 
     /// The body of the transaction gave up for a reason of its own; see [`Error::refused`].
     #[error("refused by the body of the transaction: {0}")]
-    Refused(Box<dyn StdError + Send + Sync>),
+    Aborted(Box<dyn StdError + Send + Sync>),
 
     /// The commit was sent and its outcome never became known within the deadline. The change and
     /// its row may both be there; if they are, the row is delivered.
@@ -116,16 +116,16 @@ pub enum Error {
     #[error(
         "writing a row: the outbox holds {limit} and no more, nothing was written; try again once some of it is published, or raise TOA_OUTBOX_BACKLOG_LIMIT"
     )]
-    Ceiling {
+    BacklogFull {
         /// The configured limit with its unit, such as `1000 rows`.
         limit: String,
     },
 
     /// A value that BSON cannot hold.
-    #[error("{what} of {component} cannot be written as BSON: {reason}")]
+    #[error("{field} of {component} cannot be written as BSON: {reason}")]
     Unencodable {
         /// Which part of the event.
-        what: &'static str,
+        field: &'static str,
         /// `<namespace>.<name>`.
         component: String,
         /// What the encoder said.
@@ -184,8 +184,8 @@ impl Error {
     /// Creates an [`Error::Refused`], which aborts the transaction when its body returns it.
     ///
     /// The body is not retried, unless `reason` or one of its sources is a transient driver error.
-    pub fn refused(reason: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        Self::Refused(reason.into())
+    pub fn abort(reason: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+        Self::Aborted(reason.into())
     }
 
     /// A setting that cannot be used.
@@ -204,49 +204,49 @@ impl Error {
     }
 
     /// A text that is no value of a setting.
-    pub(crate) fn text(setting: &str, text: &str, expected: &str) -> Self {
-        Self::setting(setting, "text", text, format!("expected {expected}"))
+    pub(crate) fn parse(setting: &str, parse: &str, expected: &str) -> Self {
+        Self::setting(setting, "text", parse, format!("expected {expected}"))
     }
 
     /// Of what a standalone server cannot do. `why` is said after "a standalone server".
-    pub(crate) fn standalone(database: &mongodb::Database, why: &str) -> Self {
-        Self::Unfit {
+    pub(crate) fn standalone(database: &mongodb::Database, reason: &str) -> Self {
+        Self::Unsupported {
             database: database.name().to_owned(),
             problem: format!(
-                "a standalone server {why}; run MongoDB as a replica set, one member is enough"
+                "a standalone server {reason}; run MongoDB as a replica set, one member is enough"
             ),
         }
     }
 
     /// Whether the same call may succeed later without anyone changing anything. After [`OutcomeUnknown`](Self::OutcomeUnknown) it may also do the same a
     /// second time: the first call may have committed.
-    pub fn again(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         match self {
             Self::Setting { .. }
-            | Self::Unrecognised { .. }
+            | Self::MissingMessageId { .. }
             | Self::Component { .. }
-            | Self::Unfit { .. }
+            | Self::Unsupported { .. }
             | Self::File { .. }
-            | Self::Refused(_)
+            | Self::Aborted(_)
             | Self::TooLarge { .. }
             | Self::Unencodable { .. }
             | Self::IdTaken { .. }
             | Self::NotFound { .. } => false,
             Self::Conflict { .. }
             | Self::OutcomeUnknown { .. }
-            | Self::Ceiling { .. }
+            | Self::BacklogFull { .. }
             | Self::NotPublished { .. } => true,
-            Self::Store { source, .. } | Self::Driver(source) => !is_refusal(source),
+            Self::Store { source, .. } | Self::Driver(source) => !is_permanent(source),
         }
     }
 
     pub(crate) fn store(
-        attempted: &'static str,
+        operation: &'static str,
         collection: impl Into<String>,
         source: mongodb::error::Error,
     ) -> Self {
         Self::Store {
-            attempted,
+            operation,
             collection: collection.into(),
             source: Box::new(source),
         }
@@ -254,8 +254,8 @@ impl Error {
 
     /// Whether the server will never write one of the documents as it would become: too large, or refused
     /// by a validator. Anything else it may say of a write may pass.
-    pub(crate) fn is_refused_write(&self) -> bool {
-        matches!(self, Self::Store { source, .. } if write_code(source).is_some_and(|code| REFUSED_DOCUMENT.contains(&code)))
+    pub(crate) fn is_rejected_write(&self) -> bool {
+        matches!(self, Self::Store { source, .. } if write_code(source).is_some_and(|code| BAD_DOCUMENT_CODES.contains(&code)))
     }
 
     /// Whether what was to be inserted is there already.
@@ -264,8 +264,8 @@ impl Error {
     }
 
     /// Whether a change stream cannot go on from a place: it is too old or none, or what comes next is too large for it.
-    pub(crate) fn is_lost_history(&self) -> bool {
-        matches!(self, Self::Store { source, .. } if code(source).is_some_and(|code| LOST_HISTORY.contains(&code)))
+    pub(crate) fn is_history_lost(&self) -> bool {
+        matches!(self, Self::Store { source, .. } if code(source).is_some_and(|code| HISTORY_LOST_CODES.contains(&code)))
     }
 
     /// Whether the server gave this code for what went wrong.
@@ -332,19 +332,19 @@ pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;
 pub(crate) const DUPLICATE_KEY: i32 = 11000;
 
 /// The server's code for a question that took longer than it was given.
-pub(crate) const TOO_LONG: i32 = 50;
+pub(crate) const MAX_TIME_EXPIRED: i32 = 50;
 
 /// The server's codes for a place in the history that is gone, and one that is none: `ChangeStreamHistoryLost`,
 /// `OplogQueryMinTsMissing`, `ChangeStreamFatalError`, `InvalidResumeToken`, `FailedToParse` and those of the token's reader; and for an
 /// event that is too large.
-const LOST_HISTORY: [i32; 8] = [286, 326, 280, 260, 9, 40649, 50811, 10334];
+const HISTORY_LOST_CODES: [i32; 8] = [286, 326, 280, 260, 9, 40649, 50811, 10334];
 
 /// The server's codes for a document that fails validation, and for one that is too large.
-const REFUSED_DOCUMENT: [i32; 4] = [121, 10334, 17419, 17420];
+const BAD_DOCUMENT_CODES: [i32; 4] = [121, 10334, 17419, 17420];
 
 /// The server's codes for an update that it will never make: `BadValue`, `FailedToParse`, `TypeMismatch`, `PathNotViable`,
 /// `ConflictingUpdateOperators`, `DollarPrefixedFieldName`, `ImmutableField`, and a key that is there already.
-const REFUSED_UPDATE: [i32; 8] = [2, 9, 14, 28, 40, 52, 66, DUPLICATE_KEY];
+const BAD_UPDATE_CODES: [i32; 8] = [2, 9, 14, 28, 40, 52, 66, DUPLICATE_KEY];
 
 /// The code of a command the server answered with an error, if it did.
 pub(crate) fn code(error: &mongodb::error::Error) -> Option<i32> {
@@ -364,7 +364,7 @@ fn write_code(error: &mongodb::error::Error) -> Option<i32> {
 }
 
 /// Whether the command cannot be sent at all, or the server understood it and will never accept it.
-fn is_refusal(error: &mongodb::error::Error) -> bool {
+fn is_permanent(error: &mongodb::error::Error) -> bool {
     use mongodb::error::ErrorKind::{Authentication, Bson, InvalidArgument};
     match error.kind.as_ref() {
         Authentication { .. } | Bson(_) | InvalidArgument { .. } => true,
@@ -373,8 +373,8 @@ fn is_refusal(error: &mongodb::error::Error) -> bool {
             write_code(error).is_some()
                 || code(error).is_some_and(|code| {
                     code == UNAUTHORIZED
-                        || REFUSED_UPDATE.contains(&code)
-                        || REFUSED_DOCUMENT.contains(&code)
+                        || BAD_UPDATE_CODES.contains(&code)
+                        || BAD_DOCUMENT_CODES.contains(&code)
                 })
         }
     }
@@ -390,7 +390,7 @@ fn privilege_hint(error: &mongodb::error::Error) -> &'static str {
 }
 
 /// How a file can be opened after all, where the system does not say.
-fn openable(error: &std::io::Error) -> &'static str {
+fn open_hint(error: &std::io::Error) -> &'static str {
     match error.kind() {
         std::io::ErrorKind::NotFound => "; make its directory, or correct the path",
         std::io::ErrorKind::PermissionDenied => "; let this user write it, and to its directory",

@@ -76,20 +76,22 @@ mod support;
 #[cfg(test)]
 extern crate self as toa_outbox;
 
-pub use client::inbox::{Inbox, Received};
-pub use client::outbox::{Builder, Event, Heard, Outbox, Subscription, Transaction, Written};
+pub use client::inbox::{Inbox, InboxMessage};
+pub use client::outbox::{
+    Builder, Event, Outbox, StagedRow, Subscription, SubscriptionEvent, Transaction,
+};
 pub use error::BoxError;
 pub use error::{AsStdError, Error, Result};
-pub use model::backlog_limit::Ceiling;
+pub use model::backlog_limit::BacklogLimit;
 pub use model::lane::{LANES, Slot};
 pub use model::retention::Retention;
 pub use model::row::{Change, RowId};
 pub use model::settings::Settings;
 pub use model::{
-    rate_limit::Safety,
-    retry::{Policy, SinkOptions},
+    rate_limit::RateLimit,
+    retry::{RetryPolicy, SinkOptions},
 };
-pub use relay::Left;
+pub use relay::ShutdownReport;
 pub use routing::component::Component;
 pub use routing::label::{
     Encoding, Label,
@@ -101,7 +103,7 @@ pub use routing::redact::Redact;
 pub use sink::amqp::Amqp;
 #[cfg(feature = "http")]
 pub use sink::http::{Http, HttpBuilder};
-pub use sink::{Sink, Unreachable, Verdict, file::JsonLines, stdout::Stdout};
+pub use sink::{Outcome, Sink, Unavailable, file::JsonLines, stdout::Stdout};
 pub use store::init;
 
 /// The examples of the documentation compile.

@@ -6,7 +6,7 @@ use bson::doc;
 
 use crate::{
     model::row::{Change, Row, RowId},
-    relay::in_flight::{Attempts, BroughtBy, InFlight},
+    relay::in_flight::{Attempts, InFlight, Source},
     routing::{label::Encoding, routes::RouteSet},
     store::{decode, encode},
 };
@@ -17,27 +17,27 @@ pub type Step = Box<dyn FnMut()>;
 /// The steps by name.
 pub fn steps() -> Vec<(&'static str, Step)> {
     vec![
-        ("encode", writing()),
-        ("decode", reading()),
-        ("render", rendering()),
-        ("in flight", bookkeeping()),
+        ("encode", encode_step()),
+        ("decode", decode_step()),
+        ("render", render_step()),
+        ("in flight", in_flight_step()),
     ]
 }
 
 /// A row to BSON.
-fn writing() -> Step {
+fn encode_step() -> Step {
     let row = row();
     Box::new(move || drop(black_box(encode(black_box(&row)))))
 }
 
 /// And back.
-fn reading() -> Step {
+fn decode_step() -> Step {
     let raw = encode(&row()).expect("a document of text");
     Box::new(move || drop(black_box(decode(black_box(&raw)))))
 }
 
 /// A change to a body.
-fn rendering() -> Step {
+fn render_step() -> Step {
     let change = change();
     Box::new(move || {
         let change = black_box(&change);
@@ -46,17 +46,17 @@ fn rendering() -> Step {
 }
 
 /// A row that is read, given to one worker, answered and written.
-fn bookkeeping() -> Step {
+fn in_flight_step() -> Step {
     let in_flight = InFlight::new(10_000);
-    let routes = RouteSet::of(0);
-    let wanted = Attempts::first(routes);
+    let routes = RouteSet::single(0);
+    let attempts = Attempts::first(routes);
     Box::new(move || {
         let id = RowId::new();
-        let read = in_flight.read();
-        in_flight.take(&id, &wanted, BroughtBy::Read(&read), true, |free| free);
+        let read = in_flight.begin_read();
+        in_flight.claim(&id, &attempts, Source::Pump(&read), true, |free| free);
         drop(read);
-        in_flight.answered(&id, routes, RouteSet::default());
-        in_flight.written([(&id, routes, &wanted)].into_iter(), &HashSet::new());
+        in_flight.mark_sent(&id, routes, RouteSet::default());
+        in_flight.mark_written([(&id, routes, &attempts)].into_iter(), &HashSet::new());
     })
 }
 

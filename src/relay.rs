@@ -55,31 +55,31 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     error::Result,
-    model::{lock::locked, settings::Settings},
+    model::{lock::lock, settings::Settings},
     relay::lease::{Leases, Membership},
     routing::routes::Routes,
     store::Store,
-    telemetry::log::{Reports, TaskErrors},
+    telemetry::log::{LogThrottle, TaskErrors},
 };
-use completer::{Settler, SweepTimer};
+use completer::{Completer, PumpTimer};
 use dispatcher::{Dispatcher, routes_to};
 use gauges::Gauges;
 use in_flight::InFlight;
-use rebalance::Handover;
-use registry::{Registrar, RegistryCache};
+use rebalance::Rebalance;
+use registry::{RegistryCache, RegistryMaintainer};
 use source::{
-    listener::{Tail, TailPlace},
-    ordered::Stream,
-    pump::{self, Sweep},
+    listener::{ChangeListener, StreamProgress},
+    ordered::OrderedStream,
+    pump::{self, Pump},
 };
-use supervisor::Lifetime;
-use worker::{Recipient, Worker, Workers};
+use supervisor::Supervisor;
+use worker::{SinkHandle, Worker, Workers};
 
 /// The longest a row waits for others to be written with, however long the interval.
-const LONGEST_LINGER: Duration = Duration::from_millis(500);
+const MAX_LINGER: Duration = Duration::from_millis(500);
 
 /// How many rows are remembered of a kind, for each that may be in flight.
-const REMEMBERED: usize = 10;
+const DEDUP_FACTOR: usize = 10;
 
 /// The running loops of one process. Dropped, they are told to stop and drain by themselves.
 pub(crate) struct Relay {
@@ -90,29 +90,29 @@ pub(crate) struct Relay {
     pub(crate) errors: TaskErrors,
     /// Where loops are started.
     tasks: mpsc::UnboundedSender<Task>,
-    is_hurried: watch::Receiver<bool>,
+    flush_rx: watch::Receiver<bool>,
     stop: CancellationToken,
     /// Cancelled when no worker sends anything any more.
-    sent: CancellationToken,
+    drained: CancellationToken,
     /// Cancelled when a loop died; the others stop then, in good order.
-    pub(crate) dead: CancellationToken,
-    _dropped: DropGuard,
+    pub(crate) crashed: CancellationToken,
+    _stop_guard: DropGuard,
     /// Resolves when nothing runs any more, to the rows that the shutdown left.
-    left: Shared<BoxFuture<'static, Left>>,
+    finished: Shared<BoxFuture<'static, ShutdownReport>>,
 }
 
 /// A loop, by when it has to end.
 pub(super) enum Task {
     /// Before what was sent is written down: whatever brings rows or sends them.
-    Sending(BoxFuture<'static, ()>),
+    Delivery(BoxFuture<'static, ()>),
     /// After that.
-    Settling(BoxFuture<'static, ()>),
+    Completion(BoxFuture<'static, ()>),
 }
 
 /// The rows that a shutdown left to the next start, or to other replicas. None is lost: they are in the database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Left {
+pub struct ShutdownReport {
     /// Rows whose publication had no answer yet; they may or may not have left.
     pub in_flight: usize,
     /// Rows for which a sink has answered, and MongoDB does not have the answer yet; their messages may be sent again.
@@ -128,50 +128,50 @@ impl Relay {
         registry: Arc<RegistryCache>,
     ) -> Self {
         let Workers {
-            all,
-            loops: mut sending,
+            workers,
+            tasks: mut delivery_tasks,
             stop,
         } = workers;
         // Delivery can start before the registrar's first read completes.
-        registry::apply_pauses(&all, &registry.known());
+        registry::apply_pauses(&workers, &registry.snapshot());
         let dispatchers = Dispatchers {
-            workers: all.into(),
+            workers: workers.into(),
             ..Dispatchers::default()
         };
-        let (sent, dead) = (CancellationToken::new(), CancellationToken::new());
-        let (hurry, is_hurried) = watch::channel(false);
-        let (tasks, more) = mpsc::unbounded_channel();
-        let fitness = health::run(
+        let (drained, crashed) = (CancellationToken::new(), CancellationToken::new());
+        let (flush_tx, flush_rx) = watch::channel(false);
+        let (tasks, task_rx) = mpsc::unbounded_channel();
+        let health_check = health::run(
             dispatchers.clone(),
             settings.clone(),
-            membership.unfit,
+            membership.unhealthy,
             stop.clone(),
         );
-        sending.spawn(fitness);
-        let handover = Handover {
+        delivery_tasks.spawn(health_check);
+        let rebalance = Rebalance {
             dispatchers: dispatchers.clone(),
             registry: registry.clone(),
-            orders: membership.orders,
-            hurry,
+            revocations: membership.revocations,
+            flush_tx,
             leave: membership.leave.clone(),
         };
-        let mut member = JoinSet::new();
-        member.spawn(membership.keeping);
-        member.spawn(handover.run());
-        let lifetime = Lifetime {
-            sending,
-            settling: JoinSet::new(),
-            more,
-            membership: member,
+        let mut lease_tasks = JoinSet::new();
+        lease_tasks.spawn(membership.task);
+        lease_tasks.spawn(rebalance.run());
+        let supervisor = Supervisor {
+            delivery_tasks,
+            completion_tasks: JoinSet::new(),
+            task_rx,
+            membership: lease_tasks,
             stop: stop.clone(),
-            sent: sent.clone(),
-            dead: dead.clone(),
+            drained: drained.clone(),
+            crashed: crashed.clone(),
             leave: membership.leave,
             dispatchers: dispatchers.clone(),
-            grace: settings.grace,
+            grace: settings.shutdown_timeout,
         };
         // The task that ends all others does not panic.
-        let left = tokio::spawn(lifetime.run()).map(Result::unwrap_or_default);
+        let finished = tokio::spawn(supervisor.run()).map(Result::unwrap_or_default);
         Self {
             settings: settings.clone(),
             leases: membership.leases,
@@ -179,160 +179,172 @@ impl Relay {
             registry,
             errors: membership.errors,
             tasks,
-            is_hurried,
-            _dropped: stop.clone().drop_guard(),
+            flush_rx,
+            _stop_guard: stop.clone().drop_guard(),
             stop,
-            sent,
-            dead,
-            left: left.boxed().shared(),
+            drained,
+            crashed,
+            finished: finished.boxed().shared(),
         }
     }
 
     /// Delivers the rows of these collections from now on, each in the share of the lanes it gets.
-    pub(crate) async fn take_up(
+    pub(crate) async fn attach(
         &self,
         components: Vec<(Store, Arc<Routes>)>,
-    ) -> Vec<Arc<Collection>> {
-        let total = self.dispatchers.all().len() + components.len();
-        let (mut collections, mut holders) = (Vec::new(), Vec::new());
+    ) -> Vec<Arc<AttachedOutbox>> {
+        let total = self.dispatchers.list().len() + components.len();
+        let (mut outboxes, mut subscribers) = (Vec::new(), Vec::new());
         for (store, routes) in components {
-            let (lanes, holder) = self.leases.share(store.collection(), &routes);
-            holders.push(holder);
-            self.registry.settles(store.collection());
-            let timer = Arc::<SweepTimer>::default();
+            let (lanes, subscriber) = self.leases.subscribe(store.collection(), &routes);
+            subscribers.push(subscriber);
+            self.registry.attach(store.collection());
+            let timer = Arc::<PumpTimer>::default();
             // All collections together remember as many rows as one alone would, but each at least those in flight, or of a few updates.
-            let remembered = self.settings.max_in_flight as usize * (REMEMBERED / total).max(1);
-            let remembered = remembered.max(5 * completer::MOST);
-            let in_flight = InFlight::new(remembered);
-            let (answers, inbox) = mpsc::unbounded_channel();
-            let recipient = |worker: &Arc<Worker>| Recipient {
+            let capacity = self.settings.max_in_flight as usize * (DEDUP_FACTOR / total).max(1);
+            let capacity = capacity.max(5 * completer::BATCH_SIZE);
+            let in_flight = InFlight::new(capacity);
+            let (completions, receiver) = mpsc::unbounded_channel();
+            let new_handle = |worker: &Arc<Worker>| SinkHandle {
                 worker: worker.clone(),
-                served: routes.clone(),
-                routes: routes.to(&worker.name),
-                meters: routes.meters(&worker.name),
-                answers: answers.clone(),
+                all_routes: routes.clone(),
+                routes: routes.for_sink(&worker.name),
+                metrics: routes.metrics(&worker.name),
+                completions: completions.clone(),
             };
-            let all = self.dispatchers.workers.iter().map(recipient);
-            let all = all.filter(|sink| !sink.routes.is_empty()).map(Arc::new);
-            let all: Vec<Arc<Recipient>> = all.collect();
-            let settling = Settler {
+            let sinks = self.dispatchers.workers.iter().map(new_handle);
+            let sinks = sinks.filter(|sink| !sink.routes.is_empty()).map(Arc::new);
+            let sinks: Vec<Arc<SinkHandle>> = sinks.collect();
+            let completer = Completer {
                 store: store.clone(),
                 routes: routes.clone(),
                 registry: self.registry.clone(),
                 in_flight: in_flight.clone(),
-                linger: (self.settings.interval / 10).min(LONGEST_LINGER),
-                is_hurried: self.is_hurried.clone(),
+                linger: (self.settings.interval / 10).min(MAX_LINGER),
+                flush_rx: self.flush_rx.clone(),
                 timer: timer.clone(),
-                sinks: all.clone(),
+                sinks: sinks.clone(),
                 errors: self.errors.clone(),
             };
-            self.run(Task::Settling(
-                settling.run(inbox, self.sent.clone()).boxed(),
+            self.spawn(Task::Completion(
+                completer.run(receiver, self.drained.clone()).boxed(),
             ));
-            let dispatcher = |sinks: Vec<Arc<Recipient>>| {
+            let new_dispatcher = |sinks: Vec<Arc<SinkHandle>>| {
                 Arc::new(Dispatcher {
                     store: store.clone(),
                     routes: routes.clone(),
-                    lanes: lanes.only(routes_to(&sinks)),
+                    lanes: lanes.restrict(routes_to(&sinks)),
                     registry: self.registry.clone(),
                     in_flight: in_flight.clone(),
                     sinks,
                     interval: self.settings.interval,
                     timer: timer.clone(),
-                    tail: self.dispatchers.tail.clone(),
-                    malformed: Mutex::default(),
+                    progress: self.dispatchers.progress.clone(),
+                    log_throttle: Mutex::default(),
                 })
             };
-            let (ordered, sinks) = all
+            let (ordered, sinks) = sinks
                 .into_iter()
                 .partition(|sink| sink.worker.options.order.is_some());
-            let collection = self.collection(dispatcher(sinks), dispatcher(ordered));
-            self.dispatchers.add(&collection.dispatcher);
-            collections.push(Arc::new(collection));
+            let outbox = self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered));
+            self.dispatchers.add(&outbox.dispatcher);
+            outboxes.push(Arc::new(outbox));
         }
         // Whoever is told of lanes finds the collections that have them.
-        self.leases.join(holders).await;
-        collections
+        self.leases.join(subscribers).await;
+        outboxes
     }
 
     /// Starts what brings rows: for the sinks that are given them in no order a sweep for the rows that owe everything; a stream for each
     /// of the `ordered` ones; and for each sink a sweep for what it is owed at a time of its own.
-    fn collection(&self, dispatcher: Arc<Dispatcher>, ordered: Arc<Dispatcher>) -> Collection {
-        let sweep = |dispatcher: &Arc<Dispatcher>, sink: Option<&Arc<Recipient>>| {
-            Arc::new(tokio::sync::Mutex::new(Sweep {
+    fn start_sources(
+        &self,
+        dispatcher: Arc<Dispatcher>,
+        ordered: Arc<Dispatcher>,
+    ) -> AttachedOutbox {
+        let new_pump = |dispatcher: &Arc<Dispatcher>, sink: Option<&Arc<SinkHandle>>| {
+            Arc::new(tokio::sync::Mutex::new(Pump {
                 dispatcher: dispatcher.clone(),
                 sink: sink.map(|sink| sink.worker.name.clone()),
-                batch: self.settings.batch,
-                first: 0,
+                batch_size: self.settings.batch,
+                start_lane: 0,
             }))
         };
-        let everything = (!dispatcher.sinks.is_empty()).then(|| sweep(&dispatcher, None));
-        let each = [&dispatcher, &ordered].into_iter();
-        let each = each.flat_map(|of| of.sinks.iter().map(|sink| sweep(of, Some(sink))));
-        let sweeps: Vec<_> = everything.into_iter().chain(each).collect();
-        for each in &sweeps {
-            self.run_beside(pump::run(each.clone(), self.errors.clone()));
+        let shared_pump = (!dispatcher.sinks.is_empty()).then(|| new_pump(&dispatcher, None));
+        let sink_pumps = [&dispatcher, &ordered].into_iter();
+        let sink_pumps = sink_pumps
+            .flat_map(|source| source.sinks.iter().map(|sink| new_pump(source, Some(sink))));
+        let pumps: Vec<_> = shared_pump.into_iter().chain(sink_pumps).collect();
+        for pump in &pumps {
+            self.spawn_cancellable(pump::run(pump.clone(), self.errors.clone()));
         }
         let streams = ordered.sinks.iter();
-        for stream in streams.filter_map(|sink| Stream::new(&ordered, sink)) {
-            self.run(Task::Sending(stream.run(self.stop.clone()).boxed()));
+        for stream in streams.filter_map(|sink| OrderedStream::new(&ordered, sink)) {
+            self.spawn(Task::Delivery(stream.run(self.stop.clone()).boxed()));
         }
-        Collection { dispatcher, sweeps }
+        AttachedOutbox { dispatcher, pumps }
     }
 
     /// Says that what is served here is served, for as long as it is, and gives up what nobody serves any more.
-    pub(crate) fn register(&self) {
-        let registrar = Registrar::new(self);
-        self.run(Task::Settling(registrar.run(self.sent.clone()).boxed()));
+    pub(crate) fn start_registry(&self) {
+        let maintainer = RegistryMaintainer::new(self);
+        self.spawn(Task::Completion(
+            maintainer.run(self.drained.clone()).boxed(),
+        ));
     }
 
     /// Starts a tail over all collections, those too that are taken up later. `unknown` is told of rows of a collection
     /// that is not taken up, where `all` outbox collections are followed.
-    pub(crate) fn follow(&self, database: &Database, unknown: &Arc<Notify>, all: bool) {
-        let tail = Tail {
+    pub(crate) fn start_listener(
+        &self,
+        database: &Database,
+        discovery: &Arc<Notify>,
+        all_outboxes: bool,
+    ) {
+        let listener = ChangeListener {
             database: database.clone(),
             dispatchers: self.dispatchers.clone(),
             assigned: self.leases.assigned(),
-            unknown: unknown.clone(),
-            all,
-            reports: Reports::default(),
+            discovery: discovery.clone(),
+            all_outboxes,
+            log_throttle: LogThrottle::default(),
         };
-        self.run_beside(tail.run());
+        self.spawn_cancellable(listener.run());
     }
 
     /// Tells the metrics what each sink is owed, of every collection that is taken up, and `with_backlog` how much waits in all.
-    pub(crate) fn watch(&self, with_backlog: bool) {
-        self.run_beside(Gauges::new(self, with_backlog).run());
+    pub(crate) fn start_gauges(&self, with_backlog: bool) {
+        self.spawn_cancellable(Gauges::new(self, with_backlog).run());
     }
 
     /// Runs a loop until it ends by itself or the relay takes nothing more.
-    pub(crate) fn run_beside(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_cancellable(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
-        let until_stopped = async move {
+        let cancellable = async move {
             // None where it was stopped.
             let _ = stop.run_until_cancelled(task).await;
         };
-        self.run(Task::Sending(until_stopped.boxed()));
+        self.spawn(Task::Delivery(cancellable.boxed()));
     }
 
-    fn run(&self, task: Task) {
+    fn spawn(&self, task: Task) {
         // Refused only after the end of all.
         let _ = self.tasks.send(task);
     }
 
     /// Polls `collection` once and waits until the outcomes are written or the relay has stopped.
-    pub(crate) async fn run_once(&self, collection: &Collection) -> Result<()> {
+    pub(crate) async fn run_once(&self, outbox: &AttachedOutbox) -> Result<()> {
         let poll = async {
-            for sweep in &collection.sweeps {
-                sweep.lock().await.once().await?;
+            for pump in &outbox.pumps {
+                pump.lock().await.run_once().await?;
             }
-            collection.dispatcher.in_flight.flush().await;
+            outbox.dispatcher.in_flight.flush().await;
             Ok(())
         };
         tokio::select! {
             biased;
             // A shutdown that times out never releases its in-flight rows.
-            _ = self.left.clone() => Ok(()),
+            _ = self.finished.clone() => Ok(()),
             result = poll => result,
         }
     }
@@ -344,68 +356,68 @@ impl Relay {
 
     /// Stops taking, drains and writes within the grace, leaves its lanes to others, and says what was left behind.
     /// Called again, it says the same at once. Cancel safe: the loops go on draining.
-    pub(crate) async fn shutdown(&self) -> Left {
+    pub(crate) async fn shutdown(&self) -> ShutdownReport {
         self.stop.cancel();
-        self.left.clone().await
+        self.finished.clone().await
     }
 }
 
 /// A collection whose rows are delivered.
-pub(crate) struct Collection {
+pub(crate) struct AttachedOutbox {
     pub(crate) dispatcher: Arc<Dispatcher>,
-    sweeps: Vec<Arc<tokio::sync::Mutex<Sweep>>>,
+    pumps: Vec<Arc<tokio::sync::Mutex<Pump>>>,
 }
 
 /// The dispatchers of all collections that this process delivers, and the workers that they give rows to.
 #[derive(Clone, Default)]
 pub(crate) struct Dispatchers {
-    all: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<Inner>>,
     pub(crate) workers: Arc<[Arc<Worker>]>,
     /// The one tail tells here how far it has come, and the sweeps of all collections ask.
-    tail: Arc<TailPlace>,
+    progress: Arc<StreamProgress>,
 }
 
 #[derive(Default)]
 struct Inner {
     dispatchers: Vec<Arc<Dispatcher>>,
     /// Whether there is a tail.
-    is_tailed: bool,
+    is_listening: bool,
 }
 
 impl Dispatchers {
     fn add(&self, dispatcher: &Arc<Dispatcher>) {
-        let mut all = locked(&self.all);
-        if all.is_tailed {
-            dispatcher.in_flight.tail_opens();
+        let mut inner = lock(&self.inner);
+        if inner.is_listening {
+            dispatcher.in_flight.open_listener();
         }
-        all.dispatchers.push(dispatcher.clone());
+        inner.dispatchers.push(dispatcher.clone());
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Dispatcher>> {
-        locked(&self.all).dispatchers.clone()
+    pub(crate) fn list(&self) -> Vec<Arc<Dispatcher>> {
+        lock(&self.inner).dispatchers.clone()
     }
 
     /// A tail is about to open, for those collections too that come later, or it has ended.
-    fn tailed(&self, is_open: bool) {
-        let mut all = locked(&self.all);
-        all.is_tailed = is_open;
-        for dispatcher in &all.dispatchers {
+    fn set_listening(&self, is_open: bool) {
+        let mut inner = lock(&self.inner);
+        inner.is_listening = is_open;
+        for dispatcher in &inner.dispatchers {
             match is_open {
-                true => dispatcher.in_flight.tail_opens(),
-                false => dispatcher.in_flight.tail_ends(),
+                true => dispatcher.in_flight.open_listener(),
+                false => dispatcher.in_flight.close_listener(),
             }
         }
     }
 
     /// The rows that this process has in memory and has not finished.
-    fn left(&self) -> Left {
-        let all = locked(&self.all);
-        let mut left = Left::default();
-        for each in &all.dispatchers {
-            let counts = each.in_flight.counts();
-            left.in_flight += counts.sent;
-            left.unwritten += counts.unwritten;
+    fn shutdown_report(&self) -> ShutdownReport {
+        let inner = lock(&self.inner);
+        let mut report = ShutdownReport::default();
+        for dispatcher in &inner.dispatchers {
+            let counts = dispatcher.in_flight.counts();
+            report.in_flight += counts.sending;
+            report.unwritten += counts.unwritten;
         }
-        left
+        report
     }
 }

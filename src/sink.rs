@@ -33,16 +33,16 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     error::BoxError,
     model::{
-        rate_limit::Safety,
+        rate_limit::RateLimit,
         sink::{AMQP, IssueScope},
     },
     routing::message::Message,
 };
 
-pub(crate) use attempt::Fault;
-pub(crate) use driver::{Batched, Erased, LEAST_REST, LONGEST_REST};
+pub(crate) use attempt::BatchError;
+pub(crate) use driver::{DynSink, MAX_RETRY_AFTER, MIN_BACKOFF, SinkDriver};
 pub(crate) use handler::{Consumer, Handler};
-pub(crate) use limit::{Place, Places};
+pub(crate) use limit::{InFlightLimit, Permit};
 
 /// A destination of the application's own.
 ///
@@ -93,20 +93,20 @@ pub trait Sink: Send + Sync + 'static {
     /// # Errors
     ///
     /// What keeps all of them from being delivered. Its text is logged.
-    fn deliver(
+    fn send(
         &self,
         batch: &[Message],
-    ) -> impl Future<Output = Result<Vec<Verdict>, BoxError>> + Send;
+    ) -> impl Future<Output = Result<Vec<Outcome>, BoxError>> + Send;
 
     /// How many of these messages, from the first on, go into one delivery; the rest go into others, in their order. At least one
     /// does, whatever it says. Asked right before, and for fewer again where a delivery failed, so it is to be quick. All of them, unless it is said here.
-    fn at_once(&self, batch: &[Message]) -> usize {
+    fn batch_len(&self, batch: &[Message]) -> usize {
         batch.len()
     }
 
     /// How much it is given at a time of what is not [new](Message::is_live), where its [options](SinkOptions::safety) do not say so. There is
     /// no limit, unless it is said here.
-    fn safety(&self) -> Option<Safety> {
+    fn rate_limit(&self) -> Option<RateLimit> {
         None
     }
 }
@@ -114,31 +114,31 @@ pub trait Sink: Send + Sync + 'static {
 /// A sink's answer for one message; see [`Sink`] for what becomes of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Verdict {
+pub enum Outcome {
     /// The destination has it, and has taken responsibility for it.
-    Accepted,
+    Delivered,
     /// The destination had it already.
     Duplicate,
     /// The destination will never take it, for this reason.
-    Rejected(String),
+    Reject(String),
     /// This message failed, for this reason. It is sent again later, and the attempt is counted, unless all of several messages in a batch failed.
-    Failed(String),
+    Retry(String),
     /// The destination takes nothing at the moment. That is no message's fault, so no attempt is counted. If it took other messages of the batch, only
     /// this one waits: an interval, if it does not say for how long.
-    Busy {
+    Throttled {
         /// Why, in one line.
         reason: String,
         /// When it wants to be asked again, at the earliest; none: it does not say.
-        after: Option<Duration>,
+        retry_after: Option<Duration>,
     },
     /// The destination asks for nothing more, until an operator resumes the sink.
-    Paused {
+    Pause {
         /// Why, in one line.
         reason: String,
         /// By which it is resumed, 1 to 128 letters, digits or `_ -`; none, or another: one is made up.
         circuit: Option<String>,
         /// When the destination thinks that it may be resumed; for the operator, nothing waits for it.
-        after: Option<Duration>,
+        retry_after: Option<Duration>,
     },
 }
 
@@ -146,9 +146,9 @@ pub enum Verdict {
 /// none is tried alone, and no attempt is counted.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Unreachable(String);
+pub struct Unavailable(String);
 
-impl Unreachable {
+impl Unavailable {
     /// Why, in one line.
     pub fn new(reason: impl Into<String>) -> Self {
         Self(reason.into())
@@ -157,84 +157,84 @@ impl Unreachable {
 
 /// What a destination says of one message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum SendResult {
     /// It has the message.
-    Accepted,
+    Delivered,
     /// This message failed, for itself. Why, in one line, as the following.
-    Failed(String),
+    Retry(String),
     /// It will never take this message.
-    Rejected(String),
+    Reject(String),
     /// It takes nothing at the moment, or was not there: no message is to blame. It may have this one all the same.
-    Busy {
+    Throttled {
         reason: String,
         /// For how long messages of this kind need not be tried, where others may be; none: that is true of all of them, and the
         /// destination [says](Destination::open) when it takes messages again.
-        rest: Option<Duration>,
+        retry_after: Option<Duration>,
     },
 }
 
-impl Answer {
+impl SendResult {
     /// The destination, and with it every message.
-    pub(crate) fn busy(reason: impl Into<String>) -> Self {
-        Self::Busy {
+    pub(crate) fn unavailable(reason: impl Into<String>) -> Self {
+        Self::Throttled {
             reason: reason.into(),
-            rest: None,
+            retry_after: None,
         }
     }
 
     /// Why it does not have the message; nothing if it has.
     pub(crate) fn reason(&self) -> &str {
         match self {
-            Self::Accepted => "",
-            Self::Failed(reason) | Self::Rejected(reason) | Self::Busy { reason, .. } => reason,
+            Self::Delivered => "",
+            Self::Retry(reason) | Self::Reject(reason) | Self::Throttled { reason, .. } => reason,
         }
     }
 
     /// Messages of this kind.
-    pub(crate) fn resting(rest: Duration, reason: impl Into<String>) -> Self {
-        Self::Busy {
+    pub(crate) fn throttled(retry_after: Duration, reason: impl Into<String>) -> Self {
+        Self::Throttled {
             reason: reason.into(),
-            rest: Some(rest),
+            retry_after: Some(retry_after),
         }
     }
 }
 
 /// Where the messages of one sink go. Its [worker](crate::relay::worker) gives it one at a time, and has many under way.
-pub(crate) trait Destination: Send + Sync + 'static {
+pub(crate) trait Transport: Send + Sync + 'static {
     /// Delivers one message, and answers once its fate is known. Dropped, the message may still leave.
-    fn deliver(&self, message: Message) -> BoxFuture<'_, Answer>;
+    fn deliver(&self, message: Message) -> BoxFuture<'_, SendResult>;
 
     /// What it takes at the moment, told when that changes.
-    fn open(&self) -> watch::Receiver<Open>;
+    fn availability(&self) -> watch::Receiver<Availability>;
 
     /// What is wrong with parts of it, a line each, where others may take messages.
-    fn troubles(&self) -> Vec<(IssueScope, String)> {
+    fn health_issues(&self) -> Vec<(IssueScope, String)> {
         Vec::new()
     }
 
     /// Cancelled when its loop has ended, which it does by a defect alone while somebody has it.
-    fn ended(&self) -> &CancellationToken;
+    fn stopped(&self) -> &CancellationToken;
 
     /// Ends what is under way, so that nothing given to it can leave any more. What is given to it later may.
-    fn cut(&self);
+    fn abort(&self);
 }
 
 /// What a destination takes at the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Open {
+pub(crate) enum Availability {
     /// It is away, rests, or is paused.
-    Nothing,
+    Closed,
     /// There is no room for a backlog.
-    New,
-    All,
+    FreshOnly,
+    Open,
 }
 
 /// Why this cannot be the name of a sink. Names are kept in rows, in routes and on command lines.
-pub(crate) fn unusable_name(name: &str) -> Option<&'static str> {
-    let is_known = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
+pub(crate) fn name_error(name: &str) -> Option<&'static str> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
     match name {
         AMQP => Some("that is the broker's"),
-        name if (1..=100).contains(&name.len()) && name.chars().all(is_known) => None,
+        name if (1..=100).contains(&name.len()) && name.chars().all(is_allowed) => None,
         _ => Some("expected 1 to 100 letters, digits or . _ - @"),
     }
 }
@@ -244,14 +244,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_a_plain_word() {
-        let long = "x".repeat(100);
-        for name in ["billing", "a", "A.b_c-d@1", &long] {
-            assert_eq!(unusable_name(name), None, "{name}");
+    fn sink_name_is_validated() {
+        let max_len = "x".repeat(100);
+        for name in ["billing", "a", "A.b_c-d@1", &max_len] {
+            assert_eq!(name_error(name), None, "{name}");
         }
-        let longer = "x".repeat(101);
-        for name in ["", "amqp", "a b", "a/b", "ü", "a$", &longer] {
-            assert!(unusable_name(name).is_some(), "{name}");
+        let too_long = "x".repeat(101);
+        for name in ["", "amqp", "a b", "a/b", "ü", "a$", &too_long] {
+            assert!(name_error(name).is_some(), "{name}");
         }
     }
 }

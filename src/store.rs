@@ -43,35 +43,39 @@ use crate::{
     model::{
         clock::millis,
         lane::LANES,
-        lock::locked,
+        lock::lock,
         row::{Row, RowId},
     },
-    telemetry::log::Reports,
+    telemetry::log::LogThrottle,
 };
 use state::Transition;
 
-pub(crate) use codec::{Malformed, decode, encode, row_id_in as row_id, seal};
+pub(crate) use codec::{Malformed, decode, encode, encode_with_digest, read_row_id as row_id};
 #[cfg(feature = "sidecar")]
-pub(crate) use discover::{Found, LeftAlone, found, is_row, others, undeclared};
+pub(crate) use discover::{
+    Candidate, SkipReason, discover, is_row, other_databases, undeclared_outboxes,
+};
 pub use migrate::init;
-#[cfg(test)]
-pub(crate) use state::FRESH;
 #[cfg(feature = "sidecar")]
-pub(crate) use state::Owed;
-pub(crate) use state::{Attempt, Dead, Fate, Owes, Registrations, kept_error};
+pub(crate) use state::PendingDelivery;
+#[cfg(test)]
+pub(crate) use state::REGISTRY_MAX_AGE;
+pub(crate) use state::{
+    Attempt, DeadDelivery, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
+};
 
 /// How long one request may take before it counts as failed. Not a `maxTimeMS`, which adds up over the
 /// life of a cursor: a long drain is no fault.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How many rows are changed by one update, where they are looked for first.
-const AT_ONCE: i64 = 1000;
+const BATCH_SIZE: i64 = 1000;
 
 /// The server's code for a hint at an index that is not there, `BadValue`.
 const BAD_HINT: i32 = 2;
 
 /// What the name of an outbox collection is like, as a regular expression.
-const OUTBOXES: &str = "._outbox$";
+const OUTBOX_PATTERN: &str = "._outbox$";
 
 /// The outbox collection of one component.
 #[derive(Clone)]
@@ -79,18 +83,18 @@ pub(crate) struct Store {
     database: Database,
     rows: Collection<RawDocumentBuf>,
     /// The same, through connections that may be held for long.
-    followed: Collection<Document>,
+    stream_rows: Collection<Document>,
     /// Whether a row without a digest is as bad as one with a wrong one.
-    wants_digest: bool,
+    require_digest: bool,
     /// Throttles warnings about missing indexes.
-    reports: Arc<Mutex<Reports>>,
+    log_throttle: Arc<Mutex<LogThrottle>>,
     /// What carries updates to the server, where a test has them late or twice.
     #[cfg(test)]
-    carry: Option<Carry>,
+    interceptor: Option<Interceptor>,
 }
 
 #[cfg(test)]
-pub(crate) type Carry =
+pub(crate) type Interceptor =
     Arc<dyn Fn(Transition) -> futures::future::BoxFuture<'static, Transition> + Send + Sync>;
 
 impl Store {
@@ -100,41 +104,41 @@ impl Store {
         Self {
             database: database.clone(),
             rows: database.collection_with_options(collection, options.build()),
-            followed: database.collection(collection),
-            wants_digest: false,
-            reports: Arc::default(),
+            stream_rows: database.collection(collection),
+            require_digest: false,
+            log_throttle: Arc::default(),
             #[cfg(test)]
-            carry: None,
+            interceptor: None,
         }
     }
 
     #[cfg(test)]
-    pub(crate) fn carried_by(mut self, carry: Carry) -> Self {
-        self.carry = Some(carry);
+    pub(crate) fn with_interceptor(mut self, interceptor: Interceptor) -> Self {
+        self.interceptor = Some(interceptor);
         self
     }
 
     /// The same, whose change stream holds other connections to the database while it waits.
     #[cfg(feature = "sidecar")]
-    pub(crate) fn followed_by(mut self, database: &Database) -> Self {
-        self.followed = database.collection(self.collection());
+    pub(crate) fn with_stream_database(mut self, database: &Database) -> Self {
+        self.stream_rows = database.collection(self.collection());
         self
     }
 
     /// The same, with or without rows that have no digest.
-    pub(crate) fn wanting_digest(mut self, wants_digest: bool) -> Self {
-        self.wants_digest = wants_digest;
+    pub(crate) fn require_digest(mut self, require_digest: bool) -> Self {
+        self.require_digest = require_digest;
         self
     }
 
     /// A row of this collection that may be published, and what it owes.
-    pub(crate) fn decode(&self, raw: &RawDocument) -> Result<(Row, Owes), Malformed> {
+    pub(crate) fn decode(&self, raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed> {
         let row = decode(raw)?;
-        let problem = match state::owes(raw) {
-            _ if self.wants_digest && codec::is_bare(raw) => {
+        let problem = match state::parse_remaining(raw) {
+            _ if self.require_digest && codec::lacks_digest(raw) => {
                 "digest is missing, and integrity = true wants one of every row"
             }
-            Ok(owes) => return Ok((row, owes)),
+            Ok(remaining) => return Ok((row, remaining)),
             Err(problem) => problem,
         };
         Err(Malformed {
@@ -162,20 +166,20 @@ impl Store {
         session: &mut ClientSession,
         row: &RawDocumentBuf,
     ) -> Result<()> {
-        let inserted = self.rows.insert_one(row).session(session).await;
-        let inserted = inserted.map_err(|error| self.failed("inserting a row", error));
-        inserted.map(drop)
+        let result = self.rows.insert_one(row).session(session).await;
+        let result = result.map_err(|error| self.error("inserting a row", error));
+        result.map(drop)
     }
 
     /// The row of this id, as the caller's transaction sees it.
-    pub(crate) async fn stored(
+    pub(crate) async fn find_by_id(
         &self,
         session: &mut ClientSession,
         id: &RowId,
     ) -> Result<Option<RawDocumentBuf>> {
-        let found = self.rows.find_one(doc! { "_id": codec::id(id) });
-        let found = found.session(session).await;
-        found.map_err(|error| self.failed("looking for a row", error))
+        let query = self.rows.find_one(doc! { "_id": codec::id(id) });
+        let result = query.session(session).await;
+        result.map_err(|error| self.error("looking for a row", error))
     }
 
     /// The rows in `lanes` that owe everything and are due by the server's clock, in no particular order.
@@ -183,37 +187,38 @@ impl Store {
     /// One scan of the index on lane and pending, no sort. The bound is taken once: `$$NOW` does not
     /// move while the cursor is read, so rows that become due meanwhile are left to the next sweep. So are those that are due after `until`, in
     /// milliseconds since the epoch.
-    pub(crate) async fn due(
+    pub(crate) async fn find_due(
         &self,
         lanes: &[u8],
         until: Option<i64>,
-        batch: u32,
-    ) -> Result<Batches> {
+        batch_size: u32,
+    ) -> Result<BatchCursor> {
         let until = match until {
-            Some(until) => doc! { "$min": [now(), until] },
-            None => now(),
+            Some(until) => doc! { "$min": [server_now(), until] },
+            None => server_now(),
         };
-        let due = doc! {
+        let filter = doc! {
             "published": false,
             "owed": null,
-            "lane": in_lanes(lanes),
+            "lane": lane_filter(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
-        self.find(due, Some(migrate::DUE_INDEX), batch).await
+        self.find(filter, Some(migrate::DUE_INDEX), batch_size)
+            .await
     }
 
     /// The rows in `lanes` that owe one of these labels to a sink, which may be tried by now, a time of the server's in milliseconds. What
     /// they owe by labels that nobody serves is not looked at, however much that is. Nor is what has no time, where the sink `is_ordered`: its
     /// stream brings that.
-    pub(crate) async fn due_to(
+    pub(crate) async fn find_due_for_sink(
         &self,
         sink: &str,
         labels: &[&str],
         is_ordered: bool,
         now: i64,
         lanes: &[u8],
-        batch: u32,
-    ) -> Result<Batches> {
+        batch_size: u32,
+    ) -> Result<BatchCursor> {
         let mut delivery = doc! { "sink": sink, "label": { "$in": labels } };
         if is_ordered {
             delivery.insert("due", doc! { "$lte": now });
@@ -224,45 +229,55 @@ impl Store {
                 vec![doc! { "due": { "$lte": now } }, doc! { "due": null }],
             );
         }
-        let due = doc! {
+        let filter = doc! {
             "published": false,
-            "lane": in_lanes(lanes),
+            "lane": lane_filter(lanes),
             "owed": { "$elemMatch": delivery },
         };
-        self.find(due, Some(migrate::DELIVERIES_INDEX), batch).await
+        self.find(filter, Some(migrate::DELIVERIES_INDEX), batch_size)
+            .await
     }
 
     /// The rows of `ids` that owe something, due or not.
-    pub(crate) async fn unpublished(&self, ids: &[RowId], batch: u32) -> Result<Batches> {
+    pub(crate) async fn find_unpublished(
+        &self,
+        ids: &[RowId],
+        batch_size: u32,
+    ) -> Result<BatchCursor> {
         let ids: Vec<Bson> = ids.iter().map(codec::id).collect();
-        let owing = doc! { "_id": { "$in": ids }, "published": false };
-        self.find(owing, None, batch).await
+        let filter = doc! { "_id": { "$in": ids }, "published": false };
+        self.find(filter, None, batch_size).await
     }
 
     /// The next of the rows that were asked for; none: that was all.
-    pub(crate) async fn next(&self, batches: &mut Batches) -> Result<Option<RawBatch>> {
-        within(&self.rows, "reading on what is due", batches.try_next()).await
+    pub(crate) async fn next_batch(&self, cursor: &mut BatchCursor) -> Result<Option<RawBatch>> {
+        timed(&self.rows, "reading on what is due", cursor.try_next()).await
     }
 
-    async fn find(&self, filter: Document, index: Option<&str>, batch: u32) -> Result<Batches> {
-        let found = by_index(index, |hint| {
+    async fn find(
+        &self,
+        filter: Document,
+        index: Option<&str>,
+        batch_size: u32,
+    ) -> Result<BatchCursor> {
+        let query = with_hint(index, |hint| {
             if let (Some(index), None) = (index, &hint) {
-                locked(&self.reports).first(index, |times| {
+                lock(&self.log_throttle).log(index, |count| {
                     let collection = self.name();
                     tracing::warn!(
                         collection,
                         index,
-                        times,
+                        count,
                         "index is missing, polling without it; run `toa-outbox init`"
                     );
                 });
             }
             let options = FindOptions::builder().hint(hint).build();
             let rows = self.rows.find(filter.clone()).with_options(options);
-            let rows = rows.batch_size(batch);
+            let rows = rows.batch_size(batch_size);
             rows.read_concern(ReadConcern::majority()).batch()
         });
-        within(&self.rows, "reading what is due", found).await
+        timed(&self.rows, "reading what is due", query).await
     }
 
     /// Runs a pipeline on the named index.
@@ -272,79 +287,80 @@ impl Store {
         index: &str,
         options: AggregateOptions,
     ) -> Result<Cursor<RawDocumentBuf>, DriverError> {
-        let asked = by_index(Some(index), |hint| {
+        let query = with_hint(Some(index), |hint| {
             let mut options = options.clone();
             options.hint = hint;
             let rows = self.rows.aggregate(stages.to_vec()).with_options(options);
             rows.with_type::<RawDocumentBuf>()
         });
-        asked.await
+        query.await
     }
 
     /// Some rows that owe a route: those that say so and, where it is registered, those that say nothing. Of each its id, and what is `seen`
     /// in it; and whether there may be more.
-    pub(crate) async fn owing_at_all<T>(
+    pub(crate) async fn find_outstanding<T>(
         &self,
         route: &RouteId,
         is_registered: bool,
-        seen: impl Fn(&RawDocument) -> T,
+        extract: impl Fn(&RawDocument) -> T,
     ) -> Result<(Vec<(RowId, T)>, bool)> {
-        let named = doc! { "sink": &*route.sink, "label": &*route.label };
+        let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
         // One after the other, since each has an index of its own.
-        let these = doc! { "published": false, "owed": { "$elemMatch": named } };
-        let everything = doc! { "published": false, "owed": null, "lane": { "$gte": 0 } };
-        let (mut owing, mut are_more) = (Vec::new(), false);
-        for filter in [Some(these), is_registered.then_some(everything)] {
+        let explicit = doc! { "published": false, "owed": { "$elemMatch": delivery } };
+        let implicit = doc! { "published": false, "owed": null, "lane": { "$gte": 0 } };
+        let (mut matches, mut has_more) = (Vec::new(), false);
+        for filter in [Some(explicit), is_registered.then_some(implicit)] {
             let Some(filter) = filter else { continue };
-            let found = self
+            let query = self
                 .rows
                 .find(codec::exclude_toa_managed(filter))
-                .limit(AT_ONCE);
-            let seen = |row: RawDocumentBuf| Some((codec::row_id_in(&row)?, seen(&row)));
-            let found = async { found.await?.map_ok(seen).try_collect::<Vec<_>>().await };
-            let found = within(&self.rows, "looking for rows", found).await?;
-            are_more |= found.len() as i64 >= AT_ONCE;
-            owing.extend(found.into_iter().flatten());
+                .limit(BATCH_SIZE);
+            let to_entry = |row: RawDocumentBuf| Some((codec::read_row_id(&row)?, extract(&row)));
+            let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
+            let rows = timed(&self.rows, "looking for rows", query).await?;
+            has_more |= rows.len() as i64 >= BATCH_SIZE;
+            matches.extend(rows.into_iter().flatten());
         }
-        Ok((owing, are_more))
+        Ok((matches, has_more))
     }
 
     /// The ids of some rows of which something was given up for a sink before a moment.
-    pub(crate) async fn dead_before(
+    pub(crate) async fn dead_ids_before(
         &self,
         sink: &str,
         before: bson::DateTime,
     ) -> Result<Vec<Bson>> {
-        let old = doc! { "sink": sink, "at": { "$lt": before } };
-        self.some(doc! { "dead": { "$elemMatch": old } }).await
+        let expired = doc! { "sink": sink, "at": { "$lt": before } };
+        self.find_ids(doc! { "dead": { "$elemMatch": expired } })
+            .await
     }
 
     /// The ids of some rows that say that they owe a route.
-    pub(crate) async fn owing(&self, route: &RouteId) -> Result<Vec<Bson>> {
-        let named = doc! { "sink": &*route.sink, "label": &*route.label };
-        self.some(doc! { "published": false, "owed": { "$elemMatch": named } })
+    pub(crate) async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<Bson>> {
+        let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
+        self.find_ids(doc! { "published": false, "owed": { "$elemMatch": delivery } })
             .await
     }
 
     /// The ids of some rows, no more than one update is for.
-    async fn some(&self, filter: Document) -> Result<Vec<Bson>> {
-        let found = self
+    async fn find_ids(&self, filter: Document) -> Result<Vec<Bson>> {
+        let query = self
             .rows
             .find(codec::exclude_toa_managed(filter))
-            .limit(AT_ONCE);
-        let found = found.projection(doc! { "_id": 1 });
-        let found = all(&self.rows, "looking for rows", found).await?;
-        Ok(found.iter().filter_map(|row| codec::id_in(row)).collect())
+            .limit(BATCH_SIZE);
+        let query = query.projection(doc! { "_id": 1 });
+        let rows = fetch_all(&self.rows, "looking for rows", query).await?;
+        Ok(rows.iter().filter_map(|row| codec::raw_id(row)).collect())
     }
 
     /// Changes what rows owe. Majority. How many rows it applied to.
     pub(crate) async fn apply(&self, transition: Transition) -> Result<u64> {
         #[cfg(test)]
-        let transition = match &self.carry {
-            Some(carry) => carry(transition).await,
+        let transition = match &self.interceptor {
+            Some(interceptor) => interceptor(transition).await,
             None => transition,
         };
-        let updated = self
+        let request = self
             .rows
             .update_many(
                 codec::exclude_toa_managed(transition.filter),
@@ -352,12 +368,12 @@ impl Store {
             )
             .hint(Hint::Keys(doc! { "_id": 1 }))
             .write_concern(WriteConcern::majority());
-        let updated = within(&self.rows, "writing down what became of rows", updated).await?;
-        Ok(updated.matched_count)
+        let result = timed(&self.rows, "writing down what became of rows", request).await?;
+        Ok(result.matched_count)
     }
 
-    fn failed(&self, attempted: &'static str, error: DriverError) -> Error {
-        Error::store(attempted, self.name(), error)
+    fn error(&self, operation: &'static str, error: DriverError) -> Error {
+        Error::store(operation, self.name(), error)
     }
 }
 
@@ -373,22 +389,22 @@ pub(crate) fn retry_delays() -> impl Iterator<Item = Duration> {
 }
 
 /// Rows that were asked for, as they come.
-pub(crate) type Batches = RawBatchCursor;
+pub(crate) type BatchCursor = RawBatchCursor;
 
 /// The documents of a batch.
 pub(crate) fn documents(batch: &RawBatch) -> impl Iterator<Item = &RawDocument> {
-    let all = batch.doc_slices().into_iter().flatten();
-    all.filter_map(|raw| raw.ok()?.as_document())
+    let slices = batch.doc_slices().into_iter().flatten();
+    slices.filter_map(|raw| raw.ok()?.as_document())
 }
 
 /// What time it is for the server, in milliseconds since the epoch.
-fn now() -> Document {
+fn server_now() -> Document {
     doc! { "$toLong": "$$NOW" }
 }
 
 /// All of them as a range: each lane that is asked for by itself makes the server pass anew over the keys of rows that were
 /// published lately, which it keeps in the index for some minutes.
-fn in_lanes(lanes: &[u8]) -> Document {
+fn lane_filter(lanes: &[u8]) -> Document {
     match lanes.len() == usize::from(LANES) {
         true => doc! { "$gte": 0, "$lt": i32::from(LANES) },
         false => doc! { "$in": lanes.iter().map(|&lane| i32::from(lane)).collect::<Vec<_>>() },
@@ -400,7 +416,7 @@ pub(crate) fn primary() -> SelectionCriteria {
 }
 
 /// A collection that is read from the primary, and written so that a majority has it.
-fn by_majority(database: &Database, name: &str) -> Collection<Document> {
+fn majority_collection(database: &Database, name: &str) -> Collection<Document> {
     let options = CollectionOptions::builder()
         .selection_criteria(primary())
         .write_concern(WriteConcern::majority());
@@ -410,65 +426,65 @@ fn by_majority(database: &Database, name: &str) -> Collection<Document> {
 /// Changes a document, or makes it where it is missing; as it is then.
 async fn upsert(
     collection: &Collection<Document>,
-    attempted: &'static str,
+    operation: &'static str,
     filter: Document,
     update: impl Into<UpdateModifications>,
 ) -> Result<Option<Document>> {
     let update = update.into();
-    let once = || {
-        let made = collection
+    let attempt = || {
+        let request = collection
             .find_one_and_update(filter.clone(), update.clone())
             .upsert(true)
             .return_document(ReturnDocument::After);
-        within(collection, attempted, made)
+        timed(collection, operation, request)
     };
-    match once().await {
+    match attempt().await {
         // Two made it at once.
-        Err(error) if error.is_duplicate() => once().await,
-        made => made,
+        Err(error) if error.is_duplicate() => attempt().await,
+        result => result,
     }
 }
 
 /// Runs a query with a hint for the named index, or without one if that index does not exist.
-async fn by_index<T, Asked: IntoFuture<Output = Result<T, DriverError>>>(
+async fn with_hint<T, Fut: IntoFuture<Output = Result<T, DriverError>>>(
     index: Option<&str>,
-    ask: impl Fn(Option<Hint>) -> Asked,
+    query: impl Fn(Option<Hint>) -> Fut,
 ) -> Result<T, DriverError> {
-    match ask(index.map(|name| Hint::Name(name.into()))).await {
-        Err(error) if code(&error) == Some(BAD_HINT) => ask(None).await,
-        answer => answer,
+    match query(index.map(|name| Hint::Name(name.into()))).await {
+        Err(error) if code(&error) == Some(BAD_HINT) => query(None).await,
+        result => result,
     }
 }
 
 /// Waits for all documents that one request on a collection brings, and no longer than [`PATIENCE`].
-async fn all<T: DeserializeOwned>(
+async fn fetch_all<T: DeserializeOwned>(
     collection: &Collection<impl Send + Sync>,
-    attempted: &'static str,
+    operation: &'static str,
     request: impl IntoFuture<Output = Result<Cursor<T>, DriverError>>,
 ) -> Result<Vec<T>> {
-    let found = async { request.await?.try_collect().await };
-    within(collection, attempted, found).await
+    let query = async { request.await?.try_collect().await };
+    timed(collection, operation, query).await
 }
 
 /// Waits for one request on a collection, and no longer than [`PATIENCE`].
-async fn within<T>(
+async fn timed<T>(
     collection: &Collection<impl Send + Sync>,
-    attempted: &'static str,
+    operation: &'static str,
     request: impl IntoFuture<Output = Result<T, DriverError>>,
 ) -> Result<T> {
-    within_time(PATIENCE, collection, attempted, request).await
+    timed_with(REQUEST_TIMEOUT, collection, operation, request).await
 }
 
 /// The same, with a limit of its own.
-async fn within_time<T>(
-    longest: Duration,
+async fn timed_with<T>(
+    timeout: Duration,
     collection: &Collection<impl Send + Sync>,
-    attempted: &'static str,
+    operation: &'static str,
     request: impl IntoFuture<Output = Result<T, DriverError>>,
 ) -> Result<T> {
-    let answer = tokio::time::timeout(longest, request).await;
-    let silent = || DriverError::custom(format!("no answer within {} s", longest.as_secs()));
-    answer
-        .unwrap_or_else(|_| Err(silent()))
-        .map_err(|error| Error::store(attempted, collection.namespace().to_string(), error))
+    let result = tokio::time::timeout(timeout, request).await;
+    let timeout_error = || DriverError::custom(format!("no answer within {} s", timeout.as_secs()));
+    result
+        .unwrap_or_else(|_| Err(timeout_error()))
+        .map_err(|error| Error::store(operation, collection.namespace().to_string(), error))
 }

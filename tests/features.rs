@@ -8,27 +8,27 @@ mod support;
 
 mod steps {
     mod amqp;
-    mod arrive;
     mod change;
+    mod concurrent;
     mod consumer;
-    mod crowd;
     mod declare;
     mod deliveries;
+    mod entity;
     mod json;
+    mod received;
     mod retention;
     mod row;
     mod seed;
     mod service;
     mod settings;
     mod sinks;
-    mod stored;
     mod subscribe;
     mod transaction;
     pub mod world;
 }
 
 use cucumber::{World, cli, parser, runner, writer, writer::Stats};
-use steps::world::Tea;
+use steps::world::TestWorld;
 
 type Options = cli::Opts<parser::basic::Cli, runner::basic::Cli, writer::basic::Cli>;
 
@@ -45,7 +45,7 @@ async fn main() {
         .with_env_filter(std::env::var("RUST_LOG").unwrap_or_else(|_| "off".into()))
         .with_writer(std::io::stderr)
         .init();
-    let results = Tea::cucumber()
+    let results = TestWorld::cucumber()
         .max_concurrent_scenarios(CONCURRENCY)
         .fail_on_skipped()
         .with_cli(options())
@@ -58,7 +58,7 @@ async fn main() {
 /// What `cargo test` passes to every test binary is taken as it is meant: a word is a filter, the
 /// options of the usual harness change nothing here.
 fn options() -> Options {
-    let usual = [
+    let libtest_flags = [
         "--nocapture",
         "--no-capture",
         "--quiet",
@@ -66,7 +66,7 @@ fn options() -> Options {
         "--include-ignored",
     ];
     let mut args: Vec<String> = std::env::args()
-        .filter(|arg| !usual.contains(&arg.as_str()))
+        .filter(|arg| !libtest_flags.contains(&arg.as_str()))
         .collect();
     if args.get(1).is_some_and(|word| !word.starts_with('-')) {
         args.insert(1, "--name".into());

@@ -14,20 +14,20 @@ use tracing_subscriber::layer::SubscriberExt;
 use crate::support::{eventually, servers, unique};
 
 /// One process of the service. It delivers what it writes itself only if it is not `deaf`.
-async fn open(namespace: &str, is_deaf: bool) -> Outbox {
+async fn open(namespace: &str, defer: bool) -> Outbox {
     let servers = servers().await;
     let client = Client::with_uri_str(servers.mongo.uri()).await.unwrap();
     let settings = Settings {
-        interval: match is_deaf {
+        interval: match defer {
             true => Duration::from_secs(3600),
             false => Duration::from_millis(100),
         },
-        defer: is_deaf,
-        slot: Some(Slot::WHOLE),
+        defer: defer,
+        slot: Some(Slot::ALL),
         ..Settings::default()
     };
-    let pots = Component::new(namespace, "pots");
-    Outbox::builder(&client.database(namespace), pots, settings)
+    let component = Component::new(namespace, "pots");
+    Outbox::builder(&client.database(namespace), component, settings)
         .consume("kitchen", format!("{namespace}.pots.*"), async |_| {
             tracing::info_span!("pour").in_scope(|| {});
             Ok(())
@@ -37,13 +37,13 @@ async fn open(namespace: &str, is_deaf: bool) -> Outbox {
         .unwrap()
 }
 
-fn named<'a>(spans: &'a [SpanData], name: &str) -> &'a SpanData {
+fn find_span<'a>(spans: &'a [SpanData], name: &str) -> &'a SpanData {
     let mut spans = spans.iter();
     spans.find(|span| span.name == name).expect(name)
 }
 
 #[tokio::test]
-async fn a_trace_goes_on_in_the_process_that_delivers_after_a_crash() {
+async fn trace_continues_across_processes() {
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder()
         .with_simple_exporter(exporter.clone())
@@ -54,25 +54,25 @@ async fn a_trace_goes_on_in_the_process_that_delivers_after_a_crash() {
 
     let namespace = unique("tea");
     let writer = open(&namespace, true).await;
-    let emitted = writer.transaction(async |tx| tx.emit(Event::named("boiled", 1)).await);
-    emitted
+    let transaction = writer.transaction(async |tx| tx.emit(Event::named("boiled", 1)).await);
+    transaction
         .instrument(tracing::info_span!("boil"))
         .await
         .unwrap();
     drop(writer);
-    let other = open(&namespace, false).await;
+    let relay = open(&namespace, false).await;
     eventually(Duration::from_secs(30), "it is handled", async || {
         let spans = exporter.get_finished_spans().unwrap();
         spans.iter().any(|span| span.name == "handle")
     })
     .await;
-    other.shutdown().await;
+    relay.shutdown().await;
 
     let spans = exporter.get_finished_spans().unwrap();
     let (boil, handle, pour) = (
-        named(&spans, "boil"),
-        named(&spans, "handle"),
-        named(&spans, "pour"),
+        find_span(&spans, "boil"),
+        find_span(&spans, "handle"),
+        find_span(&spans, "pour"),
     );
     assert_eq!(handle.parent_span_id, boil.span_context.span_id());
     assert_eq!(pour.parent_span_id, handle.span_context.span_id());

@@ -15,10 +15,10 @@ use tokio::{
 };
 
 use crate::{
-    Size,
-    report::{Aim, Figure},
+    Scale,
+    fixture::{BenchDb, Fixture, TIMEOUT, row},
+    report::{Goal, Metric},
     sidecar::Sidecar,
-    stage::{PATIENCE, Stage, Town, row},
     support::{eventually, ports, state},
 };
 
@@ -37,42 +37,42 @@ const PAGES: [&str; 10] = [
 ];
 
 /// How many dead letters there are.
-const DEAD: usize = 10_000;
+const DEAD_ROWS: usize = 10_000;
 
-pub async fn console(size: &Size) -> Vec<Figure> {
-    let stage = Stage::new().await;
-    let town = stage.town().await;
+pub async fn run(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
+    let db = fixture.create_db().await;
     let rows = size.rows(100_000, 1_000_000);
-    seed(&town, rows).await;
-    let pages = pages(&town, size).await;
+    seed(&db, rows).await;
+    let pages = page_latency(&db, size).await;
     let mut pairs = Vec::new();
     for _ in 0..size.pairs() {
         let mut rates = [0.0; 2];
-        for (rate_of, is_watched) in rates.iter_mut().zip([true, false]) {
-            refill(&town, rows).await;
-            *rate_of = rate(&stage, &town, rows / 4, is_watched).await;
+        for (slot, is_watched) in rates.iter_mut().zip([true, false]) {
+            refill(&db, rows).await;
+            *slot = drain_rate(&fixture, &db, rows / 4, is_watched).await;
         }
         pairs.push((rates[0], rates[1]));
     }
-    let drain = Figure::of_pairs("drain-watched", "rows/s", &pairs).aim(Aim::AtLeast(0.95));
+    let drain = Metric::from_pairs("drain-watched", "rows/s", &pairs).goal(Goal::AtLeast(0.95));
     vec![pages, drain]
 }
 
 /// As many rows that are done as rows that wait, and some that are dead.
-async fn seed(town: &Town, rows: usize) {
-    let done = state::done(DateTime::now());
-    let is_done = |row| {
-        let mut row = small(row);
+async fn seed(db: &BenchDb, rows: usize) {
+    let done = state::published_fields(DateTime::now());
+    let mark_done = |row| {
+        let mut row = shrink(row);
         row.extend(done.clone());
         row
     };
-    town.seed_as(rows, is_done).await;
-    town.seed_as(rows, small).await;
-    let dead = (0..DEAD).map(|_| small(row())).collect();
-    state::insert_dead(&town.rows(), dead, "away/placed").await;
+    db.seed_with(rows, mark_done).await;
+    db.seed_with(rows, shrink).await;
+    let dead = (0..DEAD_ROWS).map(|_| shrink(row())).collect();
+    state::insert_dead(&db.rows(), dead, "away/placed").await;
 }
 
-fn small(mut row: Document) -> Document {
+fn shrink(mut row: Document) -> Document {
     row.insert(
         "event",
         doc! { "name": "placed", "payload": { "country": "de" } },
@@ -81,67 +81,69 @@ fn small(mut row: Document) -> Document {
 }
 
 /// Has so many rows wait again.
-async fn refill(town: &Town, rows: usize) {
-    let waiting = doc! { "published": false };
-    let waiting = town.rows().count_documents(waiting).await.unwrap();
-    town.seed_as(rows - waiting as usize, small).await;
+async fn refill(db: &BenchDb, rows: usize) {
+    let filter = doc! { "published": false };
+    let backlog = db.rows().count_documents(filter).await.unwrap();
+    db.seed_with(rows - backlog as usize, shrink).await;
 }
 
 /// How long each page took at its worst, each time by a program that has just started.
-async fn pages(town: &Town, size: &Size) -> Figure {
+async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
     let mut slowest = [Duration::ZERO; PAGES.len()];
     for _ in 0..size.pairs() {
         for (page, slowest) in PAGES.iter().zip(&mut slowest) {
-            let port = ports::free(1);
-            let mut alone = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
-            alone.args([
+            let port = ports::allocate(1);
+            let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+            command.args([
                 "console",
                 "--mongodb",
-                &town.uri,
+                &db.uri,
                 "--listen",
                 &port.to_string(),
             ]);
-            let _alone = alone
+            let _child = command
                 .stderr(Stdio::null())
                 .kill_on_drop(true)
                 .spawn()
                 .unwrap();
-            is_there(port).await;
+            wait_listening(port).await;
             for _ in 0..2 {
-                let asked = Instant::now();
+                let start = Instant::now();
                 get(port, page).await;
-                *slowest = asked.elapsed().max(*slowest);
+                *slowest = start.elapsed().max(*slowest);
             }
         }
     }
-    let millis = slowest.map(|took| took.as_secs_f64() * 1000.0);
-    let each = PAGES.iter().zip(millis);
-    let each: Vec<String> = each.map(|(page, ms)| format!("{page} {ms:.0}")).collect();
-    Figure::alone("page", "ms", millis.to_vec()).note(each.join(", "))
+    let millis = slowest.map(|elapsed| elapsed.as_secs_f64() * 1000.0);
+    let timings = PAGES.iter().zip(millis);
+    let timings: Vec<String> = timings
+        .map(|(page, ms)| format!("{page} {ms:.0}"))
+        .collect();
+    Metric::from_samples("page", "ms", millis.to_vec()).note(timings.join(", "))
 }
 
 /// How many rows a second, with ten pages open or none.
-async fn rate(stage: &Stage, town: &Town, rows: usize, is_watched: bool) -> f64 {
-    let port = ports::free(1);
+async fn drain_rate(fixture: &Fixture, db: &BenchDb, rows: usize, is_watched: bool) -> f64 {
+    let port = ports::allocate(1);
     let listen = port.to_string();
     let settings = [("SLOT", "0/1"), ("DEFER", "1"), ("LISTEN", listen.as_str())];
-    let sidecar = Sidecar::start(stage, town, &settings);
-    is_there(port).await;
-    let mut watching = JoinSet::new();
+    let sidecar = Sidecar::start(fixture, db, &settings);
+    wait_listening(port).await;
+    let mut watchers = JoinSet::new();
     if is_watched {
         for page in PAGES {
-            watching.spawn(watch(port, page));
+            watchers.spawn(watch(port, page));
         }
     }
-    let begun = sidecar.works().await;
-    let ended = sidecar.has_settled(rows).await;
-    let settled = sidecar.settled();
+    let start = sidecar.wait_started().await;
+    let end = sidecar.wait_completed(rows).await;
+    let completed = sidecar.completed();
     sidecar.stop().await;
-    settled as f64 / (ended - begun).as_secs_f64()
+    completed as f64 / (end - start).as_secs_f64()
 }
 
-async fn is_there(port: u16) {
-    eventually(PATIENCE, "the console is there", async || {
+async fn wait_listening(port: u16) {
+    eventually(TIMEOUT, "the console is there", async || {
         TcpStream::connect(("127.0.0.1", port)).await.is_ok()
     })
     .await;
@@ -150,10 +152,10 @@ async fn is_there(port: u16) {
 /// Draws a page again as often as it asks for that, as a browser does.
 async fn watch(port: u16, page: &'static str) {
     loop {
-        let drawn = get(port, page).await;
-        let again = drawn.split_once("data-refresh=\"");
-        let again = again.and_then(|(_, rest)| rest.split_once('"')?.0.parse().ok());
-        match again {
+        let html = get(port, page).await;
+        let refresh = html.split_once("data-refresh=\"");
+        let refresh = refresh.and_then(|(_, rest)| rest.split_once('"')?.0.parse().ok());
+        match refresh {
             Some(seconds) => tokio::time::sleep(Duration::from_secs(seconds)).await,
             None => return,
         }
@@ -165,8 +167,8 @@ async fn get(port: u16, page: &str) -> String {
     let request =
         format!("GET {page} HTTP/1.1\r\nhost: 127.0.0.1:{port}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{page}: {answer}");
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{page}: {response}");
+    response
 }

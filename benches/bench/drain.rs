@@ -5,74 +5,71 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use crate::{
-    Size, raw,
-    report::{Aim, Figure, micros},
+    Scale,
+    fixture::{Fixture, own_cpu_time},
+    raw,
+    report::{Goal, Metric, micros_per_row},
     sidecar::Sidecar,
-    stage::{Stage, own_time},
 };
 
 /// What one drain took.
-struct Drained {
-    took: Duration,
+struct DrainStats {
+    elapsed: Duration,
     /// Of MongoDB, the broker, and ours.
-    spent: [Duration; 3],
+    cpu: [Duration; 3],
     peak: f64,
 }
 
-pub async fn drain(size: &Size) -> Vec<Figure> {
-    vec![
-        beside_raw("drain", size, false)
-            .await
-            .aim(Aim::AtLeast(0.85)),
-    ]
+pub async fn drain(size: &Scale) -> Vec<Metric> {
+    vec![vs_raw("drain", size, false).await.goal(Goal::AtLeast(0.85))]
 }
 
-pub async fn consumed(size: &Size) -> Vec<Figure> {
-    let figure = beside_raw("drain-consumed", size, true).await;
-    vec![figure.aim(Aim::AtLeast(0.75))]
+pub async fn consumed(size: &Scale) -> Vec<Metric> {
+    let metric = vs_raw("drain-consumed", size, true).await;
+    vec![metric.goal(Goal::AtLeast(0.75))]
 }
 
 /// Beside a relay as people write it by hand.
-pub async fn by_hand(size: &Size) -> Vec<Figure> {
-    let stage = Stage::new().await;
+pub async fn vs_naive(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
     let rows = size.rows(10_000, 20_000);
     let mut pairs = Vec::new();
     for _ in 0..size.pairs() {
-        let ours = rate(&stage, rows).await;
-        let town = stage.town().await;
-        town.seed(rows).await;
-        let took = raw::by_hand(&stage, &town).await;
-        stage.delete(&town.exchange).await;
-        town.drop().await;
-        pairs.push((ours, rows as f64 / took.as_secs_f64()));
+        let ours = rate(&fixture, rows).await;
+        let db = fixture.create_db().await;
+        db.seed(rows).await;
+        let elapsed = raw::naive_relay(&fixture, &db).await;
+        fixture.delete(&db.exchange).await;
+        db.drop().await;
+        pairs.push((ours, rows as f64 / elapsed.as_secs_f64()));
     }
-    vec![Figure::of_pairs("by-hand", "rows/s", &pairs)]
+    vec![Metric::from_pairs("by-hand", "rows/s", &pairs)]
 }
 
-async fn beside_raw(name: &str, size: &Size, is_consumed: bool) -> Figure {
-    let stage = Stage::new().await;
+async fn vs_raw(name: &str, size: &Scale, is_consumed: bool) -> Metric {
+    let fixture = Fixture::new().await;
     let rows = size.rows(50_000, 100_000);
-    let rate = |took: Duration| rows as f64 / took.as_secs_f64();
-    let (mut pairs, mut costs, mut bare) = (Vec::new(), Vec::new(), Vec::new());
+    let rate = |elapsed: Duration| rows as f64 / elapsed.as_secs_f64();
+    let (mut pairs, mut costs, mut baseline) = (Vec::new(), Vec::new(), Vec::new());
     let mut limits = Vec::new();
     for _ in 0..size.pairs() {
-        let ours = ours(&stage, rows, is_consumed).await;
-        let ([_, broker], own) = (stage.spent(), own_time());
-        let raw = raw::publish(&stage, rows, is_consumed).await;
-        bare.push([stage.spent()[1] - broker, own_time() - own]);
-        let limit = side_by_side(&stage, rows, is_consumed).await;
-        limits.push((rate(ours.took), rate(limit)));
-        pairs.push((rate(ours.took), rate(raw)));
+        let ours = measure(&fixture, rows, is_consumed).await;
+        let ([_, broker], own_cpu) = (fixture.cpu_time(), own_cpu_time());
+        let raw = raw::publish(&fixture, rows, is_consumed).await;
+        baseline.push([fixture.cpu_time()[1] - broker, own_cpu_time() - own_cpu]);
+        let limit = raw_concurrent(&fixture, rows, is_consumed).await;
+        limits.push((rate(ours.elapsed), rate(limit)));
+        pairs.push((rate(ours.elapsed), rate(raw)));
         costs.push(ours);
     }
-    let spent: Vec<_> = costs.iter().map(|cost| cost.spent).collect();
-    let [mongo, broker, own] = micros(&spent, rows);
-    let [bare_broker, client] = micros(&bare, rows);
-    let limit = Figure::of_pairs("", "rows/s", &limits);
-    Figure::of_pairs(name, "rows/s", &pairs)
-        .note(limit.as_limit("reading, marking and publishing"))
+    let cpu: Vec<_> = costs.iter().map(|cost| cost.cpu).collect();
+    let [mongo, broker, own_cpu] = micros_per_row(&cpu, rows);
+    let [bare_broker, client] = micros_per_row(&baseline, rows);
+    let limit = Metric::from_pairs("", "rows/s", &limits);
+    Metric::from_pairs(name, "rows/s", &pairs)
+        .note(limit.limit_note("reading, marking and publishing"))
         .note(format!(
-            "µs of a core for a row: MongoDB {mongo:.0}, broker {broker:.0}, ours {own:.0}; raw: broker {bare_broker:.0}, client {client:.0}"
+            "µs of a core for a row: MongoDB {mongo:.0}, broker {broker:.0}, ours {own_cpu:.0}; raw: broker {bare_broker:.0}, client {client:.0}"
         ))
         .note(format!(
             "peak memory {:.0} MiB",
@@ -82,51 +79,55 @@ async fn beside_raw(name: &str, size: &Size, is_consumed: bool) -> Figure {
 
 /// As many rows read and marked by the driver alone while as many messages are published, and neither waits for the other:
 /// what the servers do of the same work on one machine.
-async fn side_by_side(stage: &Stage, rows: usize, is_consumed: bool) -> Duration {
-    let town = stage.town().await;
-    town.seed(rows).await;
-    let publishing = raw::publish(stage, rows, is_consumed);
-    let (published, marked) = tokio::join!(publishing, raw::mark(&town));
-    stage.delete(&town.exchange).await;
-    town.drop().await;
+async fn raw_concurrent(fixture: &Fixture, rows: usize, is_consumed: bool) -> Duration {
+    let db = fixture.create_db().await;
+    db.seed(rows).await;
+    let publish = raw::publish(fixture, rows, is_consumed);
+    let (published, marked) = tokio::join!(publish, raw::mark(&db));
+    fixture.delete(&db.exchange).await;
+    db.drop().await;
     published.max(marked)
 }
 
 /// How many rows a second of a backlog of so many.
-pub async fn rate(stage: &Stage, rows: usize) -> f64 {
-    rows as f64 / ours(stage, rows, false).await.took.as_secs_f64()
+pub async fn rate(fixture: &Fixture, rows: usize) -> f64 {
+    rows as f64 / measure(fixture, rows, false).await.elapsed.as_secs_f64()
 }
 
-async fn ours(stage: &Stage, rows: usize, is_consumed: bool) -> Drained {
-    let town = stage.town().await;
+async fn measure(fixture: &Fixture, rows: usize, is_consumed: bool) -> DrainStats {
+    let db = fixture.create_db().await;
     let reader = match is_consumed {
-        true => Some(stage.consumer(&town.exchange).await),
+        true => Some(fixture.consumer(&db.exchange).await),
         false => None,
     };
-    town.seed(rows).await;
-    let before = stage.spent();
-    let sidecar = Sidecar::pump(stage, &town);
-    let begun = sidecar.works().await;
-    let ended = sidecar.has_settled(rows).await;
-    let after = stage.spent();
-    let drained = Drained {
-        took: ended - begun,
-        spent: [after[0] - before[0], after[1] - before[1], sidecar.spent()],
-        peak: sidecar.peak(),
+    db.seed(rows).await;
+    let before = fixture.cpu_time();
+    let sidecar = Sidecar::pump_only(fixture, &db);
+    let start = sidecar.wait_started().await;
+    let end = sidecar.wait_completed(rows).await;
+    let after = fixture.cpu_time();
+    let stats = DrainStats {
+        elapsed: end - start,
+        cpu: [
+            after[0] - before[0],
+            after[1] - before[1],
+            sidecar.cpu_time(),
+        ],
+        peak: sidecar.peak_memory(),
     };
     if let Some(reader) = reader {
-        reader.has(rows).await;
+        reader.wait_for(rows).await;
     }
     drop(sidecar);
-    stage.delete(&town.exchange).await;
-    town.drop().await;
-    drained
+    fixture.delete(&db.exchange).await;
+    db.drop().await;
+    stats
 }
 
 /// The rate and the memory of ever larger backlogs, by turns, beside those of the smallest.
-pub async fn growth(size: &Size) -> Vec<Figure> {
-    let stage = Stage::new().await;
-    let least = 10_000;
+pub async fn growth(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
+    let min_rows = 10_000;
     let larger: &[usize] = match size.is_full() {
         true => &[100_000, 1_000_000],
         false => &[100_000],
@@ -134,77 +135,77 @@ pub async fn growth(size: &Size) -> Vec<Figure> {
     let mut pairs = vec![Vec::new(); larger.len()];
     let mut peaks = vec![0.0_f64; larger.len() + 1];
     for round in 0..size.pairs() {
-        let small = ours(&stage, least, false).await;
+        let small = measure(&fixture, min_rows, false).await;
         peaks[0] = peaks[0].max(small.peak);
         for (index, &rows) in larger.iter().enumerate() {
             // The largest takes minutes a round.
             if rows == 1_000_000 && round >= 3 {
                 continue;
             }
-            let large = ours(&stage, rows, false).await;
+            let large = measure(&fixture, rows, false).await;
             peaks[index + 1] = peaks[index + 1].max(large.peak);
-            let rate = |rows: usize, drained: &Drained| rows as f64 / drained.took.as_secs_f64();
-            pairs[index].push((rate(rows, &large), rate(least, &small)));
+            let rate = |rows: usize, stats: &DrainStats| rows as f64 / stats.elapsed.as_secs_f64();
+            pairs[index].push((rate(rows, &large), rate(min_rows, &small)));
         }
     }
-    let figures = larger.iter().zip(&pairs).zip(&peaks[1..]);
-    figures
+    let metrics = larger.iter().zip(&pairs).zip(&peaks[1..]);
+    metrics
         .map(|((rows, pairs), peak)| {
             let note = format!(
-                "peak memory {peak:.0} MiB, {:.0} MiB with {least} rows",
+                "peak memory {peak:.0} MiB, {:.0} MiB with {min_rows} rows",
                 peaks[0]
             );
-            let figure = Figure::of_pairs(format!("growth-{}k", rows / 1000), "rows/s", pairs);
-            figure.aim(Aim::AtLeast(0.9)).note(note)
+            let metric = Metric::from_pairs(format!("growth-{}k", rows / 1000), "rows/s", pairs);
+            metric.goal(Goal::AtLeast(0.9)).note(note)
         })
         .collect()
 }
 
 /// The rate of several processes, and the shares they have of it, beside one alone.
-pub async fn replicas(size: &Size) -> Vec<Figure> {
-    let stage = Stage::new().await;
+pub async fn instances(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
     let rows = size.rows(50_000, 200_000);
     let (mut pairs, mut spreads) = ([Vec::new(), Vec::new()], [0.0_f64; 2]);
     for _ in 0..size.pairs() {
-        let (alone, _) = shared(&stage, rows, 1).await;
+        let (single, _) = measure_instances(&fixture, rows, 1).await;
         for (index, count) in [2, 4].into_iter().enumerate() {
-            let (rate, spread) = shared(&stage, rows, count).await;
-            pairs[index].push((rate, alone));
+            let (rate, spread) = measure_instances(&fixture, rows, count).await;
+            pairs[index].push((rate, single));
             spreads[index] = spreads[index].max(spread);
         }
     }
-    let figure = |index: usize, count: usize| {
-        Figure::of_pairs(format!("replicas-{count}"), "rows/s", &pairs[index])
-            .aim(Aim::AtLeast(1.0))
+    let metric = |index: usize, count: usize| {
+        Metric::from_pairs(format!("replicas-{count}"), "rows/s", &pairs[index])
+            .goal(Goal::AtLeast(1.0))
             .note(format!(
                 "shares differ by {:.1} % at most",
                 spreads[index] * 100.0
             ))
     };
-    vec![figure(0, 2), figure(1, 4)]
+    vec![metric(0, 2), metric(1, 4)]
 }
 
 /// Rows a second, and by how much of an equal share the largest and the smallest differ from it.
-async fn shared(stage: &Stage, rows: usize, count: usize) -> (f64, f64) {
-    let town = stage.town().await;
-    town.seed(rows).await;
+async fn measure_instances(fixture: &Fixture, rows: usize, count: usize) -> (f64, f64) {
+    let db = fixture.create_db().await;
+    db.seed(rows).await;
     let slots: Vec<String> = (0..count).map(|slot| format!("{slot}/{count}")).collect();
-    let replicas: Vec<Sidecar> = slots
+    let instances: Vec<Sidecar> = slots
         .iter()
-        .map(|slot| Sidecar::start(stage, &town, &[("SLOT", slot), ("DEFER", "1")]))
+        .map(|slot| Sidecar::start(fixture, &db, &[("SLOT", slot), ("DEFER", "1")]))
         .collect();
-    let begun = join_all(replicas.iter().map(Sidecar::works)).await;
-    crate::support::eventually(crate::stage::PATIENCE, "all is marked", async || {
-        replicas.iter().map(Sidecar::settled).sum::<usize>() >= rows
+    let start = join_all(instances.iter().map(Sidecar::wait_started)).await;
+    crate::support::eventually(crate::fixture::TIMEOUT, "all is marked", async || {
+        instances.iter().map(Sidecar::completed).sum::<usize>() >= rows
     })
     .await;
-    let ended = join_all(replicas.iter().map(|replica| replica.has_settled(0))).await;
-    let took = *ended.iter().max().unwrap() - *begun.iter().min().unwrap();
-    let share = |replica: &Sidecar| replica.settled() as f64 * count as f64 / rows as f64 - 1.0;
-    let spread = replicas.iter().map(share).map(f64::abs);
+    let end = join_all(instances.iter().map(|instance| instance.wait_completed(0))).await;
+    let elapsed = *end.iter().max().unwrap() - *start.iter().min().unwrap();
+    let share = |instance: &Sidecar| instance.completed() as f64 * count as f64 / rows as f64 - 1.0;
+    let spread = instances.iter().map(share).map(f64::abs);
     let spread = spread.fold(0.0, f64::max);
-    drop(replicas);
-    stage.delete(&town.exchange).await;
-    town.drop().await;
-    (rows as f64 / took.as_secs_f64(), spread)
+    drop(instances);
+    fixture.delete(&db.exchange).await;
+    db.drop().await;
+    (rows as f64 / elapsed.as_secs_f64(), spread)
 }

@@ -7,91 +7,92 @@ use futures::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Size,
-    report::Figure,
+    Scale,
+    fixture::{BenchDb, Fixture},
+    report::Metric,
     sidecar::Sidecar,
-    stage::{Stage, Town},
 };
 
 /// With many published rows and none due: processor time, and what the pump's reads examine.
-pub async fn idle(size: &Size) -> Vec<Figure> {
-    let stage = Stage::new().await;
-    let town = stage.town().await;
+pub async fn run(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
+    let db = fixture.create_db().await;
     let rows = size.rows(100_000, 2_000_000);
     let published = |mut row: Document| {
         row.extend(doc! { "published": true, "publishedAt": bson::DateTime::now() });
         row
     };
-    town.seed_as(rows, published).await;
-    let sidecar = Sidecar::start(&stage, &town, &[]);
-    sidecar.owns().await;
-    profile(&town, 2).await;
-    let (before, own) = (stage.spent(), sidecar.spent());
-    let minute = Duration::from_secs(size.seconds(20, 60));
-    sleep(minute).await;
-    let (after, own) = (stage.spent(), sidecar.spent() - own);
-    profile(&town, 0).await;
-    let reads = reads(&town).await;
-    let examined: i64 = reads.iter().map(|read| number(read, "docsExamined")).sum();
-    let share = |spent: Duration| spent.as_secs_f64() / minute.as_secs_f64() * 100.0;
-    let figure = Figure::alone("idle", "% of a core", vec![share(own)]);
-    vec![figure.note(format!(
+    db.seed_with(rows, published).await;
+    let sidecar = Sidecar::start(&fixture, &db, &[]);
+    sidecar.wait_for_lanes().await;
+    profile(&db, 2).await;
+    let (before, own_cpu) = (fixture.cpu_time(), sidecar.cpu_time());
+    let window = Duration::from_secs(size.seconds(20, 60));
+    sleep(window).await;
+    let (after_drain, own_cpu) = (fixture.cpu_time(), sidecar.cpu_time() - own_cpu);
+    profile(&db, 0).await;
+    let reads = profiled_reads(&db).await;
+    let examined: i64 = reads.iter().map(|read| get_int(read, "docsExamined")).sum();
+    let percent = |cpu: Duration| cpu.as_secs_f64() / window.as_secs_f64() * 100.0;
+    let metric = Metric::from_samples("idle", "% of a core", vec![percent(own_cpu)]);
+    vec![metric.note(format!(
         "{} reads beside {rows} published rows examined {examined} documents; MongoDB {:.1} %, broker {:.1} %",
         reads.len(),
-        share(after[0] - before[0]),
-        share(after[1] - before[1])
+        percent(after_drain[0] - before[0]),
+        percent(after_drain[1] - before[1])
     ))]
 }
 
 /// How long the reads of a cycle take after a large backlog has been drained: the keys that marking took from the index
 /// are passed over until the server forgets them.
-pub async fn after(size: &Size) -> Vec<Figure> {
+pub async fn after_drain(size: &Scale) -> Vec<Metric> {
     let backlogs: &[usize] = match size.is_full() {
         true => &[50_000, 1_000_000],
         false => &[50_000],
     };
-    let mut figures = Vec::new();
+    let mut metrics = Vec::new();
     for &rows in backlogs {
-        let stage = Stage::new().await;
-        let town = stage.town().await;
-        town.seed(rows).await;
-        let sidecar = Sidecar::pump(&stage, &town);
-        sidecar.has_settled(rows).await;
-        profile(&town, 2).await;
-        let begun = Instant::now();
+        let fixture = Fixture::new().await;
+        let db = fixture.create_db().await;
+        db.seed(rows).await;
+        let sidecar = Sidecar::pump_only(&fixture, &db);
+        sidecar.wait_completed(rows).await;
+        profile(&db, 2).await;
+        let start = Instant::now();
         sleep(Duration::from_secs(size.seconds(30, 300))).await;
-        profile(&town, 0).await;
-        let took: Vec<f64> = reads(&town)
+        profile(&db, 0).await;
+        let millis: Vec<f64> = profiled_reads(&db)
             .await
             .iter()
-            .map(|read| number(read, "millis") as f64)
+            .map(|read| get_int(read, "millis") as f64)
             .collect();
-        let most = took.iter().copied().fold(0.0, f64::max);
-        let figure = Figure::alone(format!("idle-after-{}k", rows / 1000), "ms, a read", took);
-        figures.push(figure.note(format!("{most} ms at most in {:.0?}", begun.elapsed())));
+        let max = millis.iter().copied().fold(0.0, f64::max);
+        let metric =
+            Metric::from_samples(format!("idle-after-{}k", rows / 1000), "ms, a read", millis);
+        metrics.push(metric.note(format!("{max} ms at most in {:.0?}", start.elapsed())));
     }
-    figures
+    metrics
 }
 
 /// Has the server write down every command on this database, or nothing any more.
-async fn profile(town: &Town, level: i32) {
+async fn profile(db: &BenchDb, level: i32) {
     let command = doc! { "profile": level };
-    town.database.run_command(command).await.unwrap();
+    db.database.run_command(command).await.unwrap();
 }
 
 /// What was written down of the reads of the outbox.
-async fn reads(town: &Town) -> Vec<Document> {
-    let namespace = town.rows().namespace().to_string();
-    let profile = town.database.collection::<Document>("system.profile");
-    let reads = doc! { "ns": namespace, "op": "query" };
-    let found = profile.find(reads).await.unwrap();
-    found.try_collect().await.unwrap()
+async fn profiled_reads(db: &BenchDb) -> Vec<Document> {
+    let namespace = db.rows().namespace().to_string();
+    let profile = db.database.collection::<Document>("system.profile");
+    let filter = doc! { "ns": namespace, "op": "query" };
+    let cursor = profile.find(filter).await.unwrap();
+    cursor.try_collect().await.unwrap()
 }
 
-fn number(read: &Document, field: &str) -> i64 {
-    let number = read.get(field).expect(field);
-    number
+fn get_int(read: &Document, field: &str) -> i64 {
+    let value = read.get(field).expect(field);
+    value
         .as_i64()
-        .or(number.as_i32().map(i64::from))
+        .or(value.as_i32().map(i64::from))
         .expect(field)
 }

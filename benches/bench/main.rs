@@ -13,38 +13,38 @@
 #[path = "../../tests/support/mod.rs"]
 mod support;
 
-mod away;
+mod components;
 mod console;
 mod debezium;
 mod drain;
+mod fixture;
 mod idle;
+mod listener;
 mod live;
-mod many;
 mod outage;
 mod raw;
 mod report;
 mod routed;
 mod sidecar;
+mod sink_outage;
 mod sinks;
-mod stage;
-mod tail;
 mod write;
 
 use futures::future::LocalBoxFuture;
 
 /// How much is measured.
-pub struct Size {
+pub struct Scale {
     is_full: bool,
 }
 
-impl Size {
+impl Scale {
     fn is_full(&self) -> bool {
         self.is_full
     }
 
     fn rows(&self, quick: usize, full: usize) -> usize {
         let rows = if self.is_full { full } else { quick };
-        number("ROWS").unwrap_or(rows)
+        env_number("ROWS").unwrap_or(rows)
     }
 
     /// The length of a run.
@@ -53,11 +53,11 @@ impl Size {
     }
 
     fn pairs(&self) -> usize {
-        number("PAIRS").unwrap_or(if self.is_full { 9 } else { 5 })
+        env_number("PAIRS").unwrap_or(if self.is_full { 9 } else { 5 })
     }
 }
 
-fn number(name: &str) -> Option<usize> {
+fn env_number(name: &str) -> Option<usize> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().expect(name))
 }
@@ -66,12 +66,12 @@ struct Bench {
     name: &'static str,
     /// Whether it is of the quick run too.
     is_quick: bool,
-    run: for<'a> fn(&'a Size) -> LocalBoxFuture<'a, Vec<report::Figure>>,
+    run: for<'a> fn(&'a Scale) -> LocalBoxFuture<'a, Vec<report::Metric>>,
 }
 
 const fn quick(
     name: &'static str,
-    run: for<'a> fn(&'a Size) -> LocalBoxFuture<'a, Vec<report::Figure>>,
+    run: for<'a> fn(&'a Scale) -> LocalBoxFuture<'a, Vec<report::Metric>>,
 ) -> Bench {
     Bench {
         name,
@@ -82,7 +82,7 @@ const fn quick(
 
 const fn full(
     name: &'static str,
-    run: for<'a> fn(&'a Size) -> LocalBoxFuture<'a, Vec<report::Figure>>,
+    run: for<'a> fn(&'a Scale) -> LocalBoxFuture<'a, Vec<report::Metric>>,
 ) -> Bench {
     Bench {
         name,
@@ -94,32 +94,32 @@ const fn full(
 const BENCHES: &[Bench] = &[
     quick("drain", |size| Box::pin(drain::drain(size))),
     quick("drain-consumed", |size| Box::pin(drain::consumed(size))),
-    full("by-hand", |size| Box::pin(drain::by_hand(size))),
+    full("by-hand", |size| Box::pin(drain::vs_naive(size))),
     quick("growth", |size| Box::pin(drain::growth(size))),
     quick("write", |size| Box::pin(write::deferred(size))),
     full("write-live", |size| Box::pin(write::live(size))),
     quick("live", |size| Box::pin(live::library(size))),
-    quick("tail", |size| Box::pin(tail::tail(size))),
+    quick("tail", |size| Box::pin(listener::run(size))),
     quick("tail-live", |size| Box::pin(live::sidecar(size))),
-    full("sinks", |size| Box::pin(sinks::sinks(size))),
-    full("replicas", |size| Box::pin(drain::replicas(size))),
-    full("idle", |size| Box::pin(idle::idle(size))),
-    full("idle-after", |size| Box::pin(idle::after(size))),
-    full("outage", |size| Box::pin(outage::outage(size))),
-    full("away", |size| Box::pin(away::away(size))),
-    full("routed", |size| Box::pin(routed::routed(size))),
-    full("console", |size| Box::pin(console::console(size))),
-    full("many", |size| Box::pin(many::many(size))),
-    full("debezium", |size| Box::pin(debezium::debezium(size))),
+    full("sinks", |size| Box::pin(sinks::run(size))),
+    full("replicas", |size| Box::pin(drain::instances(size))),
+    full("idle", |size| Box::pin(idle::run(size))),
+    full("idle-after", |size| Box::pin(idle::after_drain(size))),
+    full("outage", |size| Box::pin(outage::run(size))),
+    full("away", |size| Box::pin(sink_outage::run(size))),
+    full("routed", |size| Box::pin(routed::run(size))),
+    full("console", |size| Box::pin(console::run(size))),
+    full("many", |size| Box::pin(components::run(size))),
+    full("debezium", |size| Box::pin(debezium::run(size))),
 ];
 
 #[tokio::main]
 async fn main() {
-    live::relay().await;
+    live::run_raw_relay().await;
     let only = std::env::var("BENCH").ok().filter(|name| !name.is_empty());
     let is_full = std::env::var_os("FULL").is_some();
-    let size = Size { is_full };
-    let chosen: Vec<&Bench> = match &only {
+    let size = Scale { is_full };
+    let selected: Vec<&Bench> = match &only {
         Some(name) => BENCHES.iter().filter(|bench| bench.name == name).collect(),
         None => BENCHES
             .iter()
@@ -127,14 +127,14 @@ async fn main() {
             .collect(),
     };
     let names: Vec<&str> = BENCHES.iter().map(|bench| bench.name).collect();
-    assert!(!chosen.is_empty(), "BENCH is one of {}", names.join(", "));
-    report::header();
-    let mut figures = Vec::new();
-    for bench in chosen {
-        for figure in (bench.run)(&size).await {
-            figure.print();
-            figures.push(figure);
+    assert!(!selected.is_empty(), "BENCH is one of {}", names.join(", "));
+    report::print_header();
+    let mut metrics = Vec::new();
+    for bench in selected {
+        for metric in (bench.run)(&size).await {
+            metric.print();
+            metrics.push(metric);
         }
     }
-    println!("{}", report::write(&figures));
+    println!("{}", report::write(&metrics));
 }

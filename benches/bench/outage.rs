@@ -2,50 +2,50 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{Size, raw, report::Figure, sidecar::Sidecar, stage::Stage, write};
+use crate::{Scale, fixture::Fixture, raw, report::Metric, sidecar::Sidecar, write};
 
 /// Transactions a second.
 const RATE: u64 = 300;
 
 /// How long it takes to catch up, beside the publication of as many messages; and the memory meanwhile.
-pub async fn outage(size: &Size) -> Vec<Figure> {
-    let mut stage = Stage::new().await;
-    let town = stage.town().await;
-    town.prepare("hand").await;
-    let exchange = format!("{}.hand.created", town.namespace);
-    stage.queue(&exchange).await;
-    let sidecar = Sidecar::start(&stage, &town, &[]);
-    sidecar.owns().await;
-    write::by_hand(&town).await.unwrap();
-    sidecar.has_settled(1).await;
+pub async fn run(size: &Scale) -> Vec<Metric> {
+    let mut fixture = Fixture::new().await;
+    let db = fixture.create_db().await;
+    db.prepare("hand").await;
+    let exchange = format!("{}.hand.created", db.namespace);
+    fixture.declare_queue(&exchange).await;
+    let sidecar = Sidecar::start(&fixture, &db, &[]);
+    sidecar.wait_for_lanes().await;
+    write::manual_write(&db).await.unwrap();
+    sidecar.wait_completed(1).await;
     let before = sidecar.memory();
-    stage.rabbit.kill().await;
+    fixture.rabbit.kill().await;
 
     let rows = size.seconds(30, 300) * RATE;
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / RATE as u32);
-    let (mut tasks, mut most) = (tokio::task::JoinSet::new(), 0.0_f64);
+    let (mut tasks, mut max) = (tokio::task::JoinSet::new(), 0.0_f64);
     for row in 0..rows {
         ticks.tick().await;
-        let town = town.clone();
-        tasks.spawn(async move { write::by_hand(&town).await.unwrap() });
+        let db = db.clone();
+        tasks.spawn(async move { write::manual_write(&db).await.unwrap() });
         if row % RATE == 0 {
-            most = most.max(sidecar.memory());
+            max = max.max(sidecar.memory());
         }
     }
     tasks.join_all().await;
-    let waiting = sidecar.memory();
-    stage.rabbit.start_again().await;
-    let begun = Instant::now();
-    let ended = sidecar.has_settled(rows as usize + 1).await;
-    let ours = (ended - begun).as_secs_f64();
-    let peak = sidecar.peak();
+    let outage_end = sidecar.memory();
+    fixture.rabbit.restart().await;
+    let start = Instant::now();
+    let end = sidecar.wait_completed(rows as usize + 1).await;
+    let ours = (end - start).as_secs_f64();
+    let peak = sidecar.peak_memory();
     drop(sidecar);
-    stage.reconnect().await;
-    let raw = raw::publish(&stage, rows as usize, false)
+    fixture.reconnect().await;
+    let raw = raw::publish(&fixture, rows as usize, false)
         .await
         .as_secs_f64();
-    let figure = Figure::of_pairs("outage", "s to catch up", &[(ours, raw)]);
-    vec![figure.note(format!(
-        "{rows} rows; memory {before:.0} MiB before, {most:.0} at most while it was away, {waiting:.0} at the end of that, {peak:.0} at most at all"
+    let metric = Metric::from_pairs("outage", "s to catch up", &[(ours, raw)]);
+    vec![metric.note(format!(
+        "{rows} rows; memory {before:.0} MiB before, {max:.0} at most while it was away, {outage_end:.0} at the end of that, {peak:.0} at most at all"
     ))]
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 /// What a ratio is to be.
 #[derive(Clone, Copy)]
-pub enum Aim {
+pub enum Goal {
     AtLeast(f64),
     AtMost(f64),
 }
@@ -62,57 +62,57 @@ impl Samples {
         (sorted[below], sorted[last - below])
     }
 
-    fn least(&self) -> f64 {
+    fn min(&self) -> f64 {
         self.0.iter().copied().fold(f64::NAN, f64::min)
     }
 
-    fn most(&self) -> f64 {
+    fn max(&self) -> f64 {
         self.0.iter().copied().fold(f64::NAN, f64::max)
     }
 
     fn json(&self) -> Value {
-        json!({ "median": self.median(), "min": self.least(), "max": self.most(), "samples": self.0 })
+        json!({ "median": self.median(), "min": self.min(), "max": self.max(), "samples": self.0 })
     }
 }
 
 /// One row of the table.
-pub struct Figure {
+pub struct Metric {
     pub name: String,
     pub unit: &'static str,
     pub ours: Samples,
     pub raw: Samples,
     /// Ours by raw, pair by pair.
     pub ratio: Samples,
-    pub aim: Option<Aim>,
+    pub goal: Option<Goal>,
     /// What else was seen.
     pub notes: Vec<String>,
 }
 
-impl Figure {
+impl Metric {
     /// Of pairs that were measured beside each other.
-    pub fn of_pairs(name: impl Into<String>, unit: &'static str, pairs: &[(f64, f64)]) -> Self {
-        let column = |of: fn(&(f64, f64)) -> f64| pairs.iter().map(of).collect::<Vec<_>>().into();
+    pub fn from_pairs(name: impl Into<String>, unit: &'static str, pairs: &[(f64, f64)]) -> Self {
+        let column = |get: fn(&(f64, f64)) -> f64| pairs.iter().map(get).collect::<Vec<_>>().into();
         Self {
             name: name.into(),
             unit,
             ours: column(|pair| pair.0),
             raw: column(|pair| pair.1),
             ratio: column(|pair| pair.0 / pair.1),
-            aim: None,
+            goal: None,
             notes: Vec::new(),
         }
     }
 
     /// With nothing beside it.
-    pub fn alone(name: impl Into<String>, unit: &'static str, ours: Vec<f64>) -> Self {
+    pub fn from_samples(name: impl Into<String>, unit: &'static str, ours: Vec<f64>) -> Self {
         Self {
             ours: ours.into(),
-            ..Self::of_pairs(name, unit, &[])
+            ..Self::from_pairs(name, unit, &[])
         }
     }
 
-    pub fn aim(mut self, aim: Aim) -> Self {
-        self.aim = Some(aim);
+    pub fn goal(mut self, goal: Goal) -> Self {
+        self.goal = Some(goal);
         self
     }
 
@@ -122,7 +122,7 @@ impl Figure {
     }
 
     /// What the servers do of `work` when nothing is between, where that is the other side.
-    pub fn as_limit(&self, work: &str) -> String {
+    pub fn limit_note(&self, work: &str) -> String {
         let (rate, ratio) = (self.raw.median(), self.ratio.median());
         let (low, high) = self.ratio.interval();
         format!(
@@ -132,16 +132,16 @@ impl Figure {
     }
 
     /// Whether the interval of the ratio includes what was aimed at, or is beyond it.
-    fn is_reached(&self) -> Option<bool> {
+    fn meets_goal(&self) -> Option<bool> {
         let (low, high) = self.ratio.interval();
-        self.aim.map(|aim| match aim {
-            Aim::AtLeast(aim) => high >= aim,
-            Aim::AtMost(aim) => low <= aim,
+        self.goal.map(|goal| match goal {
+            Goal::AtLeast(goal) => high >= goal,
+            Goal::AtMost(goal) => low <= goal,
         })
     }
 
     pub fn print(&self) {
-        let number = |value: f64| match value {
+        let format_number = |value: f64| match value {
             value if value.is_nan() => "–".to_owned(),
             value if value < 100.0 => format!("{value:.2}"),
             value => format!("{value:.0}"),
@@ -152,11 +152,11 @@ impl Figure {
             true => String::new(),
             false => format!("{low:.2}–{high:.2}"),
         };
-        let aim = self.aim.map_or_else(String::new, |aim| match aim {
-            Aim::AtLeast(aim) => format!("≥ {aim}"),
-            Aim::AtMost(aim) => format!("≤ {aim}"),
+        let goal = self.goal.map_or_else(String::new, |goal| match goal {
+            Goal::AtLeast(goal) => format!("≥ {goal}"),
+            Goal::AtMost(goal) => format!("≤ {goal}"),
         });
-        let reached = match self.is_reached() {
+        let reached = match self.meets_goal() {
             None => "",
             Some(true) => "yes",
             Some(false) => "no",
@@ -164,11 +164,11 @@ impl Figure {
         println!(
             "{:<18} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} {}",
             self.name,
-            number(self.ours.median()),
-            number(self.raw.median()),
-            number(ratio),
+            format_number(self.ours.median()),
+            format_number(self.raw.median()),
+            format_number(ratio),
             spread,
-            aim,
+            goal,
             reached,
             self.unit,
         );
@@ -186,17 +186,17 @@ impl Figure {
             "raw": self.raw.json(),
             "ratio": self.ratio.median(),
             "spread": [low, high],
-            "aim": self.aim.map(|aim| match aim {
-                Aim::AtLeast(aim) => json!({ "least": aim }),
-                Aim::AtMost(aim) => json!({ "most": aim }),
+            "aim": self.goal.map(|goal| match goal {
+                Goal::AtLeast(goal) => json!({ "least": goal }),
+                Goal::AtMost(goal) => json!({ "most": goal }),
             }),
-            "reached": self.is_reached(),
+            "reached": self.meets_goal(),
             "notes": self.notes,
         })
     }
 }
 
-pub fn header() {
+pub fn print_header() {
     println!(
         "{:<18} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} unit",
         "name", "ours", "raw", "ratio", "95 %", "aim", ""
@@ -204,20 +204,20 @@ pub fn header() {
 }
 
 /// Writes all of them to `target/bench/report.json`; where that is.
-pub fn write(figures: &[Figure]) -> String {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("bench");
-    fs::create_dir_all(&folder).expect("a folder for the report");
-    let path = folder.join("report.json");
-    let figures: Vec<Value> = figures.iter().map(Figure::json).collect();
-    let text = serde_json::to_string_pretty(&figures).expect("numbers and text");
+pub fn write(metrics: &[Metric]) -> String {
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("bench");
+    fs::create_dir_all(&dir).expect("a folder for the report");
+    let path = dir.join("report.json");
+    let metrics: Vec<Value> = metrics.iter().map(Metric::json).collect();
+    let text = serde_json::to_string_pretty(&metrics).expect("numbers and text");
     fs::write(&path, text).expect("the report");
     path.display().to_string()
 }
 
 /// The medians of what was spent on each, in microseconds a row.
-pub fn micros<const OF: usize>(spent: &[[Duration; OF]], rows: usize) -> [f64; OF] {
-    std::array::from_fn(|of| {
-        let each = spent.iter().map(|spent| spent[of].as_secs_f64() * 1e6);
-        Samples(each.map(|micros| micros / rows as f64).collect()).median()
+pub fn micros_per_row<const N: usize>(cpu: &[[Duration; N]], rows: usize) -> [f64; N] {
+    std::array::from_fn(|index| {
+        let samples = cpu.iter().map(|cpu| cpu[index].as_secs_f64() * 1e6);
+        Samples(samples.map(|micros| micros / rows as f64).collect()).median()
     })
 }

@@ -11,11 +11,11 @@ use lapin::{
 };
 
 use crate::{
-    Size,
+    Scale,
+    fixture::Fixture,
     raw::Target,
-    report::{Aim, Figure, micros},
+    report::{Goal, Metric, micros_per_row},
     sidecar::Sidecar,
-    stage::Stage,
     support::unique,
 };
 
@@ -27,41 +27,41 @@ const HEADERS: [(&str, &str); 2] = [
     ("tenant", "t1"),
 ];
 
-pub async fn routed(size: &Size) -> Vec<Figure> {
-    let stage = Stage::new().await;
+pub async fn run(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
     let rows = size.rows(50_000, 100_000);
     let (mut pairs, mut costs) = (Vec::new(), [Vec::new(), Vec::new()]);
     // The first run finds servers that have just started.
-    drained(&stage, rows, true).await;
+    measure_drain(&fixture, rows, true).await;
     for pair in 0..size.pairs() {
-        let (mut ours, mut bare) = ([0.0; 2], [0.0; 2]);
+        let (mut ours, mut baseline) = ([0.0; 2], [0.0; 2]);
         // They take turns at being the first.
-        let turns = if pair % 2 == 0 { [0, 1] } else { [1, 0] };
-        for turn in turns {
-            let (rate, spent) = drained(&stage, rows, turn == 0).await;
-            ours[turn] = rate;
-            costs[turn].push(spent);
+        let order = if pair % 2 == 0 { [0, 1] } else { [1, 0] };
+        for side in order {
+            let (rate, cpu) = measure_drain(&fixture, rows, side == 0).await;
+            ours[side] = rate;
+            costs[side].push(cpu);
         }
-        for turn in turns {
-            bare[turn] = published(&stage, rows, turn == 0).await;
+        for side in order {
+            baseline[side] = measure_publish(&fixture, rows, side == 0).await;
         }
-        pairs.push((ours[0] / ours[1], bare[0] / bare[1]));
+        pairs.push((ours[0] / ours[1], baseline[0] / baseline[1]));
     }
-    let [with, without] = costs.map(|spent| micros(&spent, rows));
+    let [routed, plain] = costs.map(|cpu| micros_per_row(&cpu, rows));
     let note = format!(
         "µs of a core for a row: MongoDB {:.0}, broker {:.0}, ours {:.0}; without them {:.0}, {:.0}, {:.0}",
-        with[0], with[1], with[2], without[0], without[1], without[2]
+        routed[0], routed[1], routed[2], plain[0], plain[1], plain[2]
     );
-    let figure = Figure::of_pairs("routed", "of the rate without", &pairs);
-    vec![figure.aim(Aim::AtLeast(0.95)).note(note)]
+    let metric = Metric::from_pairs("routed", "of the rate without", &pairs);
+    vec![metric.goal(Goal::AtLeast(0.95)).note(note)]
 }
 
 /// Rows a second, and what MongoDB, the broker and ours spent.
-async fn drained(stage: &Stage, rows: usize, is_routed: bool) -> (f64, [Duration; 3]) {
-    let town = stage.town().await;
-    let events = format!("{}.events", town.namespace);
-    bind(stage, &events).await;
-    let seeded = town.seed_as(rows, |mut row| {
+async fn measure_drain(fixture: &Fixture, rows: usize, is_routed: bool) -> (f64, [Duration; 3]) {
+    let db = fixture.create_db().await;
+    let events = format!("{}.events", db.namespace);
+    bind(fixture, &events).await;
+    let seed = db.seed_with(rows, |mut row| {
         let payload = doc! { "country": "de", "text": "x".repeat(1000) };
         row.insert("event", doc! { "name": "placed", "payload": payload });
         if is_routed {
@@ -70,7 +70,7 @@ async fn drained(stage: &Stage, rows: usize, is_routed: bool) -> (f64, [Duration
         }
         row
     });
-    seeded.await;
+    seed.await;
     let key = match is_routed {
         true => "routing_key = \"orders.{payload.country}\"\n",
         false => "",
@@ -79,29 +79,33 @@ async fn drained(stage: &Stage, rows: usize, is_routed: bool) -> (f64, [Duration
     write!(
         file,
         "[[component]]\nnamespace = {:?}\nname = \"pots\"\nexchange = {events:?}\nexchange_type = \"topic\"\n{key}",
-        town.namespace
+        db.namespace
     )
     .unwrap();
     let file = file.path().display().to_string();
     let settings = [("SLOT", "0/1"), ("DEFER", "1"), ("CONFIG", &*file)];
-    let before = stage.spent();
-    let sidecar = Sidecar::start(stage, &town, &settings);
-    let begun = sidecar.works().await;
-    let took = sidecar.has_settled(rows).await - begun;
-    let after = stage.spent();
-    let spent = [after[0] - before[0], after[1] - before[1], sidecar.spent()];
+    let before = fixture.cpu_time();
+    let sidecar = Sidecar::start(fixture, &db, &settings);
+    let start = sidecar.wait_started().await;
+    let elapsed = sidecar.wait_completed(rows).await - start;
+    let after = fixture.cpu_time();
+    let cpu = [
+        after[0] - before[0],
+        after[1] - before[1],
+        sidecar.cpu_time(),
+    ];
     drop(sidecar);
-    stage.delete(&events).await;
-    stage.delete(&town.exchange).await;
-    town.drop().await;
-    (rows as f64 / took.as_secs_f64(), spent)
+    fixture.delete(&events).await;
+    fixture.delete(&db.exchange).await;
+    db.drop().await;
+    (rows as f64 / elapsed.as_secs_f64(), cpu)
 }
 
 /// Messages a second of a bare publisher.
-async fn published(stage: &Stage, count: usize, is_routed: bool) -> f64 {
+async fn measure_publish(fixture: &Fixture, count: usize, is_routed: bool) -> f64 {
     let exchange = unique("raw");
-    bind(stage, &exchange).await;
-    let mut target = Target::plain(&stage.channel, &exchange);
+    bind(fixture, &exchange).await;
+    let mut target = Target::plain(&fixture.channel, &exchange);
     if is_routed {
         target.key = "orders.de";
         for (name, value) in HEADERS {
@@ -109,28 +113,34 @@ async fn published(stage: &Stage, count: usize, is_routed: bool) -> f64 {
             target.headers.insert(name.into(), value);
         }
     }
-    let took = target.publish(count).await;
-    stage.delete(&exchange).await;
-    count as f64 / took.as_secs_f64()
+    let elapsed = target.publish(count).await;
+    fixture.delete(&exchange).await;
+    count as f64 / elapsed.as_secs_f64()
 }
 
 /// A queue that gets everything.
-async fn bind(stage: &Stage, exchange: &str) {
-    let (none, channel) = (FieldTable::default, &stage.channel);
+async fn bind(fixture: &Fixture, exchange: &str) {
+    let (no_args, channel) = (FieldTable::default, &fixture.channel);
     let exchange_options = ExchangeDeclareOptions {
         durable: true,
         ..Default::default()
     };
     let topic = ExchangeKind::Topic;
-    let declared = channel.exchange_declare(exchange.into(), topic, exchange_options, none());
-    declared.await.unwrap();
+    let request = channel.exchange_declare(exchange.into(), topic, exchange_options, no_args());
+    request.await.unwrap();
     let queue_options = QueueDeclareOptions {
         durable: true,
         ..Default::default()
     };
-    let declared = channel.queue_declare(exchange.into(), queue_options, none());
-    declared.await.unwrap();
-    let all = QueueBindOptions::default();
-    let bound = channel.queue_bind(exchange.into(), exchange.into(), "#".into(), all, none());
-    bound.await.unwrap();
+    let request = channel.queue_declare(exchange.into(), queue_options, no_args());
+    request.await.unwrap();
+    let options = QueueBindOptions::default();
+    let request = channel.queue_bind(
+        exchange.into(),
+        exchange.into(),
+        "#".into(),
+        options,
+        no_args(),
+    );
+    request.await.unwrap();
 }

@@ -5,74 +5,74 @@
 
 use std::time::{Duration, Instant};
 
-use toa_outbox::{BoxError, Builder, Message, Settings, Sink, Verdict};
+use toa_outbox::{BoxError, Builder, Message, Outcome, Settings, Sink};
 
 use crate::{
-    Size,
-    live::{Timed, WARM, arrivals, commit, turns},
-    report::{Aim, Figure},
-    stage::Stage,
+    Scale,
+    fixture::Fixture,
+    live::{Latencies, WARMUP, commit, consume, round_count},
+    report::{Goal, Metric},
     write,
 };
 
 /// From one commit to the next, whichever side it is on.
-const EVERY: Duration = Duration::from_millis(5);
+const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 
-struct Fails;
+struct FailingSink;
 
-impl Sink for Fails {
-    async fn deliver(&self, _: &[Message]) -> Result<Vec<Verdict>, BoxError> {
+impl Sink for FailingSink {
+    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BoxError> {
         Err("the door is shut".into())
     }
 }
 
-struct Hangs;
+struct HangingSink;
 
-impl Sink for Hangs {
-    async fn deliver(&self, _: &[Message]) -> Result<Vec<Verdict>, BoxError> {
+impl Sink for HangingSink {
+    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BoxError> {
         std::future::pending().await
     }
 }
 
 /// What stands beside the broker on each side.
-const BESIDE: [fn(Builder) -> Builder; 3] = [
-    |builder| builder.sink("beside", ["*"], Fails),
+const EXTRA_SINKS: [fn(Builder) -> Builder; 3] = [
+    |builder| builder.sink("beside", ["*"], FailingSink),
     |builder| builder,
-    |builder| builder.sink("beside", ["*"], Hangs),
+    |builder| builder.sink("beside", ["*"], HangingSink),
 ];
 
-pub async fn sinks(size: &Size) -> Vec<Figure> {
-    let stage = Stage::new().await;
-    let (mut towns, mut outboxes) = (Vec::new(), Vec::new());
-    for more in BESIDE {
-        let town = stage.town().await;
-        outboxes.push(write::open_with(&stage, &town, Settings::default(), more).await);
-        towns.push(town);
+pub async fn run(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
+    let (mut dbs, mut outboxes) = (Vec::new(), Vec::new());
+    for configure in EXTRA_SINKS {
+        let db = fixture.create_db().await;
+        outboxes.push(write::open_with(&fixture, &db, Settings::default(), configure).await);
+        dbs.push(db);
     }
-    let exchanges: Vec<&str> = towns.iter().map(|town| town.exchange.as_str()).collect();
-    let mut arrivals = arrivals(&stage, &exchanges).await;
-    let (turns, mut timed) = (turns(size), Timed::new(size));
-    let pots = outboxes.clone();
+    let exchanges: Vec<&str> = dbs.iter().map(|db| db.exchange.as_str()).collect();
+    let mut arrivals = consume(&fixture, &exchanges).await;
+    let (rounds, mut latencies) = (round_count(size), Latencies::new(size));
+    let writers = outboxes.clone();
     // As a service would, on a thread of the runtime.
-    let measuring = tokio::spawn(async move {
-        let mut ticks = tokio::time::interval(EVERY);
-        for turn in 0..WARM + turns {
+    let task = tokio::spawn(async move {
+        let mut ticks = tokio::time::interval(COMMIT_INTERVAL);
+        for round in 0..WARMUP + rounds {
             ticks.tick().await;
-            let side = turn % pots.len();
-            commit(&pots[side]).await;
-            let begun = Instant::now();
+            let side = round % writers.len();
+            commit(&writers[side]).await;
+            let start = Instant::now();
             let (_, arrived) = arrivals.recv().await.unwrap();
-            if turn >= WARM {
-                let took = arrived.saturating_duration_since(begun);
-                timed.record(side, turn - WARM, turns, took);
+            if round >= WARMUP {
+                let elapsed = arrived.saturating_duration_since(start);
+                latencies.record(side, round - WARMUP, rounds, elapsed);
             }
         }
-        timed
+        latencies
     });
-    let timed = measuring.await.unwrap();
-    for pots in outboxes {
-        pots.shutdown().await;
+    let latencies = task.await.unwrap();
+    for outbox in outboxes {
+        outbox.shutdown().await;
     }
-    let figure = |name, side| timed.figure(name, side, 1).aim(Aim::AtMost(1.1));
-    vec![figure("beside-failing", 0), figure("beside-hanging", 2)]
+    let metric = |name, side| latencies.metric(name, side, 1).goal(Goal::AtMost(1.1));
+    vec![metric("beside-failing", 0), metric("beside-hanging", 2)]
 }

@@ -4,19 +4,19 @@ mod broker;
 mod collections;
 mod server;
 
-pub(crate) use collections::at_a_glance;
+pub(crate) use collections::quick_check;
 
 use mongodb::Database;
 use serde::Serialize;
 
-use super::{Collection, Outboxes, sinks::sinks};
+use super::{OutboxHandle, Outboxes, sinks::sink_statuses};
 use crate::{
     admin::Topology,
     error::{Error, Result},
     store::{
-        LeftAlone,
-        members::{COLLECTION, snapshot::Census},
-        registry::{Known, Registry},
+        SkipReason,
+        members::{COLLECTION, snapshot::MembershipSnapshot},
+        registry::{Registry, RegistrySnapshot},
     },
 };
 
@@ -25,7 +25,7 @@ use crate::{
 pub(crate) enum Level {
     Ok,
     Warning,
-    Wrong,
+    Error,
 }
 
 #[derive(Debug, Serialize)]
@@ -33,7 +33,7 @@ pub(crate) struct Finding {
     pub(crate) level: Level,
     /// What it is about.
     pub(crate) subject: String,
-    pub(crate) finding: String,
+    pub(crate) message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) remedy: Option<String>,
 }
@@ -42,12 +42,12 @@ pub(crate) struct Finding {
 pub(crate) struct Findings(pub(crate) Vec<Finding>);
 
 /// What is looked at, as far as it could be read.
-struct Observed<'a> {
+struct CheckContext<'a> {
     database: &'a Database,
     topology: &'a Topology<'a>,
-    collections: Vec<Collection>,
-    census: Option<Census>,
-    known: Known,
+    collections: Vec<OutboxHandle>,
+    membership: Option<MembershipSnapshot>,
+    registry: RegistrySnapshot,
 }
 
 /// Looks at everything that can be reached; where components are named, `only` at these.
@@ -57,65 +57,73 @@ pub(crate) async fn check(
     only: &[String],
 ) -> Result<Findings> {
     let mut findings = Findings::default();
-    let mut subject = Observed {
+    let mut ctx = CheckContext {
         database,
         topology,
         collections: Vec::new(),
-        census: None,
-        known: Known::default(),
+        membership: None,
+        registry: RegistrySnapshot::default(),
     };
-    if findings.server(database).await {
+    if findings.check_server(database).await {
         let outboxes = Outboxes::find(database, topology, only).await;
-        subject.collections = findings.found(database, outboxes)?;
+        ctx.collections = findings.check_discovery(database, outboxes)?;
         if only.is_empty() {
-            findings.unheard(&subject);
+            findings.check_patterns(&ctx);
         }
-        subject.census = findings.asked(database, COLLECTION, Census::take(database).await);
-        let known = Registry::new(database).look().await;
-        let known = findings.asked(database, "outbox_sinks", known);
-        subject.known = known.unwrap_or_default();
-        findings.rights(&subject).await;
-        findings.collections(&subject).await;
-        if let Some(census) = &subject.census {
-            match sinks(&subject.collections, census, &subject.known).await {
-                Ok(sinks) => findings.owed(&sinks),
-                Err(error) => findings.wrong("sinks", error.to_string(), ASK_AGAIN),
+        ctx.membership = findings.ok_or_report(
+            database,
+            COLLECTION,
+            MembershipSnapshot::load(database).await,
+        );
+        let registry = Registry::new(database).load().await;
+        let registry = findings.ok_or_report(database, "outbox_sinks", registry);
+        ctx.registry = registry.unwrap_or_default();
+        findings.check_privileges(&ctx).await;
+        findings.check_outboxes(&ctx).await;
+        if let Some(membership) = &ctx.membership {
+            match sink_statuses(&ctx.collections, membership, &ctx.registry).await {
+                Ok(sinks) => findings.check_sinks(&sinks),
+                Err(error) => findings.error("sinks", error.to_string(), RETRY_HINT),
             }
         }
     }
-    findings.broker(&subject).await?;
+    findings.check_broker(&ctx).await?;
     Ok(findings)
 }
 
 impl Findings {
-    fn fine(&mut self, subject: &str, finding: impl Into<String>) {
-        self.add(Level::Ok, subject, finding.into(), None);
+    fn ok(&mut self, subject: &str, message: impl Into<String>) {
+        self.add(Level::Ok, subject, message.into(), None);
     }
 
-    fn warn(&mut self, subject: &str, finding: impl Into<String>, remedy: impl Into<String>) {
-        self.add(Level::Warning, subject, finding.into(), Some(remedy.into()));
+    fn warn(&mut self, subject: &str, message: impl Into<String>, remedy: impl Into<String>) {
+        self.add(Level::Warning, subject, message.into(), Some(remedy.into()));
     }
 
-    fn wrong(&mut self, subject: &str, finding: impl Into<String>, remedy: impl Into<String>) {
-        self.add(Level::Wrong, subject, finding.into(), Some(remedy.into()));
+    fn error(&mut self, subject: &str, message: impl Into<String>, remedy: impl Into<String>) {
+        self.add(Level::Error, subject, message.into(), Some(remedy.into()));
     }
 
-    fn add(&mut self, level: Level, subject: &str, finding: String, remedy: Option<String>) {
+    fn add(&mut self, level: Level, subject: &str, message: String, remedy: Option<String>) {
         self.0.push(Finding {
             level,
             subject: subject.to_owned(),
-            finding,
+            message,
             remedy,
         });
     }
 
     /// The collections that were found; and why others are left alone, or none could be.
-    fn found(&mut self, database: &Database, answer: Result<Outboxes>) -> Result<Vec<Collection>> {
-        let outboxes = match answer {
+    fn check_discovery(
+        &mut self,
+        database: &Database,
+        result: Result<Outboxes>,
+    ) -> Result<Vec<OutboxHandle>> {
+        let outboxes = match result {
             Ok(outboxes) => outboxes,
             Err(error @ Error::Setting { .. }) => return Err(error),
             Err(error) => {
-                self.wrong(
+                self.error(
                     "components",
                     error.to_string(),
                     "mend the declaration, or what keeps the collections from being listed",
@@ -123,37 +131,43 @@ impl Findings {
                 return Ok(Vec::new());
             }
         };
-        if outboxes.collections.is_empty() && outboxes.alone.is_empty() {
+        if outboxes.collections.is_empty() && outboxes.skipped.is_empty() {
             self.warn(
                 database.name(),
                 "no component is configured, and there is no outbox collection",
                 "start your service, which creates it, or run `toa-outbox init <collection>_outbox`",
             );
         }
-        for (collection, alone) in outboxes.alone {
-            let level = match alone {
-                LeftAlone::Undeclared | LeftAlone::OfServiceAway { .. } => Level::Warning,
+        for (collection, reason) in outboxes.skipped {
+            let level = match reason {
+                SkipReason::Undeclared | SkipReason::EmbeddedOffline { .. } => Level::Warning,
                 _ => Level::Ok,
             };
             let subject = format!("{}.{collection}", database.name());
-            self.add(level, &subject, format!("it is left alone: {alone}"), None);
+            self.add(level, &subject, format!("it is left alone: {reason}"), None);
         }
         Ok(outboxes.collections)
     }
 
     /// What a collection of ours has answered; none, and a finding, if it may not be read.
-    fn asked<T>(&mut self, database: &Database, collection: &str, answer: Result<T>) -> Option<T> {
+    fn ok_or_report<T>(
+        &mut self,
+        database: &Database,
+        collection: &str,
+        result: Result<T>,
+    ) -> Option<T> {
         let name = format!("{}.{collection}", database.name());
-        let told = |error: Error| self.wrong(&name, error.to_string(), "grant find on it");
-        answer.map_err(told).ok()
+        let report = |error: Error| self.error(&name, error.to_string(), "grant find on it");
+        result.map_err(report).ok()
     }
 
     /// What the settings say of labels that no component here has: a misspelt one is no error anywhere else.
-    fn unheard(&mut self, of: &Observed<'_>) {
-        let collections = &of.collections;
-        for name in of.topology.settings.events.keys() {
-            let is_its = |one: &Collection| one.component.variable() == *name;
-            if !collections.iter().any(is_its) {
+    fn check_patterns(&mut self, ctx: &CheckContext<'_>) {
+        let collections = &ctx.collections;
+        for name in ctx.topology.settings.events.keys() {
+            let is_for_variable =
+                |outbox: &OutboxHandle| outbox.component.events_env_var() == *name;
+            if !collections.iter().any(is_for_variable) {
                 self.warn(
                     name,
                     "no component here is called so, and nothing reads it",
@@ -161,16 +175,17 @@ impl Findings {
                 );
             }
         }
-        for &(sink, patterns) in &of.topology.sinks {
+        for &(sink, patterns) in &ctx.topology.sinks {
             for pattern in patterns {
-                let fits = |one: &Collection| one.component.problem(pattern).is_none();
-                let meant = collections.iter().find_map(|one| {
-                    let meant = one.component.meant(pattern);
-                    meant.or_else(|| one.component.misspelt(pattern))
+                let matches =
+                    |outbox: &OutboxHandle| outbox.component.pattern_error(pattern).is_none();
+                let suggestion = collections.iter().find_map(|outbox| {
+                    let suggestion = outbox.component.suggest_prefix(pattern);
+                    suggestion.or_else(|| outbox.component.suggest_label(pattern))
                 });
-                let remedy = match meant {
-                    Some(meant) => format!("did you mean {meant}?"),
-                    None if collections.iter().any(fits) => continue,
+                let remedy = match suggestion {
+                    Some(suggestion) => format!("did you mean {suggestion}?"),
+                    None if collections.iter().any(matches) => continue,
                     None => {
                         "correct it, unless its collection is yet to come: <namespace>.<name>.<label>"
                             .into()
@@ -186,4 +201,4 @@ impl Findings {
     }
 }
 
-const ASK_AGAIN: &str = "if it is a missing privilege, grant it; otherwise try again";
+const RETRY_HINT: &str = "if it is a missing privilege, grant it; otherwise try again";

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 /// A field that is another than before.
 #[derive(Debug, PartialEq, Serialize)]
-pub(crate) struct Change {
+pub(crate) struct FieldChange {
     /// Its path, with dots.
     pub(crate) field: String,
     /// None: there was none.
@@ -17,24 +17,29 @@ pub(crate) struct Change {
 }
 
 /// The fields that differ, by name. Lists are compared as a whole.
-pub(crate) fn changes(before: &Value, after: &Value) -> Vec<Change> {
+pub(crate) fn diff(before: &Value, after: &Value) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     compare(String::new(), Some(before), Some(after), &mut changes);
     changes
 }
 
-fn compare(field: String, before: Option<&Value>, after: Option<&Value>, to: &mut Vec<Change>) {
+fn compare(
+    field: String,
+    before: Option<&Value>,
+    after: Option<&Value>,
+    changes: &mut Vec<FieldChange>,
+) {
     if before == after {
         return;
     }
-    let nothing = Map::new();
-    let (before, after) = match (before.and_then(fields), after.and_then(fields)) {
+    let empty = Map::new();
+    let (before, after) = match (before.and_then(as_document), after.and_then(as_document)) {
         (Some(before), Some(after)) => (before, after),
         // Of a record that is new, or gone, each field is told.
-        (None, Some(after)) if field.is_empty() => (&nothing, after),
-        (Some(before), None) if field.is_empty() => (before, &nothing),
+        (None, Some(after)) if field.is_empty() => (&empty, after),
+        (Some(before), None) if field.is_empty() => (before, &empty),
         _ => {
-            return to.push(Change {
+            return changes.push(FieldChange {
                 field,
                 before: before.cloned(),
                 after: after.cloned(),
@@ -47,15 +52,15 @@ fn compare(field: String, before: Option<&Value>, after: Option<&Value>, to: &mu
             true => name.clone(),
             false => format!("{field}.{name}"),
         };
-        compare(path, before.get(name), after.get(name), to);
+        compare(path, before.get(name), after.get(name), changes);
     }
 }
 
 /// None for a value, such as a date, which Extended JSON writes as an object too.
-fn fields(value: &Value) -> Option<&Map<String, Value>> {
+fn as_document(value: &Value) -> Option<&Map<String, Value>> {
     let fields = value.as_object()?;
-    let is_value = fields.keys().next().is_some_and(|key| key.starts_with('$'));
-    (!is_value).then_some(fields)
+    let is_scalar = fields.keys().next().is_some_and(|key| key.starts_with('$'));
+    (!is_scalar).then_some(fields)
 }
 
 #[cfg(test)]
@@ -63,8 +68,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn change(field: &str, before: Option<Value>, after: Option<Value>) -> Change {
-        Change {
+    fn change(field: &str, before: Option<Value>, after: Option<Value>) -> FieldChange {
+        FieldChange {
             field: field.into(),
             before,
             after,
@@ -72,13 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_compared_by_their_paths() {
+    fn fields_are_compared_by_path() {
         let before =
             json!({ "a": 1, "b": { "c": 2, "d": [1] }, "e": { "$date": "x" }, "gone": null });
         let after =
             json!({ "a": 1, "b": { "c": 3, "d": [1, 2] }, "e": { "$date": "y" }, "new": {} });
         assert_eq!(
-            changes(&before, &after),
+            diff(&before, &after),
             [
                 change("b.c", Some(json!(2)), Some(json!(3))),
                 change("b.d", Some(json!([1])), Some(json!([1, 2]))),
@@ -91,14 +96,14 @@ mod tests {
                 change("new", None, Some(json!({}))),
             ]
         );
-        assert_eq!(changes(&before, &before), []);
+        assert_eq!(diff(&before, &before), []);
     }
 
     #[test]
-    fn each_field_of_a_new_record_is_told() {
-        let new = changes(&json!(null), &json!({ "a": 1, "b": { "c": 2 } }));
+    fn new_record_lists_every_field() {
+        let changes = diff(&json!(null), &json!({ "a": 1, "b": { "c": 2 } }));
         assert_eq!(
-            new,
+            changes,
             [
                 change("a", None, Some(json!(1))),
                 change("b", None, Some(json!({ "c": 2 })))

@@ -6,32 +6,32 @@ use bson::DateTime;
 use serde::Serialize;
 
 use super::{
-    Collection,
-    sinks::{MOST, Sink, is_cut},
+    OutboxHandle,
+    sinks::{MAX_COUNT, SinkStatus, is_truncated},
 };
-use crate::{error::Result, model::row::now, store::inspect::Reason};
+use crate::{error::Result, model::row::now_millis, store::inspect::FailureStats};
 
 /// Where other rows were done within so long of a failure, the destination works.
-const LATELY: i64 = 60_000;
+const RECENT_WINDOW_MS: i64 = 60_000;
 
 /// What failed alike in all collections together. Deliveries are counted among the first [`MOST`] rows of each collection that have some.
 #[derive(Debug, Serialize)]
-pub(crate) struct Failure {
+pub(crate) struct FailureSummary {
     #[serde(flatten)]
-    pub(crate) reason: Reason,
+    pub(crate) reason: FailureStats,
     /// Whether there may be more than were counted.
-    pub(crate) more: bool,
+    pub(crate) truncated: bool,
     pub(crate) components: BTreeSet<String>,
-    pub(crate) blame: Blame,
+    pub(crate) likely_cause: LikelyCause,
     /// Whether the sink as a whole takes nothing, which its rows do not say.
     #[serde(skip)]
-    pub(crate) is_held: bool,
+    pub(crate) is_blocked: bool,
 }
 
 /// What to look at first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Blame {
+pub(crate) enum LikelyCause {
     /// The destination takes nothing, as far as one can tell; or it says itself that these have to wait.
     Destination,
     /// Other rows have reached every sink since, or right before.
@@ -41,105 +41,114 @@ pub(crate) enum Blame {
 }
 
 /// Why deliveries of these collections fail. What the sinks themselves say is known already.
-pub(crate) async fn failures(collections: &[Collection], sinks: &[Sink]) -> Result<Vec<Failure>> {
-    let mut found = Vec::new();
+pub(crate) async fn failure_groups(
+    collections: &[OutboxHandle],
+    sinks: &[SinkStatus],
+) -> Result<Vec<FailureSummary>> {
+    let mut groups = Vec::new();
     for collection in collections {
-        let mut reasons = collection.store.reasons(MOST).await?;
-        let done = match reasons.is_empty() {
+        let mut reasons = collection.store.failure_stats(MAX_COUNT).await?;
+        let last_delivered = match reasons.is_empty() {
             true => None,
-            false => collection.store.done_last().await?,
+            false => collection.store.last_published_at().await?,
         };
-        let failure = |reason: Reason, more, is_held| Failure {
-            blame: blame(&reason, done, now()),
+        let failure = |reason: FailureStats, truncated, is_blocked| FailureSummary {
+            likely_cause: likely_cause(&reason, last_delivered, now_millis()),
             components: [collection.component.id()].into(),
             reason,
-            more,
-            is_held,
+            truncated,
+            is_blocked,
         };
-        let before = found.len();
-        let of_it = |sink: &&Sink| sink.collection == collection.name();
-        for sink in sinks.iter().filter(of_it) {
-            let held = held(sink).into_iter();
-            found.extend(held.map(|reason| failure(reason, sink.owed_more, true)));
+        let start = groups.len();
+        let in_outbox = |sink: &&SinkStatus| sink.collection == collection.name();
+        for sink in sinks.iter().filter(in_outbox) {
+            let blockers = blocking_reasons(sink).into_iter();
+            groups.extend(blockers.map(|reason| failure(reason, sink.outstanding_more, true)));
         }
         // Counting ends at `MOST`. What was not counted may have failed for any of these reasons.
-        let more = [false, true].map(|is_dead| {
-            let alike = reasons.iter().filter(|one| one.is_dead == is_dead);
-            is_cut(alike.map(|one| one.deliveries).sum())
+        let truncated = [false, true].map(|is_dead| {
+            let same_state = reasons.iter().filter(|reason| reason.is_dead == is_dead);
+            is_truncated(same_state.map(|reason| reason.deliveries).sum())
         });
         // Some rows say the same as their sink. All that wait for it are counted already.
-        reasons.retain(|one| one.is_dead || !found[before..].iter().any(|held| held.is_like(one)));
-        found.extend(reasons.into_iter().map(|reason| {
-            let more = more[usize::from(reason.is_dead)];
-            failure(reason, more, false)
+        reasons.retain(|reason| {
+            reason.is_dead || !groups[start..].iter().any(|group| group.matches(reason))
+        });
+        groups.extend(reasons.into_iter().map(|reason| {
+            let truncated = truncated[usize::from(reason.is_dead)];
+            failure(reason, truncated, false)
         }));
     }
-    Ok(joined(found))
+    Ok(merge_groups(groups))
 }
 
 /// Why a sink takes nothing at the moment, if it does not: its rows say nothing of that.
-fn held(sink: &Sink) -> Vec<Reason> {
+fn blocking_reasons(sink: &SinkStatus) -> Vec<FailureStats> {
     let paused = sink.paused.iter();
     let paused = paused.map(|pause| (format!("it is paused: {}", pause.reason), Some(pause.since)));
-    let troubles = sink.troubles.iter().filter(|trouble| !trouble.is_partial());
-    let troubles = troubles.map(|trouble| (trouble.reason.clone(), trouble.since));
-    let reason = |(error, since)| Reason {
+    let issues = sink.issues.iter().filter(|issue| !issue.is_partial());
+    let issues = issues.map(|issue| (issue.reason.clone(), issue.since));
+    let reason = |(error, since)| FailureStats {
         sink: sink.sink.clone(),
         error,
         is_dead: false,
-        deliveries: sink.owed,
-        was_tried: false,
+        deliveries: sink.outstanding,
+        was_attempted: false,
         labels: sink.labels.iter().cloned().collect(),
         since,
         last: None,
-        row: sink.pins.as_ref().map(|oldest| oldest.row.clone()),
+        row: sink.oldest.as_ref().map(|oldest| oldest.row.clone()),
     };
-    paused.chain(troubles).map(reason).collect()
+    paused.chain(issues).map(reason).collect()
 }
 
 /// What to look at, by when another row was done last.
-fn blame(reason: &Reason, done: Option<DateTime>, now: i64) -> Blame {
+fn likely_cause(reason: &FailureStats, last_delivered: Option<DateTime>, now: i64) -> LikelyCause {
     // Of those that are tried again it is not written down when they failed.
     let last = reason.last.map_or(now, |last| last.0);
-    let works = done.is_some_and(|done| done.timestamp_millis() > last - LATELY);
+    let is_healthy = last_delivered
+        .is_some_and(|last_delivered| last_delivered.timestamp_millis() > last - RECENT_WINDOW_MS);
     match reason.deliveries {
-        _ if !reason.was_tried => Blame::Destination,
-        _ if works => Blame::Message,
-        2.. => Blame::Destination,
-        _ => Blame::Unknown,
+        _ if !reason.was_attempted => LikelyCause::Destination,
+        _ if is_healthy => LikelyCause::Message,
+        2.. => LikelyCause::Destination,
+        _ => LikelyCause::Unknown,
     }
 }
 
-impl Failure {
-    fn is_like(&self, reason: &Reason) -> bool {
-        let own = &self.reason;
-        (&own.sink, &own.error, own.is_dead) == (&reason.sink, &reason.error, reason.is_dead)
+impl FailureSummary {
+    fn matches(&self, reason: &FailureStats) -> bool {
+        let ours = &self.reason;
+        (&ours.sink, &ours.error, ours.is_dead) == (&reason.sink, &reason.error, reason.is_dead)
     }
 
     /// With the same of another collection.
-    fn join(&mut self, other: Self) {
-        let (own, others) = (&mut self.reason, other.reason);
-        own.deliveries += others.deliveries;
-        own.labels.extend(others.labels);
-        own.since = own.since.into_iter().chain(others.since).min();
-        own.last = own.last.max(others.last);
-        self.more |= other.more;
+    fn merge(&mut self, other: Self) {
+        let (ours, theirs) = (&mut self.reason, other.reason);
+        ours.deliveries += theirs.deliveries;
+        ours.labels.extend(theirs.labels);
+        ours.since = ours.since.into_iter().chain(theirs.since).min();
+        ours.last = ours.last.max(theirs.last);
+        self.truncated |= other.truncated;
         self.components.extend(other.components);
-        self.blame = self.blame.min(other.blame);
+        self.likely_cause = self.likely_cause.min(other.likely_cause);
     }
 }
 
 /// Those that are alike in all collections together, the largest first.
-fn joined(found: Vec<Failure>) -> Vec<Failure> {
-    let mut all: Vec<Failure> = Vec::new();
-    for one in found {
-        match all.iter_mut().find(|known| known.is_like(&one.reason)) {
-            Some(known) => known.join(one),
-            None => all.push(one),
+fn merge_groups(groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
+    let mut merged: Vec<FailureSummary> = Vec::new();
+    for group in groups {
+        match merged
+            .iter_mut()
+            .find(|existing| existing.matches(&group.reason))
+        {
+            Some(existing) => existing.merge(group),
+            None => merged.push(group),
         }
     }
-    all.sort_by_key(|one| std::cmp::Reverse(one.reason.deliveries));
-    all
+    merged.sort_by_key(|group| std::cmp::Reverse(group.reason.deliveries));
+    merged
 }
 
 #[cfg(test)]
@@ -149,13 +158,13 @@ mod tests {
 
     const NOW: i64 = 1_000_000;
 
-    fn reason(deliveries: u64, at: Option<(i64, i64)>) -> Reason {
-        Reason {
+    fn reason(deliveries: u64, at: Option<(i64, i64)>) -> FailureStats {
+        FailureStats {
             sink: "hook".into(),
             error: "400 Bad Request".into(),
             is_dead: at.is_some(),
             deliveries,
-            was_tried: true,
+            was_attempted: true,
             labels: ["created".to_owned()].into(),
             since: at.map(|(first, _)| Date(first)),
             last: at.map(|(_, last)| Date(last)),
@@ -164,47 +173,61 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_to_blame_where_others_arrive() {
-        let of = |deliveries, at, done: i64| {
-            let done = Some(DateTime::from_millis(done));
-            blame(&reason(deliveries, at), done, NOW)
+    fn message_is_likely_cause_when_others_succeed() {
+        let cause = |deliveries, at, last_delivered: i64| {
+            let last_delivered = Some(DateTime::from_millis(last_delivered));
+            likely_cause(&reason(deliveries, at), last_delivered, NOW)
         };
-        let late = 10 * LATELY;
-        assert_eq!(of(1, Some((late, late)), late + 5), Blame::Message);
-        assert_eq!(of(9, Some((5, late)), late - 5), Blame::Message);
-        assert_eq!(of(9, Some((late, late)), 5), Blame::Destination);
-        assert_eq!(of(1, Some((late, late)), 5), Blame::Unknown);
-        assert_eq!(of(9, None, NOW - 1000), Blame::Message, "tried again");
-        assert_eq!(of(9, None, NOW - 2 * LATELY), Blame::Destination);
-        assert_eq!(blame(&reason(9, None), None, NOW), Blame::Destination);
-        let full = Reason {
-            was_tried: false,
+        let late = 10 * RECENT_WINDOW_MS;
+        assert_eq!(cause(1, Some((late, late)), late + 5), LikelyCause::Message);
+        assert_eq!(cause(9, Some((5, late)), late - 5), LikelyCause::Message);
+        assert_eq!(cause(9, Some((late, late)), 5), LikelyCause::Destination);
+        assert_eq!(cause(1, Some((late, late)), 5), LikelyCause::Unknown);
+        assert_eq!(
+            cause(9, None, NOW - 1000),
+            LikelyCause::Message,
+            "tried again"
+        );
+        assert_eq!(
+            cause(9, None, NOW - 2 * RECENT_WINDOW_MS),
+            LikelyCause::Destination
+        );
+        assert_eq!(
+            likely_cause(&reason(9, None), None, NOW),
+            LikelyCause::Destination
+        );
+        let throttled = FailureStats {
+            was_attempted: false,
             ..reason(1, None)
         };
-        let done = Some(DateTime::from_millis(NOW));
-        assert_eq!(blame(&full, done, NOW), Blame::Destination, "asks to wait");
+        let last_delivered = Some(DateTime::from_millis(NOW));
+        assert_eq!(
+            likely_cause(&throttled, last_delivered, NOW),
+            LikelyCause::Destination,
+            "asks to wait"
+        );
     }
 
     #[test]
-    fn what_failed_alike_is_one_entry_and_the_largest_comes_first() {
-        let of = |component: &str, deliveries, at| Failure {
+    fn groups_are_merged_and_sorted_by_size() {
+        let group = |component: &str, deliveries, at| FailureSummary {
             reason: reason(deliveries, at),
-            more: false,
+            truncated: false,
             components: [component.to_owned()].into(),
-            blame: Blame::Unknown,
-            is_held: false,
+            likely_cause: LikelyCause::Unknown,
+            is_blocked: false,
         };
-        let all = joined(vec![
-            of("tea.pots", 3, None),
-            of("tea.pots", 2, Some((7, 8))),
-            of("tea.cups", 4, Some((5, 6))),
+        let merged = merge_groups(vec![
+            group("tea.pots", 3, None),
+            group("tea.pots", 2, Some((7, 8))),
+            group("tea.cups", 4, Some((5, 6))),
         ]);
-        let told: Vec<_> = all
+        let actual: Vec<_> = merged
             .iter()
-            .map(|one| (&one.reason, one.components.len()))
-            .map(|(one, components)| (one.deliveries, components, one.since, one.last))
+            .map(|group| (&group.reason, group.components.len()))
+            .map(|(reason, components)| (reason.deliveries, components, reason.since, reason.last))
             .collect();
         let at = |millis| Some(Date(millis));
-        assert_eq!(told, [(6, 2, at(5), at(8)), (3, 1, None, None)]);
+        assert_eq!(actual, [(6, 2, at(5), at(8)), (3, 1, None, None)]);
     }
 }

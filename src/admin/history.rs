@@ -7,22 +7,22 @@ use std::{collections::BTreeMap, sync::Mutex};
 
 use serde::Serialize;
 
-use super::{Collection, Date};
+use super::{Date, OutboxHandle};
 use crate::{
     error::Result,
-    model::{lock::locked, row::now},
-    store::inspect::Done,
+    model::{lock::lock, row::now_millis},
+    store::inspect::PublishHistory,
 };
 
 /// How many minutes it goes back.
-pub(crate) const MINUTES: i64 = 60;
+pub(crate) const WINDOW_MINUTES: i64 = 60;
 
-const MINUTE: i64 = 60_000;
+const MINUTE_MS: i64 = 60_000;
 
 /// A minute, and the rows that were done in it.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Minute {
+pub(crate) struct MinuteStats {
     pub(crate) at: Date,
     /// Beyond some hundred it is estimated by how fast the first of them followed each other.
     pub(crate) rows: u64,
@@ -32,71 +32,77 @@ pub(crate) struct Minute {
 
 #[derive(Default)]
 pub(crate) struct History {
-    minutes: Mutex<BTreeMap<i64, Minute>>,
+    minutes: Mutex<BTreeMap<i64, MinuteStats>>,
     /// Whoever has it looks.
-    looking: tokio::sync::Mutex<()>,
+    refresh_lock: tokio::sync::Mutex<()>,
 }
 
 impl History {
     /// What is known by now, the earliest minute first. The present one is not over and not among them.
-    pub(crate) fn known(&self) -> Vec<Minute> {
-        let first = first(now());
-        let minutes = locked(&self.minutes);
-        minutes.range(first..).map(|(_, minute)| *minute).collect()
+    pub(crate) fn snapshot(&self) -> Vec<MinuteStats> {
+        let start = window_start(now_millis());
+        let minutes = lock(&self.minutes);
+        minutes.range(start..).map(|(_, minute)| *minute).collect()
     }
 
     /// Whether every minute is known.
     pub(crate) fn is_complete(&self) -> bool {
-        self.known().len() as i64 == MINUTES
+        self.snapshot().len() as i64 == WINDOW_MINUTES
     }
 
     /// Looks at the minutes that are not known yet, the latest first, unless somebody does already.
-    pub(crate) async fn look(&self, collections: &[Collection]) -> Result<()> {
-        let Ok(_only) = self.looking.try_lock() else {
+    pub(crate) async fn refresh(&self, collections: &[OutboxHandle]) -> Result<()> {
+        let Ok(_guard) = self.refresh_lock.try_lock() else {
             return Ok(());
         };
-        let first = first(now());
-        locked(&self.minutes).retain(|at, _| *at >= first);
-        for at in (0..MINUTES).rev().map(|index| first + index * MINUTE) {
-            if locked(&self.minutes).contains_key(&at) {
+        let start = window_start(now_millis());
+        lock(&self.minutes).retain(|at, _| *at >= start);
+        for at in (0..WINDOW_MINUTES)
+            .rev()
+            .map(|index| start + index * MINUTE_MS)
+        {
+            if lock(&self.minutes).contains_key(&at) {
                 continue;
             }
             let (mut rows, mut delays) = (0, Vec::new());
             for collection in collections {
-                let done = collection.store.done_within(at, at + MINUTE).await?;
-                rows += number(&done, MINUTE);
-                delays.extend(done.rows.iter().filter_map(|(_, delay)| *delay));
+                let sample = collection
+                    .store
+                    .published_between(at, at + MINUTE_MS)
+                    .await?;
+                rows += estimate_rows(&sample, MINUTE_MS);
+                delays.extend(sample.rows.iter().filter_map(|(_, delay)| *delay));
             }
-            let minute = Minute {
+            let minute = MinuteStats {
                 at: Date(at),
                 rows,
-                delay_millis: middle(delays),
+                delay_millis: median(delays),
             };
-            locked(&self.minutes).insert(at, minute);
+            lock(&self.minutes).insert(at, minute);
         }
         Ok(())
     }
 }
 
 /// When the first of the minutes began that are over at a moment and not too old.
-fn first(now: i64) -> i64 {
-    now - now.rem_euclid(MINUTE) - MINUTES * MINUTE
+fn window_start(now: i64) -> i64 {
+    now - now.rem_euclid(MINUTE_MS) - WINDOW_MINUTES * MINUTE_MS
 }
 
 /// How many rows were done within a span, by the first of them.
-fn number(done: &Done, span: i64) -> u64 {
-    let rows = done.rows.len() as u64;
+fn estimate_rows(sample: &PublishHistory, window_ms: i64) -> u64 {
+    let rows = sample.rows.len() as u64;
     let (Some((first, _)), Some((last, _)), true) =
-        (done.rows.first(), done.rows.last(), done.more)
+        (sample.rows.first(), sample.rows.last(), sample.has_more)
     else {
         return rows;
     };
-    let took = u64::try_from(last - first).unwrap_or(0).max(1);
+    let elapsed = u64::try_from(last - first).unwrap_or(0).max(1);
     // They were done together, and so may others have been in the rest of it.
-    rows * (span.unsigned_abs() / took).max(1)
+    rows * (window_ms.unsigned_abs() / elapsed).max(1)
 }
 
-fn middle(mut delays: Vec<i64>) -> Option<i64> {
+fn median(mut delays: Vec<i64>) -> Option<i64> {
     delays.sort_unstable();
     delays.get(delays.len() / 2).copied()
 }
@@ -106,20 +112,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_minutes_that_are_over_count() {
-        assert_eq!(first(100 * MINUTE + 5), 40 * MINUTE);
-        assert_eq!(middle(vec![5, 1, 9]), Some(5));
-        assert_eq!(middle(Vec::new()), None);
+    fn window_excludes_current_minute() {
+        assert_eq!(window_start(100 * MINUTE_MS + 5), 40 * MINUTE_MS);
+        assert_eq!(median(vec![5, 1, 9]), Some(5));
+        assert_eq!(median(Vec::new()), None);
     }
 
     #[test]
-    fn many_rows_are_estimated_by_the_first() {
-        let done = |at: &[i64], more| Done {
+    fn row_count_is_extrapolated_from_sample() {
+        let sample = |at: &[i64], truncated| PublishHistory {
             rows: at.iter().map(|&at| (at, None)).collect(),
-            more,
+            has_more: truncated,
         };
-        assert_eq!(number(&done(&[], false), MINUTE), 0);
-        assert_eq!(number(&done(&[5, 900], false), MINUTE), 2);
-        assert_eq!(number(&done(&[0, 100, 6000], true), MINUTE), 30);
+        assert_eq!(estimate_rows(&sample(&[], false), MINUTE_MS), 0);
+        assert_eq!(estimate_rows(&sample(&[5, 900], false), MINUTE_MS), 2);
+        assert_eq!(estimate_rows(&sample(&[0, 100, 6000], true), MINUTE_MS), 30);
     }
 }

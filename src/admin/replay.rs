@@ -12,21 +12,21 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Collection, Problem,
-    limits::{LOOK, Limits},
+    AdminError, OutboxHandle,
+    limits::{Limits, POLL_INTERVAL},
     rows::search,
-    sinks::{Unserved, named},
+    sinks::{OrphanedLabel, require_sink},
 };
 use crate::{
     error::Result,
     model::route::RouteId,
-    model::settings::masked,
+    model::settings::mask_uris,
     relay::completer,
     store::{
-        Dead, Store,
-        inspect::{Filter, Found, Glance, RouteState, StateFilter, ids},
-        members::snapshot::Census,
-        registry::{Known, Registry},
+        DeadDelivery, Store,
+        inspect::{Filter, RouteState, RowMatch, RowSummary, StateFilter, id_candidates},
+        members::snapshot::MembershipSnapshot,
+        registry::{Registry, RegistrySnapshot},
         state,
     },
 };
@@ -46,7 +46,7 @@ pub(crate) enum Operation {
 /// What to do with one delivery.
 enum Step {
     /// Replay or discard a dead letter.
-    Dead(Dead),
+    Dead(DeadDelivery),
     /// Make a completed delivery outstanding again.
     Resend,
     /// Retry an outstanding delivery now.
@@ -68,7 +68,7 @@ pub(crate) enum SkipReason {
 }
 
 /// A row and the steps for its selected deliveries.
-struct Item<'a> {
+struct PlanItem<'a> {
     store: &'a Store,
     id: String,
     stored_id: Bson,
@@ -90,7 +90,7 @@ pub(crate) struct Summary {
     /// Deliveries that were not reached because of a limit or a cancellation.
     pub(crate) remaining: u64,
     /// Whether more rows match than the filter's limit allowed.
-    pub(crate) more: bool,
+    pub(crate) truncated: bool,
 }
 
 /// The number of replayed deliveries in each state.
@@ -111,8 +111,8 @@ pub(crate) struct Outcomes {
 pub(crate) struct Plan<'a> {
     operation: Operation,
     database: &'a Database,
-    known: Known,
-    items: Vec<Item<'a>>,
+    registry: RegistrySnapshot,
+    items: Vec<PlanItem<'a>>,
     pub(crate) summary: Summary,
 }
 
@@ -122,7 +122,7 @@ impl<'a> Plan<'a> {
     pub(crate) async fn new(
         operation: Operation,
         database: &'a Database,
-        collections: &'a [Collection],
+        collections: &'a [OutboxHandle],
         mut filter: Filter,
     ) -> Result<Self> {
         if operation == Operation::Discard || filter.state.is_none() && filter.ids.is_empty() {
@@ -130,23 +130,23 @@ impl<'a> Plan<'a> {
         }
         let max_rows = filter.max_rows().unwrap_or(MAX_ROWS).min(MAX_ROWS);
         filter.limit = max_rows + 1;
-        let known = Registry::new(database).look().await?;
-        let (mut items, mut summary, mut seen) = (Vec::new(), Summary::default(), 0);
-        let mut rows = search(collections, &known, &filter).await?;
-        while let Some((collection, found)) = rows.next().await? {
-            if seen == max_rows {
-                summary.more = true;
+        let registry = Registry::new(database).load().await?;
+        let (mut items, mut summary, mut scanned) = (Vec::new(), Summary::default(), 0);
+        let mut rows = search(collections, &registry, &filter).await?;
+        while let Some((collection, row)) = rows.next().await? {
+            if scanned == max_rows {
+                summary.truncated = true;
                 break;
             }
-            seen += 1;
-            let steps = steps(operation, &filter, &found, &known);
+            scanned += 1;
+            let steps = plan_steps(operation, &filter, &row, &registry);
             summary.remaining += steps.len() as u64;
             if !steps.is_empty() {
-                items.push(Item {
+                items.push(PlanItem {
                     store: &collection.store,
-                    id: found.row.id,
-                    stored_id: found.stored_id,
-                    bytes: found.bytes,
+                    id: row.row.id,
+                    stored_id: row.stored_id,
+                    bytes: row.bytes,
                     steps,
                     changed: Vec::new(),
                 });
@@ -154,19 +154,19 @@ impl<'a> Plan<'a> {
         }
         // A removed sink can still have dead letters, so its name is checked only if none matched.
         if let Some(sink) = filter.sink.as_ref().filter(|_| items.is_empty()) {
-            named(sink, &known, database)?;
+            require_sink(sink, &registry, database)?;
         }
         Ok(Self {
             operation,
             database,
-            known,
+            registry,
             items,
             summary,
         })
     }
 
     /// Returns the selected dead letters with their row ids.
-    pub(crate) fn dead_letters(&self) -> impl Iterator<Item = (&str, &Dead)> {
+    pub(crate) fn dead_letters(&self) -> impl Iterator<Item = (&str, &DeadDelivery)> {
         self.items.iter().flat_map(|item| {
             item.steps.iter().filter_map(|(_, step)| match step {
                 Step::Dead(dead) => Some((item.id.as_str(), dead)),
@@ -188,7 +188,7 @@ impl<'a> Plan<'a> {
         dry_run: bool,
         stop: &CancellationToken,
         mut report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
-    ) -> Result<(), Problem> {
+    ) -> Result<(), AdminError> {
         if self.operation == Operation::Replay && !dry_run {
             self.authorize(limits).await?;
         }
@@ -212,8 +212,8 @@ impl<'a> Plan<'a> {
                     _ if dry_run => true,
                     Step::Dead(dead) if is_replay => completer::replay(store, id, dead).await?,
                     Step::Dead(dead) => completer::discard(store, id, dead).await?,
-                    Step::Resend => store.apply(state::reopened(id, route)).await? > 0,
-                    Step::ClearBackoff => store.apply(state::backoff_cleared(id, route)).await? > 0,
+                    Step::Resend => store.apply(state::reopen(id, route)).await? > 0,
+                    Step::ClearBackoff => store.apply(state::clear_backoff(id, route)).await? > 0,
                 };
                 let skipped = match step {
                     Step::Skip(reason) => Some(reason),
@@ -234,7 +234,7 @@ impl<'a> Plan<'a> {
             summary.rows += 1;
             summary.bytes += item.bytes;
             if std::mem::take(&mut needs_canary) {
-                await_canary(item, limits.patience(), stop).await?;
+                await_canary(item, limits.canary_timeout(), stop).await?;
             }
         }
         Ok(())
@@ -242,13 +242,13 @@ impl<'a> Plan<'a> {
 
     /// Checks and records the approval. Clearing a backoff sends nothing new, so it needs none.
     async fn authorize(&self, limits: &Limits) -> Result<()> {
-        let sends = |(_, step): &(RouteId, Step)| matches!(step, Step::Dead(_) | Step::Resend);
+        let is_send = |(_, step): &(RouteId, Step)| matches!(step, Step::Dead(_) | Step::Resend);
         let rows = self
             .items
             .iter()
-            .filter(|item| item.steps.iter().any(sends));
+            .filter(|item| item.steps.iter().any(is_send));
         let rows = limits.max_rows.unwrap_or(u64::MAX).min(rows.count() as u64);
-        limits.allow(rows, "toa-outbox replay --dry-run")?;
+        limits.check_approval(rows, "toa-outbox replay --dry-run")?;
         if let Some(approval) = &limits.approval {
             let steps = self.items.iter().flat_map(|item| &item.steps);
             let sinks: BTreeSet<&str> = steps.map(|(route, _)| &*route.sink).collect();
@@ -264,17 +264,17 @@ impl<'a> Plan<'a> {
     /// Returns an error message for each of the `requested` ids whose row was not changed.
     pub(crate) fn unchanged(&self, requested: &[String]) -> Vec<String> {
         let message = |text: &String| {
-            let (candidates, shown) = (ids(text), masked(text));
+            let (candidates, display_id) = (id_candidates(text), mask_uris(text));
             let is_named =
-                |item: &&Item<'_>| item.id == *text || candidates.contains(&item.stored_id);
+                |item: &&PlanItem<'_>| item.id == *text || candidates.contains(&item.stored_id);
             let items: Vec<_> = self.items.iter().filter(is_named).collect();
             if items.is_empty() {
                 return Some(format!(
-                    "{shown}: no such row, or none of its deliveries matches; see `toa-outbox show`"
+                    "{display_id}: no such row, or none of its deliveries matches; see `toa-outbox show`"
                 ));
             }
             let is_unchanged = items.iter().all(|item| item.changed.is_empty());
-            is_unchanged.then(|| format!("{shown}: nothing was changed"))
+            is_unchanged.then(|| format!("{display_id}: nothing was changed"))
         };
         requested.iter().filter_map(message).collect()
     }
@@ -290,19 +290,22 @@ impl<'a> Plan<'a> {
             let steps = steps.filter(|(_, step)| !matches!(step, Step::Skip(SkipReason::Orphaned)));
             routes.extend(steps.map(|(route, _)| (item.store.collection(), route)));
         }
-        let census = Census::take(self.database).await?;
+        let membership = MembershipSnapshot::load(self.database).await?;
         let mut warnings = BTreeSet::new();
         for (collection, route) in routes {
-            let (sink, group) = (&route.sink, census.group_of(collection).unwrap_or_default());
-            let registration = self.known.served(collection, route);
-            if let Some(pause) = self.known.paused.get(&**sink) {
+            let (sink, group) = (
+                &route.sink,
+                membership.group_for(collection).unwrap_or_default(),
+            );
+            let registration = self.registry.registration(collection, route);
+            if let Some(pause) = self.registry.paused.get(&**sink) {
                 let reason = &pause.reason;
                 warnings.insert(format!(
                     "sink {sink} is paused ({reason}); its deliveries wait until it is resumed"
                 ));
-            } else if registration
-                .is_none_or(|served| Unserved::of(served, collection, &group, &census).is_some())
-            {
+            } else if registration.is_none_or(|registration| {
+                OrphanedLabel::detect(registration, collection, &group, &membership).is_some()
+            }) {
                 warnings.insert(format!("no relay is running for sink {sink} of {collection}; its deliveries wait until one starts"));
             }
         }
@@ -316,15 +319,16 @@ impl<'a> Plan<'a> {
         idle_timeout: Duration,
         stop: &CancellationToken,
     ) -> Result<Outcomes> {
-        let mut pending: Vec<&Item<'_>> = self
+        let mut pending: Vec<&PlanItem<'_>> = self
             .items
             .iter()
             .filter(|item| !item.changed.is_empty())
             .collect();
         pending.sort_by_key(|item| item.store.collection());
-        let (mut total, mut progressed) = (Outcomes::default(), Instant::now());
-        while !pending.is_empty() && !stop.is_cancelled() && progressed.elapsed() < idle_timeout {
-            sleep(LOOK).await;
+        let (mut total, mut last_progress) = (Outcomes::default(), Instant::now());
+        while !pending.is_empty() && !stop.is_cancelled() && last_progress.elapsed() < idle_timeout
+        {
+            sleep(POLL_INTERVAL).await;
             let store = pending[0].store;
             let batch = pending.iter().take(POLL_SIZE);
             let size = batch
@@ -332,14 +336,14 @@ impl<'a> Plan<'a> {
                 .count();
             let batch: Vec<_> = pending.drain(..size).collect();
             let ids: Vec<Bson> = batch.iter().map(|item| item.stored_id.clone()).collect();
-            let rows = store.glances(&ids).await?;
+            let rows = store.summaries(&ids).await?;
             for item in batch {
                 let row = rows.iter().find(|row| row.id == item.id);
                 if Outcomes::default().add(item, row).outstanding > 0 {
                     pending.push(item);
                 } else {
                     total = total.add(item, row);
-                    progressed = Instant::now();
+                    last_progress = Instant::now();
                 }
             }
         }
@@ -350,16 +354,16 @@ impl<'a> Plan<'a> {
 
 impl Outcomes {
     /// Counts the changed deliveries of `item`. A missing row was delivered and has expired.
-    fn add(mut self, item: &Item<'_>, row: Option<&Glance>) -> Self {
+    fn add(mut self, item: &PlanItem<'_>, row: Option<&RowSummary>) -> Self {
         for route in &item.changed {
-            match row.map_or(RouteState::Done, |row| row.state(route)) {
-                RouteState::Done => self.delivered += 1,
+            match row.map_or(RouteState::Delivered, |row| row.state(route)) {
+                RouteState::Delivered => self.delivered += 1,
                 RouteState::Dead(dead) => {
                     self.dead += 1;
                     self.last_error = Some(dead.error.clone());
                 }
-                RouteState::Owed(entry) if entry.attempt.attempts > 0 => self.retrying += 1,
-                RouteState::Untried | RouteState::Owed(_) => self.outstanding += 1,
+                RouteState::Outstanding(entry) if entry.attempt.attempts > 0 => self.retrying += 1,
+                RouteState::Unattempted | RouteState::Outstanding(_) => self.outstanding += 1,
             }
         }
         self
@@ -367,28 +371,31 @@ impl Outcomes {
 }
 
 /// Decides what to do with each selected delivery of a row.
-fn steps(
+fn plan_steps(
     operation: Operation,
     filter: &Filter,
-    found: &Found,
-    known: &Known,
+    stored: &RowMatch,
+    registry: &RegistrySnapshot,
 ) -> Vec<(RouteId, Step)> {
-    let (row, state) = (&found.row, filter.state());
-    let selects = |wanted| [wanted, StateFilter::All, StateFilter::Unreadable].contains(&state);
-    let registered = known.of(&found.collection).flat_map(|sink| &sink.routes);
+    let (row, state) = (&stored.row, filter.state());
+    let selects =
+        |candidate| [candidate, StateFilter::All, StateFilter::Unreadable].contains(&state);
+    let registered = registry
+        .sinks_for(&stored.collection)
+        .flat_map(|sink| &sink.routes);
     let registered = registered
-        .map(|served| &served.route)
-        .filter(|route| route.kind() == found.kind);
+        .map(|registration| &registration.route)
+        .filter(|route| route.kind() == stored.kind);
     let routes: BTreeSet<&RouteId> = registered
-        .chain(row.left().map(|(_, route, _)| route))
+        .chain(row.unfinished().map(|(_, route, _)| route))
         .collect();
     let step = |route: &RouteId| match row.state(route) {
         RouteState::Dead(dead) => {
-            let is_selected =
-                selects(StateFilter::Dead) && filter.dead(found).any(|other| other == dead);
+            let is_selected = selects(StateFilter::Dead)
+                && filter.dead_deliveries(stored).any(|other| other == dead);
             let is_orphaned = operation == Operation::Replay
-                && known.served(&found.collection, route).is_none()
-                && known.named(&route.sink).next().is_some();
+                && registry.registration(&stored.collection, route).is_none()
+                && registry.sinks_named(&route.sink).next().is_some();
             is_selected.then(|| {
                 if is_orphaned {
                     Step::Skip(SkipReason::Orphaned)
@@ -397,11 +404,14 @@ fn steps(
                 }
             })
         }
-        RouteState::Owed(entry) => {
+        RouteState::Outstanding(entry) => {
             let has_failed = entry.error.is_some();
             let is_selected =
                 selects(StateFilter::Outstanding) || state == StateFilter::Retrying && has_failed;
-            let is_backing_off = has_failed && entry.due.is_some_and(|due| due > known.now());
+            let is_backing_off = has_failed
+                && entry
+                    .next_attempt_at
+                    .is_some_and(|retry_at| retry_at > registry.now());
             let step = if is_backing_off {
                 Step::ClearBackoff
             } else {
@@ -409,18 +419,19 @@ fn steps(
             };
             (is_selected && filter.matches(route, entry.error.as_deref())).then_some(step)
         }
-        RouteState::Untried => (selects(StateFilter::Outstanding) && filter.matches(route, None))
-            .then_some(Step::Skip(SkipReason::Outstanding)),
-        RouteState::Done => {
+        RouteState::Unattempted => (selects(StateFilter::Outstanding)
+            && filter.matches(route, None))
+        .then_some(Step::Skip(SkipReason::Outstanding)),
+        RouteState::Delivered => {
             // A bare id finishes what is unfinished, without duplicates for the other sinks.
             let is_explicit =
                 filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty();
-            let is_selected =
-                selects(StateFilter::Delivered) && (is_explicit || row.left().next().is_none());
+            let is_selected = selects(StateFilter::Delivered)
+                && (is_explicit || row.unfinished().next().is_none());
             (is_selected && filter.matches(route, None)).then_some(Step::Resend)
         }
     };
-    let problem = found
+    let problem = stored
         .problem
         .as_ref()
         .filter(|_| operation == Operation::Replay);
@@ -435,29 +446,29 @@ fn steps(
 
 /// Waits until the replayed deliveries of `item` are delivered, or `stop` is cancelled.
 async fn await_canary(
-    item: &Item<'_>,
+    item: &PlanItem<'_>,
     timeout: Duration,
     stop: &CancellationToken,
-) -> Result<(), Problem> {
+) -> Result<(), AdminError> {
     let started = Instant::now();
     while !stop.is_cancelled() {
         let rows = item
             .store
-            .glances(std::slice::from_ref(&item.stored_id))
+            .summaries(std::slice::from_ref(&item.stored_id))
             .await?;
         let outcomes = Outcomes::default().add(item, rows.first());
         let problem = match outcomes.last_error {
             Some(error) => format!("was dead-lettered again: {error}"),
             None if outcomes.retrying + outcomes.outstanding == 0 => break,
             None if started.elapsed() < timeout => {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             }
             None => format!(
                 "was not delivered within {timeout:?}; check `toa-outbox status` and the relay's log"
             ),
         };
-        return Err(Problem::Because(format!(
+        return Err(AdminError::Failed(format!(
             "replay stopped: canary row {} {problem}",
             item.id
         )));

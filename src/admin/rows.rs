@@ -9,14 +9,14 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
-    Collection, Date, Outboxes,
-    diff::{Change, changes},
-    sinks::Unserved,
+    Date, OutboxHandle, Outboxes,
+    diff::{FieldChange, diff},
+    sinks::OrphanedLabel,
 };
 use crate::{
     error::Result,
     model::{
-        clock::Term,
+        clock::LeaseDeadline,
         route::RouteId,
         row::Row,
         sink::{AMQP, IssueScope},
@@ -24,72 +24,74 @@ use crate::{
     routing::message::Message,
     store::{
         Attempt,
-        inspect::{Filter, Found, Glance, Merged, RouteState, WINDOW, ids},
-        members::snapshot::Census,
-        registry::{Known, Registry, Served},
+        inspect::{
+            Filter, MergedStream, RouteState, RowMatch, RowSummary, SCAN_WINDOW, id_candidates,
+        },
+        members::snapshot::MembershipSnapshot,
+        registry::{Registration, Registry, RegistrySnapshot},
     },
 };
 
 /// Streams the rows of `collections` that match `filter`, in time order.
 pub(crate) async fn search<'a: 'f, 'f>(
-    collections: &'a [Collection],
-    known: &Known,
+    collections: &'a [OutboxHandle],
+    registry: &RegistrySnapshot,
     filter: &'f Filter,
-) -> Result<Merged<'f, (&'a Collection, Found)>> {
+) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
     let mut streams = Vec::new();
     for collection in collections {
         let feeds_sink = filter.sink.as_ref().is_none_or(|name| {
-            known
-                .of(collection.name())
-                .any(|sink| sink.sink == *name && !sink.is_leaving())
+            registry
+                .sinks_for(collection.name())
+                .any(|sink| sink.sink == *name && !sink.is_removed())
         });
         for stream in collection
             .store
             .query(&collection.component.id(), filter, feeds_sink)
             .await?
         {
-            streams.push(stream.map_ok(move |found| (collection, found)).boxed());
+            streams.push(stream.map_ok(move |row| (collection, row)).boxed());
         }
     }
     let limit = filter.max_rows().map_or(u64::MAX, u64::from);
-    Merged::new(streams, |(_, found)| filter.sort_key(&found.row), limit).await
+    MergedStream::new(streams, |(_, row)| filter.sort_key(&row.row), limit).await
 }
 
 /// How many rows are on a page.
-const ON_A_PAGE: usize = 100;
+const PAGE_SIZE: usize = 100;
 
 /// How many pages there are at most: each costs as much as all pages before it together.
-pub(crate) const PAGES: usize = WINDOW / ON_A_PAGE;
+pub(crate) const MAX_PAGES: usize = SCAN_WINDOW / PAGE_SIZE;
 
 /// One page of a search.
 #[derive(Serialize)]
 pub(crate) struct Page {
-    pub(crate) rows: Vec<Found>,
+    pub(crate) rows: Vec<RowMatch>,
     /// Whether another page follows.
-    pub(crate) more: bool,
+    pub(crate) has_more: bool,
 }
 
 /// Returns page `number` of the rows that match `filter`. Pages count from zero to [`PAGES`].
-pub(crate) async fn page(
-    collections: &[Collection],
-    known: &Known,
+pub(crate) async fn load_page(
+    collections: &[OutboxHandle],
+    registry: &RegistrySnapshot,
     filter: &Filter,
-    number: usize,
+    index: usize,
 ) -> Result<Page> {
     let filter = Filter {
         // One extra row shows whether another page follows.
-        limit: u32::try_from((number + 1) * ON_A_PAGE + 1).unwrap_or(u32::MAX),
+        limit: u32::try_from((index + 1) * PAGE_SIZE + 1).unwrap_or(u32::MAX),
         is_bounded: true,
         ..filter.clone()
     };
-    let (mut matches, mut rows) = (search(collections, known, &filter).await?, Vec::new());
-    while let Some((_, found)) = matches.next().await? {
-        rows.push(found);
+    let (mut matches, mut rows) = (search(collections, registry, &filter).await?, Vec::new());
+    while let Some((_, row)) = matches.next().await? {
+        rows.push(row);
     }
-    let mut rows = rows.split_off(rows.len().min(number * ON_A_PAGE));
-    let more = rows.len() > ON_A_PAGE;
-    rows.truncate(ON_A_PAGE);
-    Ok(Page { rows, more })
+    let mut rows = rows.split_off(rows.len().min(index * PAGE_SIZE));
+    let has_more = rows.len() > PAGE_SIZE;
+    rows.truncate(PAGE_SIZE);
+    Ok(Page { rows, has_more })
 }
 
 /// What became of a row on its way to one sink by one label.
@@ -98,12 +100,12 @@ pub(crate) async fn page(
 pub(crate) struct Delivery {
     #[serde(flatten)]
     pub(crate) route: RouteId,
-    pub(crate) state: State,
+    pub(crate) state: DeliveryState,
     #[serde(flatten)]
     pub(crate) attempt: Attempt,
     /// When it may be tried next.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) due: Option<Date>,
+    pub(crate) next_attempt_at: Option<Date>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_at: Option<Date>,
     /// Why the last attempt failed, or why it is not owed.
@@ -111,97 +113,107 @@ pub(crate) struct Delivery {
     pub(crate) error: Option<String>,
     /// Where no replica serves the label: in how long it is given up.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) given_up_in_seconds: Option<u64>,
+    pub(crate) dead_in_seconds: Option<u64>,
     /// The trouble that replicas have with the exchange of the message, such as that it has no queue; or, while the message is owed, with its
     /// sink.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) trouble: Option<String>,
+    pub(crate) issue: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum State {
+pub(crate) enum DeliveryState {
     /// Nothing is owed any more.
     #[serde(rename = "delivered")]
-    Done,
+    Delivered,
     #[serde(rename = "outstanding")]
-    Owed,
+    Outstanding,
     Dead,
     /// It never was.
     Skipped,
 }
 
-impl State {
-    pub(crate) fn word(self) -> &'static str {
+impl DeliveryState {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::Done => "delivered",
-            Self::Owed => "outstanding",
+            Self::Delivered => "delivered",
+            Self::Outstanding => "outstanding",
             Self::Dead => "dead",
             Self::Skipped => "skipped",
         }
     }
 }
 
-const UNMET: &str = "its condition does not hold";
-const NEWER: &str = "the row was done before the label was registered";
+const CONDITION_UNMET: &str = "its condition does not hold";
+const BEFORE_REGISTRATION: &str = "the row was done before the label was registered";
 
 impl Delivery {
-    fn new(route: &RouteId, state: State, attempt: Attempt, error: Option<&str>) -> Self {
+    fn new(route: &RouteId, state: DeliveryState, attempt: Attempt, error: Option<&str>) -> Self {
         Self {
             route: route.clone(),
             state,
             attempt,
-            due: None,
+            next_attempt_at: None,
             dead_at: None,
             error: error.map(str::to_owned),
-            given_up_in_seconds: None,
-            trouble: None,
+            dead_in_seconds: None,
+            issue: None,
         }
     }
 
-    fn owed(owed: &crate::store::Owed) -> Self {
-        let error = owed.error.as_deref();
+    fn from_pending(from_pending: &crate::store::PendingDelivery) -> Self {
+        let error = from_pending.error.as_deref();
         Self {
-            due: owed.due.map(Date),
-            ..Self::new(&owed.route, State::Owed, owed.attempt, error)
+            next_attempt_at: from_pending.next_attempt_at.map(Date),
+            ..Self::new(
+                &from_pending.route,
+                DeliveryState::Outstanding,
+                from_pending.attempt,
+                error,
+            )
         }
     }
 
-    fn dead(dead: &crate::store::Dead) -> Self {
+    fn from_dead(from_dead: &crate::store::DeadDelivery) -> Self {
         Self {
-            dead_at: Some(dead.at),
-            ..Self::new(&dead.route, State::Dead, dead.attempt, Some(&dead.error))
+            dead_at: Some(from_dead.at),
+            ..Self::new(
+                &from_dead.route,
+                DeliveryState::Dead,
+                from_dead.attempt,
+                Some(&from_dead.error),
+            )
         }
     }
 
     /// Why the last attempt failed, and what is wrong where the message goes, if that is not the same.
     pub(crate) fn reasons(&self) -> impl Iterator<Item = &String> {
-        let trouble = self.trouble.iter();
-        let trouble = trouble.filter(|&trouble| Some(trouble) != self.error.as_ref());
-        self.error.iter().chain(trouble)
+        let issue = self.issue.iter();
+        let issue = issue.filter(|&issue| Some(issue) != self.error.as_ref());
+        self.error.iter().chain(issue)
     }
 }
 
 /// A row with all that is known of it.
-pub(crate) struct Explained {
+pub(crate) struct RowDetails {
     pub(crate) component: String,
     /// `<database>.<collection>`.
-    pub(crate) place: String,
+    pub(crate) namespace: String,
     pub(crate) collection: String,
     /// When it was written, by its id.
-    pub(crate) written: Option<Date>,
+    pub(crate) written_at: Option<Date>,
     /// As it is stored.
     pub(crate) row: Value,
     /// Why nobody can publish it.
     pub(crate) problem: Option<String>,
     /// By route: what became of it, and what its message is.
-    pub(crate) routes: Vec<(Delivery, Made)>,
+    pub(crate) routes: Vec<(Delivery, Rendered)>,
 }
 
 /// What a label makes of a row.
-pub(crate) enum Made {
+pub(crate) enum Rendered {
     Message(Box<Message>),
-    Nothing,
+    Filtered,
     /// It cannot be rendered.
     Failed(String),
     /// The label is not known here.
@@ -211,132 +223,170 @@ pub(crate) enum Made {
 }
 
 /// The rows that may be meant by an id as it is shown.
-pub(crate) async fn explain(outboxes: &Outboxes, id: &str) -> Result<Vec<Explained>> {
-    let (wanted, database) = (ids(id), &outboxes.database);
-    let known = Registry::new(database).look().await?;
-    let census = Census::take(database).await?;
-    let mut explained = Vec::new();
+pub(crate) async fn row_details(outboxes: &Outboxes, id: &str) -> Result<Vec<RowDetails>> {
+    let (candidates, database) = (id_candidates(id), &outboxes.database);
+    let registry = Registry::new(database).load().await?;
+    let membership = MembershipSnapshot::load(database).await?;
+    let mut details = Vec::new();
     for collection in &outboxes.collections {
-        for row in collection.store.with_ids(&wanted).await? {
-            explained.push(one(collection, &row, &known, &census));
+        for row in collection.store.find_by_ids(&candidates).await? {
+            details.push(describe_row(collection, &row, &registry, &membership));
         }
     }
-    Ok(explained)
+    Ok(details)
 }
 
-fn one(collection: &Collection, raw: &RawDocument, known: &Known, census: &Census) -> Explained {
+fn describe_row(
+    collection: &OutboxHandle,
+    raw: &RawDocument,
+    registry: &RegistrySnapshot,
+    membership: &MembershipSnapshot,
+) -> RowDetails {
     let name = collection.name();
-    let group = census.group_of(name).unwrap_or_default();
+    let group = membership.group_for(name).unwrap_or_default();
     let decoded = collection.store.decode(raw);
     let decoded = decoded.ok().map(|(row, _)| Arc::new(row));
-    let glance = Glance::of(raw);
-    let mut became = Vec::new();
+    let summary = RowSummary::from_raw(raw);
+    let mut deliveries = Vec::new();
     if let Some(row) = &decoded {
-        let mut routes = routes(collection, &glance, known);
+        let mut routes = candidate_routes(collection, &summary, registry);
         routes.retain(|route| route.kind() == row.event.kind());
         for route in routes {
-            let made = make(collection, row, &route);
-            let served = known.served(name, &route);
-            let mut delivery = delivery(&glance, &route, &made, served);
-            delivery.trouble = trouble(&delivery, &made, known, name);
-            let served = served.filter(|_| delivery.state == State::Owed);
-            let unserved = served.and_then(|served| Unserved::of(served, name, &group, census));
-            delivery.given_up_in_seconds = unserved.map(|label| label.given_up_in_seconds);
-            became.push((delivery, made));
+            let rendered = render(collection, row, &route);
+            let registration = registry.registration(name, &route);
+            let mut delivery = delivery_status(&summary, &route, &rendered, registration);
+            delivery.issue = find_issue(&delivery, &rendered, registry, name);
+            let registration =
+                registration.filter(|_| delivery.state == DeliveryState::Outstanding);
+            let orphan = registration.and_then(|registration| {
+                OrphanedLabel::detect(registration, name, &group, membership)
+            });
+            delivery.dead_in_seconds = orphan.map(|orphan| orphan.dead_in_seconds);
+            deliveries.push((delivery, rendered));
         }
     }
-    Explained {
+    RowDetails {
         component: collection.component.id(),
-        place: collection.store.name(),
+        namespace: collection.store.name(),
         collection: name.to_owned(),
-        written: decoded.as_ref().and_then(|row| row.id.time().map(Date)),
+        written_at: decoded
+            .as_ref()
+            .and_then(|row| row.id.timestamp_millis().map(Date)),
         row: match Document::try_from(raw) {
             Ok(row) => Bson::Document(row).into_relaxed_extjson(),
             Err(error) => Value::String(format!("unreadable BSON: {error}")),
         },
-        problem: collection.store.problem(raw),
-        routes: became,
+        problem: collection.store.diagnose(raw),
+        routes: deliveries,
     }
 }
 
 /// The trouble that replicas have with the exchange or the sink of a message.
-fn trouble(delivery: &Delivery, made: &Made, known: &Known, collection: &str) -> Option<String> {
-    let is_owed = delivery.state == State::Owed;
-    let paused = known.paused.get(&*delivery.route.sink).filter(|_| is_owed);
+fn find_issue(
+    delivery: &Delivery,
+    rendered: &Rendered,
+    registry: &RegistrySnapshot,
+    collection: &str,
+) -> Option<String> {
+    let is_outstanding = delivery.state == DeliveryState::Outstanding;
+    let paused = registry
+        .paused
+        .get(&*delivery.route.sink)
+        .filter(|_| is_outstanding);
     if let Some(pause) = paused {
         return Some(format!("it is paused: {}", pause.reason));
     }
-    let exchange = match made {
-        Made::Message(message) => exchange(delivery, message),
+    let exchange = match rendered {
+        Rendered::Message(message) => amqp_exchange(delivery, message),
         _ => None,
     };
-    let mut troubles = known.troubles(collection, &delivery.route.sink);
-    let trouble = troubles.find(|trouble| match &trouble.scope {
-        IssueScope::Sink => is_owed,
+    let mut issues = registry.issues(collection, &delivery.route.sink);
+    let issue = issues.find(|issue| match &issue.scope {
+        IssueScope::Sink => is_outstanding,
         IssueScope::Exchange(name) | IssueScope::Dropping(name) => Some(&**name) == exchange,
     })?;
-    Some(trouble.reason.clone())
+    Some(issue.reason.clone())
 }
 
 /// Every route that the row may be owed to, as far as anybody knows: those that are configured here in declared order, and then the others.
-fn routes(collection: &Collection, row: &Glance, known: &Known) -> Vec<RouteId> {
-    let registered = known.of(collection.name()).flat_map(|sink| &sink.routes);
-    let registered: BTreeSet<&RouteId> = registered.map(|served| &served.route).collect();
-    let own = collection.routes.all.iter().map(|route| &route.id);
+fn candidate_routes(
+    collection: &OutboxHandle,
+    row: &RowSummary,
+    registry: &RegistrySnapshot,
+) -> Vec<RouteId> {
+    let registered = registry
+        .sinks_for(collection.name())
+        .flat_map(|sink| &sink.routes);
+    let registered: BTreeSet<&RouteId> =
+        registered.map(|registration| &registration.route).collect();
+    let configured = collection.routes.list.iter().map(|route| &route.id);
     // Whoever registers labels knows better than what is configured here.
-    let own = own.filter(|route| registered.is_empty() || registered.contains(route));
-    let own: Vec<&RouteId> = own.collect();
-    let owed = row.owed.iter().flatten().map(|owed| &owed.route);
+    let configured = configured.filter(|route| registered.is_empty() || registered.contains(route));
+    let configured: Vec<&RouteId> = configured.collect();
+    let pending = row
+        .outstanding
+        .iter()
+        .flatten()
+        .map(|pending| &pending.route);
     let dead = row.dead.iter().map(|dead| &dead.route);
-    let others: BTreeSet<&RouteId> = registered.into_iter().chain(owed).chain(dead).collect();
-    let others = others.into_iter().filter(|route| !own.contains(route));
-    own.iter().copied().chain(others).cloned().collect()
+    let others: BTreeSet<&RouteId> = registered.into_iter().chain(pending).chain(dead).collect();
+    let others = others
+        .into_iter()
+        .filter(|route| !configured.contains(route));
+    configured.iter().copied().chain(others).cloned().collect()
 }
 
 /// What a label makes of a row, whichever sink it is for: the same, but for the name of the sink.
-pub(super) fn make(collection: &Collection, row: &Arc<Row>, id: &RouteId) -> Made {
+pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
     let routes = &collection.routes;
-    let named = || routes.all.iter().find(|route| route.id.label == id.label);
-    let same = routes.all.iter().find(|route| route.id == *id);
-    let Some(route) = same.or_else(named) else {
-        return Made::Unknown;
+    let by_label = || routes.list.iter().find(|route| route.id.label == id.label);
+    let exact = routes.list.iter().find(|route| route.id == *id);
+    let Some(route) = exact.or_else(by_label) else {
+        return Rendered::Unknown;
     };
-    match route.render(row, false, &Term::Endless) {
-        Ok(Some(message)) => Made::Message(Box::new(message)),
-        Ok(None) => Made::Nothing,
-        Err(unrendered) => Made::Failed(unrendered.to_string()),
+    match route.render(row, false, &LeaseDeadline::Never) {
+        Ok(Some(message)) => Rendered::Message(Box::new(message)),
+        Ok(None) => Rendered::Filtered,
+        Err(error) => Rendered::Failed(error.to_string()),
     }
 }
 
-fn delivery(row: &Glance, route: &RouteId, made: &Made, served: Option<&Served>) -> Delivery {
-    let untried = |state, why| Delivery::new(route, state, Attempt::default(), why);
+fn delivery_status(
+    row: &RowSummary,
+    route: &RouteId,
+    rendered: &Rendered,
+    registration: Option<&Registration>,
+) -> Delivery {
+    let unattempted = |state, reason| Delivery::new(route, state, Attempt::default(), reason);
     match row.state(route) {
-        RouteState::Dead(dead) => Delivery::dead(dead),
-        _ if matches!(made, Made::Nothing) => untried(State::Skipped, Some(UNMET)),
-        RouteState::Owed(owed) => Delivery::owed(owed),
-        RouteState::Untried => Delivery {
-            due: row.pending,
-            ..untried(State::Owed, None)
+        RouteState::Dead(dead) => Delivery::from_dead(dead),
+        _ if matches!(rendered, Rendered::Filtered) => {
+            unattempted(DeliveryState::Skipped, Some(CONDITION_UNMET))
+        }
+        RouteState::Outstanding(pending) => Delivery::from_pending(pending),
+        RouteState::Unattempted => Delivery {
+            next_attempt_at: row.pending,
+            ..unattempted(DeliveryState::Outstanding, None)
         },
-        RouteState::Done => match row.published_at.zip(served) {
-            Some((done, served)) if done < served.since.into() => {
-                untried(State::Skipped, Some(NEWER))
+        RouteState::Delivered => match row.published_at.zip(registration) {
+            Some((published_at, registration)) if published_at < registration.since.into() => {
+                unattempted(DeliveryState::Skipped, Some(BEFORE_REGISTRATION))
             }
-            _ => untried(State::Done, None),
+            _ => unattempted(DeliveryState::Delivered, None),
         },
     }
 }
 
-impl Explained {
+impl RowDetails {
     /// What the event has changed; none where it is no change of a record.
-    pub(crate) fn changes(&self) -> Option<Vec<Change>> {
+    pub(crate) fn changes(&self) -> Option<Vec<FieldChange>> {
         let event = self.row.get("event")?;
         let before = event.get("origin").unwrap_or(&Value::Null);
-        Some(changes(before, event.get("state")?))
+        Some(diff(before, event.get("state")?))
     }
 
     /// The id of the trace that the event is a part of, as `traceparent` has it.
-    pub(crate) fn trace(&self) -> Option<&str> {
+    pub(crate) fn trace_id(&self) -> Option<&str> {
         let parent = self.row.get("headers")?.get("traceparent")?.as_str()?;
         parent.split('-').nth(1)
     }
@@ -346,31 +396,31 @@ impl Explained {
         if let Some(row) = self.row.as_object_mut() {
             row.remove("event");
         }
-        for (_, made) in &mut self.routes {
-            if matches!(made, Made::Message(_) | Made::Failed(_)) {
-                *made = Made::Hidden;
+        for (_, rendered) in &mut self.routes {
+            if matches!(rendered, Rendered::Message(_) | Rendered::Failed(_)) {
+                *rendered = Rendered::Hidden;
             }
         }
         self
     }
 
-    pub(crate) fn json(&self) -> Value {
-        let message = |(delivery, made): &(Delivery, Made)| {
-            let mut shown = json!({
+    pub(crate) fn to_json(&self) -> Value {
+        let message = |(delivery, rendered): &(Delivery, Rendered)| {
+            let mut value = json!({
                 "route": delivery.route.to_string(),
                 "delivery": delivery,
             });
-            match made {
-                Made::Message(message) => {
-                    shown["exchange"] = json!(exchange(delivery, message));
-                    shown["properties"] = properties(message);
-                    shown["body"] = body(message);
+            match rendered {
+                Rendered::Message(message) => {
+                    value["exchange"] = json!(amqp_exchange(delivery, message));
+                    value["properties"] = amqp_properties(message);
+                    value["body"] = body_json(message);
                 }
-                Made::Nothing => shown["skipped"] = json!(UNMET),
-                Made::Failed(problem) => shown["problem"] = json!(problem),
-                Made::Unknown | Made::Hidden => {}
+                Rendered::Filtered => value["skipped"] = json!(CONDITION_UNMET),
+                Rendered::Failed(problem) => value["problem"] = json!(problem),
+                Rendered::Unknown | Rendered::Hidden => {}
             }
-            shown
+            value
         };
         let messages = self.routes.iter().map(message);
         json!({
@@ -384,32 +434,32 @@ impl Explained {
 }
 
 /// Where it goes, where that is the broker.
-pub(crate) fn exchange<'a>(delivery: &Delivery, message: &'a Message) -> Option<&'a str> {
-    (*delivery.route.sink == *AMQP).then_some(&message.route.exchange)
+pub(crate) fn amqp_exchange<'a>(delivery: &Delivery, message: &'a Message) -> Option<&'a str> {
+    (*delivery.route.sink == *AMQP).then_some(&message.message_type.exchange)
 }
 
 /// As AMQP names them.
-pub(crate) fn properties(message: &Message) -> Value {
-    let (route, address) = (&message.route, message.address.as_deref());
+pub(crate) fn amqp_properties(message: &Message) -> Value {
+    let (route, address) = (&message.message_type, message.address.as_deref());
     let headers = message.amqp_headers().unwrap_or_default();
     let headers = Bson::Document(headers).into_relaxed_extjson();
     json!({
-        "message_id": message.id,
+        "message_id": message.row_id,
         "type": route.label,
         "app_id": route.component,
         "content_type": route.encoding.content_type(),
-        "timestamp": message.time(),
+        "timestamp": message.timestamp(),
         "delivery_mode": 2,
         "exchange_type": route.exchange_type.name(),
         "routing_key": address.map_or("", |address| &address.key),
         "priority": address.and_then(|address| address.priority),
-        "expiration": address.and_then(|address| address.expiration.map(|wait| wait.as_millis())),
+        "expiration": address.and_then(|address| address.expiration.map(|ttl| ttl.as_millis())),
         "headers": headers,
         "mandatory": route.mandatory,
     })
 }
 
 /// What it carries; base64 where it is not JSON.
-pub(crate) fn body(message: &Message) -> Value {
+pub(crate) fn body_json(message: &Message) -> Value {
     serde_json::from_slice(&message.body).unwrap_or_else(|_| BASE64.encode(&message.body).into())
 }

@@ -17,11 +17,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Collection, Date, Outboxes, Problem,
-    limits::{LOOK, Limits},
-    refuse,
-    rows::{Made, make},
-    seconds,
+    AdminError, Date, OutboxHandle, Outboxes, format_secs, invalid_arg,
+    limits::{Limits, POLL_INTERVAL},
+    rows::{Rendered, render},
 };
 use crate::{
     error::Result,
@@ -29,34 +27,34 @@ use crate::{
     relay::completer,
     store::{
         Store,
-        backlog::{Kept, Oldest, Waiting},
+        backlog::{BacklogStats, OldestRow, RowFilter},
         inspect::RouteState,
-        members::snapshot::{Census, Group},
-        registry::{self, Known, RENEWAL, Registry, Served, Trouble},
+        members::snapshot::{Group, MembershipSnapshot},
+        registry::{self, HealthIssue, RENEW_INTERVAL, Registration, Registry, RegistrySnapshot},
     },
 };
 
 /// The sinks of how many collections are counted at a time.
-const ABREAST: usize = 4;
+const CONCURRENCY: usize = 4;
 
 /// The most rows that are counted of a kind: looking must not be a load when a lot is owed.
-pub(crate) const MOST: u64 = 10_000;
+pub(crate) const MAX_COUNT: u64 = 10_000;
 
 /// Whether counting ended at [`MOST`], so that there may be more.
-pub(crate) fn is_cut(number: u64) -> bool {
-    number >= MOST
+pub(crate) fn is_truncated(count: u64) -> bool {
+    count >= MAX_COUNT
 }
 
 /// Where no group says who is there, a label counts as served for so long after somebody said so: twice as long as it takes until the next.
-const RECENTLY: Duration = Duration::from_secs(2 * RENEWAL.as_secs());
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2 * RENEW_INTERVAL.as_secs());
 
 /// The most of a reason that is kept, in characters.
-const LONGEST_REASON: usize = 256;
+const MAX_REASON_LEN: usize = 256;
 
 /// A sink of one collection as it stands.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Sink {
+pub(crate) struct SinkStatus {
     pub(crate) sink: String,
     pub(crate) collection: String,
     pub(crate) kind: &'static str,
@@ -65,32 +63,32 @@ pub(crate) struct Sink {
     pub(crate) labels: Vec<String>,
     pub(crate) since: Date,
     /// Whether somebody serves it, as far as one can tell.
-    pub(crate) served: bool,
+    pub(crate) is_served: bool,
     /// The live members of the group that do.
     pub(crate) served_by: Vec<String>,
     /// How long ago somebody said so.
     pub(crate) last_served_seconds: u64,
     /// Those of its labels that nobody serves.
     #[serde(rename = "orphaned")]
-    pub(crate) unserved: Vec<Unserved>,
+    pub(crate) orphaned: Vec<OrphanedLabel>,
     pub(crate) paused: Option<Pause>,
     /// How many rows are kept for it, [`MOST`] of a kind.
     #[serde(rename = "outstanding")]
-    pub(crate) owed: u64,
+    pub(crate) outstanding: u64,
     #[serde(rename = "outstandingMore")]
-    pub(crate) owed_more: bool,
+    pub(crate) outstanding_more: bool,
     /// The row that has been kept for longest.
     #[serde(rename = "oldest")]
-    pub(crate) pins: Option<Oldest>,
+    pub(crate) oldest: Option<OldestRow>,
     /// How many deliveries have failed, and are tried again later.
     #[serde(rename = "retrying")]
-    pub(crate) again_later: u64,
+    pub(crate) retrying: u64,
     #[serde(rename = "retryingMore")]
-    pub(crate) again_later_more: bool,
+    pub(crate) retrying_more: bool,
     /// Why one of those failed.
     pub(crate) error: Option<String>,
     /// Why it does not take all that it is owed, as replicas see it.
-    pub(crate) troubles: Vec<Trouble>,
+    pub(crate) issues: Vec<HealthIssue>,
     pub(crate) dead: u64,
     pub(crate) dead_more: bool,
 }
@@ -98,160 +96,193 @@ pub(crate) struct Sink {
 /// A label that rows owe and nobody serves.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Unserved {
+pub(crate) struct OrphanedLabel {
     pub(crate) label: String,
     /// How long ago somebody did.
-    pub(crate) seen_seconds: u64,
+    pub(crate) last_seen_seconds: u64,
     /// In how long what is owed is given up, and becomes dead letters.
-    pub(crate) given_up_in_seconds: u64,
+    pub(crate) dead_in_seconds: u64,
 }
 
 /// Returns the status of every sink that these collections feed.
-pub(crate) async fn sinks(
-    collections: &[Collection],
-    census: &Census,
-    known: &Known,
-) -> Result<Vec<Sink>> {
-    let counting = collections.iter();
-    let counting: Vec<_> = counting.map(|one| of_one(one, census, known)).collect();
-    let counted = stream::iter(counting).buffered(ABREAST);
-    counted.try_concat().await
+pub(crate) async fn sink_statuses(
+    collections: &[OutboxHandle],
+    membership: &MembershipSnapshot,
+    snapshot: &RegistrySnapshot,
+) -> Result<Vec<SinkStatus>> {
+    let queries = collections.iter();
+    let queries: Vec<_> = queries
+        .map(|outbox| outbox_sinks(outbox, membership, snapshot))
+        .collect();
+    let results = stream::iter(queries).buffered(CONCURRENCY);
+    results.try_concat().await
 }
 
 /// The sinks that one collection feeds.
-async fn of_one(collection: &Collection, census: &Census, known: &Known) -> Result<Vec<Sink>> {
-    let registered = known.of(collection.name());
-    let registered = registered.filter(|sink| !sink.is_leaving());
-    let registered: Vec<&registry::Sink> = registered.collect();
+async fn outbox_sinks(
+    collection: &OutboxHandle,
+    membership: &MembershipSnapshot,
+    snapshot: &RegistrySnapshot,
+) -> Result<Vec<SinkStatus>> {
+    let registered = snapshot.sinks_for(collection.name());
+    let registered = registered.filter(|sink| !sink.is_removed());
+    let registered: Vec<&registry::SinkRecord> = registered.collect();
     let mut sinks = Vec::new();
     if registered.is_empty() {
         return Ok(sinks);
     }
     let store = &collection.store;
     // They owe all of them.
-    let whole = store.waiting(Kept::Whole, MOST).await?;
+    let unattempted = store.backlog_stats(RowFilter::New, MAX_COUNT).await?;
     for sink in registered {
-        let (mut owed, dead) = try_join!(
-            store.waiting(Kept::OwedTo(&sink.sink), MOST),
-            store.count_dead(&sink.sink, MOST)
+        let (mut outstanding, dead) = try_join!(
+            store.backlog_stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT),
+            store.count_dead(&sink.sink, MAX_COUNT)
         )?;
-        owed.join(whole.clone());
-        sinks.push(Sink::new(sink, census, known, owed, dead));
+        outstanding.merge(unattempted.clone());
+        sinks.push(SinkStatus::new(
+            sink,
+            membership,
+            snapshot,
+            outstanding,
+            dead,
+        ));
     }
     Ok(sinks)
 }
 
 /// What is kept for a sink: rows that owe everything, and those that say that they owe it something.
-async fn owed(store: &Store, sink: &registry::Sink) -> Result<Waiting> {
-    let mut owed = store.waiting(Kept::OwedTo(&sink.sink), MOST).await?;
-    if !sink.is_leaving() {
-        owed.join(store.waiting(Kept::Whole, MOST).await?);
+async fn sink_backlog(store: &Store, sink: &registry::SinkRecord) -> Result<BacklogStats> {
+    let mut outstanding = store
+        .backlog_stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT)
+        .await?;
+    if !sink.is_removed() {
+        outstanding.merge(store.backlog_stats(RowFilter::New, MAX_COUNT).await?);
     }
-    Ok(owed)
+    Ok(outstanding)
 }
 
-impl Sink {
+impl SinkStatus {
     fn new(
-        sink: &registry::Sink,
-        census: &Census,
-        known: &Known,
-        owed: Waiting,
+        sink: &registry::SinkRecord,
+        membership: &MembershipSnapshot,
+        snapshot: &RegistrySnapshot,
+        outstanding: BacklogStats,
         dead: u64,
     ) -> Self {
-        let group = census.group_of(&sink.collection).unwrap_or_default();
+        let group = membership.group_for(&sink.collection).unwrap_or_default();
         let mut routes = sink.routes.clone();
-        routes.sort_by(|one, other| one.route.cmp(&other.route));
-        let unserved = |served| Unserved::of(served, &sink.collection, &group, census);
-        let unserved: Vec<Unserved> = routes.iter().filter_map(unserved).collect();
+        routes.sort_by(|a, b| a.route.cmp(&b.route));
+        let orphaned = |registration| {
+            OrphanedLabel::detect(registration, &sink.collection, &group, membership)
+        };
+        let orphaned: Vec<OrphanedLabel> = routes.iter().filter_map(orphaned).collect();
         let serving = group.members.iter().filter(|member| {
             let mut routes = routes.iter();
-            routes.any(|served| member.serves(&served.route))
+            routes.any(|registration| member.serves(&registration.route))
         });
-        let ago = sink.routes.iter().map(|served| served.ago).min();
+        let last_seen = sink
+            .routes
+            .iter()
+            .map(|registration| registration.age)
+            .min();
         Self {
             sink: sink.sink.clone(),
             collection: sink.collection.clone(),
             kind: match sink.sink.as_str() {
                 AMQP => "broker",
-                _ => registry::word(sink.kind),
+                _ => registry::kind_name(sink.kind),
             },
             mode: sink.mode.clone(),
             labels: routes
                 .iter()
-                .map(|served| served.route.label.to_string())
+                .map(|registration| registration.route.label.to_string())
                 .collect(),
             since: sink.since.into(),
-            served: unserved.len() < sink.routes.len(),
+            is_served: orphaned.len() < sink.routes.len(),
             served_by: serving.map(|member| member.id.clone()).collect(),
-            last_served_seconds: ago.unwrap_or_default().as_secs(),
-            unserved,
-            paused: known.paused.get(&sink.sink).cloned(),
-            owed: owed.rows,
-            owed_more: is_cut(owed.rows),
-            pins: owed.oldest,
-            again_later: owed.failed,
-            again_later_more: owed.failed_more,
-            error: owed.error,
-            troubles: known
-                .troubles(&sink.collection, &sink.sink)
+            last_served_seconds: last_seen.unwrap_or_default().as_secs(),
+            orphaned,
+            paused: snapshot.paused.get(&sink.sink).cloned(),
+            outstanding: outstanding.rows,
+            outstanding_more: is_truncated(outstanding.rows),
+            oldest: outstanding.oldest,
+            retrying: outstanding.failed,
+            retrying_more: outstanding.failed_truncated,
+            error: outstanding.error,
+            issues: snapshot
+                .issues(&sink.collection, &sink.sink)
                 .cloned()
                 .collect(),
             dead,
-            dead_more: is_cut(dead),
+            dead_more: is_truncated(dead),
         }
     }
 
     /// Those of its labels that nobody serves, by their names.
-    pub(crate) fn unserved_labels(&self) -> Vec<&str> {
-        self.unserved.iter().map(|one| one.label.as_str()).collect()
+    pub(crate) fn orphaned_labels(&self) -> Vec<&str> {
+        self.orphaned
+            .iter()
+            .map(|orphan| orphan.label.as_str())
+            .collect()
     }
 
     /// Why what it is owed waits, as far as that is known, and since when.
     pub(crate) fn reasons(&self) -> impl Iterator<Item = (String, Option<Date>)> {
         let paused = self.paused.iter();
         let paused = paused.map(|pause| (pause.reason.clone(), Some(pause.since)));
-        let troubles = self.troubles.iter();
-        let troubles = troubles.map(|trouble| (trouble.reason.clone(), trouble.since));
-        let unserved = self.unserved.iter().map(|one| {
-            let left = seconds(one.given_up_in_seconds);
-            let label = &one.label;
+        let issues = self.issues.iter();
+        let issues = issues.map(|issue| (issue.reason.clone(), issue.since));
+        let orphaned = self.orphaned.iter().map(|orphan| {
+            let remaining = format_secs(orphan.dead_in_seconds);
+            let label = &orphan.label;
             (
-                format!("no replica has the label {label}: what waits for it is dead in {left}"),
+                format!(
+                    "no replica has the label {label}: what waits for it is dead in {remaining}"
+                ),
                 None,
             )
         });
         let failed = self.error.iter().map(|error| (error.clone(), None));
-        paused.chain(troubles).chain(failed).chain(unserved)
+        paused.chain(issues).chain(failed).chain(orphaned)
     }
 
     /// In how long the first of what nobody serves is given up.
-    pub(crate) fn given_up_in_seconds(&self) -> Option<u64> {
-        let unserved = self.unserved.iter();
-        unserved.map(|one| one.given_up_in_seconds).min()
+    pub(crate) fn dead_in_seconds(&self) -> Option<u64> {
+        let orphaned = self.orphaned.iter();
+        orphaned.map(|orphan| orphan.dead_in_seconds).min()
     }
 }
 
-impl Unserved {
+impl OrphanedLabel {
     /// The label of a route, unless a live member of the group serves it. Where the slots are fixed, nobody tells but the registry.
-    pub(super) fn of(
-        served: &Served,
+    pub(super) fn detect(
+        registration: &Registration,
         collection: &str,
         group: &Group,
-        census: &Census,
+        membership: &MembershipSnapshot,
     ) -> Option<Self> {
-        let is_served = group.serves(&served.route)
-            || census.is_fixed(collection, &served.route) && served.ago < RECENTLY;
+        let is_served = group.serves(&registration.route)
+            || membership.has_static_slots(collection, &registration.route)
+                && registration.age < RENEWAL_TIMEOUT;
         (!is_served).then(|| Self {
-            label: served.route.label.to_string(),
-            seen_seconds: served.ago.as_secs(),
-            given_up_in_seconds: served.grace.saturating_sub(served.ago).as_secs(),
+            label: registration.route.label.to_string(),
+            last_seen_seconds: registration.age.as_secs(),
+            dead_in_seconds: registration
+                .grace
+                .saturating_sub(registration.age)
+                .as_secs(),
         })
     }
 }
 
 /// Tells somebody that no sink has this name, and which names there are; none if a sink has it.
-pub(crate) fn stranger(name: &str, known: &Known, database: &Database) -> Option<String> {
-    let registered = known.sinks.iter().filter(|sink| !sink.is_leaving());
+pub(crate) fn unknown_sink_hint(
+    name: &str,
+    snapshot: &RegistrySnapshot,
+    database: &Database,
+) -> Option<String> {
+    let registered = snapshot.sinks.iter().filter(|sink| !sink.is_removed());
     let names: BTreeSet<&str> = registered.map(|sink| sink.sink.as_str()).collect();
     if names.contains(name) {
         return None;
@@ -264,9 +295,13 @@ pub(crate) fn stranger(name: &str, known: &Known, database: &Database) -> Option
 }
 
 /// Refuses a name that no sink has.
-pub(super) fn named(name: &str, known: &Known, database: &Database) -> Result<()> {
-    let expected = stranger(name, known, database);
-    expected.map_or(Ok(()), |expected| Err(refuse("sink", name, expected)))
+pub(super) fn require_sink(
+    name: &str,
+    snapshot: &RegistrySnapshot,
+    database: &Database,
+) -> Result<()> {
+    let expected = unknown_sink_hint(name, snapshot, database);
+    expected.map_or(Ok(()), |expected| Err(invalid_arg("sink", name, expected)))
 }
 
 /// Has no replica deliver to a sink until it is resumed. One that is paused already stays as it is: by what it is paused, and whether that
@@ -275,24 +310,24 @@ pub(crate) async fn pause(
     database: &Database,
     name: &str,
     reason: &str,
-) -> Result<(Pause, bool), Problem> {
+) -> Result<(Pause, bool), AdminError> {
     let registry = Registry::new(database);
     if name == AMQP {
         let expected =
             "the broker cannot be paused; stop the replicas, or leave TOA_OUTBOX_AMQP unset";
-        return Err(refuse("sink", name, expected).into());
+        return Err(invalid_arg("sink", name, expected).into());
     }
-    named(name, &registry.look().await?, database)?;
+    require_sink(name, &registry.load().await?, database)?;
     let reason = reason.chars().filter(|c| !c.is_control());
-    let wanted = Pause::new(None, reason.take(LONGEST_REASON).collect(), None);
-    registry.pause(name, &wanted).await?;
+    let requested = Pause::new(None, reason.take(MAX_REASON_LEN).collect(), None);
+    registry.pause(name, &requested).await?;
     // Somebody else may have been first.
-    match registry.look().await?.paused.remove(name) {
+    match registry.load().await?.paused.remove(name) {
         Some(pause) => {
-            let is_new = pause.circuit == wanted.circuit;
+            let is_new = pause.circuit == requested.circuit;
             Ok((pause, is_new))
         }
-        None => Err(Problem::Because(format!(
+        None => Err(AdminError::Failed(format!(
             "{name}: was paused, and resumed by somebody else at once"
         ))),
     }
@@ -306,80 +341,88 @@ pub(crate) async fn resume(
     circuit: &str,
     limits: &Limits,
     stop: &CancellationToken,
-) -> Result<bool, Problem> {
+) -> Result<bool, AdminError> {
     let database = &outboxes.database;
     let registry = Registry::new(database);
-    let mut known = registry.look().await?;
-    let Some(pause) = known.paused.remove(name) else {
-        named(name, &known, database)?;
+    let mut snapshot = registry.load().await?;
+    let Some(pause) = snapshot.paused.remove(name) else {
+        require_sink(name, &snapshot, database)?;
         return Ok(false);
     };
     if pause.circuit != circuit {
         let expected = "the sink is paused by another circuit and stays so; `toa-outbox status` shows by which, and why";
-        return Err(refuse("circuit", circuit, expected).into());
+        return Err(invalid_arg("circuit", circuit, expected).into());
     }
-    let paused = Resumed {
+    let resumption = Resumption {
         registry,
-        sinks: known
-            .named(name)
+        sinks: snapshot
+            .sinks_named(name)
             .map(|sink| (Store::new(database, &sink.collection), sink.clone()))
             .collect(),
         pause,
         name,
         stop,
     };
-    let before = paused.owed().await?;
-    paused.fits(limits, &before).await?;
+    let backlog = resumption.backlog().await?;
+    resumption.check_limits(limits, &backlog).await?;
     if let Some(approval) = &limits.approval {
-        paused.registry.approve(name, circuit, approval).await?;
+        resumption.registry.approve(name, circuit, approval).await?;
     }
-    let canaries = match limits.canary && before.rows > 0 {
-        true => paused.canaries(&outboxes.collections).await?,
+    let canaries = match limits.canary && backlog.rows > 0 {
+        true => resumption.canaries(&outboxes.collections).await?,
         false => Vec::new(),
     };
-    if !paused.registry.resume(name, circuit).await? {
+    if !resumption.registry.resume(name, circuit).await? {
         return Ok(false);
     }
-    let began = Instant::now();
+    let started = Instant::now();
     if canaries.iter().any(|rows| !rows.is_empty()) {
-        let until = began + limits.patience();
-        let taken = || paused.has_taken(&canaries);
-        let otherwise = "none of its messages was taken";
-        paused.wait(until, taken, otherwise).await?;
+        let deadline = started + limits.canary_timeout();
+        let poll = || resumption.canary_result(&canaries);
+        let failure = "none of its messages was taken";
+        resumption.wait_or_pause(deadline, poll, failure).await?;
     }
-    if let Some(longest) = limits.max_time {
-        let done = || async { Ok((paused.owed().await?.rows == 0).then_some(true)) };
-        let otherwise = "something is still owed";
-        paused.wait(began + longest, done, otherwise).await?;
+    if let Some(max_time) = limits.max_time {
+        let drained = || async { Ok((resumption.backlog().await?.rows == 0).then_some(true)) };
+        let failure = "something is still owed";
+        resumption
+            .wait_or_pause(started + max_time, drained, failure)
+            .await?;
     }
     Ok(true)
 }
 
 /// A sink that is about to be resumed, or was.
-struct Resumed<'a> {
+struct Resumption<'a> {
     registry: Registry,
-    sinks: Vec<(Store, registry::Sink)>,
+    sinks: Vec<(Store, registry::SinkRecord)>,
     pause: Pause,
     name: &'a str,
     stop: &'a CancellationToken,
 }
 
-impl Resumed<'_> {
+impl Resumption<'_> {
     /// Those rows of each collection that are tried first, in each lane, and of which there is a message for the sink.
-    async fn canaries(&self, collections: &[Collection]) -> Result<Vec<Vec<Bson>>> {
-        let mut all = Vec::new();
+    async fn canaries(&self, collections: &[OutboxHandle]) -> Result<Vec<Vec<Bson>>> {
+        let mut by_outbox = Vec::new();
         for (store, sink) in &self.sinks {
-            let mut rows = store.first_by_lane(Kept::OwedTo(&sink.sink)).await?;
-            rows.extend(store.first_by_lane(Kept::Whole).await?);
-            let collection = collections.iter().find(|one| one.name() == sink.collection);
+            let mut rows = store
+                .first_by_lane(RowFilter::OutstandingFor(&sink.sink))
+                .await?;
+            rows.extend(store.first_by_lane(RowFilter::New).await?);
+            let collection = collections
+                .iter()
+                .find(|outbox| outbox.name() == sink.collection);
             let mut canaries = Vec::new();
-            for raw in store.with_ids(&rows).await? {
+            for raw in store.find_by_ids(&rows).await? {
                 let has_message = match (collection, store.decode(&raw)) {
                     (Some(collection), Ok((row, _))) => {
                         let row = Arc::new(row);
-                        let made = |served: &Served| make(collection, &row, &served.route);
-                        let mut made = sink.routes.iter().map(made);
-                        made.any(|made| !matches!(made, Made::Nothing))
+                        let render_route = |registration: &Registration| {
+                            render(collection, &row, &registration.route)
+                        };
+                        let mut rendered = sink.routes.iter().map(render_route);
+                        rendered.any(|rendered| !matches!(rendered, Rendered::Filtered))
                     }
                     // Its labels are not known here.
                     (None, Ok(_)) => true,
@@ -390,102 +433,108 @@ impl Resumed<'_> {
                     canaries.extend(id.and_then(|id| Bson::try_from(id).ok()));
                 }
             }
-            all.push(canaries);
+            by_outbox.push(canaries);
         }
-        Ok(all)
+        Ok(by_outbox)
     }
 
     /// Whether the sink has taken one of these rows, or has refused some for good; none while nothing has become of any.
-    async fn has_taken(&self, canaries: &[Vec<Bson>]) -> Result<Option<bool>> {
-        let mut has_refused = false;
+    async fn canary_result(&self, canaries: &[Vec<Bson>]) -> Result<Option<bool>> {
+        let mut has_dead = false;
         for ((store, sink), rows) in self.sinks.iter().zip(canaries) {
-            for row in store.glances(rows).await? {
-                let mut states = sink.routes.iter().map(|served| row.state(&served.route));
+            for row in store.summaries(rows).await? {
+                let mut states = sink
+                    .routes
+                    .iter()
+                    .map(|registration| row.state(&registration.route));
                 // It had none of them while it was paused.
-                let is_refused =
+                let is_dead =
                     |state| matches!(state, RouteState::Dead(dead) if dead.at > self.pause.since);
-                has_refused |= states.clone().any(is_refused);
-                if states.all(|state| matches!(state, RouteState::Done)) {
+                has_dead |= states.clone().any(is_dead);
+                if states.all(|state| matches!(state, RouteState::Delivered)) {
                     return Ok(Some(true));
                 }
             }
         }
-        Ok(has_refused.then_some(false))
+        Ok(has_dead.then_some(false))
     }
 
     /// By all collections together.
-    async fn owed(&self) -> Result<Waiting> {
-        let mut all = Waiting::default();
+    async fn backlog(&self) -> Result<BacklogStats> {
+        let mut total = BacklogStats::default();
         for (store, sink) in &self.sinks {
-            all.join(owed(store, sink).await?);
+            total.merge(sink_backlog(store, sink).await?);
         }
-        Ok(all)
+        Ok(total)
     }
 
-    async fn fits(&self, limits: &Limits, owed: &Waiting) -> Result<()> {
-        limits.allow(owed.rows, "toa-outbox status")?;
-        let is_more = is_cut(owed.rows);
-        if let Some(most) = limits.max_rows.filter(|&most| owed.rows > most || is_more) {
+    async fn check_limits(&self, limits: &Limits, backlog: &BacklogStats) -> Result<()> {
+        limits.check_approval(backlog.rows, "toa-outbox status")?;
+        let truncated = is_truncated(backlog.rows);
+        if let Some(max) = limits
+            .max_rows
+            .filter(|&max| backlog.rows > max || truncated)
+        {
             let expected = format!(
                 "the sink is owed {} rows or more and stays paused",
-                owed.rows
+                backlog.rows
             );
-            return Err(refuse("--max-rows", &most.to_string(), expected));
+            return Err(invalid_arg("--max-rows", &max.to_string(), expected));
         }
-        if let Some(most) = limits.max_bytes {
+        if let Some(max) = limits.max_bytes {
             let mut bytes = 0;
             for (store, sink) in &self.sinks {
-                for kept in [Kept::Whole, Kept::OwedTo(&sink.sink)] {
-                    bytes += store.bytes(kept, MOST).await?;
+                for filter in [RowFilter::New, RowFilter::OutstandingFor(&sink.sink)] {
+                    bytes += store.count_bytes(filter, MAX_COUNT).await?;
                 }
             }
-            if bytes > most || is_more {
+            if bytes > max || truncated {
                 let expected = format!("the sink is owed {bytes} bytes or more and stays paused");
-                return Err(refuse("--max-bytes", &most.to_string(), expected));
+                return Err(invalid_arg("--max-bytes", &max.to_string(), expected));
             }
         }
         Ok(())
     }
 
     /// Waits until something is done. If it is known that it will not be, or that takes too long, the sink is paused again.
-    async fn wait<F: Future<Output = Result<Option<bool>>>>(
+    async fn wait_or_pause<F: Future<Output = Result<Option<bool>>>>(
         &self,
-        until: Instant,
-        is_done: impl Fn() -> F,
-        otherwise: &str,
-    ) -> Result<(), Problem> {
+        deadline: Instant,
+        poll: impl Fn() -> F,
+        failure: &str,
+    ) -> Result<(), AdminError> {
         let name = self.name;
         loop {
-            if let Some(pause) = self.registry.look().await?.paused.get(name) {
-                return Err(Problem::Because(format!(
+            if let Some(pause) = self.registry.load().await?.paused.get(name) {
+                return Err(AdminError::Failed(format!(
                     "{name}: was paused again: {}; `toa-outbox status` tells more",
                     pause.reason
                 )));
             }
-            let is_done = is_done().await?;
+            let is_done = poll().await?;
             if is_done == Some(true) {
                 return Ok(());
             }
             let is_stopped = self.stop.is_cancelled();
-            if is_stopped || is_done == Some(false) || Instant::now() >= until {
+            if is_stopped || is_done == Some(false) || Instant::now() >= deadline {
                 self.registry.pause(name, &self.pause).await?;
                 if is_stopped {
-                    return Err(Problem::Because(format!(
+                    return Err(AdminError::Failed(format!(
                         "{name}: this was stopped, so the sink is paused again by the same circuit"
                     )));
                 }
-                return Err(Problem::Because(format!(
-                    "{name}: {otherwise}, so it is paused again by the same circuit; see that a replica serves it, and its log"
+                return Err(AdminError::Failed(format!(
+                    "{name}: {failure}, so it is paused again by the same circuit; see that a replica serves it, and its log"
                 )));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// What is to be removed of a sink.
 #[derive(Args)]
-pub(crate) struct Removal {
+pub(crate) struct RemoveArgs {
     /// The sink, as `status` prints it
     pub(crate) name: String,
     /// Only as it is fed from this outbox collection, such as tea_pots_outbox
@@ -502,7 +551,7 @@ pub(crate) struct Removal {
     pub(crate) discard_dead: bool,
     /// Remove it even if a live replica has it, which registers it again within five minutes
     #[arg(long)]
-    pub(crate) served: bool,
+    pub(crate) force: bool,
     /// Drop the messages that wait for it: nobody will send them
     #[arg(long)]
     pub(crate) yes: bool,
@@ -511,14 +560,14 @@ pub(crate) struct Removal {
 /// What came of it in one collection.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Removed {
+pub(crate) struct RemovalReport {
     pub(crate) sink: String,
     pub(crate) collection: String,
     /// How many rows it was owed, and how many deliveries to it were dead: [`MOST`] of a kind.
     #[serde(rename = "outstanding")]
-    pub(crate) owed: u64,
+    pub(crate) outstanding: u64,
     #[serde(rename = "outstandingMore")]
-    pub(crate) owed_more: bool,
+    pub(crate) outstanding_more: bool,
     pub(crate) dead: u64,
     pub(crate) dead_more: bool,
     pub(crate) done: bool,
@@ -528,124 +577,130 @@ pub(crate) struct Removed {
 /// forget that there was such a sink.
 pub(crate) async fn remove(
     outboxes: &Outboxes,
-    removal: &Removal,
-) -> Result<Vec<Removed>, Problem> {
+    args: &RemoveArgs,
+) -> Result<Vec<RemovalReport>, AdminError> {
     let (database, collections) = (&outboxes.database, &outboxes.collections);
-    let name = removal.name.as_str();
+    let name = args.name.as_str();
     let registry = Registry::new(database);
-    let mut known = registry.look().await?;
-    if known
-        .named(name)
-        .all(|sink| removal.routes(sink).is_empty())
+    let mut snapshot = registry.load().await?;
+    if snapshot
+        .sinks_named(name)
+        .all(|sink| args.routes(sink).is_empty())
     {
         // Rows may owe what nobody has registered any more.
-        let reached = |one: &&Collection| removal.reaches(one.name());
-        for collection in collections.iter().filter(reached) {
-            let routes: Vec<RouteId> = known
-                .of(collection.name())
-                .flat_map(|sink| sink.all().cloned())
+        let is_selected = |outbox: &&OutboxHandle| args.includes(outbox.name());
+        for collection in collections.iter().filter(is_selected) {
+            let routes: Vec<RouteId> = snapshot
+                .sinks_for(collection.name())
+                .flat_map(|sink| sink.all_routes().cloned())
                 .collect();
-            for (route, _) in collection.store.strangers(&routes).await? {
-                known.add(collection.name(), route);
+            for (route, _) in collection.store.unknown_routes(&routes).await? {
+                snapshot.add_orphan(collection.name(), route);
             }
         }
     }
-    named(name, &known, database)?;
-    let census = Census::take(database).await?;
-    let (mut going, mut removed) = (Vec::new(), Vec::new());
-    for sink in known.named(name) {
-        let routes = removal.routes(sink);
+    require_sink(name, &snapshot, database)?;
+    let membership = MembershipSnapshot::load(database).await?;
+    let (mut targets, mut reports) = (Vec::new(), Vec::new());
+    for sink in snapshot.sinks_named(name) {
+        let routes = args.routes(sink);
         if routes.is_empty() {
             continue;
         }
         let store = Store::new(database, &sink.collection);
-        let owed = owed(&store, sink).await?;
-        let dead = store.count_dead(name, MOST).await?;
-        removed.push(Removed {
+        let outstanding = sink_backlog(&store, sink).await?;
+        let dead = store.count_dead(name, MAX_COUNT).await?;
+        reports.push(RemovalReport {
             sink: name.to_owned(),
             collection: sink.collection.clone(),
-            owed: owed.rows,
-            owed_more: is_cut(owed.rows),
+            outstanding: outstanding.rows,
+            outstanding_more: is_truncated(outstanding.rows),
             dead,
-            dead_more: is_cut(dead),
-            done: !removal.dry_run,
+            dead_more: is_truncated(dead),
+            done: !args.dry_run,
         });
-        if !removal.dry_run {
-            removal.may(&routes, &Sink::new(sink, &census, &known, owed, dead))?;
+        if !args.dry_run {
+            args.check_orphaned(
+                &routes,
+                &SinkStatus::new(sink, &membership, &snapshot, outstanding, dead),
+            )?;
         }
-        going.push((sink, routes));
+        targets.push((sink, routes));
     }
-    if going.is_empty() {
+    if targets.is_empty() {
         let expected = format!("{name} is owed no such thing; see `toa-outbox status`");
-        let (option, value) = match (removal.label.as_deref(), removal.collection.as_deref()) {
+        let (option, value) = match (args.label.as_deref(), args.collection.as_deref()) {
             (Some(label), _) => ("--label", label),
             (None, collection) => ("--collection", collection.unwrap_or_default()),
         };
-        return Err(refuse(option, value, expected).into());
+        return Err(invalid_arg(option, value, expected).into());
     }
-    if removal.dry_run {
-        return Ok(removed);
+    if args.dry_run {
+        return Ok(reports);
     }
-    let rows: u64 = removed.iter().map(|one| one.owed).sum();
-    if rows > 0 && !removal.yes {
+    let rows: u64 = reports.iter().map(|report| report.outstanding).sum();
+    if rows > 0 && !args.yes {
         let expected = format!(
             "it is owed {rows} rows or more, which nobody would send it: add --yes if that is meant"
         );
-        return Err(refuse("sink", name, expected).into());
+        return Err(invalid_arg("sink", name, expected).into());
     }
     // All of them before the first is released, so that no replica brings back what was.
-    for (sink, routes) in &going {
+    for (sink, routes) in &targets {
         registry.remove(sink, routes).await?;
     }
-    for (sink, routes) in &going {
+    for (sink, routes) in &targets {
         let store = &Store::new(database, &sink.collection);
         for route in routes {
-            while completer::release(store, route, &registry).await?.is_some() {}
+            while completer::release_route(store, route, &registry)
+                .await?
+                .is_some()
+            {}
         }
-        if removal.discard_dead {
-            completer::expire(store, name, DateTime::MAX).await?;
+        if args.discard_dead {
+            completer::prune_dead(store, name, DateTime::MAX).await?;
         }
     }
     // A replica that has it still goes on where it was.
-    if !removal.served {
-        registry.forget_place(name).await?;
-        if removal.collection.is_none() && removal.label.is_none() {
+    if !args.force {
+        registry.reset_sink(name).await?;
+        if args.collection.is_none() && args.label.is_none() {
             registry.forget_start(name).await?;
         }
     }
-    Ok(removed)
+    Ok(reports)
 }
 
-impl Removal {
+impl RemoveArgs {
     /// Whether it is about the sink as this collection feeds it.
-    fn reaches(&self, collection: &str) -> bool {
+    fn includes(&self, collection: &str) -> bool {
         let only = self.collection.as_deref();
         only.is_none_or(|only| only == collection)
     }
 
     /// Those routes of a sink that are to be removed.
-    fn routes(&self, sink: &registry::Sink) -> Vec<RouteId> {
+    fn routes(&self, sink: &registry::SinkRecord) -> Vec<RouteId> {
         let label = self.label.as_deref();
-        let is_meant = |route: &&RouteId| {
-            self.reaches(&sink.collection) && label.is_none_or(|label| *route.label == *label)
+        let is_selected = |route: &&RouteId| {
+            self.includes(&sink.collection) && label.is_none_or(|label| *route.label == *label)
         };
-        let routes = sink.routes.iter().map(|served| &served.route);
-        routes.filter(is_meant).cloned().collect()
+        let routes = sink.routes.iter().map(|registration| &registration.route);
+        routes.filter(is_selected).cloned().collect()
     }
 
     /// Refuses what a live replica serves: it would register it again.
-    fn may(&self, routes: &[RouteId], sink: &Sink) -> Result<(), Problem> {
-        let unserved = sink.unserved_labels();
-        let is_unserved = |route: &RouteId| unserved.contains(&&*route.label);
-        if self.served || routes.iter().all(is_unserved) {
+    fn check_orphaned(&self, routes: &[RouteId], sink: &SinkStatus) -> Result<(), AdminError> {
+        let orphaned = sink.orphaned_labels();
+        let is_orphaned = |route: &RouteId| orphaned.contains(&&*route.label);
+        if self.force || routes.iter().all(is_orphaned) {
             return Ok(());
         }
-        let by = match sink.served_by.as_slice() {
+        let served_by = match sink.served_by.as_slice() {
             [] => "may be served by replicas with static slots".to_owned(),
             members => format!("is served by {}", members.join(", ")),
         };
-        Err(Problem::Because(format!(
-            "{} of {} {by}, and stays: stop those that have it first, or pass --served",
+        Err(AdminError::Failed(format!(
+            "{} of {} {served_by}, and stays: stop those that have it first, or pass --served",
             sink.sink, sink.collection
         )))
     }

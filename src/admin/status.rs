@@ -6,27 +6,27 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
 use super::{
-    Collection, Outboxes, seconds,
-    sinks::{Sink, sinks},
+    OutboxHandle, Outboxes, format_secs,
+    sinks::{SinkStatus, sink_statuses},
 };
 use crate::{
     error::Result,
     model::{lane::LANES, settings::Settings},
     sink::amqp::probe,
     store::{
-        backlog::Backlog,
-        members::snapshot::{Census, Group},
+        backlog::LaneBacklog,
+        members::snapshot::{Group, MembershipSnapshot},
         registry::Registry,
     },
 };
 
 /// How many collections are counted at a time.
-const ABREAST: usize = 8;
+const CONCURRENCY: usize = 8;
 
 pub(crate) struct Status {
     pub(crate) collections: Vec<CollectionStatus>,
-    pub(crate) sinks: Vec<Sink>,
-    pub(crate) census: Census,
+    pub(crate) sinks: Vec<SinkStatus>,
+    pub(crate) membership: MembershipSnapshot,
 }
 
 /// What waits in one collection.
@@ -46,19 +46,19 @@ pub(crate) struct CollectionStatus {
     pub(crate) published: Option<u64>,
     pub(crate) delivered_by: Option<String>,
     /// None where no group says who is there.
-    pub(crate) replicas: Option<usize>,
+    pub(crate) instances: Option<usize>,
     pub(crate) alive: Option<usize>,
     /// Why the group says nothing to this version.
     #[serde(skip)]
-    pub(crate) foreign: Option<String>,
+    pub(crate) incompatible: Option<String>,
     /// By replica, and what is in lanes that nobody owns last. A lane may be that of several, each for other labels.
-    pub(crate) owners: Vec<Owner>,
+    pub(crate) owners: Vec<LaneOwner>,
 }
 
 /// A replica, or nobody, and what waits in its lanes.
 #[derive(Clone, Serialize)]
-pub(crate) struct Owner {
-    pub(crate) replica: Option<String>,
+pub(crate) struct LaneOwner {
+    pub(crate) instance: Option<String>,
     pub(crate) alive: bool,
     pub(crate) lanes: usize,
     pub(crate) unpublished: u64,
@@ -66,64 +66,71 @@ pub(crate) struct Owner {
 
 /// A node of the broker, and how it is.
 #[derive(Serialize)]
-pub(crate) struct Node {
+pub(crate) struct BrokerNode {
     #[serde(rename = "sink")]
     pub(crate) address: String,
     pub(crate) state: String,
 }
 
 /// Counts unpublished rows one by one: all of them, or `most` of each collection and kind.
-pub(crate) async fn status(outboxes: &Outboxes, most: Option<u64>) -> Result<Status> {
+pub(crate) async fn load_status(outboxes: &Outboxes, max_count: Option<u64>) -> Result<Status> {
     let (database, collections) = (&outboxes.database, &outboxes.collections);
     let registry = Registry::new(database);
-    let (census, known) = tokio::try_join!(Census::take(database), registry.look())?;
-    let backlogs = collections.iter().map(|one| one.store.backlog(most));
+    let (membership, snapshot) =
+        tokio::try_join!(MembershipSnapshot::load(database), registry.load())?;
+    let backlogs = collections
+        .iter()
+        .map(|outbox| outbox.store.lane_backlog(max_count));
     let backlogs = stream::iter(backlogs.collect::<Vec<_>>());
     let (backlogs, sinks) = tokio::try_join!(
-        backlogs.buffered(ABREAST).try_collect::<Vec<_>>(),
-        sinks(collections, &census, &known),
+        backlogs.buffered(CONCURRENCY).try_collect::<Vec<_>>(),
+        sink_statuses(collections, &membership, &snapshot),
     )?;
-    let backlogged = collections.iter().zip(backlogs);
+    let pairs = collections.iter().zip(backlogs);
     Ok(Status {
         sinks,
-        collections: backlogged
-            .map(|(one, backlog)| CollectionStatus::new(one, &backlog, &census))
+        collections: pairs
+            .map(|(outbox, backlog)| CollectionStatus::new(outbox, &backlog, &membership))
             .collect(),
-        census,
+        membership,
     })
 }
 
 /// How the nodes of the broker are, by connecting to each; none where nothing says where the broker is.
-pub(crate) async fn broker(settings: &Settings) -> Result<Vec<Node>> {
+pub(crate) async fn probe_broker(settings: &Settings) -> Result<Vec<BrokerNode>> {
     if settings.amqp.is_empty() {
         return Ok(Vec::new());
     }
     let mut nodes = Vec::new();
-    for (address, link) in probe::each(settings).await? {
-        let state = match link {
+    for (address, connection) in probe::connect_all(settings).await? {
+        let state = match connection {
             Err(reason) => format!("away: {reason}"),
-            Ok(link) => {
-                let is_blocked = link.connection().status().blocked();
-                link.close().await;
+            Ok(connection) => {
+                let is_blocked = connection.connection().status().blocked();
+                connection.close().await;
                 if is_blocked { "blocked" } else { "up" }.into()
             }
         };
-        nodes.push(Node { address, state });
+        nodes.push(BrokerNode { address, state });
     }
     Ok(nodes)
 }
 
 impl CollectionStatus {
     /// For how long the oldest row has been due, or in how long it is; none where nothing waits.
-    pub(crate) fn oldest(&self) -> Option<String> {
+    pub(crate) fn format_oldest(&self) -> Option<String> {
         self.oldest_seconds.map(|age| match age {
-            0.. => seconds(age),
-            _ => format!("due in {}", seconds(-age)),
+            0.. => format_secs(age),
+            _ => format!("due in {}", format_secs(-age)),
         })
     }
 
-    fn new(collection: &Collection, backlog: &Backlog, census: &Census) -> Self {
-        let group = census.group_of(collection.name());
+    fn new(
+        collection: &OutboxHandle,
+        backlog: &LaneBacklog,
+        membership: &MembershipSnapshot,
+    ) -> Self {
+        let group = membership.group_for(collection.name());
         Self {
             component: collection.component.id(),
             collection: collection.name().to_owned(),
@@ -132,21 +139,21 @@ impl CollectionStatus {
             due: backlog.due,
             oldest_seconds: backlog.oldest.map(|millis| millis / 1000),
             published: backlog.published,
-            delivered_by: census
-                .delivered_by(collection.name())
+            delivered_by: membership
+                .primary_owner(collection.name())
                 .map(ToString::to_string),
-            replicas: group.as_ref().map(|group| group.members.len()),
-            alive: group.as_ref().map(Group::alive),
+            instances: group.as_ref().map(|group| group.members.len()),
+            alive: group.as_ref().map(Group::live_count),
             owners: group
                 .as_ref()
-                .map_or_else(Vec::new, |group| owners(group, backlog)),
-            foreign: group.and_then(|group| group.foreign),
+                .map_or_else(Vec::new, |group| lane_owners(group, backlog)),
+            incompatible: group.and_then(|group| group.parse_error),
         }
     }
 }
 
 /// A replica, or nobody, and what waits in its lanes of all collections that its group delivers.
-pub(crate) struct Replica {
+pub(crate) struct InstanceStatus {
     pub(crate) group: String,
     pub(crate) name: Option<String>,
     pub(crate) alive: bool,
@@ -155,61 +162,61 @@ pub(crate) struct Replica {
     pub(crate) unpublished: u64,
 }
 
-impl Replica {
-    pub(crate) fn lanes(&self) -> String {
+impl InstanceStatus {
+    pub(crate) fn format_lanes(&self) -> String {
         match self.lanes {
-            (fewest, most) if fewest == most => most.to_string(),
-            (fewest, most) => format!("{fewest} to {most}"),
+            (min, max) if min == max => max.to_string(),
+            (min, max) => format!("{min} to {max}"),
         }
     }
 }
 
 /// Whoever owns lanes, by group and name, and nobody last.
-pub(crate) fn replicas(collections: &[CollectionStatus]) -> Vec<Replica> {
-    let mut all = BTreeMap::new();
+pub(crate) fn instance_statuses(collections: &[CollectionStatus]) -> Vec<InstanceStatus> {
+    let mut instances = BTreeMap::new();
     for collection in collections {
         let group = collection.delivered_by.as_deref().unwrap_or_default();
         for owner in &collection.owners {
-            let name = (group, owner.replica.is_none(), owner.replica.as_deref());
-            let known = all.entry(name).or_insert_with(|| Replica {
+            let key = (group, owner.instance.is_none(), owner.instance.as_deref());
+            let entry = instances.entry(key).or_insert_with(|| InstanceStatus {
                 group: group.to_owned(),
-                name: owner.replica.clone(),
+                name: owner.instance.clone(),
                 alive: owner.alive,
                 lanes: (owner.lanes, owner.lanes),
                 unpublished: 0,
             });
-            let (fewest, most) = known.lanes;
-            known.lanes = (fewest.min(owner.lanes), most.max(owner.lanes));
-            known.unpublished += owner.unpublished;
+            let (min, max) = entry.lanes;
+            entry.lanes = (min.min(owner.lanes), max.max(owner.lanes));
+            entry.unpublished += owner.unpublished;
         }
     }
-    all.into_values().collect()
+    instances.into_values().collect()
 }
 
 /// By name, and last nobody, who has the lanes that are free.
-fn owners(group: &Group, backlog: &Backlog) -> Vec<Owner> {
-    let owner = |replica: Option<&str>, alive, lanes: &[u8]| {
+fn lane_owners(group: &Group, backlog: &LaneBacklog) -> Vec<LaneOwner> {
+    let owner = |instance: Option<&str>, alive, lanes: &[u8]| {
         let unpublished = lanes.iter().filter_map(|lane| backlog.by_lane.get(lane));
-        Owner {
-            replica: replica.map(str::to_owned),
+        LaneOwner {
+            instance: instance.map(str::to_owned),
             alive,
             lanes: lanes.len(),
             unpublished: unpublished.sum(),
         }
     };
     let members = group.members.iter().map(|member| {
-        let lanes = match group.is_settled {
+        let lanes = match group.is_stable {
             true => member.lanes.as_slice(),
             false => &[],
         };
         owner(Some(&member.id), member.is_alive, lanes)
     });
-    let mut owners: Vec<Owner> = members.collect();
-    owners.sort_by(|one, other| one.replica.cmp(&other.replica));
-    let free = (0..LANES).filter(|lane| group.owners(*lane).next().is_none());
-    let free: Vec<u8> = free.collect();
-    if !free.is_empty() {
-        owners.push(owner(None, false, &free));
+    let mut owners: Vec<LaneOwner> = members.collect();
+    owners.sort_by(|a, b| a.instance.cmp(&b.instance));
+    let unowned = (0..LANES).filter(|lane| group.owners(*lane).next().is_none());
+    let unowned: Vec<u8> = unowned.collect();
+    if !unowned.is_empty() {
+        owners.push(owner(None, false, &unowned));
     }
     owners
 }

@@ -9,15 +9,15 @@ use crate::{
     error::Result,
     routing::component::Component,
     store::{
-        change_stream::{Collections, Feed},
+        change_stream::{Collections, InsertStream},
         decode,
-        inspect::Glance,
+        inspect::RowSummary,
         is_row,
     },
 };
 
-pub(crate) struct Live {
-    feed: Feed,
+pub(crate) struct RowTail {
+    stream: InsertStream,
     database: String,
     components: Vec<Component>,
     with_state: bool,
@@ -25,7 +25,7 @@ pub(crate) struct Live {
 
 /// A row that was committed just now.
 #[derive(Serialize)]
-pub(crate) struct Committed {
+pub(crate) struct CommittedRow {
     pub(crate) id: String,
     pub(crate) component: String,
     pub(crate) lane: Option<i64>,
@@ -34,17 +34,26 @@ pub(crate) struct Committed {
     pub(crate) state: Option<Value>,
 }
 
-impl Live {
+impl RowTail {
     /// Follows these collections from now on, or `all` outbox collections, those too that are still to be created.
-    pub(crate) async fn open(outboxes: &Outboxes, all: bool, with_state: bool) -> Result<Self> {
-        let (database, these) = (&outboxes.database, outboxes.collections.iter());
-        let components: Vec<_> = these.map(|one| one.component.clone()).collect();
-        let collections = match all {
+    pub(crate) async fn open(
+        outboxes: &Outboxes,
+        watch_all: bool,
+        with_state: bool,
+    ) -> Result<Self> {
+        let (database, outbox_iter) = (&outboxes.database, outboxes.collections.iter());
+        let components: Vec<_> = outbox_iter.map(|outbox| outbox.component.clone()).collect();
+        let collections = match watch_all {
             true => Collections::All,
-            false => Collections::These(components.iter().map(Component::rows).collect()),
+            false => Collections::Only(
+                components
+                    .iter()
+                    .map(Component::outbox_collection)
+                    .collect(),
+            ),
         };
         Ok(Self {
-            feed: Feed::of_all(database, &collections, with_state).await?,
+            stream: InsertStream::open_all(database, &collections, with_state).await?,
             database: database.name().to_owned(),
             components,
             with_state,
@@ -52,24 +61,27 @@ impl Live {
     }
 
     /// The next row; none if there was none for a moment.
-    pub(crate) async fn next(&mut self) -> Result<Option<Committed>> {
-        let Some(inserted) = self.feed.next().await? else {
+    pub(crate) async fn next(&mut self) -> Result<Option<CommittedRow>> {
+        let Some(inserted) = self.stream.next().await? else {
             return Ok(None);
         };
         let (Some(collection), Some(raw)) = (inserted.collection(), inserted.row()) else {
             return Ok(None);
         };
-        let known = self.components.iter().find(|one| one.rows() == collection);
+        let declared = self
+            .components
+            .iter()
+            .find(|component| component.outbox_collection() == collection);
         // One that has appeared meanwhile is named by its collection.
-        let component = match known {
-            Some(known) => known.id(),
-            None if is_row(raw) => Component::of_rows(&self.database, collection)
+        let component = match declared {
+            Some(declared) => declared.id(),
+            None if is_row(raw) => Component::from_outbox(&self.database, collection)
                 .map_or_else(|| collection.to_owned(), |component| component.id()),
             None => return Ok(None),
         };
         let payload = || decode(raw).map_or(Bson::Null, |row| row.event.payload());
-        let row = Glance::of(raw);
-        Ok(Some(Committed {
+        let row = RowSummary::from_raw(raw);
+        Ok(Some(CommittedRow {
             id: row.id,
             component,
             lane: row.lane,

@@ -24,9 +24,9 @@ use clap_complete::Shell;
 
 use crate::{
     admin::{limits::Limits, replay::Operation},
-    app::config::masked,
+    app::config::mask_uris,
 };
-use failure::{Outcome, say};
+use failure::{CliResult, print_stderr};
 use options::Options;
 use target::Target;
 
@@ -111,7 +111,7 @@ enum Command {
   toa-outbox replay --sink billing --state retrying --limit 0")]
     Replay {
         #[command(flatten)]
-        change: replay::Change,
+        args: replay::ReplayArgs,
         #[command(flatten)]
         limits: Limits,
     },
@@ -121,10 +121,10 @@ enum Command {
     /// Exits with 1 if a row given by id was not changed.
     #[command(after_help = "Example:
   toa-outbox discard --sink billing --until 90d --dry-run")]
-    Discard(replay::Change),
+    Discard(replay::ReplayArgs),
     Tail(tail::Tail),
     #[command(subcommand)]
-    Sinks(sinks::Sinks),
+    Sinks(sinks::SinksCommand),
     /// Print a script that completes commands and options.
     #[command(after_help = "Example:
   toa-outbox completions bash > /etc/bash_completion.d/toa-outbox")]
@@ -137,26 +137,26 @@ enum Command {
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(error) => return refuse(&error),
+        Err(error) => return report_usage_error(&error),
     };
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            say(&format!("cannot start: {error}"));
+            print_stderr(&format!("cannot start: {error}"));
             return ExitCode::FAILURE;
         }
     };
-    let outcome = runtime.block_on(cli.run());
+    let result = runtime.block_on(cli.run());
     // MongoDB's driver panics where one of its tasks is dropped while another still needs it. They end with the process.
     std::mem::forget(runtime);
-    match outcome {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
 }
 
 impl Cli {
-    async fn run(self) -> Outcome {
+    async fn run(self) -> CliResult {
         let options = &self.options;
         match self.command {
             Command::Run => run::run(options).await,
@@ -167,12 +167,9 @@ impl Cli {
             Command::Status(target) => status::run(&target, options).await,
             Command::List(selector) => rows::list(&selector, options).await,
             Command::Show { id, target } => rows::show(&id, &target, options).await,
-            Command::Replay { change, limits } => {
-                change.run(Operation::Replay, &limits, options).await
-            }
-            Command::Discard(change) => {
-                change
-                    .run(Operation::Discard, &Limits::default(), options)
+            Command::Replay { args, limits } => args.run(Operation::Replay, &limits, options).await,
+            Command::Discard(args) => {
+                args.run(Operation::Discard, &Limits::default(), options)
                     .await
             }
             Command::Tail(tail) => tail.run(options).await,
@@ -184,7 +181,7 @@ impl Cli {
 
 /// Help and version as they are, and what is wrong on one line: clap repeats an argument, which may be a connection
 /// string in the wrong place.
-fn refuse(error: &clap::Error) -> ExitCode {
+fn report_usage_error(error: &clap::Error) -> ExitCode {
     let is_help = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
     if is_help || !error.use_stderr() {
         // A closed pipe is nobody's fault.
@@ -192,12 +189,12 @@ fn refuse(error: &clap::Error) -> ExitCode {
         return ExitCode::from(if is_help { 2 } else { 0 });
     }
     let text = error.render().to_string();
-    let said = text.split("\nUsage:").next().unwrap_or_default();
-    let lines = said.lines().map(str::trim);
+    let message = text.split("\nUsage:").next().unwrap_or_default();
+    let lines = message.lines().map(str::trim);
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with("For more information"));
     // Where a list follows, its heading ends with a colon.
     let line = lines.collect::<Vec<_>>().join("; ").replace(":; ", ": ");
     let line = line.strip_prefix("error: ").unwrap_or(&line);
-    say(&format!("{}; --help tells what there is", masked(line)));
+    print_stderr(&format!("{}; --help tells what there is", mask_uris(line)));
     ExitCode::from(2)
 }

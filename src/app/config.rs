@@ -21,13 +21,13 @@ use component::{ComponentTable, Source};
 use file::Section;
 use sinks::{SinkConfig, SinkTable};
 
-pub(crate) use crate::model::settings::masked;
-pub(crate) use process::{Program, Token};
+pub(crate) use crate::model::settings::mask_uris;
+pub(crate) use process::{ProcessConfig, Token};
 
 /// The validated configuration of the sidecar.
-pub(crate) struct Configuration {
+pub(crate) struct Config {
     pub(crate) settings: Settings,
-    pub(crate) program: Program,
+    pub(crate) process: ProcessConfig,
     /// Declared components. If there are none, the sidecar discovers outbox collections.
     pub(crate) components: Vec<Component>,
     /// The declaration of each entry in `components`.
@@ -48,15 +48,15 @@ struct Tables {
     sink: Vec<SinkTable>,
 }
 
-impl Configuration {
+impl Config {
     /// Loads the file and the environment, and applies `flags` on top.
     pub(crate) fn load(flags: Layer) -> Result<Self> {
-        let env = env::layer(std::env::vars_os())?;
+        let env = env::load(std::env::vars_os())?;
         let (file, mut layer) = file::read([&flags, &env])?;
         for overrides in [env, flags] {
             // Validate values before they are overridden.
             Settings::load(&layer)?;
-            layer.deserialize::<Program>()?;
+            layer.deserialize::<ProcessConfig>()?;
             layer.values.extend(overrides.values);
             layer.origins.extend(overrides.origins);
         }
@@ -65,7 +65,7 @@ impl Configuration {
         let root = Section::root(&layer);
         let (components, sources) = component::build_all(&tables.component, &root, &settings)?;
         Ok(Self {
-            program: Program::load(&layer)?,
+            process: ProcessConfig::load(&layer)?,
             sinks: sinks::build_all(&tables.sink, &root, &components)?,
             settings,
             components,

@@ -36,50 +36,46 @@ use mongodb::Database;
 use crate::{
     admin::{
         Outboxes,
-        failures::{Failure, failures},
+        failures::{FailureSummary, failure_groups},
         history::History,
-        sinks::MOST,
-        status::{Status, status},
+        sinks::MAX_COUNT,
+        status::{Status, load_status},
     },
-    app::config::Configuration,
+    app::config::Config,
     error::Result,
-    store::audit_log::Journal,
+    store::audit_log::AuditLog,
 };
-use actions::Running;
-use auth::Access;
+use actions::RunningActions;
+use auth::Authenticator;
 use cache::Cached;
-use live::Followers;
-use view::{page, shown};
+use live::Subscribers;
+use view::{page_handler, view_routes};
 
 /// The console has one of these, which all pages read.
 pub(crate) struct Console {
     database: Database,
-    configuration: Arc<Configuration>,
-    access: Access,
-    journal: Journal,
-    running: Running,
-    followers: Followers,
+    config: Arc<Config>,
+    auth: Authenticator,
+    audit_log: AuditLog,
+    running: RunningActions,
+    subscribers: Subscribers,
     history: Arc<History>,
     outboxes: Cached<Outboxes>,
     status: Cached<Status>,
-    failures: Cached<Vec<Failure>>,
+    failures: Cached<Vec<FailureSummary>>,
 }
 
 impl Console {
     /// The pages for one database, to be served at an address.
-    pub(crate) fn new(
-        database: &Database,
-        configuration: Arc<Configuration>,
-        address: SocketAddr,
-    ) -> Self {
-        let tokens = configuration.program.console_tokens.clone();
+    pub(crate) fn new(database: &Database, config: Arc<Config>, address: SocketAddr) -> Self {
+        let tokens = config.process.console_tokens.clone();
         Self {
             database: database.clone(),
-            configuration,
-            access: Access::new(tokens, address.ip().is_loopback()),
-            journal: Journal::new(database),
-            running: Running::default(),
-            followers: Followers::default(),
+            config,
+            auth: Authenticator::new(tokens, address.ip().is_loopback()),
+            audit_log: AuditLog::new(database),
+            running: RunningActions::default(),
+            subscribers: Subscribers::default(),
             history: Arc::default(),
             outboxes: Cached::default(),
             status: Cached::default(),
@@ -90,23 +86,26 @@ impl Console {
     /// Answers at every address of the console.
     pub(crate) fn router(self) -> Router {
         let console = Arc::new(self);
-        let first = console.clone();
+        let prefetch = console.clone();
         // Whoever opens the first page need not wait until all is counted. Without MongoDB, that page says so.
-        tokio::spawn(async move { first.failures().await.map(drop) });
+        tokio::spawn(async move { prefetch.failures().await.map(drop) });
         Router::new()
-            .merge(shown::<overview::Overview>("/", "/api/status"))
-            .merge(shown::<failures::Failures>("/failures", "/api/failures"))
-            .merge(shown::<rows::Rows>("/rows", "/api/rows"))
-            .merge(shown::<row::Row>("/row", "/api/row"))
-            .merge(shown::<sinks::Sinks>("/sinks", "/api/sinks"))
-            .merge(shown::<live::Live>("/live", "/api/live"))
-            .merge(shown::<actions::Actions>("/actions", "/api/actions"))
-            .merge(shown::<actions::Review>("/review", "/api/review"))
-            .route("/review", post(page::<actions::Review>))
-            .route("/live/rows", get(live::rows))
-            .route("/act", post(actions::act))
-            .route("/api/act", post(actions::act))
-            .route("/login", get(auth::form).post(auth::login))
+            .merge(view_routes::<overview::Overview>("/", "/api/status"))
+            .merge(view_routes::<failures::Failures>(
+                "/failures",
+                "/api/failures",
+            ))
+            .merge(view_routes::<rows::Rows>("/rows", "/api/rows"))
+            .merge(view_routes::<row::Row>("/row", "/api/row"))
+            .merge(view_routes::<sinks::Sinks>("/sinks", "/api/sinks"))
+            .merge(view_routes::<live::Live>("/live", "/api/live"))
+            .merge(view_routes::<actions::Actions>("/actions", "/api/actions"))
+            .merge(view_routes::<actions::Review>("/review", "/api/review"))
+            .route("/review", post(page_handler::<actions::Review>))
+            .route("/live/rows", get(live::stream_rows))
+            .route("/act", post(actions::handle_action))
+            .route("/api/act", post(actions::handle_action))
+            .route("/login", get(auth::login_form).post(auth::login))
             .route("/logout", post(auth::logout))
             .route("/style.css", get(async || asset("text/css", STYLE)))
             .route("/script.js", get(async || asset("text/javascript", SCRIPT)))
@@ -115,32 +114,32 @@ impl Console {
     }
 
     async fn outboxes(&self) -> Result<Arc<Outboxes>> {
-        let topology = self.configuration.topology();
-        let asked = Outboxes::find(&self.database, &topology, &[]);
-        self.outboxes.get(asked).await
+        let topology = self.config.topology();
+        let load = Outboxes::find(&self.database, &topology, &[]);
+        self.outboxes.get(load).await
     }
 
     /// What waits, and who sees to it, counted up to [`MOST`] rows of a kind.
     async fn status(&self) -> Result<Arc<Status>> {
-        let asked = async {
+        let load = async {
             let outboxes = self.outboxes().await?;
-            status(&outboxes, Some(MOST)).await
+            load_status(&outboxes, Some(MAX_COUNT)).await
         };
-        self.status.get(asked).await
+        self.status.get(load).await
     }
 
-    async fn failures(&self) -> Result<Arc<Vec<Failure>>> {
-        let asked = async {
+    async fn failures(&self) -> Result<Arc<Vec<FailureSummary>>> {
+        let load = async {
             let (outboxes, status) = (self.outboxes().await?, self.status().await?);
-            failures(&outboxes.collections, &status.sinks).await
+            failure_groups(&outboxes.collections, &status.sinks).await
         };
-        self.failures.get(asked).await
+        self.failures.get(load).await
     }
 
     /// Has the next page show what an action has changed.
-    async fn changed(&self) {
-        self.status.forget().await;
-        self.failures.forget().await;
+    async fn invalidate_caches(&self) {
+        self.status.invalidate().await;
+        self.failures.invalidate().await;
     }
 }
 

@@ -27,27 +27,27 @@ use tokio::{net::TcpListener, sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    model::{clock::every, lane::LANES, lock::locked},
-    sink::amqp::{Broker, Troubles},
+    model::{clock::ticker, lane::LANES, lock::lock},
+    sink::amqp::{ConnectionState, ExchangeIssues},
 };
 
 /// How often MongoDB is asked whether it answers, and how long that may take: together less than the ten seconds in which a fault is to
 /// be told.
-const ASK: Duration = Duration::from_secs(2);
-const PATIENCE: Duration = Duration::from_secs(5);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Between two upkeeps of the metrics, which bound the memory of what nobody reads.
-const UPKEEP: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long answers that are under way may take at the end.
-const FAREWELL: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 /// <https://prometheus.io/docs/instrumenting/exposition_formats/>
-const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const CONTENTS: &str = "\
+const NOT_FOUND_BODY: &str = "\
 toa-outbox
 /         pages for operators
 /livez    200 unless a loop died, and a restart is needed
@@ -57,89 +57,95 @@ toa-outbox
 
 /// What is known of this process. Whoever knows something says it; cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Health(Arc<Known>);
+pub(crate) struct Health(Arc<HealthState>);
 
-struct Known {
+struct HealthState {
     /// How the connection is, and the exchanges; none where no broker is configured.
-    broker: Option<(watch::Receiver<Broker>, watch::Receiver<Troubles>)>,
+    broker: Option<(
+        watch::Receiver<ConnectionState>,
+        watch::Receiver<ExchangeIssues>,
+    )>,
     /// Whether MongoDB answers; if not, since when, and why.
     mongodb: Mutex<Result<(), (Instant, String)>>,
     /// What the sidecar says of itself: the lanes that this replica delivers, collections that it cannot follow, and whether it is about to stop.
-    said: Mutex<Vec<Check>>,
+    checks: Mutex<Vec<Check>>,
     /// The loop that died first.
-    died: OnceLock<String>,
+    dead_task: OnceLock<String>,
 }
 
 impl Health {
     /// Alive, and not ready before MongoDB has answered and the broker, if there shall be one, is there.
     pub(crate) fn new(
-        broker: Option<(watch::Receiver<Broker>, watch::Receiver<Troubles>)>,
+        broker: Option<(
+            watch::Receiver<ConnectionState>,
+            watch::Receiver<ExchangeIssues>,
+        )>,
     ) -> Self {
-        Self(Arc::new(Known {
+        Self(Arc::new(HealthState {
             broker,
             mongodb: Mutex::new(Err((Instant::now(), "not asked yet".into()))),
-            said: Mutex::new(vec![Check::new(Status::Ok, "lanes", "not known yet")]),
-            died: OnceLock::new(),
+            checks: Mutex::new(vec![Check::new(Status::Ok, "lanes", "not known yet")]),
+            dead_task: OnceLock::new(),
         }))
     }
 
     /// MongoDB has answered, or why it has not. Silent since the first time in a row that it is said.
-    pub(crate) fn mongodb(&self, answer: Result<(), String>) {
-        let mut known = locked(&self.0.mongodb);
-        let since = match &*known {
+    pub(crate) fn set_mongodb(&self, result: Result<(), String>) {
+        let mut state = lock(&self.0.mongodb);
+        let since = match &*state {
             Err((since, _)) => *since,
             Ok(()) => Instant::now(),
         };
-        *known = answer.map_err(|reason| (since, reason));
+        *state = result.map_err(|reason| (since, reason));
     }
 
     /// Notes how many lanes are delivered here, or why none is. A replica without a lane is ready: it publishes what it is given.
-    pub(crate) fn lanes(&self, owned: Result<usize, &str>) {
-        let says = match owned {
+    pub(crate) fn set_lanes(&self, owned: Result<usize, &str>) {
+        let message = match owned {
             Ok(lanes) => format!("{lanes} of {LANES}"),
             Err(reason) => format!("none: {reason}"),
         };
-        self.say("lanes", Some(Check::new(Status::Ok, "lanes", says)));
+        self.set_check("lanes", Some(Check::new(Status::Ok, "lanes", message)));
     }
 
     /// How many outbox collections are followed, and why others cannot be. The replica stays ready while any is followed.
-    pub(crate) fn collections(&self, followed: usize, problems: &[String]) {
-        let sign = if followed > 0 {
+    pub(crate) fn set_collections(&self, followed: usize, problems: &[String]) {
+        let status = if followed > 0 {
             Status::Warning
         } else {
             Status::Failed
         };
-        let check = || Check::new(sign, "collections", problems.join("; "));
-        self.say("collections", (!problems.is_empty()).then(check));
+        let check = || Check::new(status, "collections", problems.join("; "));
+        self.set_check("collections", (!problems.is_empty()).then(check));
     }
 
     /// Fails readiness for as long as an error of a relay task is set.
     pub(crate) fn set_relay_error(&self, error: Option<String>) {
         let check = error.map(|error| Check::new(Status::Failed, "relay", error));
-        self.say("relay", check);
+        self.set_check("relay", check);
     }
 
     /// In place of what was said under this name before.
-    fn say(&self, name: &str, check: Option<Check>) {
-        let mut said = locked(&self.0.said);
-        said.retain(|known| known.name != name);
-        said.extend(check);
+    fn set_check(&self, name: &str, check: Option<Check>) {
+        let mut checks = lock(&self.0.checks);
+        checks.retain(|check| check.name != name);
+        checks.extend(check);
     }
 
     /// It takes nothing more, and finishes what it has.
-    pub(crate) fn draining(&self) {
+    pub(crate) fn set_draining(&self) {
         let check = Check::new(Status::Failed, "draining", "it is about to stop");
-        self.say("draining", Some(check));
+        self.set_check("draining", Some(check));
     }
 
     /// A loop ended that should not have; it is named to whoever asks whether this process is alive.
-    pub(crate) fn died(&self, name: &str) {
+    pub(crate) fn set_dead_task(&self, name: &str) {
         // The first is the cause, most likely.
-        let _ = self.0.died.set(name.to_owned());
+        let _ = self.0.dead_task.set(name.to_owned());
     }
 
-    fn alive(&self) -> Check {
-        match self.0.died.get() {
+    fn liveness(&self) -> Check {
+        match self.0.dead_task.get() {
             None => Check::new(Status::Ok, "loops", "all of them run"),
             Some(name) => Check::new(
                 Status::Failed,
@@ -149,60 +155,60 @@ impl Health {
         }
     }
 
-    fn ready(&self) -> Vec<Check> {
-        let mut checks = vec![self.broker(), self.database()];
-        checks.extend(self.exchanges());
-        checks.extend(locked(&self.0.said).iter().cloned());
+    fn readiness(&self) -> Vec<Check> {
+        let mut checks = vec![self.broker_check(), self.mongodb_check()];
+        checks.extend(self.exchange_check());
+        checks.extend(lock(&self.0.checks).iter().cloned());
         checks
     }
 
-    fn broker(&self) -> Check {
+    fn broker_check(&self) -> Check {
         let Some((broker, _)) = &self.0.broker else {
             return Check::new(Status::Ok, "broker", "none is configured");
         };
-        let (sign, says) = match &*broker.borrow() {
-            Broker::Up { .. } => (Status::Ok, "connected".into()),
-            Broker::Blocked { reason } => (Status::Failed, format!("blocked: {reason}")),
-            Broker::Away { since, reason } => (
+        let (status, message) = match &*broker.borrow() {
+            ConnectionState::Connected { .. } => (Status::Ok, "connected".into()),
+            ConnectionState::Blocked { reason } => (Status::Failed, format!("blocked: {reason}")),
+            ConnectionState::Disconnected { since, reason } => (
                 Status::Failed,
-                format!("away {}: {reason}", lasting(*since)),
+                format!("away {}: {reason}", format_elapsed(*since)),
             ),
         };
-        Check::new(sign, "broker", says)
+        Check::new(status, "broker", message)
     }
 
     /// Those with which something is wrong. That is mended at the broker, and the others work.
-    fn exchanges(&self) -> Option<Check> {
-        let (_, troubles) = self.0.broker.as_ref()?;
-        let troubles = troubles.borrow();
-        let says = troubles.iter().map(|(exchange, trouble)| {
-            let drops = if trouble.keeps {
+    fn exchange_check(&self) -> Option<Check> {
+        let (_, issues) = self.0.broker.as_ref()?;
+        let issues = issues.borrow();
+        let message = issues.iter().map(|(exchange, issue)| {
+            let drops = if issue.retains {
                 ""
             } else {
                 ", its messages are dropped"
             };
             format!(
                 "{exchange} {}: {}{drops}",
-                lasting(trouble.since),
-                trouble.reason
+                format_elapsed(issue.since),
+                issue.reason
             )
         });
-        let says: Vec<String> = says.collect();
-        (!says.is_empty()).then(|| Check::new(Status::Warning, "exchanges", says.join("; ")))
+        let message: Vec<String> = message.collect();
+        (!message.is_empty()).then(|| Check::new(Status::Warning, "exchanges", message.join("; ")))
     }
 
-    fn database(&self) -> Check {
-        match &*locked(&self.0.mongodb) {
+    fn mongodb_check(&self) -> Check {
+        match &*lock(&self.0.mongodb) {
             Ok(()) => Check::new(Status::Ok, "mongodb", "answers"),
             Err((since, reason)) => {
-                let says = format!("silent {}: {reason}", lasting(*since));
-                Check::new(Status::Failed, "mongodb", says)
+                let message = format!("silent {}: {reason}", format_elapsed(*since));
+                Check::new(Status::Failed, "mongodb", message)
             }
         }
     }
 }
 
-fn lasting(since: Instant) -> String {
+fn format_elapsed(since: Instant) -> String {
     format!("for {} s", since.elapsed().as_secs())
 }
 
@@ -228,29 +234,33 @@ impl Status {
 /// One thing that is looked at, and how it is.
 #[derive(Clone)]
 struct Check {
-    sign: Status,
+    status: Status,
     name: &'static str,
-    says: String,
+    message: String,
 }
 
 impl Check {
-    fn new(sign: Status, name: &'static str, says: impl Into<String>) -> Self {
-        let says = says.into();
-        Self { sign, name, says }
+    fn new(status: Status, name: &'static str, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self {
+            status,
+            name,
+            message,
+        }
     }
 }
 
 /// Asks MongoDB whether it answers, for as long as it is polled. The primary, since it is the one that rows are read from and marked on.
-pub(crate) async fn pulse(database: &Database, health: &Health) {
-    let mut tick = every(ASK);
+pub(crate) async fn ping_loop(database: &Database, health: &Health) {
+    let mut tick = ticker(PING_INTERVAL);
     loop {
         tick.tick().await;
-        let asked = timeout(PATIENCE, database.run_command(doc! { "ping": 1 })).await;
-        health.mongodb(match asked {
+        let result = timeout(PING_TIMEOUT, database.run_command(doc! { "ping": 1 })).await;
+        health.set_mongodb(match result {
             Ok(Ok(_)) => Ok(()),
             // Without what the driver adds, the raw reply above all.
             Ok(Err(error)) => Err(error.kind.to_string()),
-            Err(_) => Err(format!("no answer within {} s", PATIENCE.as_secs())),
+            Err(_) => Err(format!("no answer within {} s", PING_TIMEOUT.as_secs())),
         });
     }
 }
@@ -260,77 +270,92 @@ pub(crate) async fn serve(
     listener: TcpListener,
     health: Health,
     metrics: PrometheusHandle,
-    pages: Router,
+    console: Router,
     stop: CancellationToken,
 ) {
-    let router = answers(health, metrics.clone()).merge(pages);
-    let served =
+    let router = routes(health, metrics.clone()).merge(console);
+    let server =
         axum::serve(listener, router).with_graceful_shutdown(stop.clone().cancelled_owned());
-    let late = async {
+    let deadline = async {
         stop.cancelled().await;
-        tokio::time::sleep(FAREWELL).await;
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
     };
     tokio::select! {
         // It does not fail: what happens to a connection is that connection's.
-        _ = served.into_future() => {}
-        () = late => {}
+        _ = server.into_future() => {}
+        () = deadline => {}
         () = upkeep(&metrics) => {}
     }
 }
 
 async fn upkeep(metrics: &PrometheusHandle) {
-    let mut tick = tokio::time::interval(UPKEEP);
+    let mut tick = tokio::time::interval(UPKEEP_INTERVAL);
     loop {
         tick.tick().await;
         metrics.run_upkeep();
     }
 }
 
-fn answers(health: Health, metrics: PrometheusHandle) -> Router {
+fn routes(health: Health, metrics: PrometheusHandle) -> Router {
     Router::new()
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .route(
             "/metrics",
-            get(async move || typed(METRICS, metrics.render())),
+            get(async move || response(PROMETHEUS_TEXT, metrics.render())),
         )
-        .fallback(async || (StatusCode::NOT_FOUND, typed(TEXT, CONTENTS)))
+        .fallback(async || (StatusCode::NOT_FOUND, response(TEXT, NOT_FOUND_BODY)))
         .with_state(health)
 }
 
 async fn livez(State(health): State<Health>, headers: HeaderMap) -> Response {
-    answer(
-        &[health.alive()],
+    respond(
+        &[health.liveness()],
         &headers,
         StatusCode::INTERNAL_SERVER_ERROR,
     )
 }
 
 async fn readyz(State(health): State<Health>, headers: HeaderMap) -> Response {
-    answer(&health.ready(), &headers, StatusCode::SERVICE_UNAVAILABLE)
+    respond(
+        &health.readiness(),
+        &headers,
+        StatusCode::SERVICE_UNAVAILABLE,
+    )
 }
 
 /// A line for each check, or a field for whoever accepts JSON.
-fn answer(checks: &[Check], headers: &HeaderMap, otherwise: StatusCode) -> Response {
-    let are_good = checks.iter().all(|check| check.sign != Status::Failed);
-    let status = if are_good { StatusCode::OK } else { otherwise };
+fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) -> Response {
+    let is_healthy = checks.iter().all(|check| check.status != Status::Failed);
+    let status = if is_healthy {
+        StatusCode::OK
+    } else {
+        failure_status
+    };
     let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     if accepts.is_some_and(|accept| accept.contains(JSON)) {
         let field = |check: &Check| {
-            let value = json!({ "ok": check.sign == Status::Ok, "says": check.says });
+            let value = json!({ "ok": check.status == Status::Ok, "says": check.message });
             (check.name.to_owned(), value)
         };
         let fields: Map<String, Value> = checks.iter().map(field).collect();
-        let whole = json!({ "ok": are_good, "checks": fields });
-        return (status, typed(JSON, format!("{whole}\n"))).into_response();
+        let body = json!({ "ok": is_healthy, "checks": fields });
+        return (status, response(JSON, format!("{body}\n"))).into_response();
     }
-    let line = |check: &Check| format!("{}: {}: {}\n", check.name, check.sign.as_str(), check.says);
+    let line = |check: &Check| {
+        format!(
+            "{}: {}: {}\n",
+            check.name,
+            check.status.as_str(),
+            check.message
+        )
+    };
     let lines: String = checks.iter().map(line).collect();
-    (status, typed(TEXT, lines)).into_response()
+    (status, response(TEXT, lines)).into_response()
 }
 
 /// What is true now is not to be kept.
-fn typed(content_type: &'static str, body: impl IntoResponse) -> Response {
+fn response(content_type: &'static str, body: impl IntoResponse) -> Response {
     let headers = [(CONTENT_TYPE, content_type), (CACHE_CONTROL, "no-store")];
     (headers, body).into_response()
 }

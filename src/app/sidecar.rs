@@ -22,42 +22,42 @@ use tokio::{
 
 use crate::{
     app::{
-        config::{Configuration, sinks::SinkConfig},
+        config::{Config, sinks::SinkConfig},
         health::Health,
     },
     error::{Error, Result},
-    model::lock::locked,
+    model::lock::lock,
     relay::{
-        Left, Relay,
+        Relay, ShutdownReport,
         lease::Membership,
-        registry::{RegistryCache, enrol},
+        registry::{RegistryCache, register_outbox},
         worker::Workers,
     },
     routing::{component::Component, routes::Routes},
     sink::amqp::Amqp,
     store::{
-        Found, LeftAlone, Store,
-        access::{self, Write},
-        found,
-        registry::{FirstStart, Known, Registry},
-        undeclared,
+        Candidate, SkipReason, Store,
+        access::{self, WriteKind},
+        discover,
+        registry::{FirstStart, Registry, RegistrySnapshot},
+        undeclared_outboxes,
     },
-    telemetry::{log::Reports, metrics},
+    telemetry::{log::LogThrottle, metrics},
 };
 use preflight::check;
 
 /// How many collections are prepared at once.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// The least time from one look for new collections to the next.
-const PACE: Duration = Duration::from_secs(1);
+const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The same database, by connections that do not wait for each other: two hundred sweeps that begin at once would otherwise keep a
 /// sign of life waiting for one.
 pub(crate) struct Connections {
     pub(crate) rows: Database,
     /// By which the group is kept.
-    pub(crate) groups: Database,
+    pub(crate) membership: Database,
     /// For the change streams of ordered sinks, one for each collection.
     pub(crate) streams: Database,
 }
@@ -65,17 +65,17 @@ pub(crate) struct Connections {
 pub(crate) struct Sidecar {
     database: Database,
     streams: Database,
-    configuration: Arc<Configuration>,
+    config: Arc<Config>,
     registry: Registry,
     /// The first start of each `start = "now"` sink, by name. Empty if components are declared.
     first_starts: HashMap<String, FirstStart>,
     relay: Relay,
     /// Told when a row comes of a collection that is not known.
-    unknown: Arc<Notify>,
+    new_outbox: Arc<Notify>,
     /// The collections that there is no more to be done about: they are followed, or nothing of them is consumed.
-    taken_up: Mutex<HashSet<String>>,
+    attached: Mutex<HashSet<String>>,
     /// Those that are left alone, with why that was said to be.
-    left_alone: Mutex<HashMap<String, Discriminant<LeftAlone>>>,
+    skipped: Mutex<HashMap<String, Discriminant<SkipReason>>>,
     health: Health,
 }
 
@@ -85,74 +85,80 @@ impl Sidecar {
     /// followed.
     pub(crate) async fn open(
         connections: &Connections,
-        configuration: Arc<Configuration>,
+        config: Arc<Config>,
         broker: Option<Amqp>,
         health: &Health,
-        is_watched: bool,
+        has_metrics: bool,
     ) -> Result<Self> {
         let database = &connections.rows;
-        let settings = &configuration.settings;
-        settings.check("settings")?;
-        let all = configuration.components.is_empty();
+        let settings = &config.settings;
+        settings.validate("settings")?;
+        let discover = config.components.is_empty();
         check(database, settings).await?;
         let mut workers = Workers::default();
         if let Some(amqp) = &broker {
-            workers.broker(amqp);
+            workers.add_broker(amqp);
         }
-        for sink in &configuration.sinks {
-            let opened = sink.destination.open().await?;
-            workers.own(&sink.name, opened, sink.options.clone(), settings);
+        for sink in &config.sinks {
+            let transport = sink.target.open().await?;
+            workers.add_sink(&sink.name, transport, sink.options.clone(), settings);
         }
-        let membership = Membership::of_database(settings, &connections.groups);
+        let membership = Membership::for_database(settings, &connections.membership);
         let registry = Registry::new(database);
         let cache = RegistryCache::open(registry.clone()).await?;
         // `cache.now()` runs ahead by the latency of the read, which would skip new rows.
-        let started_at = DateTime::from_millis(cache.known().read);
+        let started_at = DateTime::from_millis(cache.snapshot().read_at);
         let mut sidecar = Self {
             first_starts: HashMap::new(),
             database: database.clone(),
             streams: connections.streams.clone(),
             relay: Relay::start(settings, membership, workers, cache),
             registry,
-            unknown: Arc::default(),
-            taken_up: Mutex::default(),
-            left_alone: Mutex::default(),
+            new_outbox: Arc::default(),
+            attached: Mutex::default(),
+            skipped: Mutex::default(),
             health: health.clone(),
-            configuration,
+            config,
         };
-        sidecar.relay.register();
-        match all {
-            true => sidecar.begin(started_at).await?,
-            false => sidecar.follow().await?,
+        sidecar.relay.start_registry();
+        match discover {
+            true => sidecar.attach_discovered(started_at).await?,
+            false => sidecar.attach_declared().await?,
         }
-        match sidecar.configuration.settings.defer {
+        match sidecar.config.settings.defer {
             true => tracing::info!(
                 "TOA_OUTBOX_DEFER: no change stream is followed; rows are looked for once an interval"
             ),
-            false => sidecar.relay.follow(database, &sidecar.unknown, all),
+            false => sidecar
+                .relay
+                .start_listener(database, &sidecar.new_outbox, discover),
         }
-        if is_watched {
-            sidecar.relay.watch(true);
+        if has_metrics {
+            sidecar.relay.start_gauges(true);
         }
         Ok(sidecar)
     }
 
     /// Takes up collections as they appear. Ends only by being dropped.
     pub(crate) async fn run(&self) {
-        if !self.configuration.components.is_empty() {
+        if !self.config.components.is_empty() {
             return std::future::pending().await;
         }
-        let mut reports = Reports::default();
+        let mut log_throttle = LogThrottle::default();
         loop {
-            sleep(PACE).await;
+            sleep(MIN_DISCOVERY_INTERVAL).await;
             // Where nothing is followed there is no tail either, to tell of the first.
-            if !self.relay.dispatchers.all().is_empty() {
-                let rest = self.configuration.settings.interval.saturating_sub(PACE);
-                let _ = timeout(rest, self.unknown.notified()).await;
+            if !self.relay.dispatchers.list().is_empty() {
+                let remaining = self
+                    .config
+                    .settings
+                    .interval
+                    .saturating_sub(MIN_DISCOVERY_INTERVAL);
+                let _ = timeout(remaining, self.new_outbox.notified()).await;
             }
-            let is_taken_up = |name: &str| locked(&self.taken_up).contains(name);
-            let mut problems = match found(&self.database, is_taken_up).await {
-                Ok(found) => self.take_up(self.filter_followable(found)).await,
+            let is_attached = |name: &str| lock(&self.attached).contains(name);
+            let mut problems = match discover(&self.database, is_attached).await {
+                Ok(outboxes) => self.try_attach(self.filter_attachable(outboxes)).await,
                 Err(error) => vec![error.to_string()],
             };
             // Restores the records if the registry was deleted. Otherwise this writes nothing.
@@ -162,25 +168,25 @@ impl Sidecar {
                 }
             }
             for problem in problems {
-                reports.alike(&problem, |times| tracing::error!(times, "{problem}"));
+                log_throttle.log_similar(&problem, |count| tracing::error!(count, "{problem}"));
             }
         }
     }
 
     /// Keeps the lane count and task errors in [`Health`] up to date. Returns if a relay task dies.
-    pub(crate) async fn tell(&self) {
+    pub(crate) async fn report_health(&self) {
         let mut assigned = self.relay.leases.assigned();
         let mut errors = self.relay.errors.subscribe();
         loop {
             let first_error = errors.borrow_and_update().values().next().cloned();
             self.health.set_relay_error(first_error);
             assigned.mark_unchanged();
-            let dispatchers = self.relay.dispatchers.all();
+            let dispatchers = self.relay.dispatchers.list();
             let lanes = dispatchers
                 .iter()
-                .map(|each| each.lanes.lanes().list().len())
+                .map(|dispatcher| dispatcher.lanes.lanes().list().len())
                 .max();
-            self.health.lanes(match lanes {
+            self.health.set_lanes(match lanes {
                 Some(0) => Err("not agreed with the other replicas; the log says why"),
                 Some(lanes) => Ok(lanes),
                 None => Err("no outbox collection is followed yet"),
@@ -188,116 +194,118 @@ impl Sidecar {
             tokio::select! {
                 Ok(()) = assigned.changed() => {}
                 Ok(()) = errors.changed() => {}
-                () = self.relay.dead.cancelled() => return self.health.died("a loop of the relay"),
+                () = self.relay.crashed.cancelled() => return self.health.set_dead_task("a loop of the relay"),
             }
         }
     }
 
     /// See [`Outbox::shutdown`](crate::Outbox::shutdown).
-    pub(crate) async fn shutdown(&self) -> Left {
+    pub(crate) async fn shutdown(&self) -> ShutdownReport {
         self.relay.shutdown().await
     }
 
     /// Returns the discovered outboxes that this sidecar may follow. Logs each of the others once.
-    fn filter_followable(&self, all: Vec<Found>) -> Vec<Component> {
-        let mut new = Vec::new();
-        for found in all {
-            let Some(alone) = found.left_alone_by_sidecar else {
-                new.push(found.component);
+    fn filter_attachable(&self, outboxes: Vec<Candidate>) -> Vec<Component> {
+        let mut components = Vec::new();
+        for outbox in outboxes {
+            let Some(reason) = outbox.sidecar_skip_reason else {
+                components.push(outbox.component);
                 continue;
             };
-            let rows = found.component.rows();
-            let text = format!("{rows} is left alone: {alone}");
-            let why = discriminant(&alone);
-            let is_said = locked(&self.left_alone).insert(rows, why) == Some(why);
-            match alone {
-                _ if is_said => {}
-                LeftAlone::OfServiceAway { .. } => tracing::warn!("{text}"),
+            let name = outbox.component.outbox_collection();
+            let text = format!("{name} is left alone: {reason}");
+            let kind = discriminant(&reason);
+            let is_logged = lock(&self.skipped).insert(name, kind) == Some(kind);
+            match reason {
+                _ if is_logged => {}
+                SkipReason::EmbeddedOffline { .. } => tracing::warn!("{text}"),
                 _ => tracing::info!("{text}"),
             }
         }
-        new
+        components
     }
 
     /// Follows all there is at the start, even if that is nothing.
-    async fn begin(&mut self, started_at: DateTime) -> Result<()> {
-        let all = found(&self.database, |_| false).await?;
-        let non_empty = all.iter().filter(|found| !found.is_empty);
+    async fn attach_discovered(&mut self, started_at: DateTime) -> Result<()> {
+        let outboxes = discover(&self.database, |_| false).await?;
+        let non_empty = outboxes.iter().filter(|outbox| !outbox.is_empty);
         let start = FirstStart {
             at: started_at,
-            non_empty_outboxes: non_empty.map(|found| found.component.rows()).collect(),
+            non_empty_outboxes: non_empty
+                .map(|outbox| outbox.component.outbox_collection())
+                .collect(),
         };
-        let found = self.filter_followable(all);
-        self.fits(&found).await?;
-        let sinks = self.configuration.sinks.iter();
-        for sink in sinks.filter(|sink| sink.options.is_from_now) {
+        let components = self.filter_attachable(outboxes);
+        self.check_ordering(&components).await?;
+        let sinks = self.config.sinks.iter();
+        for sink in sinks.filter(|sink| sink.options.starts_now) {
             let first = self.registry.record_start(&sink.name, &start).await?;
             self.first_starts.insert(sink.name.clone(), first);
         }
-        if found.is_empty() {
+        if components.is_empty() {
             tracing::info!("there is no outbox collection yet; they are followed as they appear");
-            self.relay.take_up(Vec::new()).await;
+            self.relay.attach(Vec::new()).await;
         }
-        for problem in self.take_up(found).await {
+        for problem in self.try_attach(components).await {
             tracing::error!("{problem}");
         }
         Ok(())
     }
 
     /// Follows what was declared, all of it or nothing.
-    async fn follow(&self) -> Result<()> {
-        let declared = &self.configuration.components;
-        self.fits(declared).await?;
-        let (mut prepared, known) = (Vec::new(), self.registry.look().await?);
+    async fn attach_declared(&self) -> Result<()> {
+        let declared = &self.config.components;
+        self.check_ordering(declared).await?;
+        let (mut prepared, snapshot) = (Vec::new(), self.registry.load().await?);
         for component in declared {
-            prepared.extend(self.prepare(component, &known).await?);
+            prepared.extend(self.prepare(component, &snapshot).await?);
         }
-        self.start(prepared).await;
+        self.attach(prepared).await;
         // Whoever may not look at other collections has none to be told of.
-        for rows in undeclared(&self.database, declared)
+        for name in undeclared_outboxes(&self.database, declared)
             .await
             .unwrap_or_default()
         {
-            tracing::warn!("{rows} is left alone: {}", LeftAlone::Undeclared);
+            tracing::warn!("{name} is left alone: {}", SkipReason::Undeclared);
         }
         Ok(())
     }
 
     /// Follows these. One that cannot be followed is found again the next time, and keeps no other from it.
-    async fn take_up(&self, new: Vec<Component>) -> Vec<String> {
+    async fn try_attach(&self, components: Vec<Component>) -> Vec<String> {
         let (mut problems, mut prepared) = (Vec::new(), Vec::new());
-        let known = &match self.registry.look().await {
-            Ok(known) => known,
+        let snapshot = &match self.registry.load().await {
+            Ok(snapshot) => snapshot,
             Err(error) => return vec![error.to_string()],
         };
         let prepare = |component: Component| async move {
-            let outcome = self.prepare(&component, known).await;
-            (component.rows(), outcome)
+            let result = self.prepare(&component, snapshot).await;
+            (component.outbox_collection(), result)
         };
-        let outcomes: Vec<_> = stream::iter(new)
+        let results: Vec<_> = stream::iter(components)
             .map(prepare)
-            .buffered(AT_ONCE)
+            .buffered(CONCURRENCY)
             .collect()
             .await;
-        for (rows, outcome) in outcomes {
-            match outcome {
-                Ok(new) => {
-                    locked(&self.taken_up).insert(rows);
-                    prepared.extend(new);
+        for (name, result) in results {
+            match result {
+                Ok(entry) => {
+                    lock(&self.attached).insert(name);
+                    prepared.extend(entry);
                 }
                 Err(error) => problems.push(format!(
-                    "{rows} is not followed: {error}; `toa-outbox check` tells more, it is tried again"
+                    "{name} is not followed: {error}; `toa-outbox check` tells more, it is tried again"
                 )),
             }
         }
-        self.start(prepared).await;
-        metrics::unfollowed(problems.len());
-        let followed = self.relay.dispatchers.all().len();
-        self.health.collections(followed, &problems);
+        self.attach(prepared).await;
+        metrics::set_unfollowed(problems.len());
+        let attached = self.relay.dispatchers.list().len();
+        self.health.set_collections(attached, &problems);
         problems
     }
 
-    async fn start(&self, prepared: Vec<(Store, Arc<Routes>)>) {
+    async fn attach(&self, prepared: Vec<(Store, Arc<Routes>)>) {
         if prepared.is_empty() {
             return;
         }
@@ -305,14 +313,16 @@ impl Sidecar {
         let names: Vec<&str> = names.collect();
         let (count, names) = (names.len(), names.join(" "));
         tracing::info!(count, "follows outbox collections: {names}");
-        self.compare(&prepared);
-        self.relay.take_up(prepared).await;
+        self.warn_duplicates(&prepared);
+        self.relay.attach(prepared).await;
     }
 
     /// Says where two collections go by one name.
-    fn compare(&self, prepared: &[(Store, Arc<Routes>)]) {
-        let dispatchers = self.relay.dispatchers.all();
-        let names = dispatchers.iter().map(|each| each.routes.component());
+    fn warn_duplicates(&self, prepared: &[(Store, Arc<Routes>)]) {
+        let dispatchers = self.relay.dispatchers.list();
+        let names = dispatchers
+            .iter()
+            .map(|dispatcher| dispatcher.routes.component());
         let mut names: HashSet<&str> = names.collect();
         for (store, routes) in prepared {
             let component = routes.component();
@@ -328,36 +338,37 @@ impl Sidecar {
     }
 
     /// Refuses a sink that is registered in another order, before anything is changed for its sake in another collection.
-    async fn fits(&self, components: &[Component]) -> Result<()> {
-        let sinks = &self.configuration.sinks;
+    async fn check_ordering(&self, components: &[Component]) -> Result<()> {
+        let sinks = &self.config.sinks;
         if sinks.is_empty() {
             return Ok(());
         }
-        let known = self.registry.look().await?;
+        let snapshot = self.registry.load().await?;
         for component in components {
             // Its own trouble is that of this collection alone.
             let Ok(routes) = self.routes(component) else {
                 continue;
             };
-            let is_owed = |sink: &&SinkConfig| !routes.to(&sink.name).is_empty();
-            for sink in sinks.iter().filter(is_owed) {
+            let has_routes = |sink: &&SinkConfig| !routes.for_sink(&sink.name).is_empty();
+            for sink in sinks.iter().filter(has_routes) {
                 let is_ordered = sink.options.order.is_some();
-                let fits = known.fits(&component.rows(), &sink.name, is_ordered);
-                fits.map_err(|error| self.placed(error))?;
+                let result =
+                    snapshot.check_mode(&component.outbox_collection(), &sink.name, is_ordered);
+                result.map_err(|error| self.locate_error(error))?;
             }
         }
         Ok(())
     }
 
     /// What is wrong with how a sink is registered, as something the file says.
-    fn placed(&self, error: Error) -> Error {
+    fn locate_error(&self, error: Error) -> Error {
         let Error::Setting {
             value, expected, ..
         } = &error
         else {
             return error;
         };
-        let mut sinks = self.configuration.sinks.iter();
+        let mut sinks = self.config.sinks.iter();
         match sinks.find(|sink| sink.name == *value) {
             Some(sink) => {
                 let (name, origin) = (format!("sink {value}, order"), sink.order_origin.clone());
@@ -371,34 +382,34 @@ impl Sidecar {
     async fn prepare(
         &self,
         component: &Component,
-        known: &Known,
+        snapshot: &RegistrySnapshot,
     ) -> Result<Option<(Store, Arc<Routes>)>> {
-        let (mut routes, settings) = (self.routes(component)?, &self.configuration.settings);
-        if routes.all.is_empty() {
+        let (mut routes, settings) = (self.routes(component)?, &self.config.settings);
+        if routes.list.is_empty() {
             tracing::warn!(
                 component = component.id(),
                 "no label of it is consumed: its rows are left as they are"
             );
             return Ok(None);
         }
-        let store = Store::new(&self.database, &component.rows())
-            .followed_by(&self.streams)
-            .wanting_digest(component.integrity);
-        access::check(&self.database, store.collection(), Write::Update).await?;
+        let store = Store::new(&self.database, &component.outbox_collection())
+            .with_stream_database(&self.streams)
+            .require_digest(component.integrity);
+        access::check(&self.database, store.collection(), WriteKind::Update).await?;
         if settings.auto_migrate {
-            store.ensure(settings.retention).await?;
+            store.ensure_schema(settings.retention).await?;
         }
-        enrol(
+        register_outbox(
             &self.registry,
-            known,
-            &self.first_starts_for(&component.rows()),
+            snapshot,
+            &self.first_starts_for(&component.outbox_collection()),
             &store,
             &mut routes,
             &self.relay.dispatchers.workers,
             settings,
         )
         .await
-        .map_err(|error| self.placed(error))?;
+        .map_err(|error| self.locate_error(error))?;
         Ok(Some((store, Arc::new(routes))))
     }
 
@@ -411,7 +422,7 @@ impl Sidecar {
     }
 
     fn routes(&self, component: &Component) -> Result<Routes> {
-        let routes = self.configuration.topology().routes(component)?;
-        routes.bounded(component.id())
+        let routes = self.config.topology().routes(component)?;
+        routes.check_limit(component.id())
     }
 }

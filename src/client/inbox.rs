@@ -11,26 +11,26 @@ use futures::TryStreamExt;
 use mongodb::{ClientSession, Collection, Database, IndexModel, options::IndexOptions};
 
 use crate::{
-    client::outbox::commit::{InTransaction, Session, commit, session},
+    client::outbox::commit::{Session, TransactionContext, run_transaction, start_session},
     error::{AsStdError, Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     routing::message::Message,
     store::server::Hello,
 };
 
 /// The collection, unless the service chooses another.
-const COLLECTION: &str = "inbox";
+const DEFAULT_COLLECTION: &str = "inbox";
 
 /// How long it is remembered that a message was handled: longer than somebody usually waits before sending it again.
-const KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// How long a transaction is tried again.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How soon MongoDB answers if it is there.
-const ANSWER: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The server's code for an index that is there already with these keys and other options.
-const OTHER_OPTIONS: i32 = 85;
+const INDEX_OPTIONS_CONFLICT: i32 = 85;
 
 /// The messages that the consumers of a service have handled. Cheap to clone.
 ///
@@ -52,26 +52,26 @@ const OTHER_OPTIONS: i32 = 85;
 /// ```
 #[derive(Clone, Debug)]
 pub struct Inbox {
-    notes: Collection<Document>,
+    records: Collection<Document>,
 }
 
 /// A message as it came, by whatever way. It is recognised by its component, the id of its row and its label.
-pub trait Received {
+pub trait InboxMessage {
     /// The component that sent it; none if the message does not say.
     fn component(&self) -> Option<&str>;
     /// The id of the row; none if it has none.
-    fn row(&self) -> Option<&str>;
+    fn row_id(&self) -> Option<&str>;
     /// The label.
     fn label(&self) -> Option<&str>;
 }
 
-impl Received for Message {
+impl InboxMessage for Message {
     fn component(&self) -> Option<&str> {
         Some(self.component())
     }
 
-    fn row(&self) -> Option<&str> {
-        Some(self.row())
+    fn row_id(&self) -> Option<&str> {
+        Some(self.row_id())
     }
 
     fn label(&self) -> Option<&str> {
@@ -80,12 +80,12 @@ impl Received for Message {
 }
 
 #[cfg(feature = "amqp")]
-impl Received for lapin::BasicProperties {
+impl InboxMessage for lapin::BasicProperties {
     fn component(&self) -> Option<&str> {
         self.app_id().as_ref().map(|component| component.as_str())
     }
 
-    fn row(&self) -> Option<&str> {
+    fn row_id(&self) -> Option<&str> {
         self.message_id().as_ref().map(|id| id.as_str())
     }
 
@@ -95,12 +95,12 @@ impl Received for lapin::BasicProperties {
 }
 
 /// The component, the id of the row, and the label.
-impl Received for (&str, &str, &str) {
+impl InboxMessage for (&str, &str, &str) {
     fn component(&self) -> Option<&str> {
         Some(self.0)
     }
 
-    fn row(&self) -> Option<&str> {
+    fn row_id(&self) -> Option<&str> {
         Some(self.1)
     }
 
@@ -119,7 +119,7 @@ impl Inbox {
     /// no transactions, and if the index is missing and this user may not create it; [`Error::Store`] if MongoDB cannot be reached or
     /// refuses.
     pub async fn open(database: &Database) -> Result<Self> {
-        Self::open_in(database, COLLECTION).await
+        Self::open_in(database, DEFAULT_COLLECTION).await
     }
 
     /// The same in another collection.
@@ -128,41 +128,41 @@ impl Inbox {
     ///
     /// As [`open`](Self::open).
     pub async fn open_in(database: &Database, collection: &str) -> Result<Self> {
-        let notes = database.collection::<Document>(collection);
-        let inbox = Self { notes };
-        if !Hello::ask(database).await?.is_transactional() {
-            let why = "has no transactions, in which a message could be handled once";
-            return Err(Error::standalone(database, why));
+        let records = database.collection::<Document>(collection);
+        let inbox = Self { records };
+        if !Hello::fetch(database).await?.supports_transactions() {
+            let reason = "has no transactions, in which a message could be handled once";
+            return Err(Error::standalone(database, reason));
         }
-        let failed = |error| Error::store("opening an inbox", inbox.name(), error);
-        let found = inbox.notes.find_one(doc! {}).await.map_err(failed)?;
-        if found.is_some_and(|document| !is_note(&document)) {
-            return Err(Error::Unfit {
+        let store_error = |error| Error::store("opening an inbox", inbox.namespace(), error);
+        let sample = inbox.records.find_one(doc! {}).await.map_err(store_error)?;
+        if sample.is_some_and(|document| !is_inbox_record(&document)) {
+            return Err(Error::Unsupported {
                 database: database.name().to_owned(),
                 problem: format!(
                     "{collection} cannot be an inbox, because it has other documents; name another collection with Inbox::open_in"
                 ),
             });
         }
-        let options = IndexOptions::builder().expire_after(KEPT).build();
+        let options = IndexOptions::builder().expire_after(RETENTION).build();
         let index = IndexModel::builder()
             .keys(doc! { "at": 1 })
             .options(options);
-        match inbox.notes.create_index(index.build()).await {
+        match inbox.records.create_index(index.build()).await {
             // Somebody wished to have the notes kept for another time.
-            Err(error) if code(&error) == Some(OTHER_OPTIONS) => {}
+            Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {}
             // An administrator creates it if this user may not.
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => inbox.expect_index().await?,
-            Err(error) => return Err(failed(error)),
+            Err(error) if code(&error) == Some(UNAUTHORIZED) => inbox.require_ttl_index().await?,
+            Err(error) => return Err(store_error(error)),
             Ok(_) => {}
         }
         Ok(inbox)
     }
 
     /// Refuses a collection without an index that deletes old notes, or with one that this user may not see.
-    async fn expect_index(&self) -> Result<()> {
+    async fn require_ttl_index(&self) -> Result<()> {
         let indexes = async {
-            let indexes = self.notes.list_indexes().await?;
+            let indexes = self.records.list_indexes().await?;
             indexes.try_collect::<Vec<IndexModel>>().await
         };
         let indexes = match indexes.await {
@@ -170,23 +170,24 @@ impl Inbox {
             Err(error) if matches!(code(&error), Some(UNAUTHORIZED | NAMESPACE_NOT_FOUND)) => {
                 Vec::new()
             }
-            Err(error) => return Err(Error::store("opening an inbox", self.name(), error)),
+            Err(error) => return Err(Error::store("opening an inbox", self.namespace(), error)),
         };
-        let deletes = |index: &IndexModel| {
+        let is_ttl = |index: &IndexModel| {
             let options = index.options.as_ref();
-            index.keys.contains_key("at") && options.is_some_and(|had| had.expire_after.is_some())
+            index.keys.contains_key("at")
+                && options.is_some_and(|options| options.expire_after.is_some())
         };
-        if indexes.iter().any(deletes) {
+        if indexes.iter().any(is_ttl) {
             return Ok(());
         }
-        Err(Error::Unfit {
-            database: self.notes.namespace().db,
+        Err(Error::Unsupported {
+            database: self.records.namespace().db,
             problem: format!(
                 "this user may not create the index that the inbox needs; have an administrator run: \
                  db.getCollection('{}').createIndex({{ at: 1 }}, {{ expireAfterSeconds: {} }}); \
                  if it is there already, the user needs the right listIndexes to find it",
-                self.notes.name(),
-                KEPT.as_secs(),
+                self.records.name(),
+                RETENTION.as_secs(),
             ),
         })
     }
@@ -204,55 +205,63 @@ impl Inbox {
     pub async fn once<T, E, F, M>(
         &self,
         consumer: &str,
-        message: &impl Received,
-        mut work: F,
+        message: &impl InboxMessage,
+        mut handler: F,
     ) -> Result<Option<T>, E>
     where
         F: AsyncFnMut(&mut ClientSession) -> Result<T, E>,
         E: From<Error> + AsStdError<M>,
     {
-        let note = note(consumer, message)?;
-        let mut session = session(self.notes.client(), &self.name()).await?;
+        let key = dedup_key(consumer, message)?;
+        let mut session = start_session(self.records.client(), &self.namespace()).await?;
         let inbox = self.clone();
         // It owns what it captures, so that callers may spawn this; see `Outbox::transaction`.
-        let mut body = async move |session: &mut Session| match inbox.write(session, &note).await? {
-            true => work(session).await.map(Some),
-            false => Ok(None),
-        };
-        commit(&self.name(), PATIENCE, &mut session, &mut body).await
+        let mut body =
+            async move |session: &mut Session| match inbox.insert_key(session, &key).await? {
+                true => handler(session).await.map(Some),
+                false => Ok(None),
+            };
+        run_transaction(
+            &self.namespace(),
+            TRANSACTION_TIMEOUT,
+            &mut session,
+            &mut body,
+        )
+        .await
     }
 
     /// Notes in a transaction that a message is handled. False if that was noted before.
-    pub(crate) async fn first(
+    pub(crate) async fn mark_handled(
         &self,
         session: &mut ClientSession,
         consumer: &str,
-        message: &impl Received,
+        message: &impl InboxMessage,
     ) -> Result<bool> {
-        self.write(session, &note(consumer, message)?).await
+        self.insert_key(session, &dedup_key(consumer, message)?)
+            .await
     }
 
-    async fn write(&self, session: &mut ClientSession, note: &str) -> Result<bool> {
-        let first = doc! { "$setOnInsert": { "at": DateTime::now() } };
-        let written = self.notes.update_one(doc! { "_id": note }, first);
-        let written = written.upsert(true).session(session).await;
-        let failed = |error| Error::store("noting a message", self.name(), error);
-        Ok(written.map_err(failed)?.matched_count == 0)
+    async fn insert_key(&self, session: &mut ClientSession, key: &str) -> Result<bool> {
+        let update = doc! { "$setOnInsert": { "at": DateTime::now() } };
+        let result = self.records.update_one(doc! { "_id": key }, update);
+        let result = result.upsert(true).session(session).await;
+        let store_error = |error| Error::store("noting a message", self.namespace(), error);
+        Ok(result.map_err(store_error)?.matched_count == 0)
     }
 
     /// Whether MongoDB is there.
-    pub(crate) async fn answers(&self) -> bool {
-        let database = self.notes.client().database(&self.notes.namespace().db);
-        let asked = tokio::time::timeout(ANSWER, Hello::ask(&database)).await;
-        asked.is_ok_and(|answer| answer.is_ok())
+    pub(crate) async fn is_reachable(&self) -> bool {
+        let database = self.records.client().database(&self.records.namespace().db);
+        let result = tokio::time::timeout(PING_TIMEOUT, Hello::fetch(&database)).await;
+        result.is_ok_and(|reply| reply.is_ok())
     }
 
-    fn name(&self) -> String {
-        self.notes.namespace().to_string()
+    fn namespace(&self) -> String {
+        self.records.namespace().to_string()
     }
 }
 
-impl InTransaction for Session {
+impl TransactionContext for Session {
     fn session(&mut self) -> &mut Session {
         self
     }
@@ -260,26 +269,26 @@ impl InTransaction for Session {
 
 /// `billing/shop.orders/placed/0190163d-…`: neither a consumer nor a component nor a label has a slash. Nothing stands for a component that
 /// the message does not name.
-fn note(consumer: &str, message: &impl Received) -> Result<String> {
-    let refuse = |missing| Error::Unrecognised {
+fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<String> {
+    let invalid = |missing| Error::MissingMessageId {
         consumer: consumer.to_owned(),
         missing,
     };
     if consumer.is_empty() || consumer.contains('/') {
-        return Err(refuse(
+        return Err(invalid(
             "consumer: its name has to be a text without a slash",
         ));
     }
-    let is_there = |text: &&str| !text.is_empty();
-    let row = message.row().filter(is_there);
-    let row = row.ok_or_else(|| refuse("it has no message_id"))?;
-    let label = message.label().filter(is_there);
-    let label = label.ok_or_else(|| refuse("it has no type"))?;
+    let non_empty = |text: &&str| !text.is_empty();
+    let row_id = message.row_id().filter(non_empty);
+    let row_id = row_id.ok_or_else(|| invalid("it has no message_id"))?;
+    let label = message.label().filter(non_empty);
+    let label = label.ok_or_else(|| invalid("it has no type"))?;
     let component = message.component().unwrap_or_default();
-    Ok(format!("{consumer}/{component}/{label}/{row}"))
+    Ok(format!("{consumer}/{component}/{label}/{row_id}"))
 }
 
-fn is_note(document: &Document) -> bool {
+fn is_inbox_record(document: &Document) -> bool {
     let id = document.get_str("_id").unwrap_or_default();
     id.splitn(4, '/').count() == 4 && document.get_datetime("at").is_ok()
 }

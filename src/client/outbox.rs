@@ -19,27 +19,29 @@ use crate::{
     error::{Error, Result},
     model::{
         clock::millis,
-        row::{Content, Row, RowId, now},
+        row::{EventData, Row, RowId, now_millis},
         settings::Settings,
     },
-    relay::{Collection as Delivered, Left, Relay, in_flight::Held, worker::Worker},
+    relay::{
+        AttachedOutbox as Delivered, Relay, ShutdownReport, in_flight::HoldGuard, worker::Worker,
+    },
     routing::{component::Component, redact::Redact, routes::Routes},
-    store::{Store, encode, seal},
+    store::{Store, encode, encode_with_digest},
     telemetry::trace,
 };
 
 use backlog::BacklogLimiter;
-use subscription::Hub;
+use subscription::SubscriptionHub;
 
 pub use builder::Builder;
 pub use event::Event;
-pub use subscription::{Heard, Subscription};
+pub use subscription::{Subscription, SubscriptionEvent};
 pub use transaction::Transaction;
 
 /// The most a row may be when it is written, in bytes: what the server takes of a document, less the room
 /// that a row needs to say what it owes, what is dead, and when it was done.
 /// <https://www.mongodb.com/docs/manual/reference/limits/#bson-documents>
-const ROW_LIMIT: usize = 16 * 1024 * 1024 - 16 * 1024;
+const MAX_ROW_BYTES: usize = 16 * 1024 * 1024 - 16 * 1024;
 
 /// The outbox of one component: writes a row with every state change, and publishes what it wrote.
 ///
@@ -66,7 +68,7 @@ struct Inner {
     database: Database,
     entities: Collection<Document>,
     /// Set after the first attempt to create the entity collection.
-    entities_ensured: OnceCell<()>,
+    entities_created: OnceCell<()>,
     store: Store,
     routes: Arc<Routes>,
     /// Whether the server has transactions.
@@ -74,18 +76,18 @@ struct Inner {
     mode: Mode,
     /// `None` if the backlog is unlimited.
     limiter: Option<BacklogLimiter>,
-    hub: Hub,
+    subscriptions: SubscriptionHub,
 }
 
 /// What becomes of an event.
 enum Mode {
     /// It commits as a row, and the relay publishes it.
-    Rows(Box<Relay>, Arc<Delivered>),
+    Relayed(Box<Relay>, Arc<Delivered>),
     /// A standalone server: the operation publishes it to these sinks.
     Inline {
         workers: Vec<Arc<Worker>>,
         /// Ends them when it is dropped.
-        _running: DropGuard,
+        _shutdown_guard: DropGuard,
     },
 }
 
@@ -145,26 +147,27 @@ impl Outbox {
         &self,
         session: &mut ClientSession,
         event: impl Into<Event>,
-    ) -> Result<Option<Written>> {
-        self.write(session, event.into(), RowId::new(), false).await
+    ) -> Result<Option<StagedRow>> {
+        self.write_row(session, event.into(), RowId::new(), false)
+            .await
     }
 
     /// Publishes a row that [`append`](Self::append) wrote, once its transaction has committed. Does not
     /// wait.
-    pub fn publish(&self, written: Written) {
-        if let Mode::Rows(_, delivered) = &self.inner.mode
+    pub fn publish(&self, staged: StagedRow) {
+        if let Mode::Relayed(_, collection) = &self.inner.mode
             && !self.inner.settings.defer
-            && written.is_ours
+            && staged.publish_now
         {
-            drop(written.held);
-            delivered.dispatcher.publish(written.row);
+            drop(staged.guard);
+            collection.dispatcher.publish(staged.row);
         }
     }
 
     /// Looks for rows that wait at once, instead of after the interval. Calls coalesce.
-    pub fn nudge(&self) {
-        if let Mode::Rows(_, delivered) = &self.inner.mode {
-            delivered.dispatcher.timer.now();
+    pub fn wake(&self) {
+        if let Mode::Relayed(_, collection) = &self.inner.mode {
+            collection.dispatcher.timer.wake();
         }
     }
 
@@ -191,7 +194,7 @@ impl Outbox {
     /// This method is cancel safe. Deliveries that have started continue in the background.
     pub async fn run_once(&self) -> Result<()> {
         match &self.inner.mode {
-            Mode::Rows(relay, delivered) => relay.run_once(delivered).await,
+            Mode::Relayed(relay, collection) => relay.run_once(collection).await,
             Mode::Inline { .. } => Ok(()),
         }
     }
@@ -229,30 +232,30 @@ impl Outbox {
     /// [`Error::Store`] if the change stream cannot be opened.
     pub async fn subscribe(&self, pattern: &str) -> Result<Subscription> {
         let inner = &self.inner;
-        let refuse = |expected: &str| Error::setting("pattern", "subscribe", pattern, expected);
-        if let Some(problem) = inner.component.problem(pattern) {
-            return Err(refuse(&problem));
+        let invalid = |expected: &str| Error::setting("pattern", "subscribe", pattern, expected);
+        if let Some(problem) = inner.component.pattern_error(pattern) {
+            return Err(invalid(&problem));
         }
-        if inner.routes.all.is_empty() {
-            return Err(refuse("nothing of the component is consumed here"));
+        if inner.routes.list.is_empty() {
+            return Err(invalid("nothing of the component is consumed here"));
         }
         let relay = match &inner.mode {
-            Mode::Rows(relay, _) => relay,
+            Mode::Relayed(relay, _) => relay,
             Mode::Inline { .. } => {
-                let why = "has no change streams to hear of rows by";
-                return Err(Error::standalone(&inner.database, why));
+                let reason = "has no change streams to hear of rows by";
+                return Err(Error::standalone(&inner.database, reason));
             }
         };
-        inner.hub.join(inner, pattern, relay).await
+        inner.subscriptions.subscribe(inner, pattern, relay).await
     }
 
     /// Stops: takes nothing more, waits for what is in flight and for its marks, at most
     /// [`Settings::grace`], leaves its lanes to other replicas, within a second more, and says what was left behind. Rows written after it are left to
     /// whoever delivers next.
-    pub async fn shutdown(&self) -> Left {
+    pub async fn shutdown(&self) -> ShutdownReport {
         match &self.inner.mode {
-            Mode::Rows(relay, _) => relay.shutdown().await,
-            Mode::Inline { .. } => Left::default(),
+            Mode::Relayed(relay, _) => relay.shutdown().await,
+            Mode::Inline { .. } => ShutdownReport::default(),
         }
     }
 
@@ -263,81 +266,84 @@ impl Outbox {
 
     /// Builds the row, holds it so that no sweep of this process takes it early, and inserts it. `id` is for events that have none.
     /// If it `makes_room`, the ceiling does not refuse it.
-    async fn write(
+    async fn write_row(
         &self,
         session: &mut ClientSession,
         event: Event,
         id: RowId,
-        makes_room: bool,
-    ) -> Result<Option<Written>> {
-        let delivered = match &self.inner.mode {
-            Mode::Rows(_, delivered) if delivered.dispatcher.is_consumed() => delivered,
+        bypass_limit: bool,
+    ) -> Result<Option<StagedRow>> {
+        let collection = match &self.inner.mode {
+            Mode::Relayed(_, collection) if collection.dispatcher.has_consumers() => collection,
             _ => return Ok(None),
         };
-        let later = event.later();
-        let content = self.redacted(event.content)?;
+        let not_before = event.delayed_until();
+        let content = self.prepare_content(event.content)?;
         if let Some(id) = &event.id {
-            let before = self.repeated(session, id, &content).await?;
-            if before.is_some() {
-                return Ok(before);
+            let existing = self.find_duplicate(session, id, &content).await?;
+            if existing.is_some() {
+                return Ok(existing);
             }
         }
-        let row = self.row(content, event.id.unwrap_or(id), later);
+        let row = self.build_row(content, event.id.unwrap_or(id), not_before);
         let document = match self.inner.component.integrity {
-            true => seal(&row),
+            true => encode_with_digest(&row),
             false => encode(&row),
         };
-        let document = document.map_err(|error| self.unencodable("the event", error))?;
+        let document = document.map_err(|error| self.encode_error("the event", error))?;
         let size = document.as_bytes().len();
-        if size > ROW_LIMIT {
+        if size > MAX_ROW_BYTES {
             return Err(Error::TooLarge {
                 component: self.inner.component.id(),
                 size,
-                limit: ROW_LIMIT,
+                limit: MAX_ROW_BYTES,
             });
         }
         match &self.inner.limiter {
-            Some(limiter) if makes_room => limiter.record(size),
+            Some(limiter) if bypass_limit => limiter.record(size),
             Some(limiter) => limiter.admit(size).await?,
             None => {}
         }
         // Known before the insert, so that no sweep of this process takes it for a stranger's.
-        let held = delivered.dispatcher.in_flight.hold(&row);
+        let guard = collection.dispatcher.in_flight.hold(&row);
         self.inner.store.insert(session, &document).await?;
-        Ok(Some(Written {
+        Ok(Some(StagedRow {
             // One that is to be published later is found by a sweep then.
-            is_ours: later.is_none(),
+            publish_now: not_before.is_none(),
             row,
-            held,
+            guard,
         }))
     }
 
     /// What of an event is stored and published, the current trace among its headers.
-    fn redacted(&self, content: Result<Content, String>) -> Result<Content> {
-        let mut content = content.map_err(|reason| self.unencodable("the event", reason))?;
-        trace::stamp(content.headers_mut());
-        Redact::all(&self.inner.component.redact, content)
-            .map_err(|error| self.unencodable("the event", error))
+    fn prepare_content(&self, content: Result<EventData, String>) -> Result<EventData> {
+        let mut content = content.map_err(|reason| self.encode_error("the event", reason))?;
+        trace::inject(content.headers_mut());
+        Redact::apply(&self.inner.component.redactions, content)
+            .map_err(|error| self.encode_error("the event", error))
     }
 
-    fn unencodable(&self, what: &'static str, reason: impl ToString) -> Error {
+    fn encode_error(&self, subject: &'static str, reason: impl ToString) -> Error {
         Error::Unencodable {
-            what,
+            field: subject,
             component: self.inner.component.id(),
             reason: reason.to_string(),
         }
     }
 
     /// One that this process will publish itself is due a gap from now, and any other at once. Or `later`, where that is wanted.
-    fn row(&self, event: Content, id: RowId, later: Option<i64>) -> Row {
+    fn build_row(&self, event: EventData, id: RowId, not_before: Option<i64>) -> Row {
         let settings = &self.inner.settings;
         let gap = millis(settings.gap());
         let (lane, gap) = match &self.inner.mode {
-            Mode::Rows(relay, delivered) => {
-                let dispatcher = &delivered.dispatcher;
-                let is_ours =
-                    !settings.defer && dispatcher.delivers(&event) && !relay.is_stopping();
-                (dispatcher.lanes.pick(), if is_ours { gap } else { 0 })
+            Mode::Relayed(relay, collection) => {
+                let dispatcher = &collection.dispatcher;
+                let publish_now =
+                    !settings.defer && dispatcher.can_deliver(&event) && !relay.is_stopping();
+                (
+                    dispatcher.lanes.pick_lane(),
+                    if publish_now { gap } else { 0 },
+                )
             }
             // It is not kept.
             Mode::Inline { .. } => (0, gap),
@@ -345,7 +351,7 @@ impl Outbox {
         Row {
             id,
             lane,
-            pending: later.unwrap_or_else(|| now().saturating_add(gap)),
+            pending: not_before.unwrap_or_else(|| now_millis().saturating_add(gap)),
             event,
         }
     }
@@ -353,14 +359,14 @@ impl Outbox {
 
 /// A row that was written in a transaction that has not committed yet. While it exists, this process
 /// sends the row by no other way.
-pub struct Written {
+pub struct StagedRow {
     row: Row,
     /// Whether it is to be published from here, at once.
-    is_ours: bool,
-    held: Option<Held>,
+    publish_now: bool,
+    guard: Option<HoldGuard>,
 }
 
-impl Written {
+impl StagedRow {
     /// The id of the row, and with the label that of each of its messages.
     pub fn id(&self) -> &RowId {
         &self.row.id
@@ -372,25 +378,25 @@ mod tests {
     use super::*;
     use crate::error::Result;
 
-    fn may_be_spawned<T: Send + 'static>(_: impl Fn(Outbox) -> T) {}
+    fn assert_spawnable<T: Send + 'static>(_: impl Fn(Outbox) -> T) {}
 
     #[test]
-    fn every_operation_may_be_spawned() {
-        let unchanged = |_: &mut Document, _: &mut Document| Ok(());
-        may_be_spawned(|pots| async move { pots.create(Document::new(), 1).await });
-        may_be_spawned(move |pots| async move { pots.transit(1, 1, unchanged).await });
-        may_be_spawned(
-            |pots| async move { pots.assign(Document::new(), Document::new(), 1).await },
-        );
-        may_be_spawned(|pots| async move { pots.terminate(1, 1).await });
-        may_be_spawned(|pots| async move { pots.run_once().await });
-        may_be_spawned(|pots| async move { pots.shutdown().await });
-        may_be_spawned(|pots| async move {
+    fn all_futures_are_send() {
+        let noop = |_: &mut Document, _: &mut Document| Ok(());
+        assert_spawnable(|outbox| async move { outbox.create(Document::new(), 1).await });
+        assert_spawnable(move |outbox| async move { outbox.transit(1, 1, noop).await });
+        assert_spawnable(|outbox| async move {
+            outbox.assign(Document::new(), Document::new(), 1).await
+        });
+        assert_spawnable(|outbox| async move { outbox.terminate(1, 1).await });
+        assert_spawnable(|outbox| async move { outbox.run_once().await });
+        assert_spawnable(|outbox| async move { outbox.shutdown().await });
+        assert_spawnable(|outbox| async move {
             let name = String::from("glass");
             let body = async move |tx: &mut Transaction| -> Result<()> {
                 tx.emit(Event::created(bson::doc! { "name": &name })).await
             };
-            pots.transaction(body).await
+            outbox.transaction(body).await
         });
     }
 }

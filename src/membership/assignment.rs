@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use super::document::{Epoch, Route};
 use super::request::Request;
-use crate::model::clock::Moment;
+use crate::model::clock::BootInstant;
 use crate::model::lane::Slot;
 
 /// What the host owns, as of the step that said so, or why it owns nothing. Before every hand-over the host compares `until` with
 /// its clock: an assignment that nobody took back still ends.
-pub type Assignment = Result<Ownership, Reason>;
+pub type Assignment = Result<Ownership, IdleReason>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Ownership {
@@ -17,26 +17,26 @@ pub struct Ownership {
     /// Per route; a route this member does not serve, or is spare for, is not listed.
     pub slots: Arc<[(Route, Slot)]>,
     /// From here on nothing is started.
-    pub until: Moment,
+    pub until: BootInstant,
 }
 
 /// Why nothing is owned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Reason {
+pub enum IdleReason {
     /// Not a member, or not yet known to be one.
     Joining,
     /// The document is of another version.
-    Foreign(u32),
+    Incompatible(u32),
     /// A creator that waits for whoever may own lanes by a document that is gone.
     Waiting,
     /// Some member has not stood down for the new epoch.
-    Unsettled,
+    Rebalancing,
     /// The host has not stood down yet.
-    StandingDown,
+    Draining,
     /// No beat was acknowledged in time.
-    Lapsed,
+    LeaseExpired,
     /// It serves no route now: none of its sinks takes messages.
-    Unserving,
+    NoRoutes,
     /// Behind the first 128 members of every route it serves.
     Spare,
     /// Has left, or is about to.
@@ -47,7 +47,7 @@ impl Ownership {
     pub fn slot(&self, route: &str) -> Option<Slot> {
         self.slots
             .iter()
-            .find(|(listed, _)| &**listed == route)
+            .find(|(name, _)| &**name == route)
             .map(|(_, slot)| *slot)
     }
 }
@@ -56,11 +56,11 @@ impl Ownership {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Output {
     /// At most one is without a reply at any time. `number` comes back with it.
-    Send { number: u64, request: Request },
+    Send { request_id: u64, request: Request },
     /// Start nothing, finish what is in flight within the bound, mark, let go; then `Input::Drained` with `order`.
-    StandDown { order: u64 },
+    Drain { revocation: u64 },
     /// Cut what is in flight now, then `Input::Drained` with `order`. It may follow a `StandDown` of the same order.
-    Cut { order: u64 },
+    Abort { revocation: u64 },
     /// What is owned has changed, or is owned for longer.
     Assigned(Assignment),
 }

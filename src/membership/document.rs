@@ -8,10 +8,10 @@ use std::time::Duration;
 use crate::model::lane::{LANES, Slot};
 
 /// The version of this text. Every write filters on it, so a document of another version is never touched.
-pub const PROTOCOL: u32 = 1;
+pub const PROTOCOL_VERSION: u32 = 1;
 
 /// A name nobody else ever gives: the id of a member, or the nonce of an epoch.
-pub type Name = Arc<str>;
+pub type UniqueId = Arc<str>;
 
 /// One label to one sink, `<sink>/<label>`.
 pub type Route = Arc<str>;
@@ -24,11 +24,11 @@ pub type Routes = Arc<BTreeSet<Route>>;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Epoch {
     pub number: u64,
-    pub nonce: Name,
+    pub nonce: UniqueId,
 }
 
 impl Epoch {
-    pub fn after(&self, nonce: Name) -> Epoch {
+    pub fn successor(&self, nonce: UniqueId) -> Epoch {
         Epoch {
             number: self.number + 1,
             nonce,
@@ -38,12 +38,12 @@ impl Epoch {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Member {
-    pub id: Name,
+    pub id: UniqueId,
     /// Counts up while the member lives; the value means nothing, only that it moves.
-    pub beat: u64,
+    pub heartbeat: u64,
     /// The epoch for which the member has stood down from all others. Absent in one that created the document and
     /// has not yet waited; that is not the same as an old one.
-    pub seen: Option<Epoch>,
+    pub acked_epoch: Option<Epoch>,
     pub routes: Routes,
     /// Three of its own beats, for which it may own lanes after a sign of life; zero where it does not say. Replicas may be given
     /// different beats, as while that setting is changed.
@@ -51,25 +51,25 @@ pub struct Member {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Document {
+pub struct GroupState {
     pub epoch: Epoch,
     pub members: Vec<Member>,
 }
 
-impl Document {
+impl GroupState {
     pub fn member(&self, id: &str) -> Option<&Member> {
         self.members.iter().find(|member| &*member.id == id)
     }
 
     /// Every member has stood down for this epoch.
-    pub fn settled(&self) -> bool {
+    pub fn is_stable(&self) -> bool {
         self.members
             .iter()
-            .all(|member| member.seen.as_ref() == Some(&self.epoch))
+            .all(|member| member.acked_epoch.as_ref() == Some(&self.epoch))
     }
 
     /// The same members in the same order with the same routes: the same slots.
-    pub fn same_roster(&self, other: &Document) -> bool {
+    pub fn same_members(&self, other: &GroupState) -> bool {
         self.members.len() == other.members.len()
             && self
                 .members
@@ -107,8 +107,8 @@ impl Document {
 
     /// The slot by which `id` has all routes that begin with `sink`, or none of them: that of the route which the fewest members
     /// serve. So while versions run side by side, one that knows all labels comes before one that does not.
-    pub fn slot_of_all(&self, id: &str, sink: &str) -> Option<Slot> {
-        let of_sink = |member: &Member| {
+    pub fn sink_slot(&self, id: &str, sink: &str) -> Option<Slot> {
+        let sink_routes = |member: &Member| {
             let routes = member
                 .routes
                 .range::<str, _>((Bound::Included(sink), Bound::Unbounded));
@@ -117,33 +117,33 @@ impl Document {
                 .cloned()
                 .collect::<Vec<_>>()
         };
-        let mut servers: BTreeMap<Route, usize> = BTreeMap::new();
-        for route in self.members.iter().flat_map(of_sink) {
-            *servers.entry(route).or_default() += 1;
+        let mut counts: BTreeMap<Route, usize> = BTreeMap::new();
+        for route in self.members.iter().flat_map(sink_routes) {
+            *counts.entry(route).or_default() += 1;
         }
-        let (rarest, _) = servers.into_iter().min_by_key(|(_, members)| *members)?;
+        let (rarest, _) = counts.into_iter().min_by_key(|(_, members)| *members)?;
         self.slot(id, &rarest)
     }
 }
 
 /// Names without chance: the process has a name of its own (the host draws it anew at every start), and counts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Names {
-    process: Name,
-    given: u64,
+pub(super) struct IdGenerator {
+    process: UniqueId,
+    counter: u64,
 }
 
-impl Names {
-    pub fn new(process: &str) -> Names {
-        Names {
+impl IdGenerator {
+    pub fn new(process: &str) -> IdGenerator {
+        IdGenerator {
             process: process.into(),
-            given: 0,
+            counter: 0,
         }
     }
 
-    pub fn fresh(&mut self) -> Name {
-        self.given += 1;
-        format!("{}.{}", self.process, self.given).into()
+    pub fn next_id(&mut self) -> UniqueId {
+        self.counter += 1;
+        format!("{}.{}", self.process, self.counter).into()
     }
 }
 
@@ -157,31 +157,27 @@ mod tests {
             number: 1,
             nonce: "x".into(),
         };
-        let members = routes.iter().enumerate().map(|(number, routes)| Member {
-            id: number.to_string().into(),
-            beat: 0,
-            seen: None,
+        let members = routes.iter().enumerate().map(|(index, routes)| Member {
+            id: index.to_string().into(),
+            heartbeat: 0,
+            acked_epoch: None,
             routes: Arc::new(routes.iter().map(|&route| route.into()).collect()),
             lease: Duration::ZERO,
         });
         let members = members.collect();
-        let group = Document { epoch, members };
-        let owns = |number: &usize| {
-            group
-                .slot_of_all(&number.to_string(), "warehouse/")
-                .is_some()
-        };
+        let group = GroupState { epoch, members };
+        let owns = |index: &usize| group.sink_slot(&index.to_string(), "warehouse/").is_some();
         (0..3).filter(owns).collect()
     }
 
     #[test]
-    fn all_of_a_sink_is_for_those_who_know_the_label_that_the_fewest_do() {
-        let (few, more) = (["warehouse/b"], ["amqp/a", "warehouse/a", "warehouse/b"]);
-        assert_eq!(owners([&few, &few, &["warehouses/b"]]), [0, 1]);
-        assert_eq!(owners([&few, &more, &few]), [1]);
-        assert_eq!(owners([&more, &[], &more]), [0, 2]);
+    fn sink_slot_follows_least_served_route() {
+        let (old, new) = (["warehouse/b"], ["amqp/a", "warehouse/a", "warehouse/b"]);
+        assert_eq!(owners([&old, &old, &["warehouses/b"]]), [0, 1]);
+        assert_eq!(owners([&old, &new, &old]), [1]);
+        assert_eq!(owners([&new, &[], &new]), [0, 2]);
         assert_eq!(
-            owners([&few, &["warehouse/c"], &["warehouse/d"]]),
+            owners([&old, &["warehouse/c"], &["warehouse/d"]]),
             [0],
             "never two by different labels"
         );

@@ -3,8 +3,8 @@
 mod checks;
 mod explore;
 mod instance;
+mod mutations;
 mod simulation;
 mod simulation_tests;
 mod store;
-mod variants;
 mod world;

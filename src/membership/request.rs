@@ -4,50 +4,50 @@
 //! document as it is *after* the write. None upserts but `Create`, which never matches a group that exists, and so is an insert. A write of a new epoch sets
 //! `epoch = { number: number + 1, nonce }`, where `nonce` is the one in the request.
 
-use super::document::{Document, Epoch, Member, Name, Routes};
+use super::document::{Epoch, GroupState, Member, Routes, UniqueId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Request {
     /// A read with majority concern. It proves nothing; it says whether to create, to join or to stand by.
-    Look,
+    Read,
     /// Insert this document, of one member without `seen`. A duplicate key is `Unmatched`.
-    Create(Document),
+    Create(GroupState),
     /// Filter `members.id ≠ member.id`. Append the member; a new epoch, and its `seen` is that epoch.
-    Join { member: Member, nonce: Name },
+    Join { member: Member, nonce: UniqueId },
     /// Filter on member `id`. `$inc` its `beat` by one.
-    Beat { id: Name },
+    Heartbeat { id: UniqueId },
     /// Filter on member `id` and on `epoch`, number and nonce. Set its `seen` to exactly this `epoch`.
-    Ack { id: Name, epoch: Epoch },
+    Ack { id: UniqueId, epoch: Epoch },
     /// Filter on member `id` and on `epoch`. Set its `routes`; a new epoch. Its `seen` stays as it is.
     Renew {
-        id: Name,
+        id: UniqueId,
         epoch: Epoch,
         routes: Routes,
-        nonce: Name,
+        nonce: UniqueId,
     },
     /// Filter on `epoch` and on member `id` with exactly this `beat`. Remove it; a new epoch.
     Evict {
-        id: Name,
-        beat: u64,
+        id: UniqueId,
+        heartbeat: u64,
         epoch: Epoch,
-        nonce: Name,
+        nonce: UniqueId,
     },
     /// Filter on member `id`. Remove it; a new epoch.
-    Leave { id: Name, nonce: Name },
+    Leave { id: UniqueId, nonce: UniqueId },
 }
 
 /// What came of a request. Whatever is not certain is `Failed`: a time-out, a lost connection, a write-concern
 /// error even though the server showed a document.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Outcome {
+pub enum Response {
     /// To a write: it was applied, a majority has it, and this is the document after it.
-    Written(Document),
+    Written(GroupState),
     /// To a write: the filter matched nothing, or the insert met a document.
     Unmatched,
     /// To `Look`: this is there.
-    Shown(Document),
+    Found(GroupState),
     /// To `Look`: a document of another version is there.
-    Foreign(u32),
+    Incompatible(u32),
     /// To `Look`: nothing is there.
     Missing,
     /// No reply that could be trusted. The write may have been applied, or may yet be.

@@ -6,120 +6,132 @@ use crate::model::lane::Slot;
 
 use super::*;
 
-const BEAT: Duration = Duration::from_secs(2);
+const HEARTBEAT: Duration = Duration::from_secs(2);
 
-fn at(millis: u64) -> Moment {
-    Moment(Duration::from_millis(millis))
+fn at(millis: u64) -> BootInstant {
+    BootInstant(Duration::from_millis(millis))
 }
 
 fn routes() -> Routes {
     Routes::new([Route::from("amqp/created")].into())
 }
 
-fn new() -> Protocol {
-    Protocol::new("me", routes(), Timing::new(BEAT), at(0))
+fn new_protocol() -> Protocol {
+    Protocol::new("me", routes(), Timing::new(HEARTBEAT), at(0))
 }
 
-fn sent(outputs: &[Output]) -> Option<(u64, Request)> {
+fn sent_request(outputs: &[Output]) -> Option<(u64, Request)> {
     outputs.iter().find_map(|output| match output {
-        Output::Send { number, request } => Some((*number, request.clone())),
-        Output::StandDown { .. } | Output::Cut { .. } | Output::Assigned(_) => None,
+        Output::Send {
+            request_id,
+            request,
+        } => Some((*request_id, request.clone())),
+        Output::Drain { .. } | Output::Abort { .. } | Output::Assigned(_) => None,
     })
 }
 
-fn reply(protocol: &mut Protocol, millis: u64, number: u64, outcome: Outcome) -> Vec<Output> {
-    protocol.step(at(millis), Input::Reply { number, outcome })
+fn reply(protocol: &mut Protocol, millis: u64, request_id: u64, response: Response) -> Vec<Output> {
+    protocol.step(
+        at(millis),
+        Input::Reply {
+            request_id,
+            response,
+        },
+    )
 }
 
 /// Whether a lane of the route is owned at this time.
 fn owns(protocol: &Protocol, lane: u8, millis: u64) -> bool {
-    protocol.assignment().as_ref().is_ok_and(|own| {
-        let slot = own.slot("amqp/created");
-        at(millis) < own.until && slot.is_some_and(|slot| slot.owns(lane))
+    protocol.assignment().as_ref().is_ok_and(|ownership| {
+        let slot = ownership.slot("amqp/created");
+        at(millis) < ownership.until && slot.is_some_and(|slot| slot.owns(lane))
     })
 }
 
-fn other(seen: bool) -> Document {
+fn peer_group(acked: bool) -> GroupState {
     let epoch = Epoch {
         number: 1,
         nonce: "other.2".into(),
     };
-    let seen = seen.then(|| epoch.clone());
-    Document {
+    let acked = acked.then(|| epoch.clone());
+    GroupState {
         epoch,
         members: vec![Member {
             id: "other.1".into(),
-            beat: 9,
-            seen,
+            heartbeat: 9,
+            acked_epoch: acked,
             routes: routes(),
-            lease: 3 * BEAT,
+            lease: 3 * HEARTBEAT,
         }],
     }
 }
 
 /// The document as a join of ours makes it, and whether the other has acknowledged that.
-fn joined(request: &Request, acknowledged: bool) -> Document {
+fn joined(request: &Request, acknowledged: bool) -> GroupState {
     let Request::Join { member, nonce } = request else {
         panic!("not a join: {request:?}")
     };
-    let mut document = other(true);
-    document.epoch = document.epoch.after(nonce.clone());
-    let seen = Some(document.epoch.clone());
+    let mut document = peer_group(true);
+    document.epoch = document.epoch.successor(nonce.clone());
+    let acked = Some(document.epoch.clone());
     document.members.push(Member {
-        seen: seen.clone(),
+        acked_epoch: acked.clone(),
         ..member.clone()
     });
     if acknowledged {
-        document.members[0].seen = seen;
+        document.members[0].acked_epoch = acked;
     }
     document
 }
 
-fn beaten(document: &Document) -> Document {
+fn after_heartbeat(document: &GroupState) -> GroupState {
     let mut document = document.clone();
-    document.members[1].beat += 1;
+    document.members[1].heartbeat += 1;
     document
 }
 
 /// An owner of the odd lanes whose join was sent at 20 ms.
-fn owner() -> (Protocol, Document) {
-    let mut protocol = new();
-    let (number, _) = sent(&protocol.step(at(10), Input::Tick)).expect("a look");
-    let (number, join) = sent(&reply(
+fn owner() -> (Protocol, GroupState) {
+    let mut protocol = new_protocol();
+    let (request_id, _) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a look");
+    let (request_id, join) = sent_request(&reply(
         &mut protocol,
         20,
-        number,
-        Outcome::Shown(other(true)),
+        request_id,
+        Response::Found(peer_group(true)),
     ))
     .expect("a join");
     let document = joined(&join, true);
     reply(
         &mut protocol,
         30,
-        number,
-        Outcome::Written(document.clone()),
+        request_id,
+        Response::Written(document.clone()),
     );
     assert!(owns(&protocol, 1, 30) && !owns(&protocol, 2, 30));
     (protocol, document)
 }
 
 #[test]
-fn an_unknown_protocol_stands_by_and_is_looked_at_once_a_beat() {
-    let mut protocol = new();
-    let (number, request) = sent(&protocol.step(at(10), Input::Tick)).expect("a look");
-    assert_eq!(request, Request::Look);
-    let outputs = reply(&mut protocol, 20, number, Outcome::Foreign(2));
-    assert_eq!(outputs, vec![Output::Assigned(Err(Reason::Foreign(2)))]);
-    assert_eq!(protocol.next(), at(2020));
-    assert_eq!(sent(&protocol.step(at(2019), Input::Tick)), None);
+fn unknown_protocol_is_polled_every_heartbeat() {
+    let mut protocol = new_protocol();
+    let (request_id, request) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a look");
+    assert_eq!(request, Request::Read);
+    let outputs = reply(&mut protocol, 20, request_id, Response::Incompatible(2));
     assert_eq!(
-        sent(&protocol.step(at(2020), Input::Tick)).map(|(_, request)| request),
-        Some(Request::Look)
+        outputs,
+        vec![Output::Assigned(Err(IdleReason::Incompatible(2)))]
+    );
+    assert_eq!(protocol.next_tick(), at(2020));
+    assert_eq!(sent_request(&protocol.step(at(2019), Input::Tick)), None);
+    assert_eq!(
+        sent_request(&protocol.step(at(2020), Input::Tick)).map(|(_, request)| request),
+        Some(Request::Read)
     );
 }
 
 #[test]
-fn ownership_ends_by_the_clock_alone() {
+fn ownership_expires_without_input() {
     let (protocol, _) = owner();
     assert!(owns(&protocol, 1, 4019));
     assert!(
@@ -129,14 +141,14 @@ fn ownership_ends_by_the_clock_alone() {
 }
 
 #[test]
-fn a_late_reply_is_no_reply() {
+fn late_reply_is_ignored() {
     let (mut protocol, document) = owner();
-    let (number, _) = sent(&protocol.step(at(2020), Input::Tick)).expect("a beat");
+    let (request_id, _) = sent_request(&protocol.step(at(2020), Input::Tick)).expect("a beat");
     reply(
         &mut protocol,
         3520,
-        number,
-        Outcome::Written(beaten(&document)),
+        request_id,
+        Response::Written(after_heartbeat(&document)),
     );
     assert!(
         !owns(&protocol, 1, 4020),
@@ -145,95 +157,103 @@ fn a_late_reply_is_no_reply() {
 }
 
 #[test]
-fn the_deadline_counts_from_the_send() {
+fn deadline_counts_from_send_time() {
     let (mut protocol, document) = owner();
-    let (number, _) = sent(&protocol.step(at(2020), Input::Tick)).expect("a beat");
+    let (request_id, _) = sent_request(&protocol.step(at(2020), Input::Tick)).expect("a beat");
     reply(
         &mut protocol,
         3000,
-        number,
-        Outcome::Written(beaten(&document)),
+        request_id,
+        Response::Written(after_heartbeat(&document)),
     );
     assert!(owns(&protocol, 1, 6019) && !owns(&protocol, 1, 6020));
 }
 
 #[test]
-fn a_new_epoch_is_acknowledged_once_drained_and_not_before() {
+fn new_epoch_is_acked_only_after_drain() {
     let (mut protocol, document) = owner();
-    let (number, _) = sent(&protocol.step(at(2020), Input::Tick)).expect("a beat");
-    let mut document = beaten(&document);
-    document.epoch = document.epoch.after("third.1".into());
+    let (request_id, _) = sent_request(&protocol.step(at(2020), Input::Tick)).expect("a beat");
+    let mut document = after_heartbeat(&document);
+    document.epoch = document.epoch.successor("third.1".into());
     let outputs = reply(
         &mut protocol,
         2030,
-        number,
-        Outcome::Written(document.clone()),
+        request_id,
+        Response::Written(document.clone()),
     );
-    assert!(outputs.contains(&Output::StandDown { order: 1 }) && sent(&outputs).is_none());
+    assert!(outputs.contains(&Output::Drain { revocation: 1 }) && sent_request(&outputs).is_none());
     assert!(!owns(&protocol, 1, 2030));
-    let outputs = protocol.step(at(2040), Input::Drained { order: 1 });
+    let outputs = protocol.step(at(2040), Input::Drained { revocation: 1 });
     let ack = Request::Ack {
         id: document.members[1].id.clone(),
         epoch: document.epoch,
     };
-    assert_eq!(sent(&outputs).map(|(_, request)| request), Some(ack));
+    assert_eq!(
+        sent_request(&outputs).map(|(_, request)| request),
+        Some(ack)
+    );
 }
 
 #[test]
-fn what_is_in_flight_is_cut_after_two_and_a_half_beats() {
+fn aborts_in_flight_work_at_deadline() {
     let (mut protocol, _) = owner();
     protocol.step(at(2020), Input::Tick);
     assert!(
         !protocol
             .step(at(5019), Input::Tick)
-            .contains(&Output::Cut { order: 1 })
+            .contains(&Output::Abort { revocation: 1 })
     );
     assert!(
         protocol
             .step(at(5020), Input::Tick)
-            .contains(&Output::Cut { order: 1 })
+            .contains(&Output::Abort { revocation: 1 })
     );
 }
 
 #[test]
-fn leaving_is_the_last_write() {
+fn leave_is_the_last_write() {
     let (mut protocol, _) = owner();
     let outputs = protocol.step(at(100), Input::Leave);
-    assert!(outputs.contains(&Output::StandDown { order: 1 }) && sent(&outputs).is_none());
-    let (number, request) =
-        sent(&protocol.step(at(200), Input::Drained { order: 1 })).expect("a leave");
+    assert!(outputs.contains(&Output::Drain { revocation: 1 }) && sent_request(&outputs).is_none());
+    let (request_id, request) =
+        sent_request(&protocol.step(at(200), Input::Drained { revocation: 1 })).expect("a leave");
     assert!(matches!(request, Request::Leave { .. }));
-    reply(&mut protocol, 210, number, Outcome::Written(other(true)));
-    assert!(protocol.gone() && protocol.step(at(9000), Input::Tick).is_empty());
+    reply(
+        &mut protocol,
+        210,
+        request_id,
+        Response::Written(peer_group(true)),
+    );
+    assert!(protocol.has_left() && protocol.step(at(9000), Input::Tick).is_empty());
 }
 
 #[test]
-fn a_creator_that_waits_leaves_without_a_word() {
-    let mut protocol = new();
-    let (number, _) = sent(&protocol.step(at(10), Input::Tick)).expect("a look");
-    let (number, request) =
-        sent(&reply(&mut protocol, 20, number, Outcome::Missing)).expect("a creation");
+fn waiting_creator_leaves_without_writing() {
+    let mut protocol = new_protocol();
+    let (request_id, _) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a look");
+    let (request_id, request) =
+        sent_request(&reply(&mut protocol, 20, request_id, Response::Missing)).expect("a creation");
     let Request::Create(document) = request else {
         panic!("{request:?}")
     };
-    assert_eq!(document.members[0].seen, None, "it has to wait");
-    reply(&mut protocol, 30, number, Outcome::Written(document));
-    assert_eq!(*protocol.assignment(), Err(Reason::Waiting));
-    assert_eq!(sent(&protocol.step(at(40), Input::Leave)), None);
-    assert!(protocol.gone());
+    assert_eq!(document.members[0].acked_epoch, None, "it has to wait");
+    reply(&mut protocol, 30, request_id, Response::Written(document));
+    assert_eq!(*protocol.assignment(), Err(IdleReason::Waiting));
+    assert_eq!(sent_request(&protocol.step(at(40), Input::Leave)), None);
+    assert!(protocol.has_left());
 }
 
 #[test]
-fn only_those_who_serve_a_route_count_and_only_the_first_128() {
-    let mut document = other(true);
-    let plain: Routes = Routes::default();
+fn first_128_serving_members_get_slots() {
+    let mut document = peer_group(true);
+    let no_routes: Routes = Routes::default();
     document.members = (0..140)
         .map(|i| Member {
             id: format!("{i}").into(),
-            beat: 0,
-            seen: None,
-            routes: if i == 0 { plain.clone() } else { routes() },
-            lease: 3 * BEAT,
+            heartbeat: 0,
+            acked_epoch: None,
+            routes: if i == 0 { no_routes.clone() } else { routes() },
+            lease: 3 * HEARTBEAT,
         })
         .collect();
     let route = Route::from("amqp/created");

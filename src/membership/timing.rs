@@ -7,36 +7,36 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Timing {
     /// Between two beats.
-    pub beat: Duration,
+    pub heartbeat: Duration,
     /// After which a request counts as unanswered. Three quarters of a beat: one lost beat is noticed and repeated
     /// before ownership lapses, and a store that takes a second for a majority is still fast enough.
     pub timeout: Duration,
     /// Two beats since the send of the last acknowledged one: start nothing.
-    pub stop: Duration,
+    pub stop_after: Duration,
     /// Two and a half: whatever is still in flight is cut.
-    pub cut: Duration,
+    pub abort_after: Duration,
     /// Three: others may evict. What lies between `cut` and `lease` is the margin for clocks of unequal speed.
     pub lease: Duration,
     /// After a request that failed, before the next.
-    pub pause: Duration,
+    pub retry_delay: Duration,
 }
 
 impl Timing {
-    pub fn new(beat: Duration) -> Timing {
+    pub fn new(heartbeat: Duration) -> Timing {
         Timing {
-            beat,
-            timeout: beat * 3 / 4,
-            stop: beat * 2,
-            cut: beat * 5 / 2,
-            lease: beat * 3,
-            pause: beat / 4,
+            heartbeat,
+            timeout: heartbeat * 3 / 4,
+            stop_after: heartbeat * 2,
+            abort_after: heartbeat * 5 / 2,
+            lease: heartbeat * 3,
+            retry_delay: heartbeat / 4,
         }
     }
 
     /// The least time between two beats that hints ask for. It grows with the group, so that a hundred members that
     /// acknowledge one after the other do not make each other write ten thousand times.
-    pub(super) fn nudge(&self, members: usize) -> Duration {
+    pub(super) fn debounce(&self, members: usize) -> Duration {
         let members = u32::try_from(members).unwrap_or(u32::MAX).clamp(4, 128);
-        self.beat * members / 256
+        self.heartbeat * members / 256
     }
 }

@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 
 /// How much an outbox holds before it refuses more: see [`Settings::backlog_limit`](crate::Settings::backlog_limit).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ceiling {
+pub enum BacklogLimit {
     /// So many rows.
     Rows(u64),
     /// Rows of so many bytes together, as BSON.
@@ -18,21 +18,21 @@ pub enum Ceiling {
 /// What a text has to be.
 pub(crate) const EXPECTED: &str = "a positive row count such as 100000, or a size such as 64MiB";
 
-impl Ceiling {
+impl BacklogLimit {
     /// In its unit.
-    pub(crate) fn most(self) -> u64 {
+    pub(crate) fn value(self) -> u64 {
         match self {
-            Self::Rows(most) | Self::Bytes(most) => most,
+            Self::Rows(value) | Self::Bytes(value) => value,
         }
     }
 
     /// Whether the server can count as far.
-    pub(crate) fn is_usable(self) -> bool {
-        (1..=i64::MAX.unsigned_abs()).contains(&self.most())
+    pub(crate) fn is_valid(self) -> bool {
+        (1..=i64::MAX.unsigned_abs()).contains(&self.value())
     }
 
     /// For people.
-    pub(crate) fn in_words(self) -> String {
+    pub(crate) fn describe(self) -> String {
         match self {
             Self::Rows(_) => format!("{self} rows"),
             Self::Bytes(_) => self.to_string(),
@@ -48,20 +48,20 @@ impl Ceiling {
     }
 }
 
-impl FromStr for Ceiling {
+impl FromStr for BacklogLimit {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
         let bytes = || Some(Self::Bytes(text.parse::<ByteSize>().ok()?.as_u64()));
-        let ceiling = text.parse().ok().map(Self::Rows).or_else(bytes);
-        ceiling
-            .filter(|ceiling| ceiling.is_usable())
-            .ok_or_else(|| Error::text("backlog_limit", text, EXPECTED))
+        let limit = text.parse().ok().map(Self::Rows).or_else(bytes);
+        limit
+            .filter(|limit| limit.is_valid())
+            .ok_or_else(|| Error::parse("backlog_limit", text, EXPECTED))
     }
 }
 
 /// As it is read.
-impl fmt::Display for Ceiling {
+impl fmt::Display for BacklogLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Rows(rows) => rows.fmt(f),
@@ -75,12 +75,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_and_bytes_are_told_apart() {
-        let read = |text: &str| text.parse::<Ceiling>().ok();
-        assert_eq!(read("100000"), Some(Ceiling::Rows(100_000)));
-        assert_eq!(read("64MiB"), Some(Ceiling::Bytes(64 << 20)));
-        assert_eq!(read("1 GiB"), Some(Ceiling::Bytes(1 << 30)));
-        assert_eq!(read("3KiB"), Some(Ceiling::Bytes(3072)));
+    fn parses_rows_and_bytes() {
+        let parse = |text: &str| text.parse::<BacklogLimit>().ok();
+        assert_eq!(parse("100000"), Some(BacklogLimit::Rows(100_000)));
+        assert_eq!(parse("64MiB"), Some(BacklogLimit::Bytes(64 << 20)));
+        assert_eq!(parse("1 GiB"), Some(BacklogLimit::Bytes(1 << 30)));
+        assert_eq!(parse("3KiB"), Some(BacklogLimit::Bytes(3072)));
         for text in [
             "",
             "0",
@@ -93,14 +93,14 @@ mod tests {
             "99999999999999999999",
             "18014398509481984KiB",
         ] {
-            assert_eq!(read(text), None, "{text}");
+            assert_eq!(parse(text), None, "{text}");
         }
     }
 
     #[test]
-    fn what_is_shown_can_be_read() {
+    fn display_round_trips() {
         for text in ["100000", "64.0 MiB", "1.0 GiB", "3.0 KiB", "500 B"] {
-            assert_eq!(text.parse::<Ceiling>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<BacklogLimit>().unwrap().to_string(), text);
         }
     }
 }

@@ -6,7 +6,7 @@
 use bson::{Bson, Document, JavaScriptCodeWithScope, RawDocumentBuf, doc};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN};
 
-use crate::model::row::Content;
+use crate::model::row::EventData;
 
 /// A SHA-256.
 pub(crate) type Digest = [u8; SHA256_OUTPUT_LEN];
@@ -16,12 +16,12 @@ pub(crate) type Digest = [u8; SHA256_OUTPUT_LEN];
 /// # Errors
 ///
 /// What BSON cannot hold, such as a key with a null character.
-pub(crate) fn event(event: &Content) -> Result<Vec<u8>, bson::error::Error> {
-    let mut all = event.clone().into_document();
-    if !event.headers().is_empty() {
-        all.insert("headers", event.headers());
+pub(crate) fn encode_event(encode_event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
+    let mut fields = encode_event.clone().into_document();
+    if !encode_event.headers().is_empty() {
+        fields.insert("headers", encode_event.headers());
     }
-    document(&all)
+    encode_document(&fields)
 }
 
 /// The same without headers: an operation that is repeated may have other ones, such as those of a new trace.
@@ -29,13 +29,13 @@ pub(crate) fn event(event: &Content) -> Result<Vec<u8>, bson::error::Error> {
 /// # Errors
 ///
 /// As [`event`].
-pub(crate) fn without_headers(event: &Content) -> Result<Vec<u8>, bson::error::Error> {
-    document(&event.clone().into_document())
+pub(crate) fn encode_without_headers(event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
+    encode_document(&event.clone().into_document())
 }
 
 /// That of the document `{ value }`, since a value by itself has no BSON.
-pub(crate) fn value(value: &Bson) -> Result<Vec<u8>, bson::error::Error> {
-    document(&doc! { "value": value })
+pub(crate) fn encode_value(encode_value: &Bson) -> Result<Vec<u8>, bson::error::Error> {
+    encode_document(&doc! { "value": encode_value })
 }
 
 pub(crate) fn digest(bytes: &[u8]) -> Digest {
@@ -44,8 +44,8 @@ pub(crate) fn digest(bytes: &[u8]) -> Digest {
     digest
 }
 
-fn document(document: &Document) -> Result<Vec<u8>, bson::error::Error> {
-    RawDocumentBuf::try_from(&sorted(document)).map(RawDocumentBuf::into_bytes)
+fn encode_document(encode_document: &Document) -> Result<Vec<u8>, bson::error::Error> {
+    RawDocumentBuf::try_from(&sorted(encode_document)).map(RawDocumentBuf::into_bytes)
 }
 
 fn sorted(document: &Document) -> Document {
@@ -75,14 +75,14 @@ mod tests {
     use proptest::{collection, prelude::*};
 
     use super::*;
-    use crate::model::row::{Change, Named};
+    use crate::model::row::{Change, NamedEvent};
 
     fn bytes(change: &Change) -> Vec<u8> {
-        event(&change.clone().into()).unwrap()
+        encode_event(&change.clone().into()).unwrap()
     }
 
-    fn same(one: &Change, other: &Change) -> bool {
-        bytes(one) == bytes(other)
+    fn is_same(a: &Change, b: &Change) -> bool {
+        bytes(a) == bytes(b)
     }
 
     fn with_input(change: Change, input: impl Into<Bson>) -> Change {
@@ -92,17 +92,17 @@ mod tests {
 
     /// So that what is stored today is read tomorrow, and other languages have something to compare with.
     #[test]
-    fn the_digest_is_what_it_has_always_been() {
+    fn digest_matches_golden_value() {
         let pot = doc! { "_id": 1, "material": "clay", "b": [2_i64, doc! { "z": 0.5, "a": null }], "é": true };
         let bytes = bytes(&with_input(Change::created(pot), "in"));
         assert_eq!(hex::encode(&bytes), GOLDEN_BYTES,);
         assert_eq!(hex::encode(digest(&bytes)), GOLDEN_DIGEST);
-        let shown = Change::created(doc! { "_id": 1, "material": "clay" });
-        let shown = event(&with_input(shown, "in").into()).unwrap();
-        let shown = hex::encode(digest(&shown));
+        let example = Change::created(doc! { "_id": 1, "material": "clay" });
+        let example = encode_event(&with_input(example, "in").into()).unwrap();
+        let example = hex::encode(digest(&example));
         assert!(
-            include_str!("../routing/component.rs").contains(&shown),
-            "{shown}"
+            include_str!("../routing/component.rs").contains(&example),
+            "{example}"
         );
     }
 
@@ -110,25 +110,25 @@ mod tests {
     const GOLDEN_DIGEST: &str = "dc7924dd141cb1016aa8798400a50ffb68adf307e455512de1449c76922e7f53";
 
     #[test]
-    fn an_event_is_the_same_whatever_the_order_of_its_fields() {
+    fn encoding_ignores_field_order() {
         let scope = |scope| {
             let code = "f".to_owned();
             Bson::from(JavaScriptCodeWithScope { code, scope })
         };
-        let one = Change::created(
+        let a = Change::created(
             doc! { "a": 1, "b": { "c": f64::NAN, "d": [1, doc! { "e": 1, "f": 2 }] } },
         );
-        let other = Change::created(
+        let b = Change::created(
             doc! { "b": { "d": [1, doc! { "f": 2, "e": 1 }], "c": f64::NAN }, "a": 1 },
         );
-        assert!(same(&one, &other));
-        let one = with_input(one, scope(doc! { "a": 1, "b": 2 }));
-        let other = with_input(other, scope(doc! { "b": 2, "a": 1 }));
-        assert!(same(&one, &other));
+        assert!(is_same(&a, &b));
+        let a = with_input(a, scope(doc! { "a": 1, "b": 2 }));
+        let b = with_input(b, scope(doc! { "b": 2, "a": 1 }));
+        assert!(is_same(&a, &b));
     }
 
     #[test]
-    fn and_another_where_anything_differs() {
+    fn different_events_encode_differently() {
         let event = || Change::created(doc! { "a": 1, "b": [1, 2], "c": 0.0 });
         for other in [
             Change::created(doc! { "a": 1, "c": 0.0 }),
@@ -145,7 +145,7 @@ mod tests {
             },
             Change::changed(doc! {}, event().state),
         ] {
-            assert!(!same(&event(), &other), "{other:?}");
+            assert!(!is_same(&event(), &other), "{other:?}");
         }
     }
 
@@ -184,21 +184,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_stored_has_the_digest_of_what_was_written(document in documents()) {
-            let written = value(&document.clone().into()).unwrap();
+        fn encoding_survives_storage_round_trip(document in documents()) {
+            let expected = encode_value(&document.clone().into()).unwrap();
             let stored = RawDocumentBuf::try_from(&document).unwrap();
             let stored = Document::try_from(stored).unwrap();
-            prop_assert_eq!(&written, &value(&stored.into()).unwrap());
-            prop_assert_eq!(&written, &value(&reversed(document.into())).unwrap());
+            prop_assert_eq!(&expected, &encode_value(&stored.into()).unwrap());
+            prop_assert_eq!(&expected, &encode_value(&reversed(document.into())).unwrap());
         }
     }
 
     #[test]
-    fn a_message_by_name_is_another_with_another_name_payload_or_key() {
+    fn encoding_covers_name_payload_and_key() {
         let named = |name: &str, payload: i32, key: i32| {
             let headers = Document::new();
             let (name, payload, key) = (name.to_owned(), payload.into(), key.into());
-            event(&Content::Named(Named {
+            encode_event(&EventData::Named(NamedEvent {
                 name,
                 payload,
                 key,
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_bson_cannot_hold_has_none() {
-        assert!(event(&Change::created(doc! { "a\0b": 1 }).into()).is_err());
+    fn invalid_bson_fails_to_encode() {
+        assert!(encode_event(&Change::created(doc! { "a\0b": 1 }).into()).is_err());
     }
 }

@@ -24,7 +24,7 @@ pub struct Slot {
 
 impl Slot {
     /// The slot that owns every lane.
-    pub const WHOLE: Self = Self { index: 0, count: 1 };
+    pub const ALL: Self = Self { index: 0, count: 1 };
 
     /// Slot `index` of `count`; none unless `index < count` and `1 <= count <= 128`.
     pub fn new(index: u8, count: u8) -> Option<Self> {
@@ -63,7 +63,7 @@ impl FromStr for Slot {
         let parts = text.split_once('/');
         let slot =
             parts.and_then(|(index, count)| Self::new(index.parse().ok()?, count.parse().ok()?));
-        slot.ok_or_else(|| Error::text("slot", text, EXPECTED))
+        slot.ok_or_else(|| Error::parse("slot", text, EXPECTED))
     }
 }
 
@@ -74,7 +74,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn slots_of_one_count_share_every_lane_exactly_once(count in 1..=LANES, lane in 0..LANES) {
+        fn every_lane_has_exactly_one_owner(count in 1..=LANES, lane in 0..LANES) {
             let owners = (0..count).filter(|&index| Slot::new(index, count).unwrap().owns(lane));
             prop_assert_eq!(owners.count(), 1);
         }
@@ -82,20 +82,20 @@ mod tests {
         #[test]
         fn shares_differ_by_at_most_one_lane(count in 1..=LANES) {
             let sizes = (0..count).map(|index| Slot::new(index, count).unwrap().lanes().count());
-            let (least, most) = (sizes.clone().min().unwrap(), sizes.max().unwrap());
-            prop_assert!(least >= 1 && most - least <= 1);
+            let (min, max) = (sizes.clone().min().unwrap(), sizes.max().unwrap());
+            prop_assert!(min >= 1 && max - min <= 1);
         }
 
         #[test]
-        fn listing_and_asking_agree(count in 1..=LANES, index in 0..LANES) {
+        fn lanes_agrees_with_owns(count in 1..=LANES, index in 0..LANES) {
             prop_assume!(index < count);
             let slot = Slot::new(index, count).unwrap();
-            let asked: Vec<u8> = (0..LANES).filter(|&lane| slot.owns(lane)).collect();
-            prop_assert_eq!(slot.lanes().collect::<Vec<_>>(), asked);
+            let owned: Vec<u8> = (0..LANES).filter(|&lane| slot.owns(lane)).collect();
+            prop_assert_eq!(slot.lanes().collect::<Vec<_>>(), owned);
         }
 
         #[test]
-        fn text_reads_back(count in 1..=LANES, index in 0..LANES) {
+        fn display_round_trips(count in 1..=LANES, index in 0..LANES) {
             prop_assume!(index < count);
             let slot = Slot::new(index, count).unwrap();
             prop_assert_eq!(slot.to_string().parse::<Slot>().unwrap(), slot);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_slot_is_refused() {
+    fn rejects_invalid_slots() {
         for text in [
             "", "1", "1/1", "2/1", "0/0", "0/129", "-1/2", "a/b", "0/1/2",
         ] {

@@ -45,28 +45,28 @@ const MIB: u64 = 1024 * 1024;
 /// has failed alone as often as it may and its neighbour failed too; where nothing is given up, if two deliveries in a row failed. What
 /// is larger than a batch may be and is not given up holds up what is behind it, and the log says so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Safety {
+pub struct RateLimit {
     batch_bytes: u64,
     window_requests: u64,
     window_bytes: u64,
     canary: u64,
-    is_confirmed: bool,
+    needs_approval: bool,
 }
 
 /// 1 MiB a batch; 30 requests and 2 MiB in any 60 seconds; one canary.
-impl Default for Safety {
+impl Default for RateLimit {
     fn default() -> Self {
         Self {
             batch_bytes: MIB,
             window_requests: 30,
             window_bytes: 2 * MIB,
             canary: 1,
-            is_confirmed: false,
+            needs_approval: false,
         }
     }
 }
 
-impl Safety {
+impl RateLimit {
     /// At most `batch_bytes` a request, and in any 60 seconds at most `window_requests` requests and `window_bytes` bytes. All are
     /// more than zero, and a batch fits into the window; counted are the payloads. `canary` is how many messages go alone after an outage, before
     /// the rest may follow: 1, or 0 if nothing of a backlog is to be sent until an operator resumes the sink.
@@ -80,7 +80,7 @@ impl Safety {
         window_bytes: u64,
         canary: u64,
     ) -> Result<Self> {
-        let refused = |name: &str, value: u64, expected: &str| {
+        let invalid = |name: &str, value: u64, expected: &str| {
             Err(Error::setting(name, "safety", value.to_string(), expected))
         };
         for (name, value) in [
@@ -89,29 +89,29 @@ impl Safety {
             ("window_bytes", window_bytes),
         ] {
             if value == 0 {
-                return refused(name, value, "expected a positive whole number");
+                return invalid(name, value, "expected a positive whole number");
             }
         }
         if batch_bytes > window_bytes {
             let expected = format!("expected at most window_bytes, which is {window_bytes}");
-            return refused("batch_bytes", batch_bytes, &expected);
+            return invalid("batch_bytes", batch_bytes, &expected);
         }
         if canary > 1 {
-            return refused("canary", canary, "expected 1 or 0");
+            return invalid("canary", canary, "expected 1 or 0");
         }
         Ok(Self {
             batch_bytes,
             window_requests,
             window_bytes,
             canary,
-            is_confirmed: false,
+            needs_approval: false,
         })
     }
 
     /// What follows the canary waits for an operator.
     #[must_use]
-    pub fn confirmed(mut self) -> Self {
-        self.is_confirmed = true;
+    pub fn require_approval(mut self) -> Self {
+        self.needs_approval = true;
         self
     }
 
@@ -136,25 +136,25 @@ impl Safety {
     }
 
     /// Whether what follows the canary waits for an operator.
-    pub fn is_confirmed(&self) -> bool {
-        self.is_confirmed
+    pub fn needs_approval(&self) -> bool {
+        self.needs_approval
     }
 }
 
 /// What was sent within the last 60 seconds, and whether there is room for more. It has no clock: it is told the time, which
 /// must not go back.
 #[derive(Clone, Debug)]
-pub(crate) struct Window {
-    pub(crate) safety: Safety,
+pub(crate) struct SlidingWindow {
+    pub(crate) limit: RateLimit,
     /// When, and how many bytes, the oldest first: never more than `window_requests`.
     sent: VecDeque<(Instant, u64)>,
 }
 
-impl Window {
+impl SlidingWindow {
     /// One in which nothing was sent yet.
-    pub(crate) fn new(safety: Safety) -> Self {
+    pub(crate) fn new(limit: RateLimit) -> Self {
         Self {
-            safety,
+            limit,
             sent: VecDeque::new(),
         }
     }
@@ -163,14 +163,14 @@ impl Window {
     /// seconds. Where there is no room, fails with when there will be, unless another request comes before.
     pub(crate) fn reserve(&mut self, now: Instant, bytes: u64) -> Result<(), Instant> {
         self.sent
-            .retain(|(sent, _)| now.saturating_duration_since(*sent) < WINDOW);
+            .retain(|(sent_at, _)| now.saturating_duration_since(*sent_at) < WINDOW);
         let (mut requests, mut total) = (1, bytes);
-        for &(sent, bytes) in self.sent.iter().rev() {
+        for &(sent_at, bytes) in self.sent.iter().rev() {
             requests += 1;
             total = total.saturating_add(bytes);
             // There is room when this one is forgotten, and with it all that were sent before.
-            if requests > self.safety.window_requests || total > self.safety.window_bytes {
-                return Err(sent + WINDOW);
+            if requests > self.limit.window_requests || total > self.limit.window_bytes {
+                return Err(sent_at + WINDOW);
             }
         }
         self.sent.push_back((now, bytes));
@@ -178,7 +178,7 @@ impl Window {
     }
 
     /// What was reserved last was not sent.
-    pub(crate) fn return_last(&mut self) {
+    pub(crate) fn release_last(&mut self) {
         self.sent.pop_back();
     }
 }
@@ -190,56 +190,56 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_limit_is_refused_by_the_name_of_its_figure() {
-        for (figures, name) in [
+    fn invalid_limit_error_names_the_field() {
+        for (args, name) in [
             ((0, 1, 1, 1), "batch_bytes"),
             ((1, 0, 1, 1), "window_requests"),
             ((1, 1, 0, 1), "window_bytes"),
             ((2, 1, 1, 1), "batch_bytes"),
             ((1, 1, 1, 2), "canary"),
         ] {
-            let refused = Safety::new(figures.0, figures.1, figures.2, figures.3);
-            let text = refused.unwrap_err().to_string();
+            let result = RateLimit::new(args.0, args.1, args.2, args.3);
+            let text = result.unwrap_err().to_string();
             assert!(text.starts_with(&format!("{name} ")), "{text}");
         }
-        let default = Safety::default();
-        assert_eq!(Safety::new(MIB, 30, 2 * MIB, 1).unwrap(), default);
-        assert!(Safety::new(u64::MAX, u64::MAX, u64::MAX, 0).is_ok());
+        let default = RateLimit::default();
+        assert_eq!(RateLimit::new(MIB, 30, 2 * MIB, 1).unwrap(), default);
+        assert!(RateLimit::new(u64::MAX, u64::MAX, u64::MAX, 0).is_ok());
     }
 
     #[test]
-    fn the_thirty_first_request_waits_for_the_first_to_be_a_minute_old() {
-        let (mut window, began) = (Window::new(Safety::default()), Instant::now());
+    fn full_window_waits_for_oldest_request() {
+        let (mut window, start) = (SlidingWindow::new(RateLimit::default()), Instant::now());
         for second in 0..30 {
-            let now = began + Duration::from_secs(second);
+            let now = start + Duration::from_secs(second);
             assert_eq!(window.reserve(now, 1), Ok(()));
         }
-        let now = began + Duration::from_secs(30);
-        assert_eq!(window.reserve(now, 1), Err(began + WINDOW));
-        assert_eq!(window.reserve(began + WINDOW, 1), Ok(()));
+        let now = start + Duration::from_secs(30);
+        assert_eq!(window.reserve(now, 1), Err(start + WINDOW));
+        assert_eq!(window.reserve(start + WINDOW, 1), Ok(()));
     }
 
     proptest! {
         /// No 60 seconds see more than they may, whoever asks whenever; and who waits as long as he is told, finds room.
         #[test]
         fn no_window_sees_more_than_it_may(
-            asked in vec((0u64..40_000, 1u64..=100), 1..200),
+            arrivals in vec((0u64..40_000, 1u64..=100), 1..200),
             requests in 1u64..6,
         ) {
-            let safety = Safety::new(100, requests, 250, 1).unwrap();
-            let mut window = Window::new(safety);
-            let began = Instant::now();
-            let mut now = began;
+            let limit = RateLimit::new(100, requests, 250, 1).unwrap();
+            let mut window = SlidingWindow::new(limit);
+            let start = Instant::now();
+            let mut now = start;
             let mut sent: Vec<(Instant, u64)> = Vec::new();
-            for (millis, bytes) in asked {
+            for (millis, bytes) in arrivals {
                 now += Duration::from_millis(millis);
                 match window.reserve(now, bytes) {
                     Ok(()) => sent.push((now, bytes)),
-                    Err(then) => {
-                        prop_assert!(then > now && then <= now + WINDOW);
-                        let early = window.clone().reserve(then - Duration::from_nanos(1), bytes);
-                        prop_assert_eq!(early, Err(then));
-                        prop_assert_eq!(window.clone().reserve(then, bytes), Ok(()));
+                    Err(retry_at) => {
+                        prop_assert!(retry_at > now && retry_at <= now + WINDOW);
+                        let early = window.clone().reserve(retry_at - Duration::from_nanos(1), bytes);
+                        prop_assert_eq!(early, Err(retry_at));
+                        prop_assert_eq!(window.clone().reserve(retry_at, bytes), Ok(()));
                     }
                 }
             }

@@ -25,7 +25,7 @@ pub enum Retention {
 const FOREVER: &str = "forever";
 
 /// The most seconds that the server takes.
-const MOST: u64 = i32::MAX as u64;
+const MAX_SECONDS: u64 = i32::MAX as u64;
 
 /// What a text has to be.
 pub(crate) const EXPECTED: &str =
@@ -33,9 +33,11 @@ pub(crate) const EXPECTED: &str =
 
 impl Retention {
     /// Whether the server can keep rows for so long.
-    pub(crate) fn is_usable(self) -> bool {
+    pub(crate) fn is_valid(self) -> bool {
         match self {
-            Self::For(span) => span.subsec_nanos() == 0 && (1..=MOST).contains(&span.as_secs()),
+            Self::For(duration) => {
+                duration.subsec_nanos() == 0 && (1..=MAX_SECONDS).contains(&duration.as_secs())
+            }
             Self::Forever => true,
         }
     }
@@ -50,8 +52,8 @@ impl FromStr for Retention {
             duration => humantime::parse_duration(duration).ok().map(Self::For),
         };
         retention
-            .filter(|retention| retention.is_usable())
-            .ok_or_else(|| Error::text("retention", text, EXPECTED))
+            .filter(|retention| retention.is_valid())
+            .ok_or_else(|| Error::parse("retention", text, EXPECTED))
     }
 }
 
@@ -59,7 +61,7 @@ impl FromStr for Retention {
 impl fmt::Display for Retention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::For(span) => write!(f, "{}s", span.as_secs_f64()),
+            Self::For(duration) => write!(f, "{}s", duration.as_secs_f64()),
             Self::Forever => f.write_str(FOREVER),
         }
     }

@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer, ser::SerializeStruct};
 use super::row::EventKind;
 
 /// What the label of a route begins with that carries messages by name: `*` for all of them, `*:` and a pattern for some. No label of a change does.
-pub(crate) const NAMES: &str = "*";
+pub(crate) const NAMED_PREFIX: &str = "*";
 
 /// One label to one sink: what a row owes. A change owes the routes of labels, a message by name those of names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,7 +26,7 @@ impl RouteId {
 
     /// Which events owe it.
     pub(crate) fn kind(&self) -> EventKind {
-        match self.label.starts_with(NAMES) {
+        match self.label.starts_with(NAMED_PREFIX) {
             true => EventKind::Named,
             false => EventKind::Change,
         }
@@ -47,8 +47,8 @@ impl fmt::Display for RouteId {
 
 /// As operators are shown it.
 impl Serialize for RouteId {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut route = to.serialize_struct("RouteId", 2)?;
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut route = serializer.serialize_struct("RouteId", 2)?;
         route.serialize_field("sink", &*self.sink)?;
         route.serialize_field("label", &*self.label)?;
         route.end()

@@ -45,7 +45,7 @@ impl Change {
 
 /// A message that a service sends by a name of its own.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Named {
+pub(crate) struct NamedEvent {
     /// Stands where the messages of changes have their label.
     pub(crate) name: String,
     pub(crate) payload: Bson,
@@ -55,31 +55,31 @@ pub(crate) struct Named {
 }
 
 /// The longest name of a message, in letters: with the component before it, it still is the name of an exchange.
-const LONGEST_NAME: usize = 128;
+const MAX_NAME_LEN: usize = 128;
 
 /// Why a message cannot have this name.
-pub(crate) fn unusable_name(name: &str) -> Option<&'static str> {
+pub(crate) fn event_name_error(name: &str) -> Option<&'static str> {
     match name {
         "" => Some("it is empty"),
         _ if name.contains(char::is_whitespace) => Some("it has a blank"),
         _ if name.contains('*') => Some("it has a star, which stands for anything in patterns"),
         _ if name.contains('/') => Some("it has a slash, which parts a sink from a label"),
-        _ if name.chars().count() > LONGEST_NAME => Some("it is longer than 128 letters"),
+        _ if name.chars().count() > MAX_NAME_LEN => Some("it is longer than 128 letters"),
         _ => None,
     }
 }
 
 /// What an event says.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Content {
+pub(crate) enum EventData {
     /// An entity changed. Labels make messages of it.
     Change(Change),
     /// A message, as it is.
-    Named(Named),
+    Named(NamedEvent),
 }
 
 /// What an event has, as expressions and redactions call it.
-pub(crate) const PARTS: [&str; 7] = [
+pub(crate) const EVENT_FIELDS: [&str; 7] = [
     "origin", "state", "trailers", "input", "payload", "key", "headers",
 ];
 
@@ -90,13 +90,13 @@ pub(crate) enum EventKind {
     Named,
 }
 
-impl From<Change> for Content {
+impl From<Change> for EventData {
     fn from(change: Change) -> Self {
         Self::Change(change)
     }
 }
 
-impl Content {
+impl EventData {
     pub(crate) fn kind(&self) -> EventKind {
         match self {
             Self::Change(_) => EventKind::Change,
@@ -145,7 +145,7 @@ impl Content {
     }
 
     /// The `_id` of the entity it is about; null where nobody knows.
-    pub(crate) fn entity(&self) -> &Bson {
+    pub(crate) fn entity_id(&self) -> &Bson {
         match self {
             Self::Change(change) => change.state.get("_id").unwrap_or(&Bson::Null),
             Self::Named(named) => &named.key,
@@ -164,13 +164,13 @@ pub(crate) struct Row {
     /// written.
     pub(crate) pending: i64,
     /// What happened.
-    pub(crate) event: Content,
+    pub(crate) event: EventData,
 }
 
 impl Row {
     /// When it was made, in milliseconds since the epoch, by its writer's clock; its `pending` where its id does not tell.
-    pub(crate) fn made(&self) -> i64 {
-        self.id.time().unwrap_or(self.pending)
+    pub(crate) fn created_at(&self) -> i64 {
+        self.id.timestamp_millis().unwrap_or(self.pending)
     }
 }
 
@@ -193,7 +193,7 @@ impl RowId {
 
     /// When the row was made according to its id, in milliseconds since the epoch; none if the id
     /// does not tell.
-    pub fn time(&self) -> Option<i64> {
+    pub fn timestamp_millis(&self) -> Option<i64> {
         match self {
             Self::Uuid(id) => uuid_time(id),
             Self::ObjectId(id) => Some(id.timestamp().timestamp_millis()),
@@ -249,12 +249,12 @@ impl fmt::Display for Date {
 }
 
 impl Serialize for Date {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(self)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
     }
 }
 
 /// Milliseconds since the epoch by this machine's clock.
-pub(crate) fn now() -> i64 {
+pub(crate) fn now_millis() -> i64 {
     DateTime::now().timestamp_millis()
 }

@@ -13,14 +13,14 @@ use serde::Deserialize;
 use crate::{
     error::{Error, Result},
     model::{
-        backlog_limit::{self, Ceiling},
+        backlog_limit::{self, BacklogLimit},
         lane::Slot,
         retention::{self, Retention},
     },
 };
 use layer::Layer;
 
-pub(crate) use uri::masked;
+pub(crate) use uri::mask_uris;
 
 /// Settings of an outbox and its relay.
 ///
@@ -94,7 +94,7 @@ pub struct Settings {
     /// rejected. A [`consume`](crate::Builder::consume) handler that writes events can block itself
     /// if the whole backlog is waiting for that handler.
     #[serde(deserialize_with = "de::from_str")]
-    pub backlog_limit: Option<Ceiling>,
+    pub backlog_limit: Option<BacklogLimit>,
     /// The consumed labels of each component, keyed by variable name. A component without an entry
     /// publishes all its labels. Set by `TOA_EVENTS_<NAMESPACE>_<NAME>` (space-separated), with `_`
     /// in place of `-` and `.`.
@@ -118,7 +118,7 @@ pub struct Settings {
     pub consumer_grace: Duration,
     /// How long a graceful shutdown waits for in-flight deliveries. Defaults to 10 s.
     #[serde(skip)]
-    pub grace: Duration,
+    pub shutdown_timeout: Duration,
 }
 
 impl Default for Settings {
@@ -144,7 +144,7 @@ impl Default for Settings {
             confirm_timeout: Duration::from_secs(60),
             sink_timeout: Duration::from_secs(30),
             consumer_grace: Duration::from_secs(15 * 60),
-            grace: Duration::from_secs(10),
+            shutdown_timeout: Duration::from_secs(10),
         }
     }
 }
@@ -173,7 +173,7 @@ impl fmt::Debug for Settings {
             .field("confirm_timeout", &self.confirm_timeout)
             .field("sink_timeout", &self.sink_timeout)
             .field("consumer_grace", &self.consumer_grace)
-            .field("grace", &self.grace)
+            .field("grace", &self.shutdown_timeout)
             .finish()
     }
 }
@@ -188,19 +188,19 @@ impl Settings {
     ///
     /// Returns [`Error::Setting`] for an invalid value or an unknown `TOA_OUTBOX_*` variable.
     pub fn from_env() -> Result<Self> {
-        Self::load(&env::layer(std::env::vars_os())?)
+        Self::load(&env::load(std::env::vars_os())?)
     }
 
     /// Deserializes and validates the settings in `layer`.
     pub(crate) fn load(layer: &Layer) -> Result<Self> {
         let settings: Self = layer.deserialize()?;
-        let checked = settings.check("settings");
-        checked.map_err(|error| layer.locate("", error))?;
+        let result = settings.validate("settings");
+        result.map_err(|error| layer.locate("", error))?;
         Ok(settings)
     }
 
     /// Checks that every value is in range. Errors report `origin` as the source of the value.
-    pub(crate) fn check(&self, origin: &'static str) -> Result<()> {
+    pub(crate) fn validate(&self, origin: &'static str) -> Result<()> {
         const MINUTE: u64 = 60_000;
         const DAY: u64 = 24 * 60 * MINUTE;
         let invalid = |name: &str, value: &dyn fmt::Display, expected: &str| {
@@ -214,7 +214,7 @@ impl Settings {
             ("confirm_timeout", self.confirm_timeout, 1, DAY),
             ("sink_timeout", self.sink_timeout, 1, DAY),
             ("consumer_grace", self.consumer_grace, 1, DAY),
-            ("grace", self.grace, 1, DAY),
+            ("grace", self.shutdown_timeout, 1, DAY),
         ] {
             let [min, max] = [min_millis, max_millis].map(Duration::from_millis);
             if !(min..=max).contains(&value) {
@@ -230,10 +230,10 @@ impl Settings {
                 return invalid(name, &value, &format!("an integer from 1 to {max}"));
             }
         }
-        if let Some(limit) = self.backlog_limit.filter(|limit| !limit.is_usable()) {
+        if let Some(limit) = self.backlog_limit.filter(|limit| !limit.is_valid()) {
             return invalid("backlog_limit", &limit, backlog_limit::EXPECTED);
         }
-        if let Some(retention) = self.retention.filter(|retention| !retention.is_usable()) {
+        if let Some(retention) = self.retention.filter(|retention| !retention.is_valid()) {
             return invalid("retention", &retention, retention::EXPECTED);
         }
         Ok(())
@@ -254,7 +254,7 @@ mod tests {
         let vars = vars
             .iter()
             .map(|&(name, value)| (name.into(), value.into()));
-        Settings::load(&env::layer(vars)?)
+        Settings::load(&env::load(vars)?)
     }
 
     fn error(name: &str, value: &str) -> String {
@@ -280,8 +280,11 @@ mod tests {
         assert_eq!(settings.slot, Slot::new(1, 2));
         assert_eq!(settings.heartbeat, Duration::from_millis(500));
         assert!(settings.defer);
-        assert_eq!(settings.backlog_limit, Some(Ceiling::Bytes(64 << 20)));
-        assert_eq!(settings.grace, Settings::default().grace);
+        assert_eq!(settings.backlog_limit, Some(BacklogLimit::Bytes(64 << 20)));
+        assert_eq!(
+            settings.shutdown_timeout,
+            Settings::default().shutdown_timeout
+        );
         let events = &settings.events;
         assert_eq!(events["TOA_EVENTS_TEA_POTS"], ["created", "boiled"]);
         assert!(events["TOA_EVENTS_TEA_CUPS"].is_empty());
@@ -327,14 +330,14 @@ mod tests {
         let rejects = |change: fn(&mut Settings)| {
             let mut settings = Settings::default();
             change(&mut settings);
-            assert!(settings.check("builder").is_err(), "{settings:?}");
+            assert!(settings.validate("builder").is_err(), "{settings:?}");
         };
         rejects(|settings| settings.transaction_timeout = Duration::MAX);
         rejects(|settings| settings.confirm_timeout = Duration::ZERO);
-        rejects(|settings| settings.grace = Duration::MAX);
-        rejects(|settings| settings.backlog_limit = Some(Ceiling::Bytes(0)));
+        rejects(|settings| settings.shutdown_timeout = Duration::MAX);
+        rejects(|settings| settings.backlog_limit = Some(BacklogLimit::Bytes(0)));
         rejects(|settings| settings.retention = Some(Retention::For(Duration::from_millis(500))));
-        assert!(Settings::default().check("builder").is_ok());
+        assert!(Settings::default().validate("builder").is_ok());
     }
 
     #[test]

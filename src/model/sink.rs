@@ -5,7 +5,7 @@ pub(crate) const AMQP: &str = "amqp";
 
 /// How a sink of the application's own is registered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum SinkKind {
     /// It stays owed until it is removed.
     #[default]
     Sink,

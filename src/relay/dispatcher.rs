@@ -14,26 +14,26 @@ use bson::RawDocument;
 use futures::future::{join_all, select_all};
 
 use super::{
-    completer::SweepTimer,
-    in_flight::{Attempts, BroughtBy, InFlight},
+    completer::PumpTimer,
+    in_flight::{Attempts, InFlight, Source},
     registry::RegistryCache,
-    source::listener::TailPlace,
-    worker::{Job, Recipient, Worker},
+    source::listener::StreamProgress,
+    worker::{Job, SinkHandle, Worker},
 };
 use crate::{
     model::{
-        clock::{Moment, Term},
-        lock::locked,
-        row::{Content, Row, now},
+        clock::{BootInstant, LeaseDeadline},
+        lock::lock,
+        row::{EventData, Row, now_millis},
     },
     relay::lease::{Lease, Ownership},
     routing::routes::{RouteSet, Routes},
-    store::{Malformed, Owes, Store},
-    telemetry::log::Reports,
+    store::{Malformed, RemainingRoutes, Store},
+    telemetry::log::LogThrottle,
 };
 
 /// How long slow sinks are waited for before it is looked again which ones take messages.
-const GLANCE: Duration = Duration::from_millis(500);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Where the rows of one collection are handed over.
 pub(crate) struct Dispatcher {
@@ -44,25 +44,27 @@ pub(crate) struct Dispatcher {
     pub(super) registry: Arc<RegistryCache>,
     pub(crate) in_flight: Arc<InFlight>,
     /// The sinks that rows are given to from here: all those to which no order is kept; or all others, for what is tried again.
-    pub(super) sinks: Vec<Arc<Recipient>>,
+    pub(super) sinks: Vec<Arc<SinkHandle>>,
     pub(super) interval: Duration,
     /// Has sweeps begin before the interval is over.
-    pub(crate) timer: Arc<SweepTimer>,
+    pub(crate) timer: Arc<PumpTimer>,
     /// How far the tail has come: sweeps leave to it what it will bring soon.
-    pub(super) tail: Arc<TailPlace>,
-    pub(super) malformed: std::sync::Mutex<Reports>,
+    pub(super) progress: Arc<StreamProgress>,
+    pub(super) log_throttle: std::sync::Mutex<LogThrottle>,
 }
 
 /// The routes to all of these sinks.
-pub(super) fn routes_to<'a>(sinks: impl IntoIterator<Item = &'a Arc<Recipient>>) -> RouteSet {
+pub(super) fn routes_to<'a>(sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>) -> RouteSet {
     let routes = sinks.into_iter().map(|sink| sink.routes);
     routes.fold(RouteSet::default(), RouteSet::union)
 }
 
 /// Whether one of these has a place. All of them are waited for a moment, so that they get a row together.
-async fn is_free_soon(open: &[&Worker], is_new: bool) -> bool {
-    let each = open.iter().map(|worker| worker.places.wait(is_new));
-    join_all(each).await.contains(&true)
+async fn any_permit_soon(workers: &[&Worker], is_new: bool) -> bool {
+    let waits = workers
+        .iter()
+        .map(|worker| worker.limit.wait_briefly(is_new));
+    join_all(waits).await.contains(&true)
 }
 
 impl Dispatcher {
@@ -71,21 +73,22 @@ impl Dispatcher {
     /// If a sink cannot take the row now, the pump picks it up at its `pending` time.
     pub(crate) fn publish(&self, row: Row) {
         if let Some(lease) = self.lease(&row)
-            && self.in_flight.has_room()
+            && self.in_flight.has_capacity()
         {
-            let wanted = self.owed(&row, &Owes::Everything, |_| true);
-            self.offer(&Arc::new(row), &wanted, &lease, BroughtBy::Writer);
+            let attempts = self.outstanding(&row, &RemainingRoutes::All, |_| true);
+            self.dispatch(&Arc::new(row), &attempts, &lease, Source::Commit);
         }
     }
 
     /// The right to deliver a row that this process wrote: by every route for an interval less than `pending` keeps others from it,
     /// and after that what its lane is owned for.
     fn lease(&self, row: &Row) -> Option<Lease> {
-        let left = i128::from(row.pending) - i128::from(now()) - self.interval.as_millis() as i128;
-        match u64::try_from(left) {
-            Ok(left @ 1..) => Some(Lease {
+        let remaining =
+            i128::from(row.pending) - i128::from(now_millis()) - self.interval.as_millis() as i128;
+        match u64::try_from(remaining) {
+            Ok(remaining @ 1..) => Some(Lease {
                 routes: routes_to(&self.sinks),
-                term: Term::Until(Moment::now() + Duration::from_millis(left)),
+                deadline: LeaseDeadline::At(BootInstant::now() + Duration::from_millis(remaining)),
                 by_writer: true,
             }),
             _ => self.lanes.lanes().lease(row.lane),
@@ -93,10 +96,12 @@ impl Dispatcher {
     }
 
     /// Which routes of a row may be tried now, and which attempt of each that is.
-    pub(super) fn due(&self, row: &Row, owes: &Owes) -> Attempts {
+    pub(super) fn due_attempts(&self, row: &Row, remaining: &RemainingRoutes) -> Attempts {
         let now = LazyCell::new(|| self.registry.now());
-        let is_due = |due: i64| due <= *now;
-        self.owed(row, owes, |due| due.map_or(!self.is_ordered(), is_due))
+        let is_due = |due_at: i64| due_at <= *now;
+        self.outstanding(row, remaining, |due_at| {
+            due_at.map_or(!self.is_ordered(), is_due)
+        })
     }
 
     /// Whether its sinks get their rows in the order of the commits. The stream of such a sink brings what the row owes without a `due`. To any other
@@ -108,93 +113,102 @@ impl Dispatcher {
 
     /// Which routes a row owes from here, and which attempt of each comes next. `is_wanted` is asked about those that the row names, by when they are
     /// due.
-    pub(super) fn owed(
+    pub(super) fn outstanding(
         &self,
         row: &Row,
-        owes: &Owes,
-        is_wanted: impl Fn(Option<i64>) -> bool,
+        remaining: &RemainingRoutes,
+        filter: impl Fn(Option<i64>) -> bool,
     ) -> Attempts {
-        let Owes::These(owed) = owes else {
-            let concerned = self.routes.concerning(&row.event);
-            return Attempts::first(routes_to(&self.sinks).intersection(concerned));
+        let RemainingRoutes::Only(deliveries) = remaining else {
+            let matching = self.routes.candidates(&row.event);
+            return Attempts::first(routes_to(&self.sinks).intersection(matching));
         };
-        let mut wanted = Attempts::default();
-        for owed in owed.iter().filter(|owed| is_wanted(owed.due)) {
-            if let Some(route) = self.routes.find(&owed.route) {
-                wanted.add(route, owed.attempt);
+        let mut attempts = Attempts::default();
+        for delivery in deliveries
+            .iter()
+            .filter(|delivery| filter(delivery.next_attempt_at))
+        {
+            if let Some(route) = self.routes.index_of(&delivery.route) {
+                attempts.add(route, delivery.attempt);
             }
         }
-        wanted
+        attempts
     }
 
     /// Gives these routes of a row to their workers, as far as they have a place for it, nobody in this process is at them, and the
     /// lease allows.
-    pub(super) fn offer(
+    pub(super) fn dispatch(
         &self,
         row: &Arc<Row>,
-        wanted: &Attempts,
+        attempts: &Attempts,
         lease: &Lease,
-        by: BroughtBy<'_>,
+        source: Source<'_>,
     ) {
-        let wanted = wanted.only(lease.routes);
-        if wanted.routes.is_empty() {
+        let attempts = attempts.restrict(lease.routes);
+        if attempts.routes.is_empty() {
             return;
         }
-        let mut places = Vec::new();
-        let is_new = !matches!(by, BroughtBy::Read(_));
+        let mut permits = Vec::new();
+        let is_new = !matches!(source, Source::Pump(_));
         let mut is_duplicate = true;
-        let place = |free: RouteSet| {
+        let acquire = |free: RouteSet| {
             is_duplicate = false;
-            let mut taken = RouteSet::default();
+            let mut claimed = RouteSet::default();
             for sink in &self.sinks {
                 let routes = sink.routes.intersection(free);
                 if routes.is_empty() {
                     continue;
                 }
                 let worker = &sink.worker;
-                let place = worker.takes(is_new).then(|| worker.places.take(is_new));
-                if let Some(place) = place.flatten() {
-                    taken = taken.union(routes);
-                    places.push((sink, routes, place));
+                let permit = worker
+                    .is_available(is_new)
+                    .then(|| worker.limit.try_acquire(is_new));
+                if let Some(permit) = permit.flatten() {
+                    claimed = claimed.union(routes);
+                    permits.push((sink, routes, permit));
                 }
             }
-            taken
+            claimed
         };
-        let by_lane = !lease.by_writer;
-        self.in_flight.take(&row.id, &wanted, by, by_lane, place);
+        let leased = !lease.by_writer;
+        self.in_flight
+            .claim(&row.id, &attempts, source, leased, acquire);
         if is_duplicate {
-            let concerned = self.concerned(wanted.routes);
-            concerned.for_each(|sink| sink.meters.avoided.increment(1));
+            let sinks = self.sinks_for(attempts.routes);
+            sinks.for_each(|sink| sink.metrics.deduplicated.increment(1));
         }
-        for (sink, routes, place) in places {
-            let given = sink.worker.jobs.send(Job {
+        for (sink, routes, permit) in permits {
+            let result = sink.worker.jobs.send(Job {
                 row: row.clone(),
-                attempts: wanted.only(routes),
+                attempts: attempts.restrict(routes),
                 lease: lease.clone(),
                 is_new,
-                place,
+                permit,
                 sink: sink.clone(),
             });
-            if given.is_err() {
+            if result.is_err() {
                 // The worker has stopped. The row is left to whoever comes next.
-                self.in_flight.answered(&row.id, routes, routes);
+                self.in_flight.mark_sent(&row.id, routes, routes);
             }
         }
     }
 
     /// Waits until some worker has a place for what a read brings next, for a slow one only if all are slow. Returns whether any sink
     /// takes messages. Cancel safe.
-    pub(super) async fn room(&self, only: RouteSet) -> bool {
-        self.in_flight.room().await;
+    pub(super) async fn wait_capacity(&self, routes: RouteSet) -> bool {
+        self.in_flight.wait_capacity().await;
         loop {
-            let open = self.open(only, false);
-            if open.is_empty() || is_free_soon(&open, false).await {
-                return !open.is_empty();
+            let workers = self.available_workers(routes, false);
+            if workers.is_empty() || any_permit_soon(&workers, false).await {
+                return !workers.is_empty();
             }
-            let each = open.iter().map(|worker| worker.places.free(false));
-            let some = select_all(each.map(Box::pin));
+            let waits = workers.iter().map(|worker| worker.limit.ready(false));
+            let first_free = select_all(waits.map(Box::pin));
             // All of these may hang, while another sink takes messages again.
-            if tokio::time::timeout(GLANCE, some).await.is_ok() {
+            if tokio::time::timeout(RECHECK_INTERVAL, first_free)
+                .await
+                .is_ok()
+            {
                 return true;
             }
         }
@@ -202,53 +216,56 @@ impl Dispatcher {
 
     /// Whether some worker has a place for what the tail brings next, after a moment at the latest. The tail waits no longer for one collection,
     /// since it brings the rows of others too. Cancel safe.
-    pub(super) async fn room_soon(&self) -> bool {
-        self.in_flight.has_room() && is_free_soon(&self.open(RouteSet::every(), true), true).await
+    pub(super) async fn has_capacity_soon(&self) -> bool {
+        self.in_flight.has_capacity()
+            && any_permit_soon(&self.available_workers(RouteSet::all(), true), true).await
     }
 
     /// The workers of these routes whose sinks take messages.
-    fn open(&self, only: RouteSet, is_new: bool) -> Vec<&Worker> {
-        let workers = self.concerned(only).map(|sink| &*sink.worker);
-        workers.filter(|worker| worker.takes(is_new)).collect()
+    fn available_workers(&self, routes: RouteSet, is_new: bool) -> Vec<&Worker> {
+        let workers = self.sinks_for(routes).map(|sink| &*sink.worker);
+        workers
+            .filter(|worker| worker.is_available(is_new))
+            .collect()
     }
 
     /// The sinks that some of these routes go to.
-    fn concerned(&self, routes: RouteSet) -> impl Iterator<Item = &Arc<Recipient>> {
+    fn sinks_for(&self, routes: RouteSet) -> impl Iterator<Item = &Arc<SinkHandle>> {
         let sinks = self.sinks.iter();
         sinks.filter(move |sink| !sink.routes.intersection(routes).is_empty())
     }
 
     /// A row that may be published, and what it owes. One that nobody can publish is reported.
-    pub(super) fn read(&self, raw: &RawDocument) -> Option<(Arc<Row>, Owes)> {
+    pub(super) fn decode(&self, raw: &RawDocument) -> Option<(Arc<Row>, RemainingRoutes)> {
         match self.store.decode(raw) {
-            Ok((row, owes)) => Some((Arc::new(row), owes)),
+            Ok((row, remaining)) => Some((Arc::new(row), remaining)),
             Err(malformed) => {
-                self.unreadable(&malformed);
+                self.report_malformed(&malformed);
                 None
             }
         }
     }
 
     /// Tells of a row that nobody can read.
-    pub(super) fn unreadable(&self, malformed: &Malformed) {
+    pub(super) fn report_malformed(&self, malformed: &Malformed) {
         self.sinks
             .iter()
-            .for_each(|sink| sink.meters.malformed.increment(1));
-        let mut reports = locked(&self.malformed);
+            .for_each(|sink| sink.metrics.malformed.increment(1));
+        let mut log_throttle = lock(&self.log_throttle);
         if malformed.is_toa_managed {
             // Toa writes every row this way, so throttle the log per outbox and not per row.
-            return reports.first(self.store.collection(), |seen| {
+            return log_throttle.log(self.store.collection(), |count| {
                 tracing::warn!(
                     collection = self.store.name(),
-                    seen,
+                    count,
                     "{malformed}; such rows are left untouched, keep Toa running to deliver them"
                 );
             });
         }
-        reports.first(&malformed.id, |seen| {
+        log_throttle.log(&malformed.id, |count| {
             tracing::error!(
                 collection = self.store.name(),
-                seen,
+                count,
                 "{malformed}; mend or delete it, it delays no other"
             );
         });
@@ -257,14 +274,14 @@ impl Dispatcher {
     /// Returns `true` if a sink of this process can take `event` right after its commit.
     ///
     /// Otherwise the row should be due immediately, so that the pump does not wait for the gap.
-    pub(crate) fn delivers(&self, event: &Content) -> bool {
-        let mut sinks = self.concerned(self.routes.concerning(event));
-        sinks.any(|sink| sink.worker.takes(true))
+    pub(crate) fn can_deliver(&self, event: &EventData) -> bool {
+        let mut sinks = self.sinks_for(self.routes.candidates(event));
+        sinks.any(|sink| sink.worker.is_available(true))
     }
 
     /// Whether somebody would deliver a row that is written now. Else it would stay for ever.
-    pub(crate) fn is_consumed(&self) -> bool {
-        let is_served = !self.routes.all.is_empty();
-        is_served || self.registry.known().is_consumed(self.store.collection())
+    pub(crate) fn has_consumers(&self) -> bool {
+        let has_routes = !self.routes.list.is_empty();
+        has_routes || self.registry.snapshot().has_sinks(self.store.collection())
     }
 }

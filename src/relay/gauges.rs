@@ -11,56 +11,56 @@ use tokio::time::{Instant, sleep};
 use super::{
     Dispatchers, Relay,
     dispatcher::Dispatcher,
-    registry::{RegistryCache, given_up},
+    registry::{RegistryCache, expires_in},
 };
 use crate::{
     error::Result,
     store::{
-        backlog::{Kept, Waiting},
-        registry::{Known, Sink},
+        backlog::{BacklogStats, RowFilter},
+        registry::{RegistrySnapshot, SinkRecord},
     },
     telemetry::{
-        log::Reports,
-        metrics::{BacklogMeters, DebtMeters},
+        log::LogThrottle,
+        metrics::{BacklogMetrics, SinkBacklogMetrics},
     },
 };
 
 /// The most rows of a collection that are counted, and of those the ones that one sink is still owed.
-const MOST: u64 = 100_000;
-const MOST_OF_SINK: u64 = 10_000;
+const MAX_ROWS: u64 = 100_000;
+const MAX_SINK_ROWS: u64 = 10_000;
 
 /// The least time from one count to the next, and the longest.
-const LEAST: Duration = Duration::from_secs(5);
-const LONGEST: Duration = Duration::from_secs(30);
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
 
 /// After each count there is a pause, so many times as long as the count took.
-const PAUSE: u32 = 50;
+const IDLE_FACTOR: u32 = 50;
 
 /// Less than what one is alerted on: while nobody answers, the ages still have to go on.
-const PATIENCE: Duration = Duration::from_secs(10);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many collections are counted at a time.
-const ABREAST: usize = 4;
+const CONCURRENCY: usize = 4;
 
 pub(super) struct Gauges {
     cache: Arc<RegistryCache>,
     dispatchers: Dispatchers,
     /// Whether it is told how much waits in all, and not only for whom.
     with_backlog: bool,
-    least: Duration,
+    min_interval: Duration,
     /// By collection.
-    told: HashMap<String, Told>,
-    reports: Reports,
+    outboxes: HashMap<String, OutboxGauges>,
+    log_throttle: LogThrottle,
 }
 
 /// What was told of one collection.
-struct Told {
+struct OutboxGauges {
     /// With for how long the oldest row had been due.
-    backlog: Option<(BacklogMeters, Duration)>,
+    backlog: Option<(BacklogMetrics, Duration)>,
     /// The same by sink.
-    sinks: HashMap<String, (DebtMeters, Duration)>,
+    sinks: HashMap<String, (SinkBacklogMetrics, Duration)>,
     /// When that was.
-    at: Instant,
+    updated_at: Instant,
 }
 
 impl Gauges {
@@ -69,116 +69,132 @@ impl Gauges {
             cache: relay.registry.clone(),
             dispatchers: relay.dispatchers.clone(),
             with_backlog,
-            least: relay.settings.interval.max(LEAST),
-            told: HashMap::new(),
-            reports: Reports::default(),
+            min_interval: relay.settings.interval.max(MIN_INTERVAL),
+            outboxes: HashMap::new(),
+            log_throttle: LogThrottle::default(),
         }
     }
 
     /// Ends only by being dropped.
     pub(super) async fn run(mut self) {
         loop {
-            let begun = Instant::now();
-            let rest = match self.once().await {
-                true => (begun.elapsed() * PAUSE).clamp(self.least, LONGEST.max(self.least)),
-                false => self.least,
+            let started = Instant::now();
+            let delay = match self.refresh().await {
+                true => (started.elapsed() * IDLE_FACTOR)
+                    .clamp(self.min_interval, MAX_INTERVAL.max(self.min_interval)),
+                false => self.min_interval,
             };
-            sleep(rest).await;
+            sleep(delay).await;
         }
     }
 
     /// Whether all could be counted.
-    async fn once(&mut self) -> bool {
-        let (begun, known) = (Instant::now(), self.cache.known());
-        let dispatchers = self.dispatchers.all();
+    async fn refresh(&mut self) -> bool {
+        let (started, snapshot) = (Instant::now(), self.cache.snapshot());
+        let dispatchers = self.dispatchers.list();
         for dispatcher in &dispatchers {
-            let meters = || BacklogMeters::new(dispatcher.routes.component());
-            let told = self.told.entry(dispatcher.store.collection().to_owned());
-            told.or_insert_with(|| Told {
-                backlog: self.with_backlog.then(|| (meters(), Duration::ZERO)),
+            let metrics = || BacklogMetrics::new(dispatcher.routes.component());
+            let entry = self
+                .outboxes
+                .entry(dispatcher.store.collection().to_owned());
+            entry.or_insert_with(|| OutboxGauges {
+                backlog: self.with_backlog.then(|| (metrics(), Duration::ZERO)),
                 sinks: HashMap::new(),
-                at: Instant::now(),
+                updated_at: Instant::now(),
             });
         }
-        let counting = stream::iter(dispatchers).map(|dispatcher| async {
-            let counted = count(&dispatcher, &known).await;
-            (dispatcher, counted)
+        let counts = stream::iter(dispatchers).map(|dispatcher| async {
+            let result = count_backlog(&dispatcher, &snapshot).await;
+            (dispatcher, result)
         });
-        let mut counting = pin!(
-            counting
-                .buffer_unordered(ABREAST)
-                .take_until(sleep(PATIENCE))
+        let mut counts = pin!(
+            counts
+                .buffer_unordered(CONCURRENCY)
+                .take_until(sleep(COUNT_TIMEOUT))
         );
-        while let Some((dispatcher, counted)) = counting.next().await {
-            match counted {
-                Ok((all, sinks)) => self.tell(&dispatcher, &all, sinks, &known),
-                Err(error) => self.unknown(&error.to_string()),
+        while let Some((dispatcher, result)) = counts.next().await {
+            match result {
+                Ok((total, sinks)) => self.record(&dispatcher, &total, sinks, &snapshot),
+                Err(error) => self.warn(&error.to_string()),
             }
         }
-        let mut is_whole = true;
-        for told in self.told.values().filter(|told| told.at < begun) {
-            is_whole = false;
+        let mut is_complete = true;
+        for gauges in self
+            .outboxes
+            .values()
+            .filter(|gauges| gauges.updated_at < started)
+        {
+            is_complete = false;
             // The oldest row has grown older since it was counted, and new rows may have come.
-            let since = told.at.elapsed();
-            if let Some((meters, age)) = &told.backlog {
-                meters.oldest.set(*age + since);
+            let elapsed = gauges.updated_at.elapsed();
+            if let Some((metrics, age)) = &gauges.backlog {
+                metrics.oldest.set(*age + elapsed);
             }
-            for (meters, age) in told.sinks.values() {
-                meters.oldest.set(*age + since);
+            for (metrics, age) in gauges.sinks.values() {
+                metrics.oldest.set(*age + elapsed);
             }
         }
-        if !is_whole {
-            self.unknown("no answer in time");
+        if !is_complete {
+            self.warn("no answer in time");
         }
-        is_whole
+        is_complete
     }
 
-    fn tell(
+    fn record(
         &mut self,
         dispatcher: &Dispatcher,
-        all: &Waiting,
+        total: &BacklogStats,
         sinks: Vec<SinkBacklog<'_>>,
-        known: &Known,
+        snapshot: &RegistrySnapshot,
     ) {
         let collection = dispatcher.store.collection();
-        let Some(told) = self.told.get_mut(collection) else {
+        let Some(gauges) = self.outboxes.get_mut(collection) else {
             return;
         };
-        told.at = Instant::now();
-        if let Some((meters, age)) = &mut told.backlog {
-            *age = all.age();
-            meters.unpublished.set(MOST.min(all.rows) as f64);
-            meters.oldest.set(*age);
+        gauges.updated_at = Instant::now();
+        if let Some((metrics, age)) = &mut gauges.backlog {
+            *age = total.age();
+            metrics.unpublished.set(MAX_ROWS.min(total.rows) as f64);
+            metrics.oldest.set(*age);
         }
-        told.sinks.retain(|name, (meters, _)| {
-            let is_there = known.of(collection).any(|sink| sink.sink == *name);
-            if !is_there {
-                meters.gone();
+        gauges.sinks.retain(|name, (metrics, _)| {
+            let is_registered = snapshot
+                .sinks_for(collection)
+                .any(|sink| sink.sink == *name);
+            if !is_registered {
+                metrics.reset();
             }
-            is_there
+            is_registered
         });
-        for SinkBacklog { sink, owed, dead } in sinks {
+        for SinkBacklog {
+            sink,
+            outstanding,
+            dead,
+        } in sinks
+        {
             let name = &sink.sink;
-            let meters = || DebtMeters::new(dispatcher.routes.component(), name);
-            let (meters, age) = told
+            let metrics = || SinkBacklogMetrics::new(dispatcher.routes.component(), name);
+            let (metrics, age) = gauges
                 .sinks
                 .entry(name.clone())
-                .or_insert_with(|| (meters(), Duration::ZERO));
-            *age = owed.age();
-            meters.owed.set(owed.rows as f64);
-            meters.oldest.set(*age);
-            meters.retrying.set(owed.failed as f64);
-            meters.dead.set(dead as f64);
-            meters.paused.set(u8::from(known.paused.contains_key(name)));
-            meters.unserved(given_up(sink));
+                .or_insert_with(|| (metrics(), Duration::ZERO));
+            *age = outstanding.age();
+            metrics.outstanding.set(outstanding.rows as f64);
+            metrics.oldest.set(*age);
+            metrics.retrying.set(outstanding.failed as f64);
+            metrics.dead.set(dead as f64);
+            metrics
+                .paused
+                .set(u8::from(snapshot.paused.contains_key(name)));
+            metrics.set_orphaned(expires_in(sink));
         }
     }
 
-    fn unknown(&mut self, reason: &str) {
-        self.reports.alike(reason, |times| {
+    fn warn(&mut self, reason: &str) {
+        self.log_throttle.log_similar(reason, |count| {
             tracing::warn!(
                 reason,
-                times,
+                count,
                 "how much waits is not known, the metrics go on from what was"
             );
         });
@@ -187,33 +203,41 @@ impl Gauges {
 
 /// One sink's share of a collection: the rows that it is owed, and its dead letters.
 struct SinkBacklog<'a> {
-    sink: &'a Sink,
-    owed: Waiting,
+    sink: &'a SinkRecord,
+    outstanding: BacklogStats,
     dead: u64,
 }
 
 /// Counts the rows of one collection that wait, in all and for each registered sink.
-async fn count<'a>(
+async fn count_backlog<'a>(
     dispatcher: &Dispatcher,
-    known: &'a Known,
-) -> Result<(Waiting, Vec<SinkBacklog<'a>>)> {
+    snapshot: &'a RegistrySnapshot,
+) -> Result<(BacklogStats, Vec<SinkBacklog<'a>>)> {
     let store = &dispatcher.store;
-    let mut whole = store.waiting(Kept::Whole, MOST).await?;
-    let partly = store.waiting(Kept::Partly, MOST).await?;
+    let mut total = store.backlog_stats(RowFilter::New, MAX_ROWS).await?;
+    let partial = store.backlog_stats(RowFilter::Partial, MAX_ROWS).await?;
     let mut sinks = Vec::new();
-    for sink in known.of(store.collection()) {
+    for sink in snapshot.sinks_for(store.collection()) {
         let name = &sink.sink;
-        let mut owed = match partly.rows {
-            0 => Waiting::default(),
-            _ => store.waiting(Kept::OwedTo(name), MOST_OF_SINK).await?,
+        let mut outstanding = match partial.rows {
+            0 => BacklogStats::default(),
+            _ => {
+                store
+                    .backlog_stats(RowFilter::OutstandingFor(name), MAX_SINK_ROWS)
+                    .await?
+            }
         };
         // What a row does not say, it owes to whoever is registered.
-        if !sink.is_leaving() {
-            owed.join(whole.clone());
+        if !sink.is_removed() {
+            outstanding.merge(total.clone());
         }
-        let dead = store.count_dead(name, MOST_OF_SINK).await?;
-        sinks.push(SinkBacklog { sink, owed, dead });
+        let dead = store.count_dead(name, MAX_SINK_ROWS).await?;
+        sinks.push(SinkBacklog {
+            sink,
+            outstanding,
+            dead,
+        });
     }
-    whole.join(partly);
-    Ok((whole, sinks))
+    total.merge(partial);
+    Ok((total, sinks))
 }

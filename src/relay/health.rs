@@ -6,15 +6,15 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::Dispatchers;
-use crate::{model::settings::Settings, relay::lease::Unfit};
+use crate::{model::settings::Settings, relay::lease::UnhealthySinks};
 
 /// How long nothing may be written before the lanes are left to others: a few cycles, and longer than an election.
-const LEAST_PATIENCE: Duration = Duration::from_secs(30);
+const MIN_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// When all was seen to be well.
-struct Well {
+struct HealthTracker {
     /// Each sink by itself.
-    sinks: Vec<Instant>,
+    available_at: Vec<Instant>,
     written_at: Instant,
     written: u64,
 }
@@ -23,39 +23,40 @@ struct Well {
 pub(super) async fn run(
     dispatchers: Dispatchers,
     settings: Settings,
-    told: watch::Sender<Unfit>,
+    sender: watch::Sender<UnhealthySinks>,
     stop: CancellationToken,
 ) {
-    let mut look = tokio::time::interval(settings.heartbeat / 2);
+    let mut tick = tokio::time::interval(settings.heartbeat / 2);
     let now = Instant::now();
-    let mut well = Well {
-        sinks: vec![now; dispatchers.workers.len()],
+    let mut tracker = HealthTracker {
+        available_at: vec![now; dispatchers.workers.len()],
         written_at: now,
         written: 0,
     };
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            _ = look.tick() => {}
+            _ = tick.tick() => {}
         }
-        let unfit = well.look(&dispatchers, &settings);
-        told.send_if_modified(|before| std::mem::replace(before, unfit.clone()) != unfit);
+        let unhealthy = tracker.check(&dispatchers, &settings);
+        sender
+            .send_if_modified(|current| std::mem::replace(current, unhealthy.clone()) != unhealthy);
     }
 }
 
-impl Well {
+impl HealthTracker {
     /// The sinks it can do nothing for: those that are away from here, for two leases, or all where nothing could be written for too
     /// long.
-    fn look(&mut self, dispatchers: &Dispatchers, settings: &Settings) -> Unfit {
+    fn check(&mut self, dispatchers: &Dispatchers, settings: &Settings) -> UnhealthySinks {
         let now = Instant::now();
-        for (worker, seen) in dispatchers.workers.iter().zip(&mut self.sinks) {
+        for (worker, available_at) in dispatchers.workers.iter().zip(&mut self.available_at) {
             // Of a sink of the application's own nobody knows whether it fares better elsewhere, and lanes that change hands hold up all.
-            if worker.own.is_some() || worker.takes(true) {
-                *seen = now;
+            if worker.driver.is_some() || worker.is_available(true) {
+                *available_at = now;
             }
         }
         let (mut written, mut unwritten) = (0, 0);
-        for dispatcher in dispatchers.all() {
+        for dispatcher in dispatchers.list() {
             let counts = dispatcher.in_flight.counts();
             written += counts.written;
             unwritten += counts.unwritten;
@@ -63,11 +64,12 @@ impl Well {
         if written != self.written || unwritten == 0 {
             (self.written, self.written_at) = (written, now);
         }
-        let patience = LEAST_PATIENCE.max(settings.interval * 5);
-        let is_writing = now - self.written_at < patience;
-        let is_unfit = |seen: Instant| !is_writing || now - seen >= settings.heartbeat * 6;
-        let workers = dispatchers.workers.iter().zip(&self.sinks);
-        let unfit = workers.filter(|(_, seen)| is_unfit(**seen));
-        Arc::new(unfit.map(|(worker, _)| worker.name.clone()).collect())
+        let timeout = MIN_WRITE_TIMEOUT.max(settings.interval * 5);
+        let is_writing = now - self.written_at < timeout;
+        let is_unhealthy =
+            |available_at: Instant| !is_writing || now - available_at >= settings.heartbeat * 6;
+        let workers = dispatchers.workers.iter().zip(&self.available_at);
+        let unhealthy = workers.filter(|(_, available_at)| is_unhealthy(**available_at));
+        Arc::new(unhealthy.map(|(worker, _)| worker.name.clone()).collect())
     }
 }

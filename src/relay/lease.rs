@@ -154,46 +154,46 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     model::{
-        clock::{Moment, Term},
+        clock::{BootInstant, LeaseDeadline},
         lane::{LANES, Slot},
         route::RouteId,
         settings::Settings,
     },
     routing::routes::{RouteSet, Routes},
-    store::members::{COLLECTION, claims::ClaimOwner, prefix},
+    store::members::{COLLECTION, claims::ClaimOwner, route_prefix},
     telemetry::log::TaskErrors,
 };
-use claims::{Bindings, Coming, Grant};
+use claims::{ClaimRequest, Grant, RouteClaims};
 
 /// A replica's place among the others: of one component in the library, of all that are followed in a sidecar.
 pub(crate) struct Membership {
     pub(crate) leases: Leases,
     /// Each is to be answered by [`Order::done`].
-    pub(crate) orders: mpsc::UnboundedReceiver<Order>,
+    pub(crate) revocations: mpsc::UnboundedReceiver<Revocation>,
     /// The sinks for which this replica can do nothing; where another can, it does not keep the lanes from it.
-    pub(crate) unfit: watch::Sender<Unfit>,
+    pub(crate) unhealthy: watch::Sender<UnhealthySinks>,
     /// Has an entry while the membership collection cannot be written.
     pub(crate) errors: TaskErrors,
     /// Ends the place in good order.
     pub(crate) leave: CancellationToken,
     /// Keeps the place: a task of its own, which ends some time after `leave`.
-    pub(crate) keeping: BoxFuture<'static, ()>,
+    pub(crate) task: BoxFuture<'static, ()>,
 }
 
 /// Names of sinks.
-pub(crate) type Unfit = Arc<BTreeSet<Arc<str>>>;
+pub(crate) type UnhealthySinks = Arc<BTreeSet<Arc<str>>>;
 
 /// Where collections get the lanes that the membership gives. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Leases {
-    holders: mpsc::UnboundedSender<Coming>,
+    requests: mpsc::UnboundedSender<ClaimRequest>,
     assigned: watch::Receiver<()>,
     /// Whether the group has more than one component, so that its routes have to say whose they are.
     is_shared: bool,
 }
 
 /// A collection that is given lanes, seen from who keeps the membership.
-pub(crate) struct Holder {
+pub(crate) struct LaneSubscriber {
     collection: String,
     /// What stands before its routes in the group.
     prefix: String,
@@ -206,14 +206,14 @@ pub(crate) struct Holder {
 
 impl Membership {
     /// A place for the outbox `collection` alone, not yet kept. Its replicas are those of one service.
-    pub(crate) fn of_component(settings: &Settings, database: &Database, collection: &str) -> Self {
+    pub(crate) fn for_outbox(settings: &Settings, database: &Database, collection: &str) -> Self {
         let id = format!("{}.{collection}", database.name());
-        Self::take(settings, database, id, false)
+        Self::new(settings, database, id, false)
     }
 
     /// A place for whatever outbox collections of the database are followed, not yet kept.
-    pub(crate) fn of_database(settings: &Settings, database: &Database) -> Self {
-        Self::take(settings, database, database.name().to_owned(), true)
+    pub(crate) fn for_database(settings: &Settings, database: &Database) -> Self {
+        Self::new(settings, database, database.name().to_owned(), true)
     }
 
     /// No place at all: nothing is ever owned here. For a process that delivers nothing, or only what it is told to.
@@ -221,104 +221,110 @@ impl Membership {
         let leave = CancellationToken::new();
         Self {
             leases: Leases {
-                holders: mpsc::unbounded_channel().0,
+                requests: mpsc::unbounded_channel().0,
                 assigned: watch::channel(()).1,
                 is_shared: false,
             },
-            orders: mpsc::unbounded_channel().1,
-            unfit: watch::channel(Unfit::default()).0,
+            revocations: mpsc::unbounded_channel().1,
+            unhealthy: watch::channel(UnhealthySinks::default()).0,
             errors: TaskErrors::default(),
-            keeping: Box::pin(leave.clone().cancelled_owned()),
+            task: Box::pin(leave.clone().cancelled_owned()),
             leave,
         }
     }
 
-    fn take(settings: &Settings, database: &Database, id: String, is_shared: bool) -> Self {
-        let slots: Collection<Document> = database.collection(COLLECTION);
-        let (holders, coming) = mpsc::unbounded_channel();
-        let (assigned, assignments) = watch::channel(());
-        let (orders, inbox) = mpsc::unbounded_channel();
-        let (unfit, is_unfit) = watch::channel(Unfit::default());
+    fn new(settings: &Settings, database: &Database, id: String, is_shared: bool) -> Self {
+        let collection: Collection<Document> = database.collection(COLLECTION);
+        let (requests, request_rx) = mpsc::unbounded_channel();
+        let (assigned, assigned_rx) = watch::channel(());
+        let (revocations, revocation_rx) = mpsc::unbounded_channel();
+        let (unhealthy, unhealthy_rx) = watch::channel(UnhealthySinks::default());
         let leave = CancellationToken::new();
         let errors = TaskErrors::default();
-        let bindings = |me| {
-            Bindings::new(
-                slots.clone(),
-                me,
+        let new_claims = |owner| {
+            RouteClaims::new(
+                collection.clone(),
+                owner,
                 settings.heartbeat,
-                coming,
+                request_rx,
                 errors.clone(),
             )
         };
-        let keeping: BoxFuture<'static, ()> = match settings.slot {
+        let task: BoxFuture<'static, ()> = match settings.slot {
             Some(slot) => {
-                let bindings = bindings(ClaimOwner::StaticSlots(slot.count()));
-                Box::pin(keep_slot(slot, bindings, assigned, orders, leave.clone()))
+                let claims = new_claims(ClaimOwner::StaticSlots(slot.count()));
+                Box::pin(run_static_slot(
+                    slot,
+                    claims,
+                    assigned,
+                    revocations,
+                    leave.clone(),
+                ))
             }
             None => {
-                let bindings = bindings(ClaimOwner::Group(id.clone()));
-                let replica = member::Replica::new(member::Place {
+                let claims = new_claims(ClaimOwner::Group(id.clone()));
+                let member = member::GroupMember::new(member::GroupHandle {
                     id,
-                    slots: slots.clone(),
-                    beat: settings.heartbeat,
+                    collection: collection.clone(),
+                    heartbeat: settings.heartbeat,
                     assigned,
-                    orders,
-                    unfit: is_unfit,
+                    revocations,
+                    unhealthy: unhealthy_rx,
                 });
-                Box::pin(replica.keep(bindings, leave.clone()))
+                Box::pin(member.run(claims, leave.clone()))
             }
         };
         Self {
             leases: Leases {
-                holders,
-                assigned: assignments,
+                requests,
+                assigned: assigned_rx,
                 is_shared,
             },
-            orders: inbox,
-            unfit,
+            revocations: revocation_rx,
+            unhealthy,
             errors,
             leave,
-            keeping,
+            task,
         }
     }
 }
 
 /// Holds the slot that the operator named in each collection that has no others, for as long as the claims to its routes are renewed. It
 /// stands by in those that have. Nobody orders anything; that nobody will is known once `_orders` is dropped.
-async fn keep_slot(
+async fn run_static_slot(
     slot: Slot,
-    mut bindings: Bindings,
+    mut claims: RouteClaims,
     assigned: watch::Sender<()>,
-    _orders: mpsc::UnboundedSender<Order>,
+    _revocations: mpsc::UnboundedSender<Revocation>,
     leave: CancellationToken,
 ) {
     loop {
         let grants = tokio::select! {
             () = leave.cancelled() => return,
-            grants = bindings.next() => grants,
+            grants = claims.next() => grants,
         };
         for grant in grants {
-            let slots = vec![Some(slot); grant.holder.routes.len()];
-            let owned = grant.owned(&slots, Term::Shared(grant.term.clone()));
-            grant.holder.lanes.send_replace(owned);
+            let slots = vec![Some(slot); grant.subscriber.routes.len()];
+            let owned = grant.owned_lanes(&slots, LeaseDeadline::Shared(grant.deadline.clone()));
+            grant.subscriber.lanes.send_replace(owned);
         }
         assigned.send_replace(());
     }
 }
 
-impl Holder {
+impl LaneSubscriber {
     /// All of its routes.
-    fn all(&self) -> RouteSet {
+    fn all_routes(&self) -> RouteSet {
         (0..self.routes.len()).collect()
     }
 
     /// By which name the group knows a route.
-    fn name(&self, route: usize) -> String {
+    fn route_name(&self, route: usize) -> String {
         format!("{}{}", self.prefix, self.routes[route])
     }
 
     /// By which name a route is claimed: those to an ordered sink together, as one replica delivers them all.
-    fn claimed(&self, route: usize) -> String {
+    fn claim_name(&self, route: usize) -> String {
         match self.ordered.contains(route) {
             true => format!("{}/", self.routes[route].sink),
             false => self.routes[route].to_string(),
@@ -328,30 +334,34 @@ impl Holder {
 
 impl Leases {
     /// The lanes that this replica owns of an outbox collection: none before the collection has [joined](Self::join).
-    pub(crate) fn share(&self, collection: &str, routes: &Routes) -> (Ownership, Arc<Holder>) {
-        let (lanes, ownership) = watch::channel(Lanes::none());
-        let holder = Holder {
+    pub(crate) fn subscribe(
+        &self,
+        collection: &str,
+        routes: &Routes,
+    ) -> (Ownership, Arc<LaneSubscriber>) {
+        let (lanes, receiver) = watch::channel(Lanes::none());
+        let subscriber = LaneSubscriber {
             collection: collection.to_owned(),
-            prefix: prefix(self.is_shared, collection),
-            routes: routes.ids(RouteSet::every()),
-            ordered: routes.that(|route| route.is_ordered),
+            prefix: route_prefix(self.is_shared, collection),
+            routes: routes.ids(RouteSet::all()),
+            ordered: routes.select(|route| route.is_ordered),
             lanes,
         };
         let ownership = Ownership {
-            lanes: ownership,
-            only: RouteSet::every(),
+            lanes: receiver,
+            filter: RouteSet::all(),
         };
-        (ownership, Arc::new(holder))
+        (ownership, Arc::new(subscriber))
     }
 
     /// Asks for the lanes of these collections, and waits until MongoDB was asked for the routes of each: before that, a replica with a static
     /// slot owns nothing. A replica joins its group when this is called for the first time, be it for no collection.
-    pub(crate) async fn join(&self, holders: Vec<Arc<Holder>>) {
-        let answered = CancellationToken::new();
-        let asked = answered.clone().drop_guard();
+    pub(crate) async fn join(&self, subscribers: Vec<Arc<LaneSubscriber>>) {
+        let claimed = CancellationToken::new();
+        let guard = claimed.clone().drop_guard();
         // Refused by a membership that was given up, and then nothing is ever owned.
-        let _ = self.holders.send((holders, asked));
-        answered.cancelled().await;
+        let _ = self.requests.send((subscribers, guard));
+        claimed.cancelled().await;
     }
 
     /// Told whenever what is owned has changed.
@@ -365,11 +375,13 @@ impl Grant {
     ///
     /// To an ordered sink all rows are of one lane, which follows from its name and that of the collection: one replica
     /// delivers to it.
-    fn owned(&self, slots: &[Option<Slot>], term: Term) -> Lanes {
-        let Self { holder, routes, .. } = self;
+    fn owned_lanes(&self, slots: &[Option<Slot>], deadline: LeaseDeadline) -> Lanes {
+        let Self {
+            subscriber, routes, ..
+        } = self;
         let owns = |route: usize, lane: u8| {
-            let lane = match holder.ordered.contains(route) {
-                true => lane_of(&holder.collection, &holder.routes[route].sink),
+            let lane = match subscriber.ordered.contains(route) {
+                true => ordered_lane(&subscriber.collection, &subscriber.routes[route].sink),
                 false => lane,
             };
             routes.contains(route) && slots[route].is_some_and(|slot| slot.owns(lane))
@@ -379,12 +391,12 @@ impl Grant {
                 .filter(|&route| owns(route, lane))
                 .collect()
         };
-        Lanes::of(owned, term)
+        Lanes::from_fn(owned, deadline)
     }
 }
 
 /// The same in every replica, whatever it was built by.
-fn lane_of(collection: &str, sink: &str) -> u8 {
+fn ordered_lane(collection: &str, sink: &str) -> u8 {
     let hash = collection
         .bytes()
         .chain(sink.bytes())
@@ -396,18 +408,18 @@ fn lane_of(collection: &str, sink: &str) -> u8 {
 }
 
 /// To let go of everything that was taken up under an earlier assignment. Nothing more may be started under it.
-pub(crate) struct Order {
+pub(crate) struct Revocation {
     /// Without finishing what is in flight.
-    pub(crate) at_once: bool,
-    number: u64,
-    answers: mpsc::UnboundedSender<u64>,
+    pub(crate) abort: bool,
+    id: u64,
+    acks: mpsc::UnboundedSender<u64>,
 }
 
-impl Order {
+impl Revocation {
     /// Nothing is held any more.
-    pub(crate) fn done(self) {
+    pub(crate) fn ack(self) {
         // Nobody waits for it who has left meanwhile.
-        let _ = self.answers.send(self.number);
+        let _ = self.acks.send(self.id);
     }
 }
 
@@ -416,36 +428,36 @@ impl Order {
 pub(crate) struct Ownership {
     lanes: watch::Receiver<Lanes>,
     /// The routes that are looked at.
-    only: RouteSet,
+    filter: RouteSet,
 }
 
 impl Ownership {
     /// What is owned right now. It is a right that ends: of whatever is read by it, nothing may be sent after.
     pub(crate) fn lanes(&self) -> Lanes {
         Lanes {
-            only: self.only,
+            filter: self.filter,
             ..self.lanes.borrow().clone()
         }
     }
 
     /// The same, looked at for some of the routes.
-    pub(crate) fn only(&self, routes: RouteSet) -> Self {
+    pub(crate) fn restrict(&self, routes: RouteSet) -> Self {
         Self {
-            only: routes,
+            filter: routes,
             ..self.clone()
         }
     }
 
     /// A lane for a new row: one that is owned, so that what this replica reads back is its own; any
     /// lane when it owns none.
-    pub(crate) fn pick(&self) -> u8 {
+    pub(crate) fn pick_lane(&self) -> u8 {
         let owned = self.lanes().list();
         let lane = owned.choose(&mut rand::rng()).copied();
         lane.unwrap_or_else(|| rand::random_range(0..LANES))
     }
 
     /// Takes note of the assignment as it is, so that only another counts as a change.
-    pub(crate) fn seen(&mut self) {
+    pub(crate) fn mark_unchanged(&mut self) {
         self.lanes.mark_unchanged();
     }
 
@@ -463,35 +475,38 @@ pub(crate) struct Lanes {
     /// By lane, the routes it is owned for; empty: of no lane.
     routes: Arc<[RouteSet]>,
     /// The routes that are looked at.
-    only: RouteSet,
-    term: Term,
+    filter: RouteSet,
+    deadline: LeaseDeadline,
 }
 
 /// The right to deliver a row by some routes, and when it ends.
 #[derive(Clone)]
 pub(crate) struct Lease {
     pub(crate) routes: RouteSet,
-    pub(crate) term: Term,
+    pub(crate) deadline: LeaseDeadline,
     /// Whether that is because this process wrote the row, and `pending` keeps others from it; else this replica owns the row's lane.
     pub(crate) by_writer: bool,
 }
 
 impl Lanes {
     fn none() -> Self {
-        Self::of(|_| RouteSet::default(), Term::Until(Moment::default()))
+        Self::from_fn(
+            |_| RouteSet::default(),
+            LeaseDeadline::At(BootInstant::default()),
+        )
     }
 
-    fn of(routes: impl Fn(u8) -> RouteSet, term: Term) -> Self {
+    fn from_fn(routes: impl Fn(u8) -> RouteSet, deadline: LeaseDeadline) -> Self {
         Self {
             routes: (0..LANES).map(routes).collect(),
-            only: RouteSet::every(),
-            term,
+            filter: RouteSet::all(),
+            deadline,
         }
     }
 
     /// In ascending order; none once the right has ended.
     pub(crate) fn list(&self) -> Vec<u8> {
-        if !self.term.holds() {
+        if !self.deadline.is_valid() {
             return Vec::new();
         }
         (0..LANES)
@@ -502,11 +517,11 @@ impl Lanes {
     /// The routes that `lane` is owned for.
     fn routes(&self, lane: u8) -> RouteSet {
         let owned = self.routes.get(usize::from(lane));
-        owned.map_or(RouteSet::default(), |owned| owned.intersection(self.only))
+        owned.map_or(RouteSet::default(), |owned| owned.intersection(self.filter))
     }
 
     /// The routes that some of these lanes are owned for.
-    pub(crate) fn routes_of(&self, lanes: &[u8]) -> RouteSet {
+    pub(crate) fn routes_for(&self, lanes: &[u8]) -> RouteSet {
         let routes = lanes.iter().map(|&lane| self.routes(lane));
         routes.fold(RouteSet::default(), RouteSet::union)
     }
@@ -514,9 +529,9 @@ impl Lanes {
     /// What may be sent of the rows of `lane`, if anything.
     pub(crate) fn lease(&self, lane: u8) -> Option<Lease> {
         let routes = self.routes(lane);
-        (!routes.is_empty() && self.term.holds()).then(|| Lease {
+        (!routes.is_empty() && self.deadline.is_valid()).then(|| Lease {
             routes,
-            term: self.term.clone(),
+            deadline: self.deadline.clone(),
             by_writer: false,
         })
     }

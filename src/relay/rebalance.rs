@@ -18,46 +18,46 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Dispatchers, dispatcher::Dispatcher, in_flight::Counts, registry::RegistryCache, worker::Worker,
 };
-use crate::relay::lease::Order;
+use crate::relay::lease::Revocation;
 
 /// How long what is in flight is waited for.
-const DRAIN: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the last steps may take: what a cut resolves, and one registry read.
-const REST: Duration = Duration::from_secs(2);
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) struct Handover {
+pub(crate) struct Rebalance {
     pub(crate) dispatchers: Dispatchers,
     pub(crate) registry: Arc<RegistryCache>,
-    pub(crate) orders: mpsc::UnboundedReceiver<Order>,
+    pub(crate) revocations: mpsc::UnboundedReceiver<Revocation>,
     /// Tells the settlers that someone waits.
-    pub(crate) hurry: watch::Sender<bool>,
+    pub(crate) flush_tx: watch::Sender<bool>,
     /// Cancelled when nothing is sent or written any more, and waiting for it is in vain.
     pub(crate) leave: CancellationToken,
 }
 
-impl Handover {
+impl Rebalance {
     /// Ends when nobody can order anything any more.
     pub(crate) async fn run(mut self) {
-        while let Some(order) = self.orders.recv().await {
-            self.once(order).await;
+        while let Some(revocation) = self.revocations.recv().await {
+            self.handle(revocation).await;
         }
     }
 
-    async fn once(&mut self, order: Order) {
-        let order = match order.at_once {
-            true => order,
-            false => self.drain(order).await,
+    async fn handle(&mut self, revocation: Revocation) {
+        let revocation = match revocation.abort {
+            true => revocation,
+            false => self.drain(revocation).await,
         };
         // Whoever was too long without a word of the group does not know what became of its own rows either.
-        let in_flight = |counts: Counts| match order.at_once {
-            true => counts.sent,
-            false => counts.sent_by_lane,
+        let in_flight = |counts: Counts| match revocation.abort {
+            true => counts.sending,
+            false => counts.sending_leased,
         };
-        let dispatchers = self.dispatchers.all();
+        let dispatchers = self.dispatchers.list();
         let rows: usize = dispatchers
             .iter()
-            .map(|each| in_flight(each.in_flight.counts()))
+            .map(|dispatcher| in_flight(dispatcher.in_flight.counts()))
             .sum();
         if rows > 0 {
             tracing::warn!(
@@ -65,50 +65,51 @@ impl Handover {
                 "lanes are another's now and rows still in flight: the connection to the broker, or what is on its way to \
                  another sink, is cut"
             );
-            let is_concerned = |worker: &&Arc<Worker>| {
-                let has_some = |each: &Arc<Dispatcher>| {
-                    let own = each.routes.to(&worker.name);
-                    !own.intersection(each.in_flight.routes_sent_by_lane())
+            let is_affected = |worker: &&Arc<Worker>| {
+                let is_sending = |dispatcher: &Arc<Dispatcher>| {
+                    let routes = dispatcher.routes.for_sink(&worker.name);
+                    !routes
+                        .intersection(dispatcher.in_flight.leased_routes())
                         .is_empty()
                 };
                 let is_ordered = worker.options.order.is_some();
-                order.at_once || is_ordered || dispatchers.iter().any(has_some)
+                revocation.abort || is_ordered || dispatchers.iter().any(is_sending)
             };
-            let concerned = self.dispatchers.workers.iter().filter(is_concerned);
-            concerned.for_each(|worker| worker.destination.cut());
-            let resolved = join_all(
-                dispatchers
-                    .iter()
-                    .map(|each| each.in_flight.until(|counts| in_flight(counts) == 0)),
-            );
+            let affected = self.dispatchers.workers.iter().filter(is_affected);
+            affected.for_each(|worker| worker.transport.abort());
+            let aborted = join_all(dispatchers.iter().map(|dispatcher| {
+                dispatcher
+                    .in_flight
+                    .wait_until(|counts| in_flight(counts) == 0)
+            }));
             // Cut, none of them can leave any more, resolved or not.
-            let _ = tokio::time::timeout(REST, resolved).await;
+            let _ = tokio::time::timeout(STEP_TIMEOUT, aborted).await;
         }
-        if !order.at_once {
+        if !revocation.abort {
             // Where it cannot be read, the server refuses what is written by an old one.
-            let _ = tokio::time::timeout(REST, self.registry.read()).await;
+            let _ = tokio::time::timeout(STEP_TIMEOUT, self.registry.refresh()).await;
         }
-        order.done();
+        revocation.ack();
     }
 
     /// Waits until what is in flight is written, unless that takes too long or is called off.
-    async fn drain(&mut self, order: Order) -> Order {
-        self.hurry.send_replace(true);
-        let is_settled = |counts: Counts| counts.sent_by_lane + counts.unwritten_by_lane == 0;
-        let dispatchers = self.dispatchers.all();
-        let settled = join_all(
+    async fn drain(&mut self, revocation: Revocation) -> Revocation {
+        self.flush_tx.send_replace(true);
+        let is_drained = |counts: Counts| counts.sending_leased + counts.unwritten_leased == 0;
+        let dispatchers = self.dispatchers.list();
+        let drained = join_all(
             dispatchers
                 .iter()
-                .map(|each| each.in_flight.until(is_settled)),
+                .map(|dispatcher| dispatcher.in_flight.wait_until(is_drained)),
         );
-        let order = tokio::select! {
+        let revocation = tokio::select! {
             biased;
-            Some(cut) = self.orders.recv() => cut,
-            _ = settled => order,
-            () = self.leave.cancelled() => order,
-            () = tokio::time::sleep(DRAIN) => order,
+            Some(abort) = self.revocations.recv() => abort,
+            _ = drained => revocation,
+            () = self.leave.cancelled() => revocation,
+            () = tokio::time::sleep(DRAIN_TIMEOUT) => revocation,
         };
-        self.hurry.send_replace(false);
-        order
+        self.flush_tx.send_replace(false);
+        revocation
     }
 }

@@ -13,13 +13,15 @@ pub(super) mod pump;
 
 use bson::Timestamp;
 
-use crate::store::change_stream::Inserted;
+use crate::store::change_stream::InsertEvent;
 
 /// Whether a change stream has passed a point in the order of all commits: it `brought` something later, or nothing, and has `read` up to the
 /// point.
-fn is_past(point: Timestamp, brought: Option<&Inserted>, read: Option<Timestamp>) -> bool {
-    match brought {
-        Some(inserted) => inserted.at().is_some_and(|at| at > point),
-        None => read.is_none_or(|read| read >= point),
+fn has_passed(fence: Timestamp, event: Option<&InsertEvent>, position: Option<Timestamp>) -> bool {
+    match event {
+        Some(inserted) => inserted
+            .cluster_time()
+            .is_some_and(|commit_time| commit_time > fence),
+        None => position.is_none_or(|position| position >= fence),
     }
 }

@@ -8,19 +8,19 @@ use futures::future::join_all;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{
-    completer::Answered,
+    completer::Completion,
     in_flight::Attempts,
-    worker::{Job, Recipient, Worker},
+    worker::{Job, SinkHandle, Worker},
 };
 use crate::{
-    model::{clock::Term, row::Row},
+    model::{clock::LeaseDeadline, row::Row},
     relay::lease::Lease,
     routing::routes::Routes,
-    store::Fate,
+    store::DeliveryUpdate,
 };
 
 /// Before something is tried again that was left.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Gives every route of this row to its sink and waits until all have it. One that fails keeps none of the others back.
 ///
@@ -31,95 +31,103 @@ pub(crate) async fn deliver(
     workers: &[Arc<Worker>],
     routes: &Arc<Routes>,
     row: &Arc<Row>,
-    until: Instant,
+    deadline: Instant,
 ) -> Result<(), String> {
-    let each = workers.iter().map(|worker| async move {
-        let mut last = format!("no answer from {}", worker.name);
-        let delivered = to_one(worker, routes, row, &mut last);
-        let delivered = tokio::time::timeout_at(until, delivered).await;
-        delivered.unwrap_or(Err(last))
+    let deliveries = workers.iter().map(|worker| async move {
+        let mut last_error = format!("no answer from {}", worker.name);
+        let delivery = deliver_to(worker, routes, row, &mut last_error);
+        let result = tokio::time::timeout_at(deadline, delivery).await;
+        result.unwrap_or(Err(last_error))
     });
-    join_all(each).await.into_iter().collect()
+    join_all(deliveries).await.into_iter().collect()
 }
 
-async fn to_one(
+async fn deliver_to(
     worker: &Arc<Worker>,
     routes: &Arc<Routes>,
     row: &Arc<Row>,
-    last: &mut String,
+    last_error: &mut String,
 ) -> Result<(), String> {
-    let mut wanted = Attempts::first(routes.to(&worker.name));
-    while !wanted.routes.is_empty() {
-        let answered = once(worker, routes, row, &wanted).await;
+    let mut attempts = Attempts::first(routes.for_sink(&worker.name));
+    while !attempts.routes.is_empty() {
+        let completion = send_once(worker, routes, row, &attempts).await;
         // There is nobody who could resume it.
-        if let Some(own) = &worker.own
-            && let Some(pause) = own.asked()
+        if let Some(driver) = &worker.driver
+            && let Some(pause) = driver.requested_pause()
         {
-            own.paused(true);
-            own.paused(false);
+            driver.set_paused(true);
+            driver.set_paused(false);
             // Another operation may have had it paused, and this one's messages been accepted.
-            if !answered.left().is_empty() {
+            if !completion.unattempted().is_empty() {
                 return Err(pause.reason);
             }
         }
-        let (mut again, mut wait) = (wanted.only(answered.left()), AGAIN);
-        for (route, fate) in answered.outcome.others {
-            let (failed, after, error) = match fate {
-                Fate::Done => continue,
-                Fate::Dead { error, .. } => return Err(error.to_string()),
-                Fate::Postponed { after, error, .. } => (0, after, error),
-                Fate::Failed { after, error, .. } => (1, after, error),
+        let (mut retries, mut delay) = (attempts.restrict(completion.unattempted()), RETRY_DELAY);
+        for (route, update) in completion.outcome.failures {
+            let (increment, after, error) = match update {
+                DeliveryUpdate::Delivered => continue,
+                DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),
+                DeliveryUpdate::Postponed {
+                    delay: after,
+                    error,
+                    ..
+                } => (0, after, error),
+                DeliveryUpdate::Failed {
+                    delay: after,
+                    error,
+                    ..
+                } => (1, after, error),
             };
-            let mut next = wanted.of(route);
-            next.attempts += failed;
-            *last = error.to_string();
-            wait = wait.max(after);
-            again.add(route, next);
+            let mut attempt = attempts.get(route);
+            attempt.attempts += increment;
+            *last_error = error.to_string();
+            delay = delay.max(after);
+            retries.add(route, attempt);
         }
-        wanted = again;
-        if !wanted.routes.is_empty() {
-            tokio::time::sleep(wait).await;
+        attempts = retries;
+        if !attempts.routes.is_empty() {
+            tokio::time::sleep(delay).await;
         }
     }
     Ok(())
 }
 
-async fn once(
+async fn send_once(
     worker: &Arc<Worker>,
     routes: &Arc<Routes>,
     row: &Arc<Row>,
-    wanted: &Attempts,
-) -> Answered {
-    let mut answered = Answered::new(&row.id, wanted.clone());
-    worker.up().await;
-    worker.places.free(true).await;
-    let Some(place) = worker.places.take(true) else {
-        return answered;
+    attempts: &Attempts,
+) -> Completion {
+    let mut completion = Completion::new(&row.id, attempts.clone());
+    worker.wait_available().await;
+    worker.limit.ready(true).await;
+    let Some(permit) = worker.limit.try_acquire(true) else {
+        return completion;
     };
-    let (answers, mut answer) = mpsc::unbounded_channel();
-    let sink = Recipient {
+    let (completions, mut receiver) = mpsc::unbounded_channel();
+    let sink = SinkHandle {
         worker: worker.clone(),
-        served: routes.clone(),
-        routes: wanted.routes,
-        meters: routes.meters(&worker.name),
-        answers,
+        all_routes: routes.clone(),
+        routes: attempts.routes,
+        metrics: routes.metrics(&worker.name),
+        completions,
     };
     // Refused, nothing is answered.
     let _ = worker.jobs.send(Job {
         row: row.clone(),
-        attempts: wanted.clone(),
+        attempts: attempts.clone(),
         lease: Lease {
-            routes: wanted.routes,
-            term: Term::Endless,
+            routes: attempts.routes,
+            deadline: LeaseDeadline::Never,
             by_writer: true,
         },
         is_new: true,
-        place,
+        permit,
         sink: Arc::new(sink),
     });
     // The worker may answer for each message by itself.
-    while let Some(next) = answer.recv().await {
-        answered.join(next);
+    while let Some(partial) = receiver.recv().await {
+        completion.merge(partial);
     }
-    answered
+    completion
 }

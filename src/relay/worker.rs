@@ -18,16 +18,16 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    completer::{Answered, Subject},
+    completer::{Completion, EventKey},
     in_flight::Attempts,
 };
 use crate::model::sink::IssueScope;
 use crate::{
     error::BoxError,
     model::{
-        lock::locked,
-        retry::{Next, Policy, SinkOptions},
-        row::{Content, Row, RowId, now},
+        lock::lock,
+        retry::{RetryDecision, RetryPolicy, SinkOptions},
+        row::{EventData, Row, RowId, now_millis},
         settings::Settings,
     },
     relay::lease::Lease,
@@ -35,11 +35,11 @@ use crate::{
         message::Message,
         routes::{RouteSet, Routes},
     },
-    sink::{Answer, Batched, Destination, Erased, Open, Place, Places},
-    store::{Attempt, Fate, kept_error},
+    sink::{Availability, DynSink, InFlightLimit, Permit, SendResult, SinkDriver, Transport},
+    store::{Attempt, DeliveryUpdate, sanitize_error},
     telemetry::{
-        log::Reports,
-        metrics::{Failure, Meters},
+        log::LogThrottle,
+        metrics::{FailureKind, SinkMetrics},
     },
 };
 #[cfg(feature = "amqp")]
@@ -49,80 +49,80 @@ use crate::{model::sink::AMQP, sink::amqp::Amqp};
 pub(crate) struct Worker {
     pub(crate) name: Arc<str>,
     pub(crate) options: SinkOptions,
-    pub(super) destination: Arc<dyn Destination>,
+    pub(super) transport: Arc<dyn Transport>,
     /// The same, where it is a sink of the application, or a webhook or file that the configuration names; none for RabbitMQ.
-    pub(crate) own: Option<Batched>,
+    pub(crate) driver: Option<SinkDriver>,
     /// What its sink takes, told when that changes.
-    pub(super) open: watch::Receiver<Open>,
-    pub(super) places: Places,
+    pub(super) availability: watch::Receiver<Availability>,
+    pub(super) limit: InFlightLimit,
     /// Where it is given rows. They are refused only after it has stopped, and are in the database.
     pub(super) jobs: mpsc::UnboundedSender<Job>,
-    reports: Mutex<Reports>,
+    log_throttle: Mutex<LogThrottle>,
     /// Why its sink has taken nothing since it took something last.
-    trouble: Mutex<Option<Arc<str>>>,
+    issue: Mutex<Option<Arc<str>>>,
 }
 
 /// The workers of a process, and their loops.
 #[derive(Default)]
 pub(crate) struct Workers {
-    pub(crate) all: Vec<Arc<Worker>>,
-    pub(super) loops: JoinSet<()>,
+    pub(crate) workers: Vec<Arc<Worker>>,
+    pub(super) tasks: JoinSet<()>,
     pub(super) stop: CancellationToken,
 }
 
 impl Workers {
     /// One for the broker.
     #[cfg(feature = "amqp")]
-    pub(crate) fn broker(&mut self, amqp: &Amqp) {
-        let options = SinkOptions::new().policy(Policy::flat());
-        let places = amqp.places().clone();
-        self.add(AMQP, options, Arc::new(amqp.clone()), None, places);
+    pub(crate) fn add_broker(&mut self, amqp: &Amqp) {
+        let options = SinkOptions::new().retry(RetryPolicy::forever());
+        let limit = amqp.in_flight().clone();
+        self.add(AMQP, options, Arc::new(amqp.clone()), None, limit);
     }
 
     /// One for a sink of the application's own, or of the file.
-    pub(crate) fn own(
+    pub(crate) fn add_sink(
         &mut self,
         name: &str,
-        sink: Arc<dyn Erased>,
+        sink: Arc<dyn DynSink>,
         options: SinkOptions,
         settings: &Settings,
     ) {
-        let (batched, feeding) = Batched::new(name, sink, &options, settings);
+        let (driver, task) = SinkDriver::new(name, sink, &options, settings);
         // It ends once nobody has the sink any more.
-        tokio::spawn(feeding);
-        let destination = Arc::new(batched.clone());
-        let places = Places::new(settings.max_in_flight);
-        self.add(name, options, destination, Some(batched), places);
+        tokio::spawn(task);
+        let transport = Arc::new(driver.clone());
+        let limit = InFlightLimit::new(settings.max_in_flight);
+        self.add(name, options, transport, Some(driver), limit);
     }
 
     fn add(
         &mut self,
         name: &str,
         options: SinkOptions,
-        destination: Arc<dyn Destination>,
-        own: Option<Batched>,
-        places: Places,
+        transport: Arc<dyn Transport>,
+        driver: Option<SinkDriver>,
+        limit: InFlightLimit,
     ) {
-        let (jobs, inbox) = mpsc::unbounded_channel();
+        let (jobs, receiver) = mpsc::unbounded_channel();
         let worker = Arc::new(Worker {
             name: name.into(),
             options,
-            open: destination.open(),
-            destination,
-            own,
-            places,
+            availability: transport.availability(),
+            transport,
+            driver,
+            limit,
             jobs,
-            reports: Mutex::default(),
-            trouble: Mutex::default(),
+            log_throttle: Mutex::default(),
+            issue: Mutex::default(),
         });
-        self.all.push(worker.clone());
-        self.loops.spawn(worker.run(inbox, self.stop.clone()));
+        self.workers.push(worker.clone());
+        self.tasks.spawn(worker.run(receiver, self.stop.clone()));
     }
 
     /// Has them run by themselves, until what is returned is dropped.
-    pub(crate) fn run(mut self) -> (Vec<Arc<Worker>>, DropGuard) {
-        self.loops.detach_all();
-        (self.all, self.stop.drop_guard())
+    pub(crate) fn detach(mut self) -> (Vec<Arc<Worker>>, DropGuard) {
+        self.tasks.detach_all();
+        (self.workers, self.stop.drop_guard())
     }
 }
 
@@ -134,60 +134,62 @@ pub(super) struct Job {
     pub(super) lease: Lease,
     /// Whether it is on its way for the first time, as it was written.
     pub(super) is_new: bool,
-    pub(super) place: Place,
-    pub(super) sink: Arc<Recipient>,
+    pub(super) permit: Permit,
+    pub(super) sink: Arc<SinkHandle>,
 }
 
 /// A sink, and what all rows of one collection have in common on their way to it.
-pub(super) struct Recipient {
+pub(super) struct SinkHandle {
     pub(super) worker: Arc<Worker>,
     /// All routes of the collection that this process serves.
-    pub(super) served: Arc<Routes>,
+    pub(super) all_routes: Arc<Routes>,
     /// Those of them that go to the sink.
     pub(super) routes: RouteSet,
-    pub(super) meters: Meters,
+    pub(super) metrics: SinkMetrics,
     /// Where the answers go.
-    pub(super) answers: mpsc::UnboundedSender<Answered>,
+    pub(super) completions: mpsc::UnboundedSender<Completion>,
 }
 
 impl Worker {
     /// Whether its sink takes messages at the moment: new ones, or any.
-    pub(crate) fn takes(&self, is_new: bool) -> bool {
-        match *self.open.borrow() {
-            Open::Nothing => false,
-            Open::New => is_new,
-            Open::All => true,
+    pub(crate) fn is_available(&self, is_new: bool) -> bool {
+        match *self.availability.borrow() {
+            Availability::Closed => false,
+            Availability::FreshOnly => is_new,
+            Availability::Open => true,
         }
     }
 
     /// Waits until its sink takes messages. Cancel safe.
-    pub(crate) async fn up(&self) {
+    pub(crate) async fn wait_available(&self) {
         // The sender lives as long as the destination.
-        let mut open = self.open.clone();
-        let _ = open.wait_for(|open| *open != Open::Nothing).await;
+        let mut availability = self.availability.clone();
+        let _ = availability
+            .wait_for(|availability| *availability != Availability::Closed)
+            .await;
     }
 
     /// Why its sink takes nothing, if that was the last that it said, and what is wrong with parts of it.
-    pub(super) fn troubles(&self) -> Vec<(IssueScope, Arc<str>)> {
-        let parts = self.destination.troubles();
-        let parts = parts
+    pub(super) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
+        let scoped = self.transport.health_issues();
+        let scoped = scoped
             .into_iter()
-            .map(|(scope, reason)| (scope, kept_error(&reason)));
-        let own = locked(&self.trouble).clone();
-        let own = own.map(|reason| (IssueScope::Sink, reason));
-        own.into_iter().chain(parts).collect()
+            .map(|(scope, reason)| (scope, sanitize_error(&reason)));
+        let sink_issue = lock(&self.issue).clone();
+        let sink_issue = sink_issue.map(|reason| (IssueScope::Sink, reason));
+        sink_issue.into_iter().chain(scoped).collect()
     }
 
     /// Delivers until it is stopped and has an answer for all that it was given.
     async fn run(self: Arc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>, stop: CancellationToken) {
-        let mut flying = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         loop {
             tokio::select! {
                 () = stop.cancelled(), if !jobs.is_closed() => jobs.close(),
                 job = jobs.recv(), if !jobs.is_closed() || !jobs.is_empty() => if let Some(job) = job {
-                    flying.push(self.deliver(job));
+                    in_flight.push(self.deliver(job));
                 },
-                Some(()) = flying.next(), if !flying.is_empty() => {}
+                Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
                 else => return,
             }
         }
@@ -195,71 +197,73 @@ impl Worker {
 
     async fn deliver(&self, job: Job) {
         let (row, sink) = (&job.row, &*job.sink);
-        let _flying = sink.meters.flying();
-        let mut answered = Answered::new(&row.id, job.attempts.clone());
-        answered.outcome.by_writer = job.lease.by_writer;
-        answered.outcome.event = Some(Subject::of(&row.event));
+        let _guard = sink.metrics.track_in_flight();
+        let mut completion = Completion::new(&row.id, job.attempts.clone());
+        completion.outcome.by_writer = job.lease.by_writer;
+        completion.outcome.event = Some(EventKey::new(&row.event));
         let mut messages = Vec::new();
         for route in job.attempts.routes.iter() {
-            match job.message(route) {
-                Ok(None) => answered.add(route, Some(Fate::Done)),
+            match job.render(route) {
+                Ok(None) => completion.record(route, Some(DeliveryUpdate::Delivered)),
                 Ok(Some(message)) => add_message(&mut messages, route, message),
-                Err(unrendered) => {
-                    sink.meters.failed(route, Failure::Unrendered);
-                    let (attempt, reason) = (job.attempts.of(route), unrendered.to_string());
-                    let fate = sink.conclude(&row.id, route, attempt, Answer::Failed(reason));
-                    answered.add(route, fate);
+                Err(error) => {
+                    sink.metrics.record_failed(route, FailureKind::Render);
+                    let (attempt, reason) = (job.attempts.get(route), error.to_string());
+                    let update = sink.resolve(&row.id, route, attempt, SendResult::Retry(reason));
+                    completion.record(route, update);
                 }
             }
         }
-        let mut under_way = RouteSet::default();
-        let sent = messages.into_iter().map(|(routes, message)| {
-            under_way = under_way.union(routes);
-            (routes, self.destination.deliver(message))
+        let mut unacked = RouteSet::default();
+        let sends = messages.into_iter().map(|(routes, message)| {
+            unacked = unacked.union(routes);
+            (routes, self.transport.deliver(message))
         });
-        let mut sent: Vec<_> = sent.collect();
+        let mut sends: Vec<_> = sends.collect();
         // One message may hang for long, and what became of the others is written meanwhile: the settler gets the answers that have come, and what
         // is `under_way` stays here.
-        let hand_in = |answered: &mut Answered, under_way: RouteSet| {
-            if !under_way.is_empty() && answered.attempts.routes != under_way {
-                let _ = sink.answers.send(answered.split(under_way));
+        let submit_partial = |completion: &mut Completion, unacked: RouteSet| {
+            if !unacked.is_empty() && completion.attempts.routes != unacked {
+                let _ = sink.completions.send(completion.split(unacked));
             }
         };
-        if !answered.outcome.others.is_empty() {
-            hand_in(&mut answered, under_way);
+        if !completion.outcome.failures.is_empty() {
+            submit_partial(&mut completion, unacked);
         }
-        while !under_way.is_empty() {
-            for (routes, answer) in answers(&mut sent).await {
-                under_way = under_way.without(routes);
+        while !unacked.is_empty() {
+            for (routes, result) in next_results(&mut sends).await {
+                unacked = unacked.difference(routes);
                 for route in routes.iter() {
-                    let attempt = job.attempts.of(route);
-                    sink.count(&row.id, route, attempt, &answer);
-                    let fate = sink.conclude(&row.id, route, attempt, answer.clone());
-                    answered.add(route, fate);
+                    let attempt = job.attempts.get(route);
+                    sink.record_metrics(&row.id, route, attempt, &result);
+                    let update = sink.resolve(&row.id, route, attempt, result.clone());
+                    completion.record(route, update);
                 }
             }
-            hand_in(&mut answered, under_way);
+            submit_partial(&mut completion, unacked);
         }
-        drop(job.place);
+        drop(job.permit);
         // The settler outlives the workers.
-        let _ = sink.answers.send(answered);
+        let _ = sink.completions.send(completion);
     }
 }
 
 /// Waits until the sink has answered for some of these messages, takes those out, and returns each answer with its routes. Cancel safe.
-async fn answers(sent: &mut Vec<(RouteSet, BoxFuture<'_, Answer>)>) -> Vec<(RouteSet, Answer)> {
+async fn next_results(
+    sends: &mut Vec<(RouteSet, BoxFuture<'_, SendResult>)>,
+) -> Vec<(RouteSet, SendResult)> {
     poll_fn(|context| {
-        let mut answers = Vec::new();
-        sent.retain_mut(|(routes, answer)| match answer.poll_unpin(context) {
-            Poll::Ready(answer) => {
-                answers.push((*routes, answer));
+        let mut results = Vec::new();
+        sends.retain_mut(|(routes, future)| match future.poll_unpin(context) {
+            Poll::Ready(result) => {
+                results.push((*routes, result));
                 false
             }
             Poll::Pending => true,
         });
-        match answers.is_empty() {
+        match results.is_empty() {
             true => Poll::Pending,
-            false => Poll::Ready(answers),
+            false => Poll::Ready(results),
         }
     })
     .await
@@ -268,16 +272,16 @@ async fn answers(sent: &mut Vec<(RouteSet, BoxFuture<'_, Answer>)>) -> Vec<(Rout
 impl Job {
     /// The message that a route makes of the row. There is none where the condition of the label does not hold, or where the row is older than the
     /// route. A row that was tried before, or is replayed, was owed to the route, so its age does not count.
-    fn message(&self, route: usize) -> Result<Option<Message>, BoxError> {
-        let attempt = self.attempts.of(route);
+    fn render(&self, route: usize) -> Result<Option<Message>, BoxError> {
+        let attempt = self.attempts.get(route);
         let is_first = attempt == Attempt::default();
-        let route = match self.sink.served.all.get(route) {
-            Some(route) if !is_first || !route.skips(&self.row) => route,
+        let route = match self.sink.all_routes.list.get(route) {
+            Some(route) if !is_first || !route.starts_after(&self.row) => route,
             _ => return Ok(None),
         };
         let order = self.sink.worker.options.order;
-        let is_whole = order.is_some_and(|order| order.is_whole);
-        let message = route.render(&self.row, is_whole, &self.lease.term)?;
+        let full_row = order.is_some_and(|order| order.full_event);
+        let message = route.render(&self.row, full_row, &self.lease.deadline)?;
         Ok(message.map(|message| Message {
             attempt: attempt.attempts.saturating_add(1),
             is_replay: attempt.replays > 0,
@@ -287,41 +291,44 @@ impl Job {
     }
 }
 
-impl Recipient {
+impl SinkHandle {
     /// What is written of a route after this answer. Whatever is not accepted is logged.
-    pub(super) fn conclude(
+    pub(super) fn resolve(
         &self,
         row: &RowId,
         route: usize,
         attempt: Attempt,
-        answer: Answer,
-    ) -> Option<Fate> {
+        result: SendResult,
+    ) -> Option<DeliveryUpdate> {
         let worker = &*self.worker;
-        let route = self.served.all.get(route);
+        let route = self.all_routes.list.get(route);
         let (sink, label) = (&*worker.name, route.map_or("", |route| &*route.id.label));
-        match &answer {
-            Answer::Accepted => drop(locked(&worker.trouble).take()),
-            Answer::Busy { reason, rest } => {
+        match &result {
+            SendResult::Delivered => drop(lock(&worker.issue).take()),
+            SendResult::Throttled {
+                reason,
+                retry_after: backoff,
+            } => {
                 // A message that was held back says why, too. If a single exchange of the broker rests, `Destination::troubles` says why.
-                if rest.is_none() || worker.own.is_some() {
-                    *locked(&worker.trouble) = Some(kept_error(reason));
+                if backoff.is_none() || worker.driver.is_some() {
+                    *lock(&worker.issue) = Some(sanitize_error(reason));
                 }
                 // The sink's own log says what happened to it.
                 tracing::debug!(%row, sink, label, reason, "not sent yet");
             }
-            Answer::Failed(reason) | Answer::Rejected(reason) => {
-                let mut reports = locked(&worker.reports);
-                reports.alike(&format!("{label}: {reason}"), |times| {
+            SendResult::Retry(reason) | SendResult::Reject(reason) => {
+                let mut log_throttle = lock(&worker.log_throttle);
+                log_throttle.log_similar(&format!("{label}: {reason}"), |count| {
                     tracing::warn!(
-                        %row, sink, label, reason, times,
+                        %row, sink, label, reason, count,
                         "a message was not taken"
                     );
                 });
             }
         }
-        let fate = fate(answer, attempt, &worker.options.policy);
-        if let Some(Fate::Dead { error, .. }) = &fate {
-            self.meters.died.increment(1);
+        let update = to_update(result, attempt, &worker.options.retry);
+        if let Some(DeliveryUpdate::Dead { error, .. }) = &update {
+            self.metrics.dead_lettered.increment(1);
             tracing::error!(
                 %row,
                 sink,
@@ -332,22 +339,36 @@ impl Recipient {
                 row
             );
         }
-        fate
+        update
     }
 
     /// Counts an attempt, by what the sink said.
-    pub(super) fn count(&self, row: &RowId, route: usize, attempt: Attempt, answer: &Answer) {
-        let meters = &self.meters;
+    pub(super) fn record_metrics(
+        &self,
+        row: &RowId,
+        route: usize,
+        attempt: Attempt,
+        result: &SendResult,
+    ) {
+        let metrics = &self.metrics;
         if attempt != Attempt::default() {
-            meters.retried.increment(1);
+            metrics.retried.increment(1);
         }
-        match answer {
-            Answer::Accepted => meters.published(route, row.time().map(|made| now() - made)),
-            Answer::Failed(_) | Answer::Busy { rest: Some(_), .. } => {
-                meters.failed(route, Failure::Unavailable)
-            }
-            Answer::Rejected(_) => meters.failed(route, Failure::Refused),
-            Answer::Busy { rest: None, .. } => meters.failed(route, Failure::Interrupted),
+        match result {
+            SendResult::Delivered => metrics.record_published(
+                route,
+                row.timestamp_millis()
+                    .map(|created_at| now_millis() - created_at),
+            ),
+            SendResult::Retry(_)
+            | SendResult::Throttled {
+                retry_after: Some(_),
+                ..
+            } => metrics.record_failed(route, FailureKind::Unavailable),
+            SendResult::Reject(_) => metrics.record_failed(route, FailureKind::Refused),
+            SendResult::Throttled {
+                retry_after: None, ..
+            } => metrics.record_failed(route, FailureKind::Interrupted),
         }
     }
 }
@@ -356,8 +377,8 @@ impl Recipient {
 /// them.
 pub(super) fn add_message(messages: &mut Vec<(RouteSet, Message)>, route: usize, message: Message) {
     match (&message.row.event, messages.first_mut()) {
-        (Content::Named(_), Some((routes, _))) => routes.insert(route),
-        _ => messages.push((RouteSet::of(route), message)),
+        (EventData::Named(_), Some((routes, _))) => routes.insert(route),
+        _ => messages.push((RouteSet::single(route), message)),
     }
 }
 
@@ -372,28 +393,31 @@ pub(super) fn add_message(messages: &mut Vec<(RouteSet, Message)>, route: usize,
 /// | rejected: never | gives it up; where the policy gives nothing up, as failed | `Dead` |
 /// | busy, or away | is as it was | none |
 /// | | or owes it from a later time on, where only messages of this kind have to wait; no attempt is counted | `Postponed` |
-fn fate(answer: Answer, attempt: Attempt, policy: &Policy) -> Option<Fate> {
-    let (reason, next) = match answer {
-        Answer::Accepted => return Some(Fate::Done),
-        Answer::Busy { reason, rest } => {
-            let error = kept_error(&reason);
-            return rest.map(|after| Fate::Postponed {
+fn to_update(result: SendResult, attempt: Attempt, policy: &RetryPolicy) -> Option<DeliveryUpdate> {
+    let (reason, decision) = match result {
+        SendResult::Delivered => return Some(DeliveryUpdate::Delivered),
+        SendResult::Throttled {
+            reason,
+            retry_after: backoff,
+        } => {
+            let error = sanitize_error(&reason);
+            return backoff.map(|delay| DeliveryUpdate::Postponed {
                 attempt,
-                after,
+                delay,
                 error,
             });
         }
-        Answer::Failed(reason) => (reason, policy.after_failure(attempt.attempts + 1)),
-        Answer::Rejected(reason) => (reason, policy.after_rejection(attempt.attempts + 1)),
+        SendResult::Retry(reason) => (reason, policy.after_failure(attempt.attempts + 1)),
+        SendResult::Reject(reason) => (reason, policy.after_rejection(attempt.attempts + 1)),
     };
-    let error = kept_error(&reason);
-    Some(match next {
-        Next::Again(after) => Fate::Failed {
+    let error = sanitize_error(&reason);
+    Some(match decision {
+        RetryDecision::Retry(delay) => DeliveryUpdate::Failed {
             attempt,
-            after,
+            delay,
             error,
         },
-        Next::Dead => Fate::Dead { attempt, error },
+        RetryDecision::Dead => DeliveryUpdate::Dead { attempt, error },
     })
 }
 
@@ -404,37 +428,64 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_destination_says_of_itself_counts_no_attempt() {
+    fn busy_sink_costs_no_attempt() {
         let attempt = Attempt {
             replays: 1,
             attempts: 3,
         };
-        let policy = Policy::backoff().attempts(4);
-        assert_eq!(fate(Answer::busy("away"), attempt, &policy), None);
-        let after = Duration::from_secs(5);
-        let rests = fate(Answer::resting(after, "no exchange"), attempt, &policy);
+        let policy = RetryPolicy::backoff().max_attempts(4);
+        assert_eq!(
+            to_update(SendResult::unavailable("away"), attempt, &policy),
+            None
+        );
+        let delay = Duration::from_secs(5);
+        let update = to_update(
+            SendResult::throttled(delay, "no exchange"),
+            attempt,
+            &policy,
+        );
         let error = "no exchange".into();
         assert_eq!(
-            rests,
-            Some(Fate::Postponed {
+            update,
+            Some(DeliveryUpdate::Postponed {
                 attempt,
-                after,
+                delay,
                 error
             })
         );
     }
 
     #[test]
-    fn the_last_attempt_gives_up_and_a_policy_that_never_does_tries_again() {
+    fn last_attempt_dead_letters_unless_retrying_forever() {
         let attempt = Attempt {
             replays: 0,
             attempts: 3,
         };
-        let no = || Answer::Failed("500".into());
-        let is_dead = |policy| matches!(fate(no(), attempt, &policy), Some(Fate::Dead { .. }));
-        assert!(is_dead(Policy::backoff().attempts(4)) && !is_dead(Policy::backoff().attempts(5)));
-        let never = |policy| fate(Answer::Rejected("400".into()), Attempt::default(), &policy);
-        assert!(matches!(never(Policy::backoff()), Some(Fate::Dead { .. })));
-        assert!(matches!(never(Policy::flat()), Some(Fate::Failed { .. })));
+        let failure = || SendResult::Retry("500".into());
+        let is_dead = |policy| {
+            matches!(
+                to_update(failure(), attempt, &policy),
+                Some(DeliveryUpdate::Dead { .. })
+            )
+        };
+        assert!(
+            is_dead(RetryPolicy::backoff().max_attempts(4))
+                && !is_dead(RetryPolicy::backoff().max_attempts(5))
+        );
+        let reject = |policy| {
+            to_update(
+                SendResult::Reject("400".into()),
+                Attempt::default(),
+                &policy,
+            )
+        };
+        assert!(matches!(
+            reject(RetryPolicy::backoff()),
+            Some(DeliveryUpdate::Dead { .. })
+        ));
+        assert!(matches!(
+            reject(RetryPolicy::forever()),
+            Some(DeliveryUpdate::Failed { .. })
+        ));
     }
 }

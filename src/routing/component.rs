@@ -8,24 +8,24 @@ use std::{
 
 use crate::{
     error::{BoxError, Error, Result},
-    model::{route::NAMES, row::unusable_name, sink::AMQP},
+    model::{route::NAMED_PREFIX, row::event_name_error, sink::AMQP},
     routing::{
         label::{
-            Addressing, Encoding, Label,
+            AddressFn, Encoding, Label,
             address::{Address, ExchangeType},
-            pattern::{self, Reach},
+            pattern::{self, Coverage},
         },
-        message::{LABEL, Message, MessageType},
+        message::{LABEL_PLACEHOLDER, Message, MessageType},
         redact::Redact,
         routes::{Route, Routes},
     },
 };
 
 /// The most labels of one component.
-const MOST_LABELS: usize = 64;
+const MAX_LABELS: usize = 64;
 
 /// By how many letters the name of a label is misspelt at the most. What differs by more is another name.
-const SLIP: usize = 2;
+const MAX_TYPO_DISTANCE: usize = 2;
 
 /// One entity collection and the events that are published of it.
 ///
@@ -43,17 +43,17 @@ pub struct Component {
     collection: Option<String>,
     outbox: Option<String>,
     /// The properties that all messages of the component share, with a template for the name of the exchange.
-    messages: MessageType,
-    address: Option<Arc<Addressing>>,
+    message_defaults: MessageType,
+    address: Option<Arc<AddressFn>>,
     labels: Vec<Label>,
     pub(crate) integrity: bool,
-    pub(crate) redact: Vec<Redact>,
+    pub(crate) redactions: Vec<Redact>,
 }
 
 /// As it is shown to operators.
 impl fmt::Debug for Component {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Component {}", self.shown())
+        write!(f, "Component {}", self.to_json())
     }
 }
 
@@ -66,14 +66,14 @@ impl Component {
             name: name.into(),
             collection: None,
             outbox: None,
-            messages: MessageType {
+            message_defaults: MessageType {
                 exchange: "{namespace}.{name}.{label}".into(),
                 ..MessageType::default()
             },
             address: None,
-            labels: Label::system().into(),
+            labels: Label::defaults().into(),
             integrity: false,
-            redact: Vec::new(),
+            redactions: Vec::new(),
         }
     }
 
@@ -98,20 +98,20 @@ impl Component {
 
     /// How message bodies are encoded. Default [`Encoding::Json`].
     pub fn encoding(mut self, encoding: Encoding) -> Self {
-        self.messages.encoding = encoding;
+        self.message_defaults.encoding = encoding;
         self
     }
 
     /// The name of a label's exchange, with `{namespace}`, `{name}` and `{label}` filled in. Default
     /// `{namespace}.{name}.{label}`.
     pub fn exchange(mut self, template: impl Into<String>) -> Self {
-        self.messages.exchange = template.into();
+        self.message_defaults.exchange = template.into();
         self
     }
 
     /// The type of its exchanges. Default [`ExchangeType::Fanout`].
     pub fn exchange_type(mut self, exchange_type: ExchangeType) -> Self {
-        self.messages.exchange_type = exchange_type;
+        self.message_defaults.exchange_type = exchange_type;
         self
     }
 
@@ -127,20 +127,22 @@ impl Component {
     /// Whether a message that no queue takes counts as not sent, and waits. Default no: an exchange
     /// without a queue accepts.
     pub fn mandatory(mut self, mandatory: bool) -> Self {
-        self.messages.mandatory = mandatory;
+        self.message_defaults.mandatory = mandatory;
         self
     }
 
     /// Adds a header to every message that goes to RabbitMQ. It takes the place of one that the [event](crate::Event::header) has by the same name.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.messages.headers.insert(name.into(), value.into());
+        self.message_defaults
+            .headers
+            .insert(name.into(), value.into());
         self
     }
 
     /// Whether its messages are [CloudEvents](https://cloudevents.io) on RabbitMQ, in the binary mode: the body stays as it is, and headers such as
     /// `cloudEvents:type` describe it. Default no.
     pub fn cloud_events(mut self, cloud_events: bool) -> Self {
-        self.messages.is_cloud = cloud_events;
+        self.message_defaults.cloud_events = cloud_events;
         self
     }
 
@@ -192,14 +194,14 @@ impl Component {
     /// ```
     ///
     /// A path that cannot be used is an [`Error::Component`] when the outbox is opened.
-    pub fn redact(mut self, parts: impl IntoIterator<Item = Redact>) -> Self {
-        self.redact.extend(parts);
+    pub fn redact(mut self, rules: impl IntoIterator<Item = Redact>) -> Self {
+        self.redactions.extend(rules);
         self
     }
 
     /// What the rows in `collection` are of, where nobody has declared it: `tea_pots_outbox` are those of
     /// `tea.pots`, `pots_outbox` in a database `tea` too. None if it is no outbox collection.
-    pub(crate) fn of_rows(database: &str, collection: &str) -> Option<Self> {
+    pub(crate) fn from_outbox(database: &str, collection: &str) -> Option<Self> {
         let entities = collection.strip_suffix("_outbox")?;
         let parts = entities.split_once('_');
         let parts = parts.filter(|(namespace, name)| !namespace.is_empty() && !name.is_empty());
@@ -212,18 +214,18 @@ impl Component {
     }
 
     /// What is declared, and what follows from it.
-    pub(crate) fn shown(&self) -> serde_json::Value {
+    pub(crate) fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "namespace": self.namespace,
             "name": self.name,
-            "collection": self.entities(),
-            "outbox": self.rows(),
-            "encoding": self.messages.encoding.name(),
-            "exchange": self.messages.exchange,
-            "exchange_type": self.messages.exchange_type.name(),
-            "mandatory": self.messages.mandatory,
-            "headers": self.messages.headers,
-            "cloud_events": self.messages.is_cloud,
+            "collection": self.entity_collection(),
+            "outbox": self.outbox_collection(),
+            "encoding": self.message_defaults.encoding.name(),
+            "exchange": self.message_defaults.exchange,
+            "exchange_type": self.message_defaults.exchange_type.name(),
+            "mandatory": self.message_defaults.mandatory,
+            "headers": self.message_defaults.headers,
+            "cloud_events": self.message_defaults.cloud_events,
             "integrity": self.integrity,
             "labels": self.labels.iter().map(Label::name).collect::<Vec<_>>(),
         })
@@ -235,35 +237,35 @@ impl Component {
     }
 
     /// The environment variable that lists which of the labels something consumes.
-    pub(crate) fn variable(&self) -> String {
+    pub(crate) fn events_env_var(&self) -> String {
         let id = format!("TOA_EVENTS_{}_{}", self.namespace, self.name);
         id.to_uppercase().replace(['-', '.'], "_")
     }
 
-    pub(crate) fn entities(&self) -> String {
+    pub(crate) fn entity_collection(&self) -> String {
         let default = || format!("{}_{}", self.namespace, self.name);
         self.collection.clone().unwrap_or_else(default)
     }
 
-    pub(crate) fn rows(&self) -> String {
-        let default = || format!("{}_outbox", self.entities());
+    pub(crate) fn outbox_collection(&self) -> String {
+        let default = || format!("{}_outbox", self.entity_collection());
         self.outbox.clone().unwrap_or_else(default)
     }
 
     /// Checks the declaration and works out the routes to the broker of the labels in `consumed`; none: of all. Messages by name are consumed
     /// unless nothing is.
-    pub(crate) fn routes(&self, consumed: Option<&[String]>) -> Result<Routes> {
-        self.check(consumed)?;
-        let is_wanted = |label: &&Label| {
+    pub(crate) fn broker_routes(&self, consumed: Option<&[String]>) -> Result<Routes> {
+        self.validate(consumed)?;
+        let is_selected = |label: &&Label| {
             consumed.is_none_or(|names| names.iter().any(|name| name == label.name()))
         };
-        let is_nothing = consumed.is_some_and(<[String]>::is_empty);
+        let is_unconsumed = consumed.is_some_and(<[String]>::is_empty);
         let sink = AMQP.into();
-        let labels = self.labels.iter().filter(is_wanted);
-        let labels = labels.map(|label| self.of_label(&sink, label));
-        let names = (!is_nothing).then(|| self.by_name(&sink, NAMES));
+        let labels = self.labels.iter().filter(is_selected);
+        let labels = labels.map(|label| self.label_route(&sink, label));
+        let named_route = (!is_unconsumed).then(|| self.named_route(&sink, NAMED_PREFIX));
         Ok(Routes {
-            all: labels.chain(names).collect(),
+            list: labels.chain(named_route).collect(),
         })
     }
 
@@ -275,12 +277,12 @@ impl Component {
         events: &HashMap<String, Vec<String>>,
         sinks: impl IntoIterator<Item = (Arc<str>, &'a [String])>,
     ) -> Result<Routes> {
-        let mut routes = self.routes(match has_broker {
-            true => events.get(&self.variable()).map(Vec::as_slice),
+        let mut routes = self.broker_routes(match has_broker {
+            true => events.get(&self.events_env_var()).map(Vec::as_slice),
             false => Some(&[]),
         })?;
         for (name, patterns) in sinks {
-            routes.all.extend(self.routes_to(&name, patterns));
+            routes.list.extend(self.sink_routes(&name, patterns));
         }
         Ok(routes)
     }
@@ -289,158 +291,182 @@ impl Component {
     /// What is consumed is what the broker's consumers say; a sink says it itself.
     ///
     /// [`Outbox::subscribe`]: crate::Outbox::subscribe
-    pub(crate) fn routes_to(&self, sink: &Arc<str>, patterns: &[String]) -> Vec<Route> {
+    pub(crate) fn sink_routes(&self, sink: &Arc<str>, patterns: &[String]) -> Vec<Route> {
         let prefix = format!("{}.", self.id());
-        let is_wanted = |label: &&Label| {
+        let is_selected = |label: &&Label| {
             let name = format!("{prefix}{}", label.name());
-            patterns.iter().any(|pattern| pattern::fits(pattern, &name))
+            patterns
+                .iter()
+                .any(|pattern| pattern::matches(pattern, &name))
         };
-        let labels = self.labels.iter().filter(is_wanted);
-        let mut routes: Vec<Route> = labels.map(|label| self.of_label(sink, label)).collect();
+        let labels = self.labels.iter().filter(is_selected);
+        let mut routes: Vec<Route> = labels.map(|label| self.label_route(sink, label)).collect();
         // One that every name fits makes the others superfluous.
-        let is_all = |pattern: &String| pattern::reach(pattern, &prefix) == Reach::All;
-        if patterns.iter().any(is_all) {
-            routes.push(self.by_name(sink, NAMES));
+        let matches_all = |pattern: &String| pattern::coverage(pattern, &prefix) == Coverage::All;
+        if patterns.iter().any(matches_all) {
+            routes.push(self.named_route(sink, NAMED_PREFIX));
             return routes;
         }
-        let names: BTreeSet<&str> = patterns
+        let suffixes: BTreeSet<&str> = patterns
             .iter()
             .flat_map(|pattern| pattern::strip_prefix(pattern, &prefix))
             .collect();
-        let labels = names.iter().map(|pattern| format!("{NAMES}:{pattern}"));
-        routes.extend(labels.map(|label| self.by_name(sink, &label)));
+        let labels = suffixes
+            .iter()
+            .map(|pattern| format!("{NAMED_PREFIX}:{pattern}"));
+        routes.extend(labels.map(|label| self.named_route(sink, &label)));
         routes
     }
 
     /// What is wrong with a pattern that is to fit something of this component.
-    pub(crate) fn problem(&self, pattern: &str) -> Option<String> {
+    pub(crate) fn pattern_error(&self, pattern: &str) -> Option<String> {
         let id = self.id();
-        if let Some(meant) = self.meant(pattern) {
-            return Some(format!("nothing fits it; did you mean {meant}?"));
+        if let Some(suggestion) = self.suggest_prefix(pattern) {
+            return Some(format!("nothing fits it; did you mean {suggestion}?"));
         }
-        let reach = pattern::reach(pattern, &format!("{id}."));
-        (reach == Reach::None).then(|| {
+        let coverage = pattern::coverage(pattern, &format!("{id}."));
+        (coverage == Coverage::None).then(|| {
             format!("expected a pattern of what {id} publishes, such as {id}.created or {id}.*")
         })
     }
 
     /// What a pattern should be that begins with the collection, as in `tea_pots.created`, instead of the component.
-    pub(crate) fn meant(&self, pattern: &str) -> Option<String> {
-        let (id, entities) = (self.id(), self.entities());
+    pub(crate) fn suggest_prefix(&self, pattern: &str) -> Option<String> {
+        let (id, entities) = (self.id(), self.entity_collection());
         let rest = pattern.strip_prefix(&entities)?.strip_prefix('.')?;
-        let is_strange = pattern::reach(pattern, &format!("{id}.")) == Reach::None;
-        is_strange.then(|| format!("{id}.{rest}"))
+        let is_unmatched = pattern::coverage(pattern, &format!("{id}.")) == Coverage::None;
+        is_unmatched.then(|| format!("{id}.{rest}"))
     }
 
     /// The label that a pattern misspells, perhaps. It may as well be the name of a message.
-    pub(crate) fn misspelt(&self, pattern: &str) -> Option<String> {
+    pub(crate) fn suggest_label(&self, pattern: &str) -> Option<String> {
         let id = self.id();
-        let Reach::One(name) = pattern::reach(pattern, &format!("{id}.")) else {
+        let Coverage::Exact(name) = pattern::coverage(pattern, &format!("{id}.")) else {
             return None;
         };
         let distance = |label: &&str| strsim::damerau_levenshtein(label, name);
         let nearest = self.labels.iter().map(Label::name).min_by_key(distance)?;
-        let is_slip = (1..=SLIP).contains(&distance(&nearest));
-        is_slip.then(|| format!("{id}.{nearest}"))
+        let is_typo = (1..=MAX_TYPO_DISTANCE).contains(&distance(&nearest));
+        is_typo.then(|| format!("{id}.{nearest}"))
     }
 
-    fn of_label(&self, sink: &Arc<str>, label: &Label) -> Route {
+    fn label_route(&self, sink: &Arc<str>, label: &Label) -> Route {
         let address = label.address.as_ref().or(self.address.as_ref());
-        Route::new(sink, Some(label.clone()), address, self.type_of(label))
+        Route::new(
+            sink,
+            Some(label.clone()),
+            address,
+            self.label_message_type(label),
+        )
     }
 
     /// A route of messages by name; which those are is [in its label](crate::routing::routes::carries).
-    fn by_name(&self, sink: &Arc<str>, label: &str) -> Route {
+    fn named_route(&self, sink: &Arc<str>, label: &str) -> Route {
         let message_type = MessageType {
             label: label.to_owned(),
-            ..self.message_type(&self.messages.exchange, self.messages.exchange_type)
+            ..self.base_message_type(
+                &self.message_defaults.exchange,
+                self.message_defaults.exchange_type,
+            )
         };
         Route::new(sink, None, self.address.as_ref(), message_type)
     }
 
-    fn type_of(&self, label: &Label) -> MessageType {
-        let exchange = label.exchange.as_ref().unwrap_or(&self.messages.exchange);
-        let exchange_type = label.exchange_type.unwrap_or(self.messages.exchange_type);
-        self.message_type(exchange, exchange_type)
-            .named(label.name())
+    fn label_message_type(&self, label: &Label) -> MessageType {
+        let exchange = label
+            .exchange
+            .as_ref()
+            .unwrap_or(&self.message_defaults.exchange);
+        let exchange_type = label
+            .exchange_type
+            .unwrap_or(self.message_defaults.exchange_type);
+        self.base_message_type(exchange, exchange_type)
+            .with_label(label.name())
     }
 
     /// What its messages have in common, before they have a label.
-    fn message_type(&self, exchange: &str, exchange_type: ExchangeType) -> MessageType {
+    fn base_message_type(&self, exchange: &str, exchange_type: ExchangeType) -> MessageType {
         let exchange = exchange.replace("{namespace}", &self.namespace);
         MessageType {
             component: self.id(),
             exchange: exchange.replace("{name}", &self.name),
             exchange_type,
-            ..self.messages.clone()
+            ..self.message_defaults.clone()
         }
     }
 
     /// Where an exchange would be of two types, for this component alone or beside those whose exchanges are `known`.
-    pub(crate) fn contradiction(
+    pub(crate) fn exchange_conflict(
         &self,
-        known: &mut BTreeMap<String, ExchangeType>,
+        declared: &mut BTreeMap<String, ExchangeType>,
     ) -> Option<String> {
-        let of_names = self.message_type(&self.messages.exchange, self.messages.exchange_type);
-        let of_names = Some(of_names).filter(|names| !names.exchange.contains(LABEL));
-        let types = self.labels.iter().map(|label| self.type_of(label));
-        types.chain(of_names).find_map(|message| {
-            let (exchange, wanted) = (message.exchange, message.exchange_type);
-            let before = *known.entry(exchange.clone()).or_insert(wanted);
-            (before != wanted).then(|| {
-                format!("exchange {exchange:?} cannot be {before} for some messages and {wanted} for others")
+        let named_type = self.base_message_type(
+            &self.message_defaults.exchange,
+            self.message_defaults.exchange_type,
+        );
+        let named_type =
+            Some(named_type).filter(|named| !named.exchange.contains(LABEL_PLACEHOLDER));
+        let types = self
+            .labels
+            .iter()
+            .map(|label| self.label_message_type(label));
+        types.chain(named_type).find_map(|message| {
+            let (exchange, kind) = (message.exchange, message.exchange_type);
+            let existing = *declared.entry(exchange.clone()).or_insert(kind);
+            (existing != kind).then(|| {
+                format!("exchange {exchange:?} cannot be {existing} for some messages and {kind} for others")
             })
         })
     }
 
-    fn check(&self, consumed: Option<&[String]>) -> Result<()> {
-        let wrong = |problem: String| {
+    fn validate(&self, consumed: Option<&[String]>) -> Result<()> {
+        let invalid = |problem: String| {
             let component = self.id();
             Err(Error::Component { component, problem })
         };
         if self.namespace.is_empty() || self.name.is_empty() {
-            return wrong("namespace and name must not be empty".into());
+            return invalid("namespace and name must not be empty".into());
         }
-        for name in [self.entities(), self.rows()] {
-            if let Some(problem) = unusable_collection(&name) {
-                return wrong(format!("{name:?} cannot be a collection: {problem}"));
+        for name in [self.entity_collection(), self.outbox_collection()] {
+            if let Some(problem) = collection_name_error(&name) {
+                return invalid(format!("{name:?} cannot be a collection: {problem}"));
             }
         }
-        if self.rows() == self.entities() {
-            return wrong("rows and entities must be in different collections".into());
+        if self.outbox_collection() == self.entity_collection() {
+            return invalid("rows and entities must be in different collections".into());
         }
         let labels = self.labels.iter();
-        let own = labels.filter_map(|label| label.exchange.as_ref());
-        for template in own.chain([&self.messages.exchange]) {
-            if let Some(problem) = unusable_template(template) {
-                return wrong(format!("exchange {template:?}: {problem}"));
+        let overrides = labels.filter_map(|label| label.exchange.as_ref());
+        for template in overrides.chain([&self.message_defaults.exchange]) {
+            if let Some(problem) = template_error(template) {
+                return invalid(format!("exchange {template:?}: {problem}"));
             }
         }
-        if let Some(problem) = self.contradiction(&mut BTreeMap::new()) {
-            return wrong(problem);
+        if let Some(problem) = self.exchange_conflict(&mut BTreeMap::new()) {
+            return invalid(problem);
         }
-        if self.labels.len() > MOST_LABELS {
-            return wrong(format!(
-                "{} labels, at most {MOST_LABELS}",
+        if self.labels.len() > MAX_LABELS {
+            return invalid(format!(
+                "{} labels, at most {MAX_LABELS}",
                 self.labels.len()
             ));
         }
-        if let Some((path, problem)) = Redact::problem(&self.redact) {
-            return wrong(format!("{path:?} cannot be redacted: {problem}"));
+        if let Some((path, problem)) = Redact::find_invalid(&self.redactions) {
+            return invalid(format!("{path:?} cannot be redacted: {problem}"));
         }
         let mut seen = std::collections::HashSet::new();
         for name in self.labels.iter().map(Label::name) {
-            if let Some(problem) = unusable_name(name) {
-                return wrong(format!("a label cannot be called {name:?}: {problem}"));
+            if let Some(problem) = event_name_error(name) {
+                return invalid(format!("a label cannot be called {name:?}: {problem}"));
             }
             if !seen.insert(name) {
-                return wrong(format!("label {name:?} is declared twice"));
+                return invalid(format!("label {name:?} is declared twice"));
             }
         }
         match consumed.and_then(|names| names.iter().find(|name| !seen.contains(name.as_str()))) {
-            Some(stranger) => wrong(format!(
-                "{} lists {stranger:?}, which is not declared; declared are {:?}",
-                self.variable(),
+            Some(unknown) => invalid(format!(
+                "{} lists {unknown:?}, which is not declared; declared are {:?}",
+                self.events_env_var(),
                 self.labels.iter().map(Label::name).collect::<Vec<_>>()
             )),
             None => Ok(()),
@@ -449,7 +475,7 @@ impl Component {
 }
 
 /// Whether something in braces is left as it is, and would become part of a name.
-pub(crate) fn unusable_template(template: &str) -> Option<&'static str> {
+pub(crate) fn template_error(template: &str) -> Option<&'static str> {
     let rest = ["{namespace}", "{name}", "{label}"]
         .iter()
         .fold(template.to_owned(), |rest, part| rest.replace(part, ""));
@@ -465,7 +491,7 @@ pub(crate) fn unusable_template(template: &str) -> Option<&'static str> {
 
 /// The server's rules for collection names, as far as they make a name unusable here.
 /// <https://www.mongodb.com/docs/manual/reference/limits/#naming-restrictions>
-fn unusable_collection(name: &str) -> Option<&'static str> {
+fn collection_name_error(name: &str) -> Option<&'static str> {
     match name {
         "" => Some("it is empty"),
         _ if name.contains(['$', '\0']) => Some("it contains $ or a null character"),
@@ -479,12 +505,12 @@ fn unusable_collection(name: &str) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{model::route::RouteId, routing::routes::carries};
+    use crate::{model::route::RouteId, routing::routes::matches_name};
 
     #[cfg(feature = "sidecar")]
     #[test]
-    fn an_outbox_collection_tells_whose_it_is() {
-        let id = |collection| Component::of_rows("tea", collection).map(|pots| pots.id());
+    fn component_is_inferred_from_outbox_name() {
+        let id = |collection| Component::from_outbox("tea", collection).map(|pots| pots.id());
         assert_eq!(id("tea_pots_outbox").as_deref(), Some("tea.pots"));
         assert_eq!(id("tea_big_pots_outbox").as_deref(), Some("tea.big_pots"));
         assert_eq!(id("pots_outbox").as_deref(), Some("tea.pots"));
@@ -496,73 +522,76 @@ mod tests {
         Component::new("tea", "pots")
     }
 
-    fn problem(component: &Component, consumed: Option<&[String]>) -> String {
-        component.routes(consumed).unwrap_err().to_string()
+    fn error(component: &Component, consumed: Option<&[String]>) -> String {
+        component.broker_routes(consumed).unwrap_err().to_string()
     }
 
     #[test]
-    fn names_follow_from_the_component() {
-        let routes = pots().routes(None).unwrap();
-        assert_eq!(pots().rows(), "tea_pots_outbox");
-        assert_eq!(routes.all[0].message_type.exchange, "tea.pots.created");
-        assert_eq!(routes.all[0].id.to_string(), "amqp/created");
+    fn default_names_derive_from_component() {
+        let routes = pots().broker_routes(None).unwrap();
+        assert_eq!(pots().outbox_collection(), "tea_pots_outbox");
+        assert_eq!(routes.list[0].message_type.exchange, "tea.pots.created");
+        assert_eq!(routes.list[0].id.to_string(), "amqp/created");
         assert_eq!(
-            Component::new("my-tea", "old.pots").variable(),
+            Component::new("my-tea", "old.pots").events_env_var(),
             "TOA_EVENTS_MY_TEA_OLD_POTS"
         );
     }
 
     #[test]
-    fn only_what_is_consumed_is_a_route() {
-        let only = ["deleted".to_owned()];
-        let routes = pots().routes(Some(&only)).unwrap();
+    fn only_consumed_labels_are_routed() {
+        let consumed = ["deleted".to_owned()];
+        let routes = pots().broker_routes(Some(&consumed)).unwrap();
         assert_eq!(
-            routes.ids(routes.that(|_| true)),
+            routes.ids(routes.select(|_| true)),
             [RouteId::new("amqp", "deleted"), RouteId::new("amqp", "*")]
         );
-        assert!(pots().routes(Some(&[])).unwrap().all.is_empty());
+        assert!(pots().broker_routes(Some(&[])).unwrap().list.is_empty());
     }
 
-    fn wanted(patterns: &[&str]) -> Vec<String> {
+    fn route_labels(patterns: &[&str]) -> Vec<String> {
         let patterns: Vec<String> = patterns.iter().map(|&pattern| pattern.to_owned()).collect();
-        let routes = pots().routes_to(&"hook".into(), &patterns).into_iter();
+        let routes = pots().sink_routes(&"hook".into(), &patterns).into_iter();
         routes.map(|route| route.id.label.to_string()).collect()
     }
 
     #[test]
-    fn a_sink_gets_labels_and_names_that_fit_its_patterns() {
-        let system = ["created", "updated", "deleted"];
-        assert_eq!(wanted(&["tea.pots.*", "x"]), [&system[..], &["*"]].concat());
+    fn sink_routes_follow_patterns() {
+        let defaults = ["created", "updated", "deleted"];
         assert_eq!(
-            wanted(&["*.placed", "tea.cups.*"]),
+            route_labels(&["tea.pots.*", "x"]),
+            [&defaults[..], &["*"]].concat()
+        );
+        assert_eq!(
+            route_labels(&["*.placed", "tea.cups.*"]),
             ["*:*.placed", "*:placed"]
         );
-        let both = ["created", "*:*.paid", "*:created", "*:paid"];
-        assert_eq!(wanted(&["tea.pots.created", "*.paid"]), both);
-        assert_eq!(wanted(&["tea_pots.*", "created"]), [""; 0]);
+        let expected = ["created", "*:*.paid", "*:created", "*:paid"];
+        assert_eq!(route_labels(&["tea.pots.created", "*.paid"]), expected);
+        assert_eq!(route_labels(&["tea_pots.*", "created"]), [""; 0]);
     }
 
     #[test]
-    fn which_names_a_route_carries_is_in_its_label() {
-        let carried = |label: &str, name: &str| carries(&RouteId::new("hook", label), name);
-        assert!(carried("*", "placed"));
-        assert!(carried("*:p*d", "placed"));
-        assert!(!carried("*:paid", "placed"));
-        assert!(!carried("placed", "placed"));
+    fn route_label_selects_event_names() {
+        let is_match = |label: &str, name: &str| matches_name(&RouteId::new("hook", label), name);
+        assert!(is_match("*", "placed"));
+        assert!(is_match("*:p*d", "placed"));
+        assert!(!is_match("*:paid", "placed"));
+        assert!(!is_match("placed", "placed"));
     }
 
     #[test]
-    fn a_misspelt_pattern_is_told_what_was_meant() {
-        let meant = |pattern| pots().meant(pattern);
+    fn misspelled_pattern_gets_suggestion() {
+        let suggest_prefix = |pattern| pots().suggest_prefix(pattern);
         assert_eq!(
-            meant("tea_pots.created").as_deref(),
+            suggest_prefix("tea_pots.created").as_deref(),
             Some("tea.pots.created")
         );
-        assert_eq!(meant("tea_pots.*").as_deref(), Some("tea.pots.*"));
-        let misspelt = |pattern| pots().misspelt(pattern);
+        assert_eq!(suggest_prefix("tea_pots.*").as_deref(), Some("tea.pots.*"));
+        let suggest_label = |pattern| pots().suggest_label(pattern);
         for pattern in ["tea.pots.create", "tea.pots.craeted"] {
             assert_eq!(
-                misspelt(pattern).as_deref(),
+                suggest_label(pattern).as_deref(),
                 Some("tea.pots.created"),
                 "{pattern}"
             );
@@ -574,7 +603,7 @@ mod tests {
             "tea.cups.created",
         ] {
             assert_eq!(
-                (meant(pattern), misspelt(pattern)),
+                (suggest_prefix(pattern), suggest_label(pattern)),
                 (None, None),
                 "{pattern}"
             );
@@ -582,29 +611,29 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_is_refused() {
-        let stranger = ["boild".to_owned()];
-        assert!(problem(&pots(), Some(&stranger)).contains("\"boild\""));
-        let twice = [Label::created(), Label::created()];
-        assert!(problem(&pots().labels(twice), None).contains("twice"));
+    fn rejects_invalid_declarations() {
+        let unknown = ["boild".to_owned()];
+        assert!(error(&pots(), Some(&unknown)).contains("\"boild\""));
+        let duplicates = [Label::created(), Label::created()];
+        assert!(error(&pots().labels(duplicates), None).contains("twice"));
         for name in ["", "is boiled", "boil*"] {
-            let text = problem(&pots().labels([Label::new(name)]), None);
+            let text = error(&pots().labels([Label::new(name)]), None);
             assert!(text.contains("a label cannot be called"), "{text}");
         }
-        assert!(problem(&pots().outbox("tea_pots"), None).contains("different"));
+        assert!(error(&pots().outbox("tea_pots"), None).contains("different"));
         for name in ["", "a$b", "system.x", ".a", "a."] {
             assert!(
-                problem(&pots().outbox(name), None).contains("collection"),
+                error(&pots().outbox(name), None).contains("collection"),
                 "{name}"
             );
         }
         for template in ["", "{namespace}.{lable}", "amq.{name}"] {
-            let text = problem(&pots().exchange(template), None);
+            let text = error(&pots().exchange(template), None);
             assert!(text.contains("exchange"), "{text}");
         }
-        let text = problem(&pots().redact([Redact::dropped("email")]), None);
+        let text = error(&pots().redact([Redact::remove("email")]), None);
         assert!(text.contains("\"email\""), "{text}");
-        let many = (0..65).map(|n| Label::new(format!("label-{n}")));
-        assert!(problem(&Component::new("a", "b").labels(many), None).contains("65"));
+        let labels = (0..65).map(|n| Label::new(format!("label-{n}")));
+        assert!(error(&Component::new("a", "b").labels(labels), None).contains("65"));
     }
 }

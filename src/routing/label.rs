@@ -12,18 +12,18 @@ use bson::{Bson, Document};
 
 use crate::{
     error::BoxError,
-    model::row::{Change, Content},
+    model::row::{Change, EventData},
     routing::message::Message,
 };
 use address::{Address, ExchangeType};
 
 pub use encoding::Encoding;
-pub(crate) use encoding::text;
+pub(crate) use encoding::to_text;
 
-type Condition = dyn Fn(&Content) -> Result<bool, BoxError> + Send + Sync;
-type Payload = dyn Fn(&Content) -> Result<Option<Bson>, BoxError> + Send + Sync;
+type ConditionFn = dyn Fn(&EventData) -> Result<bool, BoxError> + Send + Sync;
+type PayloadFn = dyn Fn(&EventData) -> Result<Option<Bson>, BoxError> + Send + Sync;
 /// Computes the address of a message.
-pub(crate) type Addressing = dyn Fn(&Message) -> Result<Address, BoxError> + Send + Sync;
+pub(crate) type AddressFn = dyn Fn(&Message) -> Result<Address, BoxError> + Send + Sync;
 
 /// A name under which changes are published, with the condition on which they are and the payload they
 /// carry.
@@ -44,13 +44,13 @@ pub(crate) type Addressing = dyn Fn(&Message) -> Result<Address, BoxError> + Sen
 #[derive(Clone)]
 pub struct Label {
     name: Cow<'static, str>,
-    pub(crate) condition: Arc<Condition>,
+    pub(crate) condition: Arc<ConditionFn>,
     /// What its messages carry; none: the new state.
-    pub(crate) payload: Arc<Payload>,
+    pub(crate) payload: Arc<PayloadFn>,
     /// Where its messages go on RabbitMQ, where that is another place than the component's.
     pub(crate) exchange: Option<String>,
     pub(crate) exchange_type: Option<ExchangeType>,
-    pub(crate) address: Option<Arc<Addressing>>,
+    pub(crate) address: Option<Arc<AddressFn>>,
 }
 
 impl Label {
@@ -89,7 +89,7 @@ impl Label {
 
     /// `created`, `updated` and `deleted`, of which exactly one fits a change of an entity whose
     /// creation is not its deletion.
-    pub fn system() -> [Self; 3] {
+    pub fn defaults() -> [Self; 3] {
         [Self::created(), Self::updated(), Self::deleted()]
     }
 
@@ -98,9 +98,9 @@ impl Label {
         mut self,
         condition: impl Fn(&Change) -> Result<bool, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.condition = Arc::new(move |event: &Content| match event {
-            Content::Change(change) => condition(change),
-            Content::Named(_) => Ok(false),
+        self.condition = Arc::new(move |event: &EventData| match event {
+            EventData::Change(change) => condition(change),
+            EventData::Named(_) => Ok(false),
         });
         self
     }
@@ -110,9 +110,9 @@ impl Label {
         mut self,
         payload: impl Fn(&Change) -> Result<Bson, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.payload = Arc::new(move |event: &Content| match event {
-            Content::Change(change) => payload(change).map(Some),
-            Content::Named(_) => Ok(None),
+        self.payload = Arc::new(move |event: &EventData| match event {
+            EventData::Change(change) => payload(change).map(Some),
+            EventData::Named(_) => Ok(None),
         });
         self
     }
@@ -144,20 +144,20 @@ impl Label {
     }
 
     /// Whether it makes a message of a change.
-    pub(crate) fn holds(&self, event: &Content) -> Result<bool, BoxError> {
-        caught(|| (self.condition)(event))
+    pub(crate) fn matches(&self, event: &EventData) -> Result<bool, BoxError> {
+        catch_panic(|| (self.condition)(event))
     }
 
     /// What that message carries instead of the new state, if anything.
-    pub(crate) fn payload_of(&self, event: &Content) -> Result<Option<Bson>, BoxError> {
-        caught(|| (self.payload)(event))
+    pub(crate) fn render_payload(&self, event: &EventData) -> Result<Option<Bson>, BoxError> {
+        catch_panic(|| (self.payload)(event))
     }
 }
 
 /// Runs a closure of the user's. A panic counts as an error: the closure is given nothing that it could leave half-changed.
-pub(crate) fn caught<T>(attempt: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxError> {
-    std::panic::catch_unwind(std::panic::AssertUnwindSafe(attempt))
-        .unwrap_or_else(|panic| Err(panic_text(&*panic).into()))
+pub(crate) fn catch_panic<T>(f: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxError> {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(f))
+        .unwrap_or_else(|panic| Err(panic_message(&*panic).into()))
 }
 
 impl fmt::Debug for Label {
@@ -174,7 +174,7 @@ fn is_deleted(state: &Document) -> bool {
 }
 
 /// The message of a panic.
-pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
+pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic
         .downcast_ref::<&str>()
         .copied()
@@ -188,12 +188,12 @@ mod tests {
 
     use super::*;
 
-    fn fits(label: &Label, event: &Change) -> bool {
-        label.holds(&event.clone().into()).unwrap()
+    fn is_match(label: &Label, event: &Change) -> bool {
+        label.matches(&event.clone().into()).unwrap()
     }
 
     #[test]
-    fn exactly_one_of_the_system_labels_fits() {
+    fn exactly_one_default_label_matches() {
         let events = [
             ("created", Change::created(doc! { "a": 1 })),
             ("updated", Change::changed(doc! {}, doc! { "a": 1 })),
@@ -207,33 +207,33 @@ mod tests {
             ),
         ];
         for (name, event) in events {
-            let fitting: Vec<_> = Label::system()
+            let matching: Vec<_> = Label::defaults()
                 .into_iter()
-                .filter(|label| fits(label, &event))
+                .filter(|label| is_match(label, &event))
                 .map(|label| label.name().to_owned())
                 .collect();
-            assert_eq!(fitting, [name], "{event:?}");
+            assert_eq!(matching, [name], "{event:?}");
         }
     }
 
     #[test]
-    fn sync_fits_every_change() {
-        assert!(fits(&Label::sync(), &Change::created(doc! {})));
-        assert!(fits(
+    fn sync_matches_every_change() {
+        assert!(is_match(&Label::sync(), &Change::created(doc! {})));
+        assert!(is_match(
             &Label::sync(),
             &Change::changed(doc! {}, doc! { "_deleted": 1 })
         ));
     }
 
     #[test]
-    fn a_closure_that_fails_or_panics_is_an_error_with_its_text() {
+    fn closure_error_or_panic_keeps_its_message() {
         let failing = Label::new("failing").payload(|_| Err("no kettle".into()));
         let panicking = Label::new("panicking").when(|_| panic!("no tea"));
         for (label, text) in [(failing, "no kettle"), (panicking, "panicked: no tea")] {
-            let change = Content::from(Change::created(doc! {}));
-            let payload = |_| label.payload_of(&change);
-            let made = label.holds(&change).and_then(payload);
-            assert_eq!(made.unwrap_err().to_string(), text);
+            let change = EventData::from(Change::created(doc! {}));
+            let payload = |_| label.render_payload(&change);
+            let result = label.matches(&change).and_then(payload);
+            assert_eq!(result.unwrap_err().to_string(), text);
         }
     }
 }

@@ -15,8 +15,8 @@ use super::{
 use crate::{
     error::BoxError,
     model::{
-        clock::Term,
-        row::{Change, Content, Row},
+        clock::LeaseDeadline,
+        row::{Change, EventData, Row},
     },
 };
 
@@ -25,13 +25,13 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Message {
     /// The id of its row, as text.
-    pub(crate) id: String,
+    pub(crate) row_id: String,
     pub(crate) row: Arc<Row>,
     /// Where the label makes a payload of its own.
     pub(crate) payload: Option<Bson>,
     /// The payload, encoded.
     pub(crate) body: Vec<u8>,
-    pub(crate) route: Arc<MessageType>,
+    pub(crate) message_type: Arc<MessageType>,
     /// What of its address depends on the message itself; of no meaning to other sinks than RabbitMQ.
     pub(crate) address: Option<Box<Address>>,
     /// Which attempt this is, the first is 1.
@@ -43,33 +43,33 @@ pub struct Message {
     /// Where it is in the order of all commits; none where no order is kept.
     pub(crate) position: Option<Arc<str>>,
     /// Within which it may be handed over. To be asked right before, whatever was waited for until then.
-    pub(crate) term: Term,
+    pub(crate) deadline: LeaseDeadline,
 }
 
 impl Message {
     /// The id of the row, as text.
-    pub fn row(&self) -> &str {
-        &self.id
+    pub fn row_id(&self) -> &str {
+        &self.row_id
     }
 
     /// The name of the label, or that by which a service sent the message.
     pub fn label(&self) -> &str {
-        &self.route.label
+        &self.message_type.label
     }
 
     /// The component, `<namespace>.<name>`.
     pub fn component(&self) -> &str {
-        &self.route.component
+        &self.message_type.component
     }
 
     /// The `_id` of the entity it is about, null where nobody knows.
-    pub fn entity(&self) -> &Bson {
-        self.row.event.entity()
+    pub fn entity_id(&self) -> &Bson {
+        self.row.event.entity_id()
     }
 
     /// When the row was made, in seconds since the epoch by its writer's clock; none if nobody knows.
-    pub fn time(&self) -> Option<u64> {
-        u64::try_from(self.row.made() / 1000).ok()
+    pub fn timestamp(&self) -> Option<u64> {
+        u64::try_from(self.row.created_at() / 1000).ok()
     }
 
     /// The headers of its event; those that a component adds for RabbitMQ are not among them.
@@ -84,10 +84,10 @@ impl Message {
     ///
     /// What of the payload does not fit the type.
     pub fn payload<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
-        let own = self.payload.clone();
-        let payload = own.unwrap_or_else(|| self.row.event.payload());
+        let custom = self.payload.clone();
+        let payload = custom.unwrap_or_else(|| self.row.event.payload());
         bson::deserialize_from_bson(payload).map_err(|error| {
-            let (label, row) = (self.label(), self.row());
+            let (label, row) = (self.label(), self.row_id());
             format!("the payload of {label} of row {row} is another than expected: {error}").into()
         })
     }
@@ -95,8 +95,8 @@ impl Message {
     /// The change that it tells of; none if it was sent by name.
     pub fn change(&self) -> Option<&Change> {
         match &self.row.event {
-            Content::Change(change) => Some(change),
-            Content::Named(_) => None,
+            EventData::Change(change) => Some(change),
+            EventData::Named(_) => None,
         }
     }
 
@@ -104,13 +104,16 @@ impl Message {
     /// one before; and what it says of itself as a CloudEvent, where that is wanted.
     pub(crate) fn amqp_headers(&self) -> Result<Document, BoxError> {
         let mut headers = self.headers().clone();
-        let of_component = self.route.headers.iter();
-        headers.extend(of_component.map(|(name, value)| (name.clone(), value.into())));
-        let of_address = self.address.iter().flat_map(|address| &address.headers);
-        headers.extend(of_address.map(|(name, value)| (name.clone(), value.clone())));
-        if self.route.is_cloud {
+        let component_headers = self.message_type.headers.iter();
+        headers.extend(component_headers.map(|(name, value)| (name.clone(), value.into())));
+        let address_headers = self.address.iter().flat_map(|address| &address.headers);
+        headers.extend(address_headers.map(|(name, value)| (name.clone(), value.clone())));
+        if self.message_type.cloud_events {
             for (name, value) in attributes(self)? {
-                headers.insert(format!("{CLOUD}{name}"), Bson::try_from(value)?);
+                headers.insert(
+                    format!("{CLOUD_EVENTS_PREFIX}{name}"),
+                    Bson::try_from(value)?,
+                );
             }
         }
         Ok(headers)
@@ -146,16 +149,16 @@ impl Message {
 
     /// How it is encoded, exactly: `application/json`, `application/msgpack` or `application/bson`.
     pub fn content_type(&self) -> &'static str {
-        self.route.encoding.content_type()
+        self.message_type.encoding.content_type()
     }
 }
 
 /// Before the names of a CloudEvent's attributes among the headers of AMQP.
 /// <https://github.com/cloudevents/spec/blob/main/cloudevents/bindings/amqp-protocol-binding.md>
-const CLOUD: &str = "cloudEvents:";
+const CLOUD_EVENTS_PREFIX: &str = "cloudEvents:";
 
 /// Stands in the name of an exchange for the label of each message.
-pub(crate) const LABEL: &str = "{label}";
+pub(crate) const LABEL_PLACEHOLDER: &str = "{label}";
 
 /// What the messages of one label have in common.
 #[derive(Clone, Debug, Default)]
@@ -175,15 +178,15 @@ pub(crate) struct MessageType {
     /// Headers of the user's own.
     pub(crate) headers: BTreeMap<String, String>,
     /// Whether it is a CloudEvent, in the binary mode.
-    pub(crate) is_cloud: bool,
+    pub(crate) cloud_events: bool,
 }
 
 impl MessageType {
     /// That of messages that are sent by this name.
-    pub(crate) fn named(&self, name: &str) -> Self {
+    pub(crate) fn with_label(&self, name: &str) -> Self {
         Self {
             label: name.to_owned(),
-            exchange: self.exchange.replace(LABEL, name),
+            exchange: self.exchange.replace(LABEL_PLACEHOLDER, name),
             ..self.clone()
         }
     }

@@ -7,14 +7,14 @@ use ring::hmac;
 
 use crate::model::{
     canonical,
-    row::{Content, PARTS},
+    row::{EVENT_FIELDS, EventData},
 };
 
 /// Decides which labels an event has.
-const DELETED: &str = "_deleted";
+const DELETED_FIELD: &str = "_deleted";
 
 /// The least of a key, in bytes: a shorter one can be guessed as well.
-const LEAST_KEY: usize = 16;
+const MIN_KEY_LEN: usize = 16;
 
 /// A part of each event that is dropped, or replaced by its digest, before the row is written; see
 /// [`Component::redact`](crate::Component::redact). The entity keeps it.
@@ -29,36 +29,36 @@ const LEAST_KEY: usize = 16;
 #[derive(Clone)]
 pub struct Redact {
     path: String,
-    how: How,
-    is_only: bool,
+    method: Method,
+    is_exact: bool,
 }
 
 #[derive(Clone)]
-enum How {
-    Drop,
-    Digest,
-    Keyed { key: hmac::Key, is_short: bool },
+enum Method {
+    Remove,
+    Hash,
+    Hmac { key: hmac::Key, is_short: bool },
 }
 
 /// The key does not appear.
 impl fmt::Debug for Redact {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let how = match self.how {
-            How::Drop => "dropped",
-            How::Digest => "digested",
-            How::Keyed { .. } => "digested with a key",
+        let method = match self.method {
+            Method::Remove => "dropped",
+            Method::Hash => "digested",
+            Method::Hmac { .. } => "digested with a key",
         };
-        write!(f, "{:?} {how}", self.path)
+        write!(f, "{:?} {method}", self.path)
     }
 }
 
 impl Redact {
     /// What is left out. The whole of `input`, `trailers`, `payload` or `key` becomes null, and the whole of `headers` empty.
-    pub fn dropped(path: impl Into<String>) -> Self {
+    pub fn remove(path: impl Into<String>) -> Self {
         Self {
             path: path.into(),
-            how: How::Drop,
-            is_only: false,
+            method: Method::Remove,
+            is_exact: false,
         }
     }
 
@@ -67,10 +67,10 @@ impl Redact {
     /// in ascending order.
     ///
     /// Whoever can list what the value may be, such as all telephone numbers, finds it out by trying; see [`key`](Self::key).
-    pub fn digested(path: impl Into<String>) -> Self {
+    pub fn hash(path: impl Into<String>) -> Self {
         Self {
-            how: How::Digest,
-            ..Self::dropped(path)
+            method: Method::Hash,
+            ..Self::remove(path)
         }
     }
 
@@ -78,54 +78,56 @@ impl Redact {
     /// replicas need the same key: with another one, the same event under the same id is another event.
     pub fn key(mut self, secret: impl AsRef<[u8]>) -> Self {
         let secret = secret.as_ref();
-        self.how = How::Keyed {
+        self.method = Method::Hmac {
             key: hmac::Key::new(hmac::HMAC_SHA256, secret),
-            is_short: secret.len() < LEAST_KEY,
+            is_short: secret.len() < MIN_KEY_LEN,
         };
         self
     }
 
     /// In `state` alone, or in `origin` alone.
     pub fn only(mut self) -> Self {
-        self.is_only = true;
+        self.is_exact = true;
         self
     }
 
     /// What is wrong with one of them, by its path.
-    pub(crate) fn problem(all: &[Self]) -> Option<(&str, String)> {
-        for (index, one) in all.iter().enumerate() {
-            let problem = one.unusable().map(str::to_owned).or_else(|| {
-                let before = all[..index].iter().find(|before| before.overlaps(one))?;
+    pub(crate) fn find_invalid(rules: &[Self]) -> Option<(&str, String)> {
+        for (index, rule) in rules.iter().enumerate() {
+            let problem = rule.error().map(str::to_owned).or_else(|| {
+                let earlier = rules[..index]
+                    .iter()
+                    .find(|earlier| earlier.overlaps(rule))?;
                 Some(format!(
                     "it and {:?} name the same; keep one of the two",
-                    before.path
+                    earlier.path
                 ))
             });
             if let Some(problem) = problem {
-                return Some((&one.path, problem));
+                return Some((&rule.path, problem));
             }
         }
         None
     }
 
-    fn unusable(&self) -> Option<&'static str> {
+    fn error(&self) -> Option<&'static str> {
         let names: Vec<&str> = self.path.split('.').collect();
         let is_empty = |name: &&str| name.is_empty() || name.contains('\0');
         match names.as_slice() {
-            [part, ..] if !PARTS.contains(part) => Some(
+            [part, ..] if !EVENT_FIELDS.contains(part) => Some(
                 "expected a path that starts with state, origin, input, trailers, payload, key or headers",
             ),
             ["state" | "origin"] => Some("it cannot be redacted as a whole; name its fields"),
-            ["headers"] if !matches!(self.how, How::Drop) => {
+            ["headers"] if !matches!(self.method, Method::Remove) => {
                 Some("headers cannot be digested as a whole; name one of them")
             }
-            ["state" | "origin", DELETED, ..] => {
+            ["state" | "origin", DELETED_FIELD, ..] => {
                 Some("which labels an event has depends on it, so it cannot be redacted")
             }
             names if names.iter().any(is_empty) => {
                 Some("expected names between dots, such as state.email")
             }
-            _ if matches!(self.how, How::Keyed { is_short: true, .. }) => {
+            _ if matches!(self.method, Method::Hmac { is_short: true, .. }) => {
                 Some("its key is too short; expected at least 16 bytes")
             }
             _ => None,
@@ -134,23 +136,23 @@ impl Redact {
 
     /// Whether one of them names what the other does, or something within it.
     fn overlaps(&self, other: &Self) -> bool {
-        self.paths().iter().any(|one| {
+        self.paths().iter().any(|a| {
             other
                 .paths()
                 .iter()
-                .any(|other| one.iter().zip(other).all(|(one, other)| one == other))
+                .any(|b| a.iter().zip(b).all(|(a, b)| a == b))
         })
     }
 
     fn paths(&self) -> Vec<Vec<&str>> {
         let path: Vec<&str> = self.path.split('.').collect();
-        let twin = match path[0] {
-            "state" if !self.is_only => "origin",
-            "origin" if !self.is_only => "state",
+        let mirror = match path[0] {
+            "state" if !self.is_exact => "origin",
+            "origin" if !self.is_exact => "state",
             _ => return vec![path],
         };
-        let twin = [&[twin], &path[1..]].concat();
-        vec![path, twin]
+        let mirror = [&[mirror], &path[1..]].concat();
+        vec![path, mirror]
     }
 
     /// What is left of an event.
@@ -158,31 +160,36 @@ impl Redact {
     /// # Errors
     ///
     /// What BSON cannot hold has no digest.
-    pub(crate) fn all(all: &[Self], mut event: Content) -> Result<Content, bson::error::Error> {
-        for one in all {
-            for path in one.paths() {
-                one.how.redact(&mut event, &path)?;
+    pub(crate) fn apply(
+        apply: &[Self],
+        mut event: EventData,
+    ) -> Result<EventData, bson::error::Error> {
+        for rule in apply {
+            for path in rule.paths() {
+                rule.method.redact(&mut event, &path)?;
             }
         }
         Ok(event)
     }
 }
 
-impl How {
+impl Method {
     /// Redacts what a path leads to, which begins with a part of the event.
-    fn redact(&self, event: &mut Content, path: &[&str]) -> Result<(), bson::error::Error> {
+    fn redact(&self, event: &mut EventData, path: &[&str]) -> Result<(), bson::error::Error> {
         let (part, path) = (path[0], &path[1..]);
         let value = match (event, part) {
-            (event, "headers") => return self.redact_in(event.headers_mut(), path),
-            (Content::Change(change), "state") => return self.redact_in(&mut change.state, path),
-            (Content::Change(change), "origin") => match &mut change.origin {
-                Some(origin) => return self.redact_in(origin, path),
+            (event, "headers") => return self.redact_document(event.headers_mut(), path),
+            (EventData::Change(change), "state") => {
+                return self.redact_document(&mut change.state, path);
+            }
+            (EventData::Change(change), "origin") => match &mut change.origin {
+                Some(origin) => return self.redact_document(origin, path),
                 None => return Ok(()),
             },
-            (Content::Change(change), "trailers") => &mut change.trailers,
-            (Content::Change(change), "input") => &mut change.input,
-            (Content::Named(named), "payload") => &mut named.payload,
-            (Content::Named(named), "key") => &mut named.key,
+            (EventData::Change(change), "trailers") => &mut change.trailers,
+            (EventData::Change(change), "input") => &mut change.input,
+            (EventData::Named(named), "payload") => &mut named.payload,
+            (EventData::Named(named), "key") => &mut named.key,
             _ => return Ok(()),
         };
         // What is not there has no digest either.
@@ -192,11 +199,15 @@ impl How {
         }
     }
 
-    fn redact_in(&self, document: &mut Document, path: &[&str]) -> Result<(), bson::error::Error> {
+    fn redact_document(
+        &self,
+        document: &mut Document,
+        path: &[&str],
+    ) -> Result<(), bson::error::Error> {
         match path {
             // Headers are the only document that is named as a whole, and are dropped then.
             [] => document.clear(),
-            [name] if matches!(self, Self::Drop) => drop(document.remove(name)),
+            [name] if matches!(self, Self::Remove) => drop(document.remove(name)),
             [name, rest @ ..] => {
                 if let Some(value) = document.get_mut(name) {
                     self.redact_value(value, rest)?;
@@ -209,7 +220,7 @@ impl How {
     fn redact_value(&self, value: &mut Bson, path: &[&str]) -> Result<(), bson::error::Error> {
         if !path.is_empty() {
             return match value {
-                Bson::Document(document) => self.redact_in(document, path),
+                Bson::Document(document) => self.redact_document(document, path),
                 Bson::Array(values) => values
                     .iter_mut()
                     .try_for_each(|value| self.redact_value(value, path)),
@@ -217,13 +228,13 @@ impl How {
             };
         }
         *value = match self {
-            Self::Drop => Bson::Null,
-            Self::Digest => {
-                let digest = canonical::digest(&canonical::value(value)?);
+            Self::Remove => Bson::Null,
+            Self::Hash => {
+                let digest = canonical::digest(&canonical::encode_value(value)?);
                 format!("sha256:{}", hex::encode(digest)).into()
             }
-            Self::Keyed { key, .. } => {
-                let digest = hmac::sign(key, &canonical::value(value)?);
+            Self::Hmac { key, .. } => {
+                let digest = hmac::sign(key, &canonical::encode_value(value)?);
                 format!("hmac-sha256:{}", hex::encode(digest)).into()
             }
         };
@@ -236,15 +247,15 @@ mod tests {
     use bson::doc;
 
     use super::*;
-    use crate::model::row::{Change, Named};
+    use crate::model::row::{Change, NamedEvent};
 
     const KEY: &str = "a key of sixteen";
 
-    fn redacted(all: &[Redact], change: Change) -> Change {
-        assert_eq!(Redact::problem(all), None);
-        match Redact::all(all, change.into()).unwrap() {
-            Content::Change(change) => change,
-            Content::Named(named) => panic!("{named:?}"),
+    fn redacted(rules: &[Redact], change: Change) -> Change {
+        assert_eq!(Redact::find_invalid(rules), None);
+        match Redact::apply(rules, change.into()).unwrap() {
+            EventData::Change(change) => change,
+            EventData::Named(named) => panic!("{named:?}"),
         }
     }
 
@@ -253,12 +264,12 @@ mod tests {
         Change { input, ..change }
     }
 
-    fn problem(all: &[Redact]) -> (&str, String) {
-        Redact::problem(all).unwrap()
+    fn error(rules: &[Redact]) -> (&str, String) {
+        Redact::find_invalid(rules).unwrap()
     }
 
     #[test]
-    fn what_is_named_is_dropped_wherever_it_is() {
+    fn removes_field_inside_arrays() {
         let cups = |owner: Option<&str>| {
             let owner = || owner.map(|owner| ("owner".to_owned(), owner.into()));
             let cup = |size: i32| -> Document {
@@ -270,36 +281,36 @@ mod tests {
         };
         let event = Change::changed(cups(Some("me")), cups(Some("you")));
         let event = with_input(event, cups(Some("he")));
-        let dropped = redacted(&[Redact::dropped("state.cups.owner")], event);
+        let actual = redacted(&[Redact::remove("state.cups.owner")], event);
         let expected = with_input(Change::changed(cups(None), cups(None)), cups(Some("he")));
-        assert_eq!(dropped, expected);
+        assert_eq!(actual, expected);
     }
 
     #[test]
-    fn state_and_origin_are_alike_unless_said_otherwise() {
+    fn state_rule_also_applies_to_origin() {
         let event = || Change::changed(doc! { "a": 1 }, doc! { "a": 2 });
-        let of = |path: &str| Redact::dropped(path);
+        let rule = |path: &str| Redact::remove(path);
         let both = Change::changed(doc! {}, doc! {});
-        assert_eq!(redacted(&[of("state.a")], event()), both);
-        assert_eq!(redacted(&[of("origin.a")], event()), both);
+        assert_eq!(redacted(&[rule("state.a")], event()), both);
+        assert_eq!(redacted(&[rule("origin.a")], event()), both);
         let state = Change::changed(doc! { "a": 1 }, doc! {});
-        assert_eq!(redacted(&[of("state.a").only()], event()), state);
+        assert_eq!(redacted(&[rule("state.a").only()], event()), state);
         let origin = Change::changed(doc! {}, doc! { "a": 2 });
-        assert_eq!(redacted(&[of("origin.a").only()], event()), origin);
+        assert_eq!(redacted(&[rule("origin.a").only()], event()), origin);
     }
 
     #[test]
-    fn a_digest_tells_whether_it_is_the_same_and_no_more() {
-        let digest = |how: &Redact, value: Bson| {
+    fn hash_is_canonical_and_stable() {
+        let digest = |rule: &Redact, value: Bson| {
             let event = redacted(
-                std::slice::from_ref(how),
+                std::slice::from_ref(rule),
                 Change::created(doc! { "a": value }),
             );
             event.state.get_str("a").unwrap().to_owned()
         };
-        let plain = Redact::digested("state.a");
-        let (one, other) = (doc! { "x": 1, "y": 2 }, doc! { "y": 2, "x": 1 });
-        assert_eq!(digest(&plain, one.into()), digest(&plain, other.into()));
+        let plain = Redact::hash("state.a");
+        let (a, b) = (doc! { "x": 1, "y": 2 }, doc! { "y": 2, "x": 1 });
+        assert_eq!(digest(&plain, a.into()), digest(&plain, b.into()));
         assert_ne!(digest(&plain, 1.into()), digest(&plain, 1_i64.into()));
         assert_eq!(digest(&plain, "me@example.com".into()), GOLDEN);
         let keyed = plain.clone().key(KEY);
@@ -312,26 +323,26 @@ mod tests {
         "hmac-sha256:eed3305f19222681241004c2a83a1f938bd69f5495f297b6d084d2718ebc21d6";
 
     #[test]
-    fn input_and_trailers_may_go_as_a_whole() {
+    fn redacts_whole_input_and_trailers() {
         let event = || Change {
             input: 1.into(),
             trailers: 2.into(),
             ..Change::created(doc! {})
         };
-        let dropped = [Redact::dropped("input"), Redact::dropped("trailers")];
-        assert_eq!(redacted(&dropped, event()), Change::created(doc! {}));
-        let digested = [Redact::digested("input")];
-        let input = redacted(&digested, event()).input;
+        let rules = [Redact::remove("input"), Redact::remove("trailers")];
+        assert_eq!(redacted(&rules, event()), Change::created(doc! {}));
+        let rules = [Redact::hash("input")];
+        let input = redacted(&rules, event()).input;
         assert!(input.as_str().unwrap().starts_with("sha256:"), "{input}");
-        let none = Change::created(doc! {});
-        assert_eq!(redacted(&digested, none.clone()), none);
+        let empty = Change::created(doc! {});
+        assert_eq!(redacted(&rules, empty.clone()), empty);
     }
 
     #[test]
-    fn of_a_message_by_name_payload_key_and_headers_may_go() {
+    fn redacts_named_event_fields() {
         let named = |payload: Bson, key: Bson, headers| {
             let name = "placed".into();
-            Content::Named(Named {
+            EventData::Named(NamedEvent {
                 name,
                 payload,
                 key,
@@ -344,14 +355,14 @@ mod tests {
             "me".into(),
             doc! { "user": "me", "tenant": 1 },
         );
-        let all = ["payload.email", "key", "headers.user"].map(Redact::dropped);
-        assert_eq!(Redact::problem(&all), None);
-        let left = named(doc! { "total": 7 }.into(), Bson::Null, doc! { "tenant": 1 });
-        assert_eq!(Redact::all(&all, event).unwrap(), left);
+        let rules = ["payload.email", "key", "headers.user"].map(Redact::remove);
+        assert_eq!(Redact::find_invalid(&rules), None);
+        let expected = named(doc! { "total": 7 }.into(), Bson::Null, doc! { "tenant": 1 });
+        assert_eq!(Redact::apply(&rules, event).unwrap(), expected);
     }
 
     #[test]
-    fn what_cannot_be_redacted_is_told_by_its_path() {
+    fn invalid_rule_reports_its_path() {
         for path in [
             "",
             "email",
@@ -363,17 +374,17 @@ mod tests {
             "state..a",
             "input.a\0",
         ] {
-            assert_eq!(problem(&[Redact::dropped(path)]).0, path);
+            assert_eq!(error(&[Redact::remove(path)]).0, path);
         }
-        let short = Redact::digested("state.a").key("short");
-        assert!(problem(&[short]).1.contains("16 bytes"));
-        let within = [Redact::dropped("state.a"), Redact::digested("origin.a.b")];
-        assert!(problem(&within).1.contains("\"state.a\""));
-        let apart = [
-            Redact::dropped("state.a").only(),
-            Redact::digested("origin.a").only(),
-            Redact::dropped("state.ab"),
+        let short = Redact::hash("state.a").key("short");
+        assert!(error(&[short]).1.contains("16 bytes"));
+        let overlapping = [Redact::remove("state.a"), Redact::hash("origin.a.b")];
+        assert!(error(&overlapping).1.contains("\"state.a\""));
+        let disjoint = [
+            Redact::remove("state.a").only(),
+            Redact::hash("origin.a").only(),
+            Redact::remove("state.ab"),
         ];
-        assert_eq!(Redact::problem(&apart), None);
+        assert_eq!(Redact::find_invalid(&disjoint), None);
     }
 }

@@ -10,51 +10,51 @@ use std::{
 use futures::{FutureExt, future::BoxFuture};
 use tokio::time::Instant;
 
-use super::{Erased, Unreachable, Verdict};
+use super::{DynSink, Outcome, Unavailable};
 use crate::routing::message::Message;
 
 /// Why a batch, or the part of it that was tried, was not delivered.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum BatchError {
     /// The sink, or one of the messages.
     Failed(String),
     /// The destination will take none of them, perhaps for the company of one; or there is one alone that may never leave.
     Rejected(String),
     /// Nobody, the destination was not there.
-    Unreachable(String),
+    Unavailable(String),
     /// Nobody: it was told to end.
-    Cut,
+    Aborted,
     /// Nobody: it may not leave before then.
-    Later(Instant),
+    RateLimited(Instant),
     /// Nobody: the sink is paused.
     Paused,
 }
 
 /// Gives these messages to the sink, and what it answers for each. Dropped, they count as not delivered.
-pub(super) async fn attempt(
-    sink: &dyn Erased,
+pub(super) async fn try_send(
+    sink: &dyn DynSink,
     messages: &[Message],
     timeout: Duration,
-) -> Result<Vec<Verdict>, Fault> {
+) -> Result<Vec<Outcome>, BatchError> {
     let delivery = async {
-        let delivered = sink.deliver(messages).await;
-        delivered.map_err(|error| match error.is::<Unreachable>() {
-            true => Fault::Unreachable(error.to_string()),
-            false => Fault::Failed(error.to_string()),
+        let result = sink.send(messages).await;
+        result.map_err(|error| match error.is::<Unavailable>() {
+            true => BatchError::Unavailable(error.to_string()),
+            false => BatchError::Failed(error.to_string()),
         })
     };
     let mut delivery = PanicSafe(AssertUnwindSafe(delivery).catch_unwind().boxed());
-    let verdicts = match tokio::time::timeout(timeout, &mut delivery.0).await {
-        Ok(Ok(delivered)) => delivered?,
-        Ok(Err(_)) => return Err(Fault::Failed("it panicked".into())),
-        Err(_) => return Err(Fault::Failed(format!("no answer within {timeout:?}"))),
+    let outcomes = match tokio::time::timeout(timeout, &mut delivery.0).await {
+        Ok(Ok(result)) => result?,
+        Ok(Err(_)) => return Err(BatchError::Failed("it panicked".into())),
+        Err(_) => return Err(BatchError::Failed(format!("no answer within {timeout:?}"))),
     };
-    if verdicts.len() != messages.len() {
-        let (answers, messages) = (verdicts.len(), messages.len());
-        let wrong = format!("it gave {answers} answers for {messages} messages");
-        return Err(Fault::Failed(wrong));
+    if outcomes.len() != messages.len() {
+        let (actual, expected) = (outcomes.len(), messages.len());
+        let reason = format!("it gave {actual} answers for {expected} messages");
+        return Err(BatchError::Failed(reason));
     }
-    whole(verdicts)
+    check_all_rejected(outcomes)
 }
 
 /// A delivery whose panics are its own, also when it is ended before it is over.
@@ -70,12 +70,12 @@ impl<T: Send> Drop for PanicSafe<'_, T> {
 
 /// The verdicts, unless all of several messages were rejected: then why the first was. That all are to be tried again is said
 /// of the destination: to try them in parts would only ask it more often.
-fn whole(verdicts: Vec<Verdict>) -> Result<Vec<Verdict>, Fault> {
-    let is_rejected = |verdict: &Verdict| matches!(verdict, Verdict::Rejected(_));
-    let are_rejected = verdicts.len() > 1 && verdicts.iter().all(is_rejected);
-    match verdicts.first() {
-        Some(Verdict::Rejected(reason)) if are_rejected => Err(Fault::Rejected(reason.clone())),
-        _ => Ok(verdicts),
+fn check_all_rejected(outcomes: Vec<Outcome>) -> Result<Vec<Outcome>, BatchError> {
+    let is_rejected = |outcome: &Outcome| matches!(outcome, Outcome::Reject(_));
+    let all_rejected = outcomes.len() > 1 && outcomes.iter().all(is_rejected);
+    match outcomes.first() {
+        Some(Outcome::Reject(reason)) if all_rejected => Err(BatchError::Rejected(reason.clone())),
+        _ => Ok(outcomes),
     }
 }
 
@@ -84,12 +84,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_what_is_rejected_as_a_whole_the_first_reason_is_kept() {
-        let no = |reason: &str| Verdict::Rejected(reason.into());
-        let fault = whole(vec![no("too large"), no("odd")]);
-        assert!(matches!(fault, Err(Fault::Rejected(reason)) if reason == "too large"));
-        for answered in [vec![no("odd")], vec![no("odd"), Verdict::Accepted]] {
-            assert!(matches!(whole(answered.clone()), Ok(verdicts) if verdicts == answered));
+    fn fully_rejected_batch_keeps_first_reason() {
+        let reject = |reason: &str| Outcome::Reject(reason.into());
+        let result = check_all_rejected(vec![reject("too large"), reject("odd")]);
+        assert!(matches!(result, Err(BatchError::Rejected(reason)) if reason == "too large"));
+        for input in [vec![reject("odd")], vec![reject("odd"), Outcome::Delivered]] {
+            assert!(matches!(check_all_rejected(input.clone()), Ok(outcomes) if outcomes == input));
         }
     }
 }

@@ -9,25 +9,28 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// share of the time. A distant one may still answer after that.
 pub(super) async fn connect_any<T, F>(
     addresses: Vec<SocketAddr>,
-    time: Duration,
+    timeout: Duration,
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<T>
 where
     F: Future<Output = io::Result<T>>,
 {
-    let (share, end) = (time / addresses.len().max(1) as u32, Instant::now() + time);
-    let mut failure = io::Error::other("the host has no address");
-    let (mut addresses, mut connecting) = (addresses.into_iter(), FuturesUnordered::new());
+    let (stagger, deadline) = (
+        timeout / addresses.len().max(1) as u32,
+        Instant::now() + timeout,
+    );
+    let mut last_error = io::Error::other("the host has no address");
+    let (mut addresses, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
     loop {
-        connecting.extend(addresses.next().map(&connect));
+        attempts.extend(addresses.next().map(&connect));
         tokio::select! {
-            connected = connecting.next() => match connected {
+            result = attempts.next() => match result {
                 Some(Ok(connection)) => return Ok(connection),
-                Some(Err(error)) => failure = error,
-                None => return Err(failure),
+                Some(Err(error)) => last_error = error,
+                None => return Err(last_error),
             },
-            () = sleep(share), if addresses.len() > 0 => {}
-            () = sleep_until(end) => return Err(io::ErrorKind::TimedOut.into()),
+            () = sleep(stagger), if addresses.len() > 0 => {}
+            () = sleep_until(deadline) => return Err(io::ErrorKind::TimedOut.into()),
         }
     }
 }
@@ -37,26 +40,26 @@ mod tests {
     use super::*;
 
     /// Whether one of these addresses is reached within `millis`. Each answers after as many milliseconds as the number of its port.
-    async fn is_reached(ports: &[u16], millis: u64) -> bool {
+    async fn connects(ports: &[u16], millis: u64) -> bool {
         let address = |port: &u16| SocketAddr::from(([127, 0, 0, 1], *port));
         let connect = |address: SocketAddr| async move {
             sleep(Duration::from_millis(address.port().into())).await;
             Ok::<_, io::Error>(())
         };
-        let time = Duration::from_millis(millis);
-        let connected = connect_any(ports.iter().map(address).collect(), time, connect);
-        let connected = tokio::time::timeout(time, connected).await;
-        connected.is_ok_and(|connected| connected.is_ok())
+        let timeout = Duration::from_millis(millis);
+        let result = connect_any(ports.iter().map(address).collect(), timeout, connect);
+        let result = tokio::time::timeout(timeout, result).await;
+        result.is_ok_and(|result| result.is_ok())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_does_not_answer_hides_no_other() {
-        assert!(is_reached(&[60_000, 1], 10_000).await);
-        assert!(is_reached(&[60_000, 1], 500).await, "in a short time");
+    async fn unresponsive_address_falls_back_to_next() {
+        assert!(connects(&[60_000, 1], 10_000).await);
+        assert!(connects(&[60_000, 1], 500).await, "in a short time");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_distant_address_has_the_time_that_there_is() {
-        assert!(is_reached(&[800, 60_000], 1000).await);
+    async fn slow_address_gets_the_full_timeout() {
+        assert!(connects(&[800, 60_000], 1000).await);
     }
 }

@@ -31,173 +31,169 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::throttle::{AT_ONCE, Pacing};
+use self::throttle::{PAUSED_AFTER_OUTAGE, Throttle};
 use super::{
-    Answer, Destination, Open, Sink, Verdict,
-    attempt::{Fault, attempt},
+    Availability, Outcome, SendResult, Sink, Transport,
+    attempt::{BatchError, try_send},
 };
 use crate::{
     error::BoxError,
-    model::{clock::at, lock::locked, row::now, settings::Settings},
-    telemetry::log::Reports,
+    model::{clock::sleep_until_opt, lock::lock, row::now_millis, settings::Settings},
+    telemetry::log::LogThrottle,
 };
 use crate::{
     model::{
-        pause::{Halt, Pause},
-        rate_limit::Safety,
+        pause::{Pause, PauseState},
+        rate_limit::RateLimit,
         retry::SinkOptions,
-        sink::Kind,
+        sink::SinkKind,
     },
     routing::message::Message,
 };
 
 /// The most messages of one batch.
-const MOST: usize = 100;
+const MAX_BATCH_SIZE: usize = 100;
 
 /// How long a sink rests after it failed for the first time.
-pub(crate) const LEAST_REST: Duration = Duration::from_millis(100);
+pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The longest a sink may ask to be left alone.
-pub(crate) const LONGEST_REST: Duration = Duration::from_secs(86_400);
+pub(crate) const MAX_RETRY_AFTER: Duration = Duration::from_secs(86_400);
 
 /// What is said of a message that was not tried.
-const HELD_BACK: &str = "held back, the sink takes nothing at the moment";
+const SINK_UNAVAILABLE: &str = "held back, the sink takes nothing at the moment";
 
 /// Why a backlog goes slowly.
-const LIMITED: &str =
+const RATE_LIMITED: &str =
     "what has waited for the sink is sent slowly, as its limits after an outage say";
 
 /// The worker says this of a message that it took back before its turn.
-const WITHDRAWN: &str = "its turn did not come before the right to deliver it ended";
+const LEASE_EXPIRED: &str = "its turn did not come before the right to deliver it ended";
 
 /// Any sink, whatever its type.
-pub(crate) trait Erased: Send + Sync {
-    fn deliver<'a>(&'a self, batch: &'a [Message])
-    -> BoxFuture<'a, Result<Vec<Verdict>, BoxError>>;
+pub(crate) trait DynSink: Send + Sync {
+    fn send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Result<Vec<Outcome>, BoxError>>;
 
-    fn at_once(&self, batch: &[Message]) -> usize;
+    fn batch_len(&self, batch: &[Message]) -> usize;
 
-    fn safety(&self) -> Option<Safety>;
+    fn rate_limit(&self) -> Option<RateLimit>;
 }
 
-impl<S: Sink> Erased for S {
-    fn deliver<'a>(
-        &'a self,
-        batch: &'a [Message],
-    ) -> BoxFuture<'a, Result<Vec<Verdict>, BoxError>> {
-        Sink::deliver(self, batch).boxed()
+impl<S: Sink> DynSink for S {
+    fn send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Result<Vec<Outcome>, BoxError>> {
+        Sink::send(self, batch).boxed()
     }
 
-    fn at_once(&self, batch: &[Message]) -> usize {
-        Sink::at_once(self, batch)
+    fn batch_len(&self, batch: &[Message]) -> usize {
+        Sink::batch_len(self, batch)
     }
 
-    fn safety(&self) -> Option<Safety> {
-        Sink::safety(self)
+    fn rate_limit(&self) -> Option<RateLimit> {
+        Sink::rate_limit(self)
     }
 }
 
 /// A handle to a sink of the application's own, whose loop runs for as long as one exists.
 #[derive(Clone)]
-pub(crate) struct Batched {
+pub(crate) struct SinkDriver {
     shared: Arc<Shared>,
-    queue: mpsc::UnboundedSender<Queued>,
+    queue: mpsc::UnboundedSender<QueuedMessage>,
     /// Cancelled when its loop has ended.
-    ended: CancellationToken,
-    _last: Arc<DropGuard>,
+    stopped: CancellationToken,
+    _stop_guard: Arc<DropGuard>,
 }
 
 /// What its handles and its loop share.
 pub(crate) struct Shared {
     name: Arc<str>,
-    sink: Arc<dyn Erased>,
+    sink: Arc<dyn DynSink>,
     /// Held while a batch is with the sink, whether it comes from the queue or from who keeps an order of his own. What may leave is found out,
     /// counted and sent in one turn, so that a limit is that of all together.
-    turn: Mutex<()>,
+    send_lock: Mutex<()>,
     /// Of all that it is given, by whomever.
-    pacing: std::sync::Mutex<Pacing>,
+    throttle: std::sync::Mutex<Throttle>,
     /// What it takes, besides a pause that it has not seen yet.
-    open: watch::Sender<Open>,
-    halt: watch::Sender<Halt>,
+    availability: watch::Sender<Availability>,
+    pause_state: watch::Sender<PauseState>,
     /// How often what was under way was cut.
-    cuts: watch::Sender<u64>,
+    abort_epoch: watch::Sender<u64>,
     /// Why it failed last, if it has accepted nothing since.
-    reason: std::sync::Mutex<Option<String>>,
-    kind: Kind,
+    last_error: std::sync::Mutex<Option<String>>,
+    kind: SinkKind,
     timeout: Duration,
 }
 
-struct Queued {
+struct QueuedMessage {
     /// Whoever takes it first decides: the loop delivers it, or its worker withdraws it.
     message: Arc<std::sync::Mutex<Option<Message>>>,
-    answer: oneshot::Sender<Answer>,
+    reply: oneshot::Sender<SendResult>,
     /// How many cuts there were when it came: with the next it may not leave any more.
-    cuts: u64,
+    epoch: u64,
 }
 
-impl Batched {
+impl SinkDriver {
     /// The handle and its loop.
     pub(crate) fn new(
         name: &str,
-        sink: Arc<dyn Erased>,
+        sink: Arc<dyn DynSink>,
         options: &SinkOptions,
         settings: &Settings,
     ) -> (Self, BoxFuture<'static, ()>) {
-        let safety = options.safety.unwrap_or_else(|| sink.safety());
+        let rate_limit = options.rate_limit.unwrap_or_else(|| sink.rate_limit());
         let shared = Arc::new(Shared {
             name: name.into(),
             sink,
-            turn: Mutex::default(),
-            pacing: std::sync::Mutex::new(Pacing::new(safety, now())),
-            open: watch::Sender::new(Open::All),
-            halt: watch::Sender::new(Halt::Runs),
-            cuts: watch::Sender::new(0),
-            reason: std::sync::Mutex::default(),
+            send_lock: Mutex::default(),
+            throttle: std::sync::Mutex::new(Throttle::new(rate_limit, now_millis())),
+            availability: watch::Sender::new(Availability::Open),
+            pause_state: watch::Sender::new(PauseState::Running),
+            abort_epoch: watch::Sender::new(0),
+            last_error: std::sync::Mutex::default(),
             kind: options.kind,
             timeout: options.timeout.unwrap_or(settings.sink_timeout),
         });
         let (queue, inbox) = mpsc::unbounded_channel();
         let stop = CancellationToken::new();
-        let feeding = Feeding {
+        let task = DriverTask {
             shared: shared.clone(),
             inbox,
-            longest: settings.interval.max(LEAST_REST),
-            until: None,
+            max_backoff: settings.interval.max(MIN_BACKOFF),
+            backoff_until: None,
             failures: 0,
-            most: MOST,
-            reports: Reports::default(),
+            batch_size: MAX_BATCH_SIZE,
+            log_throttle: LogThrottle::default(),
         };
-        let ended = CancellationToken::new();
-        let ending = ended.clone().drop_guard();
-        let batched = Self {
+        let stopped = CancellationToken::new();
+        let guard = stopped.clone().drop_guard();
+        let driver = Self {
             shared,
             queue,
-            ended,
-            _last: Arc::new(stop.clone().drop_guard()),
+            stopped,
+            _stop_guard: Arc::new(stop.clone().drop_guard()),
         };
-        let until_unused = async move {
-            let _ending = ending;
+        let run = async move {
+            let _guard = guard;
             // None where the last handle was dropped.
-            let _ = stop.run_until_cancelled(feeding.run()).await;
+            let _ = stop.run_until_cancelled(task.run()).await;
         };
-        (batched, until_unused.boxed())
+        (driver, run.boxed())
     }
 
     /// What is said of a message that its loop has dropped: why the sink takes nothing, if that is known.
-    fn held_back(&self) -> Answer {
-        if self.ended.is_cancelled() {
-            return Answer::busy("the loop of this sink has died");
+    fn unsent_result(&self) -> SendResult {
+        if self.stopped.is_cancelled() {
+            return SendResult::unavailable("the loop of this sink has died");
         }
-        let usual = match *self.shared.open.borrow() {
-            Open::New => LIMITED,
-            Open::Nothing | Open::All => HELD_BACK,
+        let fallback = match *self.shared.availability.borrow() {
+            Availability::FreshOnly => RATE_LIMITED,
+            Availability::Closed | Availability::Open => SINK_UNAVAILABLE,
         };
-        let reason = locked(&self.shared.reason).clone();
-        Answer::busy(reason.unwrap_or_else(|| usual.to_owned()))
+        let reason = lock(&self.shared.last_error).clone();
+        SendResult::unavailable(reason.unwrap_or_else(|| fallback.to_owned()))
     }
 }
 
-impl Deref for Batched {
+impl Deref for SinkDriver {
     type Target = Shared;
 
     fn deref(&self) -> &Shared {
@@ -205,44 +201,44 @@ impl Deref for Batched {
     }
 }
 
-impl Destination for Batched {
-    fn deliver(&self, message: Message) -> BoxFuture<'_, Answer> {
-        let (answer, mut answered) = oneshot::channel();
-        let term = message.term.clone();
+impl Transport for SinkDriver {
+    fn deliver(&self, message: Message) -> BoxFuture<'_, SendResult> {
+        let (reply, mut receiver) = oneshot::channel();
+        let deadline = message.deadline.clone();
         let message = Arc::new(std::sync::Mutex::new(Some(message)));
-        let queued = Queued {
+        let queued = QueuedMessage {
             message: message.clone(),
-            answer,
-            cuts: self.shared.cuts(),
+            reply,
+            epoch: self.shared.abort_epoch(),
         };
         // Refused, it is dropped, and with it whoever could answer.
         let _ = self.queue.send(queued);
-        let answer = async move {
+        let future = async move {
             tokio::select! {
                 biased;
-                answer = &mut answered => return answer.unwrap_or_else(|_| self.held_back()),
-                () = term.ended() => {}
+                result = &mut receiver => return result.unwrap_or_else(|_| self.unsent_result()),
+                () = deadline.expired() => {}
             }
             // Another replica may send the row now.
-            let is_withdrawn = locked(&message).take().is_some();
+            let is_withdrawn = lock(&message).take().is_some();
             match is_withdrawn {
-                true => Answer::busy(WITHDRAWN),
-                false => answered.await.unwrap_or_else(|_| self.held_back()),
+                true => SendResult::unavailable(LEASE_EXPIRED),
+                false => receiver.await.unwrap_or_else(|_| self.unsent_result()),
             }
         };
-        answer.boxed()
+        future.boxed()
     }
 
-    fn open(&self) -> watch::Receiver<Open> {
-        self.shared.open.subscribe()
+    fn availability(&self) -> watch::Receiver<Availability> {
+        self.shared.availability.subscribe()
     }
 
-    fn ended(&self) -> &CancellationToken {
-        &self.ended
+    fn stopped(&self) -> &CancellationToken {
+        &self.stopped
     }
 
-    fn cut(&self) {
-        self.shared.cuts.send_modify(|cuts| *cuts += 1);
+    fn abort(&self) {
+        self.shared.abort_epoch.send_modify(|epoch| *epoch += 1);
     }
 }
 
@@ -252,54 +248,57 @@ impl Shared {
     }
 
     /// How often it was cut: what is under way then is cut by the next.
-    pub(crate) fn cuts(&self) -> u64 {
-        *self.cuts.borrow()
+    pub(crate) fn abort_epoch(&self) -> u64 {
+        *self.abort_epoch.borrow()
     }
 
     /// This replica takes over rows that another has delivered until now.
-    pub(crate) fn takes_over(&self) {
-        locked(&self.pacing).begins_anew(now());
+    pub(crate) fn on_takeover(&self) {
+        lock(&self.throttle).reset_fresh_window(now_millis());
     }
 
     /// The destination is down, as who keeps an order of his own has found out.
-    pub(crate) fn is_down(&self) {
-        locked(&self.pacing).is_down();
+    pub(crate) fn on_outage(&self) {
+        lock(&self.throttle).on_outage();
     }
 
     /// A pause that its destination asked for and that nobody knows of but this process.
-    pub(crate) fn asked(&self) -> Option<Pause> {
-        match &*self.halt.borrow() {
-            Halt::Asked(pause) => Some(pause.clone()),
-            Halt::Runs | Halt::Stands => None,
+    pub(crate) fn requested_pause(&self) -> Option<Pause> {
+        match &*self.pause_state.borrow() {
+            PauseState::Requested(pause) => Some(pause.clone()),
+            PauseState::Running | PauseState::Paused => None,
         }
     }
 
     /// Waits until there is one. Cancel safe.
-    pub(crate) async fn asks(&self) {
-        let is_asked = |halt: &Halt| matches!(halt, Halt::Asked(_));
+    pub(crate) async fn pause_requested(&self) {
+        let is_requested =
+            |pause_state: &PauseState| matches!(pause_state, PauseState::Requested(_));
         // The sender lives as long as this.
-        let _ = self.halt.subscribe().wait_for(is_asked).await;
+        let _ = self.pause_state.subscribe().wait_for(is_requested).await;
     }
 
     /// Waits until it is not paused. Cancel safe.
-    pub(crate) async fn runs(&self) {
-        let runs = |halt: &Halt| *halt == Halt::Runs;
-        let _ = self.halt.subscribe().wait_for(runs).await;
+    pub(crate) async fn resumed(&self) {
+        let is_running = |pause_state: &PauseState| *pause_state == PauseState::Running;
+        let _ = self.pause_state.subscribe().wait_for(is_running).await;
     }
 
     fn is_running(&self) -> bool {
-        *self.halt.borrow() == Halt::Runs
+        *self.pause_state.borrow() == PauseState::Running
     }
 
     /// Whether it is paused, as the replicas have it. What its destination asks for stays until it is written down.
-    pub(crate) fn paused(&self, is_paused: bool) {
-        self.halt.send_if_modified(|halt| {
-            match (is_paused, &*halt) {
-                (true, Halt::Runs | Halt::Asked(_)) => *halt = Halt::Stands,
-                (false, Halt::Stands) => {
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.pause_state.send_if_modified(|pause_state| {
+            match (is_paused, &*pause_state) {
+                (true, PauseState::Running | PauseState::Requested(_)) => {
+                    *pause_state = PauseState::Paused
+                }
+                (false, PauseState::Paused) => {
                     // Before anything can leave: the operator has decided for all replicas, whichever of them was told to pause.
-                    locked(&self.pacing).is_resumed(now());
-                    *halt = Halt::Runs;
+                    lock(&self.throttle).on_resume(now_millis());
+                    *pause_state = PauseState::Running;
                 }
                 _ => return false,
             }
@@ -307,7 +306,7 @@ impl Shared {
         });
         // Its loop opens it again.
         if is_paused {
-            self.opens(Open::Nothing);
+            self.set_availability(Availability::Closed);
         }
     }
 
@@ -318,84 +317,84 @@ impl Shared {
             sink = &*self.name,
             circuit,
             reason = pause.reason,
-            advice_seconds = pause.advice_seconds,
+            advice_seconds = pause.retry_after_seconds,
             "a sink is paused, what it is owed stays in the outbox; resume it with: \
              toa-outbox sinks resume {} --circuit {circuit}",
             self.name,
         );
-        self.halt.send_modify(|halt| {
-            if *halt == Halt::Runs {
-                *halt = Halt::Asked(pause);
+        self.pause_state.send_modify(|pause_state| {
+            if *pause_state == PauseState::Running {
+                *pause_state = PauseState::Requested(pause);
             }
         });
-        self.opens(Open::Nothing);
+        self.set_availability(Availability::Closed);
     }
 
     /// Tells what it takes, if that is news.
-    fn opens(&self, open: Open) {
-        self.open
-            .send_if_modified(|before| std::mem::replace(before, open) != open);
+    fn set_availability(&self, availability: Availability) {
+        self.availability
+            .send_if_modified(|current| std::mem::replace(current, availability) != availability);
     }
 
     /// Gives these to the sink, once no other batch is with it, if they may leave then; unless it is cut, or has been since there
     /// were so many `cuts`.
-    pub(crate) async fn deliver_all(
+    pub(crate) async fn send_batch(
         &self,
         messages: &[Message],
-        cuts: u64,
-    ) -> Result<Vec<Verdict>, Fault> {
-        let mut cut = self.cuts.subscribe();
-        let delivered = async {
-            let _turn = match self.kind {
-                Kind::Sink => Some(self.turn.lock().await),
-                Kind::Consumer => None,
+        epoch: u64,
+    ) -> Result<Vec<Outcome>, BatchError> {
+        let mut aborts = self.abort_epoch.subscribe();
+        let send = async {
+            let _guard = match self.kind {
+                SinkKind::Sink => Some(self.send_lock.lock().await),
+                SinkKind::Consumer => None,
             };
             // Whose turn it was may have taken long.
-            if !hold(messages) {
-                return Err(Fault::Cut);
+            if !leases_valid(messages) {
+                return Err(BatchError::Aborted);
             }
-            self.leave(messages)?;
-            let delivered = attempt(&*self.sink, messages, self.timeout).await;
-            match &delivered {
-                Ok(verdicts) => self.taken(messages, verdicts),
-                Err(Fault::Unreachable(_)) => locked(&self.pacing).is_away(messages),
+            self.admit(messages)?;
+            let result = try_send(&*self.sink, messages, self.timeout).await;
+            match &result {
+                Ok(outcomes) => self.on_outcomes(messages, outcomes),
+                Err(BatchError::Unavailable(_)) => lock(&self.throttle).on_unavailable(messages),
                 Err(_) => {}
             }
-            delivered
+            result
         };
         tokio::select! {
             biased;
-            _ = cut.wait_for(|&now| now != cuts) => Err(Fault::Cut),
-            delivered = delivered => delivered,
+            _ = aborts.wait_for(|&current| current != epoch) => Err(BatchError::Aborted),
+            result = send => result,
         }
     }
 
     /// Whether these may leave now; if so, they have been counted.
-    fn leave(&self, messages: &[Message]) -> Result<(), Fault> {
+    fn admit(&self, messages: &[Message]) -> Result<(), BatchError> {
         if !self.is_running() {
-            return Err(Fault::Paused);
+            return Err(BatchError::Paused);
         }
-        let left = locked(&self.pacing).leave(Instant::now(), messages);
-        if left == Err(Fault::Paused) {
-            self.pause(Pause::new(None, AT_ONCE.into(), None));
+        let result = lock(&self.throttle).admit(Instant::now(), messages);
+        if result == Err(BatchError::Paused) {
+            self.pause(Pause::new(None, PAUSED_AFTER_OUTAGE.into(), None));
         }
-        left
+        result
     }
 
     /// Pauses the sink where its destination asks for that, or an operator is to see a canary first. Before anyone else has his turn, so that
     /// nothing follows.
-    fn taken(&self, messages: &[Message], verdicts: &[Verdict]) {
-        for (message, verdict) in messages.iter().zip(verdicts) {
-            let pause = match verdict {
-                Verdict::Accepted | Verdict::Duplicate => {
-                    let reason = locked(&self.pacing).taken(message, now());
+    fn on_outcomes(&self, messages: &[Message], outcomes: &[Outcome]) {
+        for (message, outcome) in messages.iter().zip(outcomes) {
+            let pause = match outcome {
+                Outcome::Delivered | Outcome::Duplicate => {
+                    let reason = lock(&self.throttle).on_success(message, now_millis());
                     reason.map(|reason| Pause::new(None, reason.into(), None))
                 }
-                Verdict::Paused {
+                Outcome::Pause {
                     reason,
                     circuit,
-                    after,
-                } => Some(Pause::new(circuit.clone(), reason.clone(), *after)),
+                    retry_after,
+                } => Some(Pause::new(circuit.clone(), reason.clone(), *retry_after)),
                 _ => None,
             };
             if let Some(pause) = pause {
@@ -406,60 +405,60 @@ impl Shared {
     }
 
     /// How many of these go together, from the first on; at least one.
-    pub(crate) fn fitting(&self, messages: &[Message]) -> usize {
-        let most = locked(&self.pacing).together(messages);
-        let at_once = || self.sink.at_once(&messages[..most]);
+    pub(crate) fn batch_len(&self, messages: &[Message]) -> usize {
+        let max_len = lock(&self.throttle).batch_len(messages);
+        let batch_len = || self.sink.batch_len(&messages[..max_len]);
         // One that panics is asked for all of them, and is halved if it does not take them.
-        let count = catch_unwind(AssertUnwindSafe(at_once)).unwrap_or(most);
-        count.clamp(1, most)
+        let count = catch_unwind(AssertUnwindSafe(batch_len)).unwrap_or(max_len);
+        count.clamp(1, max_len)
     }
 }
 
 /// The loop of one sink.
-struct Feeding {
+struct DriverTask {
     shared: Arc<Shared>,
-    inbox: mpsc::UnboundedReceiver<Queued>,
+    inbox: mpsc::UnboundedReceiver<QueuedMessage>,
     /// The longest it rests of its own accord.
-    longest: Duration,
+    max_backoff: Duration,
     /// When its rest is over.
-    until: Option<Instant>,
+    backoff_until: Option<Instant>,
     /// How often it has failed since it last accepted something.
     failures: u32,
     /// The most messages that go together: fewer while [one of them may be to blame](Self::narrow).
-    most: usize,
-    reports: Reports,
+    batch_size: usize,
+    log_throttle: LogThrottle,
 }
 
-impl Feeding {
+impl DriverTask {
     async fn run(mut self) {
-        let mut queued = Vec::with_capacity(MOST);
-        let mut halt = self.shared.halt.subscribe();
+        let mut queued = Vec::with_capacity(MAX_BATCH_SIZE);
+        let mut pause_state = self.shared.pause_state.subscribe();
         let shared = self.shared.clone();
-        let mut calls = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         loop {
-            let room = locked(&self.shared.pacing).until();
-            let free = MOST - calls.len();
+            let throttled_until = lock(&self.shared.throttle).throttled_until();
+            let capacity = MAX_BATCH_SIZE - in_flight.len();
             tokio::select! {
                 biased;
-                () = at(self.until) => self.wake(),
-                () = at(room) => self.wake(),
-                _ = halt.changed() => self.wake(),
-                Some((mut batch, delivered)) = calls.next() => match delivered {
-                    Ok(verdicts) => self.take(&mut batch, 0..1, verdicts),
-                    Err(Fault::Failed(reason)) => self.take(&mut batch, 0..1, vec![Verdict::Failed(reason)]),
+                () = sleep_until_opt(self.backoff_until) => self.wake(),
+                () = sleep_until_opt(throttled_until) => self.wake(),
+                _ = pause_state.changed() => self.wake(),
+                Some((mut batch, result)) = in_flight.next() => match result {
+                    Ok(outcomes) => self.apply_outcomes(&mut batch, 0..1, outcomes),
+                    Err(BatchError::Failed(reason)) => self.apply_outcomes(&mut batch, 0..1, vec![Outcome::Retry(reason)]),
                     // The handler was not called, or was cut off. The row still owes the message.
                     Err(_) => {}
                 },
-                count = self.inbox.recv_many(&mut queued, free), if free > 0 => match self.shared.kind {
+                count = self.inbox.recv_many(&mut queued, capacity), if capacity > 0 => match self.shared.kind {
                     _ if count == 0 => return,
-                    Kind::Sink => self.once(queued.drain(..)).await,
-                    Kind::Consumer => for queued in queued.drain(..) {
-                        let batch = self.batch(iter::once(queued));
-                        if self.until.is_none() && !batch.messages.is_empty() {
+                    SinkKind::Sink => self.process(queued.drain(..)).await,
+                    SinkKind::Consumer => for queued in queued.drain(..) {
+                        let batch = self.build_batch(iter::once(queued));
+                        if self.backoff_until.is_none() && !batch.messages.is_empty() {
                             let shared = &shared;
-                            calls.push(async move {
-                                let delivered = shared.deliver_all(&batch.messages, batch.cuts).await;
-                                (batch, delivered)
+                            in_flight.push(async move {
+                                let result = shared.send_batch(&batch.messages, batch.epoch).await;
+                                (batch, result)
                             });
                         }
                     }
@@ -469,161 +468,185 @@ impl Feeding {
     }
 
     /// Makes a batch of those that may still leave.
-    fn batch(&self, queued: impl Iterator<Item = Queued>) -> Batch {
-        let cuts = self.shared.cuts();
-        let taken = queued.filter_map(|queued| {
-            let message = locked(&queued.message).take()?;
-            let may_leave = queued.cuts == cuts && message.term.holds();
-            may_leave.then_some((message, Some(queued.answer)))
+    fn build_batch(&self, queued: impl Iterator<Item = QueuedMessage>) -> Batch {
+        let epoch = self.shared.abort_epoch();
+        let entries = queued.filter_map(|queued| {
+            let message = lock(&queued.message).take()?;
+            let can_send = queued.epoch == epoch && message.deadline.is_valid();
+            can_send.then_some((message, Some(queued.reply)))
         });
-        let mut taken: Vec<_> = taken.collect();
+        let mut entries: Vec<_> = entries.collect();
         // Not one by one, where new and old come by turns. Those of a row stay as they are.
         {
-            let pacing = locked(&self.shared.pacing);
-            taken.sort_by_key(|(message, _)| !pacing.is_fresh(message));
+            let throttle = lock(&self.shared.throttle);
+            entries.sort_by_key(|(message, _)| !throttle.is_fresh(message));
         }
-        let (messages, answers) = taken.into_iter().unzip();
+        let (messages, replies) = entries.into_iter().unzip();
         Batch {
             messages,
-            answers,
-            cuts,
+            replies,
+            epoch,
         }
     }
 
     /// Delivers a batch, in parts where it fails.
-    async fn once(&mut self, queued: impl Iterator<Item = Queued>) {
-        let mut batch = self.batch(queued);
+    async fn process(&mut self, queued: impl Iterator<Item = QueuedMessage>) {
+        let mut batch = self.build_batch(queued);
         let mut parts = Vec::new();
         parts.push(0..batch.messages.len());
         while let Some(mut part) = parts.pop() {
-            let is_open = self.until.is_none() && self.shared.is_running();
-            let may_leave = is_open && hold(&batch.messages[part.clone()]);
-            if part.is_empty() || !may_leave {
+            let is_open = self.backoff_until.is_none() && self.shared.is_running();
+            let can_send = is_open && leases_valid(&batch.messages[part.clone()]);
+            if part.is_empty() || !can_send {
                 // Dropped with the batch.
                 continue;
             }
-            let fitting = self.shared.fitting(&batch.messages[part.clone()]);
-            let end = part.start + fitting.min(self.most);
+            let len = self.shared.batch_len(&batch.messages[part.clone()]);
+            let end = part.start + len.min(self.batch_size);
             parts.push(end..part.end);
             part.end = end;
             let messages = &batch.messages[part.clone()];
-            match self.shared.deliver_all(messages, batch.cuts).await {
-                Ok(verdicts) => self.take(&mut batch, part, verdicts),
-                Err(Fault::Cut) => return,
+            match self.shared.send_batch(messages, batch.epoch).await {
+                Ok(outcomes) => self.apply_outcomes(&mut batch, part, outcomes),
+                Err(BatchError::Aborted) => return,
                 // What waits is dropped with the batch.
-                Err(Fault::Later(_) | Fault::Paused) => {
-                    self.tell();
-                    if *self.shared.open.borrow() == Open::New {
+                Err(BatchError::RateLimited(_) | BatchError::Paused) => {
+                    self.update_availability();
+                    if *self.shared.availability.borrow() == Availability::FreshOnly {
                         let sink = &*self.shared.name;
-                        self.reports.first(LIMITED, |times| {
-                            tracing::info!(sink, times, "{LIMITED}");
+                        self.log_throttle.log(RATE_LIMITED, |times| {
+                            tracing::info!(sink, times, "{RATE_LIMITED}");
                         });
                     }
                 }
-                Err(Fault::Unreachable(reason)) => {
-                    self.rest(&reason, None);
+                Err(BatchError::Unavailable(reason)) => {
+                    self.back_off(&reason, None);
                     break;
                 }
-                Err(Fault::Failed(_) | Fault::Rejected(_)) if part.len() > 1 => {
+                Err(BatchError::Failed(_) | BatchError::Rejected(_)) if part.len() > 1 => {
                     let middle = part.start + part.len() / 2;
                     parts.push(middle..part.end);
                     parts.push(part.start..middle);
                 }
-                Err(Fault::Rejected(reason)) => batch.settle(part.start, Answer::Rejected(reason)),
-                Err(Fault::Failed(reason)) => {
-                    locked(&self.shared.pacing).failed(&batch.messages[part.start]);
-                    self.rest(&reason, None);
-                    batch.settle(part.start, Answer::Failed(reason));
+                Err(BatchError::Rejected(reason)) => {
+                    batch.complete(part.start, SendResult::Reject(reason))
+                }
+                Err(BatchError::Failed(reason)) => {
+                    lock(&self.shared.throttle).on_failure(&batch.messages[part.start]);
+                    self.back_off(&reason, None);
+                    batch.complete(part.start, SendResult::Retry(reason));
                 }
             }
         }
     }
 
-    fn take(&mut self, batch: &mut Batch, part: Range<usize>, verdicts: Vec<Verdict>) {
-        let is_untaken =
-            |verdict: &Verdict| matches!(verdict, Verdict::Failed(_) | Verdict::Busy { .. });
+    fn apply_outcomes(&mut self, batch: &mut Batch, part: Range<usize>, outcomes: Vec<Outcome>) {
+        let is_failure =
+            |outcome: &Outcome| matches!(outcome, Outcome::Retry(_) | Outcome::Throttled { .. });
         // What is said of all of a batch is said of the destination, not of each message.
-        let is_whole = verdicts.iter().all(is_untaken);
-        let is_each = verdicts.len() == 1 || !is_whole;
-        let took = |verdict: &Verdict| matches!(verdict, Verdict::Accepted | Verdict::Duplicate);
-        if verdicts.iter().any(took) {
+        let all_failed = outcomes.iter().all(is_failure);
+        let per_message = outcomes.len() == 1 || !all_failed;
+        let is_success =
+            |outcome: &Outcome| matches!(outcome, Outcome::Delivered | Outcome::Duplicate);
+        if outcomes.iter().any(is_success) {
             self.failures = 0;
-            *locked(&self.shared.reason) = None;
-            self.most = MOST.min(self.most * 2);
+            *lock(&self.shared.last_error) = None;
+            self.batch_size = MAX_BATCH_SIZE.min(self.batch_size * 2);
         }
-        let mut rest = None;
-        if is_whole {
-            locked(&self.shared.pacing).failed(&batch.messages[part.start]);
-            let is_vague = |verdict: &Verdict| matches!(verdict, Verdict::Busy { after: None, .. });
-            if verdicts.iter().all(is_vague) {
-                rest = self.narrow(&batch.messages[part.clone()]);
+        let mut retry_delay = None;
+        if all_failed {
+            lock(&self.shared.throttle).on_failure(&batch.messages[part.start]);
+            let lacks_delay = |outcome: &Outcome| {
+                matches!(
+                    outcome,
+                    Outcome::Throttled {
+                        retry_after: None,
+                        ..
+                    }
+                )
+            };
+            if outcomes.iter().all(lacks_delay) {
+                retry_delay = self.shrink_batch(&batch.messages[part.clone()]);
             }
-            let troubles = verdicts.iter().filter_map(|verdict| match verdict {
-                Verdict::Failed(reason) => Some((reason, None)),
-                Verdict::Busy { reason, after } => Some((reason, *after)),
+            let failures = outcomes.iter().filter_map(|outcome| match outcome {
+                Outcome::Retry(reason) => Some((reason, None)),
+                Outcome::Throttled {
+                    reason,
+                    retry_after,
+                } => Some((reason, *retry_after)),
                 _ => None,
             });
             // One failure of the sink, however many messages it is said of.
-            if let Some((reason, after)) = troubles.max_by_key(|(_, after)| *after) {
-                self.rest(reason, after);
+            if let Some((reason, retry_after)) =
+                failures.max_by_key(|(_, retry_after)| *retry_after)
+            {
+                self.back_off(reason, retry_after);
             }
         }
-        for (index, verdict) in part.zip(verdicts) {
-            let answer = match verdict {
-                Verdict::Accepted | Verdict::Duplicate => Answer::Accepted,
-                Verdict::Rejected(reason) => Answer::Rejected(reason),
-                Verdict::Failed(reason) if is_each => Answer::Failed(reason),
+        for (index, outcome) in part.zip(outcomes) {
+            let result = match outcome {
+                Outcome::Delivered | Outcome::Duplicate => SendResult::Delivered,
+                Outcome::Reject(reason) => SendResult::Reject(reason),
+                Outcome::Retry(reason) if per_message => SendResult::Retry(reason),
                 // The destination does not mean the others, so this message alone waits.
-                Verdict::Busy { reason, after } if !is_whole => {
-                    let rest = after.unwrap_or(self.longest);
-                    Answer::resting(rest.clamp(LEAST_REST, LONGEST_REST), reason)
+                Outcome::Throttled {
+                    reason,
+                    retry_after,
+                } if !all_failed => {
+                    let delay = retry_after.unwrap_or(self.max_backoff);
+                    SendResult::throttled(delay.clamp(MIN_BACKOFF, MAX_RETRY_AFTER), reason)
                 }
                 // It spoke of itself.
-                Verdict::Failed(reason)
-                | Verdict::Busy { reason, .. }
-                | Verdict::Paused { reason, .. } => Answer::Busy { reason, rest },
+                Outcome::Retry(reason)
+                | Outcome::Throttled { reason, .. }
+                | Outcome::Pause { reason, .. } => SendResult::Throttled {
+                    reason,
+                    retry_after: retry_delay,
+                },
             };
-            batch.settle(index, answer);
+            batch.complete(index, result);
         }
     }
 
     /// The destination takes none of these messages, and blames itself, but does not say for how long. One message may be the cause all the same,
     /// such as one that a firewall does not let through, and all others would wait behind it. So half as many go together next. If there was only
     /// one, it lets the others go first: this returns for how long it waits.
-    fn narrow(&mut self, refused: &[Message]) -> Option<Duration> {
-        self.most = (refused.len() / 2).max(1);
+    fn shrink_batch(&mut self, refused: &[Message]) -> Option<Duration> {
+        self.batch_size = (refused.len() / 2).max(1);
         let [message] = refused else {
             return None;
         };
-        let least = self.usual_rest() * 2;
+        let min_delay = self.next_backoff() * 2;
         // The destination has just taken other messages, and refuses this one not for the first time.
-        let is_to_blame = self.failures == 0 && !message.is_live;
-        Some(match is_to_blame {
-            true => least.max(self.longest),
-            false => least,
+        let is_suspect = self.failures == 0 && !message.is_live;
+        Some(match is_suspect {
+            true => min_delay.max(self.max_backoff),
+            false => min_delay,
         })
     }
 
     /// How long it rests of its own accord if it fails now.
-    fn usual_rest(&self) -> Duration {
-        let usual = LEAST_REST.saturating_mul(1 << self.failures.min(16));
-        usual.min(self.longest)
+    fn next_backoff(&self) -> Duration {
+        let backoff = MIN_BACKOFF.saturating_mul(1 << self.failures.min(16));
+        backoff.min(self.max_backoff)
     }
 
     /// Takes nothing for a while.
-    fn rest(&mut self, reason: &str, asked: Option<Duration>) {
+    fn back_off(&mut self, reason: &str, retry_after: Option<Duration>) {
         // It rests already: this is the answer of a handler's call that began before.
-        if self.until.is_some() {
+        if self.backoff_until.is_some() {
             return;
         }
-        let usual = self.usual_rest();
-        let rest = asked.map_or(usual, |asked| asked.clamp(LEAST_REST, LONGEST_REST));
+        let backoff = self.next_backoff();
+        let delay = retry_after.map_or(backoff, |retry_after| {
+            retry_after.clamp(MIN_BACKOFF, MAX_RETRY_AFTER)
+        });
         self.failures = self.failures.saturating_add(1);
-        *locked(&self.shared.reason) = Some(reason.to_owned());
-        self.until = Some(Instant::now() + rest);
-        self.tell();
+        *lock(&self.shared.last_error) = Some(reason.to_owned());
+        self.backoff_until = Some(Instant::now() + delay);
+        self.update_availability();
         let sink = self.shared.name.clone();
-        self.reports.alike(reason, |times| {
+        self.log_throttle.log_similar(reason, |times| {
             tracing::warn!(
                 sink = &*sink,
                 reason,
@@ -635,46 +658,49 @@ impl Feeding {
 
     /// Takes messages again, if neither its rest nor a pause is in the way.
     fn wake(&mut self) {
-        self.until = self.until.filter(|&until| Instant::now() < until);
-        locked(&self.shared.pacing).wake(Instant::now());
-        self.tell();
+        self.backoff_until = self
+            .backoff_until
+            .filter(|&backoff_until| Instant::now() < backoff_until);
+        lock(&self.shared.throttle).wake(Instant::now());
+        self.update_availability();
     }
 
     /// Has those who hand over messages know what is taken.
-    fn tell(&self) {
-        let is_up = self.until.is_none() && self.shared.is_running();
-        let open = match (is_up, locked(&self.shared.pacing).until()) {
-            (false, _) => Open::Nothing,
-            (true, Some(_)) => Open::New,
-            (true, None) => Open::All,
+    fn update_availability(&self) {
+        let is_up = self.backoff_until.is_none() && self.shared.is_running();
+        let availability = match (is_up, lock(&self.shared.throttle).throttled_until()) {
+            (false, _) => Availability::Closed,
+            (true, Some(_)) => Availability::FreshOnly,
+            (true, None) => Availability::Open,
         };
-        let is_open_again = *self.shared.open.borrow() == Open::Nothing && open != Open::Nothing;
-        if is_open_again {
-            locked(&self.shared.pacing).begins_anew(now());
+        let reopened = *self.shared.availability.borrow() == Availability::Closed
+            && availability != Availability::Closed;
+        if reopened {
+            lock(&self.shared.throttle).reset_fresh_window(now_millis());
         }
-        self.shared.opens(open);
+        self.shared.set_availability(availability);
     }
 }
 
 /// Messages, and who waits for an answer. A message that has none when this is dropped was [held back](Batched::held_back).
 struct Batch {
     messages: Vec<Message>,
-    answers: Vec<Option<oneshot::Sender<Answer>>>,
-    cuts: u64,
+    replies: Vec<Option<oneshot::Sender<SendResult>>>,
+    epoch: u64,
 }
 
 impl Batch {
-    fn settle(&mut self, index: usize, answer: Answer) {
-        if let Some(waits) = self.answers[index].take() {
+    fn complete(&mut self, index: usize, result: SendResult) {
+        if let Some(reply) = self.replies[index].take() {
             // Nobody waits who was stopped meanwhile.
-            let _ = waits.send(answer);
+            let _ = reply.send(result);
         }
     }
 }
 
 /// Whether all of these may be handed over now. What was tried before may have taken long.
-fn hold(messages: &[Message]) -> bool {
-    messages.iter().all(|message| message.term.holds())
+fn leases_valid(messages: &[Message]) -> bool {
+    messages.iter().all(|message| message.deadline.is_valid())
 }
 
 #[cfg(test)]

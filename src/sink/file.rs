@@ -15,18 +15,18 @@ use std::{
 
 use tokio::{sync::Mutex, time::Instant};
 
-use super::{Sink, Unreachable, Verdict, json::lines};
+use super::{Outcome, Sink, Unavailable, json::encode_lines};
 use crate::error::{BoxError, Error, Result};
 use crate::routing::message::Message;
 
 /// How long another process may hold the file before it is refused.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// From one attempt to the next.
-const PACE: Duration = Duration::from_millis(100);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How much is read at once in looking for the end of the last whole line.
-const CHUNK: u64 = 64 * 1024;
+const CHUNK_SIZE: u64 = 64 * 1024;
 
 /// A [`Sink`] that appends each message to a file, as a line of JSON:
 ///
@@ -42,12 +42,12 @@ const CHUNK: u64 = 64 * 1024;
 /// batch begins it anew. While the disk is full the sink rests, and nothing is given up.
 pub struct JsonLines {
     /// Held while something is written: an attempt that was given up may be at it still.
-    appending: Arc<Mutex<Appending>>,
+    writer: Arc<Mutex<FileWriter>>,
     /// How many bytes the file may have, and how many old ones are kept.
     rotation: Option<(u64, usize)>,
 }
 
-struct Appending {
+struct FileWriter {
     path: PathBuf,
     file: File,
     /// How long the file is, in bytes.
@@ -68,12 +68,12 @@ impl JsonLines {
         let path = path.into();
         let open = async {
             let (path, lock) = (path.clone(), lock(&path).await?);
-            let begin = move || Appending::open(path, lock);
-            tokio::task::spawn_blocking(begin).await?
+            let open_writer = move || FileWriter::open(path, lock);
+            tokio::task::spawn_blocking(open_writer).await?
         };
-        let appending = open.await.map_err(|source| Error::File { path, source })?;
+        let writer = open.await.map_err(|source| Error::File { path, source })?;
         Ok(Self {
-            appending: Arc::new(Mutex::new(appending)),
+            writer: Arc::new(Mutex::new(writer)),
             rotation: None,
         })
     }
@@ -81,64 +81,64 @@ impl JsonLines {
     /// Begins a new file before this one would have more than so many bytes, and keeps so many of the old ones, at least one:
     /// `path.1` is the latest. A batch is never split, so a file may be larger by as much as one that is too large alone.
     #[must_use]
-    pub fn rotated(mut self, bytes: u64, files: usize) -> Self {
-        self.rotation = Some((bytes, files.max(1)));
+    pub fn rotate(mut self, max_size: u64, max_files: usize) -> Self {
+        self.rotation = Some((max_size, max_files.max(1)));
         self
     }
 }
 
 impl Sink for JsonLines {
-    async fn deliver(&self, batch: &[Message]) -> Result<Vec<Verdict>, BoxError> {
-        let lines = lines(batch)?;
-        let Ok(mut appending) = self.appending.clone().try_lock_owned() else {
-            let hangs = "the disk has not taken yet what was written before; see whether it hangs";
-            return Err(Unreachable::new(hangs).into());
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+        let lines = encode_lines(batch)?;
+        let Ok(mut writer) = self.writer.clone().try_lock_owned() else {
+            let reason = "the disk has not taken yet what was written before; see whether it hangs";
+            return Err(Unavailable::new(reason).into());
         };
         let rotation = self.rotation;
         // Ended before it has answered, it goes on, and those lines are there twice in the end.
-        let appended = tokio::task::spawn_blocking(move || {
-            let appended = appending.append(&lines, rotation);
+        let task = tokio::task::spawn_blocking(move || {
+            let result = writer.append(&lines, rotation);
             // No message is to blame for a disk that is full.
-            appended.map_err(|error| {
-                let path = appending.path.display();
-                Unreachable::new(format!(
+            result.map_err(|error| {
+                let path = writer.path.display();
+                Unavailable::new(format!(
                     "appending to {path}: {error}; make room for it, or mend what is in its way"
                 ))
             })
         });
-        appended.await??;
-        Ok(vec![Verdict::Accepted; batch.len()])
+        task.await??;
+        Ok(vec![Outcome::Delivered; batch.len()])
     }
 }
 
 async fn lock(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
-    let path = beside(path, "lock");
+    let path = with_suffix(path, "lock");
     let lock = options.create(true).append(true).open(path)?;
-    let until = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock.try_lock() {
             Ok(()) => return Ok(lock),
             Err(TryLockError::Error(error)) => return Err(error),
-            Err(TryLockError::WouldBlock) if Instant::now() >= until => {
-                let held = "another process has it; give each replica a file of its own";
-                return Err(io::Error::other(held));
+            Err(TryLockError::WouldBlock) if Instant::now() >= deadline => {
+                let reason = "another process has it; give each replica a file of its own";
+                return Err(io::Error::other(reason));
             }
-            Err(TryLockError::WouldBlock) => tokio::time::sleep(PACE).await,
+            Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_RETRY_DELAY).await,
         }
     }
 }
 
 /// `path.suffix`, whatever the path ends in.
-fn beside(path: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{suffix}"));
     name.into()
 }
 
-impl Appending {
+impl FileWriter {
     fn open(path: PathBuf, lock: File) -> io::Result<Self> {
-        let (file, size) = opened(&path)?;
+        let (file, size) = open_and_repair(&path)?;
         Ok(Self {
             path,
             file,
@@ -150,20 +150,20 @@ impl Appending {
 
     /// All of it, on the disk, or nothing.
     fn append(&mut self, lines: &[u8], rotation: Option<(u64, usize)>) -> io::Result<()> {
-        self.find()?;
-        self.mend()?;
+        self.reopen_if_moved()?;
+        self.repair()?;
         let size = self.size + lines.len() as u64;
-        if let Some((bytes, files)) = rotation
+        if let Some((max_size, max_files)) = rotation
             && self.size > 0
-            && size > bytes
+            && size > max_size
         {
-            self.rotate(files)?;
+            self.rotate(max_files)?;
         }
-        let written = self.file.write_all(lines);
-        if let Err(error) = written.and_then(|()| self.file.sync_data()) {
+        let result = self.file.write_all(lines);
+        if let Err(error) = result.and_then(|()| self.file.sync_data()) {
             // Not by halves; where that fails too, nothing is appended until it does not.
             self.is_torn = true;
-            let _ = self.mend();
+            let _ = self.repair();
             return Err(error);
         }
         self.size += lines.len() as u64;
@@ -172,28 +172,30 @@ impl Appending {
 
     /// Others rotate files too, and make room: what is appended to one that was renamed or deleted may be seen by nobody. So a file
     /// that is not at its path any more is begun anew, and one that was cut short goes on from there.
-    fn find(&mut self) -> io::Result<()> {
-        let ours = self.file.metadata()?;
-        self.size = self.size.min(ours.len());
-        let is_ours = |there: &Metadata| (there.dev(), there.ino()) == (ours.dev(), ours.ino());
+    fn reopen_if_moved(&mut self) -> io::Result<()> {
+        let current = self.file.metadata()?;
+        self.size = self.size.min(current.len());
+        let is_same_file = |metadata: &Metadata| {
+            (metadata.dev(), metadata.ino()) == (current.dev(), current.ino())
+        };
         match std::fs::metadata(&self.path) {
-            Ok(there) if is_ours(&there) => return Ok(()),
+            Ok(metadata) if is_same_file(&metadata) => return Ok(()),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(_) | Err(_) => {}
         }
         // Where that fails, there is a piece of a line at the end of a file that is not ours any more.
-        let _ = self.mend();
-        self.begin()
+        let _ = self.repair();
+        self.reopen()
     }
 
-    fn begin(&mut self) -> io::Result<()> {
-        (self.file, self.size) = opened(&self.path)?;
+    fn reopen(&mut self) -> io::Result<()> {
+        (self.file, self.size) = open_and_repair(&self.path)?;
         self.is_torn = false;
         Ok(())
     }
 
     /// Cuts off what failed, and was not answered for.
-    fn mend(&mut self) -> io::Result<()> {
+    fn repair(&mut self) -> io::Result<()> {
         if self.is_torn {
             self.file.set_len(self.size)?;
             self.is_torn = false;
@@ -201,24 +203,24 @@ impl Appending {
         Ok(())
     }
 
-    fn rotate(&mut self, files: usize) -> io::Result<()> {
-        let old = |number: usize| match number {
+    fn rotate(&mut self, max_files: usize) -> io::Result<()> {
+        let rotated_path = |number: usize| match number {
             0 => self.path.clone(),
-            _ => beside(&self.path, &number.to_string()),
+            _ => with_suffix(&self.path, &number.to_string()),
         };
-        for number in (0..files).rev() {
-            match std::fs::rename(old(number), old(number + 1)) {
+        for number in (0..max_files).rev() {
+            match std::fs::rename(rotated_path(number), rotated_path(number + 1)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 // Whether it was there or not.
                 _ => {}
             }
         }
-        self.begin()
+        self.reopen()
     }
 }
 
 /// The file, of which the directory knows for good, and how long it is. A piece of a line at its end is cut off.
-fn opened(path: &Path) -> io::Result<(File, u64)> {
+fn open_and_repair(path: &Path) -> io::Result<(File, u64)> {
     let mut options = OpenOptions::new();
     let mut file = options.create(true).read(true).append(true).open(path)?;
     let directory = path
@@ -228,7 +230,7 @@ fn opened(path: &Path) -> io::Result<(File, u64)> {
     let size = file.metadata()?.len();
     let mut end = size;
     while end > 0 {
-        let start = end.saturating_sub(CHUNK);
+        let start = end.saturating_sub(CHUNK_SIZE);
         let mut chunk = Vec::new();
         file.seek(SeekFrom::Start(start))?;
         (&file).take(end - start).read_to_end(&mut chunk)?;

@@ -6,7 +6,7 @@ use bson::doc;
 
 use crate::{
     model::{
-        clock::Term,
+        clock::LeaseDeadline,
         row::{Change, Row, RowId},
     },
     routing::{
@@ -17,10 +17,10 @@ use crate::{
 
 /// One whose payload is JSON.
 pub(crate) fn message(row: &str, body: &str) -> Message {
-    message_of(row, body.as_bytes(), Encoding::Json)
+    encoded_message(row, body.as_bytes(), Encoding::Json)
 }
 
-pub(in crate::sink) fn message_of(row: &str, body: &[u8], encoding: Encoding) -> Message {
+pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encoding) -> Message {
     let route = MessageType {
         component: "tea.pots".into(),
         label: "created".into(),
@@ -34,16 +34,16 @@ pub(in crate::sink) fn message_of(row: &str, body: &[u8], encoding: Encoding) ->
         event: Change::created(doc! { "_id": 7 }).into(),
     };
     Message {
-        id: row.id.to_string(),
+        row_id: row.id.to_string(),
         row: Arc::new(row),
         payload: None,
         body: body.to_vec(),
-        route: Arc::new(route),
+        message_type: Arc::new(route),
         address: None,
         attempt: 1,
         is_replay: false,
         is_live: true,
         position: None,
-        term: Term::Endless,
+        deadline: LeaseDeadline::Never,
     }
 }

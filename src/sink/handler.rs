@@ -7,7 +7,7 @@ use futures::{
     future::{BoxFuture, join_all},
 };
 
-use super::{Sink, Unreachable, Verdict};
+use super::{Outcome, Sink, Unavailable};
 use crate::routing::message::Message;
 use crate::{
     error::{BoxError, Error},
@@ -27,31 +27,31 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    async fn handle(&self, message: &Message) -> Verdict {
+    async fn handle(&self, message: &Message) -> Outcome {
         let name = format!("{}.{}", message.component(), message.label());
-        let is_meant = |(pattern, _): &&(String, Handler)| pattern::fits(pattern, &name);
-        let Some((_, handler)) = self.handlers.iter().find(is_meant) else {
-            return Verdict::Failed(format!("no handler of {name}"));
+        let is_match = |(pattern, _): &&(String, Handler)| pattern::matches(pattern, &name);
+        let Some((_, handler)) = self.handlers.iter().find(is_match) else {
+            return Outcome::Retry(format!("no handler of {name}"));
         };
         // The handler may panic before it returns a future, too.
-        let own = message.clone();
-        let handled = AssertUnwindSafe(async { handler(own).await }).catch_unwind();
-        let handled = trace::follow(message.headers(), message.label(), message.row(), handled);
-        match tokio::time::timeout(self.timeout, handled).await {
-            Ok(Ok(Ok(()))) => Verdict::Accepted,
+        let owned = message.clone();
+        let future = AssertUnwindSafe(async { handler(owned).await }).catch_unwind();
+        let future = trace::in_trace(message.headers(), message.label(), message.row_id(), future);
+        match tokio::time::timeout(self.timeout, future).await {
+            Ok(Ok(Ok(()))) => Outcome::Delivered,
             // No message is to blame for an outbox that is full.
             Ok(Ok(Err(error)))
-                if error.is::<Unreachable>()
-                    || matches!(error.downcast_ref(), Some(Error::Ceiling { .. })) =>
+                if error.is::<Unavailable>()
+                    || matches!(error.downcast_ref(), Some(Error::BacklogFull { .. })) =>
             {
-                Verdict::Busy {
+                Outcome::Throttled {
                     reason: error.to_string(),
-                    after: Some(Duration::from_secs(1)),
+                    retry_after: Some(Duration::from_secs(1)),
                 }
             }
-            Ok(Ok(Err(error))) => Verdict::Failed(error.to_string()),
-            Ok(Err(_)) => Verdict::Failed("the handler panicked".into()),
-            Err(_) => Verdict::Failed(format!(
+            Ok(Ok(Err(error))) => Outcome::Retry(error.to_string()),
+            Ok(Err(_)) => Outcome::Retry("the handler panicked".into()),
+            Err(_) => Outcome::Retry(format!(
                 "no answer of the handler within {:?}",
                 self.timeout
             )),
@@ -60,7 +60,7 @@ impl Consumer {
 }
 
 impl Sink for Consumer {
-    async fn deliver(&self, batch: &[Message]) -> Result<Vec<Verdict>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
         Ok(join_all(batch.iter().map(|message| self.handle(message))).await)
     }
 }
@@ -71,16 +71,16 @@ mod tests {
     use crate::sink::fixtures;
 
     #[tokio::test]
-    async fn no_message_is_to_blame_for_a_full_outbox() {
+    async fn full_backlog_throttles_instead_of_failing() {
         let handler: Handler = Box::new(|_| {
             let limit = "1 rows".into();
-            async move { Err(BoxError::from(Error::Ceiling { limit })) }.boxed()
+            async move { Err(BoxError::from(Error::BacklogFull { limit })) }.boxed()
         });
         let consumer = Consumer {
             handlers: vec![("tea.pots.created".into(), handler)],
             timeout: Duration::from_secs(1),
         };
-        let verdict = consumer.handle(&fixtures::message("1", "")).await;
-        assert!(matches!(verdict, Verdict::Busy { .. }), "{verdict:?}");
+        let outcome = consumer.handle(&fixtures::message("1", "")).await;
+        assert!(matches!(outcome, Outcome::Throttled { .. }), "{outcome:?}");
     }
 }

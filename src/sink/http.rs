@@ -27,24 +27,24 @@ use hyper::{Method, Request, body::Bytes, header};
 use tokio::time::{Instant, timeout_at};
 
 use self::{
-    body::{Content, Form, headers},
-    connection::{Connection, fault},
+    body::{BodyFormat, RequestBody, headers},
+    connection::{Connection, describe_error},
     endpoint::Endpoint,
-    response::verdicts,
-    signature::{Key, batch_id},
+    response::classify,
+    signature::{SigningKey, batch_id},
 };
 use super::{
-    Sink, Unreachable, Verdict,
-    tls::{Pem, believing},
+    Outcome, Sink, Unavailable,
+    tls::{PemFile, config_builder},
 };
 use crate::{
     error::{BoxError, Error, Result},
-    model::lock::locked,
+    model::lock::lock,
 };
 use crate::{
-    model::rate_limit::Safety,
+    model::rate_limit::RateLimit,
     routing::{
-        cloud_event::{delivery, id},
+        cloud_event::{delivery_kind, message_id},
         message::Message,
     },
 };
@@ -52,14 +52,14 @@ use crate::{
 pub use builder::HttpBuilder;
 
 /// How long a request may take.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection that was idle for longer is not used again. Firewalls and load balancers forget idle connections after some minutes, often without
 /// closing them. A request on such a connection is lost, and nobody answers.
-const LONGEST_IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The most a request carries, in bytes.
-const MOST: usize = 1024 * 1024;
+const MAX_BODY_BYTES: usize = 1024 * 1024;
 
 /// A [`Sink`] that sends messages by HTTP/1.1 `POST`, signed as [Standard Webhooks] say, to a URL.
 ///
@@ -138,11 +138,11 @@ const MOST: usize = 1024 * 1024;
 /// [Standard Webhooks]: https://www.standardwebhooks.com
 pub struct Http {
     endpoint: Endpoint,
-    key: Key,
+    key: SigningKey,
     /// Whose signatures are believed; none: whom the system believes.
-    ca: Option<Pem>,
+    ca: Option<PemFile>,
     timeout: Duration,
-    form: Form,
+    format: BodyFormat,
     /// The connection of the last request, if it can have another, and since when it is idle.
     idle: Mutex<Option<(Instant, Connection)>>,
 }
@@ -159,54 +159,54 @@ impl Http {
     }
 
     /// Sends one request, and says what becomes of each message.
-    async fn send(&self, batch: &[Message], content: Content) -> Result<Vec<Verdict>, BoxError> {
-        let ids: Vec<String> = batch.iter().map(id).collect();
+    async fn post(&self, batch: &[Message], body: RequestBody) -> Result<Vec<Outcome>, BoxError> {
+        let ids: Vec<String> = batch.iter().map(message_id).collect();
         let request = self
-            .request(batch, content)
+            .build_request(batch, body)
             .map_err(|error| format!("making the request: {error}"))?;
-        let until = Instant::now() + self.timeout;
-        let mut connection = self.connection(until).await?;
-        let mut answer = timeout_at(until, connection.exchange(request.clone())).await;
+        let deadline = Instant::now() + self.timeout;
+        let mut connection = self.connection(deadline).await?;
+        let mut response = timeout_at(deadline, connection.round_trip(request.clone())).await;
         // The destination closes a connection that was idle for long, perhaps just as the request leaves. No message is to
         // blame for that, and a new connection tells whether one is.
-        if connection.has_answered && matches!(&answer, Ok(Err(error)) if !error.is_parse()) {
-            connection = self.connection(until).await?;
-            answer = timeout_at(until, connection.exchange(request)).await;
+        if connection.is_reused && matches!(&response, Ok(Err(error)) if !error.is_parse()) {
+            connection = self.connection(deadline).await?;
+            response = timeout_at(deadline, connection.round_trip(request)).await;
         }
-        let answer = match answer {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(error)) => return Err(fault(&error).into()),
+        let response = match response {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => return Err(describe_error(&error).into()),
             Err(_) => return Err(format!("no whole answer within {:?}", self.timeout).into()),
         };
-        if answer.body().is_some() {
-            *locked(&self.idle) = Some((Instant::now(), connection));
+        if response.body().is_some() {
+            *lock(&self.idle) = Some((Instant::now(), connection));
         }
-        Ok(verdicts(&answer, &ids, SystemTime::now())?)
+        Ok(classify(&response, &ids, SystemTime::now())?)
     }
 
     /// The one that is kept, or a new one.
-    async fn connection(&self, until: Instant) -> Result<Connection, Unreachable> {
-        let kept = locked(&self.idle).take();
-        if let Some((since, mut connection)) = kept
-            && since.elapsed() < LONGEST_IDLE
-            && let Ok(true) = timeout_at(until, connection.is_open()).await
+    async fn connection(&self, deadline: Instant) -> Result<Connection, Unavailable> {
+        let idle = lock(&self.idle).take();
+        if let Some((since, mut connection)) = idle
+            && since.elapsed() < IDLE_TIMEOUT
+            && let Ok(true) = timeout_at(deadline, connection.is_open()).await
         {
             return Ok(connection);
         }
         let address = self.endpoint.address();
-        let failed =
-            |reason: String| Unreachable::new(format!("connecting to {address}: {reason}"));
+        let connect_error =
+            |reason: String| Unavailable::new(format!("connecting to {address}: {reason}"));
         let tls = match self.endpoint.is_secure {
             true => {
                 // As the file is now.
-                let config = believing("ca", self.ca.as_ref());
-                let config = config.map_err(|error| failed(error.to_string()))?;
+                let config = config_builder("ca", self.ca.as_ref());
+                let config = config.map_err(|error| connect_error(error.to_string()))?;
                 Some(Arc::new(config.with_no_client_auth()))
             }
             false => None,
         };
-        let opened = Connection::open(&self.endpoint, tls, until - Instant::now());
-        let reason = match timeout_at(until, opened).await {
+        let connect = Connection::open(&self.endpoint, tls, deadline - Instant::now());
+        let reason = match timeout_at(deadline, connect).await {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => match error.get_ref() {
                 Some(cause) if cause.is::<rustls::Error>() => {
@@ -216,16 +216,16 @@ impl Http {
             },
             Err(_) => format!("nothing within {:?}", self.timeout),
         };
-        Err(failed(reason))
+        Err(connect_error(reason))
     }
 
-    fn request(
+    fn build_request(
         &self,
         batch: &[Message],
-        content: Content,
+        body: RequestBody,
     ) -> Result<Request<Full<Bytes>>, BoxError> {
         let id = match batch {
-            [message] if self.form.is_single => id(message),
+            [message] if self.format.is_single => message_id(message),
             _ => batch_id(batch),
         };
         let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
@@ -233,61 +233,61 @@ impl Http {
         let mut request = Request::builder()
             .method(Method::POST)
             .uri(self.endpoint.target())
-            .header(header::CONTENT_TYPE, content.media_type)
+            .header(header::CONTENT_TYPE, body.media_type)
             .header(
                 header::USER_AGENT,
                 concat!("toa-outbox/", env!("CARGO_PKG_VERSION")),
             )
             .header(
                 "webhook-signature",
-                self.key.sign(&id, timestamp, &content.bytes),
+                self.key.sign(&id, timestamp, &body.bytes),
             )
             .header("webhook-id", id)
             .header("webhook-timestamp", timestamp)
-            .header("toa-delivery", batch.first().map_or("live", delivery))
+            .header("toa-delivery", batch.first().map_or("live", delivery_kind))
             .header("toa-attempt", attempt)
             .header(header::HOST, self.endpoint.authority.as_str());
         if let [message] = batch
-            && self.form.is_single
-            && !self.form.is_cloud
+            && self.format.is_single
+            && !self.format.is_cloud_events
         {
             for (name, value) in headers(message)? {
                 request = request.header(name, value);
             }
         }
-        Ok(request.body(Full::new(content.bytes.into()))?)
+        Ok(request.body(Full::new(body.bytes.into()))?)
     }
 }
 
 impl Sink for Http {
-    async fn deliver(&self, batch: &[Message]) -> Result<Vec<Verdict>, BoxError> {
-        let content = self.form.content(batch, MOST)?;
-        if content.count < batch.len() {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+        let body = self.format.encode(batch, MAX_BODY_BYTES)?;
+        if body.count < batch.len() {
             return Err("more than goes into one request".into());
         }
-        let size = content.bytes.len();
-        if size > MOST {
-            return Ok(vec![Verdict::Rejected(format!(
-                "413, not sent: a body of {size} bytes, over the {MOST} of a request; make the payload of the label smaller"
+        let size = body.bytes.len();
+        if size > MAX_BODY_BYTES {
+            return Ok(vec![Outcome::Reject(format!(
+                "413, not sent: a body of {size} bytes, over the {MAX_BODY_BYTES} of a request; make the payload of the label smaller"
             ))]);
         }
-        self.send(batch, content).await
+        self.post(batch, body).await
     }
 
     /// One request.
-    fn at_once(&self, batch: &[Message]) -> usize {
+    fn batch_len(&self, batch: &[Message]) -> usize {
         // What cannot be written is to be found out by trying.
-        let content = self.form.content(batch, MOST);
-        content.map_or(batch.len(), |content| content.count)
+        let body = self.format.encode(batch, MAX_BODY_BYTES);
+        body.map_or(batch.len(), |body| body.count)
     }
 
-    fn safety(&self) -> Option<Safety> {
-        Some(Safety::default())
+    fn rate_limit(&self) -> Option<RateLimit> {
+        Some(RateLimit::default())
     }
 }
 
 /// A setting that cannot be used.
-fn refused(name: &str, value: &str, expected: &str) -> Error {
+fn invalid_setting(name: &str, value: &str, expected: &str) -> Error {
     Error::setting(name, "http sink", value, expected)
 }
 
@@ -297,7 +297,7 @@ impl fmt::Debug for Http {
         f.debug_struct("Http")
             .field("address", &self.endpoint.address())
             .field("timeout", &self.timeout)
-            .field("form", &self.form)
+            .field("form", &self.format)
             .finish_non_exhaustive()
     }
 }

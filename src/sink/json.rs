@@ -7,18 +7,18 @@ use crate::routing::{cloud_event::time, message::Message};
 use crate::{error::BoxError, routing::label::Encoding};
 
 /// One a message, each with its line break.
-pub(super) fn lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
+pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
     let mut lines = Vec::new();
     for message in batch {
-        let mut line = Object::default();
-        line.add("row", message.row())?;
+        let mut line = ObjectWriter::default();
+        line.add("row", message.row_id())?;
         line.add("label", message.label())?;
         line.add("component", message.component())?;
         line.add("time", time(message))?;
         line.add_entity(message)?;
         line.add_headers(message)?;
         line.add_body(message, "body", "body")?;
-        lines.extend(line.end());
+        lines.extend(line.finish());
         lines.push(b'\n');
     }
     Ok(lines)
@@ -26,16 +26,16 @@ pub(super) fn lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
 
 /// A JSON object to which fields are added.
 #[derive(Default)]
-pub(super) struct Object(Vec<u8>);
+pub(super) struct ObjectWriter(Vec<u8>);
 
-impl Object {
+impl ObjectWriter {
     pub(super) fn add(&mut self, name: &str, value: impl Serialize) -> Result<(), BoxError> {
         self.name(name);
         Ok(serde_json::to_writer(&mut self.0, &value)?)
     }
 
     pub(super) fn add_entity(&mut self, message: &Message) -> Result<(), BoxError> {
-        self.add_json("entity", &Encoding::Json.encode(message.entity())?);
+        self.add_json("entity", &Encoding::Json.encode(message.entity_id())?);
         Ok(())
     }
 
@@ -52,14 +52,14 @@ impl Object {
     pub(super) fn add_body(
         &mut self,
         message: &Message,
-        json: &str,
-        base64: &str,
+        json_key: &str,
+        base64_key: &str,
     ) -> Result<(), BoxError> {
         if message.content_type() == Encoding::Json.content_type() {
-            self.add_json(json, message.body());
+            self.add_json(json_key, message.body());
             return Ok(());
         }
-        self.add(base64, STANDARD.encode(message.body()))
+        self.add(base64_key, STANDARD.encode(message.body()))
     }
 
     fn add_json(&mut self, name: &str, json: &[u8]) {
@@ -68,11 +68,11 @@ impl Object {
     }
 
     fn name(&mut self, name: &str) {
-        let before = if self.0.is_empty() { '{' } else { ',' };
-        self.0.extend(format!("{before}\"{name}\":").bytes());
+        let separator = if self.0.is_empty() { '{' } else { ',' };
+        self.0.extend(format!("{separator}\"{name}\":").bytes());
     }
 
-    pub(super) fn end(mut self) -> Vec<u8> {
+    pub(super) fn finish(mut self) -> Vec<u8> {
         self.0.push(b'}');
         self.0
     }

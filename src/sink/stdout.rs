@@ -8,7 +8,7 @@ use std::{
 
 use tokio::sync::Mutex;
 
-use super::{Sink, Unreachable, Verdict, json::lines};
+use super::{Outcome, Sink, Unavailable, json::encode_lines};
 use crate::error::BoxError;
 use crate::routing::message::Message;
 
@@ -23,7 +23,7 @@ use crate::routing::message::Message;
 #[derive(Clone, Default)]
 pub struct Stdout {
     /// The rest of a line that was cut. Locked while something is written: an attempt that was given up may still be writing.
-    missing: Arc<Mutex<Vec<u8>>>,
+    remainder: Arc<Mutex<Vec<u8>>>,
 }
 
 impl Stdout {
@@ -34,16 +34,16 @@ impl Stdout {
 }
 
 impl Sink for Stdout {
-    async fn deliver(&self, batch: &[Message]) -> Result<Vec<Verdict>, BoxError> {
-        let lines = lines(batch)?;
-        let Ok(mut missing) = self.missing.clone().try_lock_owned() else {
-            return Err(failed("nobody has read yet what was written before").into());
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+        let lines = encode_lines(batch)?;
+        let Ok(mut remainder) = self.remainder.clone().try_lock_owned() else {
+            return Err(write_error("nobody has read yet what was written before").into());
         };
-        let written = tokio::task::spawn_blocking(move || {
-            write(&mut io::stdout().lock(), &mut missing, &lines)
+        let task = tokio::task::spawn_blocking(move || {
+            write(&mut io::stdout().lock(), &mut remainder, &lines)
         });
-        written.await?.map_err(failed)?;
-        Ok(vec![Verdict::Accepted; batch.len()])
+        task.await?.map_err(write_error)?;
+        Ok(vec![Outcome::Delivered; batch.len()])
     }
 }
 
@@ -55,33 +55,33 @@ impl fmt::Debug for Stdout {
 }
 
 /// Writes what is `missing` of a line that was cut, and then these lines. If that fails within a line, `missing` is the rest of it.
-fn write(to: &mut impl Write, missing: &mut Vec<u8>, lines: &[u8]) -> io::Result<()> {
-    let text = [missing.as_slice(), lines].concat();
-    let mut count = 0;
-    let written = loop {
-        if count == text.len() {
-            break to.flush();
+fn write(writer: &mut impl Write, remainder: &mut Vec<u8>, lines: &[u8]) -> io::Result<()> {
+    let buffer = [remainder.as_slice(), lines].concat();
+    let mut offset = 0;
+    let result = loop {
+        if offset == buffer.len() {
+            break writer.flush();
         }
-        match to.write(&text[count..]) {
+        match writer.write(&buffer[offset..]) {
             Ok(0) => break Err(io::ErrorKind::WriteZero.into()),
-            Ok(more) => count += more,
+            Ok(len) => offset += len,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => break Err(error),
         }
     };
-    let (before, after) = text.split_at(count);
-    let is_cut = match before.last() {
-        None => !missing.is_empty(),
+    let (written, unwritten) = buffer.split_at(offset);
+    let is_partial = match written.last() {
+        None => !remainder.is_empty(),
         Some(&byte) => byte != b'\n',
     };
-    let mut rest = after.split_inclusive(|&byte| byte == b'\n');
-    let rest = rest.next().filter(|_| is_cut);
-    *missing = rest.unwrap_or_default().to_vec();
-    written
+    let mut pieces = unwritten.split_inclusive(|&byte| byte == b'\n');
+    let partial = pieces.next().filter(|_| is_partial);
+    *remainder = partial.unwrap_or_default().to_vec();
+    result
 }
 
-fn failed(error: impl std::fmt::Display) -> Unreachable {
-    Unreachable::new(format!(
+fn write_error(error: impl std::fmt::Display) -> Unavailable {
+    Unavailable::new(format!(
         "writing to standard output: {error}; whatever reads it has to go on, or this process to be started anew with \
          someone who reads"
     ))
@@ -94,16 +94,16 @@ mod tests {
     /// A disk that is full when it has no `room` left.
     struct Disk {
         text: Vec<u8>,
-        room: usize,
+        capacity: usize,
     }
 
     impl Write for Disk {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let count = bytes.len().min(self.room);
+            let count = bytes.len().min(self.capacity);
             if count == 0 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            self.room -= count;
+            self.capacity -= count;
             self.text.extend(&bytes[..count]);
             Ok(count)
         }
@@ -114,20 +114,20 @@ mod tests {
     }
 
     #[test]
-    fn wherever_a_full_disk_cuts_it_there_are_whole_lines_in_the_end() {
-        let (lines, mut missing) = ("one\ntwo\n", Vec::new());
-        for room in 0..lines.len() {
+    fn partial_line_is_completed_after_disk_full() {
+        let (lines, mut remainder) = ("one\ntwo\n", Vec::new());
+        for capacity in 0..lines.len() {
             let text = Vec::new();
-            let mut disk = Disk { text, room };
-            let mut write = |disk: &mut Disk| write(disk, &mut missing, lines.as_bytes());
+            let mut disk = Disk { text, capacity };
+            let mut write = |disk: &mut Disk| write(disk, &mut remainder, lines.as_bytes());
             assert!(write(&mut disk).is_err());
             assert!(write(&mut disk).is_err(), "it is full still");
-            disk.room = 100;
+            disk.capacity = 100;
             write(&mut disk).unwrap();
             let text = String::from_utf8(disk.text).unwrap();
-            assert!(text.ends_with(lines), "{room}: {text}");
-            let is_whole = |line: &str| ["one", "two"].contains(&line);
-            assert!(text.lines().all(is_whole), "{room}: {text}");
+            assert!(text.ends_with(lines), "{capacity}: {text}");
+            let is_complete = |line: &str| ["one", "two"].contains(&line);
+            assert!(text.lines().all(is_complete), "{capacity}: {text}");
         }
     }
 }

@@ -12,59 +12,61 @@ use rustls_platform_verifier::BuilderVerifierExt;
 
 use crate::error::{Error, Result};
 
-const CERTIFICATES: &str = "expected a PEM file of certificates";
-const KEY: &str =
+const EXPECTED_CERTS: &str = "expected a PEM file of certificates";
+const EXPECTED_KEY: &str =
     "expected a PEM file of a private key that is not encrypted, PKCS#8, SEC1 or PKCS#1";
 
 /// A file, and the setting that names it.
-pub(super) struct Pem {
+pub(super) struct PemFile {
     name: &'static str,
     origin: &'static str,
     path: PathBuf,
 }
 
-impl Pem {
+impl PemFile {
     pub(super) fn new(name: &'static str, origin: &'static str, path: PathBuf) -> Self {
         Self { name, origin, path }
     }
 
     pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
-        let text = self.content(CERTIFICATES)?;
-        let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
-        match read {
-            Ok(none) if none.is_empty() => {
-                Err(self.refuse(format!("{CERTIFICATES}: there is none in it")))
+        let text = self.read(EXPECTED_CERTS)?;
+        let result: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
+        match result {
+            Ok(certs) if certs.is_empty() => {
+                Err(self.invalid(format!("{EXPECTED_CERTS}: there is none in it")))
             }
-            Ok(some) => Ok(some),
-            Err(error) => Err(self.refuse(format!("{CERTIFICATES}: {error}"))),
+            Ok(certs) => Ok(certs),
+            Err(error) => Err(self.invalid(format!("{EXPECTED_CERTS}: {error}"))),
         }
     }
 
     pub(super) fn key(&self) -> Result<PrivateKeyDer<'static>> {
-        let text = self.content(KEY)?;
+        let text = self.read(EXPECTED_KEY)?;
         PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
-            pem::Error::NoItemsFound => self.refuse(format!("{KEY}: there is none in it")),
+            pem::Error::NoItemsFound => {
+                self.invalid(format!("{EXPECTED_KEY}: there is none in it"))
+            }
             // Nothing of the file: it is secret.
-            _ => self.refuse(format!("{KEY}: it is damaged")),
+            _ => self.invalid(format!("{EXPECTED_KEY}: it is damaged")),
         })
     }
 
-    fn content(&self, expected: &str) -> Result<Vec<u8>> {
-        fs::read(&self.path).map_err(|error| self.refuse(format!("{expected}: {error}")))
+    fn read(&self, expected: &str) -> Result<Vec<u8>> {
+        fs::read(&self.path).map_err(|error| self.invalid(format!("{expected}: {error}")))
     }
 
-    pub(super) fn refuse(&self, expected: impl Into<String>) -> Error {
+    pub(super) fn invalid(&self, expected: impl Into<String>) -> Error {
         let path = self.path.display().to_string();
         Error::setting(self.name, self.origin, path, expected)
     }
 }
 
 /// Those whom the file names, or without one whom the system believes. `name` is the setting that would say it.
-pub(super) fn believing(
+pub(super) fn config_builder(
     name: &str,
-    ca: Option<&Pem>,
+    ca: Option<&PemFile>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
-    let unusable = |error: rustls::Error| {
+    let to_error = |error: rustls::Error| {
         let expected = format!("it is not set, and the certificates of the system: {error}");
         Error::setting(name, "settings", "", expected)
     };
@@ -75,15 +77,15 @@ pub(super) fn believing(
     let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(unusable)?;
+        .map_err(to_error)?;
     let Some(ca) = ca else {
-        return builder.with_platform_verifier().map_err(unusable);
+        return builder.with_platform_verifier().map_err(to_error);
     };
     let mut roots = RootCertStore::empty();
     for certificate in ca.certificates()? {
         roots
             .add(certificate)
-            .map_err(|error| ca.refuse(format!("{CERTIFICATES}: {error}")))?;
+            .map_err(|error| ca.invalid(format!("{EXPECTED_CERTS}: {error}")))?;
     }
     Ok(builder.with_root_certificates(roots))
 }

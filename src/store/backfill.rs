@@ -12,277 +12,292 @@ use mongodb::{
 
 use super::{
     codec,
-    cursors::{self, Cursors},
+    cursors::{self, CursorStore},
     registry::Registry,
     retry_delays,
-    state::{self, Registrations},
-    within, within_time,
+    state::{self, RegisteredRoutes},
+    timed, timed_with,
 };
 use crate::model::route::RouteId;
 use crate::{error::Result, model::row::RowId, routing::routes::Routes};
 
 /// How many rows are kept by one transaction: it is short, since who marks one of them meanwhile has to wait.
-const AT_ONCE: usize = 1000;
+const BATCH_SIZE: usize = 1000;
 
 /// How long the server may look for the next row of a backlog: it passes over all that is done, which may be millions.
-const LONGEST: Duration = Duration::from_secs(600);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-const READING: &str = "reading what an outbox holds";
-const KEEPING: &str = "keeping rows for an ordered sink";
+const READ_OPERATION: &str = "reading what an outbox holds";
+const SNAPSHOT_OPERATION: &str = "keeping rows for an ordered sink";
 
-impl Cursors {
+impl CursorStore {
     /// Keeps every row that the outbox holds for the sink, if that is still to be done: whatever has become of it, it owes it its routes from
     /// now on, so that the server does not reap it.
     ///
     /// In transactions with the cursor: once another has finished, and the sink may have taken some of it, nothing more is kept.
-    pub(crate) async fn pin(&self, routes: &Routes) -> Result<()> {
-        let unpinned = self.all.find_one(self.unpinned());
-        if within(&self.all, KEEPING, unpinned).await?.is_none() {
+    pub(crate) async fn snapshot(&self, routes: &Routes) -> Result<()> {
+        let query = self.cursors.find_one(self.snapshot_filter());
+        if timed(&self.cursors, SNAPSHOT_OPERATION, query)
+            .await?
+            .is_none()
+        {
             return Ok(());
         }
-        let own = routes.ids(routes.to(&self.sink));
+        let sink_routes = routes.ids(routes.for_sink(&self.sink));
         // What the server reaps first comes first; then whatever there is, since rows are published meanwhile.
         let published = (doc! { "published": true }, doc! { "publishedAt": 1 });
-        let owes = |route: &RouteId| doc! { "owed": { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } } };
-        let owes: Vec<Document> = own.iter().map(owes).collect();
-        let every = (doc! { "$nor": [{ "$and": owes }] }, doc! { "_id": 1 });
-        self.renew().await?;
-        let mut ids = self.ids(vec![published, every]);
-        while let Some(some) = ids.next().await? {
-            if !self.pin_these(&some, &own, routes).await? {
+        let has_route = |route: &RouteId| doc! { "owed": { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } } };
+        let conditions: Vec<Document> = sink_routes.iter().map(has_route).collect();
+        let remaining = (doc! { "$nor": [{ "$and": conditions }] }, doc! { "_id": 1 });
+        self.renew_ttl().await?;
+        let mut scan = self.scan_ids(vec![published, remaining]);
+        while let Some(ids) = scan.next_batch().await? {
+            if !self.snapshot_batch(&ids, &sink_routes, routes).await? {
                 return Ok(());
             }
         }
-        self.pinned(self.upper().await?).await
+        self.finish_snapshot(self.max_id().await?).await
     }
 
     /// The filter that finds the cursor as long as rows are still to be kept for the sink.
-    fn unpinned(&self) -> Document {
-        let mut unpinned = self.id();
-        unpinned.insert("phase", "pin");
-        unpinned
+    fn snapshot_filter(&self) -> Document {
+        let mut filter = self.id_filter();
+        filter.insert("phase", "pin");
+        filter
     }
 
     /// Has what is published stay for its whole retention once more. It is quick: to keep it takes much longer, and the server
     /// would reap some before its turn.
-    async fn renew(&self) -> Result<()> {
+    async fn renew_ttl(&self) -> Result<()> {
         // Dead letters have no `publishedAt` and must not get one, or the TTL index deletes them.
         // The update repeats the condition, because a row can be dead-lettered after it was listed.
         let expiring = doc! { "published": true, "publishedAt": { "$type": "date" } };
         let expiring = codec::exclude_toa_managed(expiring);
         // `$$NOW` is fixed for the cursor, so it does not return renewed rows again.
-        let before =
-            doc! { "$and": [&expiring, { "$expr": { "$lt": ["$publishedAt", "$$NOW"] } }] };
-        let mut ids = self.ids(vec![(before, doc! { "publishedAt": 1 })]);
-        while let Some(some) = ids.next().await? {
-            let which = doc! { "$and": [{ "_id": { "$in": some } }, &expiring] };
-            let anew = vec![doc! { "$set": { "publishedAt": "$$NOW" } }];
-            let renewed = self.rows.rows.update_many(which, anew);
-            within(&self.all, KEEPING, renewed).await?;
+        let stale = doc! { "$and": [&expiring, { "$expr": { "$lt": ["$publishedAt", "$$NOW"] } }] };
+        let mut scan = self.scan_ids(vec![(stale, doc! { "publishedAt": 1 })]);
+        while let Some(ids) = scan.next_batch().await? {
+            let filter = doc! { "$and": [{ "_id": { "$in": ids } }, &expiring] };
+            let update = vec![doc! { "$set": { "publishedAt": "$$NOW" } }];
+            let request = self.outbox.rows.update_many(filter, update);
+            timed(&self.cursors, SNAPSHOT_OPERATION, request).await?;
         }
         Ok(())
     }
 
     /// Begins to look for the rows that fit these filters, each in its order and one after the other.
-    fn ids(&self, left: Vec<(Document, Document)>) -> Ids<'_> {
-        Ids {
-            of: self,
-            left: left.into_iter(),
-            found: None,
+    fn scan_ids(&self, queries: Vec<(Document, Document)>) -> IdScan<'_> {
+        IdScan {
+            store: self,
+            queries: queries.into_iter(),
+            cursor: None,
         }
     }
 
     /// Whether it was still to be done.
-    async fn pin_these(&self, ids: &[Bson], own: &[RouteId], routes: &Routes) -> Result<bool> {
-        let registry = Registry::new(&self.rows.database);
-        let mut waits = retry_delays();
+    async fn snapshot_batch(
+        &self,
+        ids: &[Bson],
+        sink_routes: &[RouteId],
+        routes: &Routes,
+    ) -> Result<bool> {
+        let registry = Registry::new(&self.outbox.database);
+        let mut delays = retry_delays();
         loop {
-            let read = registry.look().await?;
-            let known = read.registrations(self.rows.collection(), routes);
-            match self.pin_once(ids, own, &known).await {
+            let snapshot = registry.load().await?;
+            let registrations = snapshot.registered_routes(self.outbox.collection(), routes);
+            match self
+                .try_snapshot_batch(ids, sink_routes, &registrations)
+                .await
+            {
                 Err(error) if error.is_transient() => {
-                    tokio::time::sleep(waits.next().unwrap_or_default()).await;
+                    tokio::time::sleep(delays.next().unwrap_or_default()).await;
                 }
                 // The server may have refused it, because the registry was read too long ago.
-                Ok(Some(0)) if !read.is_fresh() => {}
-                kept => return kept.map(|kept| kept.is_some()),
+                Ok(Some(0)) if !snapshot.is_fresh() => {}
+                result => return result.map(|result| result.is_some()),
             }
         }
     }
 
     /// How many rows are kept; none where that is not to be done any more.
-    async fn pin_once(
+    async fn try_snapshot_batch(
         &self,
         ids: &[Bson],
-        own: &[RouteId],
-        known: &Registrations,
+        sink_routes: &[RouteId],
+        registrations: &RegisteredRoutes,
     ) -> Result<Option<u64>> {
-        let client = self.rows.database.client();
-        let started = client.start_session();
-        let mut session = within(&self.all, KEEPING, started).await?;
-        let pinning = async {
-            let started = session.start_transaction();
-            started.write_concern(WriteConcern::majority()).await?;
+        let client = self.outbox.database.client();
+        let request = client.start_session();
+        let mut session = timed(&self.cursors, SNAPSHOT_OPERATION, request).await?;
+        let transaction = async {
+            let request = session.start_transaction();
+            request.write_concern(WriteConcern::majority()).await?;
             // What two transactions change, only one of them does.
-            let held = doc! { "$inc": { "pins": 1_i64 } };
-            let held = self.all.update_one(self.unpinned(), held);
-            if held.session(&mut session).await?.matched_count == 0 {
+            let update = doc! { "$inc": { "pins": 1_i64 } };
+            let lock = self.cursors.update_one(self.snapshot_filter(), update);
+            if lock.session(&mut session).await?.matched_count == 0 {
                 session.abort_transaction().await?;
                 return Ok(None);
             }
-            let kept = state::kept(ids, own, known);
-            let filter = codec::exclude_toa_managed(kept.filter);
-            let pinned = self.rows.rows.update_many(filter, kept.update);
-            let kept = pinned.session(&mut session).await?.matched_count;
+            let transition = state::add_routes(ids, sink_routes, registrations);
+            let filter = codec::exclude_toa_managed(transition.filter);
+            let request = self.outbox.rows.update_many(filter, transition.update);
+            let count = request.session(&mut session).await?.matched_count;
             session.commit_transaction().await?;
-            Ok(Some(kept))
+            Ok(Some(count))
         };
-        within(&self.all, KEEPING, pinning).await
+        timed(&self.cursors, SNAPSHOT_OPERATION, transaction).await
     }
 
     /// Where the outbox is empty, nothing has to be kept for the sink: its stream brings all that comes.
     pub(crate) async fn stream_if_empty(&self) -> Result<()> {
-        match self.upper().await? {
-            None => self.pinned(None).await,
+        match self.max_id().await? {
+            None => self.finish_snapshot(None).await,
             Some(_) => Ok(()),
         }
     }
 
     /// The sink goes on with the backlog up to this row, if there is any.
-    async fn pinned(&self, upper: Option<Bson>) -> Result<()> {
-        let over = match upper {
-            Some(upper) => doc! { "phase": "backlog", "upper": upper },
+    async fn finish_snapshot(&self, max_id: Option<Bson>) -> Result<()> {
+        let fields = match max_id {
+            Some(max_id) => doc! { "phase": "backlog", "upper": max_id },
             None => doc! { "phase": "stream" },
         };
-        let over = self.all.update_one(self.unpinned(), doc! { "$set": over });
-        within(&self.all, KEEPING, over).await.map(drop)
+        let request = self
+            .cursors
+            .update_one(self.snapshot_filter(), doc! { "$set": fields });
+        timed(&self.cursors, SNAPSHOT_OPERATION, request)
+            .await
+            .map(drop)
     }
 
     /// The last id there is, of any row.
-    pub(crate) async fn upper(&self) -> Result<Option<Bson>> {
-        let last = self
-            .rows
+    pub(crate) async fn max_id(&self) -> Result<Option<Bson>> {
+        let query = self
+            .outbox
             .rows
             .find_one(doc! {})
             .sort(doc! { "_id": -1 })
             .projection(doc! { "_id": 1 })
             .read_concern(ReadConcern::majority());
-        let last = within(&self.all, "reading the last row", last).await?;
-        Ok(last.as_deref().and_then(codec::id_in))
+        let row = timed(&self.cursors, "reading the last row", query).await?;
+        Ok(row.as_deref().and_then(codec::raw_id))
     }
 
     /// The rows that owe something to the sink and say no time for it, by id, after the last that was delivered. Ids of different types are
     /// compared too, which a filter alone would not do.
-    pub(crate) async fn backlog(
+    pub(crate) async fn read_backlog(
         &self,
         cursor: &cursors::Cursor,
-        batch: u32,
+        batch_size: u32,
     ) -> Result<Rows<RawDocumentBuf>> {
-        let mut owing = doc! {
+        let mut filter = doc! {
             "published": false,
             "$or": [{ "owed": { "$elemMatch": { "sink": &self.sink, "due": null } } }, { "owed": null }],
         };
-        if let Some(upper) = &cursor.upper {
-            owing.insert("$expr", doc! { "$lte": ["$_id", { "$literal": upper }] });
+        if let Some(max_id) = &cursor.max_id {
+            filter.insert("$expr", doc! { "$lte": ["$_id", { "$literal": max_id }] });
         }
-        let mut found = self
+        let mut query = self
+            .outbox
             .rows
-            .rows
-            .find(owing)
+            .find(filter)
             .sort(doc! { "_id": 1 })
             .hint(Hint::Keys(doc! { "_id": 1 }))
-            .batch_size(batch)
+            .batch_size(batch_size)
             .read_concern(ReadConcern::majority());
         if let Some(row) = &cursor.row {
-            found = found.min(doc! { "_id": row });
+            query = query.min(doc! { "_id": row });
         }
-        let attempted = "reading what an ordered sink is owed";
-        within_time(LONGEST, &self.all, attempted, found).await
+        let operation = "reading what an ordered sink is owed";
+        timed_with(SCAN_TIMEOUT, &self.cursors, operation, query).await
     }
 
     /// The next document of that; whether there is one.
     pub(crate) async fn advance(&self, rows: &mut Rows<RawDocumentBuf>) -> Result<bool> {
-        let attempted = "reading on what an ordered sink is owed";
-        within_time(LONGEST, &self.all, attempted, rows.advance()).await
+        let operation = "reading on what an ordered sink is owed";
+        timed_with(SCAN_TIMEOUT, &self.cursors, operation, rows.advance()).await
     }
 
     /// Begins to look for the rows that owe one of these routes and say no time for it: what the stream has still to bring, and what it
     /// never will.
-    pub(crate) fn owing(&self, routes: &[RouteId]) -> Ids<'_> {
+    pub(crate) fn scan_outstanding(&self, routes: &[RouteId]) -> IdScan<'_> {
         // A row that owes everything comes to say what it owes, and never the other way. So none is missed between the two.
-        let everything = (
+        let implicit = (
             doc! { "published": false, "owed": null, "lane": { "$gte": 0 } },
             doc! { "lane": 1, "pending": 1 },
         );
-        let these = (
-            doc! { "published": false, "owed": self.untimed(routes) },
+        let explicit = (
+            doc! { "published": false, "owed": self.unscheduled_filter(routes) },
             doc! {},
         );
-        self.ids(vec![everything, these])
+        self.scan_ids(vec![implicit, explicit])
     }
 
     /// Those of these rows that still owe one of the routes and say no time for it, and whether each can be read.
-    pub(crate) async fn still_owing(
+    pub(crate) async fn filter_outstanding(
         &self,
         rows: &[RowId],
         routes: &[RouteId],
     ) -> Result<Vec<(RowId, bool)>> {
-        let owes = doc! {
+        let filter = doc! {
             "_id": { "$in": rows.iter().map(codec::id).collect::<Vec<_>>() },
             "published": false,
-            "$or": [{ "owed": null }, { "owed": self.untimed(routes) }],
+            "$or": [{ "owed": null }, { "owed": self.unscheduled_filter(routes) }],
         };
-        let found = self.rows.rows.find(codec::exclude_toa_managed(owes));
-        let found = found.read_concern(ReadConcern::majority());
-        let seen =
-            |row: RawDocumentBuf| Some((codec::row_id_in(&row)?, self.rows.decode(&row).is_ok()));
-        let found = async { found.await?.map_ok(seen).try_collect::<Vec<_>>().await };
-        let found = within(&self.all, READING, found).await?;
-        Ok(found.into_iter().flatten().collect())
+        let query = self.outbox.rows.find(codec::exclude_toa_managed(filter));
+        let query = query.read_concern(ReadConcern::majority());
+        let to_entry = |row: RawDocumentBuf| {
+            Some((codec::read_row_id(&row)?, self.outbox.decode(&row).is_ok()))
+        };
+        let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
+        let rows = timed(&self.cursors, READ_OPERATION, query).await?;
+        Ok(rows.into_iter().flatten().collect())
     }
 
-    fn untimed(&self, routes: &[RouteId]) -> Document {
+    fn unscheduled_filter(&self, routes: &[RouteId]) -> Document {
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
         doc! { "$elemMatch": { "sink": &self.sink, "label": { "$in": labels }, "due": null } }
     }
 }
 
 /// Rows that are looked for, as many at a time as are changed at once.
-pub(crate) struct Ids<'a> {
-    of: &'a Cursors,
+pub(crate) struct IdScan<'a> {
+    store: &'a CursorStore,
     /// What is still to be looked for, and in which order.
-    left: std::vec::IntoIter<(Document, Document)>,
-    found: Option<Rows<RawDocumentBuf>>,
+    queries: std::vec::IntoIter<(Document, Document)>,
+    cursor: Option<Rows<RawDocumentBuf>>,
 }
 
-impl Ids<'_> {
+impl IdScan<'_> {
     /// The next of them; none: that was all.
-    async fn next(&mut self) -> Result<Option<Vec<Bson>>> {
+    async fn next_batch(&mut self) -> Result<Option<Vec<Bson>>> {
         loop {
-            if let Some(found) = &mut self.found {
-                let some = found
-                    .try_filter_map(|row| ready(Ok(codec::id_in(&row))))
-                    .take(AT_ONCE)
+            if let Some(cursor) = &mut self.cursor {
+                let query = cursor
+                    .try_filter_map(|row| ready(Ok(codec::raw_id(&row))))
+                    .take(BATCH_SIZE)
                     .try_collect::<Vec<_>>();
-                let some = within(&self.of.all, READING, some).await?;
-                if !some.is_empty() {
-                    return Ok(Some(some));
+                let ids = timed(&self.store.cursors, READ_OPERATION, query).await?;
+                if !ids.is_empty() {
+                    return Ok(Some(ids));
                 }
             }
-            let Some((which, order)) = self.left.next() else {
+            let Some((filter, sort)) = self.queries.next() else {
                 return Ok(None);
             };
-            let rows = &self.of.rows.rows;
-            let found = rows.find(which).projection(doc! { "_id": 1 }).sort(order);
-            let found = found.read_concern(ReadConcern::majority());
-            self.found = Some(within(&self.of.all, READING, found).await?);
+            let rows = &self.store.outbox.rows;
+            let query = rows.find(filter).projection(doc! { "_id": 1 }).sort(sort);
+            let query = query.read_concern(ReadConcern::majority());
+            self.cursor = Some(timed(&self.store.cursors, READ_OPERATION, query).await?);
         }
     }
 
     /// The same, without those whose `_id` is none that a row may have.
-    pub(crate) async fn next_rows(&mut self) -> Result<Option<Vec<RowId>>> {
-        let some = self.next().await?;
-        Ok(some.map(|some| some.iter().filter_map(codec::id_of).collect()))
+    pub(crate) async fn next_row_ids(&mut self) -> Result<Option<Vec<RowId>>> {
+        let ids = self.next_batch().await?;
+        Ok(ids.map(|ids| ids.iter().filter_map(codec::decode_id).collect()))
     }
 }
 
@@ -291,26 +306,26 @@ mod tests {
     use super::*;
     use crate::{
         routing::{component::Component, label::Label},
-        store::{FRESH, Store},
+        store::{REGISTRY_MAX_AGE, Store},
         support::{shared_mongo, unique},
     };
 
-    const ROWS: &str = "pots_outbox";
+    const OUTBOX: &str = "pots_outbox";
 
     /// The process may stop right after the renewal, before it has pinned any row.
     #[tokio::test]
     async fn renewal_keeps_dead_letters_out_of_ttl_index() {
         let client = shared_mongo().await.client().await;
         let database = client.database(&unique("origin"));
-        let rows = database.collection::<Document>(ROWS);
+        let rows = database.collection::<Document>(OUTBOX);
         let epoch = bson::DateTime::from_millis(0);
         let dead = doc! { "sink": "hook", "label": "created", "at": epoch };
         let dead = doc! { "_id": "dead", "published": true, "dead": [dead] };
         let delivered = doc! { "_id": "delivered", "published": true, "publishedAt": epoch };
         rows.insert_many([&dead, &delivered]).await.unwrap();
 
-        let cursors = Cursors::new(&Store::new(&database, ROWS), "new");
-        cursors.renew().await.unwrap();
+        let cursors = CursorStore::new(&Store::new(&database, OUTBOX), "new");
+        cursors.renew_ttl().await.unwrap();
 
         let find = async |id| rows.find_one(doc! { "_id": id }).await.unwrap().unwrap();
         assert_eq!(find("dead").await, dead);
@@ -318,34 +333,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_row_is_kept_though_its_transaction_fails_for_longer_than_the_registry_is_fresh() {
+    async fn snapshot_survives_conflict_outlasting_registry_freshness() {
         let client = shared_mongo().await.client().await;
         let database = client.database(&unique("origin"));
         let pots = Component::new("tea", "pots").labels([Label::created()]);
-        let mut routes = pots.routes(Some(&[])).unwrap();
-        let to_new = pots.routes_to(&"new".into(), &["*".into()]);
-        routes.all.extend(to_new);
-        let cursors = Cursors::new(&Store::new(&database, ROWS), "new");
+        let mut routes = pots.broker_routes(Some(&[])).unwrap();
+        let new_routes = pots.sink_routes(&"new".into(), &["*".into()]);
+        routes.list.extend(new_routes);
+        let cursors = CursorStore::new(&Store::new(&database, OUTBOX), "new");
         let start = bson::Timestamp {
             time: 1,
             increment: 0,
         };
-        cursors.begin(start, false).await.unwrap();
-        let rows = database.collection::<Document>(ROWS);
-        let owed = doc! { "sink": "other", "label": "created", "due": 0_i64 };
-        let row = doc! { "published": false, "owed": [owed], "event": { "state": {} } };
+        cursors.create(start, false).await.unwrap();
+        let rows = database.collection::<Document>(OUTBOX);
+        let delivery = doc! { "sink": "other", "label": "created", "due": 0_i64 };
+        let row = doc! { "published": false, "owed": [delivery], "event": { "state": {} } };
         rows.insert_one(row).await.unwrap();
-        let mut other = client.start_session().await.unwrap();
-        other.start_transaction().await.unwrap();
-        let held = rows.update_one(doc! {}, doc! { "$set": { "held": true } });
-        held.session(&mut other).await.unwrap();
+        let mut session = client.start_session().await.unwrap();
+        session.start_transaction().await.unwrap();
+        let lock = rows.update_one(doc! {}, doc! { "$set": { "held": true } });
+        lock.session(&mut session).await.unwrap();
         let release = async {
-            tokio::time::sleep(FRESH * 2).await;
-            other.abort_transaction().await.unwrap();
+            tokio::time::sleep(REGISTRY_MAX_AGE * 2).await;
+            session.abort_transaction().await.unwrap();
         };
-        let (pinned, ()) = tokio::join!(cursors.pin(&routes), release);
-        pinned.unwrap();
-        let kept = rows.count_documents(doc! { "owed.sink": "new" }).await;
-        assert_eq!(kept.unwrap(), 1);
+        let (result, ()) = tokio::join!(cursors.snapshot(&routes), release);
+        result.unwrap();
+        let count = rows.count_documents(doc! { "owed.sink": "new" }).await;
+        assert_eq!(count.unwrap(), 1);
     }
 }

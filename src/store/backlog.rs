@@ -13,110 +13,110 @@ use mongodb::{
 use serde::{Serialize, Serializer};
 
 #[cfg(feature = "sidecar")]
-use super::by_index;
-use super::{BAD_HINT, Store, codec, migrate, now, within};
+use super::with_hint;
+use super::{BAD_HINT, Store, codec, migrate, server_now, timed};
 use crate::{
-    error::{Result, TOO_LONG, code},
-    model::{backlog_limit::Ceiling, lane::LANES, row::Date},
+    error::{MAX_TIME_EXPIRED, Result, code},
+    model::{backlog_limit::BacklogLimit, lane::LANES, row::Date},
 };
 
 /// How long the server may count for a row that is about to be written.
-const PATIENCE: Duration = Duration::from_secs(2);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the oldest row is looked for where there are more than are counted. Right after a drain the index is full of
 /// rows that are gone, and each of them is passed over.
-const LONGEST: Duration = Duration::from_secs(1);
+const OLDEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How many lanes are looked at abreast.
-const LANES_AT_ONCE: usize = 8;
+const LANE_CONCURRENCY: usize = 8;
 
 /// How many rows are measured for the average.
-const SAMPLE: u64 = 1000;
+const SAMPLE_SIZE: u64 = 1000;
 
 /// Rows that are kept because somebody does not have them. Each kind has an index, which has no others.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Kept<'a> {
+pub(crate) enum RowFilter<'a> {
     /// They owe everything that is registered.
-    Whole,
+    New,
     /// They say what they still owe.
-    Partly,
+    Partial,
     /// The same, where that is something to this sink.
-    OwedTo(&'a str),
+    OutstandingFor(&'a str),
     /// They owe nothing, and something of them was given up.
     Dead,
     /// Something of them was given up for this sink.
-    DeadOf(&'a str),
+    DeadFor(&'a str),
     /// Something of them was given up, whatever they owe.
-    DeadAtAll,
+    AnyDead,
 }
 
-impl Kept<'_> {
+impl RowFilter<'_> {
     pub(super) fn filter(self) -> Document {
         match self {
-            Self::Whole => doc! { "published": false, "owed": null },
-            Self::Partly => doc! { "published": false, "owed": { "$exists": true } },
-            Self::OwedTo(sink) => {
+            Self::New => doc! { "published": false, "owed": null },
+            Self::Partial => doc! { "published": false, "owed": { "$exists": true } },
+            Self::OutstandingFor(sink) => {
                 doc! { "published": false, "owed": { "$elemMatch": { "sink": sink } } }
             }
             Self::Dead => doc! { "published": true, "dead": { "$exists": true } },
-            Self::DeadOf(sink) => doc! { "dead": { "$elemMatch": { "sink": sink } } },
-            Self::DeadAtAll => doc! { "dead": { "$exists": true } },
+            Self::DeadFor(sink) => doc! { "dead": { "$elemMatch": { "sink": sink } } },
+            Self::AnyDead => doc! { "dead": { "$exists": true } },
         }
     }
 
     pub(super) fn index(self) -> &'static str {
         match self {
-            Self::Whole => migrate::DUE_INDEX,
-            Self::Partly | Self::OwedTo(_) => migrate::DELIVERIES_INDEX,
-            Self::Dead | Self::DeadOf(_) | Self::DeadAtAll => migrate::DEAD_INDEX,
+            Self::New => migrate::DUE_INDEX,
+            Self::Partial | Self::OutstandingFor(_) => migrate::DELIVERIES_INDEX,
+            Self::Dead | Self::DeadFor(_) | Self::AnyDead => migrate::DEAD_INDEX,
         }
     }
 }
 
 /// Rows that somebody is owed, as far as they were counted.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Waiting {
+pub(crate) struct BacklogStats {
     pub(crate) rows: u64,
     /// How many deliveries to the sink that was asked for have failed, and are tried again.
     pub(crate) failed: u64,
     /// Whether more may have failed, since not all rows were looked at.
-    pub(crate) failed_more: bool,
+    pub(crate) failed_truncated: bool,
     /// Why one of those failed.
     pub(crate) error: Option<String>,
-    pub(crate) oldest: Option<Oldest>,
+    pub(crate) oldest: Option<OldestRow>,
 }
 
 /// The row that has been due for longest.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Oldest {
+pub(crate) struct OldestRow {
     pub(crate) row: String,
     pub(crate) since: Date,
     /// For how long that is by the server's clock, in milliseconds; negative: it is not due yet.
-    #[serde(rename = "seconds", serialize_with = "in_seconds")]
+    #[serde(rename = "seconds", serialize_with = "as_seconds")]
     pub(crate) age: i64,
 }
 
-fn in_seconds<S: Serializer>(millis: &i64, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_i64(millis / 1000)
+fn as_seconds<S: Serializer>(millis: &i64, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_i64(millis / 1000)
 }
 
-impl Oldest {
-    fn of(row: &RawDocument, id: &str, now: i64) -> Option<Self> {
-        let since = codec::whole(row, "pending").filter(|&since| since < NEVER)?;
+impl OldestRow {
+    fn from_row(row: &RawDocument, id_field: &str, now: i64) -> Option<Self> {
+        let since = codec::get_i64(row, "pending").filter(|&since| since < NEVER)?;
         Some(Self {
-            row: codec::shown(row.get(id).ok()??),
+            row: codec::display_value(row.get(id_field).ok()??),
             since: Date(since),
             age: now - since,
         })
     }
 }
 
-impl Waiting {
+impl BacklogStats {
     /// With what others wait for.
-    pub(crate) fn join(&mut self, other: Self) {
+    pub(crate) fn merge(&mut self, other: Self) {
         self.rows += other.rows;
         self.failed += other.failed;
-        self.failed_more |= other.failed_more;
+        self.failed_truncated |= other.failed_truncated;
         self.error = self.error.take().or(other.error);
         let oldest = self.oldest.take().into_iter().chain(other.oldest);
         self.oldest = oldest.min_by_key(|oldest| oldest.since);
@@ -131,7 +131,7 @@ impl Waiting {
 
 /// How many rows wait, as far as they were counted.
 #[derive(Debug, Default)]
-pub(crate) struct Backlog {
+pub(crate) struct LaneBacklog {
     pub(crate) unpublished: u64,
     pub(crate) due: u64,
     /// For how long the oldest has been due, in milliseconds; negative: it is not due yet.
@@ -146,246 +146,252 @@ const NEVER: i64 = i64::MAX / 2;
 
 impl Store {
     /// Rows of a kind, up to so many.
-    pub(crate) async fn waiting(&self, kept: Kept<'_>, most: u64) -> Result<Waiting> {
-        let sink = match kept {
-            Kept::OwedTo(sink) => sink,
+    pub(crate) async fn backlog_stats(
+        &self,
+        kind: RowFilter<'_>,
+        max: u64,
+    ) -> Result<BacklogStats> {
+        let sink = match kind {
+            RowFilter::OutstandingFor(sink) => sink,
             _ => "",
         };
-        let its_own = doc! { "$filter": {
+        let entries = doc! { "$filter": {
             "input": { "$cond": [{ "$isArray": "$owed" }, "$owed", []] },
             "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
         } };
         let failed =
-            doc! { "$filter": { "input": its_own, "cond": { "$gt": ["$$this.attempts", 0] } } };
-        let sums = doc! {
+            doc! { "$filter": { "input": entries, "cond": { "$gt": ["$$this.attempts", 0] } } };
+        let group = doc! {
             "_id": null,
             "rows": { "$sum": 1_i64 },
             "failed": { "$sum": { "$size": failed.clone() } },
             "error": { "$max": { "$max": { "$map": { "input": failed, "in": "$$this.error" } } } },
-            "first": { "$min": { "pending": pending(), "id": "$_id" } },
-            "now": { "$first": now() },
+            "first": { "$min": { "pending": pending_expr(), "id": "$_id" } },
+            "now": { "$first": server_now() },
         };
-        let asked = async {
-            let sums = self.sums(kept, most, sums, None).await?;
-            let (first, now) = (sums.get_document("first").ok(), whole(&sums, "now"));
-            let (rows, failed) = (number(&sums, "rows"), number(&sums, "failed"));
-            let mut waiting = Waiting {
+        let query = async {
+            let totals = self.aggregate_totals(kind, max, group, None).await?;
+            let (first, now) = (totals.get_document("first").ok(), get_i64(&totals, "now"));
+            let (rows, failed) = (get_u64(&totals, "rows"), get_u64(&totals, "failed"));
+            let mut stats = BacklogStats {
                 rows,
                 failed,
-                failed_more: failed > 0 && rows >= most,
-                error: sums.get_str("error").ok().map(str::to_owned),
-                oldest: first.and_then(|first| Oldest::of(first, "id", now)),
+                failed_truncated: failed > 0 && rows >= max,
+                error: totals.get_str("error").ok().map(str::to_owned),
+                oldest: first.and_then(|first| OldestRow::from_row(first, "id", now)),
             };
-            if rows >= most && matches!(kept, Kept::Whole) {
-                let oldest = self.oldest(now).await?;
-                waiting.join(Waiting {
+            if rows >= max && matches!(kind, RowFilter::New) {
+                let oldest = self.find_oldest(now).await?;
+                stats.merge(BacklogStats {
                     oldest,
-                    ..Waiting::default()
+                    ..BacklogStats::default()
                 });
             }
-            Ok(waiting)
+            Ok(stats)
         };
-        within(&self.rows, "counting what waits", asked).await
+        timed(&self.rows, "counting what waits", query).await
     }
 
     /// The oldest of the rows that owe everything, where there are more than are counted. Where that takes too long, the oldest of those
     /// that were counted stands for it, since lanes are picked at random.
-    async fn oldest(&self, now: i64) -> Result<Option<Oldest>, DriverError> {
-        let mut filter = Kept::Whole.filter();
+    async fn find_oldest(&self, now: i64) -> Result<Option<OldestRow>, DriverError> {
+        let mut filter = RowFilter::New.filter();
         // Each lane by name, so that the index gives the order within each.
         let lanes: Vec<i32> = (0..i32::from(LANES)).collect();
         filter.extend(doc! { "lane": { "$in": lanes }, "pending": { "$gte": f64::NEG_INFINITY } });
         let options = FindOneOptions::builder()
-            .hint(Hint::Name(Kept::Whole.index().into()))
+            .hint(Hint::Name(RowFilter::New.index().into()))
             .sort(doc! { "pending": 1 })
             .projection(doc! { "pending": 1 })
-            .max_time(LONGEST);
-        let found = self.rows.find_one(filter).with_options(options.build());
-        match found.await {
-            Ok(row) => Ok(row.and_then(|row| Oldest::of(&row, "_id", now))),
-            Err(error) if matches!(code(&error), Some(TOO_LONG | BAD_HINT)) => Ok(None),
+            .max_time(OLDEST_TIMEOUT);
+        let query = self.rows.find_one(filter).with_options(options.build());
+        match query.await {
+            Ok(row) => Ok(row.and_then(|row| OldestRow::from_row(&row, "_id", now))),
+            Err(error) if matches!(code(&error), Some(MAX_TIME_EXPIRED | BAD_HINT)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     /// The row of a kind that is due first in each lane.
     #[cfg(feature = "sidecar")]
-    pub(crate) async fn first_by_lane(&self, kept: Kept<'_>) -> Result<Vec<bson::Bson>> {
-        let first = |lane: u8| {
-            by_index(Some(kept.index()), move |hint| {
-                let mut of_lane = kept.filter();
-                of_lane.insert("lane", i32::from(lane));
+    pub(crate) async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<bson::Bson>> {
+        let find_first = |lane: u8| {
+            with_hint(Some(kind.index()), move |hint| {
+                let mut filter = kind.filter();
+                filter.insert("lane", i32::from(lane));
                 let options = FindOneOptions::builder().hint(hint);
                 let options = options.projection(doc! { "_id": 1 }).build();
-                self.rows.find_one(of_lane).with_options(options)
+                self.rows.find_one(filter).with_options(options)
             })
         };
-        let lanes = stream::iter(0..LANES).map(first);
-        let found = lanes
-            .buffered(LANES_AT_ONCE)
-            .try_filter_map(async |row| Ok(row.as_deref().and_then(codec::id_in)));
-        within(&self.rows, "looking for what waits", found.try_collect()).await
+        let lanes = stream::iter(0..LANES).map(find_first);
+        let query = lanes
+            .buffered(LANE_CONCURRENCY)
+            .try_filter_map(async |row| Ok(row.as_deref().and_then(codec::raw_id)));
+        timed(&self.rows, "looking for what waits", query.try_collect()).await
     }
 
     /// How often rows were given up for a sink, up to so many rows.
-    pub(crate) async fn count_dead(&self, sink: &str, most: u64) -> Result<u64> {
-        let its_own = doc! { "$filter": {
+    pub(crate) async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
+        let entries = doc! { "$filter": {
             "input": "$dead",
             "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
         } };
-        let dead = doc! { "_id": null, "dead": { "$sum": { "$size": its_own } } };
-        let sums = self.sums(Kept::DeadOf(sink), most, dead, None);
-        let sums = within(&self.rows, "counting dead letters", sums).await?;
-        Ok(number(&sums, "dead"))
+        let group = doc! { "_id": null, "dead": { "$sum": { "$size": entries } } };
+        let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
+        let totals = timed(&self.rows, "counting dead letters", query).await?;
+        Ok(get_u64(&totals, "dead"))
     }
 
     /// The bytes of the rows of a kind, at least those of the first so many.
-    pub(crate) async fn bytes(&self, kept: Kept<'_>, most: u64) -> Result<u64> {
-        let sums = self.sums(kept, most, rows_and_bytes(), None);
-        let sums = within(&self.rows, "measuring what waits", sums).await?;
-        Ok(number(&sums, "bytes"))
+    pub(crate) async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
+        let query = self.aggregate_totals(kind, max, size_group(), None);
+        let totals = timed(&self.rows, "measuring what waits", query).await?;
+        Ok(get_u64(&totals, "bytes"))
     }
 
     /// Rows that are not published, and dead letters, in the unit of the ceiling: counted up to it and not beyond.
-    pub(crate) async fn held(&self, ceiling: Ceiling) -> Result<u64> {
-        let counted = async {
-            let mut held: u64 = 0;
-            for kept in [Kept::Whole, Kept::Partly, Kept::Dead] {
-                let most = ceiling.most().saturating_sub(held);
-                let more = match ceiling {
-                    _ if most == 0 => 0,
-                    Ceiling::Rows(_) => self.count(kept, most).await?,
-                    Ceiling::Bytes(_) => self.estimated(kept, most).await?,
+    pub(crate) async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64> {
+        let query = async {
+            let mut total: u64 = 0;
+            for kind in [RowFilter::New, RowFilter::Partial, RowFilter::Dead] {
+                let max = limit.value().saturating_sub(total);
+                let size = match limit {
+                    _ if max == 0 => 0,
+                    BacklogLimit::Rows(_) => self.count(kind, max).await?,
+                    BacklogLimit::Bytes(_) => self.estimate_bytes(kind, max).await?,
                 };
-                held = held.saturating_add(more);
+                total = total.saturating_add(size);
             }
-            Ok(held)
+            Ok(total)
         };
-        within(&self.rows, "counting the backlog", counted).await
+        timed(&self.rows, "counting the backlog", query).await
     }
 
     /// Their bytes: exactly, of no more than [`SAMPLE`] rows; otherwise by their average.
-    async fn estimated(&self, kept: Kept<'_>, most: u64) -> Result<u64, DriverError> {
-        let sums = self.sums(kept, SAMPLE, rows_and_bytes(), Some(PATIENCE));
-        let sums = sums.await?;
-        let (rows, bytes) = (number(&sums, "rows"), number(&sums, "bytes"));
-        if rows < SAMPLE || bytes >= most {
+    async fn estimate_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
+        let query = self.aggregate_totals(kind, SAMPLE_SIZE, size_group(), Some(COUNT_TIMEOUT));
+        let totals = query.await?;
+        let (rows, bytes) = (get_u64(&totals, "rows"), get_u64(&totals, "bytes"));
+        if rows < SAMPLE_SIZE || bytes >= max {
             return Ok(bytes);
         }
-        let each = (bytes / rows).max(1);
-        let rows = self.count(kept, most / each + 1).await?;
-        Ok(rows.saturating_mul(each))
+        let avg_bytes = (bytes / rows).max(1);
+        let rows = self.count(kind, max / avg_bytes + 1).await?;
+        Ok(rows.saturating_mul(avg_bytes))
     }
 
     /// How many rows there are of a kind, up to so many.
-    async fn count(&self, kept: Kept<'_>, most: u64) -> Result<u64, DriverError> {
-        let rows = doc! { "_id": null, "rows": { "$sum": 1 } };
-        let sums = self.sums(kept, most, rows, Some(PATIENCE)).await?;
-        Ok(number(&sums, "rows"))
+    async fn count(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
+        let group = doc! { "_id": null, "rows": { "$sum": 1 } };
+        let totals = self
+            .aggregate_totals(kind, max, group, Some(COUNT_TIMEOUT))
+            .await?;
+        Ok(get_u64(&totals, "rows"))
     }
 
     /// The first so many rows of a kind as one group; nothing is in it where there are none.
-    async fn sums(
+    async fn aggregate_totals(
         &self,
-        kept: Kept<'_>,
-        most: u64,
+        kind: RowFilter<'_>,
+        max: u64,
         group: Document,
-        longest: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<RawDocumentBuf, DriverError> {
-        let stages = [limit(most), doc! { "$group": group }];
-        let sums = self.ask(kept, &stages, longest).await?;
-        Ok(sums.into_iter().next().unwrap_or_default())
+        let stages = [limit_stage(max), doc! { "$group": group }];
+        let groups = self.run_pipeline(kind, &stages, timeout).await?;
+        Ok(groups.into_iter().next().unwrap_or_default())
     }
 
     /// Counts what is unpublished, by lane: one scan of each index that has it, which ends after `most` rows if that is asked for.
     #[cfg(feature = "sidecar")]
-    pub(crate) async fn backlog(&self, most: Option<u64>) -> Result<Backlog> {
+    pub(crate) async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
         let by_lane = doc! { "$group": {
             "_id": "$lane",
             "rows": { "$sum": 1_i64 },
-            "due": { "$sum": { "$cond": [{ "$lte": [pending(), now()] }, 1_i64, 0_i64] } },
-            "pending": { "$min": pending() },
-            "now": { "$first": now() },
+            "due": { "$sum": { "$cond": [{ "$lte": [pending_expr(), server_now()] }, 1_i64, 0_i64] } },
+            "pending": { "$min": pending_expr() },
+            "now": { "$first": server_now() },
         } };
-        let stages: Vec<Document> = most.map(limit).into_iter().chain([by_lane]).collect();
-        let counted = async {
-            let (mut backlog, mut is_complete, mut at) = (Backlog::default(), true, 0);
-            for kept in [Kept::Whole, Kept::Partly] {
+        let stages: Vec<Document> = max.map(limit_stage).into_iter().chain([by_lane]).collect();
+        let query = async {
+            let (mut backlog, mut is_complete, mut server_time) = (LaneBacklog::default(), true, 0);
+            for kind in [RowFilter::New, RowFilter::Partial] {
                 let before = backlog.unpublished;
-                let lanes = self.ask(kept, &stages, None).await?;
+                let lanes = self.run_pipeline(kind, &stages, None).await?;
                 for lane in &lanes {
                     backlog.add(lane);
-                    at = whole(lane, "now");
+                    server_time = get_i64(lane, "now");
                 }
-                is_complete &= most.is_none_or(|most| backlog.unpublished - before < most);
+                is_complete &= max.is_none_or(|max| backlog.unpublished - before < max);
             }
             if is_complete {
-                let all = self.rows.estimated_document_count().await?;
-                backlog.published = Some(all.saturating_sub(backlog.unpublished));
-            } else if let Some(oldest) = self.oldest(at).await? {
+                let total = self.rows.estimated_document_count().await?;
+                backlog.published = Some(total.saturating_sub(backlog.unpublished));
+            } else if let Some(oldest) = self.find_oldest(server_time).await? {
                 backlog.oldest = backlog.oldest.max(Some(oldest.age));
             }
             Ok(backlog)
         };
         // However many there are, and however long that takes.
-        let counted: Result<_, DriverError> = counted.await;
-        counted.map_err(|error| self.failed("counting unpublished rows", error))
+        let result: Result<_, DriverError> = query.await;
+        result.map_err(|error| self.error("counting unpublished rows", error))
     }
 
     /// The answer of a pipeline over the rows of a kind.
-    pub(super) async fn ask(
+    pub(super) async fn run_pipeline(
         &self,
-        kept: Kept<'_>,
+        kind: RowFilter<'_>,
         stages: &[Document],
-        longest: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<Vec<RawDocumentBuf>, DriverError> {
-        let stages = [&[doc! { "$match": kept.filter() }], stages].concat();
-        let options = AggregateOptions::builder().max_time(longest).build();
-        let found = self.aggregate(&stages, kept.index(), options).await?;
-        found.try_collect().await
+        let stages = [&[doc! { "$match": kind.filter() }], stages].concat();
+        let options = AggregateOptions::builder().max_time(timeout).build();
+        let cursor = self.aggregate(&stages, kind.index(), options).await?;
+        cursor.try_collect().await
     }
 }
 
 #[cfg(feature = "sidecar")]
-impl Backlog {
+impl LaneBacklog {
     fn add(&mut self, lane: &RawDocument) {
-        let rows = number(lane, "rows");
+        let rows = get_u64(lane, "rows");
         self.unpublished += rows;
-        self.due += number(lane, "due");
-        let oldest = codec::whole(lane, "pending").filter(|&oldest| oldest < NEVER);
-        let age = oldest.map(|oldest| whole(lane, "now") - oldest);
+        self.due += get_u64(lane, "due");
+        let oldest = codec::get_i64(lane, "pending").filter(|&oldest| oldest < NEVER);
+        let age = oldest.map(|oldest| get_i64(lane, "now") - oldest);
         self.oldest = self.oldest.max(age);
-        if let Some(Ok(name)) = codec::whole(lane, "_id").map(u8::try_from) {
-            *self.by_lane.entry(name).or_default() += rows;
+        if let Some(Ok(index)) = codec::get_i64(lane, "_id").map(u8::try_from) {
+            *self.by_lane.entry(index).or_default() += rows;
         }
     }
 }
 
-fn rows_and_bytes() -> Document {
+fn size_group() -> Document {
     let bytes = doc! { "$sum": { "$bsonSize": "$$ROOT" } };
     doc! { "_id": null, "rows": { "$sum": 1 }, "bytes": bytes }
 }
 
-fn limit(rows: u64) -> Document {
+fn limit_stage(rows: u64) -> Document {
     doc! { "$limit": i64::try_from(rows).unwrap_or(i64::MAX) }
 }
 
 /// As a number that orders rows by how long they have been due, whatever a writer has put there.
-fn pending() -> Document {
-    let is_some = doc! { "$and": [
+fn pending_expr() -> Document {
+    let is_valid = doc! { "$and": [
         { "$isNumber": "$pending" },
         { "$gt": ["$pending", -NEVER] },
         { "$lt": ["$pending", NEVER] },
     ] };
-    doc! { "$cond": [is_some, "$pending", NEVER] }
+    doc! { "$cond": [is_valid, "$pending", NEVER] }
 }
 
-fn whole(raw: &RawDocument, field: &str) -> i64 {
-    codec::whole(raw, field).unwrap_or_default()
+fn get_i64(raw: &RawDocument, field: &str) -> i64 {
+    codec::get_i64(raw, field).unwrap_or_default()
 }
 
-fn number(raw: &RawDocument, field: &str) -> u64 {
-    u64::try_from(whole(raw, field)).unwrap_or(0)
+fn get_u64(raw: &RawDocument, field: &str) -> u64 {
+    u64::try_from(get_i64(raw, field)).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -393,26 +399,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_of_all_is_kept() {
-        let one = |since: i64| Waiting {
+    fn merge_keeps_oldest_row() {
+        let single_row = |since: i64| BacklogStats {
             rows: 1,
-            oldest: Some(Oldest {
+            oldest: Some(OldestRow {
                 row: since.to_string(),
                 since: Date(since),
                 age: 100 - since,
             }),
-            ..Waiting::default()
+            ..BacklogStats::default()
         };
-        let mut waiting = Waiting::default();
+        let mut stats = BacklogStats::default();
         [50, 20, 70]
-            .map(one)
+            .map(single_row)
             .into_iter()
-            .for_each(|one| waiting.join(one));
-        waiting.join(Waiting::default());
-        assert_eq!(
-            (waiting.rows, waiting.age()),
-            (3, Duration::from_millis(80))
-        );
-        assert_eq!(one(200).age(), Duration::ZERO, "not due yet");
+            .for_each(|other| stats.merge(other));
+        stats.merge(BacklogStats::default());
+        assert_eq!((stats.rows, stats.age()), (3, Duration::from_millis(80)));
+        assert_eq!(single_row(200).age(), Duration::ZERO, "not due yet");
     }
 }

@@ -8,7 +8,7 @@ use bson::{
 use crate::model::{
     canonical,
     lane::LANES,
-    row::{Change, Content, Named, Row, RowId, unusable_name},
+    row::{Change, EventData, NamedEvent, Row, RowId, event_name_error},
 };
 
 /// A row that cannot be published, whoever wrote it.
@@ -26,26 +26,29 @@ pub(crate) struct Malformed {
 }
 
 /// The array in which newer versions of Toa list the destinations that still need a row.
-pub(super) const OUTSTANDING: &str = "outstanding";
+pub(super) const OUTSTANDING_FIELD: &str = "outstanding";
 
 /// Returns `true` if the row lists Toa's destinations. We do not serve them, so marking the row as
 /// published would lose the event.
 pub(super) fn is_toa_managed(raw: &RawDocument) -> bool {
-    raw.get_array(OUTSTANDING).is_ok()
+    raw.get_array(OUTSTANDING_FIELD).is_ok()
 }
 
 /// Restricts a filter to the rows that we may modify. Every update of rows goes through this.
 pub(super) fn exclude_toa_managed(mut filter: Document) -> Document {
-    filter.insert(OUTSTANDING, bson::doc! { "$not": { "$type": "array" } });
+    filter.insert(
+        OUTSTANDING_FIELD,
+        bson::doc! { "$not": { "$type": "array" } },
+    );
     filter
 }
 
 /// The field with the digest of the event, binary of no particular kind.
-pub(super) const DIGEST: &str = "digest";
+pub(super) const DIGEST_FIELD: &str = "digest";
 
 /// The document of a new row that carries a digest of its event; fails as [`encode`] does.
-pub(crate) fn seal(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
-    let digest = canonical::digest(&canonical::event(&row.event)?);
+pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
+    let digest = canonical::digest(&canonical::encode_event(&row.event)?);
     let mut raw = encode(row)?;
     let digest = bson::Binary {
         subtype: BinarySubtype::Generic,
@@ -71,10 +74,10 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
 }
 
 /// Field by field: a document of all would hold copies of them.
-fn encode_event(event: &Content) -> Result<RawDocumentBuf, bson::error::Error> {
+fn encode_event(event: &EventData) -> Result<RawDocumentBuf, bson::error::Error> {
     let mut raw = RawDocumentBuf::new();
     match event {
-        Content::Change(change) => {
+        EventData::Change(change) => {
             let origin = change.origin.as_ref().map(RawDocumentBuf::try_from);
             let origin = origin.transpose()?.map_or(RawBson::Null, RawBson::Document);
             raw.append(cstr!("origin"), origin);
@@ -82,7 +85,7 @@ fn encode_event(event: &Content) -> Result<RawDocumentBuf, bson::error::Error> {
             raw.append(cstr!("trailers"), raw_bson(&change.trailers)?);
             raw.append(cstr!("input"), raw_bson(&change.input)?);
         }
-        Content::Named(named) => {
+        EventData::Named(named) => {
             raw.append(cstr!("name"), named.name.as_str());
             raw.append(cstr!("payload"), raw_bson(&named.payload)?);
             raw.append(cstr!("key"), raw_bson(&named.key)?);
@@ -112,7 +115,7 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
     let id = raw.get("_id").ok().flatten();
     let is_toa_managed = is_toa_managed(raw);
     let malformed = |problem: &str| Malformed {
-        id: id.map_or_else(|| "without _id".into(), shown),
+        id: id.map_or_else(|| "without _id".into(), display_value),
         problem: problem.into(),
         is_toa_managed,
         #[cfg(feature = "sidecar")]
@@ -125,48 +128,49 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
     }
     let row = Row {
         id: id
-            .and_then(row_id)
+            .and_then(parse_row_id)
             .ok_or_else(|| malformed("_id is neither a UUID, an ObjectId nor a string"))?,
-        lane: lane(raw).ok_or_else(|| malformed("lane is not a whole number from 0 to 127"))?,
-        pending: whole(raw, "pending").ok_or_else(|| malformed("pending is not a number"))?,
-        event: event(raw).map_err(|problem| malformed(&problem))?,
+        lane: decode_lane(raw)
+            .ok_or_else(|| malformed("lane is not a whole number from 0 to 127"))?,
+        pending: get_i64(raw, "pending").ok_or_else(|| malformed("pending is not a number"))?,
+        event: decode_event(raw).map_err(|problem| malformed(&problem))?,
     };
     match is_altered(raw, &row.event) {
         true => Err(Malformed {
             #[cfg(feature = "sidecar")]
             is_altered: true,
-            ..malformed(ALTERED)
+            ..malformed(DIGEST_MISMATCH)
         }),
         false => Ok(row),
     }
 }
 
 /// Whether there is no digest.
-pub(super) fn is_bare(raw: &RawDocument) -> bool {
-    matches!(raw.get(DIGEST), Ok(None | Some(RawBsonRef::Null)))
+pub(super) fn lacks_digest(raw: &RawDocument) -> bool {
+    matches!(raw.get(DIGEST_FIELD), Ok(None | Some(RawBsonRef::Null)))
 }
 
-const ALTERED: &str = "event does not match digest, it was changed after it was written";
+const DIGEST_MISMATCH: &str = "event does not match digest, it was changed after it was written";
 
 /// Whether the event is another than the digest says; not where there is none.
-fn is_altered(raw: &RawDocument, event: &Content) -> bool {
-    let Ok(Some(RawBsonRef::Binary(stored))) = raw.get(DIGEST) else {
-        return !is_bare(raw);
+fn is_altered(raw: &RawDocument, event: &EventData) -> bool {
+    let Ok(Some(RawBsonRef::Binary(stored))) = raw.get(DIGEST_FIELD) else {
+        return !lacks_digest(raw);
     };
-    canonical::event(event).map_or(true, |bytes| canonical::digest(&bytes) != stored.bytes)
+    canonical::encode_event(event).map_or(true, |bytes| canonical::digest(&bytes) != stored.bytes)
 }
 
 /// The id of a document as it is stored.
-pub(super) fn id_in(raw: &RawDocument) -> Option<Bson> {
+pub(super) fn raw_id(raw: &RawDocument) -> Option<Bson> {
     Bson::try_from(raw.get("_id").ok()??).ok()
 }
 
 /// The id of a row, as far as it has one.
-pub(crate) fn row_id_in(raw: &RawDocument) -> Option<RowId> {
-    row_id(raw.get("_id").ok()??)
+pub(crate) fn read_row_id(raw: &RawDocument) -> Option<RowId> {
+    parse_row_id(raw.get("_id").ok()??)
 }
 
-fn row_id(id: RawBsonRef<'_>) -> Option<RowId> {
+fn parse_row_id(id: RawBsonRef<'_>) -> Option<RowId> {
     match id {
         RawBsonRef::Binary(binary) if binary.subtype == BinarySubtype::Uuid => {
             uuid::Uuid::from_slice(binary.bytes).ok().map(RowId::Uuid)
@@ -178,13 +182,13 @@ fn row_id(id: RawBsonRef<'_>) -> Option<RowId> {
 }
 
 /// An id as it stands in a document that was read.
-pub(super) fn id_of(id: &Bson) -> Option<RowId> {
-    row_id(RawBson::try_from(id.clone()).ok()?.as_raw_bson_ref())
+pub(super) fn decode_id(id: &Bson) -> Option<RowId> {
+    parse_row_id(RawBson::try_from(id.clone()).ok()?.as_raw_bson_ref())
 }
 
 /// An id, or another value, as an operator can type it.
-pub(super) fn shown(id: RawBsonRef<'_>) -> String {
-    match row_id(id) {
+pub(super) fn display_value(id: RawBsonRef<'_>) -> String {
+    match parse_row_id(id) {
         Some(id) => id.to_string(),
         None => {
             let id = Bson::try_from(id).unwrap_or(Bson::Null);
@@ -194,18 +198,18 @@ pub(super) fn shown(id: RawBsonRef<'_>) -> String {
 }
 
 /// A fraction of a lane is none, though it lies between two of them.
-fn lane(raw: &RawDocument) -> Option<u8> {
-    let lane = u8::try_from(whole(raw, "lane")?).ok()?;
-    let is_whole = match raw.get("lane").ok()?? {
+fn decode_lane(raw: &RawDocument) -> Option<u8> {
+    let lane = u8::try_from(get_i64(raw, "lane")?).ok()?;
+    let is_integer = match raw.get("lane").ok()?? {
         RawBsonRef::Double(number) => number.fract() == 0.0,
         RawBsonRef::Decimal128(number) => number.to_string().parse::<f64>().ok()?.fract() == 0.0,
         _ => true,
     };
-    (is_whole && lane < LANES).then_some(lane)
+    (is_integer && lane < LANES).then_some(lane)
 }
 
 /// A number of any BSON type; fractions are cut off.
-pub(super) fn whole(raw: &RawDocument, field: &str) -> Option<i64> {
+pub(super) fn get_i64(raw: &RawDocument, field: &str) -> Option<i64> {
     match raw.get(field).ok()?? {
         RawBsonRef::Int32(number) => Some(number.into()),
         RawBsonRef::Int64(number) => Some(number),
@@ -218,7 +222,7 @@ pub(super) fn whole(raw: &RawDocument, field: &str) -> Option<i64> {
     }
 }
 
-fn event(raw: &RawDocument) -> Result<Content, String> {
+fn decode_event(raw: &RawDocument) -> Result<EventData, String> {
     let event = raw
         .get_document("event")
         .map_err(|_| "event is not a document")?;
@@ -226,7 +230,7 @@ fn event(raw: &RawDocument) -> Result<Content, String> {
         Document::try_from(event).map_err(|error| format!("event is unreadable: {error}"))?;
     let mut take = |field: &str| event.remove(field).unwrap_or(Bson::Null);
     match (take("state"), take("name")) {
-        (Bson::Document(state), _) => Ok(Content::Change(Change {
+        (Bson::Document(state), _) => Ok(EventData::Change(Change {
             origin: match take("origin") {
                 Bson::Document(origin) => Some(origin),
                 Bson::Null => None,
@@ -235,15 +239,15 @@ fn event(raw: &RawDocument) -> Result<Content, String> {
             state,
             trailers: take("trailers"),
             input: take("input"),
-            headers: headers(raw)?,
+            headers: decode_headers(raw)?,
         })),
-        (Bson::Null, Bson::String(name)) => match unusable_name(&name) {
+        (Bson::Null, Bson::String(name)) => match event_name_error(&name) {
             Some(problem) => Err(format!("event.name cannot be {name:?}: {problem}")),
-            None => Ok(Content::Named(Named {
+            None => Ok(EventData::Named(NamedEvent {
                 name,
                 payload: take("payload"),
                 key: take("key"),
-                headers: headers(raw)?,
+                headers: decode_headers(raw)?,
             })),
         },
         (Bson::Null, Bson::Null) => Err(
@@ -255,7 +259,7 @@ fn event(raw: &RawDocument) -> Result<Content, String> {
     }
 }
 
-fn headers(raw: &RawDocument) -> Result<Document, String> {
+fn decode_headers(raw: &RawDocument) -> Result<Document, String> {
     match raw.get("headers") {
         Ok(None | Some(RawBsonRef::Null)) => Ok(Document::new()),
         Ok(Some(RawBsonRef::Document(headers))) => {
@@ -270,7 +274,7 @@ mod tests {
     use super::*;
     use bson::{doc, oid::ObjectId};
 
-    fn read(document: Document) -> Result<Row, String> {
+    fn decode_doc(document: Document) -> Result<Row, String> {
         let raw = RawDocumentBuf::try_from(&document).unwrap();
         decode(&raw).map_err(|malformed| malformed.to_string())
     }
@@ -282,19 +286,19 @@ mod tests {
         }
     }
 
-    fn with(field: &str, value: impl Into<Bson>) -> Document {
+    fn row_with(field: &str, value: impl Into<Bson>) -> Document {
         let mut row = row("x");
         row.insert(field, value);
         row
     }
 
     #[test]
-    fn what_is_written_is_what_is_read() {
+    fn row_round_trips() {
         let row = Row {
             id: RowId::new(),
             lane: 127,
             pending: 1_700_000_000_000,
-            event: Content::Change(Change {
+            event: EventData::Change(Change {
                 input: "in".into(),
                 trailers: doc! { "t": [1] }.into(),
                 headers: doc! { "tenant": "t1" },
@@ -303,7 +307,7 @@ mod tests {
         };
         assert_eq!(decode(&encode(&row).unwrap()).unwrap(), row);
         let named = Row {
-            event: Content::Named(Named {
+            event: EventData::Named(NamedEvent {
                 name: "order.placed".into(),
                 payload: 7.into(),
                 key: "o1".into(),
@@ -315,86 +319,89 @@ mod tests {
     }
 
     #[test]
-    fn ids_of_other_writers_are_kept_as_they_are() {
+    fn foreign_id_types_round_trip() {
         for id in [
             Bson::from("0190163d8694739b8f0c1d3a9d2b6c11"),
             Bson::from("anything at all"),
             Bson::from(ObjectId::new()),
             Bson::from(bson::Uuid::new()),
         ] {
-            let row = read(row(id.clone())).unwrap();
+            let row = decode_doc(row(id.clone())).unwrap();
             assert_eq!(super::id(&row.id), id);
         }
     }
 
     #[test]
-    fn numbers_may_be_of_any_type() {
+    fn accepts_any_numeric_type() {
         for pending in [Bson::Int32(5), Bson::Int64(5), Bson::Double(5.9)] {
-            assert_eq!(read(with("pending", pending)).unwrap().pending, 5);
+            assert_eq!(decode_doc(row_with("pending", pending)).unwrap().pending, 5);
         }
-        assert_eq!(read(with("lane", 7.0)).unwrap().lane, 7);
+        assert_eq!(decode_doc(row_with("lane", 7.0)).unwrap().lane, 7);
         let decimal: bson::Decimal128 = "7.0".parse().unwrap();
-        assert_eq!(read(with("lane", decimal)).unwrap().lane, 7);
+        assert_eq!(decode_doc(row_with("lane", decimal)).unwrap().lane, 7);
         let decimal: bson::Decimal128 = "5".parse().unwrap();
-        assert_eq!(read(with("pending", decimal)).unwrap().pending, 5);
+        assert_eq!(decode_doc(row_with("pending", decimal)).unwrap().pending, 5);
     }
 
     #[test]
-    fn unknown_fields_are_no_problem() {
-        assert!(read(with("tenant", "t")).is_ok());
+    fn ignores_unknown_fields() {
+        assert!(decode_doc(row_with("tenant", "t")).is_ok());
     }
 
     #[test]
-    fn what_cannot_be_published_is_named_by_id() {
+    fn malformed_error_names_row_and_field() {
         let malformed = [
-            (with("lane", 128), "lane"),
-            (with("lane", -1), "lane"),
-            (with("lane", "3"), "lane"),
-            (with("lane", 1.5), "lane"),
+            (row_with("lane", 128), "lane"),
+            (row_with("lane", -1), "lane"),
+            (row_with("lane", "3"), "lane"),
+            (row_with("lane", 1.5), "lane"),
             (
-                with("lane", "1.5".parse::<bson::Decimal128>().unwrap()),
+                row_with("lane", "1.5".parse::<bson::Decimal128>().unwrap()),
                 "lane",
             ),
-            (with("pending", "now"), "pending"),
-            (with("headers", "tenant"), "headers"),
-            (with("event", 1), "event"),
-            (with("event", doc! { "state": 1 }), "event.state"),
-            (with("event", doc! {}), "neither state"),
-            (with("event", doc! { "name": 1 }), "event.name"),
-            (with("event", doc! { "name": "order placed" }), "event.name"),
+            (row_with("pending", "now"), "pending"),
+            (row_with("headers", "tenant"), "headers"),
+            (row_with("event", 1), "event"),
+            (row_with("event", doc! { "state": 1 }), "event.state"),
+            (row_with("event", doc! {}), "neither state"),
+            (row_with("event", doc! { "name": 1 }), "event.name"),
             (
-                with("event", doc! { "state": {}, "origin": 1 }),
+                row_with("event", doc! { "name": "order placed" }),
+                "event.name",
+            ),
+            (
+                row_with("event", doc! { "state": {}, "origin": 1 }),
                 "event.origin",
             ),
         ];
         for (document, field) in malformed {
-            let text = read(document.clone()).unwrap_err();
+            let text = decode_doc(document.clone()).unwrap_err();
             assert!(
                 text.starts_with("row x") && text.contains(field),
                 "{document}: {text}"
             );
         }
-        assert!(read(row(7)).unwrap_err().starts_with("row 7"));
+        assert!(decode_doc(row(7)).unwrap_err().starts_with("row 7"));
     }
 
     #[test]
-    fn a_row_with_a_digest_has_to_match_it() {
+    fn rejects_digest_mismatch() {
         let row = Row {
             id: RowId::Text("x".into()),
             lane: 3,
             pending: 5,
-            event: Content::Change(Change {
+            event: EventData::Change(Change {
                 input: "in".into(),
                 ..Change::changed(doc! { "a": 1, "b": 1 }, doc! { "a": 2 })
             }),
         };
-        let sealed = seal(&row).unwrap();
-        assert_eq!(decode(&sealed).unwrap(), row);
-        let sealed = Document::try_from(sealed).unwrap();
+        let signed = encode_with_digest(&row).unwrap();
+        assert_eq!(decode(&signed).unwrap(), row);
+        let signed = Document::try_from(signed).unwrap();
         let altered = |change: fn(&mut Document)| {
-            let mut altered = sealed.clone();
+            let mut altered = signed.clone();
             change(&mut altered);
-            read(altered)
+            decode_doc(altered)
         };
         let swap = |row: &mut Document| {
             let event = row.get_document_mut("event").unwrap();
@@ -422,14 +429,14 @@ mod tests {
             }
             .into(),
         ] {
-            let mut row = sealed.clone();
+            let mut row = signed.clone();
             row.insert("digest", digest);
-            assert!(read(row).is_err());
+            assert!(decode_doc(row).is_err());
         }
     }
 
     #[test]
-    fn what_bson_cannot_hold_is_an_error() {
+    fn encode_rejects_null_in_key() {
         let row = Row {
             id: RowId::new(),
             lane: 0,

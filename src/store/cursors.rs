@@ -17,17 +17,17 @@ use bson::{Bson, DateTime, Document, Timestamp, doc};
 use mongodb::{Collection, options::ReturnDocument};
 
 use super::{
-    Store, codec, kept_error,
-    registry::{self, Trouble},
-    upsert, within,
+    Store, codec,
+    registry::{self, HealthIssue},
+    sanitize_error, timed, upsert,
 };
 use crate::{error::Result, model::row::RowId};
 
 /// The cursor of one sink over one collection.
 #[derive(Clone)]
-pub(crate) struct Cursors {
-    pub(super) rows: Store,
-    pub(super) all: Collection<Document>,
+pub(crate) struct CursorStore {
+    pub(super) outbox: Store,
+    pub(super) cursors: Collection<Document>,
     pub(super) sink: String,
 }
 
@@ -35,24 +35,24 @@ pub(crate) struct Cursors {
 #[derive(Clone, Debug)]
 pub(crate) struct Cursor {
     epoch: i64,
-    number: i64,
+    version: i64,
     pub(crate) phase: Phase,
     pub(crate) start: Timestamp,
     /// The last id of the backlog, and the last of it that was delivered.
-    pub(crate) upper: Option<Bson>,
+    pub(crate) max_id: Option<Bson>,
     pub(crate) row: Option<Bson>,
     pub(crate) token: Option<Bson>,
     /// Why the row that is next was not taken, as that is stored.
-    pub(crate) failed: Option<Document>,
+    pub(crate) failure: Option<Document>,
 }
 
 impl Cursor {
     /// How often this row, which is next, has failed alone, whoever was the owner.
     pub(crate) fn failures(&self, row: &RowId) -> u32 {
-        let failed = self.failed.as_ref();
-        let same = failed.filter(|failed| failed.get("row") == Some(&codec::id(row)));
-        let times = same.and_then(|failed| u32::try_from(failed.get_i64("times").ok()?).ok());
-        times.unwrap_or(0)
+        let failure = self.failure.as_ref();
+        let current = failure.filter(|failure| failure.get("row") == Some(&codec::id(row)));
+        let count = current.and_then(|failure| u32::try_from(failure.get_i64("times").ok()?).ok());
+        count.unwrap_or(0)
     }
 }
 
@@ -60,7 +60,7 @@ impl Cursor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// Nothing yet: what the outbox holds is being kept for it.
-    Pin,
+    Snapshot,
     /// What it is owed of that, by id.
     Backlog,
     /// What is committed, in that order, while what the outbox held is taken off it.
@@ -70,18 +70,18 @@ pub(crate) enum Phase {
 }
 
 impl Phase {
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
-            Self::Pin => "pin",
+            Self::Snapshot => "pin",
             Self::Backlog => "backlog",
             Self::Skip => "skip",
             Self::Stream => "stream",
         }
     }
 
-    fn of(word: &str) -> Self {
-        match word {
-            "pin" => Self::Pin,
+    fn parse(name: &str) -> Self {
+        match name {
+            "pin" => Self::Snapshot,
             "skip" => Self::Skip,
             "stream" => Self::Stream,
             // Whatever it is: what is owed is delivered.
@@ -90,39 +90,45 @@ impl Phase {
     }
 }
 
-impl Cursors {
-    pub(crate) fn new(rows: &Store, sink: &str) -> Self {
+impl CursorStore {
+    pub(crate) fn new(outbox: &Store, sink: &str) -> Self {
         Self {
-            all: super::by_majority(&rows.database, registry::COLLECTION),
-            rows: rows.clone(),
+            cursors: super::majority_collection(&outbox.database, registry::COLLECTION),
+            outbox: outbox.clone(),
             sink: sink.to_owned(),
         }
     }
 
-    pub(super) fn id(&self) -> Document {
-        id(self.rows.collection(), &self.sink)
+    pub(super) fn id_filter(&self) -> Document {
+        id_filter(self.outbox.collection(), &self.sink)
     }
 
     /// Makes it where it is missing, to begin at `start`. Majority: what was committed before is there for whoever reads as a majority has
     /// it.
-    pub(crate) async fn begin(&self, start: Timestamp, from_now: bool) -> Result<()> {
-        let phase = if from_now { Phase::Skip } else { Phase::Pin };
-        let new = doc! { "$setOnInsert": {
-            "epoch": 0_i64, "number": 0_i64, "phase": phase.word(), "start": start,
+    pub(crate) async fn create(&self, start: Timestamp, from_now: bool) -> Result<()> {
+        let phase = if from_now {
+            Phase::Skip
+        } else {
+            Phase::Snapshot
+        };
+        let update = doc! { "$setOnInsert": {
+            "epoch": 0_i64, "number": 0_i64, "phase": phase.as_str(), "start": start,
         } };
-        let attempted = "making the cursor of an ordered sink";
-        upsert(&self.all, attempted, self.id(), new).await.map(drop)
+        let operation = "making the cursor of an ordered sink";
+        upsert(&self.cursors, operation, self.id_filter(), update)
+            .await
+            .map(drop)
     }
 
     /// Makes this process its owner: from now on nobody who was saves anything any more. None where there is none.
-    pub(crate) async fn take_over(&self) -> Result<Option<Cursor>> {
-        let taken = self
-            .all
-            .find_one_and_update(self.id(), doc! { "$inc": { "epoch": 1_i64 } })
+    pub(crate) async fn acquire(&self) -> Result<Option<Cursor>> {
+        let request = self
+            .cursors
+            .find_one_and_update(self.id_filter(), doc! { "$inc": { "epoch": 1_i64 } })
             .return_document(ReturnDocument::After);
-        let attempted = "taking over the cursor of an ordered sink";
-        let taken = within(&self.all, attempted, taken).await?;
-        Ok(taken.as_ref().map(read))
+        let operation = "taking over the cursor of an ordered sink";
+        let document = timed(&self.cursors, operation, request).await?;
+        Ok(document.as_ref().map(parse_cursor))
     }
 
     /// Moves it forward: past this row, and to where the stream goes on. Whether it still is this owner's. Majority; safe to repeat
@@ -134,7 +140,7 @@ impl Cursors {
         token: Option<&Bson>,
     ) -> Result<bool> {
         if let Some(row) = row {
-            (cursor.row, cursor.failed) = (Some(codec::id(row)), None);
+            (cursor.row, cursor.failure) = (Some(codec::id(row)), None);
         }
         if let Some(token) = token {
             cursor.token = Some(token.clone());
@@ -144,24 +150,24 @@ impl Cursors {
 
     /// Notes why the row that is next was not taken, if that is news, for whoever asks and for whoever is the owner then; whether it still
     /// is this owner's. Safe to repeat until the next.
-    pub(crate) async fn failed(
+    pub(crate) async fn record_failure(
         &self,
         cursor: &mut Cursor,
         row: &RowId,
-        times: u32,
+        count: u32,
         reason: &str,
     ) -> Result<bool> {
-        let (row, error) = (codec::id(row), kept_error(reason));
-        let before = cursor.failed.as_ref();
-        let before = before.filter(|failed| failed.get("row") == Some(&row));
-        let since = before.and_then(|failed| failed.get_datetime("since").copied().ok());
+        let (row, error) = (codec::id(row), sanitize_error(reason));
+        let previous = cursor.failure.as_ref();
+        let previous = previous.filter(|failure| failure.get("row") == Some(&row));
+        let since = previous.and_then(|failure| failure.get_datetime("since").copied().ok());
         let since = since.unwrap_or_else(DateTime::now);
-        let failed =
-            doc! { "row": row, "times": i64::from(times), "error": &*error, "since": since };
-        if cursor.failed.as_ref() == Some(&failed) {
+        let failure =
+            doc! { "row": row, "times": i64::from(count), "error": &*error, "since": since };
+        if cursor.failure.as_ref() == Some(&failure) {
             return Ok(true);
         }
-        cursor.failed = Some(failed);
+        cursor.failure = Some(failure);
         self.write(cursor).await
     }
 
@@ -170,74 +176,79 @@ impl Cursors {
         &self,
         cursor: &mut Cursor,
         start: Timestamp,
-        upper: Option<Bson>,
+        max_id: Option<Bson>,
     ) -> Result<bool> {
-        (cursor.phase, cursor.start, cursor.upper) = (Phase::Backlog, start, upper);
-        (cursor.row, cursor.token, cursor.failed) = (None, None, None);
+        (cursor.phase, cursor.start, cursor.max_id) = (Phase::Backlog, start, max_id);
+        (cursor.row, cursor.token, cursor.failure) = (None, None, None);
         self.write(cursor).await
     }
 
     async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
-        cursor.number += 1;
-        let mut mine = self.id();
-        mine.extend(doc! { "epoch": cursor.epoch, "number": { "$lt": cursor.number } });
+        cursor.version += 1;
+        let mut filter = self.id_filter();
+        filter.extend(doc! { "epoch": cursor.epoch, "number": { "$lt": cursor.version } });
         let update = vec![doc! { "$set": {
-            "number": cursor.number,
-            "phase": cursor.phase.word(),
+            "number": cursor.version,
+            "phase": cursor.phase.as_str(),
             "start": cursor.start,
-            "upper": or_removed(cursor.upper.clone()),
-            "row": or_removed(cursor.row.clone()),
-            "token": or_removed(cursor.token.clone()),
-            "failed": or_removed(cursor.failed.clone().map(Bson::from)),
+            "upper": set_or_remove(cursor.max_id.clone()),
+            "row": set_or_remove(cursor.row.clone()),
+            "token": set_or_remove(cursor.token.clone()),
+            "failed": set_or_remove(cursor.failure.clone().map(Bson::from)),
             "at": "$$NOW",
         } }];
-        let saved = self.all.update_one(mine, update);
-        let saved = within(&self.all, "saving the cursor of an ordered sink", saved).await?;
-        Ok(saved.matched_count > 0)
+        let request = self.cursors.update_one(filter, update);
+        let result = timed(
+            &self.cursors,
+            "saving the cursor of an ordered sink",
+            request,
+        )
+        .await?;
+        Ok(result.matched_count > 0)
     }
 }
 
 /// What a field becomes by an update; none: it is taken off.
-fn or_removed(value: Option<Bson>) -> Bson {
+fn set_or_remove(value: Option<Bson>) -> Bson {
     match value {
         Some(value) => doc! { "$literal": value }.into(),
         None => "$$REMOVE".into(),
     }
 }
 
-pub(super) fn id(collection: &str, sink: &str) -> Document {
+pub(super) fn id_filter(collection: &str, sink: &str) -> Document {
     doc! { "_id": { "cursor": { "collection": collection, "sink": sink } } }
 }
 
 /// The row that holds up an ordered sink, and why, if that is what a document says.
-pub(super) fn trouble(document: &Document) -> Option<Trouble> {
+pub(super) fn parse_issue(document: &Document) -> Option<HealthIssue> {
     let id = document.get_document("_id").ok()?;
-    let of = id.get_document("cursor").ok()?;
-    let failed = document.get_document("failed").ok()?;
-    let row = codec::id_of(failed.get("row")?)?;
-    let error = failed.get_str("error").unwrap_or_default();
-    Some(Trouble {
-        sink: of.get_str("sink").ok()?.to_owned(),
-        collection: Some(of.get_str("collection").ok()?.to_owned()),
+    let key = id.get_document("cursor").ok()?;
+    let failure = document.get_document("failed").ok()?;
+    let row = codec::decode_id(failure.get("row")?)?;
+    let error = failure.get_str("error").unwrap_or_default();
+    Some(HealthIssue {
+        sink: key.get_str("sink").ok()?.to_owned(),
+        collection: Some(key.get_str("collection").ok()?.to_owned()),
         scope: crate::model::sink::IssueScope::Sink,
         reason: format!("it is held up by row {row}: {error}"),
-        since: registry::date(failed, "since"),
+        since: registry::get_date(failure, "since"),
     })
 }
 
-fn read(document: &Document) -> Cursor {
-    let number = |field| document.get_i64(field).unwrap_or(0);
+fn parse_cursor(document: &Document) -> Cursor {
+    let get_i64 = |field| document.get_i64(field).unwrap_or(0);
     Cursor {
-        epoch: number("epoch"),
-        number: number("number"),
-        phase: Phase::of(document.get_str("phase").unwrap_or_default()),
+        epoch: get_i64("epoch"),
+        version: get_i64("number"),
+        phase: Phase::parse(document.get_str("phase").unwrap_or_default()),
         start: document.get_timestamp("start").unwrap_or(Timestamp {
             time: 0,
             increment: 0,
         }),
-        upper: document.get("upper").cloned(),
+        max_id: document.get("upper").cloned(),
         row: document.get("row").cloned(),
         token: document.get("token").cloned(),
-        failed: document.get_document("failed").ok().cloned(),
+        failure: document.get_document("failed").ok().cloned(),
     }
 }

@@ -16,25 +16,25 @@ use mongodb::{
 use serde::Serialize;
 
 use super::{
-    Store, all, by_index, codec,
-    state::{self, Dead, Owed, Owes},
-    within,
+    Store, codec, fetch_all,
+    state::{self, DeadDelivery, PendingDelivery, RemainingRoutes},
+    timed, with_hint,
 };
 use crate::model::route::RouteId;
 use crate::{error::Result, model::row::Date};
 
-pub(crate) use failures::Reason;
-pub(crate) use history::Done;
-use ids::id;
-pub(crate) use ids::ids;
-pub(crate) use malformed::{Faults, MOST_COUNTED};
-pub(crate) use merge::Merged;
-pub(crate) use query::{Filter, Found, StateFilter, WINDOW};
+pub(crate) use failures::FailureStats;
+pub(crate) use history::PublishHistory;
+use ids::display_id;
+pub(crate) use ids::id_candidates;
+pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE};
+pub(crate) use merge::MergedStream;
+pub(crate) use query::{Filter, RowMatch, SCAN_WINDOW, StateFilter};
 
 /// A row without what its event says, readable or not.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Glance {
+pub(crate) struct RowSummary {
     pub(crate) id: String,
     pub(crate) lane: Option<i64>,
     #[serde(rename = "published")]
@@ -43,9 +43,9 @@ pub(crate) struct Glance {
     pub(crate) published_at: Option<Date>,
     /// What it still owes; none: every route that is registered.
     #[serde(rename = "outstanding")]
-    pub(crate) owed: Option<Vec<Owed>>,
+    pub(crate) outstanding: Option<Vec<PendingDelivery>>,
     /// What was given up.
-    pub(crate) dead: Vec<Dead>,
+    pub(crate) dead: Vec<DeadDelivery>,
     /// The name, if the row is a message that is sent by name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
@@ -57,52 +57,53 @@ pub(crate) struct Glance {
 /// What became of a row by one route.
 pub(crate) enum RouteState<'a> {
     /// It is not owed, or not any more.
-    Done,
+    Delivered,
     /// The row owes every registered route, and says nothing of this one.
-    Untried,
-    Owed(&'a Owed),
-    Dead(&'a Dead),
+    Unattempted,
+    Outstanding(&'a PendingDelivery),
+    Dead(&'a DeadDelivery),
 }
 
 /// The projection for a [`Glance`]: it leaves out the parts of the event that make rows large.
-fn without_content() -> Document {
+fn summary_projection() -> Document {
     let content = ["origin", "state", "trailers", "input", "payload"];
     let fields = content.map(|field| (format!("event.{field}"), Bson::Int32(0)));
     fields.into_iter().collect()
 }
 
-impl Glance {
-    pub(crate) fn of(raw: &RawDocument) -> Self {
-        let number = |field: &str| codec::whole(raw, field);
+impl RowSummary {
+    pub(crate) fn from_raw(raw: &RawDocument) -> Self {
+        let number = |field: &str| codec::get_i64(raw, field);
         let published_at = raw.get_datetime("publishedAt").ok();
         let is_published = raw.get_bool("published").unwrap_or(false);
         let event = raw.get_document("event").ok();
         Self {
-            id: id(raw),
+            id: display_id(raw),
             lane: number("lane"),
             is_published,
             pending: number("pending").map(Date),
             published_at: published_at.map(Date::from),
-            owed: match state::owes(raw) {
+            outstanding: match state::parse_remaining(raw) {
                 _ if is_published => Some(Vec::new()),
-                Ok(Owes::These(owed)) => Some(owed),
-                Ok(Owes::Everything) | Err(_) => None,
+                Ok(RemainingRoutes::Only(deliveries)) => Some(deliveries),
+                Ok(RemainingRoutes::All) | Err(_) => None,
             },
-            dead: state::dead(raw),
+            dead: state::parse_dead(raw),
             name: event.and_then(|event| Some(event.get_str("name").ok()?.to_owned())),
             key: event.and_then(|event| match event.get("key").ok()?? {
                 RawBsonRef::Null => None,
-                key => Some(codec::shown(key)),
+                key => Some(codec::display_value(key)),
             }),
         }
     }
 
     /// What it says that it owes, and what was given up: whether that is dead, the route, and why the last attempt failed.
-    pub(crate) fn left(&self) -> impl Iterator<Item = (bool, &RouteId, Option<&str>)> {
-        let owed = self.owed.iter().flatten();
-        let owed = owed.map(|owed| (false, &owed.route, owed.error.as_deref()));
+    pub(crate) fn unfinished(&self) -> impl Iterator<Item = (bool, &RouteId, Option<&str>)> {
+        let outstanding = self.outstanding.iter().flatten();
+        let outstanding = outstanding
+            .map(|outstanding| (false, &outstanding.route, outstanding.error.as_deref()));
         let dead = self.dead.iter();
-        owed.chain(dead.map(|dead| (true, &dead.route, Some(&*dead.error))))
+        outstanding.chain(dead.map(|dead| (true, &dead.route, Some(&*dead.error))))
     }
 
     /// What became of it by this route.
@@ -110,42 +111,42 @@ impl Glance {
         if let Some(dead) = self.dead.iter().find(|dead| dead.route == *route) {
             return RouteState::Dead(dead);
         }
-        let Some(owed) = &self.owed else {
-            return RouteState::Untried;
+        let Some(outstanding) = &self.outstanding else {
+            return RouteState::Unattempted;
         };
-        let owed = owed.iter().find(|owed| owed.route == *route);
-        owed.map_or(RouteState::Done, RouteState::Owed)
+        let delivery = outstanding.iter().find(|delivery| delivery.route == *route);
+        delivery.map_or(RouteState::Delivered, RouteState::Outstanding)
     }
 }
 
 impl Store {
-    async fn cursor(
+    async fn open_cursor(
         &self,
         filter: Document,
         index: Option<&str>,
         options: FindOptions,
     ) -> Result<Cursor<RawDocumentBuf>> {
-        let found = by_index(index, |hint| {
+        let query = with_hint(index, |hint| {
             let mut options = options.clone();
             options.hint = hint;
             options.read_concern = Some(ReadConcern::majority());
             self.rows.find(filter.clone()).with_options(options)
         });
-        within(&self.rows, "looking for rows", found).await
+        timed(&self.rows, "looking for rows", query).await
     }
 
     /// The rows whose `_id` is one of these, whole.
-    pub(crate) async fn with_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
-        let found = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
-        let found = found.read_concern(ReadConcern::majority());
-        all(&self.rows, "looking for a row", found).await
+    pub(crate) async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
+        let query = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
+        let query = query.read_concern(ReadConcern::majority());
+        fetch_all(&self.rows, "looking for a row", query).await
     }
 
     /// The same rows without their events.
-    pub(crate) async fn glances(&self, ids: &[Bson]) -> Result<Vec<Glance>> {
-        let found = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
-        let found = found.projection(without_content());
-        let found = all(&self.rows, "looking at rows", found).await?;
-        Ok(found.iter().map(|row| Glance::of(row)).collect())
+    pub(crate) async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
+        let query = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
+        let query = query.projection(summary_projection());
+        let rows = fetch_all(&self.rows, "looking at rows", query).await?;
+        Ok(rows.iter().map(|row| RowSummary::from_raw(row)).collect())
     }
 }

@@ -9,7 +9,7 @@ pub(crate) mod watch;
 pub(crate) const COLLECTION: &str = "outbox_slots";
 
 /// What stands before the names of a component's routes in its group: nothing where it is alone in there.
-pub(crate) fn prefix(is_shared: bool, collection: &str) -> String {
+pub(crate) fn route_prefix(is_shared: bool, collection: &str) -> String {
     match is_shared {
         true => format!("{collection}/"),
         false => String::new(),

@@ -15,7 +15,7 @@ use mongodb::{
 
 use super::{
     Store, discover,
-    schema_check::{self, Drift},
+    schema_check::{self, SchemaDrift},
     server::Hello,
 };
 use crate::{
@@ -37,7 +37,7 @@ pub(super) const TTL_INDEX: &str = "toa_outbox_ttl";
 pub(super) const ID_INDEX: &str = "_id_";
 
 /// What every row has.
-pub(super) const FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
+pub(super) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
 
 /// Prepares an outbox collection for good: creates it and its indexes, and installs a validator that refuses rows nobody could
 /// ever read. For an administrator; repeating it changes nothing.
@@ -55,27 +55,28 @@ pub async fn init(
     collection: &str,
     retention: Option<Retention>,
 ) -> Result<()> {
-    if let Some(foreign) = discover::foreign(database, collection).await? {
-        return Err(Error::Unfit {
+    if let Some(reason) = discover::check_foreign(database, collection).await? {
+        return Err(Error::Unsupported {
             database: database.name().to_owned(),
-            problem: format!("{collection} cannot become an outbox: {foreign}"),
+            problem: format!("{collection} cannot become an outbox: {reason}"),
         });
     }
     let store = Store::new(database, collection);
-    let done = async {
-        store.make(retention).await?;
-        store.validate().await
+    let setup = async {
+        store.migrate(retention).await?;
+        store.install_validator().await
     };
-    done.await
-        .map_err(|error| store.failed("preparing the outbox collection", error))
+    setup
+        .await
+        .map_err(|error| store.error("preparing the outbox collection", error))
 }
 
 impl Store {
     /// Creates the collection and its indexes where they are missing, and applies the retention if one is asked for.
     /// Losing a race to another process is no error; not being allowed to is reported, with what an administrator has to run, and
     /// is no error either.
-    pub(crate) async fn ensure(&self, retention: Option<Retention>) -> Result<()> {
-        match self.make(retention).await {
+    pub(crate) async fn ensure_schema(&self, retention: Option<Retention>) -> Result<()> {
+        match self.migrate(retention).await {
             Ok(()) => Ok(()),
             Err(error) if code(&error) == Some(UNAUTHORIZED) => {
                 let retention =
@@ -92,35 +93,33 @@ impl Store {
                 );
                 Ok(())
             }
-            Err(error) => Err(self.failed("creating the outbox collection and its indexes", error)),
+            Err(error) => Err(self.error("creating the outbox collection and its indexes", error)),
         }
     }
 
     /// Where all is there, one request finds that out.
-    async fn make(&self, retention: Option<Retention>) -> Result<(), DriverError> {
-        match self.make_once(retention).await {
+    async fn migrate(&self, retention: Option<Retention>) -> Result<(), DriverError> {
+        match self.try_migrate(retention).await {
             // Another process has made the same meanwhile, with a retention of its own.
             Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {
-                self.make_once(retention).await
+                self.try_migrate(retention).await
             }
-            made => made,
+            result => result,
         }
     }
 
-    async fn make_once(&self, retention: Option<Retention>) -> Result<(), DriverError> {
+    async fn try_migrate(&self, retention: Option<Retention>) -> Result<(), DriverError> {
         let indexes = self.indexes().await?;
         let mut missing: Vec<_> = schema_check::missing_indexes(&indexes).collect();
         for drift in schema_check::ttl_drift(&indexes, retention) {
-            let Drift::Retention { found, wanted } = drift else {
+            let SchemaDrift::Retention { actual, expected } = drift else {
                 let remedy = drift.remedy(self.collection());
                 tracing::warn!(collection = self.name(), "{drift}; {remedy}");
                 continue;
             };
-            match (found, wanted) {
+            match (actual, expected) {
                 (_, Retention::Forever) => self.drop_ttl_index().await?,
-                (Retention::Forever, Retention::For(expiry)) => {
-                    missing.push(retention_index(expiry))
-                }
+                (Retention::Forever, Retention::For(expiry)) => missing.push(ttl_index(expiry)),
                 (Retention::For(_), Retention::For(expiry)) => {
                     let seconds = i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX);
                     let index = doc! { "name": TTL_INDEX, "expireAfterSeconds": seconds };
@@ -133,13 +132,13 @@ impl Store {
             return Ok(());
         }
         // By default the server waits for all members, also for one that is away. A standalone server refuses to be told.
-        let hello = Hello::ask(&self.database).await;
-        let has_members = hello.is_ok_and(|hello| hello.is_transactional());
-        let quorum = has_members.then_some(CommitQuorum::Majority);
+        let hello = Hello::fetch(&self.database).await;
+        let is_replicated = hello.is_ok_and(|hello| hello.supports_transactions());
+        let quorum = is_replicated.then_some(CommitQuorum::Majority);
         let options = CreateIndexOptions::builder().commit_quorum(quorum).build();
         // Creating an index creates its collection.
-        let created = self.rows.create_indexes(missing).with_options(options);
-        created.await.map(drop)
+        let request = self.rows.create_indexes(missing).with_options(options);
+        request.await.map(drop)
     }
 
     /// Lists the indexes. A collection that does not exist has none.
@@ -151,7 +150,7 @@ impl Store {
         }
     }
 
-    async fn validate(&self) -> Result<(), DriverError> {
+    async fn install_validator(&self) -> Result<(), DriverError> {
         let command = doc! {
             "collMod": self.rows.name(),
             "validator": validator(),
@@ -166,27 +165,27 @@ impl Store {
         match self.rows.drop_index(TTL_INDEX).await {
             // Another instance dropped it first.
             Err(error) if code(&error) == Some(INDEX_NOT_FOUND) => Ok(()),
-            dropped => dropped,
+            result => result,
         }
     }
 }
 
 /// The indexes that rows are read by. Each has the rows that it is for and no others, so that a healthy system has hardly any in them.
-pub(super) fn read_by() -> [IndexModel; 3] {
-    let partial = |name: &str, keys, only| {
+pub(super) fn query_indexes() -> [IndexModel; 3] {
+    let partial = |name: &str, keys, filter| {
         let options = IndexOptions::builder()
             .name(name.to_owned())
-            .partial_filter_expression(only);
+            .partial_filter_expression(filter);
         index(keys, options.build())
     };
-    let owes_everything = doc! { "published": false, "owed": null };
-    let says_what = doc! { "published": false, "owed": { "$exists": true } };
+    let new_rows = doc! { "published": false, "owed": null };
+    let partial_rows = doc! { "published": false, "owed": { "$exists": true } };
     [
-        partial(DUE_INDEX, doc! { "lane": 1, "pending": 1 }, owes_everything),
+        partial(DUE_INDEX, doc! { "lane": 1, "pending": 1 }, new_rows),
         partial(
             DELIVERIES_INDEX,
             doc! { "owed.sink": 1, "owed.label": 1, "lane": 1, "owed.due": 1 },
-            says_what,
+            partial_rows,
         ),
         partial(
             DEAD_INDEX,
@@ -197,7 +196,7 @@ pub(super) fn read_by() -> [IndexModel; 3] {
 }
 
 /// What the server's TTL monitor reaps by: published rows alone, whatever date another document has.
-pub(super) fn retention_index(retention: Duration) -> IndexModel {
+pub(super) fn ttl_index(retention: Duration) -> IndexModel {
     let options = IndexOptions::builder()
         .name(TTL_INDEX.to_owned())
         .partial_filter_expression(doc! { "published": true })
@@ -216,16 +215,16 @@ pub(super) fn validator() -> Document {
     let number = doc! { "bsonType": ["int", "long", "double", "decimal"] };
     let mut lane = number.clone();
     lane.extend(doc! { "minimum": 0, "maximum": i32::from(LANES) - 1, "multipleOf": 1 });
-    let text = doc! { "bsonType": "string" };
+    let string = doc! { "bsonType": "string" };
     let route = doc! {
         "bsonType": "object",
         "required": ["sink", "label"],
-        "properties": { "sink": text.clone(), "label": text },
+        "properties": { "sink": string.clone(), "label": string },
     };
     let routes = doc! { "bsonType": "array", "minItems": 1, "items": route };
     let schema = doc! {
         "bsonType": "object",
-        "required": FIELDS,
+        "required": REQUIRED_FIELDS,
         "properties": {
             "_id": { "bsonType": ["binData", "objectId", "string"] },
             "lane": lane,
@@ -256,14 +255,18 @@ pub(super) fn validator() -> Document {
             "headers": { "bsonType": ["object", "null"] },
         },
     };
-    let marked = doc! { "published": true, "publishedAt": { "$type": "date" } };
-    let given_up = doc! { "dead": { "$exists": true } };
-    doc! { "$jsonSchema": schema, "$or": [{ "published": false }, marked, given_up] }
+    let delivered = doc! { "published": true, "publishedAt": { "$type": "date" } };
+    let dead = doc! { "dead": { "$exists": true } };
+    doc! { "$jsonSchema": schema, "$or": [{ "published": false }, delivered, dead] }
 }
 
 /// Whether it is the validator of an outbox, of whatever version.
-pub(super) fn is_validator(validator: &Document) -> bool {
+pub(super) fn is_outbox_validator(validator: &Document) -> bool {
     let schema = validator.get_document("$jsonSchema");
     let required = schema.and_then(|schema| schema.get_array("required"));
-    required.is_ok_and(|required| FIELDS.iter().all(|&field| required.contains(&field.into())))
+    required.is_ok_and(|required| {
+        REQUIRED_FIELDS
+            .iter()
+            .all(|&field| required.contains(&field.into()))
+    })
 }

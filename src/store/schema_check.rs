@@ -13,13 +13,16 @@ const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400))
 
 /// A difference between an outbox and its expected schema.
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub(crate) enum Drift {
+pub(crate) enum SchemaDrift {
     #[error("the collection does not exist")]
     Collection,
     #[error("index {0} is missing or different, so polls may scan the whole collection")]
     Index(String),
-    #[error("the retention of published rows is {found}, expected {wanted}")]
-    Retention { found: Retention, wanted: Retention },
+    #[error("the retention of published rows is {actual}, expected {expected}")]
+    Retention {
+        actual: Retention,
+        expected: Retention,
+    },
     /// A TTL index that we did not create, and therefore never modify.
     #[error(
         "the TTL index {name} was not created by toa-outbox and is left unchanged: it deletes rows \
@@ -31,7 +34,7 @@ pub(crate) enum Drift {
     Validator,
 }
 
-impl Drift {
+impl SchemaDrift {
     /// Tells an operator how to fix the drift.
     pub(crate) fn remedy(&self, collection: &str) -> String {
         let init = format!("toa-outbox init {collection}");
@@ -47,24 +50,24 @@ impl Drift {
 
 impl Store {
     /// Returns all drift of this outbox. A `retention` of `None` accepts the current one.
-    pub(crate) async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
-        let read = async {
+    pub(crate) async fn drift(&self, retention: Option<Retention>) -> Result<Vec<SchemaDrift>> {
+        let query = async {
             let name = bson::doc! { "name": self.rows.name() };
             let mut collections = self.database.list_collections().filter(name).await?;
             Ok((collections.try_next().await?, self.indexes().await?))
         };
-        let (Some(collection), indexes) = read
+        let (Some(collection), indexes) = query
             .await
-            .map_err(|error| self.failed("reading indexes and validator", error))?
+            .map_err(|error| self.error("reading indexes and validator", error))?
         else {
-            return Ok(vec![Drift::Collection]);
+            return Ok(vec![SchemaDrift::Collection]);
         };
         let mut drift: Vec<_> = missing_indexes(&indexes)
-            .filter_map(|index| index.options?.name.map(Drift::Index))
+            .filter_map(|index| index.options?.name.map(SchemaDrift::Index))
             .chain(ttl_drift(&indexes, retention))
             .collect();
         if collection.options.validator != Some(migrate::validator()) {
-            drift.push(Drift::Validator);
+            drift.push(SchemaDrift::Validator);
         }
         Ok(drift)
     }
@@ -72,39 +75,41 @@ impl Store {
 
 /// Returns the query indexes that have no equivalent in `found`. Names are not compared, because
 /// the server refuses to create an equivalent index under a second name.
-pub(super) fn missing_indexes(found: &[IndexModel]) -> impl Iterator<Item = IndexModel> {
+pub(super) fn missing_indexes(existing: &[IndexModel]) -> impl Iterator<Item = IndexModel> {
     let filter = |index: &IndexModel| index.options.clone()?.partial_filter_expression;
-    migrate::read_by().into_iter().filter(move |wanted| {
-        !found.iter().any(|index| {
-            index.keys.keys().eq(wanted.keys.keys()) && filter(index) == filter(wanted)
+    migrate::query_indexes()
+        .into_iter()
+        .filter(move |expected| {
+            !existing.iter().any(|index| {
+                index.keys.keys().eq(expected.keys.keys()) && filter(index) == filter(expected)
+            })
         })
-    })
 }
 
 /// Compares the TTL indexes on `publishedAt` with `retention`. Our own index is never requested
 /// next to a foreign one.
-pub(super) fn ttl_drift(indexes: &[IndexModel], retention: Option<Retention>) -> Vec<Drift> {
-    let (mut found, mut drift) = (Retention::Forever, Vec::new());
+pub(super) fn ttl_drift(indexes: &[IndexModel], retention: Option<Retention>) -> Vec<SchemaDrift> {
+    let (mut actual, mut drift) = (Retention::Forever, Vec::new());
     for index in indexes {
         if index.keys.contains_key("publishedAt")
             && let Some(options) = &index.options
             && let (Some(name), Some(expiry)) = (options.name.clone(), options.expire_after)
         {
             if name == migrate::TTL_INDEX {
-                found = Retention::For(expiry);
+                actual = Retention::For(expiry);
             } else {
-                drift.push(Drift::ForeignTtl { name, expiry });
+                drift.push(SchemaDrift::ForeignTtl { name, expiry });
             }
         }
     }
-    let has_own = found != Retention::Forever;
+    let has_managed = actual != Retention::Forever;
     // An outbox without an index on `lane` was never initialized, so no retention was chosen.
-    let is_new = !has_own && !indexes.iter().any(|index| index.keys.contains_key("lane"));
-    if let Some(wanted) = retention.or(is_new.then_some(DEFAULT_RETENTION))
-        && wanted != found
-        && (has_own || drift.is_empty())
+    let is_new = !has_managed && !indexes.iter().any(|index| index.keys.contains_key("lane"));
+    if let Some(expected) = retention.or(is_new.then_some(DEFAULT_RETENTION))
+        && expected != actual
+        && (has_managed || drift.is_empty())
     {
-        drift.push(Drift::Retention { found, wanted });
+        drift.push(SchemaDrift::Retention { actual, expected });
     }
     drift
 }
@@ -118,7 +123,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn foreign_index(expiry: Option<Duration>) -> IndexModel {
-        let mut index = migrate::retention_index(DAY);
+        let mut index = migrate::ttl_index(DAY);
         let options = index.options.as_mut().unwrap();
         options.name = Some("publishedAt_1".into());
         options.partial_filter_expression = None;
@@ -127,26 +132,29 @@ mod tests {
     }
 
     fn initialized_with(index: IndexModel) -> Vec<IndexModel> {
-        migrate::read_by().into_iter().chain([index]).collect()
+        migrate::query_indexes()
+            .into_iter()
+            .chain([index])
+            .collect()
     }
 
-    fn differs(found: Retention, wanted: Retention) -> [Drift; 1] {
-        [Drift::Retention { found, wanted }]
+    fn retention_drift(actual: Retention, expected: Retention) -> [SchemaDrift; 1] {
+        [SchemaDrift::Retention { actual, expected }]
     }
 
     #[test]
     fn initialized_outbox_has_no_drift() {
-        let indexes = initialized_with(migrate::retention_index(HOUR));
+        let indexes = initialized_with(migrate::ttl_index(HOUR));
         assert_eq!(missing_indexes(&indexes).count(), 0);
         assert_eq!(ttl_drift(&indexes, Some(For(HOUR))), []);
-        assert_eq!(ttl_drift(&migrate::read_by(), Some(Forever)), []);
+        assert_eq!(ttl_drift(&migrate::query_indexes(), Some(Forever)), []);
     }
 
     #[test]
     fn unset_retention_applies_the_default_to_new_outboxes_only() {
-        assert_eq!(ttl_drift(&[], None), differs(Forever, For(DAY)));
-        assert_eq!(ttl_drift(&migrate::read_by(), None), []);
-        assert_eq!(ttl_drift(&[migrate::retention_index(HOUR)], None), []);
+        assert_eq!(ttl_drift(&[], None), retention_drift(Forever, For(DAY)));
+        assert_eq!(ttl_drift(&migrate::query_indexes(), None), []);
+        assert_eq!(ttl_drift(&[migrate::ttl_index(HOUR)], None), []);
         assert_eq!(ttl_drift(&initialized_with(foreign_index(None)), None), []);
     }
 
@@ -155,29 +163,32 @@ mod tests {
         let indexes = initialized_with(foreign_index(Some(DAY)));
         for retention in [None, Some(For(HOUR)), Some(Forever)] {
             let (name, expiry) = ("publishedAt_1".into(), DAY);
-            let expected = [Drift::ForeignTtl { name, expiry }];
+            let expected = [SchemaDrift::ForeignTtl { name, expiry }];
             assert_eq!(ttl_drift(&indexes, retention), expected);
         }
     }
 
     #[test]
     fn configured_retention_is_compared_with_own_index() {
-        let own = [migrate::retention_index(DAY)];
-        for wanted in [For(HOUR), Forever] {
-            assert_eq!(ttl_drift(&own, Some(wanted)), differs(For(DAY), wanted));
+        let managed = [migrate::ttl_index(DAY)];
+        for expected in [For(HOUR), Forever] {
+            assert_eq!(
+                ttl_drift(&managed, Some(expected)),
+                retention_drift(For(DAY), expected)
+            );
         }
         let plain = [foreign_index(None)];
         assert_eq!(ttl_drift(&plain, Some(Forever)), []);
-        let missing = differs(Forever, For(HOUR));
+        let missing = retention_drift(Forever, For(HOUR));
         assert_eq!(ttl_drift(&plain, Some(For(HOUR))), missing);
     }
 
     #[test]
     fn index_with_another_filter_counts_as_missing() {
         assert_eq!(missing_indexes(&[]).count(), 3);
-        let mut found = migrate::read_by();
-        found[0].options = None;
-        let missing: Vec<_> = missing_indexes(&found).map(|index| index.keys).collect();
-        assert_eq!(missing, [found[0].keys.clone()]);
+        let mut existing = migrate::query_indexes();
+        existing[0].options = None;
+        let missing: Vec<_> = missing_indexes(&existing).map(|index| index.keys).collect();
+        assert_eq!(missing, [existing[0].keys.clone()]);
     }
 }

@@ -28,21 +28,21 @@ use std::{sync::Arc, time::Duration};
 use bson::{Bson, DateTime, Document, RawBsonRef, RawDocument, doc};
 use serde::{Serialize, Serializer};
 
-use super::{codec, millis, now};
+use super::{codec, millis, server_now};
 use crate::model::{
     route::RouteId,
     row::{Date, EventKind, RowId},
 };
 
 /// How long what was read of the registry may be acted upon, by the server's clock.
-pub(crate) const FRESH: Duration = match cfg!(test) {
+pub(crate) const REGISTRY_MAX_AGE: Duration = match cfg!(test) {
     false => Duration::from_secs(10),
     // What takes ten seconds is tried in less than one.
     true => Duration::from_millis(400),
 };
 
 /// The most that is kept of why something failed, in characters.
-const LONGEST_ERROR: usize = 256;
+const MAX_ERROR_LEN: usize = 256;
 
 /// Which attempt to deliver a row by one route something is said of. A later one is greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -55,45 +55,45 @@ pub(crate) struct Attempt {
 
 /// What a row owes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Owes {
+pub(crate) enum RemainingRoutes {
     /// Every route that is registered.
     #[default]
-    Everything,
+    All,
     /// These; none at all where it is published.
-    These(Vec<Owed>),
+    Only(Vec<PendingDelivery>),
 }
 
-impl Owes {
+impl RemainingRoutes {
     /// Whether a registered route is owed.
-    pub(crate) fn has(&self, route: &RouteId) -> bool {
+    pub(crate) fn contains(&self, route: &RouteId) -> bool {
         match self {
-            Self::Everything => true,
-            Self::These(owed) => owed.iter().any(|owed| owed.route == *route),
+            Self::All => true,
+            Self::Only(pending) => pending.iter().any(|pending| pending.route == *route),
         }
     }
 }
 
 /// A route that a row says it owes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Owed {
+pub(crate) struct PendingDelivery {
     #[serde(flatten)]
     pub(crate) route: RouteId,
     /// Nobody tries it before, in milliseconds since the epoch; none: it is an ordered sink's.
     #[serde(serialize_with = "as_date")]
-    pub(crate) due: Option<i64>,
+    pub(crate) next_attempt_at: Option<i64>,
     #[serde(flatten)]
     pub(crate) attempt: Attempt,
     /// Why the last attempt failed.
     pub(crate) error: Option<String>,
 }
 
-fn as_date<S: Serializer>(millis: &Option<i64>, to: S) -> Result<S::Ok, S::Error> {
-    millis.map(Date).serialize(to)
+fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, S::Error> {
+    millis.map(Date).serialize(serializer)
 }
 
 /// A route by which a row was given up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Dead {
+pub(crate) struct DeadDelivery {
     #[serde(flatten)]
     pub(crate) route: RouteId,
     #[serde(flatten)]
@@ -106,13 +106,13 @@ pub(crate) struct Dead {
 
 /// What became of one route of a row, to be written down.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Fate {
+pub(crate) enum DeliveryUpdate {
     /// The sink has it.
-    Done,
+    Delivered,
     /// This attempt failed, and the next one comes after so long.
     Failed {
         attempt: Attempt,
-        after: Duration,
+        delay: Duration,
         error: Arc<str>,
     },
     /// This attempt failed, and was the last.
@@ -120,34 +120,34 @@ pub(crate) enum Fate {
     /// It has to wait, for no fault of its own: nobody tries it for so long. Nothing is counted.
     Postponed {
         attempt: Attempt,
-        after: Duration,
+        delay: Duration,
         error: Arc<str>,
     },
 }
 
 /// A registered route, as those see it who settle rows.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Registered {
+pub(crate) struct RegisteredRoute {
     pub(crate) route: RouteId,
     /// Whether the order of the commits is kept to its sink.
     pub(crate) is_ordered: bool,
     /// Whether others may deliver it at once, because it is the writer who says so and does not serve it. Else they wait until
     /// `pending`.
-    pub(crate) is_for_others: bool,
+    pub(crate) is_remote: bool,
 }
 
 /// All that is registered for a collection, and when the server was asked, in milliseconds since the epoch by its clock.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Registrations {
-    pub(crate) routes: Vec<Registered>,
-    pub(crate) read: i64,
+pub(crate) struct RegisteredRoutes {
+    pub(crate) routes: Vec<RegisteredRoute>,
+    pub(crate) read_at: i64,
 }
 
-impl Registrations {
+impl RegisteredRoutes {
     /// The same, as the writer of a row says it: what it does not serve itself need not wait for it.
-    pub(crate) fn by_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {
+    pub(crate) fn for_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {
         for registered in &mut self.routes {
-            registered.is_for_others = !serves(&registered.route);
+            registered.is_remote = !serves(&registered.route);
         }
         self
     }
@@ -174,7 +174,7 @@ impl Transition {
         }
     }
 
-    pub(crate) async fn on(
+    pub(crate) async fn execute(
         self,
         rows: &mongodb::Collection<Document>,
     ) -> mongodb::error::Result<()> {
@@ -187,11 +187,11 @@ impl Transition {
     /// is `registered`.
     fn new(
         filter: Document,
-        registered: &[Registered],
+        registered: &[RegisteredRoute],
         changes: impl IntoIterator<Item = Document>,
     ) -> Self {
-        let stages = [spelled_out(registered)].into_iter();
-        let stages = stages.chain(changes).chain(concluded());
+        let stages = [expand_deliveries(registered)].into_iter();
+        let stages = stages.chain(changes).chain(finalize_stages());
         Self {
             filter,
             update: stages.collect::<Vec<_>>().into(),
@@ -201,124 +201,133 @@ impl Transition {
 
 /// The rows of these ids that owe everything, and have no dead letter, are published: every registered route has them. That is nearly all there is, and costs the server least.
 /// A row that does not match has been settled in part, or is published already: it needs [`settled`].
-pub(crate) fn published(ids: &[RowId], known: &Registrations) -> Transition {
+pub(crate) fn mark_published(ids: &[RowId], registry: &RegisteredRoutes) -> Transition {
     let filter = doc! {
-        "_id": { "$in": bsons(ids) },
+        "_id": { "$in": encode_ids(ids) },
         "published": false,
         "owed": null,
         "dead": null,
-        "$expr": is_fresh(known.read),
+        "$expr": is_fresh(registry.read_at),
     };
-    let set = doc! { "$set": { "published": true }, "$currentDate": { "publishedAt": true } };
+    let update = doc! { "$set": { "published": true }, "$currentDate": { "publishedAt": true } };
     Transition {
         filter,
-        update: set.into(),
+        update: update.into(),
     }
 }
 
 /// What became of some routes of the rows of these ids. Safe to repeat, early, late or twice.
-pub(crate) fn settled(
+pub(crate) fn complete(
     ids: &[RowId],
-    known: &Registrations,
-    fates: &[(RouteId, Fate)],
+    registry: &RegisteredRoutes,
+    updates: &[(RouteId, DeliveryUpdate)],
 ) -> Transition {
-    let done = fates.iter().filter(|(_, fate)| *fate == Fate::Done);
-    let done: Vec<Bson> = done.map(|(route, _)| spelled(route)).collect();
+    let delivered = updates
+        .iter()
+        .filter(|(_, update)| *update == DeliveryUpdate::Delivered);
+    let delivered: Vec<Bson> = delivered.map(|(route, _)| route_key(route)).collect();
     let mut changes = Vec::new();
-    if !done.is_empty() {
-        let is_done = doc! { "$in": [name(), done] };
+    if !delivered.is_empty() {
+        let is_delivered = doc! { "$in": [entry_key(), delivered] };
         changes.push(doc! { "$set": {
-            "owed": without("$owed", &is_done),
-            "dead": without("$dead", &is_done),
+            "owed": without("$owed", &is_delivered),
+            "dead": without("$dead", &is_delivered),
         } });
     }
-    changes.extend(fates.iter().filter_map(|(route, fate)| one(route, fate)));
-    Transition::new(unfinished(ids, known), &known.routes, changes)
+    changes.extend(
+        updates
+            .iter()
+            .filter_map(|(route, update)| failure_stage(route, update)),
+    );
+    Transition::new(unfinished_filter(ids, registry), &registry.routes, changes)
 }
 
 /// What an attempt that was not taken makes of its route.
-fn one(route: &RouteId, fate: &Fate) -> Option<Document> {
-    Some(match fate {
-        Fate::Done => return None,
-        Fate::Postponed {
+fn failure_stage(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
+    Some(match update {
+        DeliveryUpdate::Delivered => return None,
+        DeliveryUpdate::Postponed {
             attempt,
-            after,
+            delay,
             error,
         } => {
-            let said = doc! { "due": later(*after), "error": literal(error) };
-            doc! { "$set": { "owed": changed(&is(route, *attempt), &said) } }
+            let fields = doc! { "due": now_plus(*delay), "error": literal(error) };
+            doc! { "$set": { "owed": update_entries(&matches_attempt(route, *attempt), &fields) } }
         }
-        Fate::Failed {
+        DeliveryUpdate::Failed {
             attempt,
-            after,
+            delay,
             error,
         } => {
-            let said = doc! {
-                "due": later(*after),
+            let fields = doc! {
+                "due": now_plus(*delay),
                 "attempts": i64::from(attempt.attempts) + 1,
                 "error": literal(error),
             };
-            doc! { "$set": { "owed": changed(&is(route, *attempt), &said) } }
+            doc! { "$set": { "owed": update_entries(&matches_attempt(route, *attempt), &fields) } }
         }
-        Fate::Dead { attempt, error } => {
-            let said = doc! {
+        DeliveryUpdate::Dead { attempt, error } => {
+            let fields = doc! {
                 "attempts": i64::from(attempt.attempts) + 1,
                 "error": literal(error),
                 "at": "$$NOW",
             };
-            buried(&is(route, *attempt), said)
+            move_to_dead(&matches_attempt(route, *attempt), fields)
         }
     })
 }
 
 /// Routes that nobody serves any more are given up, tried or not, so that they can be replayed.
-pub(crate) fn abandoned(ids: &[RowId], known: &Registrations, route: &RouteId) -> Transition {
+pub(crate) fn dead_letter_orphans(
+    ids: &[RowId],
+    registry: &RegisteredRoutes,
+    route: &RouteId,
+) -> Transition {
     let error =
         doc! { "$ifNull": ["$$this.error", "no replica serves this label of the sink any more"] };
-    let said = doc! {
+    let fields = doc! {
         "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
         "error": error,
         "at": "$$NOW",
     };
-    let given_up = buried(&is_of(route), said);
-    Transition::new(unfinished(ids, known), &known.routes, [given_up])
+    let stage = move_to_dead(&matches_route(route), fields);
+    Transition::new(unfinished_filter(ids, registry), &registry.routes, [stage])
 }
 
 /// A dead letter is delivered again, if it is still the one that was looked at.
-pub(crate) fn replayed(id: &Bson, dead: &Dead) -> Transition {
+pub(crate) fn replay(id: &Bson, dead: &DeadDelivery) -> Transition {
     let replays = doc! { "$add": [{ "$ifNull": ["$$this.replays", 0_i64] }, 1_i64] };
-    let again =
-        doc! { "sink": "$$this.sink", "label": "$$this.label", "due": now(), "replays": replays };
-    let is_replayed = is_of(&dead.route);
-    let these = doc! { "$filter": { "input": "$dead", "cond": is_replayed.clone() } };
-    let these = doc! { "$map": { "input": these, "in": again } };
+    let entry = doc! { "sink": "$$this.sink", "label": "$$this.label", "due": server_now(), "replays": replays };
+    let is_replayed = matches_route(&dead.route);
+    let entries = doc! { "$filter": { "input": "$dead", "cond": is_replayed.clone() } };
+    let entries = doc! { "$map": { "input": entries, "in": entry } };
     let change = doc! { "$set": {
-        "owed": { "$concatArrays": ["$owed", these] },
+        "owed": { "$concatArrays": ["$owed", entries] },
         "dead": without("$dead", &is_replayed),
     } };
-    Transition::new(looked_at(id, dead), &[], [change])
+    Transition::new(dead_letter_filter(id, dead), &[], [change])
 }
 
 /// A dead letter is given up for good, if it is still the one that was looked at.
-pub(crate) fn discarded(id: &Bson, dead: &Dead) -> Transition {
-    let change = doc! { "$set": { "dead": without("$dead", &is_of(&dead.route)) } };
-    Transition::new(looked_at(id, dead), &[], [change])
+pub(crate) fn discard(id: &Bson, dead: &DeadDelivery) -> Transition {
+    let change = doc! { "$set": { "dead": without("$dead", &matches_route(&dead.route)) } };
+    Transition::new(dead_letter_filter(id, dead), &[], [change])
 }
 
 /// Every dead letter of a sink that was given up before a moment is given up for good.
-pub(crate) fn expired(ids: &[Bson], sink: &str, before: DateTime) -> Transition {
-    let is_old = doc! { "$and": [
+pub(crate) fn expire_dead(ids: &[Bson], sink: &str, before: DateTime) -> Transition {
+    let is_expired = doc! { "$and": [
         { "$eq": ["$$this.sink", { "$literal": sink }] },
         { "$lt": ["$$this.at", before] },
     ] };
     let filter = doc! { "_id": { "$in": ids.to_vec() }, "dead": { "$exists": true } };
-    let change = doc! { "$set": { "dead": without("$dead", &is_old) } };
+    let change = doc! { "$set": { "dead": without("$dead", &is_expired) } };
     Transition::new(filter, &[], [change])
 }
 
 /// Makes a completed delivery outstanding again, leaving the row's other deliveries as they are.
 /// Does not match if the delivery is outstanding or dead.
-pub(crate) fn reopened(id: &Bson, route: &RouteId) -> Transition {
+pub(crate) fn reopen(id: &Bson, route: &RouteId) -> Transition {
     let (sink, label) = (&*route.sink, &*route.label);
     let absent = doc! { "$not": { "$elemMatch": { "sink": sink, "label": label } } };
     let filter = doc! {
@@ -328,15 +337,14 @@ pub(crate) fn reopened(id: &Bson, route: &RouteId) -> Transition {
         "dead": &absent,
     };
     // A completed delivery has no entry, so there is no earlier `replays` to increment.
-    let entry =
-        doc! { "sink": literal(sink), "label": literal(label), "due": now(), "replays": 1_i64 };
+    let entry = doc! { "sink": literal(sink), "label": literal(label), "due": server_now(), "replays": 1_i64 };
     let change = doc! { "$set": { "owed": { "$concatArrays": ["$owed", [entry]] } } };
     Transition::new(filter, &[], [change])
 }
 
 /// Makes a failed delivery due now. Does not match a delivery that was never attempted, which
 /// keeps its schedule, or one that an ordered sink's cursor schedules.
-pub(crate) fn backoff_cleared(id: &Bson, route: &RouteId) -> Transition {
+pub(crate) fn clear_backoff(id: &Bson, route: &RouteId) -> Transition {
     let failed = doc! {
         "sink": &*route.sink,
         "label": &*route.label,
@@ -344,69 +352,75 @@ pub(crate) fn backoff_cleared(id: &Bson, route: &RouteId) -> Transition {
         "due": { "$type": "number" },
     };
     let filter = doc! { "_id": id.clone(), "published": false, "owed": { "$elemMatch": failed } };
-    let due = doc! { "due": { "$min": ["$$this.due", now()] } };
-    let change = doc! { "$set": { "owed": changed(&is_of(route), &due) } };
+    let fields = doc! { "due": { "$min": ["$$this.due", server_now()] } };
+    let change = doc! { "$set": { "owed": update_entries(&matches_route(route), &fields) } };
     Transition::new(filter, &[], [change])
 }
 
 /// A route that was removed is owed no more by these rows, which say that they owe it. What was given up stays. Refused where it may have
 /// been registered again since the registry was `read`.
-pub(crate) fn released(ids: &[Bson], route: &RouteId, read: i64) -> Transition {
-    let named = doc! { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } };
-    let filter = doc! { "_id": { "$in": ids.to_vec() }, "owed": named, "$expr": is_fresh(read) };
-    let change = doc! { "$set": { "owed": without("$owed", &is_of(route)) } };
+pub(crate) fn remove_route(ids: &[Bson], route: &RouteId, read_at: i64) -> Transition {
+    let has_route = doc! { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } };
+    let filter =
+        doc! { "_id": { "$in": ids.to_vec() }, "owed": has_route, "$expr": is_fresh(read_at) };
+    let change = doc! { "$set": { "owed": without("$owed", &matches_route(route)) } };
     Transition::new(filter, &[], [change])
 }
 
 /// These rows owe a new route besides, whatever has become of them: an ordered sink begins with what the outbox holds.
-pub(super) fn kept(ids: &[Bson], routes: &[RouteId], known: &Registrations) -> Transition {
-    let filter = doc! { "_id": { "$in": ids.to_vec() }, "$expr": is_fresh(known.read) };
+pub(super) fn add_routes(
+    ids: &[Bson],
+    routes: &[RouteId],
+    registry: &RegisteredRoutes,
+) -> Transition {
+    let filter = doc! { "_id": { "$in": ids.to_vec() }, "$expr": is_fresh(registry.read_at) };
     let changes = routes.iter().map(|route| {
-        let names = |field: &str| doc! { "$map": { "input": field, "in": name() } };
-        let there = doc! { "$concatArrays": [names("$owed"), names("$dead")] };
+        let route_keys = |field: &str| doc! { "$map": { "input": field, "in": entry_key() } };
+        let existing = doc! { "$concatArrays": [route_keys("$owed"), route_keys("$dead")] };
         let entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
-        let more = doc! { "$concatArrays": ["$owed", [entry]] };
-        let is_other = doc! { "$ne": [is_named(), route.kind() == EventKind::Named] };
-        let stays = doc! { "$or": [is_other, { "$in": [spelled(route), there] }] };
-        doc! { "$set": { "owed": { "$cond": [stays, "$owed", more] } } }
+        let appended = doc! { "$concatArrays": ["$owed", [entry]] };
+        let is_other_kind = doc! { "$ne": [is_named(), route.kind() == EventKind::Named] };
+        let unchanged = doc! { "$or": [is_other_kind, { "$in": [route_key(route), existing] }] };
+        doc! { "$set": { "owed": { "$cond": [unchanged, "$owed", appended] } } }
     });
-    Transition::new(filter, &known.routes, changes)
+    Transition::new(filter, &registry.routes, changes)
 }
 
 /// Those of which something is owed or dead. `publishedAt` does not tell: somebody may have set a row back by hand and left it.
-fn unfinished(ids: &[RowId], known: &Registrations) -> Document {
+fn unfinished_filter(ids: &[RowId], registry: &RegisteredRoutes) -> Document {
     doc! {
-        "_id": { "$in": bsons(ids) },
+        "_id": { "$in": encode_ids(ids) },
         "$nor": [{ "published": true, "dead": null }],
-        "$expr": is_fresh(known.read),
+        "$expr": is_fresh(registry.read_at),
     }
 }
 
 /// Whether the registry was read so lately that it may be acted upon.
-fn is_fresh(read: i64) -> Document {
-    let until = DateTime::from_millis(read.saturating_add(millis(FRESH)));
+fn is_fresh(read_at: i64) -> Document {
+    let until = DateTime::from_millis(read_at.saturating_add(millis(REGISTRY_MAX_AGE)));
     doc! { "$lt": ["$$NOW", until] }
 }
 
 /// Has a row say what it owes: one that does not, owes all that is registered for its kind; or nothing, if it is published.
-fn spelled_out(registered: &[Registered]) -> Document {
-    let everything: Vec<Document> = registered.iter().map(entry).collect();
-    let of = |kind: EventKind| {
-        let routes = registered.iter().filter(|one| one.route.kind() == kind);
-        routes.map(entry).collect::<Vec<_>>()
+fn expand_deliveries(registered: &[RegisteredRoute]) -> Document {
+    let all_routes: Vec<Document> = registered.iter().map(new_entry).collect();
+    let routes_for = |kind: EventKind| {
+        let routes = registered.iter().filter(|route| route.route.kind() == kind);
+        routes.map(new_entry).collect::<Vec<_>>()
     };
-    let all = doc! { "$switch": {
+    let implicit = doc! { "$switch": {
         "branches": [
             { "case": "$published", "then": [] },
-            { "case": is_named(), "then": of(EventKind::Named) },
-            { "case": { "$eq": [{ "$type": "$event.state" }, "object"] }, "then": of(EventKind::Change) },
+            { "case": is_named(), "then": routes_for(EventKind::Named) },
+            { "case": { "$eq": [{ "$type": "$event.state" }, "object"] }, "then": routes_for(EventKind::Change) },
         ],
         // It cannot be read, and may become either once it is mended.
-        "default": everything,
+        "default": all_routes,
     } };
     // Another writer may have written `dead: false`, which is no list and must not stop the update of all other rows.
-    let list = |field: &str, or: Bson| doc! { "$cond": [{ "$isArray": field }, field, or] };
-    doc! { "$set": { "owed": list("$owed", all.into()), "dead": list("$dead", Bson::Array(vec![])) } }
+    let array_or =
+        |field: &str, default: Bson| doc! { "$cond": [{ "$isArray": field }, field, default] };
+    doc! { "$set": { "owed": array_or("$owed", implicit.into()), "dead": array_or("$dead", Bson::Array(vec![])) } }
 }
 
 /// Whether the event of a row is a message by name, as it is [read](codec::decode).
@@ -418,16 +432,16 @@ fn is_named() -> Document {
 }
 
 /// A route that nobody has tried.
-fn entry(registered: &Registered) -> Document {
+fn new_entry(registered: &RegisteredRoute) -> Document {
     let route = &registered.route;
     let mut entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
     if !registered.is_ordered {
         // A `pending` that is no time keeps nobody away, and must not stop the update of all other rows.
         let pending = doc! { "$convert": {
-            "input": "$pending", "to": "long", "onError": now(), "onNull": now(),
+            "input": "$pending", "to": "long", "onError": server_now(), "onNull": server_now(),
         } };
-        let due = match registered.is_for_others {
-            true => doc! { "$min": [pending, now()] },
+        let due = match registered.is_remote {
+            true => doc! { "$min": [pending, server_now()] },
             false => pending,
         };
         entry.insert("due", due);
@@ -436,69 +450,70 @@ fn entry(registered: &Registered) -> Document {
 }
 
 /// What follows from what is owed and dead.
-fn concluded() -> [Document; 2] {
-    let nothing = doc! { "$eq": [["$owed", "$dead"], [[], []]] };
-    let or_none = |field: &str| doc! { "$cond": [{ "$eq": [field, []] }, "$$REMOVE", field] };
+fn finalize_stages() -> [Document; 2] {
+    let is_complete = doc! { "$eq": [["$owed", "$dead"], [[], []]] };
+    let remove_if_empty =
+        |field: &str| doc! { "$cond": [{ "$eq": [field, []] }, "$$REMOVE", field] };
     [
         doc! { "$set": {
             "published": { "$eq": ["$owed", []] },
-            "publishedAt": { "$cond": [nothing, "$$NOW", "$$REMOVE"] },
+            "publishedAt": { "$cond": [is_complete, "$$NOW", "$$REMOVE"] },
         } },
-        doc! { "$set": { "owed": or_none("$owed"), "dead": or_none("$dead") } },
+        doc! { "$set": { "owed": remove_if_empty("$owed"), "dead": remove_if_empty("$dead") } },
     ]
 }
 
 /// The entries of a list but for those that fit.
-fn without(list: &str, fits: &Document) -> Document {
-    doc! { "$filter": { "input": list, "cond": { "$not": [fits.clone()] } } }
+fn without(list: &str, condition: &Document) -> Document {
+    doc! { "$filter": { "input": list, "cond": { "$not": [condition.clone()] } } }
 }
 
 /// The entries of `owed`, those that fit with these fields.
-fn changed(fits: &Document, fields: &Document) -> Document {
-    let changed = doc! { "$mergeObjects": ["$$this", fields.clone()] };
-    doc! { "$map": { "input": "$owed", "in": { "$cond": [fits.clone(), changed, "$$this"] } } }
+fn update_entries(condition: &Document, fields: &Document) -> Document {
+    let merged = doc! { "$mergeObjects": ["$$this", fields.clone()] };
+    doc! { "$map": { "input": "$owed", "in": { "$cond": [condition.clone(), merged, "$$this"] } } }
 }
 
 /// Moves the entries of `owed` that fit to `dead`, with these fields.
-fn buried(fits: &Document, fields: Document) -> Document {
+fn move_to_dead(condition: &Document, fields: Document) -> Document {
     let mut dead =
         doc! { "sink": "$$this.sink", "label": "$$this.label", "replays": "$$this.replays" };
     dead.extend(fields);
-    let these = doc! { "$filter": { "input": "$owed", "cond": fits.clone() } };
-    let these = doc! { "$map": { "input": these, "in": dead } };
+    let entries = doc! { "$filter": { "input": "$owed", "cond": condition.clone() } };
+    let entries = doc! { "$map": { "input": entries, "in": dead } };
     doc! { "$set": {
-        "owed": without("$owed", fits),
-        "dead": { "$concatArrays": ["$dead", these] },
+        "owed": without("$owed", condition),
+        "dead": { "$concatArrays": ["$dead", entries] },
     } }
 }
 
 /// Whether an entry is of this route.
-fn is_of(route: &RouteId) -> Document {
-    doc! { "$eq": [name(), spelled(route)] }
+fn matches_route(route: &RouteId) -> Document {
+    doc! { "$eq": [entry_key(), route_key(route)] }
 }
 
 /// Whether an entry is of this route, and not past this attempt. Those to an ordered sink are not counted in the row: its cursor does.
-fn is(route: &RouteId, attempt: Attempt) -> Document {
+fn matches_attempt(route: &RouteId, attempt: Attempt) -> Document {
     let number = |field: &str| doc! { "$ifNull": [field, 0_i64] };
     doc! { "$and": [
-        is_of(route),
+        matches_route(route),
         { "$eq": [number("$$this.replays"), i64::from(attempt.replays)] },
         { "$lte": [number("$$this.attempts"), i64::from(attempt.attempts)] },
     ] }
 }
 
 /// The dead letter that an operator looked at. Given up again since then, it is another.
-fn looked_at(id: &Bson, dead: &Dead) -> Document {
-    let same = doc! { "sink": &*dead.route.sink, "label": &*dead.route.label, "at": dead.at };
-    doc! { "_id": id.clone(), "dead": { "$elemMatch": same } }
+fn dead_letter_filter(id: &Bson, dead: &DeadDelivery) -> Document {
+    let entry = doc! { "sink": &*dead.route.sink, "label": &*dead.route.label, "at": dead.at };
+    doc! { "_id": id.clone(), "dead": { "$elemMatch": entry } }
 }
 
 /// The sink and the label of an entry, whatever somebody has written there.
-fn name() -> Bson {
+fn entry_key() -> Bson {
     vec!["$$this.sink", "$$this.label"].into()
 }
 
-fn spelled(route: &RouteId) -> Bson {
+fn route_key(route: &RouteId) -> Bson {
     doc! { "$literal": [&*route.sink, &*route.label] }.into()
 }
 
@@ -507,72 +522,72 @@ fn literal(text: &str) -> Bson {
     doc! { "$literal": text }.into()
 }
 
-fn later(after: Duration) -> Document {
-    doc! { "$add": [now(), millis(after)] }
+fn now_plus(delay: Duration) -> Document {
+    doc! { "$add": [server_now(), millis(delay)] }
 }
 
-fn bsons(ids: &[RowId]) -> Vec<Bson> {
+fn encode_ids(ids: &[RowId]) -> Vec<Bson> {
     ids.iter().map(codec::id).collect()
 }
 
 /// Why something failed, as it is kept: one line, not too long, and the same for all that failed alike. It has no spaces around it: people copy
 /// it to look for rows, and would lose them.
-pub(crate) fn kept_error(reason: &str) -> Arc<str> {
+pub(crate) fn sanitize_error(reason: &str) -> Arc<str> {
     let line = reason.chars().map(|c| if c.is_control() { ' ' } else { c });
-    line.take(LONGEST_ERROR).collect::<String>().trim().into()
+    line.take(MAX_ERROR_LEN).collect::<String>().trim().into()
 }
 
 /// What a row says that it owes.
-pub(super) fn owes(raw: &RawDocument) -> Result<Owes, &'static str> {
-    let wrong = "owed is not a list of { sink, label, due, … }";
-    match raw.get("owed").map_err(|_| wrong)? {
-        None | Some(RawBsonRef::Null) => Ok(Owes::Everything),
+pub(super) fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'static str> {
+    let problem = "owed is not a list of { sink, label, due, … }";
+    match raw.get("owed").map_err(|_| problem)? {
+        None | Some(RawBsonRef::Null) => Ok(RemainingRoutes::All),
         Some(RawBsonRef::Array(entries)) => entries
             .into_iter()
-            .map(|entry| owed(entry.ok()?.as_document()?))
+            .map(|entry| parse_delivery(entry.ok()?.as_document()?))
             .collect::<Option<_>>()
-            .map(Owes::These)
-            .ok_or(wrong),
-        Some(_) => Err(wrong),
+            .map(RemainingRoutes::Only)
+            .ok_or(problem),
+        Some(_) => Err(problem),
     }
 }
 
 /// By which routes a row was given up.
-pub(crate) fn dead(raw: &RawDocument) -> Vec<Dead> {
+pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
     let entries = raw.get_array("dead").into_iter().flatten();
     let entry = |entry: RawBsonRef<'_>| {
         let entry = entry.as_document()?;
-        Some(Dead {
-            route: route(entry)?,
-            attempt: attempt(entry),
+        Some(DeadDelivery {
+            route: parse_route(entry)?,
+            attempt: parse_attempt(entry),
             error: entry.get_str("error").unwrap_or_default().to_owned(),
             at: entry.get_datetime("at").ok()?.into(),
         })
     };
-    entries.filter_map(|one| entry(one.ok()?)).collect()
+    entries.filter_map(|value| entry(value.ok()?)).collect()
 }
 
-fn owed(entry: &RawDocument) -> Option<Owed> {
-    Some(Owed {
-        route: route(entry)?,
-        due: codec::whole(entry, "due"),
-        attempt: attempt(entry),
+fn parse_delivery(entry: &RawDocument) -> Option<PendingDelivery> {
+    Some(PendingDelivery {
+        route: parse_route(entry)?,
+        next_attempt_at: codec::get_i64(entry, "due"),
+        attempt: parse_attempt(entry),
         error: entry.get_str("error").ok().map(str::to_owned),
     })
 }
 
-fn route(entry: &RawDocument) -> Option<RouteId> {
+fn parse_route(entry: &RawDocument) -> Option<RouteId> {
     Some(RouteId::new(
         entry.get_str("sink").ok()?,
         entry.get_str("label").ok()?,
     ))
 }
 
-fn attempt(entry: &RawDocument) -> Attempt {
-    let number = |field| codec::whole(entry, field).and_then(|number| u32::try_from(number).ok());
+fn parse_attempt(entry: &RawDocument) -> Attempt {
+    let count = |field| codec::get_i64(entry, field).and_then(|count| u32::try_from(count).ok());
     Attempt {
-        replays: number("replays").unwrap_or(0),
-        attempts: number("attempts").unwrap_or(0),
+        replays: count("replays").unwrap_or(0),
+        attempts: count("attempts").unwrap_or(0),
     }
 }
 
@@ -581,9 +596,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_kept_without_spaces_around_it() {
-        assert_eq!(&*kept_error("\tno such\naccount\n"), "no such account");
-        let cut = format!("{} and more", "x".repeat(LONGEST_ERROR - 1));
-        assert_eq!(kept_error(&cut).len(), LONGEST_ERROR - 1);
+    fn sanitized_error_is_trimmed() {
+        assert_eq!(&*sanitize_error("\tno such\naccount\n"), "no such account");
+        let long = format!("{} and more", "x".repeat(MAX_ERROR_LEN - 1));
+        assert_eq!(sanitize_error(&long).len(), MAX_ERROR_LEN - 1);
     }
 }

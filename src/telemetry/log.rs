@@ -7,30 +7,30 @@ use tokio::sync::watch;
 use crate::error::Error;
 
 /// How many subjects are remembered. Past it, all are forgotten and may be said once more.
-const MOST: usize = 1000;
+const MAX_KEYS: usize = 1000;
 
 /// What has been reported already.
 #[derive(Default)]
-pub(crate) struct Reports {
-    seen: HashMap<String, u64>,
+pub(crate) struct LogThrottle {
+    counts: HashMap<String, u64>,
 }
 
-impl Reports {
+impl LogThrottle {
     /// As [`first`](Self::first), of what a server, a driver or a sink says: such texts are compared without what is another each time.
-    pub(crate) fn alike(&mut self, problem: &str, say: impl FnOnce(u64)) {
-        self.first(&gist(problem), say);
+    pub(crate) fn log_similar(&mut self, message: &str, emit: impl FnOnce(u64)) {
+        self.log(&fingerprint(message), emit);
     }
 
     /// Calls `say` if `subject` is new, or for each time it has come up ten times as often as when it
     /// was last said, with how often that was.
-    pub(crate) fn first(&mut self, subject: &str, say: impl FnOnce(u64)) {
-        if self.seen.len() >= MOST && !self.seen.contains_key(subject) {
-            self.seen.clear();
+    pub(crate) fn log(&mut self, key: &str, emit: impl FnOnce(u64)) {
+        if self.counts.len() >= MAX_KEYS && !self.counts.contains_key(key) {
+            self.counts.clear();
         }
-        let times = self.seen.entry(subject.to_owned()).or_default();
-        *times += 1;
-        if *times == 10_u64.pow(times.ilog10()) {
-            say(*times);
+        let count = self.counts.entry(key.to_owned()).or_default();
+        *count += 1;
+        if *count == 10_u64.pow(count.ilog10()) {
+            emit(*count);
         }
     }
 }
@@ -59,9 +59,9 @@ impl TaskErrors {
 
 /// What of a text is the same each time that it is said: without numbers, ids, and what stands in braces, such as a command that the
 /// server quotes with its time.
-fn gist(text: &str) -> String {
+fn fingerprint(text: &str) -> String {
     let mut depth = 0_usize;
-    let said = text.chars().filter(|&c| {
+    let stripped = text.chars().filter(|&c| {
         match c {
             '{' => depth += 1,
             '}' => depth = depth.saturating_sub(1),
@@ -69,10 +69,10 @@ fn gist(text: &str) -> String {
         }
         false
     });
-    let said: String = said.collect();
-    let words = said.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c));
-    let lasting: Vec<&str> = words.filter(|word| !is_number(word)).collect();
-    lasting.join(" ")
+    let stripped: String = stripped.collect();
+    let words = stripped.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c));
+    let stable: Vec<&str> = words.filter(|word| !is_number(word)).collect();
+    stable.join(" ")
 }
 
 /// Decimal with or without a unit, hexadecimal, or an id made of that.
@@ -87,36 +87,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subject_is_said_at_first_and_then_ever_more_seldom() {
-        let mut reports = Reports::default();
-        let mut said = Vec::new();
+    fn logs_at_powers_of_ten() {
+        let mut throttle = LogThrottle::default();
+        let mut logged = Vec::new();
         for _ in 0..1000 {
-            reports.first("x", |times| said.push(times));
+            throttle.log("x", |count| logged.push(count));
         }
-        assert_eq!(said, [1, 10, 100, 1000]);
+        assert_eq!(logged, [1, 10, 100, 1000]);
     }
 
     #[test]
-    fn what_a_server_quotes_makes_no_new_problem_of_an_old_one() {
-        let refusal = |time: u32, id: &str| {
+    fn fingerprint_ignores_variable_parts() {
+        let error = |time: u32, id: &str| {
             format!(
                 "on tea.pots_1: code 13 (Unauthorized): not authorized to execute command {{ update: {{ $set: {{}} }}, \
                  $clusterTime: {{ clusterTime: Timestamp({time}, 4), hash: BinData(0, {id}) }} }}, for {id} after {time}ms"
             )
         };
-        let first = gist(&refusal(1_797_499_241, "a07c7a5d-f449-4897"));
-        assert_eq!(first, gist(&refusal(1_797_499_242, "018431db-65d0")));
+        let first = fingerprint(&error(1_797_499_241, "a07c7a5d-f449-4897"));
+        assert_eq!(first, fingerprint(&error(1_797_499_242, "018431db-65d0")));
         assert!(first.contains("pots_1") && first.contains("not authorized"));
-        assert_ne!(first, gist("on tea.pots_2: code 13 (Unauthorized)"));
-        assert_eq!(gist("a list {that never ends"), "a list ");
+        assert_ne!(first, fingerprint("on tea.pots_2: code 13 (Unauthorized)"));
+        assert_eq!(fingerprint("a list {that never ends"), "a list ");
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
-        let mut reports = Reports::default();
-        for subject in 0..5000 {
-            reports.first(&subject.to_string(), |_| {});
+    fn key_count_is_bounded() {
+        let mut throttle = LogThrottle::default();
+        for key in 0..5000 {
+            throttle.log(&key.to_string(), |_| {});
         }
-        assert!(reports.seen.len() <= MOST);
+        assert!(throttle.counts.len() <= MAX_KEYS);
     }
 }

@@ -7,14 +7,14 @@
 mod headers;
 
 #[cfg(feature = "opentelemetry")]
-pub(crate) use headers::{follow, stamp};
+pub(crate) use headers::{in_trace, inject};
 
 /// Adds the current trace to the headers of an event.
 #[cfg(not(feature = "opentelemetry"))]
-pub(crate) fn stamp(_: &mut bson::Document) {}
+pub(crate) fn inject(_: &mut bson::Document) {}
 
 /// Runs a handler as a part of the trace of its message.
 #[cfg(not(feature = "opentelemetry"))]
-pub(crate) fn follow<F>(_headers: &bson::Document, _label: &str, _row: &str, handling: F) -> F {
-    handling
+pub(crate) fn in_trace<F>(_headers: &bson::Document, _label: &str, _row: &str, future: F) -> F {
+    future
 }

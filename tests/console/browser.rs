@@ -16,12 +16,12 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{process::PATIENCE, support::eventually};
+use crate::{process::TIMEOUT, support::eventually};
 
 /// It reads commands from the third descriptor and answers on the fourth.
-const PIPED: &str = r#"exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
+const LAUNCH_SCRIPT: &str = r#"exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
 
-const OPTIONS: [&str; 10] = [
+const CHROMIUM_ARGS: [&str; 10] = [
     "--headless",
     "--remote-debugging-pipe",
     "--disable-gpu",
@@ -38,7 +38,7 @@ const OPTIONS: [&str; 10] = [
 pub struct Browser {
     pipes: Mutex<(ChildStdin, BufReader<ChildStdout>)>,
     session: String,
-    calls: AtomicU64,
+    next_id: AtomicU64,
     _child: Child,
     _profile: TempDir,
 }
@@ -47,7 +47,9 @@ impl Browser {
     pub async fn start() -> Self {
         let profile = tempfile::tempdir().unwrap();
         let mut command = Command::new("bash");
-        command.args(["-c", PIPED, "chromium"]).args(OPTIONS);
+        command
+            .args(["-c", LAUNCH_SCRIPT, "chromium"])
+            .args(CHROMIUM_ARGS);
         command.arg(format!("--user-data-dir={}", profile.path().display()));
         if rustix::process::geteuid().is_root() {
             command.arg("--no-sandbox");
@@ -58,55 +60,56 @@ impl Browser {
         let mut browser = Self {
             pipes: Mutex::new((pipes.0, BufReader::new(pipes.1))),
             session: String::new(),
-            calls: AtomicU64::new(0),
+            next_id: AtomicU64::new(0),
             _child: child,
             _profile: profile,
         };
         let page = browser.call("Target.createTarget", json!({ "url": "about:blank" }));
         let page = page.await["targetId"].clone();
-        let attached = json!({ "targetId": page, "flatten": true });
-        let attached = browser.call("Target.attachToTarget", attached).await;
-        browser.session = attached["sessionId"].as_str().unwrap().to_owned();
+        let params = json!({ "targetId": page, "flatten": true });
+        let response = browser.call("Target.attachToTarget", params).await;
+        browser.session = response["sessionId"].as_str().unwrap().to_owned();
         browser
     }
 
     /// What the browser answers to a command. What else it tells is of no interest here.
     async fn call(&self, method: &str, params: Value) -> Value {
-        let id = self.calls.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let mut command = json!({ "id": id, "method": method, "params": params });
         if !self.session.is_empty() {
             command["sessionId"] = json!(self.session);
         }
-        let (to, from) = &mut *self.pipes.lock().await;
-        to.write_all(format!("{command}\0").as_bytes())
+        let (writer, reader) = &mut *self.pipes.lock().await;
+        writer
+            .write_all(format!("{command}\0").as_bytes())
             .await
             .expect("chromium should be on PATH");
         loop {
-            let mut answer = Vec::new();
-            from.read_until(0, &mut answer).await.unwrap();
-            let answer = answer.strip_suffix(&[0]).expect("chromium goes on");
-            let answer: Value = serde_json::from_slice(answer).unwrap();
-            if answer["id"] == json!(id) {
-                return answer["result"].clone();
+            let mut response = Vec::new();
+            reader.read_until(0, &mut response).await.unwrap();
+            let response = response.strip_suffix(&[0]).expect("chromium goes on");
+            let response: Value = serde_json::from_slice(response).unwrap();
+            if response["id"] == json!(id) {
+                return response["result"].clone();
             }
         }
     }
 
     /// The value of a script in the page; none while that changes.
-    pub async fn value(&self, script: &str) -> Option<Value> {
-        let asked = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
-        let answer = self.call("Runtime.evaluate", asked).await;
-        answer["result"].get("value").cloned()
+    pub async fn eval(&self, script: &str) -> Option<Value> {
+        let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
+        let response = self.call("Runtime.evaluate", params).await;
+        response["result"].get("value").cloned()
     }
 
-    async fn holds(&self, script: &str) -> bool {
-        self.value(script).await == Some(json!(true))
+    async fn is_true(&self, script: &str) -> bool {
+        self.eval(script).await == Some(json!(true))
     }
 
-    pub async fn open(&self, address: &str) {
-        self.call("Page.navigate", json!({ "url": address })).await;
-        eventually(PATIENCE, "the page is there", async || {
-            self.holds("document.readyState === 'complete' && location.protocol === 'http:'")
+    pub async fn open(&self, url: &str) {
+        self.call("Page.navigate", json!({ "url": url })).await;
+        eventually(TIMEOUT, "the page is there", async || {
+            self.is_true("document.readyState === 'complete' && location.protocol === 'http:'")
                 .await
         })
         .await;
@@ -114,7 +117,7 @@ impl Browser {
 
     /// What somebody reads on the page.
     pub async fn text(&self) -> String {
-        let text = self.value("document.body.innerText").await;
+        let text = self.eval("document.body.innerText").await;
         text.as_ref()
             .and_then(Value::as_str)
             .unwrap_or_default()
@@ -122,9 +125,9 @@ impl Browser {
     }
 
     /// Waits until a text is on the page, which may draw itself again.
-    pub async fn sees(&self, text: &str) {
-        let is_there = async || self.text().await.contains(text);
-        self.comes_to(&format!("says {text:?}"), is_there).await;
+    pub async fn wait_for(&self, text: &str) {
+        let is_visible = async || self.text().await.contains(text);
+        self.wait_until(&format!("says {text:?}"), is_visible).await;
     }
 
     /// Clicks what is called so, once it is there.
@@ -138,26 +141,26 @@ impl Browser {
             }})()",
             name = json!(name)
         );
-        let is_clicked = async || self.holds(&script).await;
-        self.comes_to(&format!("has {name:?} to click"), is_clicked)
+        let try_click = async || self.is_true(&script).await;
+        self.wait_until(&format!("has {name:?} to click"), try_click)
             .await;
     }
 
     /// Waits until something is true of the page, and shows it if that never is.
-    async fn comes_to(&self, what: &str, is_true: impl AsyncFn() -> bool) {
-        let began = Instant::now();
-        while !is_true().await {
+    async fn wait_until(&self, description: &str, condition: impl AsyncFn() -> bool) {
+        let start = Instant::now();
+        while !condition().await {
             let page = self.text().await;
-            assert!(began.elapsed() < PATIENCE, "no page {what}: {page}");
+            assert!(start.elapsed() < TIMEOUT, "no page {description}: {page}");
             sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Presses the key by which somebody without a mouse goes on to the next link or field.
-    pub async fn tab(&self) {
+    pub async fn press_tab(&self) {
         // As if its window were in front.
-        let focused = json!({ "enabled": true });
-        self.call("Emulation.setFocusEmulationEnabled", focused)
+        let params = json!({ "enabled": true });
+        self.call("Emulation.setFocusEmulationEnabled", params)
             .await;
         for kind in ["rawKeyDown", "keyUp"] {
             let key =
@@ -176,22 +179,22 @@ impl Browser {
             }})()",
             text = json!(text)
         );
-        eventually(PATIENCE, &format!("{field} can be filled in"), async || {
-            self.holds(&script).await
+        eventually(TIMEOUT, &format!("{field} can be filled in"), async || {
+            self.is_true(&script).await
         })
         .await;
     }
 
     /// A picture of the page, as wide as asked for.
-    pub async fn picture(&self, width: u32, height: u32, is_dark: bool) -> Vec<u8> {
-        let screen = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
-        self.call("Emulation.setDeviceMetricsOverride", screen)
+    pub async fn screenshot(&self, width: u32, height: u32, is_dark: bool) -> Vec<u8> {
+        let viewport = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
+        self.call("Emulation.setDeviceMetricsOverride", viewport)
             .await;
         let scheme = if is_dark { "dark" } else { "light" };
         let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
         self.call("Emulation.setEmulatedMedia", media).await;
-        let taken = self.call("Page.captureScreenshot", json!({ "format": "png" }));
-        let taken = taken.await;
-        BASE64.decode(taken["data"].as_str().unwrap()).unwrap()
+        let response = self.call("Page.captureScreenshot", json!({ "format": "png" }));
+        let response = response.await;
+        BASE64.decode(response["data"].as_str().unwrap()).unwrap()
     }
 }

@@ -5,17 +5,17 @@ mod support;
 
 // The sidecar's tests use more of these.
 #[allow(dead_code)]
+#[path = "../sidecar/fixture.rs"]
+mod fixture;
+#[allow(dead_code)]
 #[path = "../sidecar/process.rs"]
 mod process;
-#[allow(dead_code)]
-#[path = "../sidecar/town.rs"]
-mod town;
 
 mod access;
 mod browser;
-mod equal;
+mod consistency;
+mod console;
+mod dead_letters;
 mod live;
-mod night;
 mod pause;
-mod pictures;
-mod stage;
+mod screenshots;

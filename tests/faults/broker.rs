@@ -6,46 +6,48 @@ use std::{
 };
 
 use bson::doc;
-use toa_outbox::{Event, Left};
+use toa_outbox::{Event, ShutdownReport};
 
 use crate::{
-    load::{Pulse, breakable, bulky, commit, dose, is_alone, p50, seed, through},
-    log::Log,
-    rig::{PATIENCE, Rig},
-    support::{Cable, Checker, eventually, memory},
+    fixture::{Fixture, TIMEOUT},
+    load::{
+        StallMonitor, commit, exclusive_broker, p50, padded, proxy_uri, run_isolated, seed, soak_or,
+    },
+    log::LogCapture,
+    support::{Proxy, TestConsumer, eventually, memory},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_publication_resolves_whatever_ends_it() {
-    let rabbit = breakable().await;
-    let cable = Cable::to(rabbit.port()).await;
-    let mut rig = Rig::shared().await;
-    rig.settings.amqp = vec![through(&cable)];
-    rig.settings.confirm_timeout = Duration::from_secs(1);
+async fn every_publish_resolves_under_faults() {
+    let rabbit = exclusive_broker().await;
+    let proxy = Proxy::start(rabbit.port()).await;
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp = vec![proxy_uri(&proxy)];
+    fixture.settings.confirm_timeout = Duration::from_secs(1);
     let admin_uri = rabbit.uri();
-    let taken = Checker::queue(&admin_uri, &rig.exchange("created")).await;
-    let pots = rig.open().await;
-    let pulse = Pulse::start();
-    let rounds = dose(5, 100);
-    let (least, most) = (60, 150);
+    let consumer = TestConsumer::queue(&admin_uri, &fixture.exchange("created")).await;
+    let outbox = fixture.open().await;
+    let monitor = StallMonitor::start();
+    let rounds = soak_or(5, 100);
+    let (min_rows, max_rows) = (60, 150);
     let mut rows = 0;
-    let port = cable.port().to_string();
-    let marked = async || {
-        eventually(3 * PATIENCE, "every row is marked", async || {
-            rig.count(doc! { "published": false }).await == 0
+    let port = proxy.port().to_string();
+    let wait_published = async || {
+        eventually(3 * TIMEOUT, "every row is marked", async || {
+            fixture.count(doc! { "published": false }).await == 0
         })
         .await;
     };
     for round in 0..rounds {
         // What is marked now has come by a connection that the round before did not end.
-        rows += commit(&pots, 1, |_| doc! {}).await.len();
-        marked().await;
-        let log = Log::read();
-        let is_over = AtomicBool::new(false);
-        let written = async {
+        rows += commit(&outbox, 1, |_| doc! {}).await.len();
+        wait_published().await;
+        let log = LogCapture::start();
+        let fault_done = AtomicBool::new(false);
+        let writer = async {
             let mut count = 0;
-            while count < least || (count < most && !is_over.load(Relaxed)) {
-                count += commit(&pots, 10, |_| bulky(100_000)).await.len();
+            while count < min_rows || (count < max_rows && !fault_done.load(Relaxed)) {
+                count += commit(&outbox, 10, |_| padded(100_000)).await.len();
             }
             count
         };
@@ -53,144 +55,145 @@ async fn every_publication_resolves_whatever_ends_it() {
             match round % 5 {
                 0 | 1 => rabbit.close_all_connections().await,
                 2 => {
-                    cable.swallow_back();
-                    let is_silence = |line: &String| line.contains("confirm timed out");
-                    eventually(PATIENCE, "the silence is noticed", async || {
-                        log.ours(&port).iter().any(is_silence)
+                    proxy.hold_responses();
+                    let is_timeout = |line: &String| line.contains("confirm timed out");
+                    eventually(TIMEOUT, "the silence is noticed", async || {
+                        log.crate_lines(&port).iter().any(is_timeout)
                     })
                     .await;
-                    cable.release();
+                    proxy.release_responses();
                 }
                 3 => {
-                    tokio::task::block_in_place(|| cable.cut());
-                    cable.mend();
+                    tokio::task::block_in_place(|| proxy.disconnect());
+                    proxy.restore();
                 }
                 _ => {
                     rabbit.stop().await;
-                    rabbit.start_again().await;
+                    rabbit.restart().await;
                 }
             }
         };
         let fault = async {
             fault.await;
-            is_over.store(true, Relaxed);
+            fault_done.store(true, Relaxed);
         };
-        rows += tokio::join!(written, fault).0;
-        marked().await;
+        rows += tokio::join!(writer, fault).0;
+        wait_published().await;
     }
-    let (runtime, machine) = pulse.longest();
-    println!("{rows} rows, longest pause {runtime:?}, of the machine {machine:?}");
+    let (runtime, thread) = monitor.max_stalls();
+    println!("{rows} rows, longest pause {runtime:?}, of the machine {thread:?}");
     // Nothing that waits for a broker may wait on the runtime; an unoptimised build is busy for a while.
-    assert!(runtime < machine + Duration::from_secs(1), "{runtime:?}");
-    assert_eq!(pots.shutdown().await, Left::default());
-    taken.drain(&admin_uri).await;
-    assert_eq!(taken.distinct(), rows);
-    println!("delivered more than once: {}", taken.duplicates().len());
+    assert!(runtime < thread + Duration::from_secs(1), "{runtime:?}");
+    assert_eq!(outbox.shutdown().await, ShutdownReport::default());
+    consumer.drain(&admin_uri).await;
+    assert_eq!(consumer.distinct(), rows);
+    println!("delivered more than once: {}", consumer.duplicates().len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_that_was_away_gets_everything_within_a_minute() {
-    if !is_alone("broker::a_broker_that_was_away_gets_everything_within_a_minute") {
+async fn backlog_drains_after_outage() {
+    if !run_isolated("broker::backlog_drains_after_outage") {
         return;
     }
-    let rabbit = breakable().await;
-    let mut rig = Rig::shared().await;
-    rig.settings.amqp = vec![rabbit.uri()];
-    let taken = Checker::queue(&rabbit.uri(), &rig.exchange("created")).await;
-    let pots = rig.open().await;
-    let usual = p50(commit(&pots, 500, |_| bulky(8000)).await);
-    rig.settled().await;
+    let rabbit = exclusive_broker().await;
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp = vec![rabbit.uri()];
+    let consumer = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
+    let outbox = fixture.open().await;
+    let baseline = p50(commit(&outbox, 500, |_| padded(8000)).await);
+    fixture.drained().await;
 
-    let log = Log::read();
+    let log = LogCapture::start();
     rabbit.stop().await;
     let before = memory(std::process::id());
-    let away = Instant::now() + Duration::from_secs(dose(20, 300));
-    seed(&rig, 1000, |_| doc! {}).await;
-    let mut times = Vec::new();
+    let outage_end = Instant::now() + Duration::from_secs(soak_or(20, 300));
+    seed(&fixture, 1000, |_| doc! {}).await;
+    let mut latencies = Vec::new();
     // Time is the subject: 500 changes a second, or what this machine can do.
-    let mut pace = tokio::time::interval(Duration::from_millis(400));
-    while Instant::now() < away {
-        pace.tick().await;
-        times.extend(commit(&pots, 200, |_| bulky(8000)).await);
+    let mut ticker = tokio::time::interval(Duration::from_millis(400));
+    while Instant::now() < outage_end {
+        ticker.tick().await;
+        latencies.extend(commit(&outbox, 200, |_| padded(8000)).await);
     }
-    let (written, meanwhile) = (times.len(), p50(times));
-    let grown = memory(std::process::id()).saturating_sub(before) / 1024;
-    let lines = log.ours(&rabbit.port().to_string()).len() + log.ours(rig.namespace()).len();
-    rabbit.start_again().await;
-    let begun = Instant::now();
+    let (written, degraded) = (latencies.len(), p50(latencies));
+    let growth = memory(std::process::id()).saturating_sub(before) / 1024;
+    let lines = log.crate_lines(&rabbit.port().to_string()).len()
+        + log.crate_lines(fixture.namespace()).len();
+    rabbit.restart().await;
+    let started = Instant::now();
     // A minute for what CASE 24 asks, and the time a backlog needs for what CASE 4 adds to it.
     let limit = Duration::from_secs(60) + Duration::from_millis(written as u64);
     eventually(limit, "all are marked", async || {
-        rig.count(doc! { "published": false }).await == 0
+        fixture.count(doc! { "published": false }).await == 0
     })
     .await;
     println!(
-        "{written} written; p50 {usual:?}, {meanwhile:?} without a broker; {grown} MiB more; {lines} lines; caught up in {:?}",
-        begun.elapsed()
+        "{written} written; p50 {baseline:?}, {degraded:?} without a broker; {growth} MiB more; {lines} lines; caught up in {:?}",
+        started.elapsed()
     );
     assert!(
-        meanwhile < usual * 2,
-        "p50 was {usual:?} and is {meanwhile:?}"
+        degraded < baseline * 2,
+        "p50 was {baseline:?} and is {degraded:?}"
     );
-    assert!(grown < 60, "{grown} MiB more");
+    assert!(growth < 60, "{growth} MiB more");
     assert!(lines < 20, "{lines} lines");
-    pots.shutdown().await;
-    taken.drain(&rabbit.uri()).await;
-    assert_eq!(taken.distinct(), 1500 + written);
+    outbox.shutdown().await;
+    consumer.drain(&rabbit.uri()).await;
+    assert_eq!(consumer.distinct(), 1500 + written);
 }
 
 #[tokio::test]
-async fn the_next_node_of_the_list_takes_over() {
-    let first = breakable().await;
-    let mut rig = Rig::shared().await;
-    let second = rig.settings.amqp[0].clone();
-    rig.settings.amqp = vec![first.uri(), second.clone()];
+async fn fails_over_to_next_node() {
+    let first = exclusive_broker().await;
+    let mut fixture = Fixture::shared().await;
+    let second = fixture.settings.amqp[0].clone();
+    fixture.settings.amqp = vec![first.uri(), second.clone()];
     let (on_first, on_second) = (
-        rig.consume("created").await,
-        Checker::bind(&second, &rig.exchange("created")).await,
+        fixture.consume("created").await,
+        TestConsumer::bind(&second, &fixture.exchange("created")).await,
     );
-    let pots = rig.open().await;
-    commit(&pots, 10, |_| doc! {}).await;
-    on_first.wait_for(10, PATIENCE).await;
-    rig.settled().await;
+    let outbox = fixture.open().await;
+    commit(&outbox, 10, |_| doc! {}).await;
+    on_first.wait_for(10, TIMEOUT).await;
+    fixture.drained().await;
     first.stop().await;
-    seed(&rig, 1000, |_| doc! {}).await;
-    commit(&pots, 1000, |_| doc! {}).await;
-    on_second.wait_for(2000, PATIENCE).await;
-    rig.settled().await;
-    pots.shutdown().await;
-    first.start_again().await;
+    seed(&fixture, 1000, |_| doc! {}).await;
+    commit(&outbox, 1000, |_| doc! {}).await;
+    on_second.wait_for(2000, TIMEOUT).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+    first.restart().await;
 }
 
 #[tokio::test]
-async fn what_was_confirmed_survives_a_restart_of_the_broker() {
-    let rabbit = breakable().await;
-    let mut rig = Rig::shared().await;
-    rig.settings.amqp = vec![rabbit.uri()];
-    let taken = Checker::queue(&rabbit.uri(), &rig.exchange("created")).await;
-    let pots = rig.open().await;
-    commit(&pots, 100, |_| doc! {}).await;
-    rig.settled().await;
-    assert_eq!(pots.shutdown().await, Left::default());
+async fn confirmed_messages_survive_broker_crash() {
+    let rabbit = exclusive_broker().await;
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp = vec![rabbit.uri()];
+    let consumer = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
+    let outbox = fixture.open().await;
+    commit(&outbox, 100, |_| doc! {}).await;
+    fixture.drained().await;
+    assert_eq!(outbox.shutdown().await, ShutdownReport::default());
     rabbit.kill().await;
-    rabbit.start_again().await;
-    taken.drain(&rabbit.uri()).await;
-    assert_eq!((taken.distinct(), taken.count()), (100, 100));
+    rabbit.restart().await;
+    consumer.drain(&rabbit.uri()).await;
+    assert_eq!((consumer.distinct(), consumer.count()), (100, 100));
 }
 
 /// A service says in a header to whom a copy of a mail goes. RabbitMQ has headers of this name for itself.
 #[tokio::test]
-async fn headers_may_have_names_that_rabbitmq_uses() {
-    let rig = Rig::shared().await;
-    let placed = rig.consume("placed").await;
-    let pots = rig.open().await;
-    let copied = Event::named("placed", 1)
+async fn reserved_header_names_are_accepted() {
+    let fixture = Fixture::shared().await;
+    let placed = fixture.consume("placed").await;
+    let outbox = fixture.open().await;
+    let event = Event::named("placed", 1)
         .header("CC", "de")
         .header("BCC", "fr")
         .header("country", "de");
-    let sent = pots.transaction(async move |tx| tx.emit(copied.clone()).await);
-    sent.await.unwrap();
-    placed.wait_for(1, PATIENCE).await;
-    rig.settled().await;
-    pots.shutdown().await;
+    let transaction = outbox.transaction(async move |tx| tx.emit(event.clone()).await);
+    transaction.await.unwrap();
+    placed.wait_for(1, TIMEOUT).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
 }

@@ -9,40 +9,41 @@ use lapin::{Connection, ConnectionProperties, types::AMQPValue};
 use toa_outbox::Event;
 
 use crate::{
-    rig::{PATIENCE, Rig},
+    fixture::{Fixture, TIMEOUT},
     support::eventually,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn example_consumer_skips_duplicates_and_dead_letters_failures() {
-    let rig = Rig::shared().await;
-    let queue = format!("{}-billing", rig.namespace());
-    let connection = Connection::connect(&rig.settings.amqp[0], ConnectionProperties::default());
+    let fixture = Fixture::shared().await;
+    let queue = format!("{}-billing", fixture.namespace());
+    let connection =
+        Connection::connect(&fixture.settings.amqp[0], ConnectionProperties::default());
     let connection = connection.await.unwrap();
     let channel = connection.create_channel().await.unwrap();
-    billing::declare(&channel, &queue, &rig.exchange("placed"))
+    billing::declare(&channel, &queue, &fixture.exchange("placed"))
         .await
         .unwrap();
-    let other_consumer = rig.consume("placed").await;
+    let other_consumer = fixture.consume("placed").await;
 
-    let outbox = rig.open().await;
-    let place = async |order: Document| {
+    let outbox = fixture.open().await;
+    let place_order = async |order: Document| {
         let event = Event::named("placed", order);
-        let placed = outbox.transaction(async move |tx| tx.emit(event.clone()).await);
-        placed.await.unwrap();
-        rig.settled().await;
+        let transaction = outbox.transaction(async move |tx| tx.emit(event.clone()).await);
+        transaction.await.unwrap();
+        fixture.drained().await;
     };
-    place(doc! { "_id": "duplicate", "total": 1.5 }).await;
+    place_order(doc! { "_id": "duplicate", "total": 1.5 }).await;
     // Resend the row, as a relay does after crashing before it records the delivery.
     let resend = doc! { "$set": { "published": false }, "$unset": { "publishedAt": 1 } };
-    rig.rows().update_one(doc! {}, resend).await.unwrap();
-    rig.settled().await;
-    place(doc! { "_id": "no total" }).await;
-    place(doc! { "_id": "last", "total": 2.5 }).await;
+    fixture.rows().update_one(doc! {}, resend).await.unwrap();
+    fixture.drained().await;
+    place_order(doc! { "_id": "no total" }).await;
+    place_order(doc! { "_id": "last", "total": 2.5 }).await;
 
-    let bills = rig.database.collection::<Document>("bills");
-    let finished = async {
-        eventually(PATIENCE, "the last order is billed", async || {
+    let bills = fixture.database.collection::<Document>("bills");
+    let wait_done = async {
+        eventually(TIMEOUT, "the last order is billed", async || {
             bills
                 .count_documents(doc! { "order": "last" })
                 .await
@@ -50,15 +51,15 @@ async fn example_consumer_skips_duplicates_and_dead_letters_failures() {
                 > 0
         })
         .await;
-        eventually(PATIENCE, "a message is dead-lettered", async || {
+        eventually(TIMEOUT, "a message is dead-lettered", async || {
             let dead = channel.basic_get(format!("{queue}.dead").into(), Default::default());
             dead.await.unwrap()
         })
         .await
     };
     let dead = tokio::select! {
-        result = billing::consume(&channel, &queue, &rig.database) => panic!("{result:?}"),
-        dead = finished => dead,
+        result = billing::consume(&channel, &queue, &fixture.database) => panic!("{result:?}"),
+        dead = wait_done => dead,
     };
 
     assert_eq!(dead.data, br#"{"_id":"no total"}"#);
@@ -79,7 +80,7 @@ async fn example_consumer_skips_duplicates_and_dead_letters_failures() {
             doc! { "order": "last", "total": 2.5 }
         ]
     );
-    other_consumer.wait_for(3, PATIENCE).await;
+    other_consumer.wait_for(3, TIMEOUT).await;
     assert_eq!(
         other_consumer.count(),
         4,

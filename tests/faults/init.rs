@@ -6,7 +6,7 @@ use bson::{Bson, Document, doc};
 use tokio::process::Command;
 
 use crate::{
-    rig::{PATIENCE, Rig},
+    fixture::{Fixture, TIMEOUT},
     support::{servers, state},
 };
 
@@ -20,33 +20,38 @@ async fn init(args: &[&str]) -> Output {
 }
 
 #[tokio::test]
-async fn a_prepared_collection_refuses_rows_no_pump_could_read_and_takes_ours() {
+async fn validator_rejects_only_malformed_rows() {
     let uri = servers().await.mongo.uri();
-    let rig = Rig::shared().await;
+    let fixture = Fixture::shared().await;
     let args = [
         "--mongodb",
         &uri,
         "--database",
-        rig.namespace(),
-        rig.rows().name(),
+        fixture.namespace(),
+        fixture.rows().name(),
     ]
     .map(str::to_owned);
     let event = doc! { "state": {} };
-    let old =
+    let legacy_row =
         doc! { "_id": "old", "lane": 1, "published": false, "pending": "now", "event": event };
-    rig.rows().insert_one(old).await.unwrap();
+    fixture.rows().insert_one(legacy_row).await.unwrap();
     for _ in 0..2 {
         let output = init(&args.each_ref().map(String::as_str)).await;
         assert!(output.status.success(), "{output:?}");
     }
-    assert_eq!(rig.expiry().await, Some(Duration::from_secs(86_400)));
+    assert_eq!(fixture.ttl().await, Some(Duration::from_secs(86_400)));
     // Whoever changes it together with others must not have all of them refused.
-    let change = doc! { "$set": { "owed": [] } };
-    rig.rows()
-        .update_one(doc! { "_id": "old" }, change)
+    let update = doc! { "$set": { "owed": [] } };
+    fixture
+        .rows()
+        .update_one(doc! { "_id": "old" }, update)
         .await
         .unwrap();
-    rig.rows().delete_one(doc! { "_id": "old" }).await.unwrap();
+    fixture
+        .rows()
+        .delete_one(doc! { "_id": "old" })
+        .await
+        .unwrap();
 
     let row = |field: &str, value: Option<Bson>| {
         let event = doc! { "origin": null, "state": {}, "trailers": null, "input": null };
@@ -57,7 +62,7 @@ async fn a_prepared_collection_refuses_rows_no_pump_could_read_and_takes_ours() 
         };
         row
     };
-    let refused: Vec<Document> = vec![
+    let invalid_rows: Vec<Document> = vec![
         row("lane", None),
         row("lane", Some(128.into())),
         row("lane", Some((-1).into())),
@@ -71,31 +76,35 @@ async fn a_prepared_collection_refuses_rows_no_pump_could_read_and_takes_ours() 
         row("event", Some(doc! {}.into())),
         row("_id", Some(7.into())),
     ];
-    for row in refused {
-        let inserted = rig.rows().insert_one(&row).await;
-        assert!(inserted.is_err(), "{row} was taken");
+    for row in invalid_rows {
+        let result = fixture.rows().insert_one(&row).await;
+        assert!(result.is_err(), "{row} was taken");
     }
 
     // What we write, mark partially and mark wholly passes.
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
-    pots.create(doc! {}, doc! {}).await.unwrap();
-    rig.seed(1, |row, _| {
-        row.extend(state::owing(["amqp/created", "elsewhere/created"]));
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
+    outbox.create(doc! {}, doc! {}).await.unwrap();
+    fixture
+        .seed(1, |row, _| {
+            row.extend(state::outstanding_fields([
+                "amqp/created",
+                "elsewhere/created",
+            ]));
+        })
+        .await;
+    created.wait_for(2, TIMEOUT).await;
+    crate::support::eventually(TIMEOUT, "both are marked", async || {
+        fixture.count(doc! { "published": true }).await == 1
+            && state::count_outstanding(&fixture.rows(), &["elsewhere/created"]).await == 1
     })
     .await;
-    created.wait_for(2, PATIENCE).await;
-    crate::support::eventually(PATIENCE, "both are marked", async || {
-        rig.count(doc! { "published": true }).await == 1
-            && state::count_owing(&rig.rows(), &["elsewhere/created"]).await == 1
-    })
-    .await;
-    pots.shutdown().await;
+    outbox.shutdown().await;
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_named_and_passwords_are_not() {
-    let wrong: [&[&str]; 4] = [
+async fn usage_errors_do_not_leak_passwords() {
+    let invalid_args: [&[&str]; 4] = [
         &["--database", "x", "rows"],
         &[
             "--mongodb",
@@ -113,13 +122,13 @@ async fn what_is_wrong_is_named_and_passwords_are_not() {
         ],
         &["--mongodb", "mongodb://me:secret@localhost"],
     ];
-    for args in wrong {
+    for args in invalid_args {
         let output = init(args).await;
-        let text = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{args:?}: {text}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{args:?}: {stderr}");
         assert!(
-            !text.contains("secret") && !text.contains("panicked"),
-            "{text}"
+            !stderr.contains("secret") && !stderr.contains("panicked"),
+            "{stderr}"
         );
     }
 }

@@ -16,46 +16,46 @@ use tracing_subscriber::{
 };
 
 /// Where a test begins to read the log.
-pub struct Log {
-    from: usize,
+pub struct LogCapture {
+    offset: usize,
 }
 
-impl Log {
+impl LogCapture {
     /// From now on.
-    pub fn read() -> Self {
+    pub fn start() -> Self {
         Self {
-            from: lines().lock().unwrap().len(),
+            offset: lines().lock().unwrap().len(),
         }
     }
 
     /// The lines of this crate that contain `key`, in order, since the reading began.
-    pub fn ours(&self, key: &str) -> Vec<String> {
-        self.filter(|line| line.contains(" toa_outbox") && line.contains(key))
+    pub fn crate_lines(&self, needle: &str) -> Vec<String> {
+        self.filter(|line| line.contains(" toa_outbox") && line.contains(needle))
     }
 
     /// The lines of anyone.
-    pub fn all(&self, key: &str) -> Vec<String> {
-        self.filter(|line| line.contains(key))
+    pub fn all_lines(&self, needle: &str) -> Vec<String> {
+        self.filter(|line| line.contains(needle))
     }
 
-    fn filter(&self, wanted: impl Fn(&str) -> bool) -> Vec<String> {
+    fn filter(&self, predicate: impl Fn(&str) -> bool) -> Vec<String> {
         let lines = lines().lock().unwrap();
-        lines[self.from..]
+        lines[self.offset..]
             .iter()
-            .filter(|line| wanted(line))
+            .filter(|line| predicate(line))
             .cloned()
             .collect()
     }
 }
 
 /// A test that fails shows what was told meanwhile.
-impl Drop for Log {
+impl Drop for LogCapture {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let told =
+            let recent =
                 self.filter(|line| line.contains(" toa_outbox") && !line.starts_with("DEBUG"));
-            let told: Vec<&String> = told.iter().rev().take(40).rev().collect();
-            eprintln!("told last: {told:#?}");
+            let recent: Vec<&String> = recent.iter().rev().take(40).rev().collect();
+            eprintln!("told last: {recent:#?}");
         }
     }
 }
@@ -63,8 +63,8 @@ impl Drop for Log {
 fn lines() -> &'static Mutex<Vec<String>> {
     static LINES: OnceLock<Mutex<Vec<String>>> = OnceLock::new();
     LINES.get_or_init(|| {
-        let all = tracing_subscriber::registry().with(Recorder);
-        tracing::subscriber::set_global_default(all).expect("nobody else records");
+        let subscriber = tracing_subscriber::registry().with(Recorder);
+        tracing::subscriber::set_global_default(subscriber).expect("nobody else records");
         Mutex::default()
     })
 }
@@ -75,10 +75,10 @@ struct Recorder;
 impl<S: Subscriber> Layer<S> for Recorder {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         let crates = ["toa_outbox", "lapin", "amq"];
-        let ours = crates
+        let is_relevant = crates
             .iter()
             .any(|name| metadata.target().starts_with(name));
-        metadata.is_event() && ours && *metadata.level() <= LevelFilter::DEBUG
+        metadata.is_event() && is_relevant && *metadata.level() <= LevelFilter::DEBUG
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
@@ -92,7 +92,7 @@ impl<S: Subscriber> Layer<S> for Recorder {
 /// The beginning of a line: the client logs whole messages.
 struct Line(String);
 
-const LONGEST: usize = 600;
+const MAX_LINE_LEN: usize = 600;
 
 impl Visit for Line {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
@@ -103,7 +103,7 @@ impl Visit for Line {
 
 impl Write for Line {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        if self.0.len() > LONGEST {
+        if self.0.len() > MAX_LINE_LEN {
             return Err(fmt::Error);
         }
         self.0.push_str(text);

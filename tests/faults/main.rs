@@ -3,35 +3,35 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod altered;
+mod backlog_limit;
 mod broker;
-mod ceiling;
+mod completion;
+mod connection;
 mod consumer;
 mod contract;
-mod culprit;
 mod deliveries;
+mod fixture;
+mod inbox;
 #[cfg(feature = "sidecar")]
 mod init;
 #[cfg(feature = "http")]
 mod inline;
-mod link;
+mod integrity;
+mod interactions;
+mod isolation;
 mod load;
 mod log;
-mod mark;
-mod meeting;
 #[cfg(feature = "sidecar")]
 mod metrics;
 mod mongodb;
-mod named;
-mod once;
+mod named_events;
 mod ordered;
 mod patterns;
 mod pump;
 mod replay;
 mod returns;
-mod rig;
-mod routed;
 mod sinks;
 mod tls;
+mod topic_routing;
 mod transaction;
 mod write;

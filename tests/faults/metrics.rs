@@ -2,16 +2,16 @@
 
 use bson::doc;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use toa_outbox::{BoxError, Message, Outbox, Sink, Verdict};
+use toa_outbox::{BoxError, Message, Outbox, Outcome, Sink};
 
 use crate::{
-    load::{breakable, commit, is_alone},
-    rig::{PATIENCE, Rig},
+    fixture::{Fixture, TIMEOUT},
+    load::{commit, exclusive_broker, run_isolated},
     support::{eventually, state},
 };
 
 /// The value of a metric, with its labels as they are written; none if it is not there.
-fn value(metrics: &PrometheusHandle, key: &str) -> Option<f64> {
+fn metric_value(metrics: &PrometheusHandle, key: &str) -> Option<f64> {
     let text = metrics.render();
     let mut lines = text.lines();
     let value = lines.find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
@@ -19,109 +19,117 @@ fn value(metrics: &PrometheusHandle, key: &str) -> Option<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_becomes_of_rows_is_counted() {
+async fn row_outcomes_are_counted() {
     // The recorder is the process's.
-    if !is_alone("metrics::what_becomes_of_rows_is_counted") {
+    if !run_isolated("metrics::row_outcomes_are_counted") {
         return;
     }
     let metrics = PrometheusBuilder::new().install_recorder().unwrap();
-    let rabbit = breakable().await;
-    let mut rig = Rig::shared().await;
-    rig.settings.amqp = vec![rabbit.uri()];
-    let of = format!("component=\"{}.pots\",sink=\"amqp\"", rig.namespace());
-    let is = async |name: &str, labels: &str, expected: f64| {
-        let key = format!("toa_outbox_{name}{{{of}{labels}}}");
-        eventually(PATIENCE, &key, async || {
-            value(&metrics, &key) == Some(expected)
+    let rabbit = exclusive_broker().await;
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp = vec![rabbit.uri()];
+    let base_labels = format!("component=\"{}.pots\",sink=\"amqp\"", fixture.namespace());
+    let expect_metric = async |name: &str, labels: &str, expected: f64| {
+        let key = format!("toa_outbox_{name}{{{base_labels}{labels}}}");
+        eventually(TIMEOUT, &key, async || {
+            metric_value(&metrics, &key) == Some(expected)
         })
         .await;
     };
-    let some = async |name: &str, labels: &str| {
-        let key = format!("toa_outbox_{name}{{{of}{labels}}}");
-        eventually(PATIENCE, &key, async || value(&metrics, &key) > Some(0.0)).await;
+    let expect_positive = async |name: &str, labels: &str| {
+        let key = format!("toa_outbox_{name}{{{base_labels}{labels}}}");
+        eventually(TIMEOUT, &key, async || {
+            metric_value(&metrics, &key) > Some(0.0)
+        })
+        .await;
     };
-    let link = async |name: &str, expected: f64| {
+    let expect_global = async |name: &str, expected: f64| {
         let key = format!("toa_outbox_{name}");
-        eventually(PATIENCE, &key, async || {
-            value(&metrics, &key) == Some(expected)
+        eventually(TIMEOUT, &key, async || {
+            metric_value(&metrics, &key) == Some(expected)
         })
         .await;
     };
 
-    let pots = rig.open().await;
-    link("connected", 1.0).await;
-    commit(&pots, 50, |_| doc! {}).await;
-    rig.settled().await;
-    is("published_total", ",label=\"created\"", 50.0).await;
-    is("marked_total", "", 50.0).await;
-    is("commit_to_confirm_seconds_count", "", 50.0).await;
-    is("in_flight_rows", "", 0.0).await;
-    is("owned_lanes", "", 128.0).await;
-    is("malformed_rows_total", "", 0.0).await;
-    link("publish_latency_seconds_count", 50.0).await;
+    let outbox = fixture.open().await;
+    expect_global("connected", 1.0).await;
+    commit(&outbox, 50, |_| doc! {}).await;
+    fixture.drained().await;
+    expect_metric("published_total", ",label=\"created\"", 50.0).await;
+    expect_metric("marked_total", "", 50.0).await;
+    expect_metric("commit_to_confirm_seconds_count", "", 50.0).await;
+    expect_metric("in_flight_rows", "", 0.0).await;
+    expect_metric("owned_lanes", "", 128.0).await;
+    expect_metric("malformed_rows_total", "", 0.0).await;
+    expect_global("publish_latency_seconds_count", 50.0).await;
 
-    rig.seed(1, |row, _| drop(row.insert("event", "none")))
+    fixture
+        .seed(1, |row, _| drop(row.insert("event", "none")))
         .await;
-    some("malformed_rows_total", "").await;
+    expect_positive("malformed_rows_total", "").await;
 
     rabbit.block().await;
-    commit(&pots, 1, |_| doc! {}).await;
-    link("blocked", 1.0).await;
-    is("in_flight_rows", "", 1.0).await;
+    commit(&outbox, 1, |_| doc! {}).await;
+    expect_global("blocked", 1.0).await;
+    expect_metric("in_flight_rows", "", 1.0).await;
     rabbit.kill().await;
-    link("connected", 0.0).await;
-    link("blocked", 0.0).await;
+    expect_global("connected", 0.0).await;
+    expect_global("blocked", 0.0).await;
     let interrupted = ",label=\"created\",kind=\"interrupted\"";
-    some("failed_total", interrupted).await;
-    rabbit.start_again().await;
-    is("published_total", ",label=\"created\"", 51.0).await;
-    pots.shutdown().await;
+    expect_positive("failed_total", interrupted).await;
+    rabbit.restart().await;
+    expect_metric("published_total", ",label=\"created\"", 51.0).await;
+    outbox.shutdown().await;
 }
 
 /// What a sink that is paused is owed, and for how long.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_paused_sink_is_owed_is_told() {
+async fn paused_sink_reports_backlog() {
     // The recorder is the process's.
-    if !is_alone("metrics::what_a_paused_sink_is_owed_is_told") {
+    if !run_isolated("metrics::paused_sink_reports_backlog") {
         return;
     }
     let metrics = PrometheusBuilder::new().install_recorder().unwrap();
-    let rig = Rig::shared().await;
-    state::pause(&rig.database, "till").await;
+    let fixture = Fixture::shared().await;
+    state::pause(&fixture.database, "till").await;
     // One that nobody has any more.
-    state::register(&rig.rows(), "gone/created", false).await;
-    let builder = Outbox::builder(&rig.database, rig.component.clone(), rig.settings.clone());
-    let pots = builder
-        .sink("till", ["*.created"], Shut)
+    state::register(&fixture.rows(), "gone/created", false).await;
+    let builder = Outbox::builder(
+        &fixture.database,
+        fixture.component.clone(),
+        fixture.settings.clone(),
+    );
+    let outbox = builder
+        .sink("till", ["*.created"], FailingSink)
         .open()
         .await
         .unwrap();
-    commit(&pots, 20, |_| doc! {}).await;
-    let is = async |name: &str, sink: &str, expected: &dyn Fn(f64) -> bool| {
+    commit(&outbox, 20, |_| doc! {}).await;
+    let expect_metric = async |name: &str, sink: &str, expected: &dyn Fn(f64) -> bool| {
         let key = format!(
             "toa_outbox_sink_{name}{{component=\"{}.pots\",sink=\"{sink}\"}}",
-            rig.namespace()
+            fixture.namespace()
         );
-        eventually(PATIENCE, &key, async || {
-            value(&metrics, &key).is_some_and(expected)
+        eventually(TIMEOUT, &key, async || {
+            metric_value(&metrics, &key).is_some_and(expected)
         })
         .await;
     };
-    is("owed_rows", "till", &|rows| rows == 20.0).await;
-    is("oldest_owed_seconds", "till", &|age| age > 0.0).await;
-    is("paused", "till", &|paused| paused == 1.0).await;
-    is("unserved", "till", &|unserved| unserved == 0.0).await;
-    is("unserved", "gone", &|unserved| unserved == 1.0).await;
-    is("owed_rows", "gone", &|rows| rows == 20.0).await;
-    is("dead_deliveries", "till", &|dead| dead == 0.0).await;
-    pots.shutdown().await;
+    expect_metric("owed_rows", "till", &|rows| rows == 20.0).await;
+    expect_metric("oldest_owed_seconds", "till", &|age| age > 0.0).await;
+    expect_metric("paused", "till", &|paused| paused == 1.0).await;
+    expect_metric("unserved", "till", &|orphaned| orphaned == 0.0).await;
+    expect_metric("unserved", "gone", &|orphaned| orphaned == 1.0).await;
+    expect_metric("owed_rows", "gone", &|rows| rows == 20.0).await;
+    expect_metric("dead_deliveries", "till", &|dead| dead == 0.0).await;
+    outbox.shutdown().await;
 }
 
 /// Is never asked.
-struct Shut;
+struct FailingSink;
 
-impl Sink for Shut {
-    async fn deliver(&self, _: &[Message]) -> Result<Vec<Verdict>, BoxError> {
+impl Sink for FailingSink {
+    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BoxError> {
         Err("it is shut".into())
     }
 }

@@ -13,35 +13,35 @@ use bson::doc;
 use toa_outbox::{Event, Outbox};
 
 use crate::{
-    rig::{PATIENCE, Rig},
+    fixture::{Fixture, TIMEOUT},
     support::{ReplicaSet, eventually, servers},
 };
 
 /// Writes until told to stop, and keeps the ids of what certainly committed.
-struct Load {
+struct Writers {
     stop: Arc<AtomicBool>,
     committed: Arc<Mutex<HashSet<i32>>>,
     tasks: tokio::task::JoinSet<()>,
 }
 
-impl Load {
-    fn start(pots: &Outbox) -> Self {
+impl Writers {
+    fn start(outbox: &Outbox) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let committed: Arc<Mutex<HashSet<i32>>> = Arc::default();
         let mut tasks = tokio::task::JoinSet::new();
         for task in 0..8 {
-            let (pots, stop, committed) = (pots.clone(), stop.clone(), committed.clone());
+            let (outbox, stop, committed) = (outbox.clone(), stop.clone(), committed.clone());
             tasks.spawn(async move {
                 for id in (task..).step_by(8) {
                     if stop.load(Relaxed) {
                         return;
                     }
-                    let written = pots
+                    let result = outbox
                         .transaction(async move |tx| {
                             tx.emit(Event::created(doc! { "_id": id })).await
                         })
                         .await;
-                    if written.is_ok() {
+                    if result.is_ok() {
                         committed.lock().unwrap().insert(id);
                     }
                 }
@@ -59,15 +59,15 @@ impl Load {
     }
 
     /// Waits until so many more have committed.
-    async fn more(&self, rows: usize) {
-        let enough = self.committed() + rows;
+    async fn wait_commits(&self, rows: usize) {
+        let target = self.committed() + rows;
         eventually(Duration::from_secs(90), "writing goes on", async || {
-            self.committed() >= enough
+            self.committed() >= target
         })
         .await;
     }
 
-    async fn end(self) -> HashSet<i32> {
+    async fn finish(self) -> HashSet<i32> {
         self.stop.store(true, Relaxed);
         self.tasks.join_all().await;
         Arc::into_inner(self.committed)
@@ -77,30 +77,30 @@ impl Load {
     }
 }
 
-async fn dies_under_load(members: usize, times: usize) {
+async fn kill_under_load(members: usize, kills: usize) {
     let set = ReplicaSet::start(members).await;
-    let rig = Rig::new(&set.uri(), &servers().await.rabbit.uri()).await;
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
-    let load = Load::start(&pots);
-    for _ in 0..times {
-        load.more(200).await;
+    let fixture = Fixture::new(&set.uri(), &servers().await.rabbit.uri()).await;
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
+    let writers = Writers::start(&outbox);
+    for _ in 0..kills {
+        writers.wait_commits(200).await;
         let primary = set.primary_index().await;
         set.kill(primary).await;
         if members > 1 {
-            load.more(100).await;
+            writers.wait_commits(100).await;
         }
-        set.start_again(primary).await;
+        set.restart(primary).await;
     }
-    load.more(200).await;
-    let committed = load.end().await;
+    writers.wait_commits(200).await;
+    let committed = writers.finish().await;
     eventually(Duration::from_secs(60), "every row is marked", async || {
-        rig.count(doc! { "published": false }).await == 0
+        fixture.count(doc! { "published": false }).await == 0
     })
     .await;
-    pots.shutdown().await;
-    let rows = rig.ids(doc! {}).await;
-    created.wait_for(rows.len(), PATIENCE).await;
+    outbox.shutdown().await;
+    let rows = fixture.ids(doc! {}).await;
+    created.wait_for(rows.len(), TIMEOUT).await;
     let delivered: HashSet<i32> = created
         .received()
         .iter()
@@ -118,7 +118,7 @@ async fn dies_under_load(members: usize, times: usize) {
         .collect();
     assert_eq!(ids, rows, "what arrived is what is in the database");
     println!(
-        "{members} members, {times} kills: {} committed, {} delivered, {} duplicates",
+        "{members} members, {kills} kills: {} committed, {} delivered, {} duplicates",
         committed.len(),
         delivered.len(),
         created.duplicates().len(),
@@ -126,11 +126,11 @@ async fn dies_under_load(members: usize, times: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_is_killed_and_restarted_under_load() {
-    dies_under_load(1, 3).await;
+async fn server_crash_under_load_loses_nothing() {
+    kill_under_load(1, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primary_of_three_is_killed_under_load() {
-    dies_under_load(3, 2).await;
+async fn failover_under_load_loses_nothing() {
+    kill_under_load(3, 2).await;
 }

@@ -1,10 +1,10 @@
 //! Sinks to which the order of the commits is kept: while owners die, rows expire, destinations fail, and history is lost.
 
-mod destination;
+mod backfill;
 mod history;
 mod modes;
 mod order;
-mod origin;
+mod outage;
 mod poison;
 
 use std::{
@@ -17,49 +17,49 @@ use std::{
 };
 
 use bson::{Document, doc};
-use toa_outbox::{BoxError, Label, Message, Outbox, Sink, SinkOptions, Verdict};
+use toa_outbox::{BoxError, Label, Message, Outbox, Outcome, Sink, SinkOptions};
 use tokio::sync::watch;
 
 use crate::{
-    rig::{PATIENCE, Rig, soak},
+    fixture::{Fixture, TIMEOUT, is_soak},
     support::{
         eventually, id,
-        state::{self, Cursor, Failed},
+        state::{self, Cursor, FailedDelivery},
     },
 };
 
 const SINK: &str = "warehouse";
 
 /// Longer than anything that is going to happen takes where a run is long.
-fn patience() -> Duration {
-    match soak() {
-        true => PATIENCE * 20,
-        false => PATIENCE * 2,
+fn long_timeout() -> Duration {
+    match is_soak() {
+        true => TIMEOUT * 20,
+        false => TIMEOUT * 2,
     }
 }
 
 /// A destination that writes down what it takes, whoever delivers.
 #[derive(Clone, Default)]
-struct Log(Arc<Inner>, usize);
+struct RecordingSink(Arc<Inner>, usize);
 
 #[derive(Default)]
 struct Inner {
-    taken: watch::Sender<Vec<Taken>>,
+    records: watch::Sender<Vec<Record>>,
     is_down: AtomicBool,
     failing: Mutex<BTreeSet<String>>,
     /// The deliveries that failed with one row alone: of which row, and which attempt that was.
-    lone: Mutex<Vec<(String, u32)>>,
+    single_failures: Mutex<Vec<(String, u32)>>,
     rejected: Mutex<BTreeSet<String>>,
     calls: AtomicUsize,
     /// Who called last, by the number each has been given.
-    last: AtomicUsize,
+    last_caller: AtomicUsize,
     /// How many deliveries were under way at once, at the most.
-    flying: AtomicUsize,
-    most: AtomicUsize,
+    in_flight: AtomicUsize,
+    max_in_flight: AtomicUsize,
 }
 
 #[derive(Clone, Debug)]
-struct Taken {
+struct Record {
     row: String,
     position: Option<String>,
     body: Vec<u8>,
@@ -67,55 +67,56 @@ struct Taken {
     is_live: bool,
 }
 
-impl Sink for Log {
-    async fn deliver(&self, batch: &[Message]) -> Result<Vec<Verdict>, BoxError> {
-        let log = &self.0;
-        log.calls.fetch_add(1, Relaxed);
-        log.last.store(self.1, Relaxed);
-        let flying = Flying::of(log);
+impl Sink for RecordingSink {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+        let inner = &self.0;
+        inner.calls.fetch_add(1, Relaxed);
+        inner.last_caller.store(self.1, Relaxed);
+        let guard = InFlightGuard::new(inner);
         tokio::task::yield_now().await;
-        drop(flying);
-        let has = |rows: &Mutex<BTreeSet<String>>| {
+        drop(guard);
+        let contains_any = |rows: &Mutex<BTreeSet<String>>| {
             let rows = rows.lock().unwrap();
-            batch.iter().any(|message| rows.contains(message.row()))
+            batch.iter().any(|message| rows.contains(message.row_id()))
         };
-        if log.is_down.load(Relaxed) || has(&log.failing) {
-            if let [alone] = batch {
-                let attempt = (alone.row().to_owned(), alone.attempt());
-                log.lone.lock().unwrap().push(attempt);
+        if inner.is_down.load(Relaxed) || contains_any(&inner.failing) {
+            if let [message] = batch {
+                let attempt = (message.row_id().to_owned(), message.attempt());
+                inner.single_failures.lock().unwrap().push(attempt);
             }
             return Err("indigestible".into());
         }
-        if has(&log.rejected) {
-            return Ok(vec![Verdict::Rejected("unheard of".into()); batch.len()]);
+        if contains_any(&inner.rejected) {
+            return Ok(vec![Outcome::Reject("unheard of".into()); batch.len()]);
         }
-        log.taken
-            .send_modify(|taken| taken.extend(batch.iter().map(Taken::of)));
-        Ok(vec![Verdict::Accepted; batch.len()])
+        inner
+            .records
+            .send_modify(|records| records.extend(batch.iter().map(Record::from_message)));
+        Ok(vec![Outcome::Delivered; batch.len()])
     }
 }
 
 /// A delivery under way, until it is dropped, as by who is killed.
-struct Flying<'a>(&'a Inner);
+struct InFlightGuard<'a>(&'a Inner);
 
-impl<'a> Flying<'a> {
-    fn of(log: &'a Inner) -> Self {
-        let flying = log.flying.fetch_add(1, Relaxed) + 1;
-        log.most.fetch_max(flying, Relaxed);
-        Self(log)
+impl<'a> InFlightGuard<'a> {
+    fn new(inner: &'a Inner) -> Self {
+        let in_flight = inner.in_flight.fetch_add(1, Relaxed) + 1;
+        inner.max_in_flight.fetch_max(in_flight, Relaxed);
+        Self(inner)
     }
 }
 
-impl Drop for Flying<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        self.0.flying.fetch_sub(1, Relaxed);
+        self.0.in_flight.fetch_sub(1, Relaxed);
     }
 }
 
-impl Taken {
-    fn of(message: &Message) -> Self {
+impl Record {
+    fn from_message(message: &Message) -> Self {
         Self {
-            row: message.row().to_owned(),
+            row: message.row_id().to_owned(),
             position: message.position().map(ToOwned::to_owned),
             body: message.body().to_owned(),
             is_replay: message.is_replay(),
@@ -124,73 +125,84 @@ impl Taken {
     }
 }
 
-impl Log {
+impl RecordingSink {
     fn rows(&self) -> Vec<String> {
-        let taken = self.0.taken.borrow();
-        taken.iter().map(|taken| taken.row.clone()).collect()
+        let records = self.0.records.borrow();
+        records.iter().map(|record| record.row.clone()).collect()
     }
 
     fn distinct(&self) -> BTreeSet<String> {
         self.rows().into_iter().collect()
     }
 
-    async fn has(&self, rows: usize) {
-        let mut taken = self.0.taken.subscribe();
-        let enough = taken.wait_for(|taken| {
-            let rows_taken: BTreeSet<&str> = taken.iter().map(|taken| &*taken.row).collect();
-            rows_taken.len() >= rows
+    async fn wait_for(&self, rows: usize) {
+        let mut records = self.0.records.subscribe();
+        let wait = records.wait_for(|records| {
+            let distinct: BTreeSet<&str> = records.iter().map(|record| &*record.row).collect();
+            distinct.len() >= rows
         });
-        let enough = tokio::time::timeout(patience(), enough).await;
-        assert!(enough.is_ok(), "{} of {rows} rows", self.distinct().len());
+        let result = tokio::time::timeout(long_timeout(), wait).await;
+        assert!(result.is_ok(), "{} of {rows} rows", self.distinct().len());
     }
 }
 
 /// A rig with the ordered sink alone.
-async fn rig() -> Rig {
-    let mut rig = Rig::shared().await;
-    rig.settings.amqp.clear();
-    rig.component = rig.bare().labels([Label::sync()]);
-    rig
+async fn fixture() -> Fixture {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp.clear();
+    fixture.component = fixture.bare_component().labels([Label::sync()]);
+    fixture
 }
 
-async fn open(rig: &Rig, log: &Log, options: SinkOptions) -> Outbox {
-    try_open(rig, log, options).await.unwrap()
+async fn open(fixture: &Fixture, sink: &RecordingSink, options: SinkOptions) -> Outbox {
+    try_open(fixture, sink, options).await.unwrap()
 }
 
-async fn try_open(rig: &Rig, log: &Log, options: SinkOptions) -> toa_outbox::Result<Outbox> {
-    let builder = Outbox::builder(&rig.database, rig.component.clone(), rig.settings.clone());
+async fn try_open(
+    fixture: &Fixture,
+    sink: &RecordingSink,
+    options: SinkOptions,
+) -> toa_outbox::Result<Outbox> {
+    let builder = Outbox::builder(
+        &fixture.database,
+        fixture.component.clone(),
+        fixture.settings.clone(),
+    );
     builder
-        .sink_with(SINK, ["*"], log.clone(), options)
+        .sink_with(SINK, ["*"], sink.clone(), options)
         .open()
         .await
 }
 
-async fn write(pots: &Outbox, count: usize) {
+async fn write_rows(outbox: &Outbox, count: usize) {
     for _ in 0..count {
-        pots.create(doc! { "material": "clay" }, Document::new())
+        outbox
+            .create(doc! { "material": "clay" }, Document::new())
             .await
             .unwrap();
     }
 }
 
 /// Where the sink is.
-async fn cursor(rig: &Rig) -> Option<Cursor> {
-    state::cursor(&rig.rows(), SINK).await
+async fn cursor(fixture: &Fixture) -> Option<Cursor> {
+    state::cursor(&fixture.rows(), SINK).await
 }
 
 /// Waits for the stream phase. Rows committed earlier may be delivered from the backlog, without a
 /// position or resume token.
-async fn wait_for_stream(rig: &Rig) {
-    eventually(PATIENCE, "the sink follows the change stream", async || {
-        cursor(rig).await.is_some_and(|cursor| cursor.is_streaming)
+async fn wait_for_stream(fixture: &Fixture) {
+    eventually(TIMEOUT, "the sink follows the change stream", async || {
+        cursor(fixture)
+            .await
+            .is_some_and(|cursor| cursor.is_streaming)
     })
     .await;
 }
 
-async fn dead(rig: &Rig) -> Vec<Failed> {
-    state::dead(&rig.rows()).await
+async fn dead_letters(fixture: &Fixture) -> Vec<FailedDelivery> {
+    state::dead(&fixture.rows()).await
 }
 
-fn dead_row(dead: &Failed) -> String {
+fn dead_row_id(dead: &FailedDelivery) -> String {
     id(&doc! { "_id": &dead.row })
 }

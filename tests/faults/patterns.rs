@@ -9,157 +9,176 @@ use std::{
 };
 
 use bson::doc;
-use toa_outbox::{BoxError, Event, Message, Outbox, Settings, Sink, SinkOptions, Verdict};
+use toa_outbox::{BoxError, Event, Message, Outbox, Outcome, Settings, Sink, SinkOptions};
 
 use crate::{
-    rig::{PATIENCE, Rig},
+    fixture::{Fixture, TIMEOUT},
     support::{eventually, state},
 };
 
 /// Notes the numbers that it takes.
 #[derive(Clone, Default)]
-struct Hook {
-    is_away: Arc<AtomicBool>,
+struct RecordingSink {
+    is_down: Arc<AtomicBool>,
     rejects: Arc<AtomicBool>,
-    taken: Arc<Mutex<Vec<i32>>>,
+    received: Arc<Mutex<Vec<i32>>>,
 }
 
-impl Hook {
-    fn taken(&self) -> Vec<i32> {
-        let mut taken = self.taken.lock().unwrap().clone();
-        taken.sort();
-        taken
+impl RecordingSink {
+    fn received(&self) -> Vec<i32> {
+        let mut received = self.received.lock().unwrap().clone();
+        received.sort();
+        received
     }
 
-    async fn open(&self, rig: &Rig, patterns: &[&str], options: SinkOptions) -> Outbox {
-        let patterns = patterns.iter().map(|pattern| rig.exchange(pattern));
-        Outbox::builder(&rig.database, rig.component.clone(), rig.settings.clone())
-            .sink_with("hook", patterns, self.clone(), options)
-            .open()
-            .await
-            .unwrap()
+    async fn open(&self, fixture: &Fixture, patterns: &[&str], options: SinkOptions) -> Outbox {
+        let patterns = patterns.iter().map(|pattern| fixture.exchange(pattern));
+        Outbox::builder(
+            &fixture.database,
+            fixture.component.clone(),
+            fixture.settings.clone(),
+        )
+        .sink_with("hook", patterns, self.clone(), options)
+        .open()
+        .await
+        .unwrap()
     }
 }
 
-impl Sink for Hook {
-    async fn deliver(&self, batch: &[Message]) -> Result<Vec<Verdict>, BoxError> {
-        let one = |message: &Message| {
-            if self.is_away.load(Relaxed) {
-                let after = Some(Duration::from_millis(100));
+impl Sink for RecordingSink {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+        let outcome = |message: &Message| {
+            if self.is_down.load(Relaxed) {
+                let retry_after = Some(Duration::from_millis(100));
                 let reason = "away".into();
-                return Verdict::Busy { reason, after };
+                return Outcome::Throttled {
+                    reason,
+                    retry_after,
+                };
             }
             if self.rejects.load(Relaxed) {
-                return Verdict::Rejected("no".into());
+                return Outcome::Reject("no".into());
             }
             let number = message.payload().expect("a number");
-            self.taken.lock().unwrap().push(number);
-            Verdict::Accepted
+            self.received.lock().unwrap().push(number);
+            Outcome::Delivered
         };
-        Ok(batch.iter().map(one).collect())
+        Ok(batch.iter().map(outcome).collect())
     }
 }
 
-async fn place(pots: &Outbox, number: i32) {
-    let placed = pots.transaction(async move |tx| tx.emit(Event::named("placed", number)).await);
-    placed.await.unwrap();
+async fn place_order(outbox: &Outbox, number: i32) {
+    let transaction =
+        outbox.transaction(async move |tx| tx.emit(Event::named("placed", number)).await);
+    transaction.await.unwrap();
 }
 
 /// Without a broker.
-async fn rig() -> Rig {
-    let mut rig = Rig::shared().await;
-    rig.settings.amqp = Vec::new();
-    rig
+async fn fixture() -> Fixture {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp = Vec::new();
+    fixture
 }
 
 #[tokio::test]
-async fn an_ordered_sink_gets_a_message_once_that_two_patterns_fit() {
-    let (rig, hook) = (rig().await, Hook::default());
-    let pots = hook
-        .open(&rig, &["placed", "p*"], SinkOptions::ordered())
+async fn overlapping_patterns_deliver_once_to_ordered_sink() {
+    let (fixture, sink) = (fixture().await, RecordingSink::default());
+    let outbox = sink
+        .open(&fixture, &["placed", "p*"], SinkOptions::commit_order())
         .await;
-    place(&pots, 1).await;
-    rig.settled().await;
-    pots.shutdown().await;
-    assert_eq!(hook.taken(), [1]);
+    place_order(&outbox, 1).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+    assert_eq!(sink.received(), [1]);
 }
 
 #[tokio::test]
-async fn a_replay_by_one_pattern_ends_the_dead_letter_of_the_other() {
-    let (rig, hook) = (rig().await, Hook::default());
-    hook.rejects.store(true, Relaxed);
-    let pots = hook.open(&rig, &["placed", "p*"], SinkOptions::new()).await;
-    place(&pots, 1).await;
-    eventually(PATIENCE, "it is dead", async || {
-        state::has_dead(&rig.rows()).await
+async fn replay_clears_dead_letter_of_overlapping_pattern() {
+    let (fixture, sink) = (fixture().await, RecordingSink::default());
+    sink.rejects.store(true, Relaxed);
+    let outbox = sink
+        .open(&fixture, &["placed", "p*"], SinkOptions::new())
+        .await;
+    place_order(&outbox, 1).await;
+    eventually(TIMEOUT, "it is dead", async || {
+        state::has_dead(&fixture.rows()).await
     })
     .await;
-    hook.rejects.store(false, Relaxed);
-    let dead = state::dead(&rig.rows()).await;
+    sink.rejects.store(false, Relaxed);
+    let dead = state::dead(&fixture.rows()).await;
     assert_eq!(dead.len(), 2, "one for each pattern");
-    state::replay_one(&rig.rows(), &dead[0]).await;
-    eventually(PATIENCE, "nothing is dead", async || {
-        rig.count(doc! { "publishedAt": { "$exists": true } }).await == 1
+    state::replay_one(&fixture.rows(), &dead[0]).await;
+    eventually(TIMEOUT, "nothing is dead", async || {
+        fixture
+            .count(doc! { "publishedAt": { "$exists": true } })
+            .await
+            == 1
     })
     .await;
-    pots.shutdown().await;
-    assert_eq!(hook.taken(), [1]);
+    outbox.shutdown().await;
+    assert_eq!(sink.received(), [1]);
 }
 
 /// The sink was away when its pattern was made wider, and the broker was not.
 #[tokio::test]
-async fn a_wider_pattern_still_gets_what_waits() {
-    let (rig, hook) = (Rig::shared().await, Hook::default());
-    hook.is_away.store(true, Relaxed);
-    let pots = hook.open(&rig, &["placed"], SinkOptions::new()).await;
-    place(&pots, 1).await;
-    eventually(PATIENCE, "the broker has its part", async || {
-        state::count_owing(&rig.rows(), &["hook/*:placed"]).await == 1
+async fn widened_pattern_receives_backlog() {
+    let (fixture, sink) = (Fixture::shared().await, RecordingSink::default());
+    sink.is_down.store(true, Relaxed);
+    let outbox = sink.open(&fixture, &["placed"], SinkOptions::new()).await;
+    place_order(&outbox, 1).await;
+    eventually(TIMEOUT, "the broker has its part", async || {
+        state::count_outstanding(&fixture.rows(), &["hook/*:placed"]).await == 1
     })
     .await;
-    pots.shutdown().await;
-    hook.is_away.store(false, Relaxed);
-    let pots = hook.open(&rig, &["*"], SinkOptions::new()).await;
-    place(&pots, 2).await;
-    rig.settled().await;
-    pots.shutdown().await;
-    assert_eq!(hook.taken(), [1, 2]);
+    outbox.shutdown().await;
+    sink.is_down.store(false, Relaxed);
+    let outbox = sink.open(&fixture, &["*"], SinkOptions::new()).await;
+    place_order(&outbox, 2).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+    assert_eq!(sink.received(), [1, 2]);
 }
 
 #[tokio::test]
-async fn a_dead_letter_is_replayed_though_the_pattern_is_wider_now() {
-    let (rig, hook) = (rig().await, Hook::default());
-    hook.rejects.store(true, Relaxed);
-    let pots = hook.open(&rig, &["placed"], SinkOptions::new()).await;
-    place(&pots, 1).await;
-    eventually(PATIENCE, "it is dead", async || {
-        state::has_dead(&rig.rows()).await
+async fn dead_letter_replays_after_pattern_widens() {
+    let (fixture, sink) = (fixture().await, RecordingSink::default());
+    sink.rejects.store(true, Relaxed);
+    let outbox = sink.open(&fixture, &["placed"], SinkOptions::new()).await;
+    place_order(&outbox, 1).await;
+    eventually(TIMEOUT, "it is dead", async || {
+        state::has_dead(&fixture.rows()).await
     })
     .await;
-    pots.shutdown().await;
-    hook.rejects.store(false, Relaxed);
-    let pots = hook.open(&rig, &["*"], SinkOptions::new()).await;
-    state::replay_one(&rig.rows(), &state::dead(&rig.rows()).await[0]).await;
-    rig.settled().await;
-    pots.shutdown().await;
-    assert_eq!(hook.taken(), [1]);
+    outbox.shutdown().await;
+    sink.rejects.store(false, Relaxed);
+    let outbox = sink.open(&fixture, &["*"], SinkOptions::new()).await;
+    state::replay_one(&fixture.rows(), &state::dead(&fixture.rows()).await[0]).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+    assert_eq!(sink.received(), [1]);
 }
 
 /// A handler that takes what it gets once it is no longer away.
-async fn consume(rig: &Rig, name: &str, pattern: &str, grace: Duration, hook: &Hook) -> Outbox {
+async fn consume(
+    fixture: &Fixture,
+    name: &str,
+    pattern: &str,
+    grace: Duration,
+    sink: &RecordingSink,
+) -> Outbox {
     let settings = Settings {
         consumer_grace: grace,
-        ..rig.settings.clone()
+        ..fixture.settings.clone()
     };
-    let hook = hook.clone();
-    Outbox::builder(&rig.database, rig.component.clone(), settings)
-        .consume(name, rig.exchange(pattern), move |message| {
-            let hook = hook.clone();
+    let sink = sink.clone();
+    Outbox::builder(&fixture.database, fixture.component.clone(), settings)
+        .consume(name, fixture.exchange(pattern), move |message| {
+            let sink = sink.clone();
             async move {
-                if hook.is_away.load(Relaxed) {
-                    return Err(toa_outbox::Unreachable::new("away").into());
+                if sink.is_down.load(Relaxed) {
+                    return Err(toa_outbox::Unavailable::new("away").into());
                 }
-                hook.taken.lock().unwrap().push(message.payload()?);
+                sink.received.lock().unwrap().push(message.payload()?);
                 Ok(())
             }
         })
@@ -170,75 +189,75 @@ async fn consume(rig: &Rig, name: &str, pattern: &str, grace: Duration, hook: &H
 
 /// Nobody has had the narrower pattern for longer than the grace, while the sink was away.
 #[tokio::test]
-async fn what_another_pattern_delivers_is_no_dead_letter() {
-    let (rig, hook) = (rig().await, Hook::default());
-    let soon = Duration::from_secs(3);
-    hook.is_away.store(true, Relaxed);
-    let pots = consume(&rig, "billing", "*", soon, &hook).await;
-    let narrow = consume(&rig, "billing", "placed", soon, &hook).await;
+async fn expired_pattern_covered_by_another_is_not_dead_lettered() {
+    let (fixture, sink) = (fixture().await, RecordingSink::default());
+    let short_grace = Duration::from_secs(3);
+    sink.is_down.store(true, Relaxed);
+    let outbox = consume(&fixture, "billing", "*", short_grace, &sink).await;
+    let narrow = consume(&fixture, "billing", "placed", short_grace, &sink).await;
     narrow.shutdown().await;
-    place(&pots, 1).await;
-    eventually(PATIENCE, "the narrower pattern is given up", async || {
-        state::count_owing(&rig.rows(), &["billing/*"]).await == 1
+    place_order(&outbox, 1).await;
+    eventually(TIMEOUT, "the narrower pattern is given up", async || {
+        state::count_outstanding(&fixture.rows(), &["billing/*"]).await == 1
     })
     .await;
-    hook.is_away.store(false, Relaxed);
-    rig.settled().await;
-    pots.shutdown().await;
-    assert_eq!(hook.taken(), [1]);
-    assert!(!state::has_dead(&rig.rows()).await);
+    sink.is_down.store(false, Relaxed);
+    fixture.drained().await;
+    outbox.shutdown().await;
+    assert_eq!(sink.received(), [1]);
+    assert!(!state::has_dead(&fixture.rows()).await);
 }
 
 /// Another service beside it has less patience with its own handlers.
 #[tokio::test]
-async fn a_live_handler_is_not_given_up_by_another_service() {
-    let (rig, hook) = (rig().await, Hook::default());
-    let (soon, late) = (Duration::from_secs(3), Duration::from_secs(3600));
-    hook.is_away.store(true, Relaxed);
-    let billing = consume(&rig, "billing", "placed", late, &hook).await;
-    let gone = consume(&rig, "gone", "placed", soon, &hook).await;
-    let web = consume(&rig, "web", "paid", soon, &hook).await;
-    place(&web, 1).await;
+async fn other_service_does_not_expire_live_handler() {
+    let (fixture, sink) = (fixture().await, RecordingSink::default());
+    let (short_grace, long_grace) = (Duration::from_secs(3), Duration::from_secs(3600));
+    sink.is_down.store(true, Relaxed);
+    let billing = consume(&fixture, "billing", "placed", long_grace, &sink).await;
+    let gone = consume(&fixture, "gone", "placed", short_grace, &sink).await;
+    let web = consume(&fixture, "web", "paid", short_grace, &sink).await;
+    place_order(&web, 1).await;
     // Stop it only now, so that its grace period cannot expire before the row is written.
     gone.shutdown().await;
     eventually(
-        PATIENCE,
+        TIMEOUT,
         "the handler that is gone is given up",
-        async || state::has_dead(&rig.rows()).await,
+        async || state::has_dead(&fixture.rows()).await,
     )
     .await;
-    hook.is_away.store(false, Relaxed);
-    rig.settled().await;
+    sink.is_down.store(false, Relaxed);
+    fixture.drained().await;
     billing.shutdown().await;
     web.shutdown().await;
-    let dead = state::dead(&rig.rows()).await;
+    let dead = state::dead(&fixture.rows()).await;
     let dead: Vec<&str> = dead.iter().map(|dead| dead.route.as_str()).collect();
     assert_eq!(dead, ["gone/*:placed"]);
-    assert_eq!(hook.taken(), [1]);
+    assert_eq!(sink.received(), [1]);
 }
 
 /// Where MongoDB was away for longer than the grace, or an older copy of the registry was restored. Another replica looks first.
 #[tokio::test]
-async fn a_live_handler_is_not_given_up_because_it_could_not_say_that_it_is_there() {
-    let (mut rig, hook) = (rig().await, Hook::default());
+async fn stale_registration_does_not_expire_live_handler() {
+    let (mut fixture, sink) = (fixture().await, RecordingSink::default());
     let grace = Duration::from_secs(900);
-    hook.is_away.store(true, Relaxed);
-    rig.settings.interval = Duration::from_secs(5);
-    let billing = consume(&rig, "billing", "placed", grace, &hook).await;
-    rig.settings.interval = Duration::from_millis(200);
-    let web = consume(&rig, "web", "paid", grace, &hook).await;
-    place(&web, 1).await;
+    sink.is_down.store(true, Relaxed);
+    fixture.settings.interval = Duration::from_secs(5);
+    let billing = consume(&fixture, "billing", "placed", grace, &sink).await;
+    fixture.settings.interval = Duration::from_millis(200);
+    let web = consume(&fixture, "web", "paid", grace, &sink).await;
+    place_order(&web, 1).await;
     for _ in 0..3 {
-        state::make_old(&rig.rows(), "billing").await;
-        eventually(PATIENCE, "it says that it is there", async || {
-            state::is_served(&rig.rows(), "billing").await
+        state::backdate(&fixture.rows(), "billing").await;
+        eventually(TIMEOUT, "it says that it is there", async || {
+            state::is_renewed(&fixture.rows(), "billing").await
         })
         .await;
     }
-    hook.is_away.store(false, Relaxed);
-    rig.settled().await;
+    sink.is_down.store(false, Relaxed);
+    fixture.drained().await;
     billing.shutdown().await;
     web.shutdown().await;
-    assert!(!state::has_dead(&rig.rows()).await);
-    assert_eq!(hook.taken(), [1]);
+    assert!(!state::has_dead(&fixture.rows()).await);
+    assert_eq!(sink.received(), [1]);
 }

@@ -14,98 +14,113 @@ use toa_outbox::{Component, Label, Outbox, Settings};
 use tokio::time::sleep;
 
 use crate::{
-    load::{commit, through},
-    rig::{PATIENCE, Rig, soak},
-    support::{Cable, Checker, eventually, servers, state},
+    fixture::{Fixture, TIMEOUT, is_soak},
+    load::{commit, proxy_uri},
+    support::{Proxy, TestConsumer, eventually, servers, state},
 };
 
 /// How many cycles are looked at.
-const PASSES: usize = 5;
+const POLLS: usize = 5;
 
 /// A component whose rows go to a missing exchange unless their state says otherwise.
-async fn misdirected() -> (Rig, Checker) {
-    let mut rig = Rig::shared().await;
-    let good = |change: &toa_outbox::Change| Ok(change.state.get_bool("good").unwrap_or(false));
-    let bad = move |change: &toa_outbox::Change| Ok(!good(change)?);
+async fn bad_exchange_fixture() -> (Fixture, TestConsumer) {
+    let mut fixture = Fixture::shared().await;
+    let is_good = |change: &toa_outbox::Change| Ok(change.state.get_bool("good").unwrap_or(false));
+    let is_bad = move |change: &toa_outbox::Change| Ok(!is_good(change)?);
     // An exchange with a name the broker reserves can never be declared.
-    rig.component = Component::new(rig.namespace(), "pots")
-        .labels([Label::new("good").when(good), Label::new("bad").when(bad)])
-        .exchange(format!("{}.{{label}}", rig.namespace()));
-    let good = Checker::bind(&rig.settings.amqp[0], &format!("{}.good", rig.namespace())).await;
+    fixture.component = Component::new(fixture.namespace(), "pots")
+        .labels([
+            Label::new("good").when(is_good),
+            Label::new("bad").when(is_bad),
+        ])
+        .exchange(format!("{}.{{label}}", fixture.namespace()));
+    let good = TestConsumer::bind(
+        &fixture.settings.amqp[0],
+        &format!("{}.good", fixture.namespace()),
+    )
+    .await;
     // Of another type than ours: a declaration of it is refused.
-    rig.declare_topic(&format!("{}.bad", rig.namespace())).await;
-    (rig, good)
+    fixture
+        .declare_topic(&format!("{}.bad", fixture.namespace()))
+        .await;
+    (fixture, good)
 }
 
 /// CASE 12.
 #[tokio::test]
-async fn a_batch_of_rows_that_all_fail_delays_nothing_behind_it() {
-    let (rig, good) = misdirected().await;
-    let failing = i64::from(rig.settings.batch) * 5;
-    rig.seed(failing, |row, index| {
-        row.insert("lane", 0);
-        row.insert("pending", 1_000 + index);
+async fn failing_batch_does_not_block_later_rows() {
+    let (fixture, good) = bad_exchange_fixture().await;
+    let failing = i64::from(fixture.settings.batch) * 5;
+    fixture
+        .seed(failing, |row, index| {
+            row.insert("lane", 0);
+            row.insert("pending", 1_000 + index);
+        })
+        .await;
+    fixture
+        .seed(1, |row, _| {
+            row.insert("lane", 127);
+            let event = doc! { "origin": null, "state": { "good": true } };
+            row.insert("event", event);
+        })
+        .await;
+    let outbox = fixture.open().await;
+    let started = Instant::now();
+    good.wait_for(1, TIMEOUT).await;
+    tracing::info!(took = ?started.elapsed(), "the good row behind {failing} bad ones");
+    eventually(TIMEOUT, "the good row is marked", async || {
+        fixture.count(doc! { "published": true }).await == 1
     })
     .await;
-    rig.seed(1, |row, _| {
-        row.insert("lane", 127);
-        let event = doc! { "origin": null, "state": { "good": true } };
-        row.insert("event", event);
-    })
-    .await;
-    let pots = rig.open().await;
-    let begun = Instant::now();
-    good.wait_for(1, PATIENCE).await;
-    tracing::info!(took = ?begun.elapsed(), "the good row behind {failing} bad ones");
-    eventually(PATIENCE, "the good row is marked", async || {
-        rig.count(doc! { "published": true }).await == 1
-    })
-    .await;
-    assert_eq!(rig.count(doc! { "published": false }).await, failing as u64);
-    pots.shutdown().await;
+    assert_eq!(
+        fixture.count(doc! { "published": false }).await,
+        failing as u64
+    );
+    outbox.shutdown().await;
 }
 
 /// CASE 13: the confirm comes back only after several cycles.
 #[tokio::test]
-async fn a_row_whose_confirm_is_late_is_not_sent_again() {
-    let cable = Cable::to(servers().await.rabbit.port()).await;
-    let mut rig = Rig::shared().await;
-    let created = rig.consume("created").await;
-    rig.settings.amqp = vec![format!("amqp://127.0.0.1:{}", cable.port())];
-    rig.seed(50, |_, _| {}).await;
-    let pots = rig.open().await;
-    created.wait_for(50, PATIENCE).await;
+async fn late_confirm_causes_no_duplicate() {
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    let mut fixture = Fixture::shared().await;
+    let created = fixture.consume("created").await;
+    fixture.settings.amqp = vec![format!("amqp://127.0.0.1:{}", proxy.port())];
+    fixture.seed(50, |_, _| {}).await;
+    let outbox = fixture.open().await;
+    created.wait_for(50, TIMEOUT).await;
     // The session is up and its channel open; from here on nothing comes back.
-    rig.settled().await;
-    cable.swallow_back();
-    rig.seed(50, |_, _| {}).await;
+    fixture.drained().await;
+    proxy.hold_responses();
+    fixture.seed(50, |_, _| {}).await;
     for _ in 0..20 {
-        pots.create(doc! {}, doc! {}).await.unwrap();
+        outbox.create(doc! {}, doc! {}).await.unwrap();
     }
-    created.wait_for(120, PATIENCE).await;
+    created.wait_for(120, TIMEOUT).await;
     for _ in 0..8 {
-        pots.nudge();
-        tokio::time::sleep(rig.settings.interval).await; // Time is the subject: cycles have to pass.
+        outbox.wake();
+        tokio::time::sleep(fixture.settings.interval).await; // Time is the subject: cycles have to pass.
     }
-    cable.release();
-    rig.settled().await;
-    pots.shutdown().await;
+    proxy.release_responses();
+    fixture.drained().await;
+    outbox.shutdown().await;
     assert_eq!(created.count(), 120);
 }
 
 /// CASE 14, and the query of a cycle on what is due: one scan of one index, nothing sorted or merged.
 #[tokio::test]
-async fn a_cycle_examines_what_it_returns_and_nothing_else() {
-    let rig = Rig::shared().await;
-    let pots = rig.open().await;
-    pots.shutdown().await;
+async fn poll_examines_only_returned_rows() {
+    let fixture = Fixture::shared().await;
+    let outbox = fixture.open().await;
+    outbox.shutdown().await;
 
-    let published = if soak() { 2_000_000 } else { 50_000 };
-    rig.seed(published, |row, _| {
-        row.extend(state::done(bson::DateTime::now()));
-    })
-    .await;
-    let idle = rig.profile(PASSES).await;
+    let published = if is_soak() { 2_000_000 } else { 50_000 };
+    fixture
+        .seed(published, |row, _| {
+            row.extend(state::published_fields(bson::DateTime::now()));
+        })
+        .await;
+    let idle = fixture.profile(POLLS).await;
     let examined: Vec<_> = idle
         .iter()
         .map(|query| query.get_i32("docsExamined").unwrap())
@@ -113,7 +128,7 @@ async fn a_cycle_examines_what_it_returns_and_nothing_else() {
     // One for the rows that owe everything and one for what the broker is owed of the others. The loops' own first cycles may fall
     // among the passes.
     assert!(
-        (PASSES * 2..=PASSES * 2 + 2).contains(&examined.len()),
+        (POLLS * 2..=POLLS * 2 + 2).contains(&examined.len()),
         "{idle:#?}"
     );
     assert!(
@@ -121,136 +136,139 @@ async fn a_cycle_examines_what_it_returns_and_nothing_else() {
         "{examined:?}"
     );
 
-    let due = if soak() { 1_000_000 } else { 100_000 };
-    rig.seed(due, |_, _| {}).await;
-    let plan = rig.explain().await;
-    let stages = stages(&plan);
+    let due = if is_soak() { 1_000_000 } else { 100_000 };
+    fixture.seed(due, |_, _| {}).await;
+    let plan = fixture.explain().await;
+    let stages = plan_stages(&plan);
     assert!(stages.contains(&"IXSCAN".into()), "{plan}");
     for stage in ["SORT", "SORT_MERGE", "COLLSCAN", "OR"] {
         assert!(!stages.contains(&stage.into()), "{stage} in {plan}");
     }
     let stats = plan.get_document("executionStats").unwrap();
-    let examined = |name: &str| f64::from(stats.get_i32(name).unwrap());
-    let returned = examined("nReturned");
+    let stat = |name: &str| f64::from(stats.get_i32(name).unwrap());
+    let returned = stat("nReturned");
     assert_eq!(returned, due as f64);
-    assert_eq!(examined("totalDocsExamined"), returned);
+    assert_eq!(stat("totalDocsExamined"), returned);
     assert!(
-        examined("totalKeysExamined") <= returned + 2.0 * 128.0,
+        stat("totalKeysExamined") <= returned + 2.0 * 128.0,
         "{stats}"
     );
     println!(
         "due {due}: {} keys, {} documents examined",
-        examined("totalKeysExamined"),
-        examined("totalDocsExamined"),
+        stat("totalKeysExamined"),
+        stat("totalDocsExamined"),
     );
 }
 
-fn stages(plan: &Document) -> Vec<String> {
-    let mut found = Vec::new();
+fn plan_stages(plan: &Document) -> Vec<String> {
+    let mut names = Vec::new();
     for (key, value) in plan {
         match value {
-            bson::Bson::String(stage) if key == "stage" => found.push(stage.clone()),
-            bson::Bson::Document(inner) => found.extend(stages(inner)),
+            bson::Bson::String(stage) if key == "stage" => names.push(stage.clone()),
+            bson::Bson::Document(inner) => names.extend(plan_stages(inner)),
             bson::Bson::Array(inner) => {
-                found.extend(
+                names.extend(
                     inner
                         .iter()
                         .filter_map(bson::Bson::as_document)
-                        .flat_map(stages),
+                        .flat_map(plan_stages),
                 );
             }
             _ => {}
         }
     }
-    found
+    names
 }
 
 /// A row that a crash left is published between `gap` and `gap + interval` after it was written.
 #[tokio::test]
-async fn a_row_left_by_a_crash_is_recovered_after_the_gap() {
-    let mut rig = Rig::shared().await;
-    rig.settings.interval = Duration::from_secs(1);
-    let gap = rig.settings.gap();
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
+async fn crashed_writer_row_is_recovered_after_gap() {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.interval = Duration::from_secs(1);
+    let gap = fixture.settings.gap();
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
     let mut slack = Vec::new();
     for round in 1..=5 {
-        let begun = Instant::now();
-        rig.seed(1, |row, _| {
-            let pending = row.get_i64("pending").unwrap() + gap.as_millis() as i64;
-            row.insert("pending", pending);
-        })
-        .await;
-        created.wait_for(round, PATIENCE).await;
-        let took = begun.elapsed();
+        let started = Instant::now();
+        fixture
+            .seed(1, |row, _| {
+                let pending = row.get_i64("pending").unwrap() + gap.as_millis() as i64;
+                row.insert("pending", pending);
+            })
+            .await;
+        created.wait_for(round, TIMEOUT).await;
+        let elapsed = started.elapsed();
         assert!(
-            took >= gap - Duration::from_millis(20),
-            "{took:?} is before the gap"
+            elapsed >= gap - Duration::from_millis(20),
+            "{elapsed:?} is before the gap"
         );
-        slack.push(took - gap);
+        slack.push(elapsed - gap);
     }
     println!("recovered after the gap by {slack:?}");
     // One interval, and as much again for a machine that is busy with other tests.
     assert!(
-        slack.iter().all(|slack| *slack < rig.settings.interval * 2),
+        slack
+            .iter()
+            .all(|slack| *slack < fixture.settings.interval * 2),
         "{slack:?}"
     );
-    pots.shutdown().await;
+    outbox.shutdown().await;
 }
 
 /// A row written while no sink is available is due immediately.
 #[tokio::test]
 async fn rows_written_during_outage_do_not_wait_for_gap() {
-    let cable = Cable::to(servers().await.rabbit.port()).await;
-    let mut rig = Rig::shared().await;
-    let created = rig.consume("created").await;
-    rig.settings.amqp = vec![format!("amqp://127.0.0.1:{}", cable.port())];
-    rig.settings.interval = Duration::from_secs(20);
-    cable.cut();
-    let pots = rig.open().await;
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    let mut fixture = Fixture::shared().await;
+    let created = fixture.consume("created").await;
+    fixture.settings.amqp = vec![format!("amqp://127.0.0.1:{}", proxy.port())];
+    fixture.settings.interval = Duration::from_secs(20);
+    proxy.disconnect();
+    let outbox = fixture.open().await;
     for _ in 0..100 {
-        pots.create(doc! {}, doc! {}).await.unwrap();
+        outbox.create(doc! {}, doc! {}).await.unwrap();
     }
-    cable.mend();
-    let begun = Instant::now();
+    proxy.restore();
+    let started = Instant::now();
     created.wait_for(100, Duration::from_secs(15)).await;
     println!(
         "100 rows after {:?}, with a gap of {:?}",
-        begun.elapsed(),
-        rig.settings.gap()
+        started.elapsed(),
+        fixture.settings.gap()
     );
-    rig.settled().await;
-    pots.shutdown().await;
+    fixture.drained().await;
+    outbox.shutdown().await;
     assert_eq!(created.count(), 100);
 }
 
 #[tokio::test]
 async fn pump_resends_rows_in_flight_on_lost_connection() {
-    let cable = Cable::to(servers().await.rabbit.port()).await;
-    let mut rig = Rig::shared().await;
-    let created = rig.consume("created").await;
-    rig.settings.amqp = vec![through(&cable)];
-    rig.settings.interval = Duration::from_secs(1);
-    let pots = rig.open().await;
-    commit(&pots, 1, |_| doc! {}).await;
-    created.wait_for(1, PATIENCE).await;
-    cable.blackhole();
-    commit(&pots, 100, |_| doc! {}).await;
-    cable.cut();
-    cable.mend();
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    let mut fixture = Fixture::shared().await;
+    let created = fixture.consume("created").await;
+    fixture.settings.amqp = vec![proxy_uri(&proxy)];
+    fixture.settings.interval = Duration::from_secs(1);
+    let outbox = fixture.open().await;
+    commit(&outbox, 1, |_| doc! {}).await;
+    created.wait_for(1, TIMEOUT).await;
+    proxy.blackhole();
+    commit(&outbox, 100, |_| doc! {}).await;
+    proxy.disconnect();
+    proxy.restore();
     created.wait_for(101, Duration::from_secs(15)).await;
-    pots.shutdown().await;
+    outbox.shutdown().await;
 }
 
 /// One event that fails sends the sink to rest, and with it all that is given to the sink behind it.
 #[tokio::test]
 async fn pump_delivers_rows_held_back_by_handler_failure() {
-    let mut rig = Rig::shared().await;
-    rig.settings.interval = Duration::from_secs(1);
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.interval = Duration::from_secs(1);
     let (has_failed, handled) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
-    let (fails, counts) = (has_failed.clone(), handled.clone());
+    let (failed, counts) = (has_failed.clone(), handled.clone());
     let handler = move |_| {
-        let is_first = !fails.swap(true, Relaxed);
+        let is_first = !failed.swap(true, Relaxed);
         let counts = counts.clone();
         async move {
             if is_first {
@@ -261,9 +279,13 @@ async fn pump_delivers_rows_held_back_by_handler_failure() {
             Ok(())
         }
     };
-    let builder = Outbox::builder(&rig.database, rig.component.clone(), rig.settings.clone());
-    let pots = builder.consume("bills", "*", handler).open().await.unwrap();
-    commit(&pots, 300, |_| doc! {}).await;
+    let builder = Outbox::builder(
+        &fixture.database,
+        fixture.component.clone(),
+        fixture.settings.clone(),
+    );
+    let outbox = builder.consume("bills", "*", handler).open().await.unwrap();
+    commit(&outbox, 300, |_| doc! {}).await;
     assert!(has_failed.load(Relaxed));
     eventually(
         Duration::from_secs(15),
@@ -271,19 +293,19 @@ async fn pump_delivers_rows_held_back_by_handler_failure() {
         async || handled.load(Relaxed) >= 299,
     )
     .await;
-    pots.shutdown().await;
+    outbox.shutdown().await;
 }
 
 /// Nobody sends it from here any more, so others need not leave it to this process.
 #[tokio::test]
-async fn what_is_written_after_the_shutdown_is_due_at_once() {
-    let mut rig = Rig::shared().await;
-    rig.settings.interval = Duration::from_secs(20);
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
-    pots.shutdown().await;
-    commit(&pots, 3, |_| doc! {}).await;
-    let next = rig.open().await;
+async fn rows_written_after_shutdown_are_due_immediately() {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.interval = Duration::from_secs(20);
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
+    outbox.shutdown().await;
+    commit(&outbox, 3, |_| doc! {}).await;
+    let next = fixture.open().await;
     created.wait_for(3, Duration::from_secs(15)).await;
     next.shutdown().await;
 }
@@ -291,23 +313,23 @@ async fn what_is_written_after_the_shutdown_is_due_at_once() {
 /// Law 7: a backlog drains in time proportional to its size; here only that it drains whole, once, and
 /// in one pass, with reads far smaller than it is.
 #[tokio::test]
-async fn a_backlog_drains_in_one_pass() {
-    let mut rig = Rig::shared().await;
-    rig.settings = Settings {
+async fn backlog_drains_in_one_poll() {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings = Settings {
         batch: 50,
         interval: Duration::from_secs(60),
-        ..rig.settings
+        ..fixture.settings
     };
     let rows = 5_000;
-    rig.seed(rows, |_, _| {}).await;
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
-    created.wait_for(rows as usize, PATIENCE).await;
-    rig.settled().await;
-    pots.run_once().await.unwrap();
-    pots.shutdown().await;
+    fixture.seed(rows, |_, _| {}).await;
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
+    created.wait_for(rows as usize, TIMEOUT).await;
+    fixture.drained().await;
+    outbox.run_once().await.unwrap();
+    outbox.shutdown().await;
     assert_eq!(created.count(), rows as usize);
-    let marked: Vec<Document> = rig
+    let marked: Vec<Document> = fixture
         .rows()
         .find(doc! { "publishedAt": { "$type": "date" } })
         .await

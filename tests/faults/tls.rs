@@ -7,15 +7,15 @@ use toa_outbox::Settings;
 use tokio::sync::{Mutex, MutexGuard, OnceCell};
 
 use crate::{
-    load::{bulky, commit},
-    log::Log,
-    rig::{PATIENCE, Rig},
-    support::{Authority, Checker, Identity, Rabbit, ReplicaSet, eventually},
+    fixture::{Fixture, TIMEOUT},
+    load::{commit, padded},
+    log::LogCapture,
+    support::{CertAuthority, Identity, Rabbit, ReplicaSet, TestConsumer, eventually},
 };
 
 /// A broker that wants certificates, and what a client needs to be let in.
-struct Secure {
-    authority: Authority,
+struct TlsBroker {
+    authority: CertAuthority,
     rabbit: Rabbit,
     client: Identity,
 }
@@ -23,19 +23,19 @@ struct Secure {
 /// It is good for `localhost` and not for `127.0.0.1`, where the same broker answers.
 const HOST: &str = "localhost";
 
-impl Secure {
+impl TlsBroker {
     async fn start() -> Self {
-        let authority = Authority::new();
+        let authority = CertAuthority::new();
         let server = authority.issue("broker", &[HOST]);
         Self {
-            rabbit: Rabbit::start_secure(&authority.ca(), &server).await,
+            rabbit: Rabbit::start_tls(&authority.ca_path(), &server).await,
             client: authority.issue("client", &[]),
             authority,
         }
     }
 
     fn uri(&self, host: &str) -> String {
-        let port = self.rabbit.secure_port();
+        let port = self.rabbit.tls_port();
         format!("amqps://guest:guest@{host}:{port}/%2f")
     }
 
@@ -43,7 +43,7 @@ impl Secure {
     fn settings(&self, settings: &Settings) -> Settings {
         Settings {
             amqp: vec![self.uri(HOST)],
-            amqp_ca: Some(self.authority.ca()),
+            amqp_ca: Some(self.authority.ca_path()),
             amqp_cert: Some(self.client.cert.clone()),
             amqp_key: Some(self.client.key.clone()),
             ..settings.clone()
@@ -51,183 +51,186 @@ impl Secure {
     }
 
     /// The server's files were replaced; it would look at them some minutes later by itself.
-    async fn look_again(&self) {
-        let told = self.rabbit.ctl(&["eval", "ssl:clear_pem_cache()."]).await;
-        told.unwrap();
+    async fn reload_certs(&self) {
+        let result = self.rabbit.ctl(&["eval", "ssl:clear_pem_cache()."]).await;
+        result.unwrap();
     }
 }
 
 /// One for all tests, one after the other: some change its certificate.
-async fn secure() -> MutexGuard<'static, Secure> {
-    static SECURE: OnceCell<Mutex<Secure>> = OnceCell::const_new();
-    let start = || async { Mutex::new(Secure::start().await) };
-    SECURE.get_or_init(start).await.lock().await
+async fn tls_broker() -> MutexGuard<'static, TlsBroker> {
+    static BROKER: OnceCell<Mutex<TlsBroker>> = OnceCell::const_new();
+    let start = || async { Mutex::new(TlsBroker::start().await) };
+    BROKER.get_or_init(start).await.lock().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rows_of_a_secure_mongodb_reach_a_secure_broker() {
-    let broker = secure().await;
+async fn delivers_over_mutual_tls() {
+    let broker = tls_broker().await;
     let server = broker.authority.issue("mongod", &["127.0.0.1"]);
     let client = &broker.client;
-    let mongo = ReplicaSet::start_secure(&broker.authority.ca(), &server, client).await;
+    let mongo = ReplicaSet::start_tls(&broker.authority.ca_path(), &server, client).await;
 
-    let mut rig = Rig::new(&mongo.uri(), &broker.rabbit.uri()).await;
-    let taken = rig.consume("created").await;
-    rig.settings = broker.settings(&rig.settings);
-    let pots = rig.open().await;
-    commit(&pots, 100, |_| doc! {}).await;
-    taken.wait_for(100, PATIENCE).await;
-    rig.settled().await;
-    pots.shutdown().await;
-    assert_eq!(taken.duplicates().len(), 0);
+    let mut fixture = Fixture::new(&mongo.uri(), &broker.rabbit.uri()).await;
+    let consumer = fixture.consume("created").await;
+    fixture.settings = broker.settings(&fixture.settings);
+    let outbox = fixture.open().await;
+    commit(&outbox, 100, |_| doc! {}).await;
+    consumer.wait_for(100, TIMEOUT).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+    assert_eq!(consumer.duplicates().len(), 0);
 }
 
 /// Opens with wrong settings, expects the cause to be told more than once, mends it, and expects the
 /// row to leave then, without anything being started again.
-async fn told_until_mended(
-    broker: &Secure,
-    settings: impl FnOnce(Settings) -> Settings,
+async fn assert_recovers(
+    broker: &TlsBroker,
+    configure: impl FnOnce(Settings) -> Settings,
     cause: &str,
-    mend: impl AsyncFnOnce(),
+    repair: impl AsyncFnOnce(),
 ) {
-    let mut rig = Rig::shared().await;
-    let plain = broker.rabbit.uri();
-    let taken = Checker::bind(&plain, &rig.exchange("created")).await;
-    rig.settings = settings(broker.settings(&rig.settings));
-    let log = Log::read();
-    let key = format!("{}", broker.rabbit.secure_port());
-    let pots = rig.open().await;
-    commit(&pots, 1, |_| doc! {}).await;
-    let told = || {
-        let lines = log.ours(&key).into_iter();
+    let mut fixture = Fixture::shared().await;
+    let plain_uri = broker.rabbit.uri();
+    let consumer = TestConsumer::bind(&plain_uri, &fixture.exchange("created")).await;
+    fixture.settings = configure(broker.settings(&fixture.settings));
+    let log = LogCapture::start();
+    let port = format!("{}", broker.rabbit.tls_port());
+    let outbox = fixture.open().await;
+    commit(&outbox, 1, |_| doc! {}).await;
+    let failures = || {
+        let lines = log.crate_lines(&port).into_iter();
         lines
             .filter(|line| line.contains("cannot connect"))
             .collect::<Vec<_>>()
     };
     // A cause is told at its first time and at its tenth.
-    let often = eventually(PATIENCE, "it is tried again", async || {
-        told().into_iter().find(|line| line.contains("times=10"))
+    let line = eventually(TIMEOUT, "it is tried again", async || {
+        failures()
+            .into_iter()
+            .find(|line| line.contains("times=10"))
     })
     .await;
-    assert!(often.contains(cause), "{often}");
-    println!("{often}");
-    assert_eq!(taken.count(), 0);
-    mend().await;
-    taken.wait_for(1, PATIENCE).await;
-    pots.shutdown().await;
+    assert!(line.contains(cause), "{line}");
+    println!("{line}");
+    assert_eq!(consumer.count(), 0);
+    repair().await;
+    consumer.wait_for(1, TIMEOUT).await;
+    outbox.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_of_a_strange_authority_is_not_spoken_to() {
-    let broker = secure().await;
-    let stranger = Authority::new();
-    let (ours, theirs) = (broker.authority.ca(), stranger.ca());
-    let wrong = |settings| Settings {
-        amqp_ca: Some(theirs.clone()),
+async fn untrusted_broker_certificate_is_rejected() {
+    let broker = tls_broker().await;
+    let untrusted_ca = CertAuthority::new();
+    let (trusted, untrusted) = (broker.authority.ca_path(), untrusted_ca.ca_path());
+    let configure = |settings| Settings {
+        amqp_ca: Some(untrusted.clone()),
         ..settings
     };
     // The file is renewed under it, as a rotation does.
-    let mend = async || {
-        fs::copy(&ours, &theirs).unwrap();
+    let repair = async || {
+        fs::copy(&trusted, &untrusted).unwrap();
     };
-    told_until_mended(&broker, wrong, "UnknownIssuer", mend).await;
+    assert_recovers(&broker, configure, "UnknownIssuer", repair).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_without_a_certificate_is_told_what_is_missing() {
-    let broker = secure().await;
-    let mut rig = Rig::shared().await;
-    rig.settings = Settings {
+async fn missing_client_certificate_is_reported() {
+    let broker = tls_broker().await;
+    let mut fixture = Fixture::shared().await;
+    fixture.settings = Settings {
         amqp_cert: None,
         amqp_key: None,
-        ..broker.settings(&rig.settings)
+        ..broker.settings(&fixture.settings)
     };
-    let log = Log::read();
-    let pots = rig.open().await;
-    let key = broker.rabbit.secure_port().to_string();
-    let told = || log.ours(&key);
-    let line = eventually(PATIENCE, "it is told", async || told().into_iter().next()).await;
+    let log = LogCapture::start();
+    let outbox = fixture.open().await;
+    let port = broker.rabbit.tls_port().to_string();
+    let lines = || log.crate_lines(&port);
+    let line = eventually(TIMEOUT, "it is told", async || lines().into_iter().next()).await;
     assert!(line.contains("TOA_OUTBOX_AMQP_CERT"), "{line}");
     println!("{line}");
-    pots.shutdown().await;
+    outbox.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_of_a_strange_authority_is_told_so_until_it_has_another_certificate() {
-    let broker = secure().await;
-    let stranger = Authority::new();
-    let theirs = stranger.issue("stranger", &[]);
-    let wrong = |settings| Settings {
-        amqp_cert: Some(theirs.cert.clone()),
-        amqp_key: Some(theirs.key.clone()),
+async fn untrusted_client_certificate_is_reported_until_replaced() {
+    let broker = tls_broker().await;
+    let untrusted_ca = CertAuthority::new();
+    let untrusted = untrusted_ca.issue("stranger", &[]);
+    let configure = |settings| Settings {
+        amqp_cert: Some(untrusted.cert.clone()),
+        amqp_key: Some(untrusted.key.clone()),
         ..settings
     };
-    let mend = async || {
-        fs::copy(&broker.client.cert, &theirs.cert).unwrap();
-        fs::copy(&broker.client.key, &theirs.key).unwrap();
+    let repair = async || {
+        fs::copy(&broker.client.cert, &untrusted.cert).unwrap();
+        fs::copy(&broker.client.key, &untrusted.key).unwrap();
     };
-    told_until_mended(&broker, wrong, "TOA_OUTBOX_AMQP_CERT", mend).await;
+    assert_recovers(&broker, configure, "TOA_OUTBOX_AMQP_CERT", repair).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_of_another_host_is_not_accepted() {
-    let broker = secure().await;
-    let server = |hosts: &[&str]| drop(broker.authority.issue("broker", hosts));
-    server(&["other.example"]);
-    broker.look_again().await;
-    let mend = async || {
-        server(&[HOST]);
-        broker.look_again().await;
+async fn hostname_mismatch_is_rejected() {
+    let broker = tls_broker().await;
+    let issue_cert = |hosts: &[&str]| drop(broker.authority.issue("broker", hosts));
+    issue_cert(&["other.example"]);
+    broker.reload_certs().await;
+    let repair = async || {
+        issue_cert(&[HOST]);
+        broker.reload_certs().await;
     };
-    told_until_mended(&broker, |settings| settings, "not valid for name", mend).await;
+    assert_recovers(&broker, |settings| settings, "not valid for name", repair).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_that_has_expired_is_not_accepted() {
-    let broker = secure().await;
+async fn expired_certificate_is_rejected() {
+    let broker = tls_broker().await;
     broker.authority.issue_expired("broker", &[HOST]);
-    broker.look_again().await;
-    let mend = async || {
+    broker.reload_certs().await;
+    let repair = async || {
         broker.authority.issue("broker", &[HOST]);
-        broker.look_again().await;
+        broker.reload_certs().await;
     };
-    told_until_mended(&broker, |settings| settings, "has expired", mend).await;
+    assert_recovers(&broker, |settings| settings, "has expired", repair).await;
 }
 
 /// As without TLS: what a shutdown gave up does not leave when nobody expects it any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_cut_does_not_leave_later() {
-    let broker = secure().await;
-    let mut rig = Rig::shared().await;
-    rig.settings = broker.settings(&rig.settings);
-    rig.settings.grace = Duration::from_secs(1);
-    let plain = broker.rabbit.uri();
-    let taken = Checker::queue(&plain, &rig.exchange("created")).await;
-    let pots = rig.open().await;
-    commit(&pots, 1, |_| doc! {}).await;
-    rig.settled().await;
+async fn aborted_publishes_are_not_sent_later() {
+    let broker = tls_broker().await;
+    let mut fixture = Fixture::shared().await;
+    fixture.settings = broker.settings(&fixture.settings);
+    fixture.settings.shutdown_timeout = Duration::from_secs(1);
+    let plain_uri = broker.rabbit.uri();
+    let consumer = TestConsumer::queue(&plain_uri, &fixture.exchange("created")).await;
+    let outbox = fixture.open().await;
+    commit(&outbox, 1, |_| doc! {}).await;
+    fixture.drained().await;
     broker.rabbit.pause();
-    commit(&pots, 200, |_| bulky(10_000)).await;
-    let left = pots.shutdown().await;
+    commit(&outbox, 200, |_| padded(10_000)).await;
+    let report = outbox.shutdown().await;
     broker.rabbit.resume();
-    let pots = rig.open().await;
-    rig.settled().await;
-    pots.shutdown().await;
-    taken.drain(&plain).await;
-    assert_eq!(taken.distinct(), 201);
-    let late = taken.duplicates().len();
-    println!("left after the cut: {late} of {}", left.in_flight);
+    let outbox = fixture.open().await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+    consumer.drain(&plain_uri).await;
+    assert_eq!(consumer.distinct(), 201);
+    let duplicates = consumer.duplicates().len();
+    println!("left after the cut: {duplicates} of {}", report.in_flight);
     // What the broker's machine had received before the cut cannot be taken back.
-    assert!(left.in_flight > 0 && late < left.in_flight / 5);
+    assert!(report.in_flight > 0 && duplicates < report.in_flight / 5);
 }
 
 #[tokio::test]
-async fn a_file_that_cannot_be_read_is_an_error_at_the_start() {
-    let mut rig = Rig::shared().await;
-    rig.settings.amqp = vec!["amqps://guest:hunter2@localhost".into()];
-    rig.settings.amqp_ca = Some(Path::new("/no/such/ca.pem").into());
-    let opened = toa_outbox::Outbox::open(&rig.database, rig.component, rig.settings).await;
-    let error = opened.err().unwrap().to_string();
+async fn unreadable_ca_file_is_a_startup_error() {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp = vec!["amqps://guest:hunter2@localhost".into()];
+    fixture.settings.amqp_ca = Some(Path::new("/no/such/ca.pem").into());
+    let result =
+        toa_outbox::Outbox::open(&fixture.database, fixture.component, fixture.settings).await;
+    let error = result.err().unwrap().to_string();
     assert!(
         error.contains("TOA_OUTBOX_AMQP_CA") && error.contains("/no/such/ca.pem"),
         "{error}"

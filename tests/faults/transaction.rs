@@ -7,25 +7,25 @@ use mongodb::Collection;
 use toa_outbox::{Error, Event, Outbox, Transaction};
 use tokio::task::JoinSet;
 
-use crate::rig::Rig;
+use crate::fixture::Fixture;
 
 /// A service's own error type.
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum ServiceError {
     #[error("database error")]
     Database(#[from] mongodb::error::Error),
     #[error(transparent)]
     Outbox(#[from] Error),
     /// Hides its cause.
     #[error("internal error")]
-    Unwell,
+    Internal,
     #[error("sold out")]
     SoldOut,
 }
 
 /// Dereferences to an error without being one, like `anyhow::Error`.
 #[derive(Debug)]
-struct Report(Refusal);
+struct Report(ServiceError);
 
 impl Deref for Report {
     type Target = dyn std::error::Error + Send + Sync;
@@ -41,190 +41,192 @@ impl From<Error> for Report {
     }
 }
 
-async fn stocked(pots: &Outbox, count: i32) -> Collection<Document> {
-    let stock = pots.entities().clone();
+async fn seed_stock(outbox: &Outbox, count: i32) -> Collection<Document> {
+    let stock = outbox.entities().clone();
     let item = doc! { "_id": "clay", "count": count };
     stock.insert_one(item).await.unwrap();
     stock
 }
 
-async fn left(stock: &Collection<Document>) -> i32 {
+async fn stock_count(stock: &Collection<Document>) -> i32 {
     let item = stock.find_one(doc! { "_id": "clay" }).await.unwrap();
     item.unwrap().get_i32("count").unwrap()
 }
 
 /// Takes one of the stock by a plain call of the driver.
-async fn take(tx: &mut Transaction) -> Result<(), mongodb::error::Error> {
+async fn decrement(tx: &mut Transaction) -> Result<(), mongodb::error::Error> {
     let stock = tx.entities();
-    let taken = stock.update_one(doc! { "_id": "clay" }, doc! { "$inc": { "count": -1 } });
-    taken.session(tx.session()).await.map(drop)
+    let update = stock.update_one(doc! { "_id": "clay" }, doc! { "$inc": { "count": -1 } });
+    update.session(tx.session()).await.map(drop)
 }
 
 /// The same, perhaps after someone else took one within the time of the transaction.
-async fn conflicting(
+async fn decrement_contended(
     tx: &mut Transaction,
     stock: &Collection<Document>,
-    is_taken: bool,
+    conflict: bool,
 ) -> Result<(), mongodb::error::Error> {
     stock.find_one(doc! {}).session(tx.session()).await?;
-    if is_taken {
-        let other = stock.update_one(doc! {}, doc! { "$inc": { "count": -1 } });
-        other.await?;
+    if conflict {
+        let update = stock.update_one(doc! {}, doc! { "$inc": { "count": -1 } });
+        update.await?;
     }
-    take(tx).await
+    decrement(tx).await
 }
 
 #[tokio::test]
-async fn a_transaction_is_one_where_nothing_is_consumed() {
-    let mut rig = Rig::shared().await;
-    let variable = format!("TOA_EVENTS_{}_POTS", rig.namespace().to_uppercase());
-    rig.settings.events.insert(variable, Vec::new());
-    let pots = rig.open().await;
-    let stock = stocked(&pots, 1).await;
-    let refused = pots.transaction(async |tx| {
-        take(tx).await?;
+async fn transaction_is_atomic_without_sinks() {
+    let mut fixture = Fixture::shared().await;
+    let env_var = format!("TOA_EVENTS_{}_POTS", fixture.namespace().to_uppercase());
+    fixture.settings.events.insert(env_var, Vec::new());
+    let outbox = fixture.open().await;
+    let stock = seed_stock(&outbox, 1).await;
+    let result = outbox.transaction(async |tx| {
+        decrement(tx).await?;
         tx.emit(Event::created(doc! { "_id": 1 })).await?;
-        Err::<(), _>(Error::refused("sold out"))
+        Err::<(), _>(Error::abort("sold out"))
     });
-    assert!(matches!(refused.await, Err(Error::Refused(_))));
+    assert!(matches!(result.await, Err(Error::Aborted(_))));
     assert_eq!(
-        left(&stock).await,
+        stock_count(&stock).await,
         1,
         "what was refused was done all the same"
     );
 
-    pots.transaction(async |tx| Ok::<_, Error>(take(tx).await?))
+    outbox
+        .transaction(async |tx| Ok::<_, Error>(decrement(tx).await?))
         .await
         .unwrap();
-    assert_eq!(left(&stock).await, 0);
-    let names = rig.database.list_collection_names().await.unwrap();
+    assert_eq!(stock_count(&stock).await, 0);
+    let names = fixture.database.list_collection_names().await.unwrap();
     assert_eq!(names, [stock.name()], "only the row is left out");
 }
 
 /// A hundred at once take one each.
 #[tokio::test]
-async fn a_conflict_is_repeated_within_an_error_of_the_services_own() {
-    let mut rig = Rig::shared().await;
+async fn conflict_in_custom_error_is_retried() {
+    let mut fixture = Fixture::shared().await;
     // They go one after the other, on a machine that may be busy.
-    rig.settings.transaction_timeout = Duration::from_secs(120);
-    let pots = rig.open().await;
-    let stock = stocked(&pots, 100).await;
-    let mut takers = JoinSet::new();
+    fixture.settings.transaction_timeout = Duration::from_secs(120);
+    let outbox = fixture.open().await;
+    let stock = seed_stock(&outbox, 100).await;
+    let mut tasks = JoinSet::new();
     for _ in 0..100 {
-        let pots = pots.clone();
-        takers.spawn(async move {
-            pots.transaction(async move |tx| {
-                take(tx).await?;
-                Ok::<_, Refusal>(tx.emit(Event::created(doc! {})).await?)
-            })
-            .await
+        let outbox = outbox.clone();
+        tasks.spawn(async move {
+            outbox
+                .transaction(async move |tx| {
+                    decrement(tx).await?;
+                    Ok::<_, ServiceError>(tx.emit(Event::created(doc! {})).await?)
+                })
+                .await
         });
     }
-    let taken = takers.join_all().await;
-    let failed: Vec<_> = taken
+    let results = tasks.join_all().await;
+    let errors: Vec<_> = results
         .iter()
-        .filter_map(|taken| taken.as_ref().err())
+        .filter_map(|result| result.as_ref().err())
         .collect();
     assert!(
-        failed.is_empty(),
+        errors.is_empty(),
         "{} failed: {:?}",
-        failed.len(),
-        failed[0]
+        errors.len(),
+        errors[0]
     );
-    assert_eq!(left(&stock).await, 0);
-    assert_eq!(rig.count(doc! {}).await, 100, "one row each");
-    pots.shutdown().await;
+    assert_eq!(stock_count(&stock).await, 0);
+    assert_eq!(fixture.count(doc! {}).await, 100, "one row each");
+    outbox.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_conflict_is_repeated_within_a_refusal() {
-    let rig = Rig::shared().await;
-    let pots = rig.open().await;
-    let stock = stocked(&pots, 2).await;
+async fn conflict_in_refused_error_is_retried() {
+    let fixture = Fixture::shared().await;
+    let outbox = fixture.open().await;
+    let stock = seed_stock(&outbox, 2).await;
     let mut runs = 0;
-    let taken = pots.transaction(async |tx| {
+    let result = outbox.transaction(async |tx| {
         runs += 1;
-        conflicting(tx, &stock, runs == 1)
+        decrement_contended(tx, &stock, runs == 1)
             .await
-            .map_err(|error| Error::refused(Refusal::from(error)))
+            .map_err(|error| Error::abort(ServiceError::from(error)))
     });
-    taken.await.unwrap();
-    assert_eq!((runs, left(&stock).await), (2, 0));
-    pots.shutdown().await;
+    result.await.unwrap();
+    assert_eq!((runs, stock_count(&stock).await), (2, 0));
+    outbox.shutdown().await;
 }
 
 /// It is repeated more often than an error that hides the driver's.
 #[tokio::test]
-async fn a_conflict_is_repeated_within_a_report() {
-    let rig = Rig::shared().await;
-    let pots = rig.open().await;
-    let stock = stocked(&pots, 9).await;
+async fn conflict_in_error_report_is_retried() {
+    let fixture = Fixture::shared().await;
+    let outbox = fixture.open().await;
+    let stock = seed_stock(&outbox, 9).await;
     let mut runs = 0;
-    let taken = pots.transaction(async |tx| {
+    let result = outbox.transaction(async |tx| {
         runs += 1;
-        let taken = conflicting(tx, &stock, runs <= 8).await;
-        taken.map_err(|error| Report::from(Error::from(error)))
+        let result = decrement_contended(tx, &stock, runs <= 8).await;
+        result.map_err(|error| Report::from(Error::from(error)))
     });
-    taken.await.unwrap();
-    assert_eq!((runs, left(&stock).await), (9, 0));
-    pots.shutdown().await;
+    result.await.unwrap();
+    assert_eq!((runs, stock_count(&stock).await), (9, 0));
+    outbox.shutdown().await;
 }
 
 /// The server has ended both, and says no more of it than that.
 #[tokio::test]
-async fn an_error_that_hides_the_drivers_is_repeated_but_not_for_ever() {
-    let rig = Rig::shared().await;
-    let pots = rig.open().await;
-    let stock = stocked(&pots, 2).await;
+async fn opaque_error_has_bounded_retries() {
+    let fixture = Fixture::shared().await;
+    let outbox = fixture.open().await;
+    let stock = seed_stock(&outbox, 2).await;
     let mut runs = 0;
-    let taken = pots.transaction(async |tx| {
+    let result = outbox.transaction(async |tx| {
         runs += 1;
-        let taken = conflicting(tx, &stock, runs == 1).await;
-        taken.map_err(|_| Refusal::Unwell)
+        let result = decrement_contended(tx, &stock, runs == 1).await;
+        result.map_err(|_| ServiceError::Internal)
     });
-    taken.await.unwrap();
-    assert_eq!((runs, left(&stock).await), (2, 0));
+    result.await.unwrap();
+    assert_eq!((runs, stock_count(&stock).await), (2, 0));
 
     runs = 0;
-    let refused = pots.transaction(async |tx| {
+    let result = outbox.transaction(async |tx| {
         runs += 1;
-        let twin = stock.insert_one(doc! { "_id": "clay" });
-        let made = twin.session(tx.session()).await;
-        made.map(drop).map_err(|_| Refusal::Unwell)
+        let duplicate = stock.insert_one(doc! { "_id": "clay" });
+        let result = duplicate.session(tx.session()).await;
+        result.map(drop).map_err(|_| ServiceError::Internal)
     });
-    assert!(matches!(refused.await, Err(Refusal::Unwell)));
+    assert!(matches!(result.await, Err(ServiceError::Internal)));
     assert!(runs < 10, "{runs}");
-    pots.shutdown().await;
+    outbox.shutdown().await;
 }
 
 #[tokio::test]
-async fn what_the_body_or_the_server_refuses_for_good_is_run_once() {
-    let rig = Rig::shared().await;
-    let pots = rig.open().await;
-    let stock = stocked(&pots, 1).await;
+async fn permanent_error_is_not_retried() {
+    let fixture = Fixture::shared().await;
+    let outbox = fixture.open().await;
+    let stock = seed_stock(&outbox, 1).await;
     let mut runs = 0;
-    let refused = pots.transaction(async |tx| {
+    let result = outbox.transaction(async |tx| {
         runs += 1;
-        take(tx).await?;
-        Err::<(), _>(Refusal::SoldOut)
+        decrement(tx).await?;
+        Err::<(), _>(ServiceError::SoldOut)
     });
-    assert!(matches!(refused.await, Err(Refusal::SoldOut)));
-    let refused = pots.transaction(async |tx| {
+    assert!(matches!(result.await, Err(ServiceError::SoldOut)));
+    let result = outbox.transaction(async |tx| {
         runs += 1;
         // The server repeats the name in what it says.
-        let twin = doc! { "_id": "labels: {\"TransientTransactionError\"}" };
-        stock.insert_one(&twin).session(tx.session()).await?;
+        let duplicate = doc! { "_id": "labels: {\"TransientTransactionError\"}" };
+        stock.insert_one(&duplicate).session(tx.session()).await?;
         Ok(stock
-            .insert_one(&twin)
+            .insert_one(&duplicate)
             .session(tx.session())
             .await
             .map(drop)?)
     });
-    let refused = refused.await;
-    let Err(Refusal::Database(refused)) = refused else {
-        panic!("{refused:?}");
+    let result = result.await;
+    let Err(ServiceError::Database(error)) = result else {
+        panic!("{result:?}");
     };
-    assert!(refused.to_string().contains("E11000"), "{refused}");
-    assert_eq!((runs, left(&stock).await), (2, 1));
-    pots.shutdown().await;
+    assert!(error.to_string().contains("E11000"), "{error}");
+    assert_eq!((runs, stock_count(&stock).await), (2, 1));
+    outbox.shutdown().await;
 }

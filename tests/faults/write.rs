@@ -16,180 +16,188 @@ use toa_outbox::{Error, Event, Outbox};
 use tokio::sync::{Mutex, MutexGuard, OnceCell};
 
 use crate::{
-    rig::{PATIENCE, Rig},
+    fixture::{Fixture, TIMEOUT},
     support::{ReplicaSet, eventually, servers, state},
 };
 
 /// A set whose commands are made to fail, for one test at a time.
-pub async fn failing() -> (MutexGuard<'static, ()>, &'static ReplicaSet, Rig) {
+pub async fn fail_point_fixture() -> (MutexGuard<'static, ()>, &'static ReplicaSet, Fixture) {
     static SET: OnceCell<ReplicaSet> = OnceCell::const_new();
-    static ALONE: Mutex<()> = Mutex::const_new(());
+    static LOCK: Mutex<()> = Mutex::const_new(());
 
-    let alone = ALONE.lock().await;
+    let guard = LOCK.lock().await;
     let set = SET.get_or_init(|| ReplicaSet::start(1)).await;
-    let rig = Rig::new(&set.uri(), &servers().await.rabbit.uri()).await;
-    (alone, set, rig)
+    let fixture = Fixture::new(&set.uri(), &servers().await.rabbit.uri()).await;
+    (guard, set, fixture)
 }
 
-async fn brew(pots: &Outbox, id: i32) -> toa_outbox::Result<()> {
-    pots.transaction(async move |tx| {
-        let pot = doc! { "_id": id, "_version": 1 };
-        tx.entities().insert_one(&pot).session(tx.session()).await?;
-        tx.emit(Event::created(pot)).await
-    })
-    .await
+async fn insert_and_emit(outbox: &Outbox, id: i32) -> toa_outbox::Result<()> {
+    outbox
+        .transaction(async move |tx| {
+            let entity = doc! { "_id": id, "_version": 1 };
+            tx.entities()
+                .insert_one(&entity)
+                .session(tx.session())
+                .await?;
+            tx.emit(Event::created(entity)).await
+        })
+        .await
 }
 
 #[tokio::test]
-async fn a_committed_row_reaches_a_consumer_and_is_marked() {
-    let rig = Rig::shared().await;
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
-    let pot = pots
+async fn committed_row_is_delivered_and_marked() {
+    let fixture = Fixture::shared().await;
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
+    let entity = outbox
         .create(doc! { "material": "glass" }, doc! { "by": "me" })
         .await
         .unwrap();
-    created.wait_for(1, PATIENCE).await;
+    created.wait_for(1, TIMEOUT).await;
     let delivery = &created.received()[0];
     let body: serde_json::Value = serde_json::from_slice(&delivery.body).unwrap();
     assert_eq!(body["material"], "glass");
-    assert_eq!(body["_id"], pot.get_object_id("_id").unwrap().to_hex());
-    rig.settled().await;
-    assert_eq!(pots.shutdown().await, Default::default());
+    assert_eq!(body["_id"], entity.get_object_id("_id").unwrap().to_hex());
+    fixture.drained().await;
+    assert_eq!(outbox.shutdown().await, Default::default());
     assert_eq!(created.count(), 1);
 }
 
 /// CASE 1, the reply of the commit is lost once.
 #[tokio::test]
-async fn a_commit_whose_reply_is_lost_is_repeated_alone() {
-    let (_alone, set, rig) = failing().await;
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
+async fn lost_commit_reply_retries_only_the_commit() {
+    let (_guard, set, fixture) = fail_point_fixture().await;
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
     set.fail_command(doc! {
         "mode": { "times": 1 },
         "data": { "failCommands": ["commitTransaction"], "writeConcernError": { "code": 91, "errmsg": "staged" } },
     })
     .await;
     let mut runs = 0;
-    let brewed = pots
+    let result = outbox
         .transaction(async |tx| {
             runs += 1;
-            let pot = doc! { "_id": 1, "_version": 1 };
-            tx.entities().insert_one(&pot).session(tx.session()).await?;
-            tx.emit(Event::created(pot)).await
+            let entity = doc! { "_id": 1, "_version": 1 };
+            tx.entities()
+                .insert_one(&entity)
+                .session(tx.session())
+                .await?;
+            tx.emit(Event::created(entity)).await
         })
         .await;
-    set.fail_off().await;
-    brewed.unwrap();
+    set.clear_fail_point().await;
+    result.unwrap();
     assert_eq!(runs, 1, "only the commit is repeated");
-    created.wait_for(1, PATIENCE).await;
-    rig.settled().await;
-    assert_eq!(pots.entities().count_documents(doc! {}).await.unwrap(), 1);
-    assert_eq!(rig.count(doc! {}).await, 1);
-    pots.shutdown().await;
+    created.wait_for(1, TIMEOUT).await;
+    fixture.drained().await;
+    assert_eq!(outbox.entities().count_documents(doc! {}).await.unwrap(), 1);
+    assert_eq!(fixture.count(doc! {}).await, 1);
+    outbox.shutdown().await;
     assert_eq!(created.count(), 1);
 }
 
 /// CASE 1, the reply never comes.
 #[tokio::test]
-async fn a_commit_that_is_never_answered_is_an_error_in_bounded_time() {
-    let (_alone, set, mut rig) = failing().await;
-    rig.settings.transaction_timeout = Duration::from_secs(2);
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
+async fn unacknowledged_commit_times_out() {
+    let (_guard, set, mut fixture) = fail_point_fixture().await;
+    fixture.settings.transaction_timeout = Duration::from_secs(2);
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
     set.fail_command(doc! {
         "mode": "alwaysOn",
         "data": { "failCommands": ["commitTransaction"], "writeConcernError": { "code": 91, "errmsg": "staged" } },
     })
     .await;
-    let begun = Instant::now();
-    let outcome = brew(&pots, 1).await;
-    set.fail_off().await;
+    let started = Instant::now();
+    let result = insert_and_emit(&outbox, 1).await;
+    set.clear_fail_point().await;
     assert!(
-        matches!(outcome, Err(Error::OutcomeUnknown { .. })),
-        "{outcome:?}"
+        matches!(result, Err(Error::OutcomeUnknown { .. })),
+        "{result:?}"
     );
-    assert!(begun.elapsed() < Duration::from_secs(30));
+    assert!(started.elapsed() < Duration::from_secs(30));
     // It had been applied all along, so the pump publishes it, once.
-    created.wait_for(1, PATIENCE).await;
-    rig.settled().await;
-    pots.shutdown().await;
+    created.wait_for(1, TIMEOUT).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
     assert_eq!(created.count(), 1);
 }
 
 /// The primary stands, and no other member takes what it writes.
 #[tokio::test]
-async fn a_commit_that_no_majority_takes_is_an_error_in_bounded_time() {
+async fn commit_without_majority_times_out() {
     let set = ReplicaSet::start(2).await;
-    let mut rig = Rig::new(&set.uri(), &servers().await.rabbit.uri()).await;
-    rig.settings.transaction_timeout = Duration::from_secs(2);
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
-    let other = set.member_uri(1 - set.primary_index().await);
-    let other = Client::with_uri_str(other).await.unwrap();
-    let other = other.database("admin");
-    let stalled = async |mode: &str| {
+    let mut fixture = Fixture::new(&set.uri(), &servers().await.rabbit.uri()).await;
+    fixture.settings.transaction_timeout = Duration::from_secs(2);
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
+    let secondary = set.member_uri(1 - set.primary_index().await);
+    let secondary = Client::with_uri_str(secondary).await.unwrap();
+    let secondary = secondary.database("admin");
+    let set_stall = async |mode: &str| {
         let command = doc! { "configureFailPoint": "stopReplProducer", "mode": mode };
-        other.run_command(command).await.unwrap();
+        secondary.run_command(command).await.unwrap();
     };
-    stalled("alwaysOn").await;
-    let outcome = tokio::time::timeout(PATIENCE, brew(&pots, 1)).await;
-    stalled("off").await;
+    set_stall("alwaysOn").await;
+    let result = tokio::time::timeout(TIMEOUT, insert_and_emit(&outbox, 1)).await;
+    set_stall("off").await;
     assert!(
-        matches!(outcome, Ok(Err(Error::OutcomeUnknown { .. }))),
-        "{outcome:?}"
+        matches!(result, Ok(Err(Error::OutcomeUnknown { .. }))),
+        "{result:?}"
     );
-    created.wait_for(1, PATIENCE).await;
-    rig.settled().await;
-    assert_eq!(rig.count(doc! {}).await, 1);
-    pots.shutdown().await;
+    created.wait_for(1, TIMEOUT).await;
+    fixture.drained().await;
+    assert_eq!(fixture.count(doc! {}).await, 1);
+    outbox.shutdown().await;
 }
 
 /// A body that meets a transient error is repeated, and its row keeps its id.
 #[tokio::test]
-async fn a_repeated_body_keeps_the_id_of_its_row() {
-    let (_alone, set, rig) = failing().await;
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
+async fn retried_transaction_keeps_row_id() {
+    let (_guard, set, fixture) = fail_point_fixture().await;
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
     set.fail_command(doc! {
         "mode": { "times": 1 },
         "data": { "failCommands": ["commitTransaction"], "errorCode": 112, "errorLabels": ["TransientTransactionError"] },
     })
     .await;
     let mut runs = 0;
-    pots.transaction(async |tx| {
-        runs += 1;
-        tx.emit(Event::created(doc! { "run": runs })).await
-    })
-    .await
-    .unwrap();
-    set.fail_off().await;
+    outbox
+        .transaction(async |tx| {
+            runs += 1;
+            tx.emit(Event::created(doc! { "run": runs })).await
+        })
+        .await
+        .unwrap();
+    set.clear_fail_point().await;
     assert_eq!(runs, 2);
-    created.wait_for(1, PATIENCE).await;
+    created.wait_for(1, TIMEOUT).await;
     let body: serde_json::Value = serde_json::from_slice(&created.received()[0].body).unwrap();
     assert_eq!(
         body["run"], 2,
         "the event is that of the run that committed"
     );
-    rig.settled().await;
-    assert_eq!(rig.count(doc! {}).await, 1);
+    fixture.drained().await;
+    assert_eq!(fixture.count(doc! {}).await, 1);
 }
 
 /// CASE 2: aborted, dropped or panicking, a body publishes nothing and leaves nothing in memory.
 #[tokio::test]
-async fn nothing_leaves_of_a_transaction_that_did_not_commit() {
-    let rig = Rig::shared().await;
-    let created = rig.consume("created").await;
-    let pots = rig.open().await;
-    let aborted = pots
+async fn uncommitted_transaction_publishes_nothing() {
+    let fixture = Fixture::shared().await;
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
+    let aborted = outbox
         .transaction(async |tx| {
             tx.emit(Event::created(doc! { "_id": "aborted" })).await?;
-            Err::<(), _>(Error::refused("the kettle is cold"))
+            Err::<(), _>(Error::abort("the kettle is cold"))
         })
         .await;
-    assert!(matches!(aborted, Err(Error::Refused(_))));
+    assert!(matches!(aborted, Err(Error::Aborted(_))));
 
-    let panicked = pots.transaction(async |tx| {
+    let panicked = outbox.transaction(async |tx| {
         tx.emit(Event::created(doc! { "_id": "panicked" })).await?;
         if created.count() == 0 {
             panic!("staged");
@@ -203,51 +211,52 @@ async fn nothing_leaves_of_a_transaction_that_did_not_commit() {
             .is_err()
     );
 
-    let (inside, mut entered) = tokio::sync::mpsc::channel::<()>(1);
-    let dropped = tokio::spawn({
-        let pots = pots.clone();
+    let (entered_tx, mut entered_rx) = tokio::sync::mpsc::channel::<()>(1);
+    let task = tokio::spawn({
+        let outbox = outbox.clone();
         async move {
-            pots.transaction(async move |tx| {
-                tx.emit(Event::created(doc! { "_id": "dropped" })).await?;
-                inside.send(()).await.unwrap();
-                std::future::pending::<toa_outbox::Result<()>>().await
-            })
-            .await
+            outbox
+                .transaction(async move |tx| {
+                    tx.emit(Event::created(doc! { "_id": "dropped" })).await?;
+                    entered_tx.send(()).await.unwrap();
+                    std::future::pending::<toa_outbox::Result<()>>().await
+                })
+                .await
         }
     });
-    entered.recv().await.unwrap();
-    dropped.abort();
-    assert!(dropped.await.unwrap_err().is_cancelled());
+    entered_rx.recv().await.unwrap();
+    task.abort();
+    assert!(task.await.unwrap_err().is_cancelled());
 
     // Whatever were to arrive of them would have arrived before this one.
-    brew(&pots, 1).await.unwrap();
-    created.wait_for(1, PATIENCE).await;
-    rig.settled().await;
-    assert_eq!(rig.count(doc! {}).await, 1);
-    assert_eq!(pots.shutdown().await, Default::default());
+    insert_and_emit(&outbox, 1).await.unwrap();
+    created.wait_for(1, TIMEOUT).await;
+    fixture.drained().await;
+    assert_eq!(fixture.count(doc! {}).await, 1);
+    assert_eq!(outbox.shutdown().await, Default::default());
     assert_eq!(created.count(), 1);
 }
 
 /// CASE 3.
 #[tokio::test]
-async fn after_an_error_in_a_transaction_nothing_hangs() {
-    let (_alone, set, rig) = failing().await;
-    let pots = rig.open().await;
+async fn failed_transaction_is_not_left_open() {
+    let (_guard, set, fixture) = fail_point_fixture().await;
+    let outbox = fixture.open().await;
     set.fail_command(doc! {
         "mode": "alwaysOn",
-        "data": { "failCommands": ["insert"], "errorCode": 2, "namespace": rig.rows().namespace().to_string() },
+        "data": { "failCommands": ["insert"], "errorCode": 2, "namespace": fixture.rows().namespace().to_string() },
     })
     .await;
     // Well below the 60 s after which MongoDB aborts a leaked transaction.
     let limit = Duration::from_secs(10);
     for id in 0..100 {
-        let outcome = brew(&pots, id).await;
-        assert!(matches!(outcome, Err(Error::Store { .. })), "{outcome:?}");
-        let read = pots.entities().find_one(doc! { "_id": id });
+        let result = insert_and_emit(&outbox, id).await;
+        assert!(matches!(result, Err(Error::Store { .. })), "{result:?}");
+        let read = outbox.entities().find_one(doc! { "_id": id });
         let read = tokio::time::timeout(limit, async { read.await }).await;
         assert_eq!(read.expect("a plain read answers at once").unwrap(), None);
     }
-    set.fail_off().await;
+    set.clear_fail_point().await;
     let client = set.client().await;
     eventually(limit, "no transaction is open", async || {
         let status = client
@@ -255,15 +264,15 @@ async fn after_an_error_in_a_transaction_nothing_hangs() {
             .run_command(doc! { "serverStatus": 1 })
             .await
             .unwrap();
-        let open: &Document = status.get_document("transactions").unwrap();
-        open.get_i64("currentOpen").unwrap() == 0
+        let stats: &Document = status.get_document("transactions").unwrap();
+        stats.get_i64("currentOpen").unwrap() == 0
     })
     .await;
 }
 
 #[tokio::test]
 async fn concurrent_first_creates_do_not_conflict() {
-    let mut rig = Rig::shared().await;
+    let mut fixture = Fixture::shared().await;
     let (sender, conflicts) = std::sync::mpsc::channel();
     let uri = servers().await.mongo.uri();
     let mut options = ClientOptions::parse(uri).await.unwrap();
@@ -275,34 +284,34 @@ async fn concurrent_first_creates_do_not_conflict() {
         }
     }));
     let client = Client::with_options(options).unwrap();
-    rig.database = client.database(rig.namespace());
-    let pots = rig.open().await;
+    fixture.database = client.database(fixture.namespace());
+    let outbox = fixture.open().await;
 
-    for created in join_all((0..20).map(|_| pots.create(doc! {}, doc! {}))).await {
-        created.unwrap();
+    for result in join_all((0..20).map(|_| outbox.create(doc! {}, doc! {}))).await {
+        result.unwrap();
     }
-    pots.shutdown().await;
+    outbox.shutdown().await;
     assert_eq!(conflicts.try_iter().count(), 0);
 }
 
 /// CASE 5.
 #[tokio::test]
-async fn first_transactions_on_an_empty_database_race_with_the_relay_that_creates_it() {
-    let rig = Arc::new(Rig::shared().await);
-    let created = rig.consume("created").await;
+async fn first_transactions_survive_racing_collection_creation() {
+    let fixture = Arc::new(Fixture::shared().await);
+    let created = fixture.consume("created").await;
     let tasks = (0..20).map(|id| {
-        let rig = rig.clone();
+        let fixture = fixture.clone();
         tokio::spawn(async move {
-            let pots = rig.open().await;
-            brew(&pots, id).await.unwrap();
-            pots
+            let outbox = fixture.open().await;
+            insert_and_emit(&outbox, id).await.unwrap();
+            outbox
         })
     });
     let outboxes = join_all(tasks).await;
-    created.wait_for(20, PATIENCE).await;
-    rig.settled().await;
-    assert_eq!(rig.count(doc! {}).await, 20);
-    assert!(state::is_indexed(&rig.rows()).await);
+    created.wait_for(20, TIMEOUT).await;
+    fixture.drained().await;
+    assert_eq!(fixture.count(doc! {}).await, 20);
+    assert!(state::is_indexed(&fixture.rows()).await);
     for outbox in outboxes {
         outbox.unwrap().shutdown().await;
     }
@@ -310,62 +319,59 @@ async fn first_transactions_on_an_empty_database_race_with_the_relay_that_create
 
 /// Here no member is a secondary, so a read from one fails.
 #[tokio::test]
-async fn an_entity_is_read_from_the_primary_whatever_the_connection_prefers() {
+async fn entity_reads_ignore_secondary_read_preference() {
     let servers = servers().await;
     let secondary = "readPreference=secondary&serverSelectionTimeoutMS=5000";
     let uri = format!("{}&{secondary}", servers.mongo.uri());
-    let rig = Rig::new(&uri, &servers.rabbit.uri()).await;
-    let pots = rig.open().await;
-    pots.create(doc! { "_id": 1 }, 1).await.unwrap();
-    let warmed = pots.transit(1, 1, |state, _| {
+    let fixture = Fixture::new(&uri, &servers.rabbit.uri()).await;
+    let outbox = fixture.open().await;
+    outbox.create(doc! { "_id": 1 }, 1).await.unwrap();
+    let updated = outbox.transit(1, 1, |state, _| {
         state.insert("temperature", 100);
         Ok(())
     });
-    let warmed = warmed.await.unwrap();
-    assert_eq!(warmed.get_i64("_version").unwrap(), 2);
-    let missing = pots.assign(doc! { "_id": 2 }, doc! {}, 1).await;
-    assert!(
-        matches!(missing, Err(Error::NotFound { .. })),
-        "{missing:?}"
-    );
-    pots.shutdown().await;
+    let updated = updated.await.unwrap();
+    assert_eq!(updated.get_i64("_version").unwrap(), 2);
+    let result = outbox.assign(doc! { "_id": 2 }, doc! {}, 1).await;
+    assert!(matches!(result, Err(Error::NotFound { .. })), "{result:?}");
+    outbox.shutdown().await;
 }
 
 #[tokio::test]
-async fn an_assignment_may_change_the_element_that_its_filter_finds() {
-    let rig = Rig::shared().await;
-    let pots = rig.open().await;
-    let pot = doc! { "_id": 1, "cups": [{ "size": 1 }, { "size": 2 }] };
-    pots.create(pot, 1).await.unwrap();
-    let fill = doc! { "$set": { "cups.$.full": true } };
-    let filled = pots.assign(doc! { "_id": 1, "cups.size": 2 }, fill, 1);
-    let filled = filled.await.unwrap();
-    let cups = doc! { "cups": [{ "size": 1 }, { "size": 2, "full": true }] };
-    assert_eq!(filled.get("cups"), cups.get("cups"));
-    pots.shutdown().await;
+async fn assign_supports_positional_operator() {
+    let fixture = Fixture::shared().await;
+    let outbox = fixture.open().await;
+    let entity = doc! { "_id": 1, "cups": [{ "size": 1 }, { "size": 2 }] };
+    outbox.create(entity, 1).await.unwrap();
+    let update = doc! { "$set": { "cups.$.full": true } };
+    let updated = outbox.assign(doc! { "_id": 1, "cups.size": 2 }, update, 1);
+    let updated = updated.await.unwrap();
+    let expected = doc! { "cups": [{ "size": 1 }, { "size": 2, "full": true }] };
+    assert_eq!(updated.get("cups"), expected.get("cups"));
+    outbox.shutdown().await;
 }
 
 /// Otherwise a web service would ask its client to try again, for ever.
 #[tokio::test]
-async fn an_assignment_that_can_never_be_made_is_not_to_be_tried_again() {
-    let rig = Rig::shared().await;
-    let pots = rig.open().await;
+async fn invalid_assign_is_not_retryable() {
+    let fixture = Fixture::shared().await;
+    let outbox = fixture.open().await;
     let unique = IndexOptions::builder().unique(true).build();
-    let names = IndexModel::builder().keys(doc! { "name": 1 });
-    let names = names.options(unique).build();
-    pots.entities().create_index(names).await.unwrap();
+    let index = IndexModel::builder().keys(doc! { "name": 1 });
+    let index = index.options(unique).build();
+    outbox.entities().create_index(index).await.unwrap();
     for (id, name) in [(1, "blue"), (2, "green")] {
-        let pot = doc! { "_id": id, "name": name };
-        pots.create(pot, 1).await.unwrap();
+        let entity = doc! { "_id": id, "name": name };
+        outbox.create(entity, 1).await.unwrap();
     }
     for update in [
         doc! { "$set": { "name": "blue" } },
         doc! { "$inc": { "name": 1 } },
         doc! { "$set": { "_id": 3 } },
     ] {
-        let refused = pots.assign(doc! { "_id": 2 }, update, 1).await;
-        let error = refused.unwrap_err();
-        assert!(!error.again(), "{error}");
+        let result = outbox.assign(doc! { "_id": 2 }, update, 1).await;
+        let error = result.unwrap_err();
+        assert!(!error.is_retryable(), "{error}");
     }
-    pots.shutdown().await;
+    outbox.shutdown().await;
 }

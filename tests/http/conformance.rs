@@ -6,72 +6,76 @@ use serde_json::Value;
 use toa_outbox::{Builder, JsonLines};
 
 use crate::{
-    PATH, http, mongodb,
-    support::{Asked, Conduct, Destination, Hook, Plain, Reply, conforms, is_bad},
+    PATH, mongodb, short_timeout,
+    support::{
+        Behavior, MockSink, Reply, Request, SinkHarness, WebhookServer, assert_conforms, is_poison,
+    },
     unlimited,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sink_of_ones_own_conforms() {
-    conforms(&mongodb().await, &Plain::default()).await;
+async fn custom_sink_conforms() {
+    assert_conforms(&mongodb().await, &MockSink::default()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn webhooks_conform() {
-    let destination = Webhook(Hook::start().await);
-    conforms(&mongodb().await, &destination).await;
+    let target = Webhook(WebhookServer::start().await);
+    assert_conforms(&mongodb().await, &target).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_conform() {
     let dir = tempfile::tempdir().unwrap();
-    let home = dir.path().join("home");
-    fs::create_dir(&home).unwrap();
-    let destination = Files {
-        elsewhere: dir.path().join("elsewhere"),
-        home,
+    let active = dir.path().join("home");
+    fs::create_dir(&active).unwrap();
+    let target = Files {
+        moved: dir.path().join("elsewhere"),
+        active,
     };
-    conforms(&mongodb().await, &destination).await;
+    assert_conforms(&mongodb().await, &target).await;
 }
 
-struct Webhook(Hook);
+struct Webhook(WebhookServer);
 
-impl Destination for Webhook {
-    const CONDUCTS: &[Conduct] = &[
-        Conduct::Fails,
-        Conduct::Hangs,
-        Conduct::RejectsOne,
-        Conduct::Panics,
-        Conduct::IsAway,
+impl SinkHarness for Webhook {
+    const BEHAVIORS: &[Behavior] = &[
+        Behavior::Fails,
+        Behavior::Hangs,
+        Behavior::RejectsOne,
+        Behavior::Panics,
+        Behavior::Unavailable,
     ];
 
-    async fn added_to(&self, builder: Builder, name: &str, labels: &str) -> Builder {
-        let sink = http(self.0.url(PATH)).build().unwrap();
+    async fn add_sink(&self, builder: Builder, name: &str, labels: &str) -> Builder {
+        let sink = short_timeout(self.0.url(PATH)).build().unwrap();
         builder.sink_with(name, [labels], sink, unlimited())
     }
 
-    async fn behave(&self, conduct: Conduct) {
-        self.0.leave().await;
-        self.0.answers(move |asked| match conduct {
-            Conduct::Fails => Reply::status(500),
-            Conduct::Hangs => Reply::Silence,
-            Conduct::Panics => Reply::Reset,
-            Conduct::RejectsOne if entities(asked).into_iter().any(is_bad) => Reply::status(400),
+    async fn set_behavior(&self, fault: Behavior) {
+        self.0.stop().await;
+        self.0.respond_with(move |request| match fault {
+            Behavior::Fails => Reply::status(500),
+            Behavior::Hangs => Reply::Hang,
+            Behavior::Panics => Reply::Reset,
+            Behavior::RejectsOne if entities(request).into_iter().any(is_poison) => {
+                Reply::status(400)
+            }
             _ => Reply::status(204),
         });
-        if conduct != Conduct::IsAway {
-            self.0.come_back().await;
+        if fault != Behavior::Unavailable {
+            self.0.restart().await;
         }
     }
 
-    fn pots(&self) -> Vec<usize> {
-        let accepted = self.0.answered(204);
+    fn received_ids(&self) -> Vec<usize> {
+        let accepted = self.0.requests_with_status(204);
         accepted.iter().flat_map(entities).collect()
     }
 }
 
-pub fn entities(asked: &Asked) -> Vec<usize> {
-    let objects: Vec<Value> = serde_json::from_slice(&asked.body).unwrap();
+pub fn entities(request: &Request) -> Vec<usize> {
+    let objects: Vec<Value> = serde_json::from_slice(&request.body).unwrap();
     objects.iter().map(entity).collect()
 }
 
@@ -81,36 +85,39 @@ pub fn entity(object: &Value) -> usize {
 
 /// A file in a folder that can be taken away, which is seen when another file is begun in it: for each batch.
 struct Files {
-    home: PathBuf,
-    elsewhere: PathBuf,
+    active: PathBuf,
+    moved: PathBuf,
 }
 
-impl Destination for Files {
-    const CONDUCTS: &[Conduct] = &[Conduct::Fails];
+impl SinkHarness for Files {
+    const BEHAVIORS: &[Behavior] = &[Behavior::Fails];
 
-    async fn added_to(&self, builder: Builder, name: &str, labels: &str) -> Builder {
-        let sink = JsonLines::open(self.home.join("events")).await.unwrap();
-        builder.sink(name, [labels], sink.rotated(1, 1000))
+    async fn add_sink(&self, builder: Builder, name: &str, labels: &str) -> Builder {
+        let sink = JsonLines::open(self.active.join("events")).await.unwrap();
+        builder.sink(name, [labels], sink.rotate(1, 1000))
     }
 
-    async fn behave(&self, conduct: Conduct) {
-        let (from, to) = match conduct {
-            Conduct::Fails => (&self.home, &self.elsewhere),
-            _ if self.home.exists() => return,
-            _ => (&self.elsewhere, &self.home),
+    async fn set_behavior(&self, fault: Behavior) {
+        let (from, to) = match fault {
+            Behavior::Fails => (&self.active, &self.moved),
+            _ if self.active.exists() => return,
+            _ => (&self.moved, &self.active),
         };
         fs::rename(from, to).unwrap();
     }
 
-    fn pots(&self) -> Vec<usize> {
-        let Ok(files) = fs::read_dir(&self.home) else {
+    fn received_ids(&self) -> Vec<usize> {
+        let Ok(files) = fs::read_dir(&self.active) else {
             return Vec::new();
         };
         let text = |file: Result<fs::DirEntry, _>| fs::read_to_string(file.unwrap().path());
         let texts: Vec<String> = files.map(|file| text(file).unwrap_or_default()).collect();
-        let pot = |line: &str| entity(&serde_json::from_str::<Value>(line).unwrap());
+        let parse = |line: &str| entity(&serde_json::from_str::<Value>(line).unwrap());
         // Of a line that is being written there may be a part only.
-        let whole = texts.iter().flat_map(|text| text.split_inclusive('\n'));
-        whole.filter(|line| line.ends_with('\n')).map(pot).collect()
+        let lines = texts.iter().flat_map(|text| text.split_inclusive('\n'));
+        lines
+            .filter(|line| line.ends_with('\n'))
+            .map(parse)
+            .collect()
     }
 }

@@ -5,20 +5,20 @@ mod log;
 #[path = "../support/mod.rs"]
 mod support;
 
-mod answers;
 mod conformance;
 mod ordered;
 mod outage;
-mod secure;
+mod responses;
 mod sizes;
 mod stdout;
+mod tls;
 
 use std::time::Duration;
 
-use toa_outbox::{Http, HttpBuilder, Policy, SinkOptions};
+use toa_outbox::{Http, HttpBuilder, RetryPolicy, SinkOptions};
 
 /// Long enough for anything that is going to happen.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What it signs with, and what nobody ever sees.
 const SECRET: &str = "hunter2";
@@ -32,21 +32,21 @@ async fn mongodb() -> String {
 }
 
 /// One that loses patience soon.
-fn http(url: impl Into<String>) -> HttpBuilder {
-    patient(url).timeout(Duration::from_millis(300))
+fn short_timeout(url: impl Into<String>) -> HttpBuilder {
+    webhook(url).timeout(Duration::from_millis(300))
 }
 
 /// One that sends nothing twice because the machine is busy.
-fn patient(url: impl Into<String>) -> HttpBuilder {
+fn webhook(url: impl Into<String>) -> HttpBuilder {
     Http::builder(url).secret(SECRET)
 }
 
 /// As usual, but for a limit of what is sent.
 fn unlimited() -> SinkOptions {
-    SinkOptions::new().safety(None)
+    SinkOptions::new().rate_limit(None)
 }
 
 /// Nothing is given up either.
-fn flat() -> SinkOptions {
-    unlimited().policy(Policy::flat())
+fn retry_forever() -> SinkOptions {
+    unlimited().retry(RetryPolicy::forever())
 }

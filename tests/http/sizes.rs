@@ -6,42 +6,53 @@ use bson::{Document, doc};
 use serde_json::Value;
 
 use crate::{
-    PATH, PATIENCE, flat, mongodb, patient,
-    support::{Hook, Pots, Reply, eventually},
+    PATH, TIMEOUT, mongodb, retry_forever,
+    support::{Reply, SinkFixture, WebhookServer, eventually},
+    webhook,
 };
 
-const MOST: usize = 1024 * 1024;
+const MAX_BODY: usize = 1024 * 1024;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_batch_is_split_and_a_message_that_is_too_large_is_owed_and_not_sent() {
-    let (mut pots, hook) = (Pots::new(&mongodb().await).await, Hook::start().await);
+async fn large_batch_splits_and_oversized_message_stays_outstanding() {
+    let (mut fixture, hook) = (
+        SinkFixture::new(&mongodb().await).await,
+        WebhookServer::start().await,
+    );
     // The pump finds many while the first is on its way, and they go together.
-    pots.settings.defer = true;
+    fixture.settings.defer = true;
     let accepted = || Box::new(Reply::status(204));
-    hook.answers(move |_| Reply::Late(Duration::from_millis(500), accepted()));
-    pots.settings.sink_timeout = PATIENCE;
-    let sink = patient(hook.url(PATH)).build().unwrap();
-    let builder = pots
-        .builder()
-        .sink_with("hook", [pots.labels()], sink, flat());
+    hook.respond_with(move |_| Reply::Delayed(Duration::from_millis(500), accepted()));
+    fixture.settings.sink_timeout = TIMEOUT;
+    let sink = webhook(hook.url(PATH)).build().unwrap();
+    let builder =
+        fixture
+            .builder()
+            .sink_with("hook", [fixture.label_pattern()], sink, retry_forever());
     let outbox = builder.open().await.unwrap();
     for number in 0..20 {
         let size = if number == 7 { 1100 } else { 300 };
         let pot = doc! { "_id": number, "text": "x".repeat(size * 1024) };
         outbox.create(pot, Document::new()).await.unwrap();
     }
-    pots.owed("one is owed", |owed| owed == 1).await;
+    fixture
+        .wait_outstanding("one is owed", |backlog| backlog == 1)
+        .await;
     outbox.shutdown().await;
-    let asked = hook.asked();
-    assert!(asked.iter().all(|asked| asked.body.len() <= MOST));
-    let counts: Vec<Vec<Value>> = asked
+    let requests = hook.requests();
+    assert!(
+        requests
+            .iter()
+            .all(|request| request.body.len() <= MAX_BODY)
+    );
+    let batches: Vec<Vec<Value>> = requests
         .iter()
-        .map(|asked| serde_json::from_slice(&asked.body).unwrap())
+        .map(|request| serde_json::from_slice(&request.body).unwrap())
         .collect();
-    let mut entities: Vec<i64> = counts
+    let mut entities: Vec<i64> = batches
         .iter()
         .flatten()
-        .map(|pot| pot["entity"].as_i64().unwrap())
+        .map(|object| object["entity"].as_i64().unwrap())
         .collect();
     entities.sort_unstable();
     assert_eq!(
@@ -49,24 +60,28 @@ async fn a_large_batch_is_split_and_a_message_that_is_too_large_is_owed_and_not_
         (0..20).filter(|&number| number != 7).collect::<Vec<_>>()
     );
     assert!(
-        counts.iter().any(|objects| objects.len() == 3),
+        batches.iter().any(|objects| objects.len() == 3),
         "several went together"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_there_is_nothing_to_say_nobody_is_called() {
-    let (pots, hook) = (Pots::new(&mongodb().await).await, Hook::start().await);
-    let sink = patient(hook.url(PATH)).build().unwrap();
-    let builder = pots
-        .builder()
-        .sink_with("hook", [pots.labels()], sink, flat());
+async fn idle_sink_opens_no_connection() {
+    let (fixture, hook) = (
+        SinkFixture::new(&mongodb().await).await,
+        WebhookServer::start().await,
+    );
+    let sink = webhook(hook.url(PATH)).build().unwrap();
+    let builder =
+        fixture
+            .builder()
+            .sink_with("hook", [fixture.label_pattern()], sink, retry_forever());
     let outbox = builder.open().await.unwrap();
     for _ in 0..3 {
         outbox.run_once().await.unwrap();
     }
     assert_eq!(hook.connections(), 0);
-    pots.make(&outbox, 0..1).await;
-    eventually(PATIENCE, "now it is", async || hook.connections() == 1).await;
+    fixture.create_entities(&outbox, 0..1).await;
+    eventually(TIMEOUT, "now it is", async || hook.connections() == 1).await;
     outbox.shutdown().await;
 }

@@ -4,7 +4,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod fixture;
 mod rows;
 mod servers;
 mod settings;
-mod stage;

@@ -6,11 +6,11 @@ use bson::{Binary, Bson, Document, doc, spec::BinarySubtype};
 use tokio::process::Command;
 
 use crate::{
-    stage::{Stage, stage},
+    fixture::{Fixture, fixture},
     support::{eventually, state, unique},
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn row(id: impl Into<Bson>) -> Document {
     let event = doc! { "origin": null, "state": {}, "trailers": null, "input": null };
@@ -47,28 +47,28 @@ fn id(row: &Document) -> String {
 }
 
 /// A database of these rows and one that is good, and its name.
-async fn town(stage: &Stage, bad: &[Document]) -> String {
+async fn seed_database(fixture: &Fixture, bad: &[Document]) -> String {
     let name = unique("tea").replace('_', "");
-    let rows = stage.open.client().await.database(&name);
+    let rows = fixture.mongo.client().await.database(&name);
     let rows = rows.collection(&format!("{name}_pots_outbox"));
     rows.insert_many(bad).await.unwrap();
     rows.insert_one(row("good")).await.unwrap();
     name
 }
 
-async fn good_is_published(stage: &Stage, name: &str) {
-    let rows = stage.open.client().await.database(name);
+async fn wait_for_good_row(fixture: &Fixture, name: &str) {
+    let rows = fixture.mongo.client().await.database(name);
     let rows = rows.collection::<Document>(&format!("{name}_pots_outbox"));
-    let done = doc! { "_id": "good", "published": true };
-    eventually(PATIENCE, "the good row is published", async || {
-        rows.count_documents(done.clone()).await.unwrap() == 1
+    let filter = doc! { "_id": "good", "published": true };
+    eventually(TIMEOUT, "the good row is published", async || {
+        rows.count_documents(filter.clone()).await.unwrap() == 1
     })
     .await;
 }
 
 #[tokio::test]
-async fn rows_a_pump_reads_are_named_in_its_log() {
-    let stage = stage().await;
+async fn malformed_rows_are_logged() {
+    let fixture = fixture().await;
     let bytes = Binary {
         subtype: BinarySubtype::Generic,
         bytes: vec![7; 16],
@@ -89,26 +89,30 @@ async fn rows_a_pump_reads_are_named_in_its_log() {
         with_event("origin", vec![1]),
         row("long".repeat(70)),
     ];
-    let name = town(stage, &bad).await;
-    let mut run = stage.sidecar(&name, "");
+    let name = seed_database(fixture, &bad).await;
+    let mut process = fixture.sidecar(&name, "");
     for row in &bad {
         let id = id(row);
-        let is_it = |line: &str| {
-            let remedies = ["mend or delete it", "shorten it, or delete the row"];
-            line.contains(&id) && remedies.iter().any(|remedy| line.contains(remedy))
+        let is_match = |line: &str| {
+            let hints = ["mend or delete it", "shorten it, or delete the row"];
+            line.contains(&id) && hints.iter().any(|hint| line.contains(hint))
         };
-        if !run.said.iter().any(|line| is_it(line)) {
-            assert!(run.says(is_it).await, "{id} is not named: {:#?}", run.said);
+        if !process.log.iter().any(|line| is_match(line)) {
+            assert!(
+                process.wait_for_log(is_match).await,
+                "{id} is not named: {:#?}",
+                process.log
+            );
         }
     }
-    good_is_published(stage, &name).await;
-    assert!(!run.said.iter().any(|line| line.contains("panicked")));
+    wait_for_good_row(fixture, &name).await;
+    assert!(!process.log.iter().any(|line| line.contains("panicked")));
 }
 
 /// Queries of pumps do not match them, so it takes a look of its own to find them.
 #[tokio::test]
-async fn rows_no_pump_finds_are_named_by_list_and_check() {
-    let stage = stage().await;
+async fn list_and_check_report_rows_invisible_to_pump() {
+    let fixture = fixture().await;
     let bad = [
         without("lane"),
         with("lane", Bson::Null),
@@ -124,31 +128,31 @@ async fn rows_no_pump_finds_are_named_by_list_and_check() {
         with("pending", "now"),
         with("pending", bson::DateTime::now()),
         with("pending", f64::INFINITY),
-        with(state::OWED, "amqp/created"),
-        with(state::OWED, vec![5]),
-        with(state::OWED, doc! {}),
+        with(state::DELIVERIES, "amqp/created"),
+        with(state::DELIVERIES, vec![5]),
+        with(state::DELIVERIES, doc! {}),
     ];
-    let name = town(stage, &bad).await;
-    let _run = stage.sidecar(&name, "");
-    good_is_published(stage, &name).await;
-    let listed = said(stage, &name, &["list", "--state", "unreadable"]).await;
+    let name = seed_database(fixture, &bad).await;
+    let _process = fixture.sidecar(&name, "");
+    wait_for_good_row(fixture, &name).await;
+    let list = cli(fixture, &name, &["list", "--state", "unreadable"]).await;
     for row in &bad {
         let (id, column) = (id(row), id(row) + "\t");
-        let line = listed.lines().find(|line| line.starts_with(&column));
-        let line = line.unwrap_or_else(|| panic!("{id} is not named: {listed}"));
+        let line = list.lines().find(|line| line.starts_with(&column));
+        let line = line.unwrap_or_else(|| panic!("{id} is not named: {list}"));
         assert!(line.contains(&format!("row {id}: ")), "{line}");
     }
-    let checked = said(stage, &name, &["check"]).await;
+    let check = cli(fixture, &name, &["check"]).await;
     for part in ["rows that nobody can read", "mend or delete them"] {
-        assert!(checked.contains(part), "{part}: {checked}");
+        assert!(check.contains(part), "{part}: {check}");
     }
 }
 
-async fn said(stage: &Stage, name: &str, args: &[&str]) -> String {
+async fn cli(fixture: &Fixture, name: &str, args: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_toa-outbox"))
         .args(args)
-        .env("TOA_OUTBOX_MONGODB", stage.mongodb())
-        .env("TOA_OUTBOX_AMQP", stage.rabbit.uri())
+        .env("TOA_OUTBOX_MONGODB", fixture.mongodb())
+        .env("TOA_OUTBOX_AMQP", fixture.rabbit.uri())
         .env("TOA_OUTBOX_DATABASE", name)
         .output()
         .await

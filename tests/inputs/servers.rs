@@ -3,12 +3,12 @@
 use bson::doc;
 
 use crate::{
-    stage::stage,
+    fixture::fixture,
     support::{Mongo, unique},
 };
 
 #[tokio::test]
-async fn what_is_wrong_with_mongodb() {
+async fn mongodb_errors_are_actionable() {
     let table = r#"
 -MONGODB => 2 | TOA_OUTBOX_MONGODB (not set) | pass --mongodb
 -DATABASE --mongodb mongodb://me:hunter2@127.0.0.1:{OPEN} => 2 | TOA_OUTBOX_DATABASE (not set) | pass --database | name it in the URI
@@ -29,17 +29,17 @@ async fn what_is_wrong_with_mongodb() {
 --mongodb mongodb://127.0.0.1:{GUARDED}/?{SOON} => 1 | requires authentication | connection string has credentials
 --mongodb mongodb://me:hunter2@127.0.0.1:{GUARDED}/?authSource=tea&{SOON} --defer => 1 | privileges find, insert, update on | outbox_slots | grantPrivilegesToRole
 "#;
-    stage().await.judge(table).await;
-    let alone = Mongo::standalone().await;
-    let row = format!(
+    fixture().await.assert_cases(table).await;
+    let standalone = Mongo::standalone().await;
+    let case = format!(
         "--mongodb mongodb://127.0.0.1:{}/ => 1 | standalone server | replica set",
-        alone.port()
+        standalone.port()
     );
-    stage().await.judge(&row).await;
+    fixture().await.assert_cases(&case).await;
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_certificates_and_ports() {
+async fn certificate_and_port_errors_are_actionable() {
     let table = r#"
 -AMQP => 2 | TOA_OUTBOX_AMQP (not set) | pass --amqp
 --amqp-ca {CA} => 2 | --amqp-ca (command line): "{CA}" | amqps://
@@ -57,12 +57,12 @@ async fn what_is_wrong_with_certificates_and_ports() {
 --listen 127.0.0.1:{BUSY} => 1 | 127.0.0.1:{BUSY} | in use | choose another by --listen
 --listen 192.0.2.1:9464 => 1 | 192.0.2.1:9464 | choose an address of this machine
 "#;
-    stage().await.judge(table).await;
+    fixture().await.assert_cases(table).await;
 }
 
 /// It tries on, so it says so and does not end.
 #[tokio::test]
-async fn what_is_wrong_with_the_broker() {
+async fn broker_errors_are_actionable() {
     let table = r#"
 --amqp amqp://me:hunter2@127.0.0.1:1 => on | amqp://127.0.0.1:1/ | Connection refused | check host and port in TOA_OUTBOX_AMQP
 --amqp amqp://me:hunter2@nowhere.invalid => on | amqp://nowhere.invalid:5672/ | check host and port in TOA_OUTBOX_AMQP
@@ -77,39 +77,39 @@ async fn what_is_wrong_with_the_broker() {
 --amqp amqps://me:hunter2@127.0.0.1:{RABBITS}/%2f --amqp-ca {CA} => on | 127.0.0.1:{RABBITS} | connect by a name its certificate is for
 --amqp amqps://me:hunter2@localhost:{RABBITS}/%2f --amqp-ca {CA} => on | localhost:{RABBITS} | TOA_OUTBOX_AMQP_CERT
 "#;
-    stage().await.judge(table).await;
+    fixture().await.assert_cases(table).await;
 }
 
 #[tokio::test]
-async fn an_exchange_of_another_type_is_named_with_the_remedy() {
-    let stage = stage().await;
+async fn wrong_exchange_type_is_logged_with_hint() {
+    let fixture = fixture().await;
     let name = unique("tea").replace('_', "");
     let exchange = format!("{name}.pots.created");
-    stage.spoil(&exchange).await;
-    let rows = stage.open.client().await.database(&name);
+    fixture.declare_direct(&exchange).await;
+    let rows = fixture.mongo.client().await.database(&name);
     let rows = rows.collection(&format!("{name}_pots_outbox"));
     let event = doc! { "origin": null, "state": {}, "trailers": null, "input": null };
     let row = doc! { "_id": "x", "lane": 3, "published": false, "pending": 0, "event": event };
     rows.insert_one(row).await.unwrap();
-    let mut run = stage.sidecar(&name, "");
+    let mut process = fixture.sidecar(&name, "");
     let parts = [
         &exchange,
         "PRECONDITION_FAILED",
         "durable fanout",
         "write exchange_type",
     ];
-    let is_said = run.says(|line| parts.iter().all(|part| line.contains(part)));
-    assert!(is_said.await, "{:?}", run.said);
+    let found = process.wait_for_log(|line| parts.iter().all(|part| line.contains(part)));
+    assert!(found.await, "{:?}", process.log);
 }
 
 /// What reads the log of a program wants documents to the last.
 #[tokio::test]
-async fn the_last_line_of_a_json_log_is_json() {
-    let stage = stage().await;
-    let wrong = "--log-format json --mongodb mongodb://me:hunter2@127.0.0.1:1/?{SOON}";
-    let mut run = stage.sidecar("tea", wrong);
-    run.says(|_| false).await;
-    let last = run.said.last().unwrap();
+async fn fatal_error_is_json_in_json_log() {
+    let fixture = fixture().await;
+    let args = "--log-format json --mongodb mongodb://me:hunter2@127.0.0.1:1/?{SOON}";
+    let mut process = fixture.sidecar("tea", args);
+    process.wait_for_log(|_| false).await;
+    let last = process.log.last().unwrap();
     let last: serde_json::Value = serde_json::from_str(last).expect(last);
     assert_eq!(last["level"], "ERROR");
     let message = last["message"].as_str().unwrap();

@@ -9,22 +9,22 @@ use tempfile::TempDir;
 
 /// What somebody gives the program.
 #[derive(Default)]
-struct Given {
+struct Input {
     file: String,
     env: Vec<(String, String)>,
     args: Vec<String>,
 }
 
 #[test]
-fn wrong_variables() {
+fn rejects_invalid_variables() {
     let variable = |text: &str| {
         let (name, value) = text.split_once('=').unwrap();
-        Given {
+        Input {
             env: vec![(name.to_owned(), value.to_owned())],
-            ..Given::default()
+            ..Input::default()
         }
     };
-    judge(
+    assert_errors(
         variable,
         r#"
 TOA_OUTBOX_INTERVALL=hunter2 => TOA_OUTBOX_INTERVALL | did you mean TOA_OUTBOX_INTERVAL?
@@ -67,12 +67,12 @@ TOA_OUTBOX_AMQP_FILE=secret => TOA_OUTBOX_AMQP_FILE | from secret | neither amqp
 }
 
 #[test]
-fn wrong_flags() {
-    let flags = |text: &str| Given {
+fn rejects_invalid_flags() {
+    let flags = |text: &str| Input {
         args: text.split(' ').map(str::to_owned).collect(),
-        ..Given::default()
+        ..Input::default()
     };
-    judge(
+    assert_errors(
         flags,
         r#"
 --interval 5000 => --interval (command line) | a duration such as
@@ -91,12 +91,12 @@ mongodb://me:hunter2@db => unexpected argument | …@db | --help
 }
 
 #[test]
-fn wrong_files() {
-    let file = |text: &str| Given {
+fn rejects_invalid_files() {
+    let file = |text: &str| Input {
         file: text.replace(r"\n", "\n"),
-        ..Given::default()
+        ..Input::default()
     };
-    judge(
+    assert_errors(
         file,
         r#"
 interval = => toa-outbox.toml line 1 | invalid TOML
@@ -129,15 +129,15 @@ amqp = "amqp://me:hunter2@mq"\namqp_file = "secret" => amqp_file (toa-outbox.tom
     );
 }
 
-const POTS: &str = "[[component]]\nnamespace = \"tea\"\nname = \"pots\"\n";
+const COMPONENT: &str = "[[component]]\nnamespace = \"tea\"\nname = \"pots\"\n";
 
 #[test]
-fn wrong_components() {
-    let component = |text: &str| Given {
-        file: POTS.to_owned() + &text.replace(r"\n", "\n"),
-        ..Given::default()
+fn rejects_invalid_components() {
+    let component = |text: &str| Input {
+        file: COMPONENT.to_owned() + &text.replace(r"\n", "\n"),
+        ..Input::default()
     };
-    judge(
+    assert_errors(
         component,
         r#"
 encodng = "json" => component[0].encodng (toa-outbox.toml line 4) | unknown setting | `encoding`
@@ -173,12 +173,12 @@ label = 1 => label | a sequence
 }
 
 #[test]
-fn wrong_labels() {
-    let label = |text: &str| Given {
-        file: format!("{POTS}[[component.label]]\nname = \"boiled\"\n{text}"),
-        ..Given::default()
+fn rejects_invalid_labels() {
+    let label = |text: &str| Input {
+        file: format!("{COMPONENT}[[component.label]]\nname = \"boiled\"\n{text}"),
+        ..Input::default()
     };
-    judge(
+    assert_errors(
         label,
         r#"
 wen = "true" => component[0].label[0].wen (toa-outbox.toml line 6) | `when`
@@ -193,16 +193,16 @@ payload = "" => label[0].payload | CEL expression
 "#,
     );
     let deep = format!("when = \"{}true{}\"", "(".repeat(3000), ")".repeat(3000));
-    judge(label, &format!("{deep} => label[0].when"));
+    assert_errors(label, &format!("{deep} => label[0].when"));
 }
 
 #[test]
-fn wrong_sinks() {
-    let sink = |text: &str| Given {
+fn rejects_invalid_sinks() {
+    let sink = |text: &str| Input {
         file: format!("[[sink]]\nevents = [\"*\"]\n{}", text.replace(r"\n", "\n")),
-        ..Given::default()
+        ..Input::default()
     };
-    judge(
+    assert_errors(
         sink,
         r#"
 kind = "http" => sink[0].name (toa-outbox.toml line 1) | required
@@ -251,8 +251,8 @@ name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2 and more"\nbat
 }
 
 #[test]
-fn layers_that_contradict_each_other() {
-    let both = |_: &str| Given {
+fn rejects_conflicting_layers() {
+    let both = |_: &str| Input {
         env: vec![
             (
                 "TOA_OUTBOX_MONGODB".into(),
@@ -260,70 +260,83 @@ fn layers_that_contradict_each_other() {
             ),
             ("TOA_OUTBOX_MONGODB_FILE".into(), "secret".into()),
         ],
-        ..Given::default()
+        ..Input::default()
     };
-    judge(
+    assert_errors(
         both,
         "=> TOA_OUTBOX_MONGODB_FILE | TOA_OUTBOX_MONGODB is also set",
     );
-    let strange = |_: &str| Given {
-        file: POTS.into(),
+    let unknown_label = |_: &str| Input {
+        file: COMPONENT.into(),
         env: vec![("TOA_EVENTS_TEA_POTS".into(), "created boild".into())],
-        ..Given::default()
+        ..Input::default()
     };
-    judge(
-        strange,
+    assert_errors(
+        unknown_label,
         "=> component tea.pots | TOA_EVENTS_TEA_POTS lists \"boild\" | declared are",
     );
     // What is overridden has to be right all the same.
-    let overridden = |_: &str| Given {
+    let overridden = |_: &str| Input {
         file: "interval = '1ms'".into(),
         args: vec!["--interval".into(), "100ms".into()],
-        ..Given::default()
+        ..Input::default()
     };
-    judge(overridden, "=> interval (toa-outbox.toml line 1): \"1ms\"");
+    assert_errors(overridden, "=> interval (toa-outbox.toml line 1): \"1ms\"");
 }
 
 /// A file that uses all there is, and the layers over it.
 #[test]
-fn what_holds_is_shown_with_its_origin_and_without_passwords() {
-    let directory = TempDir::new().unwrap();
-    let mut given = Given {
-        file: ALL.into(),
+fn config_shows_sources_and_redacts_passwords() {
+    let dir = TempDir::new().unwrap();
+    let mut input = Input {
+        file: FULL_CONFIG.into(),
         env: vec![
             ("TOA_OUTBOX_BATCH".into(), "60".into()),
             ("TOA_OUTBOX_MAX_IN_FLIGHT".into(), "7".into()),
         ],
         args: ["--json", "--max-in-flight", "8"].map(str::to_owned).into(),
     };
-    let text = String::from_utf8(config(directory.path(), &given).stdout).unwrap();
+    let text = String::from_utf8(run_config(dir.path(), &input).stdout).unwrap();
     assert!(!text.contains("hunter2"), "{text}");
-    let shown: serde_json::Value = serde_json::from_str(&text).unwrap();
-    for row in SHOWN.trim().lines() {
+    let json: serde_json::Value = serde_json::from_str(&text).unwrap();
+    for row in EXPECTED_SETTINGS.trim().lines() {
         let [name, value, origin] = row.split(" | ").collect::<Vec<_>>()[..] else {
             panic!("{row}");
         };
-        let setting = &shown["settings"][name];
+        let setting = &json["settings"][name];
         assert_eq!(setting["value"].to_string(), value, "{name}");
         assert_eq!(setting["origin"], origin, "{name}");
     }
-    for (row, sink) in SINKS.trim().lines().zip(shown["sinks"].as_array().unwrap()) {
-        let shown = [&sink["to"], &sink["order"], &sink["start"], &sink["retry"]];
-        let shown = shown.map(ToString::to_string).join(" | ");
-        assert_eq!(format!("{} | {shown}", sink["name"].as_str().unwrap()), row);
+    for (row, sink) in EXPECTED_SINKS
+        .trim()
+        .lines()
+        .zip(json["sinks"].as_array().unwrap())
+    {
+        let fields = [&sink["to"], &sink["order"], &sink["start"], &sink["retry"]];
+        let fields = fields.map(ToString::to_string).join(" | ");
+        assert_eq!(
+            format!("{} | {fields}", sink["name"].as_str().unwrap()),
+            row
+        );
     }
-    let pots = &shown["components"][0];
-    assert_eq!(pots["outbox"], "tea_pots_outbox");
-    assert_eq!(pots["encoding"], "msgpack");
-    assert_eq!(pots["labels"].to_string(), r#"["created","sync","boiled"]"#);
+    let component = &json["components"][0];
+    assert_eq!(component["outbox"], "tea_pots_outbox");
+    assert_eq!(component["encoding"], "msgpack");
+    assert_eq!(
+        component["labels"].to_string(),
+        r#"["created","sync","boiled"]"#
+    );
 
-    let boiled = &pots["label"][0]["when"];
-    assert!(boiled.as_str().unwrap().contains(">= 100"), "{pots}");
-    assert_eq!(pots["origin"], "toa-outbox.toml line 11");
-    let consumed = ("TOA_EVENTS_TEA_POTS".into(), "created boiled".into());
-    given.env.push(consumed);
-    given.args.clear();
-    let text = String::from_utf8(config(directory.path(), &given).stdout).unwrap();
+    let condition = &component["label"][0]["when"];
+    assert!(
+        condition.as_str().unwrap().contains(">= 100"),
+        "{component}"
+    );
+    assert_eq!(component["origin"], "toa-outbox.toml line 11");
+    let events = ("TOA_EVENTS_TEA_POTS".into(), "created boiled".into());
+    input.env.push(events);
+    input.args.clear();
+    let text = String::from_utf8(run_config(dir.path(), &input).stdout).unwrap();
     assert!(
         text.contains("tea.pots") && text.contains("toa-outbox.toml line 4"),
         "{text}"
@@ -340,16 +353,16 @@ fn what_holds_is_shown_with_its_origin_and_without_passwords() {
 }
 
 #[test]
-fn secrets_come_from_files_and_layers_lie_over_each_other() {
-    let directory = TempDir::new().unwrap();
-    let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
+fn secret_files_and_layer_precedence_apply() {
+    let dir = TempDir::new().unwrap();
+    let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     write("uri", "mongodb://me:hunter2@mounted/tea\n");
     write(
         "mine.toml",
         "batch = 1\nmongodb = \"mongodb://me:hunter2@mine\"",
     );
     write("theirs.toml", "batch = 2");
-    let given = Given {
+    let input = Input {
         file: "batch = 3".into(),
         env: vec![
             ("TOA_OUTBOX_MONGODB_FILE".into(), "uri".into()),
@@ -359,9 +372,9 @@ fn secrets_come_from_files_and_layers_lie_over_each_other() {
             .map(str::to_owned)
             .into(),
     };
-    let text = String::from_utf8(config(directory.path(), &given).stdout).unwrap();
-    let shown: serde_json::Value = serde_json::from_str(&text).unwrap();
-    let settings = &shown["settings"];
+    let text = String::from_utf8(run_config(dir.path(), &input).stdout).unwrap();
+    let json: serde_json::Value = serde_json::from_str(&text).unwrap();
+    let settings = &json["settings"];
     assert_eq!(settings["mongodb"]["value"], "mongodb://…@mounted/tea");
     assert_eq!(
         settings["mongodb"]["origin"],
@@ -373,8 +386,8 @@ fn secrets_come_from_files_and_layers_lie_over_each_other() {
 
 #[test]
 fn variables_expand_after_parsing() {
-    let directory = TempDir::new().unwrap();
-    let given = Given {
+    let dir = TempDir::new().unwrap();
+    let input = Input {
         file: "database = 'a$b-$${c}-${NAME}'\nbatch = '${ROWS}'".into(),
         env: vec![
             ("NAME".into(), "x'\ndefer = true".into()),
@@ -382,15 +395,15 @@ fn variables_expand_after_parsing() {
         ],
         args: vec!["--json".into()],
     };
-    let output = config(directory.path(), &given);
-    let shown: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let settings = &shown["settings"];
+    let output = run_config(dir.path(), &input);
+    let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let settings = &json["settings"];
     assert_eq!(settings["database"]["value"], "a$b-${c}-x'\ndefer = true");
     assert_eq!(settings["batch"]["value"], 7);
     assert_eq!(settings["defer"]["value"], false);
 }
 
-const ALL: &str = r#"
+const FULL_CONFIG: &str = r#"
 mongodb = "mongodb://me:hunter2@db,db2:2/tea?replicaSet=rs0"
 amqp = ["amqp://me:hunter2@a", "amqp://b/v"]
 interval = "1s"
@@ -438,14 +451,14 @@ order = "audit"
 start = "now"
 "#;
 
-const SINKS: &str = r#"
+const EXPECTED_SINKS: &str = r#"
 log | "standard output" | "none" | "backlog" | "backoff"
 hook | "http://a" | "none" | "backlog" | "webhook"
 warehouse | "standard output" | "commit" | "beginning" | "webhook"
 record | "standard output" | "audit" | "now" | "forever"
 "#;
 
-const SHOWN: &str = r#"
+const EXPECTED_SETTINGS: &str = r#"
 mongodb | "mongodb://…@db,db2:2/tea?replicaSet=rs0" | toa-outbox.toml line 2: mongodb
 amqp | ["amqp://…@a","amqp://b/v"] | toa-outbox.toml line 3: amqp
 interval | "1s" | toa-outbox.toml line 4: interval
@@ -460,54 +473,54 @@ config | "toa-outbox.toml" | default
 "#;
 
 /// Tries every row of a table, and tells of all that are not as they should be.
-fn judge(given: impl Fn(&str) -> Given, table: &str) {
-    let problem = |row: &str| {
-        let (left, says) = row.split_once("=> ").unwrap();
-        let problem = fault(&given(left.trim_end_matches(' ')), says)?;
-        Some(format!("{row}\n  {problem}"))
+fn assert_errors(input: impl Fn(&str) -> Input, table: &str) {
+    let check = |case: &str| {
+        let (source, expected) = case.split_once("=> ").unwrap();
+        let problem = check_case(&input(source.trim_end_matches(' ')), expected)?;
+        Some(format!("{case}\n  {problem}"))
     };
-    let problems: Vec<String> = table.trim().lines().filter_map(problem).collect();
+    let problems: Vec<String> = table.trim().lines().filter_map(check).collect();
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
 /// What is wrong with the answer, if anything.
-fn fault(given: &Given, says: &str) -> Option<String> {
-    let directory = TempDir::new().unwrap();
-    std::fs::write(directory.path().join("secret"), "mongodb://me:hunter2@/").unwrap();
-    std::fs::write(directory.path().join("empty"), "\n").unwrap();
-    std::fs::create_dir(directory.path().join("folder")).unwrap();
-    let output = config(directory.path(), given);
-    let line = String::from_utf8_lossy(&output.stderr);
-    let shown = line.to_string() + &String::from_utf8_lossy(&output.stdout);
-    let missing = says.split(" | ").find(|part| !line.contains(part));
-    let problem = if shown.contains("hunter2") {
+fn check_case(input: &Input, expected: &str) -> Option<String> {
+    let dir = TempDir::new().unwrap();
+    std::fs::write(dir.path().join("secret"), "mongodb://me:hunter2@/").unwrap();
+    std::fs::write(dir.path().join("empty"), "\n").unwrap();
+    std::fs::create_dir(dir.path().join("folder")).unwrap();
+    let output = run_config(dir.path(), input);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let combined = stderr.to_string() + &String::from_utf8_lossy(&output.stdout);
+    let missing = expected.split(" | ").find(|part| !stderr.contains(part));
+    let problem = if combined.contains("hunter2") {
         "the password is shown".to_owned()
-    } else if shown.contains("panicked") {
+    } else if combined.contains("panicked") {
         "it panicked".to_owned()
     } else if output.status.code() != Some(2) {
         format!("{}", output.status)
-    } else if line.trim_end().lines().count() != 1 {
+    } else if stderr.trim_end().lines().count() != 1 {
         "not one line".to_owned()
     } else {
         format!("{:?} is not said", missing?)
     };
-    Some(format!("{problem}: {shown}"))
+    Some(format!("{problem}: {combined}"))
 }
 
-fn config(directory: &Path, given: &Given) -> Output {
-    if !given.file.is_empty() {
-        std::fs::write(directory.join("toa-outbox.toml"), &given.file).unwrap();
+fn run_config(dir: &Path, input: &Input) -> Output {
+    if !input.file.is_empty() {
+        std::fs::write(dir.join("toa-outbox.toml"), &input.file).unwrap();
     }
     let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("TOA_")) {
         command.env_remove(name);
     }
-    let vars = given.env.iter().map(|(name, value)| (name, value));
+    let vars = input.env.iter().map(|(name, value)| (name, value));
     command
-        .current_dir(directory)
+        .current_dir(dir)
         .envs(vars)
         .arg("config")
-        .args(&given.args)
+        .args(&input.args)
         .output()
         .unwrap()
 }

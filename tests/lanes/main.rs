@@ -5,18 +5,18 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod crew;
-mod replica;
-mod stage;
+mod child;
+mod fixture;
+mod process;
 mod timeline;
 
+mod churn;
 mod clocks;
-mod crowd;
-mod document;
-mod doubt;
+mod degraded;
 mod evict;
-mod flight;
-mod poor;
+mod handover;
+mod lease;
+mod membership;
 mod suspend;
 mod takeover;
 
@@ -28,52 +28,52 @@ use std::{
 use libtest_mimic::{Arguments, Trial};
 
 fn main() -> ExitCode {
-    if replica::is_one() {
-        return replica::run();
+    if child::is_child() {
+        return child::run();
     }
     let mut arguments = Arguments::from_args();
     // Each test has a dozen processes of its own.
     arguments.test_threads.get_or_insert(3);
     let groups = [
         clocks::tests(),
-        crowd::tests(),
-        document::tests(),
-        doubt::tests(),
+        churn::tests(),
+        membership::tests(),
+        lease::tests(),
         evict::tests(),
-        flight::tests(),
-        poor::tests(),
+        handover::tests(),
+        degraded::tests(),
         suspend::tests(),
         takeover::tests(),
     ];
     libtest_mimic::run(&arguments, groups.into_iter().flatten().collect()).exit_code()
 }
 
-/// A test by the name of its function. `alone`: no other runs beside it, because it needs the whole machine to keep its times.
+/// A test by the name of its function. `exclusive`: no other runs beside it, because it needs the whole machine to keep its times.
 macro_rules! trial {
     ($test:ident) => {
         $crate::named(stringify!($test), false, $test)
     };
-    ($test:ident, alone) => {
+    ($test:ident, exclusive) => {
         $crate::named(stringify!($test), true, $test)
     };
 }
 pub(crate) use trial;
 
-/// A test holds this for reading while it runs, and one that runs alone holds it for writing.
-static MACHINE: RwLock<()> = RwLock::new(());
+/// A test holds this for reading while it runs, and one that runs exclusive holds it for writing.
+static SERIAL_LOCK: RwLock<()> = RwLock::new(());
 
-fn named<F: Future<Output = ()>>(
+fn make_trial<F: Future<Output = ()>>(
     name: &str,
-    alone: bool,
+    exclusive: bool,
     test: impl FnOnce() -> F + Send + 'static,
 ) -> Trial {
     Trial::test(name, move || {
         // A test that failed leaves the lock poisoned, and the machine as good as before.
-        let (_one, _all);
-        if alone {
-            _one = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
+        let (_exclusive, _shared);
+        if exclusive {
+            _exclusive = SERIAL_LOCK.write().unwrap_or_else(PoisonError::into_inner);
         } else {
-            _all = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
+            _shared = SERIAL_LOCK.read().unwrap_or_else(PoisonError::into_inner);
         }
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
@@ -85,9 +85,9 @@ fn named<F: Future<Output = ()>>(
 }
 
 /// The first in a normal run, the second in a long one.
-fn dose<T>(normal: T, long: T) -> T {
+fn scale<T>(normal: T, soak: T) -> T {
     match std::env::var_os("SOAK") {
-        Some(_) => long,
+        Some(_) => soak,
         None => normal,
     }
 }

@@ -8,33 +8,33 @@ use rustix::time::ClockId;
 use tokio::time::Instant;
 
 use crate::{
-    crew::{Casting, Replica},
-    dose,
-    stage::{PATIENCE, Stage, assert_one_owner},
-    support::{Cable, Checker, ClockOffset, eventually, servers},
+    fixture::{Fixture, TIMEOUT, assert_one_owner},
+    process::{Instance, InstanceBuilder},
+    scale,
+    support::{ClockOffset, Proxy, TestConsumer, eventually, servers},
     timeline, trial,
 };
 
 /// Rows in flight of the replica that is suspended.
-const BURST: usize = 20;
+const MAX_IN_FLIGHT: usize = 20;
 
 const ROWS: i32 = 1_280;
 
 pub fn tests() -> Vec<Trial> {
     vec![
-        trial!(suspended_it_begins_nothing_more),
-        trial!(suspended_and_back_it_renews_what_it_owned),
-        trial!(suspended_for_long_a_static_slot_begins_nothing_more),
+        trial!(suspended_instance_starts_no_sends),
+        trial!(resumed_instance_reacquires_lanes),
+        trial!(suspended_static_slot_starts_no_sends),
     ]
 }
 
 /// The clock of one process that counts suspension. It can be told that there was one, and no other clock knows.
-struct Suspension {
+struct BootClock {
     clock: ClockOffset,
     total: Duration,
 }
 
-impl Suspension {
+impl BootClock {
     fn new() -> Self {
         Self {
             clock: ClockOffset::new(ClockId::Boottime),
@@ -42,156 +42,159 @@ impl Suspension {
         }
     }
 
-    fn of(&self, casting: Casting) -> Casting {
-        casting.with_clock(&self.clock)
+    fn apply(&self, builder: InstanceBuilder) -> InstanceBuilder {
+        builder.with_clock(&self.clock)
     }
 
-    fn suspend(&mut self, replica: &mut Replica, length: Duration) {
-        self.total += length;
+    fn suspend(&mut self, instance: &mut Instance, duration: Duration) {
+        self.total += duration;
         let total = timeline::nanos(self.total) as i64;
         self.clock.set_nanos(total);
-        replica.was_suspended(timeline::now(), length);
+        instance.record_suspend(timeline::now(), duration);
     }
 }
 
 /// One that can be suspended and sends slowly, so that it is in the middle of its rows, and maybe others.
-struct Scene {
-    stage: Stage,
-    consumer: Checker,
-    crew: Vec<Replica>,
-    clock: Suspension,
+struct Scenario {
+    fixture: Fixture,
+    consumer: TestConsumer,
+    cluster: Vec<Instance>,
+    clock: BootClock,
     /// Its way to MongoDB.
-    link: Cable,
-    _slow: Cable,
+    mongo_proxy: Proxy,
+    _amqp_proxy: Proxy,
 }
 
-impl Scene {
+impl Scenario {
     async fn new() -> Self {
-        let mut scene = Self::alone(|casting| casting).await;
-        scene.crew.push(scene.stage.casting().start());
-        scene.stage.whole(&scene.crew).await;
-        scene
+        let mut test = Self::single(|builder| builder).await;
+        test.cluster.push(test.fixture.instance().start());
+        test.fixture.wait_balanced(&test.cluster).await;
+        test
     }
 
-    async fn alone(altered: impl FnOnce(Casting) -> Casting) -> Self {
-        let stage = Stage::shared().await;
-        let (mongo, clock) = (servers().await.mongo, Suspension::new());
-        let link = Cable::to(mongo.port(mongo.primary_index().await)).await;
-        let slow = Cable::to(servers().await.rabbit.port()).await;
-        slow.delay(Duration::from_millis(100));
-        let amqp = format!("amqp://guest:guest@127.0.0.1:{}/%2f", slow.port());
-        let casting = clock
-            .of(stage.casting())
-            .with("TOA_OUTBOX_MONGODB", stage.mongo_by(link.port()))
-            .with("TOA_OUTBOX_AMQP", amqp)
-            .with("TOA_OUTBOX_MAX_IN_FLIGHT", BURST);
+    async fn single(configure: impl FnOnce(InstanceBuilder) -> InstanceBuilder) -> Self {
+        let fixture = Fixture::shared().await;
+        let (mongo, clock) = (servers().await.mongo, BootClock::new());
+        let mongo_proxy = Proxy::start(mongo.port(mongo.primary_index().await)).await;
+        let amqp_proxy = Proxy::start(servers().await.rabbit.port()).await;
+        amqp_proxy.delay(Duration::from_millis(100));
+        let amqp = format!("amqp://guest:guest@127.0.0.1:{}/%2f", amqp_proxy.port());
+        let builder = clock
+            .apply(fixture.instance())
+            .env("TOA_OUTBOX_MONGODB", fixture.mongo_uri(mongo_proxy.port()))
+            .env("TOA_OUTBOX_AMQP", amqp)
+            .env("TOA_OUTBOX_MAX_IN_FLIGHT", MAX_IN_FLIGHT);
         Self {
-            consumer: stage.consume().await,
-            crew: vec![altered(casting).start()],
-            stage,
+            consumer: fixture.consume().await,
+            cluster: vec![configure(builder).start()],
+            fixture,
             clock,
-            link,
-            _slow: slow,
+            mongo_proxy,
+            _amqp_proxy: amqp_proxy,
         }
     }
 
     /// Until only rows of the slow one are left, and it is at them.
-    async fn in_the_middle(&self) {
+    async fn start_backlog(&self) {
         let before = self.consumer.distinct();
-        self.stage.seed(ROWS).await;
-        eventually(PATIENCE, "the other has sent its share", async || {
+        self.fixture.seed(ROWS).await;
+        eventually(TIMEOUT, "the other has sent its share", async || {
             let now = timeline::now();
-            let spans = self.crew[1].spans();
-            let owned = |lane: &i32| spans.iter().any(|span| span.owns(*lane as u8, now));
-            let lanes: Vec<i32> = (0..128).filter(owned).collect();
-            let left = doc! { "published": false, "lane": { "$in": &lanes } };
-            lanes.len() == 64 && self.stage.rows().count_documents(left).await.unwrap() == 0
+            let spans = self.cluster[1].spans();
+            let is_owned = |lane: &i32| spans.iter().any(|span| span.owns(*lane as u8, now));
+            let lanes: Vec<i32> = (0..128).filter(is_owned).collect();
+            let filter = doc! { "published": false, "lane": { "$in": &lanes } };
+            lanes.len() == 64 && self.fixture.rows().count_documents(filter).await.unwrap() == 0
         })
         .await;
-        let left = before + ROWS as usize - self.consumer.distinct();
-        assert!(left > 5 * BURST, "in the middle: {left}");
+        let remaining = before + ROWS as usize - self.consumer.distinct();
+        assert!(remaining > 5 * MAX_IN_FLIGHT, "in the middle: {remaining}");
     }
 
     fn suspend(&mut self) {
-        let length = self.stage.beat * 9;
-        self.clock.suspend(&mut self.crew[0], length);
+        let duration = self.fixture.heartbeat * 9;
+        self.clock.suspend(&mut self.cluster[0], duration);
     }
 
-    fn lapses(&self) -> usize {
-        self.crew[0].count("no sign of life was acknowledged")
+    fn expiries(&self) -> usize {
+        self.cluster[0].count_logs("no sign of life was acknowledged")
     }
 
-    async fn lapses_again(&self, before: usize) {
-        eventually(PATIENCE, "it knows that it owns nothing", async || {
-            self.lapses() > before
+    async fn wait_expired(&self, before: usize) {
+        eventually(TIMEOUT, "it knows that it owns nothing", async || {
+            self.expiries() > before
         })
         .await;
         // Only the one clock tells.
-        assert_eq!(self.crew[0].count("was this machine stopped"), 0);
+        assert_eq!(self.cluster[0].count_logs("was this machine stopped"), 0);
     }
 }
 
 /// And it cannot ask, so the other takes over.
-async fn suspended_it_begins_nothing_more() {
-    let mut scene = Scene::new().await;
-    for _ in 0..dose(1, 10) {
-        scene.in_the_middle().await;
-        let before = scene.lapses();
-        scene.link.cut();
-        scene.suspend();
-        let (woken, begun) = (timeline::now(), Instant::now());
-        scene.lapses_again(before).await;
-        scene.stage.whole_of(&scene.crew, 1).await;
-        let spans = scene.crew[1].spans();
-        let took_over = spans.iter().map(|span| span.from).find(|&at| at > woken);
-        let until = begun + Duration::from_nanos(took_over.unwrap() - woken);
-        let deliveries = scene.consumer.received();
+async fn suspended_instance_starts_no_sends() {
+    let mut test = Scenario::new().await;
+    for _ in 0..scale(1, 10) {
+        test.start_backlog().await;
+        let before = test.expiries();
+        test.mongo_proxy.disconnect();
+        test.suspend();
+        let (resumed_at, start) = (timeline::now(), Instant::now());
+        test.wait_expired(before).await;
+        test.fixture.wait_owners(&test.cluster, 1).await;
+        let spans = test.cluster[1].spans();
+        let takeover_at = spans
+            .iter()
+            .map(|span| span.start)
+            .find(|&at| at > resumed_at);
+        let until = start + Duration::from_nanos(takeover_at.unwrap() - resumed_at);
+        let deliveries = test.consumer.received();
         let late = deliveries
             .iter()
-            .filter(|delivery| begun < delivery.at && delivery.at < until);
+            .filter(|delivery| start < delivery.received_at && delivery.received_at < until);
         let late = late.count();
         println!("suspended: {late} sent after that");
         // What the client had taken already may leave with the next breath, and what left before may still be on its way to the consumer; nothing is
         // started.
-        assert!(late <= 2 * BURST, "{late}");
-        scene.link.mend();
-        scene.stage.whole(&scene.crew).await;
-        scene.stage.all_arrive(&scene.consumer).await;
+        assert!(late <= 2 * MAX_IN_FLIGHT, "{late}");
+        test.mongo_proxy.restore();
+        test.fixture.wait_balanced(&test.cluster).await;
+        test.fixture.wait_delivered(&test.consumer).await;
     }
-    scene.crew[0].stop().await;
-    assert_one_owner(&scene.crew);
+    test.cluster[0].stop().await;
+    assert_one_owner(&test.cluster);
 }
 
 /// Nobody else noticed anything.
-async fn suspended_and_back_it_renews_what_it_owned() {
-    let mut scene = Scene::new().await;
-    for _ in 0..dose(1, 10) {
-        scene.in_the_middle().await;
-        let before = scene.lapses();
-        scene.suspend();
-        scene.lapses_again(before).await;
-        let took = scene.stage.whole(&scene.crew).await;
-        let repeated = scene.stage.all_arrive(&scene.consumer).await.len();
-        println!("suspended: owned again after {took:.2?}, {repeated} repeated so far");
+async fn resumed_instance_reacquires_lanes() {
+    let mut test = Scenario::new().await;
+    for _ in 0..scale(1, 10) {
+        test.start_backlog().await;
+        let before = test.expiries();
+        test.suspend();
+        test.wait_expired(before).await;
+        let elapsed = test.fixture.wait_balanced(&test.cluster).await;
+        let duplicates = test.fixture.wait_delivered(&test.consumer).await.len();
+        println!("suspended: owned again after {elapsed:.2?}, {duplicates} repeated so far");
     }
-    scene.crew[0].stop().await;
-    assert_one_owner(&scene.crew);
+    test.cluster[0].stop().await;
+    assert_one_owner(&test.cluster);
 }
 
 /// Others may have its routes by then, and it cannot ask.
-async fn suspended_for_long_a_static_slot_begins_nothing_more() {
-    let mut scene = Scene::alone(|casting| casting.with("TOA_OUTBOX_SLOT", "0/1")).await;
-    scene.stage.seed(ROWS).await;
-    scene.consumer.wait_for(5 * BURST, PATIENCE).await;
-    scene.link.cut();
-    let length = scene.stage.beat * 80;
-    scene.clock.suspend(&mut scene.crew[0], length);
-    let sent = scene.consumer.count();
+async fn suspended_static_slot_starts_no_sends() {
+    let mut test = Scenario::single(|builder| builder.env("TOA_OUTBOX_SLOT", "0/1")).await;
+    test.fixture.seed(ROWS).await;
+    test.consumer.wait_for(5 * MAX_IN_FLIGHT, TIMEOUT).await;
+    test.mongo_proxy.disconnect();
+    let duration = test.fixture.heartbeat * 80;
+    test.clock.suspend(&mut test.cluster[0], duration);
+    let sent = test.consumer.count();
     // Time is the subject: it could send ten times what may be in flight.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let late = scene.consumer.count() - sent;
+    let late = test.consumer.count() - sent;
     println!("suspended for long: {late} sent after that");
-    assert!(late <= 2 * BURST, "{late}");
-    scene.link.mend();
-    scene.stage.all_arrive(&scene.consumer).await;
+    assert!(late <= 2 * MAX_IN_FLIGHT, "{late}");
+    test.mongo_proxy.restore();
+    test.fixture.wait_delivered(&test.consumer).await;
 }

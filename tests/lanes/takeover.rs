@@ -9,340 +9,351 @@ use bson::{Document, doc};
 use libtest_mimic::Trial;
 
 use crate::{
-    crew::{Casting, Replica},
-    dose,
-    stage::{PATIENCE, Stage, assert_one_owner},
-    support::{Checker, eventually},
+    fixture::{Fixture, TIMEOUT, assert_one_owner},
+    process::{Instance, InstanceBuilder},
+    scale,
+    support::{TestConsumer, eventually},
     timeline, trial,
 };
 
 pub fn tests() -> Vec<Trial> {
     vec![
-        trial!(rows_are_shared_without_a_duplicate),
-        trial!(a_killed_replica_repeats_at_most_what_it_had_in_flight),
-        trial!(takeovers_are_quick, alone),
-        trial!(two_of_one_host_and_configuration_hold_different_lanes),
-        trial!(members_come_and_go_by_the_hundred, alone),
-        trial!(a_rolling_restart_repeats_nothing),
-        trial!(a_label_that_only_some_know_is_theirs_alone),
-        trial!(a_group_and_static_slots_do_not_mix),
-        trial!(replicas_of_different_beats_keep_their_lanes),
+        trial!(instances_share_rows_without_duplicates),
+        trial!(kill_duplicates_only_in_flight_rows),
+        trial!(takeover_time_is_bounded, exclusive),
+        trial!(identical_instances_own_different_lanes),
+        trial!(group_scales_past_lane_count, exclusive),
+        trial!(rolling_restart_has_no_duplicates),
+        trial!(new_label_is_delivered_by_upgraded_instance),
+        trial!(static_slot_stands_by_for_group),
+        trial!(mixed_heartbeat_intervals_keep_lanes),
     ]
 }
 
 const IN_FLIGHT: usize = 1000;
 
-async fn rows_are_shared_without_a_duplicate() {
-    let stage = Stage::shared().await.unhurried();
-    let consumer = stage.consume().await;
-    let mut crew = stage.start(3);
-    stage.whole(&crew).await;
-    stage.seed(10_000).await;
-    assert_eq!(stage.all_arrive(&consumer).await.len(), 0);
-    for replica in &mut crew {
-        replica.stop().await;
+async fn instances_share_rows_without_duplicates() {
+    let fixture = Fixture::shared().await.slow_heartbeat();
+    let consumer = fixture.consume().await;
+    let mut cluster = fixture.start(3);
+    fixture.wait_balanced(&cluster).await;
+    fixture.seed(10_000).await;
+    assert_eq!(fixture.wait_delivered(&consumer).await.len(), 0);
+    for instance in &mut cluster {
+        instance.stop().await;
     }
-    assert_one_owner(&crew);
-    assert_eq!(stage.members().await, 0, "they left");
+    assert_one_owner(&cluster);
+    assert_eq!(fixture.member_count().await, 0, "they left");
 }
 
-async fn a_killed_replica_repeats_at_most_what_it_had_in_flight() {
-    let stage = Stage::shared().await.unhurried();
-    let consumer = stage.consume().await;
-    let mut crew = stage.start(3);
-    stage.whole(&crew).await;
-    stage.seed(20_000).await;
-    consumer.wait_for(3_000, PATIENCE).await;
-    crew[0].kill().await;
-    let repeated = stage.all_arrive(&consumer).await.len();
-    println!("killed while draining: {repeated} of 20 000 repeated");
+async fn kill_duplicates_only_in_flight_rows() {
+    let fixture = Fixture::shared().await.slow_heartbeat();
+    let consumer = fixture.consume().await;
+    let mut cluster = fixture.start(3);
+    fixture.wait_balanced(&cluster).await;
+    fixture.seed(20_000).await;
+    consumer.wait_for(3_000, TIMEOUT).await;
+    cluster[0].kill().await;
+    let duplicates = fixture.wait_delivered(&consumer).await.len();
+    println!("killed while draining: {duplicates} of 20 000 repeated");
     // In flight, and confirmed: in the update that is under way, and waiting for the next, where the server is slower
     // than the broker. Ten times what may be in flight is the bound; about two and a half were seen.
-    assert!(repeated <= 5 * IN_FLIGHT, "{repeated}");
-    stage.whole_of(&crew, 2).await;
-    assert_one_owner(&crew);
+    assert!(duplicates <= 5 * IN_FLIGHT, "{duplicates}");
+    fixture.wait_owners(&cluster, 2).await;
+    assert_one_owner(&cluster);
 }
 
 /// At the default beat and interval.
-async fn takeovers_are_quick() {
-    let mut stage = Stage::shared().await.unhurried();
-    stage.interval = Duration::from_secs(5);
-    let consumer = stage.consume().await;
-    let (mut crew, mut gone) = (stage.start(2), Vec::new());
-    stage.whole(&crew).await;
-    let (mut stopped, mut killed, mut joined) = (Vec::new(), Vec::new(), Vec::new());
-    for _ in 0..dose(3, 30) {
-        let begun = Instant::now();
-        crew.push(stage.casting().start());
-        until_published(&stage, &consumer, &crew, async || {}).await;
-        joined.push(begun.elapsed());
-        let mut one = crew.remove(0);
-        let begun = until_published(&stage, &consumer, &crew, async || one.ask_to_stop()).await;
-        stopped.push(begun.elapsed());
-        one.has_stopped().await;
-        crew.push(stage.casting().start());
-        stage.whole(&crew).await;
+async fn takeover_time_is_bounded() {
+    let mut fixture = Fixture::shared().await.slow_heartbeat();
+    fixture.interval = Duration::from_secs(5);
+    let consumer = fixture.consume().await;
+    let (mut cluster, mut stopped) = (fixture.start(2), Vec::new());
+    fixture.wait_balanced(&cluster).await;
+    let (mut stop_times, mut kill_times, mut join_times) = (Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..scale(3, 30) {
+        let start = Instant::now();
+        cluster.push(fixture.instance().start());
+        wait_takeover(&fixture, &consumer, &cluster, async || {}).await;
+        join_times.push(start.elapsed());
+        let mut instance = cluster.remove(0);
+        let start =
+            wait_takeover(&fixture, &consumer, &cluster, async || instance.terminate()).await;
+        stop_times.push(start.elapsed());
+        instance.wait_stopped().await;
+        cluster.push(fixture.instance().start());
+        fixture.wait_balanced(&cluster).await;
         // What is published and not marked would be repeated.
-        stage.settled().await;
-        let mut other = crew.remove(0);
-        let begun = until_published(&stage, &consumer, &crew, async || other.kill().await).await;
-        killed.push(begun.elapsed());
-        gone.extend([one, other]);
+        fixture.wait_published().await;
+        let mut other = cluster.remove(0);
+        let start = wait_takeover(&fixture, &consumer, &cluster, async || other.kill().await).await;
+        kill_times.push(start.elapsed());
+        stopped.extend([instance, other]);
     }
-    let shown = |name: &str, times: &mut Vec<Duration>| {
+    let report = |name: &str, times: &mut Vec<Duration>| {
         times.sort();
-        let (median, most) = (times[times.len() / 2], times[times.len() - 1]);
+        let (median, max) = (times[times.len() / 2], times[times.len() - 1]);
         println!(
-            "{name}: {} runs, median {median:.2?}, most {most:.2?}",
+            "{name}: {} runs, median {median:.2?}, most {max:.2?}",
             times.len()
         );
-        most
+        max
     };
     // What it is here; bounds are only such as a busy machine keeps: nobody waits for a lease but for one that was killed.
-    let lease = stage.beat * 3;
-    assert!(shown("join of a third", &mut joined) < lease);
-    assert!(shown("SIGTERM of an owner", &mut stopped) < lease);
-    assert!(shown("SIGKILL of an owner", &mut killed) < lease * 2);
-    assert!(stage.all_arrive(&consumer).await.is_empty());
-    crew.extend(gone);
-    assert_one_owner(&crew);
+    let lease = fixture.heartbeat * 3;
+    assert!(report("join of a third", &mut join_times) < lease);
+    assert!(report("SIGTERM of an owner", &mut stop_times) < lease);
+    assert!(report("SIGKILL of an owner", &mut kill_times) < lease * 2);
+    assert!(fixture.wait_delivered(&consumer).await.is_empty());
+    cluster.extend(stopped);
+    assert_one_owner(&cluster);
 }
 
 /// Waits until the crew owns all lanes and has published a row of each; says when `begin` began. The rows are due
 /// before that, so that whoever comes to own their lanes finds them in its first cycle.
-async fn until_published(
-    stage: &Stage,
-    consumer: &Checker,
-    crew: &[Replica],
-    begin: impl AsyncFnOnce(),
+async fn wait_takeover(
+    fixture: &Fixture,
+    consumer: &TestConsumer,
+    cluster: &[Instance],
+    trigger: impl AsyncFnOnce(),
 ) -> Instant {
     let before = consumer.distinct();
-    stage.seed(128).await;
-    let begun = Instant::now();
-    begin().await;
-    consumer.wait_for(before + 128, PATIENCE).await;
-    stage.whole(crew).await;
-    begun
+    fixture.seed(128).await;
+    let start = Instant::now();
+    trigger().await;
+    consumer.wait_for(before + 128, TIMEOUT).await;
+    fixture.wait_balanced(cluster).await;
+    start
 }
 
-async fn two_of_one_host_and_configuration_hold_different_lanes() {
-    let stage = Stage::shared().await;
-    let mut crew = stage.start(2);
-    stage.whole(&crew).await;
+async fn identical_instances_own_different_lanes() {
+    let fixture = Fixture::shared().await;
+    let mut cluster = fixture.start(2);
+    fixture.wait_balanced(&cluster).await;
     // One is started again while its old self still stands in the document.
-    crew[0].kill().await;
-    crew.push(stage.casting().start());
-    stage.whole_of(&crew, 2).await;
-    assert_eq!(stage.members().await, 2);
-    assert_one_owner(&crew);
+    cluster[0].kill().await;
+    cluster.push(fixture.instance().start());
+    fixture.wait_owners(&cluster, 2).await;
+    assert_eq!(fixture.member_count().await, 2);
+    assert_one_owner(&cluster);
 }
 
-async fn members_come_and_go_by_the_hundred() {
-    let mut stage = Stage::shared().await.unhurried();
+async fn group_scales_past_lane_count() {
+    let mut fixture = Fixture::shared().await.slow_heartbeat();
     // So many replicas on one machine look as often as users have them look.
-    stage.interval = Duration::from_secs(5);
-    let consumer = stage.consume().await;
-    let mut crew = stage.start(2);
-    stage.whole(&crew).await;
-    crew.push(stage.casting().start());
-    stage.whole(&crew).await;
-    crew.extend(stage.start(2));
-    stage.whole(&crew).await;
+    fixture.interval = Duration::from_secs(5);
+    let consumer = fixture.consume().await;
+    let mut cluster = fixture.start(2);
+    fixture.wait_balanced(&cluster).await;
+    cluster.push(fixture.instance().start());
+    fixture.wait_balanced(&cluster).await;
+    cluster.extend(fixture.start(2));
+    fixture.wait_balanced(&cluster).await;
     // 125 more, in five processes.
-    let many = stage.casting().with(crate::replica::SEATS, 25);
-    let from = crew.len();
-    crew.extend((0..5).map(|_| many.start()));
-    let begun = tokio::time::Instant::now();
-    while stage.members().await != 130 || owners(&crew) != 128 {
-        let told = || crew.iter().flat_map(Replica::last).collect::<Vec<_>>();
-        let (members, owners) = (stage.members().await, owners(&crew));
+    let many = fixture.instance().env(crate::child::INSTANCES, 25);
+    let first_extra = cluster.len();
+    cluster.extend((0..5).map(|_| many.start()));
+    let start = tokio::time::Instant::now();
+    while fixture.member_count().await != 130 || owner_count(&cluster) != 128 {
+        let logs = || {
+            cluster
+                .iter()
+                .flat_map(Instance::last_logs)
+                .collect::<Vec<_>>()
+        };
+        let (members, owners) = (fixture.member_count().await, owner_count(&cluster));
         assert!(
-            begun.elapsed() < PATIENCE * 5,
+            start.elapsed() < TIMEOUT * 5,
             "{members} members, {owners} of them own: {:#?}",
-            told()
+            logs()
         );
         // A poll with a deadline, as `eventually`, but one that tells what it saw last.
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    stage.seed(1_000).await;
-    stage.all_arrive(&consumer).await;
-    let each = usual_beats(&stage, &crew).await;
-    println!("130 members: {each:.2} beats a member in a beat's time");
-    assert!(each < 1.5, "{each}");
-    for replica in &mut crew[from..] {
-        replica.stop().await;
+    fixture.seed(1_000).await;
+    fixture.wait_delivered(&consumer).await;
+    let rate = heartbeat_rate(&fixture, &cluster).await;
+    println!("130 members: {rate:.2} beats a member in a beat's time");
+    assert!(rate < 1.5, "{rate}");
+    for instance in &mut cluster[first_extra..] {
+        instance.stop().await;
     }
-    let mut gone = crew.split_off(2);
-    for replica in &mut gone[..3] {
-        replica.stop().await;
+    let mut stopped = cluster.split_off(2);
+    for instance in &mut stopped[..3] {
+        instance.stop().await;
     }
-    stage.whole(&crew).await;
-    crew.extend(gone);
-    assert_one_owner(&crew);
-    assert!(stage.all_arrive(&consumer).await.is_empty());
+    fixture.wait_balanced(&cluster).await;
+    cluster.extend(stopped);
+    assert_one_owner(&cluster);
+    assert!(fixture.wait_delivered(&consumer).await.is_empty());
 }
 
 /// How often a member beats in a beat's time, while nothing changes; and then spares are quiet.
-async fn usual_beats(stage: &Stage, crew: &[Replica]) -> f64 {
-    let state = async || {
-        let group = stage.document().await.unwrap();
+async fn heartbeat_rate(fixture: &Fixture, cluster: &[Instance]) -> f64 {
+    let snapshot = async || {
+        let group = fixture.group_document().await.unwrap();
         let epoch = group.get_document("epoch").unwrap().clone();
-        let spares: usize = crew.iter().map(|replica| replica.count("spare")).sum();
-        (epoch, spares, beats(&group))
+        let spares: usize = cluster
+            .iter()
+            .map(|instance| instance.count_logs("spare"))
+            .sum();
+        (epoch, spares, total_heartbeats(&group))
     };
     for _ in 0..10 {
-        let begun = tokio::time::Instant::now();
-        let before = state().await;
+        let start = tokio::time::Instant::now();
+        let before = snapshot().await;
         // Time is the subject.
-        tokio::time::sleep(stage.beat * 5).await;
-        let after = state().await;
+        tokio::time::sleep(fixture.heartbeat * 5).await;
+        let after = snapshot().await;
         // A busy machine may have kept one from beating in time.
         if before.0 == after.0 {
             assert_eq!(before.1, after.1, "spares are quiet");
-            let passed = begun.elapsed().as_secs_f64() / stage.beat.as_secs_f64();
-            return (after.2 - before.2) as f64 / 130.0 / passed;
+            let periods = start.elapsed().as_secs_f64() / fixture.heartbeat.as_secs_f64();
+            return (after.2 - before.2) as f64 / 130.0 / periods;
         }
     }
     panic!("the members change all the time");
 }
 
 /// How many own something now.
-fn owners(crew: &[Replica]) -> usize {
+fn owner_count(cluster: &[Instance]) -> usize {
     let now = timeline::now();
-    let spans = crate::stage::spans(crew);
+    let spans = crate::fixture::spans(cluster);
     let owners: std::collections::HashSet<&str> = spans
         .iter()
-        .filter(|span| span.from <= now && now < span.until)
-        .map(|span| span.who.as_str())
+        .filter(|span| span.start <= now && now < span.send_until)
+        .map(|span| span.owner.as_str())
         .collect();
     owners.len()
 }
 
 /// The sum of all members' beats.
-fn beats(group: &Document) -> i64 {
+fn total_heartbeats(group: &Document) -> i64 {
     let members = group.get_array("members").unwrap().iter();
     members
         .map(|member| member.as_document().unwrap().get_i64("beat").unwrap())
         .sum()
 }
 
-async fn a_rolling_restart_repeats_nothing() {
-    let mut stage = Stage::shared().await.unhurried();
+async fn rolling_restart_has_no_duplicates() {
+    let mut fixture = Fixture::shared().await.slow_heartbeat();
     // Own rows are not drained: what a confirm is late for by more than this is repeated.
-    stage.interval = Duration::from_secs(2);
-    let consumer = stage.consume().await;
-    let mut crew = stage.start(3);
-    stage.whole(&crew).await;
-    let mut gone = Vec::new();
+    fixture.interval = Duration::from_secs(2);
+    let consumer = fixture.consume().await;
+    let mut cluster = fixture.start(3);
+    fixture.wait_balanced(&cluster).await;
+    let mut stopped = Vec::new();
     for _ in 0..3 {
-        for replica in &mut crew {
-            replica.write(30).await;
+        for instance in &mut cluster {
+            instance.set_write_rate(30).await;
         }
-        stage.seed(1_000).await;
-        crew.push(stage.casting().start());
-        stage.whole(&crew).await;
-        let mut one = crew.remove(0);
-        one.stop().await;
-        gone.push(one);
-        stage.whole(&crew).await;
+        fixture.seed(1_000).await;
+        cluster.push(fixture.instance().start());
+        fixture.wait_balanced(&cluster).await;
+        let mut instance = cluster.remove(0);
+        instance.stop().await;
+        stopped.push(instance);
+        fixture.wait_balanced(&cluster).await;
     }
-    for replica in &mut crew {
-        replica.write_no_more().await;
+    for instance in &mut cluster {
+        instance.stop_writes().await;
     }
-    assert_eq!(stage.all_arrive(&consumer).await.len(), 0);
-    crew.extend(gone);
-    assert_one_owner(&crew);
+    assert_eq!(fixture.wait_delivered(&consumer).await.len(), 0);
+    cluster.extend(stopped);
+    assert_one_owner(&cluster);
 }
 
 /// In a rolling deployment the new version knows a label more. It alone sends that, for all rows in all lanes, whoever
 /// wrote them and whoever sends the rest.
-async fn a_label_that_only_some_know_is_theirs_alone() {
-    let stage = Stage::shared().await.unhurried();
-    let (consumer, anew) = (stage.consume().await, stage.consume_label("sync").await);
-    let mut crew = vec![
-        stage.casting().start(),
-        stage.casting().labels("created sync").start(),
+async fn new_label_is_delivered_by_upgraded_instance() {
+    let fixture = Fixture::shared().await.slow_heartbeat();
+    let (consumer, sync_consumer) = (fixture.consume().await, fixture.consume_label("sync").await);
+    let mut cluster = vec![
+        fixture.instance().start(),
+        fixture.instance().labels("created sync").start(),
     ];
-    stage.whole(&crew).await;
+    fixture.wait_balanced(&cluster).await;
     eventually(
-        PATIENCE,
+        TIMEOUT,
         "every lane of the new label has the one owner",
-        async || timeline::is_whole(&crew[1].spans(), "amqp/sync", timeline::now()),
+        async || timeline::is_covered(&cluster[1].spans(), "amqp/sync", timeline::now()),
     )
     .await;
-    crew[0].write(100).await;
-    stage.seed(1_000).await;
-    eventually(PATIENCE, "the old version writes", async || {
-        stage.ids().await.len() > 1_100
+    cluster[0].set_write_rate(100).await;
+    fixture.seed(1_000).await;
+    eventually(TIMEOUT, "the old version writes", async || {
+        fixture.row_ids().await.len() > 1_100
     })
     .await;
-    crew[0].write_no_more().await;
-    assert!(stage.all_arrive(&consumer).await.is_empty());
-    assert!(stage.all_arrive(&anew).await.is_empty());
-    for replica in &mut crew {
-        replica.stop().await;
+    cluster[0].stop_writes().await;
+    assert!(fixture.wait_delivered(&consumer).await.is_empty());
+    assert!(fixture.wait_delivered(&sync_consumer).await.is_empty());
+    for instance in &mut cluster {
+        instance.stop().await;
     }
-    assert_one_owner(&crew);
+    assert_one_owner(&cluster);
 }
 
 /// As in a rolling deployment that changes it.
-async fn replicas_of_different_beats_keep_their_lanes() {
-    let stage = Stage::shared().await.unhurried();
-    let beat = stage.beat / 5;
-    let quick = Casting {
-        beat,
-        ..stage.casting()
+async fn mixed_heartbeat_intervals_keep_lanes() {
+    let fixture = Fixture::shared().await.slow_heartbeat();
+    let heartbeat = fixture.heartbeat / 5;
+    let fast = InstanceBuilder {
+        heartbeat,
+        ..fixture.instance()
     };
-    let quick = quick.with("TOA_ATOMICITY_INTERVAL", beat.as_millis());
-    let mut crew = vec![stage.casting().start()];
-    stage.whole(&crew).await;
-    crew.push(quick.start());
-    stage.whole(&crew).await;
+    let fast = fast.env("TOA_ATOMICITY_INTERVAL", heartbeat.as_millis());
+    let mut cluster = vec![fixture.instance().start()];
+    fixture.wait_balanced(&cluster).await;
+    cluster.push(fast.start());
+    fixture.wait_balanced(&cluster).await;
     // The quick one was the last to claim their routes, and renews more often than the other.
-    let claims = doc! { "_id": { "collection": stage.rows().name() } };
-    let claims = stage.slots().find_one(claims).await.unwrap().unwrap();
+    let claims = doc! { "_id": { "collection": fixture.rows().name() } };
+    let claims = fixture
+        .membership()
+        .find_one(claims)
+        .await
+        .unwrap()
+        .unwrap();
     let claim = claims.get_array("claims").unwrap()[0]
         .as_document()
         .unwrap();
     let until = claim.get_datetime("until").unwrap().to_system_time();
-    let left = until.duration_since(SystemTime::now()).unwrap();
-    assert!(left > stage.beat * 60, "{left:?}");
+    let remaining = until.duration_since(SystemTime::now()).unwrap();
+    assert!(remaining > fixture.heartbeat * 60, "{remaining:?}");
     // Time is the subject: the quick one could have given the other up several times.
-    tokio::time::sleep(stage.beat * 4).await;
-    stage.whole(&crew).await;
-    for replica in &mut crew {
-        replica.stop().await;
+    tokio::time::sleep(fixture.heartbeat * 4).await;
+    fixture.wait_balanced(&cluster).await;
+    for instance in &mut cluster {
+        instance.stop().await;
     }
-    assert_one_owner(&crew);
-    let names = crew[0].told();
-    let names: HashSet<&str> = names
-        .iter()
-        .filter_map(|line| line["me"].as_str())
-        .collect();
+    assert_one_owner(&cluster);
+    let logs = cluster[0].logs();
+    let names: HashSet<&str> = logs.iter().filter_map(|line| line["me"].as_str()).collect();
     assert_eq!(names.len(), 1, "it joined once: {names:?}");
 }
 
-async fn a_group_and_static_slots_do_not_mix() {
-    let stage = Stage::shared().await.unhurried();
-    let crew = stage.start(1);
-    stage.whole(&crew).await;
-    let other = stage.casting().with("TOA_OUTBOX_SLOT", "0/2").start();
+async fn static_slot_stands_by_for_group() {
+    let fixture = Fixture::shared().await.slow_heartbeat();
+    let cluster = fixture.start(1);
+    fixture.wait_balanced(&cluster).await;
+    let other = fixture.instance().env("TOA_OUTBOX_SLOT", "0/2").start();
     eventually(
-        PATIENCE,
+        TIMEOUT,
         "whoever is set up otherwise says why it stands by",
-        async || other.count("stands by") == 1,
+        async || other.count_logs("stands by") == 1,
     )
     .await;
-    let consumer = stage.consume().await;
-    stage.seed(256).await;
-    assert!(stage.all_arrive(&consumer).await.is_empty());
-    assert_eq!(other.count("stands by"), 1, "and says it once");
+    let consumer = fixture.consume().await;
+    fixture.seed(256).await;
+    assert!(fixture.wait_delivered(&consumer).await.is_empty());
+    assert_eq!(other.count_logs("stands by"), 1, "and says it once");
     // Once an administrator has decided, it has its lanes.
-    drop(crew);
-    let binding = doc! { "_id": { "collection": stage.rows().name() } };
-    stage.slots().delete_one(binding).await.unwrap();
-    stage.seed(256).await;
-    eventually(PATIENCE, "the static slot is pumped", async || {
+    drop(cluster);
+    let filter = doc! { "_id": { "collection": fixture.rows().name() } };
+    fixture.membership().delete_one(filter).await.unwrap();
+    fixture.seed(256).await;
+    eventually(TIMEOUT, "the static slot is pumped", async || {
         consumer.distinct() >= 256 + 128
     })
     .await;

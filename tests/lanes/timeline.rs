@@ -16,29 +16,29 @@ pub fn nanos(time: Duration) -> u64 {
 }
 
 /// A clock jumped ahead, and only its own process saw it.
-pub struct Nap {
+pub struct ClockJump {
     /// By the clock all share, right after the jump.
     pub at: u64,
-    pub length: u64,
+    pub duration: u64,
 }
 
 /// Sets what was told by a clock that jumped back to the one all share. What was to come within the jump came with it.
-pub fn set_back(told: &mut [Value], naps: &[Nap]) {
-    let shared = |reading: u64| {
-        let mut ahead = 0;
-        for nap in naps {
-            match reading - ahead {
-                before if before < nap.at => return before,
-                within if within < nap.at + nap.length => return nap.at,
-                _ => ahead += nap.length,
+pub fn normalize_times(logs: &mut [Value], jumps: &[ClockJump]) {
+    let normalize = |reading: u64| {
+        let mut offset = 0;
+        for jump in jumps {
+            match reading - offset {
+                before if before < jump.at => return before,
+                within if within < jump.at + jump.duration => return jump.at,
+                _ => offset += jump.duration,
             }
         }
-        reading - ahead
+        reading - offset
     };
-    for line in told {
-        for moment in ["now", "until"] {
-            if let Some(reading) = line[moment].as_u64() {
-                line[moment] = shared(reading).into();
+    for line in logs {
+        for field in ["now", "until"] {
+            if let Some(reading) = line[field].as_u64() {
+                line[field] = normalize(reading).into();
             }
         }
     }
@@ -47,116 +47,121 @@ pub fn set_back(told: &mut [Value], naps: &[Nap]) {
 /// One owner of some lanes for one route.
 #[derive(Clone, Debug)]
 pub struct Span {
-    pub who: String,
+    pub owner: String,
     pub route: String,
     pub slot: Slot,
-    pub from: u64,
+    pub start: u64,
     /// Until when it could start something.
-    pub until: u64,
+    pub send_until: u64,
     /// When it had let go, or by its own deadline everything was cut, or its process was gone.
-    pub to: u64,
+    pub end: u64,
 }
 
 impl Span {
     pub fn owns(&self, lane: u8, at: u64) -> bool {
-        self.from <= at && at < self.until && self.slot.owns(lane)
+        self.start <= at && at < self.send_until && self.slot.owns(lane)
     }
 
-    fn meets(&self, other: &Self) -> bool {
-        self.from < other.to
-            && other.from < self.to
+    fn overlaps(&self, other: &Self) -> bool {
+        self.start < other.end
+            && other.start < self.end
             && self.route == other.route
             && (0..LANES).any(|lane| self.slot.owns(lane) && other.slot.owns(lane))
     }
 }
 
 /// What a process told of its lanes, as spans. `routes` are those it serves, `gone` when it ended.
-pub fn spans(told: &[Value], routes: &[String], beat: Duration, gone: Option<u64>) -> Vec<Span> {
-    let gone = gone.unwrap_or(u64::MAX);
+pub fn spans(
+    logs: &[Value],
+    routes: &[String],
+    heartbeat: Duration,
+    exited_at: Option<u64>,
+) -> Vec<Span> {
+    let exited_at = exited_at.unwrap_or(u64::MAX);
     let mut spans: Vec<Span> = Vec::new();
     // Those that their owner has not let go of.
     let mut open: HashMap<&str, Vec<usize>> = HashMap::new();
-    for line in told {
-        let (Some(who), Some(now)) = (line["me"].as_str(), line["now"].as_u64()) else {
+    for line in logs {
+        let (Some(owner), Some(now)) = (line["me"].as_str(), line["now"].as_u64()) else {
             continue;
         };
-        let open = open.entry(who).or_default();
+        let open = open.entry(owner).or_default();
         match line["message"].as_str().unwrap_or_default() {
             "its lanes change" if line["slots"] != "" => {
-                for (route, slot) in read(line["slots"].as_str().unwrap(), routes) {
+                for (route, slot) in parse_slots(line["slots"].as_str().unwrap(), routes) {
                     open.push(spans.len());
-                    let (who, from, until, to) = (who.to_owned(), now, u64::MAX, now);
+                    let (owner, start, send_until, end) = (owner.to_owned(), now, u64::MAX, now);
                     spans.push(Span {
-                        who,
+                        owner,
                         route,
                         slot,
-                        from,
-                        until,
-                        to,
+                        start,
+                        send_until,
+                        end,
                     });
                 }
             }
             // By its own clock everything is cut then; told anew with each sign of life.
             "holds its lanes" => {
-                let cut = line["until"].as_u64().unwrap();
-                open.iter().for_each(|&at| spans[at].to = cut);
+                let abort_at = line["until"].as_u64().unwrap();
+                open.iter().for_each(|&index| spans[index].end = abort_at);
             }
             "let go of its lanes" => {
-                for at in open.drain(..) {
-                    spans[at].to = spans[at].to.min(now);
+                for index in open.drain(..) {
+                    spans[index].end = spans[index].end.min(now);
                 }
             }
             "its lanes change" => {
                 open.iter()
-                    .for_each(|&at| spans[at].until = spans[at].until.min(now));
+                    .for_each(|&index| spans[index].send_until = spans[index].send_until.min(now));
             }
             _ => {}
         }
     }
     for span in &mut spans {
         // Half a beat is between the last start and the cut.
-        span.until = span
-            .until
-            .min(span.to.saturating_sub(nanos(beat) / 2))
-            .min(gone);
-        span.to = span.to.min(gone);
+        span.send_until = span
+            .send_until
+            .min(span.end.saturating_sub(nanos(heartbeat) / 2))
+            .min(exited_at);
+        span.end = span.end.min(exited_at);
     }
     spans
 }
 
 /// `1/3`, of all routes, or a list of slots, each with its routes.
-fn read(slots: &str, routes: &[String]) -> Vec<(String, Slot)> {
+fn parse_slots(slots: &str, routes: &[String]) -> Vec<(String, Slot)> {
     if let Ok(slot) = slots.parse() {
         return routes.iter().map(|route| (route.clone(), slot)).collect();
     }
     let slots: std::collections::BTreeMap<String, Vec<String>> =
         serde_json::from_str(slots).unwrap();
-    let each = slots.into_iter().flat_map(|(slot, routes)| {
+    let pairs = slots.into_iter().flat_map(|(slot, routes)| {
         let slot: Slot = slot.parse().unwrap();
         routes.into_iter().map(move |route| (route, slot))
     });
-    each.collect()
+    pairs.collect()
 }
 
 /// Panics where a route and lane had two owners at one time.
 pub fn assert_one_owner(spans: &[Span]) {
-    let mut spans: Vec<&Span> = spans.iter().filter(|span| span.from < span.to).collect();
-    spans.sort_by_key(|span| span.from);
+    let mut spans: Vec<&Span> = spans.iter().filter(|span| span.start < span.end).collect();
+    spans.sort_by_key(|span| span.start);
     for (index, span) in spans.iter().enumerate() {
         let later = spans[index + 1..]
             .iter()
-            .take_while(|other| other.from < span.to);
-        for other in later.filter(|other| other.who != span.who) {
-            assert!(!span.meets(other), "two owners:\n{span:?}\n{other:?}");
+            .take_while(|other| other.start < span.end);
+        for other in later.filter(|other| other.owner != span.owner) {
+            assert!(!span.overlaps(other), "two owners:\n{span:?}\n{other:?}");
         }
     }
 }
 
 /// Whether every lane of `route` has an owner at that time.
-pub fn is_whole(spans: &[Span], route: &str, at: u64) -> bool {
-    let owned = |lane| {
-        let mut of_route = spans.iter().filter(|span| span.route == route);
-        of_route.any(|span| span.owns(lane, at))
+pub fn is_covered(spans: &[Span], route: &str, at: u64) -> bool {
+    let is_owned = |lane| {
+        let mut route_spans = spans.iter().filter(|span| span.route == route);
+        route_spans.any(|span| span.owns(lane, at))
     };
-    (0..LANES).all(owned)
+    (0..LANES).all(is_owned)
 }

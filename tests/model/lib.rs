@@ -28,7 +28,7 @@ mod error {
     pub struct Error;
 
     impl Error {
-        pub fn text(_setting: &str, _value: &str, _expected: &str) -> Self {
+        pub fn parse(_setting: &str, _value: &str, _expected: &str) -> Self {
             Self
         }
     }

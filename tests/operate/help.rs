@@ -1,17 +1,17 @@
 //! What the program says of itself.
 
-use crate::stage::{Ran, run};
+use crate::fixture::{CliOutput, run};
 
-async fn toa_outbox(args: &[&str]) -> Ran {
+async fn cli(args: &[&str]) -> CliOutput {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
     command.args(args);
     run(command).await
 }
 
 #[tokio::test]
-async fn every_command_has_an_example_and_the_exit_codes_are_told() {
-    let help = toa_outbox(&["--help"]).await.ends_with(0);
-    assert!(help.out.contains("Exit codes:"), "{help:?}");
+async fn help_has_examples_and_exit_codes() {
+    let help = cli(&["--help"]).await.assert_code(0);
+    assert!(help.stdout.contains("Exit codes:"), "{help:?}");
     for command in [
         "run",
         "config",
@@ -27,32 +27,32 @@ async fn every_command_has_an_example_and_the_exit_codes_are_told() {
         "completions",
     ] {
         assert!(
-            help.out.contains(&format!("\n  {command} ")),
+            help.stdout.contains(&format!("\n  {command} ")),
             "{command}: {help:?}"
         );
-        for asking in ["-h", "--help"] {
-            let help = toa_outbox(&[command, asking]).await.ends_with(0);
-            let one = help.out.contains("Example:\n  toa-outbox");
-            let some = help.out.contains("Examples:\n  toa-outbox");
-            assert!(one || some, "{help:?}");
+        for flag in ["-h", "--help"] {
+            let help = cli(&[command, flag]).await.assert_code(0);
+            let has_example = help.stdout.contains("Example:\n  toa-outbox");
+            let has_examples = help.stdout.contains("Examples:\n  toa-outbox");
+            assert!(has_example || has_examples, "{help:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn shells_can_complete() {
+async fn completions_support_all_shells() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let script = toa_outbox(&["completions", shell]).await.ends_with(0);
+        let script = cli(&["completions", shell]).await.assert_code(0);
         assert!(
-            script.out.contains("toa-outbox") && script.out.contains("replay"),
+            script.stdout.contains("toa-outbox") && script.stdout.contains("replay"),
             "{shell}"
         );
     }
-    toa_outbox(&["completions", "cmd"]).await.ends_with(2);
+    cli(&["completions", "cmd"]).await.assert_code(2);
 }
 
 #[tokio::test]
-async fn wrong_arguments_are_named() {
+async fn invalid_arguments_are_reported() {
     for (args, text) in [
         (
             &["list", "--where", "{lane: 1}"][..],
@@ -77,21 +77,21 @@ async fn wrong_arguments_are_named() {
         ),
         (&["sinks", "pause", "amqp"], "TOA_OUTBOX_MONGODB"),
     ] {
-        let ran = toa_outbox(args).await.ends_with(2);
-        assert!(ran.err.contains(text), "{args:?}: {ran:?}");
+        let output = cli(args).await.assert_code(2);
+        assert!(output.stderr.contains(text), "{args:?}: {output:?}");
     }
 }
 
 #[tokio::test]
-async fn bash_completes_the_options_of_a_command() {
-    let script = toa_outbox(&["completions", "bash"]).await.ends_with(0).out;
-    let asked = "COMP_WORDS=(toa-outbox list --ol) COMP_CWORD=2\n_toa__outbox toa-outbox --ol list\necho \"${COMPREPLY[@]}\"";
+async fn bash_completes_command_options() {
+    let script = cli(&["completions", "bash"]).await.assert_code(0).stdout;
+    let request = "COMP_WORDS=(toa-outbox list --ol) COMP_CWORD=2\n_toa__outbox toa-outbox --ol list\necho \"${COMPREPLY[@]}\"";
     // It is longer than an argument may be.
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, format!("{script}\n{asked}")).unwrap();
+    std::fs::write(&file, format!("{script}\n{request}")).unwrap();
     let bash = tokio::process::Command::new("bash")
         .arg(file.path())
         .output();
-    let completed = String::from_utf8(bash.await.unwrap().stdout).unwrap();
-    assert_eq!(completed.trim(), "--older-than");
+    let completion = String::from_utf8(bash.await.unwrap().stdout).unwrap();
+    assert_eq!(completion.trim(), "--older-than");
 }

@@ -2,23 +2,23 @@
 
 use bson::doc;
 
-use crate::stage::{Stage, row};
+use crate::fixture::{Fixture, row};
 
 #[tokio::test]
-async fn without_anything_to_prepare_it_says_what_to_name() {
-    let stage = Stage::new().await;
-    let ran = stage.run(&["init"]).await.ends_with(1);
+async fn init_without_outbox_suggests_a_name() {
+    let fixture = Fixture::new().await;
+    let output = fixture.run(&["init"]).await.assert_code(1);
     assert!(
-        ran.err.contains("name one, such as tea_pots_outbox"),
-        "{ran:?}"
+        output.stderr.contains("name one, such as tea_pots_outbox"),
+        "{output:?}"
     );
-    stage.insert([row("x", 0)]).await;
-    let ran = stage
+    fixture.insert([row("x", 0)]).await;
+    let output = fixture
         .run(&["init", "--component", "tea.cups"])
         .await
-        .ends_with(2);
-    assert!(ran.err.contains(&stage.component()), "{ran:?}");
-    stage
+        .assert_code(2);
+    assert!(output.stderr.contains(&fixture.component()), "{output:?}");
+    fixture
         .database
         .run_command(doc! { "dropDatabase": 1 })
         .await
@@ -26,41 +26,44 @@ async fn without_anything_to_prepare_it_says_what_to_name() {
 }
 
 #[tokio::test]
-async fn a_collection_that_is_no_outbox_is_left_alone() {
-    let stage = Stage::new().await;
-    let entities = format!("{}_pots", stage.namespace);
-    let pots = stage.database.collection(&entities);
-    pots.insert_one(doc! { "_id": 1 }).await.unwrap();
-    let ran = stage
-        .run(&["init", &stage.outbox(), &entities])
+async fn init_rejects_non_outbox_collection() {
+    let fixture = Fixture::new().await;
+    let entities = format!("{}_pots", fixture.namespace);
+    let collection = fixture.database.collection(&entities);
+    collection.insert_one(doc! { "_id": 1 }).await.unwrap();
+    let output = fixture
+        .run(&["init", &fixture.outbox(), &entities])
         .await
-        .ends_with(2);
-    let suggested = format!("did you mean {}?", stage.outbox());
-    assert!(ran.err.contains(&suggested), "{ran:?}");
-    let there = stage.database.list_collection_names().await.unwrap();
-    assert_eq!(there, std::slice::from_ref(&entities));
-    pots.insert_one(doc! { "_id": 2 }).await.unwrap();
+        .assert_code(2);
+    let hint = format!("did you mean {}?", fixture.outbox());
+    assert!(output.stderr.contains(&hint), "{output:?}");
+    let names = fixture.database.list_collection_names().await.unwrap();
+    assert_eq!(names, std::slice::from_ref(&entities));
+    collection.insert_one(doc! { "_id": 2 }).await.unwrap();
 
-    let ran = stage
+    let output = fixture
         .run(&["init", "mongodb://me:hunter2@db/tea"])
         .await
-        .ends_with(2);
+        .assert_code(2);
     assert!(
-        ran.err.contains("COLLECTION") && !ran.err.contains("hunter2"),
-        "{ran:?}"
+        output.stderr.contains("COLLECTION") && !output.stderr.contains("hunter2"),
+        "{output:?}"
     );
 }
 
 #[tokio::test]
-async fn a_declared_outbox_may_have_any_name() {
-    let stage = Stage::new().await;
-    let file = crate::beside::boiling(&stage);
-    let text = std::fs::read_to_string(file.path()).unwrap();
-    let text = text.replace("name = \"pots\"", "name = \"pots\"\noutbox = \"letters\"");
-    std::fs::write(file.path(), text).unwrap();
+async fn declared_outbox_can_have_any_name() {
+    let fixture = Fixture::new().await;
+    let file = crate::cluster::boiled_config(&fixture);
+    let toml = std::fs::read_to_string(file.path()).unwrap();
+    let toml = toml.replace("name = \"pots\"", "name = \"pots\"\noutbox = \"letters\"");
+    std::fs::write(file.path(), toml).unwrap();
     let config = ["--config", file.path().to_str().unwrap()];
-    let init = async |name: &str| stage.run(&[&["init", name][..], &config].concat()).await;
-    init("letters").await.ends_with(0).line("letters: ready");
-    let ran = init(&stage.component()).await.ends_with(2);
-    assert!(ran.err.contains("did you mean letters?"), "{ran:?}");
+    let init = async |name: &str| fixture.run(&[&["init", name][..], &config].concat()).await;
+    init("letters").await.assert_code(0).line("letters: ready");
+    let output = init(&fixture.component()).await.assert_code(2);
+    assert!(
+        output.stderr.contains("did you mean letters?"),
+        "{output:?}"
+    );
 }

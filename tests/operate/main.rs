@@ -3,16 +3,16 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod beside;
 mod check;
-mod dead;
+mod closed_stdout;
+mod cluster;
+mod dead_letters;
+mod fixture;
 mod help;
 mod init;
-mod look;
+mod inspect;
 mod replay;
 mod scan;
+mod service;
 mod sinks;
-mod stage;
 mod tail;
-mod till;
-mod unread;

@@ -7,22 +7,25 @@ use futures::TryStreamExt;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::{
-    stage::{Stage, published, row},
+    fixture::{Fixture, published, row},
     support::{self, memory, state},
 };
 
 #[tokio::test]
-async fn no_command_reads_all_that_is_published() {
-    let stage = Stage::new().await;
-    stage.run(&["init", &stage.outbox()]).await.ends_with(0);
-    stage
+async fn commands_do_not_scan_published_rows() {
+    let fixture = Fixture::new().await;
+    fixture
+        .run(&["init", &fixture.outbox()])
+        .await
+        .assert_code(0);
+    fixture
         .insert((0..500).map(|n| published(row(format!("done-{n}"), 9))))
         .await;
-    stage
+    fixture
         .insert((0..3).map(|n| row(format!("waits-{n}"), 9)))
         .await;
     let profile = doc! { "profile": 2 };
-    stage.database.run_command(profile).await.unwrap();
+    fixture.database.run_command(profile).await.unwrap();
     for args in [
         &["check"][..],
         &["status"],
@@ -30,43 +33,46 @@ async fn no_command_reads_all_that_is_published() {
         &["list", "--where", r#"{"event.state.material": "clay"}"#],
         &["replay", "--state", "outstanding", "--dry-run"],
     ] {
-        stage.run(args).await;
+        fixture.run(args).await;
     }
-    let asked =
-        doc! { "ns": stage.rows().namespace().to_string(), "planSummary": { "$exists": true } };
-    let profile = stage.database.collection::<Document>("system.profile");
-    let asked: Vec<Document> = profile
-        .find(asked)
+    let filter =
+        doc! { "ns": fixture.rows().namespace().to_string(), "planSummary": { "$exists": true } };
+    let profile = fixture.database.collection::<Document>("system.profile");
+    let queries: Vec<Document> = profile
+        .find(filter)
         .await
         .unwrap()
         .try_collect()
         .await
         .unwrap();
-    assert!(asked.len() > 4, "{asked:?}");
-    for question in asked {
-        let examined = question
+    assert!(queries.len() > 4, "{queries:?}");
+    for query in queries {
+        let examined = query
             .get("docsExamined")
             .and_then(bson::Bson::as_i32)
             .unwrap_or(0);
-        assert!(examined < 50, "{question}");
+        assert!(examined < 50, "{query}");
     }
 }
 
 /// The command may run in the container of a replica, which has little memory.
 #[tokio::test]
-async fn all_dead_letters_are_listed_and_few_are_in_memory() {
-    let stage = Stage::new().await;
+async fn listing_dead_letters_uses_bounded_memory() {
+    let fixture = Fixture::new().await;
     let dead = (0..50_000).map(|_| support::row(doc! {})).collect();
-    state::insert_dead(&stage.rows(), dead, "till/created").await;
+    state::insert_dead(&fixture.rows(), dead, "till/created").await;
     // Nobody reads on, so the command stays where it is.
-    let begins = async |limit: &str| {
-        let mut command = stage.command(&["list", "--state", "dead", "--limit", limit]);
-        let mut listing = command.stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(listing.stdout.take().unwrap()).lines();
+    let memory_at_limit = async |limit: &str| {
+        let mut command = fixture.command(&["list", "--state", "dead", "--limit", limit]);
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let first = lines.next_line().await.unwrap();
         assert!(first.is_some_and(|line| line.contains("till")));
-        memory(listing.id().unwrap())
+        memory(child.id().unwrap())
     };
-    let (few, all) = (begins("2000").await, begins("0").await);
-    assert!(all < few + 20_000, "{few} KiB, and {all} KiB for all");
+    let (limited, unlimited) = (memory_at_limit("2000").await, memory_at_limit("0").await);
+    assert!(
+        unlimited < limited + 20_000,
+        "{limited} KiB, and {unlimited} KiB for all"
+    );
 }

@@ -10,22 +10,22 @@ use tokio::{
 };
 
 use crate::{
-    stage::{Stage, row},
+    fixture::{Fixture, row},
     support::Mongo,
 };
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The program, once it follows, and what it prints.
-async fn follow(stage: &Stage, args: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
-    let mut command = stage.command(&[&["tail"], args].concat());
+async fn spawn_tail(fixture: &Fixture, args: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
+    let mut command = fixture.command(&[&["tail"], args].concat());
     let mut child = command
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut says = BufReader::new(child.stderr.take().unwrap()).lines();
-    let first = timeout(PATIENCE, says.next_line()).await.unwrap().unwrap();
+    let mut stderr = BufReader::new(child.stderr.take().unwrap()).lines();
+    let first = timeout(TIMEOUT, stderr.next_line()).await.unwrap().unwrap();
     assert!(
         first
             .as_ref()
@@ -36,16 +36,16 @@ async fn follow(stage: &Stage, args: &[&str]) -> (Child, Lines<BufReader<ChildSt
     (child, rows)
 }
 
-async fn next(rows: &mut Lines<BufReader<ChildStdout>>) -> String {
-    timeout(PATIENCE, rows.next_line())
+async fn next_row(rows: &mut Lines<BufReader<ChildStdout>>) -> String {
+    timeout(TIMEOUT, rows.next_line())
         .await
         .unwrap()
         .unwrap()
         .expect("a row")
 }
 
-async fn ended(mut child: Child) -> Option<i32> {
-    timeout(PATIENCE, child.wait())
+async fn exit_code(mut child: Child) -> Option<i32> {
+    timeout(TIMEOUT, child.wait())
         .await
         .unwrap()
         .unwrap()
@@ -53,47 +53,47 @@ async fn ended(mut child: Child) -> Option<i32> {
 }
 
 #[tokio::test]
-async fn rows_are_followed_until_it_is_interrupted() {
-    let stage = Stage::new().await;
-    let (child, mut rows) = follow(&stage, &["--state", "--json"]).await;
+async fn tail_streams_rows_until_interrupted() {
+    let fixture = Fixture::new().await;
+    let (child, mut rows) = spawn_tail(&fixture, &["--state", "--json"]).await;
     // The collection is a new one.
-    stage.insert([row("first", 0)]).await;
-    let first: serde_json::Value = serde_json::from_str(&next(&mut rows).await).unwrap();
+    fixture.insert([row("first", 0)]).await;
+    let first: serde_json::Value = serde_json::from_str(&next_row(&mut rows).await).unwrap();
     assert_eq!((&first["id"], &first["lane"]), (&"first".into(), &3.into()));
-    assert_eq!(first["component"], stage.component());
+    assert_eq!(first["component"], fixture.component());
     assert_eq!(first["state"]["material"], "clay");
     let pid = Pid::from_raw(child.id().unwrap() as i32).unwrap();
     kill_process(pid, Signal::INT).unwrap();
-    assert_eq!(ended(child).await, Some(0));
+    assert_eq!(exit_code(child).await, Some(0));
 }
 
 #[tokio::test]
-async fn one_component_is_followed_and_nobody_reading_on_is_no_error() {
-    let stage = Stage::new().await;
-    stage.insert([row("before", 0)]).await;
-    let cups = stage
+async fn tail_filters_component_and_tolerates_closed_stdout() {
+    let fixture = Fixture::new().await;
+    fixture.insert([row("before", 0)]).await;
+    let cups = fixture
         .database
-        .collection(&format!("{}_cups_outbox", stage.namespace));
-    let (child, mut rows) = follow(&stage, &["--component", &stage.component()]).await;
+        .collection(&format!("{}_cups_outbox", fixture.namespace));
+    let (child, mut rows) = spawn_tail(&fixture, &["--component", &fixture.component()]).await;
     cups.insert_one(row("cup", 0)).await.unwrap();
-    stage.insert([row("pot", 0)]).await;
+    fixture.insert([row("pot", 0)]).await;
     assert!(
-        next(&mut rows)
+        next_row(&mut rows)
             .await
-            .starts_with(&format!("pot\t{}\t3\t", stage.component()))
+            .starts_with(&format!("pot\t{}\t3\t", fixture.component()))
     );
     drop(rows);
-    stage.insert([row("unread", 0)]).await;
-    assert_eq!(ended(child).await, Some(0));
+    fixture.insert([row("unread", 0)]).await;
+    assert_eq!(exit_code(child).await, Some(0));
 }
 
 #[tokio::test]
-async fn a_standalone_server_cannot_be_followed() {
+async fn tail_rejects_standalone_server() {
     let mongo = Mongo::standalone().await;
-    let stage = Stage::on(&mongo.uri(), "").await;
-    let ran = stage.run(&["tail"]).await.ends_with(1);
+    let fixture = Fixture::with_servers(&mongo.uri(), "").await;
+    let output = fixture.run(&["tail"]).await.assert_code(1);
     assert!(
-        ran.err.contains("standalone") && ran.err.contains("replica set"),
-        "{ran:?}"
+        output.stderr.contains("standalone") && output.stderr.contains("replica set"),
+        "{output:?}"
     );
 }

@@ -14,7 +14,7 @@ use tokio::{process::Command, sync::OnceCell};
 struct Servers {
     mongo: ReplicaSet,
     /// Asks who one is.
-    guarded: ReplicaSet,
+    auth_mongo: ReplicaSet,
     standalone: Mongo,
     rabbit: Rabbit,
 }
@@ -23,18 +23,18 @@ async fn servers() -> &'static Servers {
     static SERVERS: OnceCell<Servers> = OnceCell::const_new();
 
     // A consumer that is killed leaves a transaction, and the next consumer waits until MongoDB ends it.
-    let soon = ["--setParameter", "transactionLifetimeLimitSeconds=3"];
+    let args = ["--setParameter", "transactionLifetimeLimitSeconds=3"];
     SERVERS
         .get_or_init(|| async {
-            let (mongo, guarded, standalone, rabbit) = tokio::join!(
-                ReplicaSet::start_with(1, &soon),
-                guarded(),
+            let (mongo, auth_mongo, standalone, rabbit) = tokio::join!(
+                ReplicaSet::start_with(1, &args),
+                start_auth_mongo(),
                 Mongo::standalone(),
                 Rabbit::start()
             );
             Servers {
                 mongo,
-                guarded,
+                auth_mongo,
                 standalone,
                 rabbit,
             }
@@ -42,7 +42,7 @@ async fn servers() -> &'static Servers {
         .await
 }
 
-async fn guarded() -> ReplicaSet {
+async fn start_auth_mongo() -> ReplicaSet {
     let key = tempfile::NamedTempFile::new().unwrap();
     fs::write(&key, "of this test alone").unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
@@ -50,47 +50,47 @@ async fn guarded() -> ReplicaSet {
     let mongo = ReplicaSet::start_with(1, &args).await;
     // The first user may be made by anyone on this machine.
     let admin = doc! { "createUser": "admin", "pwd": "hunter2", "roles": ["root"] };
-    let anyone = mongo.client().await;
-    anyone.database("admin").run_command(admin).await.unwrap();
+    let client = mongo.client().await;
+    client.database("admin").run_command(admin).await.unwrap();
     mongo
 }
 
 /// Runs a command in a folder of `packages/`.
-async fn succeeds(folder: &str, command: &[&str]) {
+async fn assert_succeeds(dir: &str, command: &[&str]) {
     let servers = servers().await;
     let project = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let program = Path::new(env!("CARGO_BIN_EXE_toa-outbox"));
-    let port = servers.guarded.port(0);
-    let guarded = format!("mongodb://admin:hunter2@127.0.0.1:{port}/?replicaSet=rs0");
-    let (folder_of_program, path) = (program.parent().unwrap(), std::env::var("PATH").unwrap());
+    let binary = Path::new(env!("CARGO_BIN_EXE_toa-outbox"));
+    let port = servers.auth_mongo.port(0);
+    let auth_uri = format!("mongodb://admin:hunter2@127.0.0.1:{port}/?replicaSet=rs0");
+    let (bin_dir, path) = (binary.parent().unwrap(), std::env::var("PATH").unwrap());
     let output = Command::new(command[0])
         .args(&command[1..])
-        .current_dir(project.join("packages").join(folder))
-        .env("PATH", format!("{}:{path}", folder_of_program.display()))
+        .current_dir(project.join("packages").join(dir))
+        .env("PATH", format!("{}:{path}", bin_dir.display()))
         .env("NODE_PATH", project.join(".servers/node/node_modules"))
         .env("PYTHONPATH", project.join(".servers/python"))
         .env("TOA_OUTBOX_MONGODB", servers.mongo.uri())
         .env("TOA_OUTBOX_AMQP", servers.rabbit.uri())
         .env("STANDALONE_MONGODB", servers.standalone.uri())
-        .env("GUARDED_MONGODB", guarded)
+        .env("GUARDED_MONGODB", auth_uri)
         .kill_on_drop(true)
         .output()
         .await
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    let failed = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}:\n{said}\n{failed}");
-    println!("{said}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}:\n{stdout}\n{stderr}");
+    println!("{stdout}");
 }
 
 #[tokio::test]
-async fn the_package_for_node() {
-    succeeds("js", &["npm", "test"]).await;
+async fn node_package_tests_pass() {
+    assert_succeeds("js", &["npm", "test"]).await;
 }
 
 #[tokio::test]
-async fn the_package_for_python() {
-    succeeds(
+async fn python_package_tests_pass() {
+    assert_succeeds(
         "python",
         &["python3", "-m", "unittest", "discover", "tests"],
     )
@@ -98,16 +98,16 @@ async fn the_package_for_python() {
 }
 
 #[tokio::test]
-async fn each_order_is_billed_once_whatever_is_killed() {
+async fn orders_are_billed_once_despite_crashes() {
     let orders = match std::env::var_os("SOAK") {
         Some(_) => "5000",
         None => "200",
     };
-    succeeds("contract", &["python3", "fire.py", orders]).await;
+    assert_succeeds("contract", &["python3", "fire.py", orders]).await;
 }
 
 #[test]
-fn the_packages_have_the_version_of_the_crate() {
+fn package_versions_match_crate() {
     let version = env!("CARGO_PKG_VERSION");
     let npm = include_str!("../../packages/js/package.json");
     assert!(npm.contains(&format!("\"version\": \"{version}\"")));

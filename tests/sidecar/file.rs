@@ -8,38 +8,38 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{process::PATIENCE, road::Road, support::eventually};
+use crate::{process::TIMEOUT, support::eventually, webhook::WebhookFixture};
 
-fn log(road: &Road) -> PathBuf {
-    road.folder.path().join("pots.jsonl")
+fn log_path(fixture: &WebhookFixture) -> PathBuf {
+    fixture.dir.path().join("pots.jsonl")
 }
 
-fn sink(path: &Path) -> String {
+fn file_sink(path: &Path) -> String {
     format!(
         "[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {path:?}\nmax_attempts = 1\n"
     )
 }
 
 /// The rows of its lines, each of which has to be whole.
-fn rows(path: &Path) -> Vec<String> {
+fn read_ids(path: &Path) -> Vec<String> {
     let text = fs::read_to_string(path).unwrap_or_default();
-    let row = |line: &str| {
+    let row_id = |line: &str| {
         let line: Value = serde_json::from_str(line).expect(line);
         line["row"].as_str().unwrap().to_owned()
     };
-    text.lines().map(row).collect()
+    text.lines().map(row_id).collect()
 }
 
 /// Waits until the file has just these.
-async fn has(path: &Path, mut ids: Vec<String>) {
+async fn wait_for_ids(path: &Path, mut ids: Vec<String>) {
     ids.sort();
     eventually(
-        PATIENCE,
+        TIMEOUT,
         &format!("it has these {}", ids.len()),
         async || {
-            let mut rows = rows(path);
-            rows.sort();
-            rows == ids
+            let mut actual = read_ids(path);
+            actual.sort();
+            actual == ids
         },
     )
     .await;
@@ -47,45 +47,45 @@ async fn has(path: &Path, mut ids: Vec<String>) {
 
 /// As `logrotate` does it, in either way, and as someone does who makes room.
 #[tokio::test]
-async fn a_file_that_is_taken_away_or_emptied_is_begun_anew() {
-    let road = Road::new().await;
-    let log = log(&road);
-    let before = road.town.write(10).await;
-    let sidecar = road.start(&sink(&log));
-    has(&log, before.clone()).await;
-    let old = log.with_extension("old");
-    fs::rename(&log, &old).unwrap();
-    has(&log, road.town.write(10).await).await;
+async fn rotated_or_truncated_file_is_reopened() {
+    let fixture = WebhookFixture::new().await;
+    let log = log_path(&fixture);
+    let before = fixture.base.write(10).await;
+    let sidecar = fixture.start(&file_sink(&log));
+    wait_for_ids(&log, before.clone()).await;
+    let rotated = log.with_extension("old");
+    fs::rename(&log, &rotated).unwrap();
+    wait_for_ids(&log, fixture.base.write(10).await).await;
     fs::remove_file(&log).unwrap();
-    has(&log, road.town.write(10).await).await;
+    wait_for_ids(&log, fixture.base.write(10).await).await;
     OpenOptions::new()
         .write(true)
         .truncate(true)
         .open(&log)
         .unwrap();
-    has(&log, road.town.write(10).await).await;
+    wait_for_ids(&log, fixture.base.write(10).await).await;
     assert_eq!(
-        rows(&old).len(),
+        read_ids(&rotated).len(),
         before.len(),
         "nothing came after it was taken away"
     );
-    road.town.settled().await;
+    fixture.base.wait_published().await;
     assert!(sidecar.stop().await.success());
 }
 
 /// No row is to blame for it.
 #[tokio::test]
-async fn nothing_is_given_up_while_the_disk_is_full() {
-    let road = Road::new().await;
-    let log = log(&road);
+async fn full_disk_causes_no_dead_letters() {
+    let fixture = WebhookFixture::new().await;
+    let log = log_path(&fixture);
     std::os::unix::fs::symlink("/dev/full", &log).unwrap();
-    let ids = road.town.write(20).await;
-    let sidecar = road.start(&sink(&log));
-    sidecar.says("No space left").await;
+    let ids = fixture.base.write(20).await;
+    let sidecar = fixture.start(&file_sink(&log));
+    sidecar.wait_for_log("No space left").await;
     // Time is the subject: it is tried again, with as little success.
     tokio::time::sleep(Duration::from_secs(2)).await;
     fs::remove_file(&log).unwrap();
-    has(&log, ids).await;
-    road.town.settled().await;
+    wait_for_ids(&log, ids).await;
+    fixture.base.wait_published().await;
     assert!(sidecar.stop().await.success());
 }

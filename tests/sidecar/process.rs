@@ -15,14 +15,14 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::support::{eventually, memory, processor_time};
+use crate::support::{cpu_time, eventually, memory};
 
 /// Long enough for anything that is going to happen.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Sidecar {
     child: Child,
-    said: Arc<Mutex<Vec<String>>>,
+    log: Arc<Mutex<Vec<String>>>,
     /// Copies stderr into `said` until the pipe closes.
     reader: JoinHandle<()>,
     config: Option<NamedTempFile>,
@@ -42,16 +42,16 @@ impl Sidecar {
             command.env(name, value);
         }
         let mut child = command.spawn().unwrap();
-        let said = Arc::new(Mutex::new(Vec::new()));
-        let (heard, lines) = (said.clone(), BufReader::new(child.stderr.take().unwrap()));
+        let log = Arc::new(Mutex::new(Vec::new()));
+        let (shared_log, lines) = (log.clone(), BufReader::new(child.stderr.take().unwrap()));
         let reader = std::thread::spawn(move || {
             for line in lines.lines().map_while(Result::ok) {
-                heard.lock().unwrap().push(line);
+                shared_log.lock().unwrap().push(line);
             }
         });
         Self {
             child,
-            said,
+            log,
             reader,
             config: None,
         }
@@ -69,22 +69,22 @@ impl Sidecar {
 
     /// Asks what it shows; status and body.
     pub async fn get(&self, path: &str) -> (u16, String) {
-        let said = self.says("shows /livez").await;
-        let (_, address) = said.split_once("address=").unwrap();
+        let line = self.wait_for_log("shows /livez").await;
+        let (_, address) = line.split_once("address=").unwrap();
         let mut stream = TcpStream::connect(address.trim()).await.unwrap();
         let request =
             format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         (status, body.to_owned())
     }
 
     /// What it has used of a core so far.
     pub fn processor_time(&self) -> Duration {
-        processor_time(self.child.id())
+        cpu_time(self.child.id())
     }
 
     /// What it has in memory, in KiB.
@@ -93,20 +93,20 @@ impl Sidecar {
     }
 
     /// The lines it wrote that have `text` in them.
-    pub fn said(&self, text: &str) -> Vec<String> {
-        let said = self.said.lock().unwrap();
-        said.iter()
+    pub fn logs(&self, text: &str) -> Vec<String> {
+        let log = self.log.lock().unwrap();
+        log.iter()
             .filter(|line| line.contains(text))
             .cloned()
             .collect()
     }
 
     /// Waits for a line.
-    pub async fn says(&self, text: &str) -> String {
+    pub async fn wait_for_log(&self, text: &str) -> String {
         eventually(
-            PATIENCE,
-            &format!("it says {text:?}: {:?}", self.said("")),
-            async || self.said(text).pop(),
+            TIMEOUT,
+            &format!("it says {text:?}: {:?}", self.logs("")),
+            async || self.logs(text).pop(),
         )
         .await
     }
@@ -116,8 +116,8 @@ impl Sidecar {
     }
 
     /// Waits until the process has exited and its whole log has been read.
-    pub async fn exits(&mut self) -> ExitStatus {
-        eventually(PATIENCE, "the sidecar exits", async || {
+    pub async fn wait(&mut self) -> ExitStatus {
+        eventually(TIMEOUT, "the sidecar exits", async || {
             let status = self.child.try_wait().unwrap();
             status.filter(|_| self.reader.is_finished())
         })
@@ -127,7 +127,7 @@ impl Sidecar {
     /// Ends it in good order.
     pub async fn stop(mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.exits().await
+        self.wait().await
     }
 
     pub fn kill(mut self) {
@@ -142,7 +142,7 @@ impl Drop for Sidecar {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("the sidecar said:\n{}", self.said("").join("\n"));
+            eprintln!("the sidecar said:\n{}", self.logs("").join("\n"));
         }
     }
 }

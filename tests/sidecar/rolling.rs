@@ -13,14 +13,14 @@ use bson::doc;
 use tokio::task::JoinHandle;
 
 use crate::{
-    process::{PATIENCE, Sidecar},
-    support::{Hook, Reply, eventually},
-    town::{Town, row},
+    fixture::{Fixture, row},
+    process::{Sidecar, TIMEOUT},
+    support::{Reply, WebhookServer, eventually},
 };
 
 const SECRET: &str = "c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==";
 
-fn hook(url: &str, labels: &str) -> String {
+fn hook_config(url: &str, labels: &str) -> String {
     format!(
         "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [{labels}]\nurl = \"{url}\"\n\
          secret = \"whsec_{SECRET}\"\nrate_limit = false\n"
@@ -29,7 +29,7 @@ fn hook(url: &str, labels: &str) -> String {
 
 /// The ids of rows by their label.
 #[derive(Default)]
-struct Written {
+struct RowIds {
     created: Vec<String>,
     updated: Vec<String>,
 }
@@ -37,136 +37,143 @@ struct Written {
 /// Writes rows one by one until it is stopped.
 struct Writer {
     stop: Arc<AtomicBool>,
-    writing: JoinHandle<Written>,
+    task: JoinHandle<RowIds>,
 }
 
 impl Writer {
-    fn start(town: &Town) -> Self {
-        let (stop, rows) = (Arc::new(AtomicBool::new(false)), town.rows());
-        let is_over = stop.clone();
-        let writing = tokio::spawn(async move {
-            let mut written = Written::default();
-            while !is_over.load(Relaxed) {
+    fn start(fixture: &Fixture) -> Self {
+        let (stop, rows) = (Arc::new(AtomicBool::new(false)), fixture.rows());
+        let stopped = stop.clone();
+        let task = tokio::spawn(async move {
+            let mut ids = RowIds::default();
+            while !stopped.load(Relaxed) {
                 let (id, created) = row(doc! { "material": "glass" });
                 rows.insert_one(created).await.unwrap();
-                written.created.push(id);
+                ids.created.push(id);
                 let (id, mut updated) = row(doc! { "material": "clay" });
                 let event = updated.get_document_mut("event").unwrap();
                 event.insert("origin", doc! { "material": "glass" });
                 rows.insert_one(updated).await.unwrap();
-                written.updated.push(id);
+                ids.updated.push(id);
             }
-            written
+            ids
         });
-        Self { stop, writing }
+        Self { stop, task }
     }
 
-    async fn stop(self) -> Written {
+    async fn stop(self) -> RowIds {
         self.stop.store(true, Relaxed);
-        self.writing.await.unwrap()
+        self.task.await.unwrap()
     }
 }
 
 struct Fleet<'a> {
-    town: &'a Town,
-    folder: &'a Path,
-    server: Hook,
+    fixture: &'a Fixture,
+    dir: &'a Path,
+    server: WebhookServer,
 }
 
 impl Fleet<'_> {
-    fn log(&self, replica: &str) -> PathBuf {
-        self.folder.join(format!("{replica}.jsonl"))
+    fn log_path(&self, instance: &str) -> PathBuf {
+        self.dir.join(format!("{instance}.jsonl"))
     }
 
-    async fn start(&self, replica: &str, text: &str) -> Sidecar {
-        let file = self.folder.join(format!("{replica}.toml"));
-        std::fs::write(&file, text).unwrap();
-        let mut settings = self.town.settings();
+    async fn start(&self, instance: &str, toml: &str) -> Sidecar {
+        let file = self.dir.join(format!("{instance}.toml"));
+        std::fs::write(&file, toml).unwrap();
+        let mut settings = self.fixture.settings();
         settings.push(("CONFIG", file.display().to_string()));
         let sidecar = Sidecar::start(&settings);
-        self.town.owned(&sidecar).await;
+        self.fixture.wait_for_lanes(&sidecar).await;
         sidecar
     }
 
-    async fn of_old(&self, replica: &str) -> Sidecar {
-        let text = hook(&self.server.url("/pots"), "\"*.created\"");
-        self.start(replica, &text).await
+    async fn start_old(&self, instance: &str) -> Sidecar {
+        let toml = hook_config(&self.server.url("/pots"), "\"*.created\"");
+        self.start(instance, &toml).await
     }
 
     /// The old sink has one more label, and there is one more sink.
-    async fn of_new(&self, replica: &str) -> Sidecar {
-        let hook = hook(&self.server.url("/pots"), "\"*.created\", \"*.updated\"");
+    async fn start_new(&self, instance: &str) -> Sidecar {
+        let hook = hook_config(&self.server.url("/pots"), "\"*.created\", \"*.updated\"");
         let log = format!(
             "[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {:?}\n",
-            self.log(replica)
+            self.log_path(instance)
         );
-        self.start(replica, &format!("{hook}{log}")).await
+        self.start(instance, &format!("{hook}{log}")).await
     }
 
     /// How many of these the hook has not been sent.
-    fn missed(&self, ids: &[String]) -> usize {
-        let taken: String = self
+    fn count_missing(&self, ids: &[String]) -> usize {
+        let bodies: String = self
             .server
-            .answered(204)
+            .requests_with_status(204)
             .iter()
-            .map(|asked| asked.text().to_owned())
+            .map(|request| request.text().to_owned())
             .collect();
-        ids.iter().filter(|id| !taken.contains(id.as_str())).count()
+        ids.iter()
+            .filter(|id| !bodies.contains(id.as_str()))
+            .count()
     }
 }
 
 /// Writes for a while, and at least so many rows.
-async fn some(town: &Town, rows: u64) {
-    let count = async || town.rows().estimated_document_count().await.unwrap();
+async fn wait_for_writes(fixture: &Fixture, min_rows: u64) {
+    let count = async || fixture.rows().estimated_document_count().await.unwrap();
     let before = count().await;
-    eventually(PATIENCE, "rows are written", async || {
-        count().await >= before + rows
+    eventually(TIMEOUT, "rows are written", async || {
+        count().await >= before + min_rows
     })
     .await;
 }
 
 /// Each is followed by one of the new configuration: who is still of the old one leaves what it does not know to the others.
 #[tokio::test]
-async fn a_new_sink_and_a_new_label_miss_nothing_while_old_sidecars_go_on() {
-    let town = Town::shared().await;
-    town.write(1).await;
-    let folder = tempfile::tempdir().unwrap();
+async fn rolling_deploy_loses_nothing_for_new_routes() {
+    let fixture = Fixture::shared().await;
+    fixture.write(1).await;
+    let dir = tempfile::tempdir().unwrap();
     let fleet = Fleet {
-        town: &town,
-        folder: folder.path(),
-        server: Hook::start().await,
+        fixture: &fixture,
+        dir: dir.path(),
+        server: WebhookServer::start().await,
     };
-    fleet.server.answers(|_| Reply::status(204));
-    let consumer = town.consumer().await;
-    let (first, second) = (fleet.of_old("a").await, fleet.of_old("b").await);
-    let before = Writer::start(&town);
-    some(&town, 200).await;
+    fleet.server.respond_with(|_| Reply::status(204));
+    let consumer = fixture.consumer().await;
+    let (first, second) = (fleet.start_old("a").await, fleet.start_old("b").await);
+    let before = Writer::start(&fixture);
+    wait_for_writes(&fixture, 200).await;
     assert!(first.stop().await.success());
-    let first = fleet.of_new("c").await;
+    let first = fleet.start_new("c").await;
     let before = before.stop().await;
     // From now on all is owed to the new ones, whoever publishes it; and they can neither deliver it nor remember it.
-    fleet.server.answers(|_| Reply::status(503));
-    let beside = Writer::start(&town);
-    some(&town, 600).await;
+    fleet.server.respond_with(|_| Reply::status(503));
+    let during = Writer::start(&fixture);
+    wait_for_writes(&fixture, 600).await;
     first.kill();
-    some(&town, 600).await;
-    let first = fleet.of_new("d").await;
+    wait_for_writes(&fixture, 600).await;
+    let first = fleet.start_new("d").await;
     assert!(second.stop().await.success());
-    let second = fleet.of_new("e").await;
-    fleet.server.answers(|_| Reply::status(204));
-    some(&town, 200).await;
-    let beside = beside.stop().await;
-    town.settled().await;
+    let second = fleet.start_new("e").await;
+    fleet.server.respond_with(|_| Reply::status(204));
+    wait_for_writes(&fixture, 200).await;
+    let during = during.stop().await;
+    fixture.wait_published().await;
 
-    assert_eq!(fleet.missed(&before.created), 0, "of the old label before");
-    assert_eq!(fleet.missed(&beside.created), 0, "of the old label");
-    assert_eq!(fleet.missed(&beside.updated), 0, "of the new label");
-    let logs = ["c", "d", "e"].map(|replica| std::fs::read_to_string(fleet.log(replica)).unwrap());
-    let beside_all = beside.created.iter().chain(&beside.updated);
-    let missed = beside_all.filter(|id| !logs.iter().any(|log| log.contains(id.as_str())));
-    assert_eq!(missed.count(), 0, "of the new sink");
-    let created: BTreeSet<&String> = before.created.iter().chain(&beside.created).collect();
-    consumer.wait_for(created.len(), PATIENCE).await;
+    assert_eq!(
+        fleet.count_missing(&before.created),
+        0,
+        "of the old label before"
+    );
+    assert_eq!(fleet.count_missing(&during.created), 0, "of the old label");
+    assert_eq!(fleet.count_missing(&during.updated), 0, "of the new label");
+    let logs =
+        ["c", "d", "e"].map(|instance| std::fs::read_to_string(fleet.log_path(instance)).unwrap());
+    let ids = during.created.iter().chain(&during.updated);
+    let missing = ids.filter(|id| !logs.iter().any(|log| log.contains(id.as_str())));
+    assert_eq!(missing.count(), 0, "of the new sink");
+    let created: BTreeSet<&String> = before.created.iter().chain(&during.created).collect();
+    consumer.wait_for(created.len(), TIMEOUT).await;
     assert!(first.stop().await.success());
     assert!(second.stop().await.success());
 }

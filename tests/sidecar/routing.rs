@@ -8,14 +8,14 @@ use lapin::{
 };
 
 use crate::{
-    process::PATIENCE,
-    road::Road,
-    support::{Admin, eventually, servers, unique},
-    town::{Town, row},
+    fixture::{Fixture, row},
+    process::TIMEOUT,
+    support::{BrokerAdmin, eventually, servers, unique},
+    webhook::WebhookFixture,
 };
 
 /// One label on a topic exchange, by country, with a trace and a payload of its own.
-fn orders(exchange: &str) -> String {
+fn orders_config(exchange: &str) -> String {
     format!(
         r#"
 exchange = "{exchange}"
@@ -32,108 +32,127 @@ expiration = "10m"
     )
 }
 
-async fn place(road: &Road, order: Document) {
+async fn place_order(fixture: &WebhookFixture, order: Document) {
     let (_, mut placed) = row(order);
     placed.insert("headers", doc! { "traceparent": "00-0af7-b7ad-01" });
-    road.town.rows().insert_one(placed).await.unwrap();
+    fixture.base.rows().insert_one(placed).await.unwrap();
 }
 
 /// All that is in a queue once it has so many.
-async fn taken(admin: &Admin, queue: &str, count: u32) -> Vec<BasicGetMessage> {
-    eventually(PATIENCE, "the messages are there", async || {
+async fn drain(admin: &BrokerAdmin, queue: &str, count: u32) -> Vec<BasicGetMessage> {
+    eventually(TIMEOUT, "the messages are there", async || {
         admin.depth(queue).await >= count
     })
     .await;
-    let mut taken = Vec::new();
-    while let Some(message) = admin.take(queue).await {
-        taken.push(message);
+    let mut messages = Vec::new();
+    while let Some(message) = admin.get(queue).await {
+        messages.push(message);
     }
-    taken
+    messages
 }
 
-fn keys(taken: &[BasicGetMessage]) -> Vec<&str> {
-    let keys = taken.iter().map(|message| message.routing_key.as_str());
+fn routing_keys(messages: &[BasicGetMessage]) -> Vec<&str> {
+    let keys = messages.iter().map(|message| message.routing_key.as_str());
     let mut keys: Vec<&str> = keys.collect();
     keys.sort_unstable();
     keys
 }
 
 #[tokio::test]
-async fn each_queue_gets_what_its_routing_key_asks_for() {
-    let road = Road::new().await;
-    let (admin, exchange) = (Admin::of(&road.town.amqp).await, unique("shop"));
+async fn queues_receive_messages_by_routing_key() {
+    let fixture = WebhookFixture::new().await;
+    let (admin, exchange) = (
+        BrokerAdmin::connect(&fixture.base.amqp).await,
+        unique("shop"),
+    );
     let mut queues = Vec::new();
     for key in ["orders.de", "orders.*", "#"] {
-        let queue = admin.bound(&exchange, ExchangeKind::Topic, key).await;
+        let queue = admin.bind_queue(&exchange, ExchangeKind::Topic, key).await;
         queues.push(queue);
     }
-    let sidecar = road.start_with_broker(&road.pots("", &orders(&exchange)));
-    place(&road, doc! { "_id": 1, "country": "de", "total": 250.5 }).await;
-    place(&road, doc! { "_id": 2, "country": "fr", "total": 2 }).await;
+    let sidecar = fixture.start_with_broker(&fixture.component("", &orders_config(&exchange)));
+    place_order(&fixture, doc! { "_id": 1, "country": "de", "total": 250.5 }).await;
+    place_order(&fixture, doc! { "_id": 2, "country": "fr", "total": 2 }).await;
     // One that cannot be addressed waits alone, and says why.
-    place(&road, doc! { "_id": 3, "total": 3 }).await;
-    let said = sidecar.says("`state.country` is missing in this row").await;
-    assert!(said.contains("has(state.country)"), "{said}");
+    place_order(&fixture, doc! { "_id": 3, "total": 3 }).await;
+    let line = sidecar
+        .wait_for_log("`state.country` is missing in this row")
+        .await;
+    assert!(line.contains("has(state.country)"), "{line}");
 
-    let german = taken(&admin, &queues[0], 1).await;
-    assert_eq!(keys(&german), ["orders.de"]);
+    let german = drain(&admin, &queues[0], 1).await;
+    assert_eq!(routing_keys(&german), ["orders.de"]);
     assert_eq!(german[0].data, br#"{"order":1}"#);
     let properties = &german[0].properties;
     assert_eq!(*properties.priority(), Some(9));
     assert_eq!(properties.expiration().as_ref().unwrap().as_str(), "600000");
     let headers = properties.headers().as_ref().unwrap().inner();
-    let text = |value: &str| AMQPValue::LongString(value.into());
-    assert_eq!(headers["tenant"], text("t1"));
-    assert_eq!(headers["trace"], text("00-0af7-b7ad-01"));
-    assert_eq!(headers["traceparent"], text("00-0af7-b7ad-01"));
+    let string = |value: &str| AMQPValue::LongString(value.into());
+    assert_eq!(headers["tenant"], string("t1"));
+    assert_eq!(headers["trace"], string("00-0af7-b7ad-01"));
+    assert_eq!(headers["traceparent"], string("00-0af7-b7ad-01"));
     assert_eq!(headers["total"], AMQPValue::Double(250.5));
     for queue in &queues[1..] {
-        let all = taken(&admin, queue, 2).await;
-        assert_eq!(keys(&all), ["orders.de", "orders.fr"]);
+        let messages = drain(&admin, queue, 2).await;
+        assert_eq!(routing_keys(&messages), ["orders.de", "orders.fr"]);
     }
-    let mended = doc! { "$set": { "event.state.country": "at" } };
-    let third = doc! { "event.state._id": 3 };
-    road.town.rows().update_one(third, mended).await.unwrap();
-    assert_eq!(keys(&taken(&admin, &queues[2], 1).await), ["orders.at"]);
-    road.town.settled().await;
+    let update = doc! { "$set": { "event.state.country": "at" } };
+    let filter = doc! { "event.state._id": 3 };
+    fixture
+        .base
+        .rows()
+        .update_one(filter, update)
+        .await
+        .unwrap();
+    assert_eq!(
+        routing_keys(&drain(&admin, &queues[2], 1).await),
+        ["orders.at"]
+    );
+    fixture.base.wait_published().await;
     assert!(sidecar.stop().await.success());
 }
 
 /// RabbitMQ closes the channel for each forbidden message, so the others have to be republished.
 #[tokio::test]
 async fn forbidden_routing_key_does_not_starve_its_exchange() {
-    let road = Road::new().await;
-    let (admin, exchange) = (Admin::of(&road.town.amqp).await, unique("shop"));
-    admin.bound(&exchange, ExchangeKind::Topic, "#").await;
-    let (rabbit, german) = (&servers().await.rabbit, "^orders[.]de$");
+    let fixture = WebhookFixture::new().await;
+    let (admin, exchange) = (
+        BrokerAdmin::connect(&fixture.base.amqp).await,
+        unique("shop"),
+    );
+    admin.bind_queue(&exchange, ExchangeKind::Topic, "#").await;
+    let (rabbit, pattern) = (&servers().await.rabbit, "^orders[.]de$");
     rabbit
-        .ctl(&["set_topic_permissions", "guest", &exchange, german, ".*"])
+        .ctl(&["set_topic_permissions", "guest", &exchange, pattern, ".*"])
         .await
         .unwrap();
     for id in 0..100 {
         let country = if id % 40 == 0 { "fr" } else { "de" };
-        place(&road, doc! { "_id": id, "country": country, "total": 1 }).await;
+        place_order(&fixture, doc! { "_id": id, "country": country, "total": 1 }).await;
     }
-    let sidecar = road.start_with_broker(&road.pots("", &orders(&exchange)));
-    let owed = async |country: &str| {
-        let owed = doc! { "published": false, "event.state.country": country };
-        road.town.rows().count_documents(owed).await.unwrap()
+    let sidecar = fixture.start_with_broker(&fixture.component("", &orders_config(&exchange)));
+    let outstanding = async |country: &str| {
+        let filter = doc! { "published": false, "event.state.country": country };
+        fixture.base.rows().count_documents(filter).await.unwrap()
     };
-    eventually(PATIENCE, "the others are sent", async || {
-        owed("de").await == 0
+    eventually(TIMEOUT, "the others are sent", async || {
+        outstanding("de").await == 0
     })
     .await;
-    assert_eq!(owed("fr").await, 3);
-    sidecar.says("access to topic 'orders.fr'").await;
+    assert_eq!(outstanding("fr").await, 3);
+    sidecar.wait_for_log("access to topic 'orders.fr'").await;
     assert!(sidecar.stop().await.success());
 }
 
 /// The backlog is not live, so all of it is subject to the backoff that the nacks cause.
 #[tokio::test]
 async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
-    let road = Road::new().await;
-    let (admin, exchange) = (Admin::of(&road.town.amqp).await, unique("shop"));
-    let healthy = admin.bound(&exchange, ExchangeKind::Topic, "orders.de");
+    let fixture = WebhookFixture::new().await;
+    let (admin, exchange) = (
+        BrokerAdmin::connect(&fixture.base.amqp).await,
+        unique("shop"),
+    );
+    let healthy = admin.bind_queue(&exchange, ExchangeKind::Topic, "orders.de");
     let healthy = healthy.await;
     let mut rejects_all = FieldTable::default();
     rejects_all.insert("x-max-length".into(), AMQPValue::LongInt(0));
@@ -147,13 +166,13 @@ async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
             1..10 => "at",
             _ => "de",
         };
-        place(&road, doc! { "_id": id, "country": country, "total": 1 }).await;
+        place_order(&fixture, doc! { "_id": id, "country": country, "total": 1 }).await;
     }
-    let routing = format!("mandatory = true{}", orders(&exchange));
-    let sidecar = road.start_with_broker(&road.pots("", &routing));
-    sidecar.says("(nack)").await;
-    let rows = road.town.rows();
-    eventually(PATIENCE, "the routable rows are published", async || {
+    let routing = format!("mandatory = true{}", orders_config(&exchange));
+    let sidecar = fixture.start_with_broker(&fixture.component("", &routing));
+    sidecar.wait_for_log("(nack)").await;
+    let rows = fixture.base.rows();
+    eventually(TIMEOUT, "the routable rows are published", async || {
         let published = doc! { "published": true, "event.state.country": "de" };
         rows.count_documents(published).await.unwrap() == 90
     })
@@ -166,92 +185,107 @@ async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
 
 /// Whether a queue takes a message of these is known for sure only when all that are on their way with it are confirmed.
 #[tokio::test]
-async fn a_queue_that_hangs_holds_up_no_other_of_a_mandatory_exchange() {
+async fn hung_queue_does_not_block_mandatory_exchange() {
     let rabbit = &servers().await.rabbit;
-    let road = Road::on(Town::on(servers().await.mongo, &rabbit.uri()).await).await;
-    let (admin, exchange) = (Admin::of(&rabbit.uri()).await, unique("shop"));
-    let hangs = admin
-        .bound(&exchange, ExchangeKind::Topic, "orders.de")
+    let fixture = WebhookFixture::with_base(
+        Fixture::with_servers(servers().await.mongo, &rabbit.uri()).await,
+    )
+    .await;
+    let (admin, exchange) = (BrokerAdmin::connect(&rabbit.uri()).await, unique("shop"));
+    let stuck = admin
+        .bind_queue(&exchange, ExchangeKind::Topic, "orders.de")
         .await;
     let healthy = admin
-        .bound(&exchange, ExchangeKind::Topic, "orders.fr")
+        .bind_queue(&exchange, ExchangeKind::Topic, "orders.fr")
         .await;
-    let routing = format!("mandatory = true{}", orders(&exchange));
-    let sidecar = road.start_with_broker(&road.pots("", &routing));
+    let routing = format!("mandatory = true{}", orders_config(&exchange));
+    let sidecar = fixture.start_with_broker(&fixture.component("", &routing));
     let order = |country: &str| doc! { "_id": 1, "country": country, "total": 1 };
-    place(&road, order("de")).await;
-    place(&road, order("fr")).await;
-    road.town.settled().await;
+    place_order(&fixture, order("de")).await;
+    place_order(&fixture, order("fr")).await;
+    fixture.base.wait_published().await;
 
-    rabbit.hang(&hangs).await;
+    rabbit.suspend_queue(&stuck).await;
     let rounds = 5;
     for round in 1..=rounds {
-        place(&road, order("de")).await;
-        place(&road, order("fr")).await;
+        place_order(&fixture, order("de")).await;
+        place_order(&fixture, order("fr")).await;
         // No queue takes it.
-        place(&road, order("at")).await;
-        eventually(
-            PATIENCE / 4,
-            "the other queue has its message",
-            async || admin.depth(&healthy).await > round,
-        )
+        place_order(&fixture, order("at")).await;
+        eventually(TIMEOUT / 4, "the other queue has its message", async || {
+            admin.depth(&healthy).await > round
+        })
         .await;
     }
-    let sent = doc! { "published": true, "event.state.country": "fr" };
-    eventually(PATIENCE / 4, "that is known", async || {
-        let sent = road.town.rows().count_documents(sent.clone()).await;
-        sent.unwrap() == u64::from(rounds) + 1
+    let filter = doc! { "published": true, "event.state.country": "fr" };
+    eventually(TIMEOUT / 4, "that is known", async || {
+        let count = fixture.base.rows().count_documents(filter.clone()).await;
+        count.unwrap() == u64::from(rounds) + 1
     })
     .await;
     assert_eq!(admin.depth(&healthy).await, rounds + 1, "each once");
-    let lost = doc! { "published": true, "event.state.country": "at" };
-    assert_eq!(road.town.rows().count_documents(lost).await.unwrap(), 0);
+    let unroutable = doc! { "published": true, "event.state.country": "at" };
+    assert_eq!(
+        fixture
+            .base
+            .rows()
+            .count_documents(unroutable)
+            .await
+            .unwrap(),
+        0
+    );
     assert!(sidecar.stop().await.success());
 }
 
 /// One routing key serves what a service says by name, and its changes.
 #[tokio::test]
-async fn messages_by_name_are_routed_without_a_label() {
-    let road = Road::new().await;
-    let (admin, exchange) = (Admin::of(&road.town.amqp).await, unique("shop"));
-    let german = admin.bound(&exchange, ExchangeKind::Topic, "orders.de.*");
+async fn named_events_are_routed_without_label() {
+    let fixture = WebhookFixture::new().await;
+    let (admin, exchange) = (
+        BrokerAdmin::connect(&fixture.base.amqp).await,
+        unique("shop"),
+    );
+    let german = admin.bind_queue(&exchange, ExchangeKind::Topic, "orders.de.*");
     let (german, placed) = (
         german.await,
-        admin.bound(&exchange, ExchangeKind::Topic, "#.placed"),
+        admin.bind_queue(&exchange, ExchangeKind::Topic, "#.placed"),
     );
     let placed = placed.await;
     let routing = format!(
         "exchange = {exchange:?}\nexchange_type = \"topic\"\ncloud_events = true\nrouting_key = \"orders.{{payload.country}}.{{label}}\""
     );
-    let name = road.town.pots.replacen('_', ".", 1);
-    let text = road.pots("\"created\"", &routing)
-        + &road.sink_of("hook", &format!("\"{name}.placed\""), "");
-    let sidecar = road.start_with_broker(&text);
-    let (_, mut say) = row(doc! {});
+    let name = fixture.base.collection.replacen('_', ".", 1);
+    let toml = fixture.component("\"created\"", &routing)
+        + &fixture.sink_for("hook", &format!("\"{name}.placed\""), "");
+    let sidecar = fixture.start_with_broker(&toml);
+    let (_, mut event_row) = row(doc! {});
     for (name, country) in [("placed", "de"), ("placed", "fr"), ("paid", "de")] {
         let payload = doc! { "country": country };
-        say.insert("_id", bson::Uuid::new());
-        say.insert("event", doc! { "name": name, "payload": payload, "key": 7 });
-        road.town.rows().insert_one(&say).await.unwrap();
+        event_row.insert("_id", bson::Uuid::new());
+        event_row.insert("event", doc! { "name": name, "payload": payload, "key": 7 });
+        fixture.base.rows().insert_one(&event_row).await.unwrap();
     }
-    place(&road, doc! { "_id": 1, "country": "de" }).await;
-    let all = taken(&admin, &german, 3).await;
+    place_order(&fixture, doc! { "_id": 1, "country": "de" }).await;
+    let messages = drain(&admin, &german, 3).await;
     assert_eq!(
-        keys(&all),
+        routing_keys(&messages),
         ["orders.de.created", "orders.de.paid", "orders.de.placed"]
     );
-    let all = taken(&admin, &placed, 2).await;
-    assert_eq!(keys(&all), ["orders.de.placed", "orders.fr.placed"]);
-    let headers = all[0].properties.headers().as_ref().unwrap().inner();
+    let messages = drain(&admin, &placed, 2).await;
+    assert_eq!(
+        routing_keys(&messages),
+        ["orders.de.placed", "orders.fr.placed"]
+    );
+    let headers = messages[0].properties.headers().as_ref().unwrap().inner();
     let attribute = |name: &str| headers[format!("cloudEvents:{name}").as_str()].clone();
-    let text = |value: &str| AMQPValue::LongString(value.into());
-    assert_eq!(attribute("specversion"), text("1.0"));
-    assert_eq!(attribute("type"), text(&format!("{name}.placed")));
-    assert_eq!(attribute("subject"), text("7"));
-    road.town.settled().await;
-    let asked = road.hook.asked();
-    let messages = asked.iter().flat_map(|asked| {
-        let messages: Vec<serde_json::Value> = serde_json::from_str(asked.text()).unwrap();
+    let string = |value: &str| AMQPValue::LongString(value.into());
+    assert_eq!(attribute("specversion"), string("1.0"));
+    assert_eq!(attribute("type"), string(&format!("{name}.placed")));
+    assert_eq!(attribute("subject"), string("7"));
+    fixture.base.wait_published().await;
+    let requests = fixture.hook.requests();
+    let messages = requests.iter().flat_map(|request| {
+        let messages: Vec<serde_json::Value> = serde_json::from_str(request.text()).unwrap();
         messages
     });
     let mut countries: Vec<String> = messages
@@ -269,36 +303,36 @@ async fn messages_by_name_are_routed_without_a_label() {
 }
 
 #[tokio::test]
-async fn headers_of_a_row_reach_webhooks_too() {
-    let road = Road::new().await;
-    let (several, single) = ("several", "single");
-    let text = road.pots("\"created\"", "")
-        + &road.sink(several, "")
-        + &road.sink(single, "batch_size = 1")
-        + &road.sink("cloud", "cloud_events = true");
-    let sidecar = road.start(&text);
-    let (_, mut written) = row(doc! { "_id": 1 });
+async fn row_headers_reach_webhooks() {
+    let fixture = WebhookFixture::new().await;
+    let (batched, single) = ("several", "single");
+    let toml = fixture.component("\"created\"", "")
+        + &fixture.sink(batched, "")
+        + &fixture.sink(single, "batch_size = 1")
+        + &fixture.sink("cloud", "cloud_events = true");
+    let sidecar = fixture.start(&toml);
+    let (_, mut event_row) = row(doc! { "_id": 1 });
     let headers =
         doc! { "traceparent": "00-0af7-b7ad-01", "x-tenant": "t1", "Host": "evil", "n": 7 };
-    written.insert("headers", headers);
-    road.town.rows().insert_one(written).await.unwrap();
-    road.town.settled().await;
-    let asked = road.hook.asked();
-    let of = |path: &str| {
+    event_row.insert("headers", headers);
+    fixture.base.rows().insert_one(event_row).await.unwrap();
+    fixture.base.wait_published().await;
+    let requests = fixture.hook.requests();
+    let request_to = |path: &str| {
         let path = format!("POST /{path} ");
-        asked
+        requests
             .iter()
-            .find(|asked| asked.line.starts_with(&path))
+            .find(|request| request.request_line.starts_with(&path))
             .unwrap()
     };
-    let one: serde_json::Value = serde_json::from_str(of(several).text()).unwrap();
-    assert_eq!(one[0]["headers"]["x-tenant"], "t1");
-    assert_eq!(one[0]["headers"]["n"], 7);
-    let alone = of(single);
-    assert_eq!(alone.header("traceparent"), "00-0af7-b7ad-01");
-    assert_eq!(alone.header("x-tenant"), "t1");
-    assert_ne!(alone.header("host"), "evil");
-    let cloud: serde_json::Value = serde_json::from_str(of("cloud").text()).unwrap();
+    let batch: serde_json::Value = serde_json::from_str(request_to(batched).text()).unwrap();
+    assert_eq!(batch[0]["headers"]["x-tenant"], "t1");
+    assert_eq!(batch[0]["headers"]["n"], 7);
+    let request = request_to(single);
+    assert_eq!(request.header("traceparent"), "00-0af7-b7ad-01");
+    assert_eq!(request.header("x-tenant"), "t1");
+    assert_ne!(request.header("host"), "evil");
+    let cloud: serde_json::Value = serde_json::from_str(request_to("cloud").text()).unwrap();
     assert_eq!(cloud[0]["xtenant"], "t1");
     assert_eq!(cloud[0]["traceparent"], "00-0af7-b7ad-01");
     assert!(sidecar.stop().await.success());

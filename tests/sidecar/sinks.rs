@@ -6,105 +6,101 @@ use bson::doc;
 use serde_json::Value;
 
 use crate::{
-    process::{PATIENCE, Sidecar},
-    road::Road,
-    support::{Hook, Reply, eventually, state},
-    town::Town,
+    fixture::Fixture,
+    process::{Sidecar, TIMEOUT},
+    support::{Reply, WebhookServer, eventually, state},
+    webhook::WebhookFixture,
 };
 
 const SECRET: &str = "c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==";
 
-fn start(town: &Town, file: &Path, text: &str, with_broker: bool) -> Sidecar {
-    std::fs::write(file, text).unwrap();
-    let mut settings = town.settings();
+fn start(fixture: &Fixture, file: &Path, toml: &str, with_broker: bool) -> Sidecar {
+    std::fs::write(file, toml).unwrap();
+    let mut settings = fixture.settings();
     settings.retain(|(name, _)| with_broker || *name != "AMQP");
     settings.push(("CONFIG", file.display().to_string()));
     Sidecar::start(&settings)
 }
 
-fn hook(url: &str) -> String {
+fn hook_config(url: &str) -> String {
     format!(
         "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [\"*.created\"]\nurl = \"{url}\"\n\
          secret = \"whsec_{SECRET}\"\ntimeout = \"1s\"\n"
     )
 }
 
-fn lines(path: &Path) -> Vec<Value> {
+fn read_lines(path: &Path) -> Vec<Value> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
-    let whole = text
+    let parsed = text
         .lines()
         .filter_map(|line| serde_json::from_str(line).ok());
-    whole.collect()
+    parsed.collect()
 }
 
-async fn takes(path: &Path, ids: &[String]) {
-    eventually(PATIENCE, "the file has all of them", async || {
-        let lines = lines(path);
+async fn assert_file_has(path: &Path, ids: &[String]) {
+    eventually(TIMEOUT, "the file has all of them", async || {
+        let lines = read_lines(path);
         ids.iter()
             .all(|id| lines.iter().any(|line| line["row"] == id.as_str()))
     })
     .await;
-    assert_eq!(lines(path).len(), ids.len(), "each once");
+    assert_eq!(read_lines(path).len(), ids.len(), "each once");
 }
 
 #[tokio::test]
-async fn a_file_without_a_broker() {
-    let town = Town::shared().await.unhurried();
-    let folder = tempfile::tempdir().unwrap();
-    let (log, file) = (
-        folder.path().join("pots.jsonl"),
-        folder.path().join("x.toml"),
-    );
-    let text = format!(
+async fn file_sink_works_without_broker() {
+    let fixture = Fixture::shared().await.with_slow_timers();
+    let dir = tempfile::tempdir().unwrap();
+    let (log, file) = (dir.path().join("pots.jsonl"), dir.path().join("x.toml"));
+    let toml = format!(
         "[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"{}.*\"]\npath = {log:?}\n",
-        town.pots.replacen('_', ".", 1)
+        fixture.collection.replacen('_', ".", 1)
     );
-    let mut ids = town.write(20).await;
-    let sidecar = start(&town, &file, &text, false);
-    takes(&log, &ids).await;
+    let mut ids = fixture.write(20).await;
+    let sidecar = start(&fixture, &file, &toml, false);
+    assert_file_has(&log, &ids).await;
     for _ in 0..5 {
-        ids.push(town.change().await);
+        ids.push(fixture.commit_change().await);
     }
-    takes(&log, &ids).await;
-    town.settled().await;
+    assert_file_has(&log, &ids).await;
+    fixture.wait_published().await;
     sidecar.stop().await;
 }
 
 #[tokio::test]
-async fn a_hook_that_hangs_delays_neither_the_broker_nor_a_file() {
-    let town = Town::shared().await.unhurried();
-    let created = town.consumer().await;
-    let folder = tempfile::tempdir().unwrap();
-    let (log, file) = (
-        folder.path().join("pots.jsonl"),
-        folder.path().join("x.toml"),
-    );
-    let server = Hook::start().await;
-    server.answers(|_| Reply::Late(Duration::from_secs(3600), Box::new(Reply::status(204))));
-    let text = format!(
+async fn hung_webhook_does_not_delay_other_sinks() {
+    let fixture = Fixture::shared().await.with_slow_timers();
+    let created = fixture.consumer().await;
+    let dir = tempfile::tempdir().unwrap();
+    let (log, file) = (dir.path().join("pots.jsonl"), dir.path().join("x.toml"));
+    let server = WebhookServer::start().await;
+    server
+        .respond_with(|_| Reply::Delayed(Duration::from_secs(3600), Box::new(Reply::status(204))));
+    let toml = format!(
         "{}[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {log:?}\n",
-        hook(&server.url("/pots"))
+        hook_config(&server.url("/pots"))
     );
-    let sidecar = start(&town, &file, &text, true);
-    let ids = town.write(300).await;
-    takes(&log, &ids).await;
-    created.wait_for(ids.len(), PATIENCE).await;
+    let sidecar = start(&fixture, &file, &toml, true);
+    let ids = fixture.write(300).await;
+    assert_file_has(&log, &ids).await;
+    created.wait_for(ids.len(), TIMEOUT).await;
     assert_eq!(
-        town.rows()
+        fixture
+            .rows()
             .count_documents(doc! { "published": true })
             .await
             .unwrap(),
         0
     );
-    server.answers(|_| Reply::status(204));
-    town.settled().await;
-    eventually(PATIENCE, "the hook has all of them", async || {
-        let taken: String = server
-            .answered(204)
+    server.respond_with(|_| Reply::status(204));
+    fixture.wait_published().await;
+    eventually(TIMEOUT, "the hook has all of them", async || {
+        let bodies: String = server
+            .requests_with_status(204)
             .iter()
-            .map(|asked| asked.text().to_owned())
+            .map(|request| request.text().to_owned())
             .collect();
-        ids.iter().all(|id| taken.contains(id.as_str()))
+        ids.iter().all(|id| bodies.contains(id.as_str()))
     })
     .await;
     sidecar.stop().await;
@@ -112,83 +108,86 @@ async fn a_hook_that_hangs_delays_neither_the_broker_nor_a_file() {
 
 /// One change stream brings the rows of both collections.
 #[tokio::test]
-async fn a_slow_hook_holds_up_no_other_collection() {
-    let mut town = Town::shared().await.unhurried();
+async fn slow_webhook_does_not_delay_other_collections() {
+    let mut fixture = Fixture::shared().await.with_slow_timers();
     // No poll happens during the test, so only the change stream can deliver to the quick hook.
-    town.interval = Duration::from_secs(600);
-    let cups = town.beside();
-    let folder = tempfile::tempdir().unwrap();
-    let (slow, quick) = (Hook::start().await, Hook::start().await);
-    slow.answers(|_| Reply::Late(Duration::from_secs(2), Box::new(Reply::status(204))));
-    let sink = |name: &str, town: &Town, hook: &Hook| {
-        let labels = town.exchange("*");
+    fixture.interval = Duration::from_secs(600);
+    let other = fixture.sibling();
+    let dir = tempfile::tempdir().unwrap();
+    let (slow, fast) = (WebhookServer::start().await, WebhookServer::start().await);
+    slow.respond_with(|_| Reply::Delayed(Duration::from_secs(2), Box::new(Reply::status(204))));
+    let sink = |name: &str, fixture: &Fixture, hook: &WebhookServer| {
+        let labels = fixture.exchange("*");
         let url = hook.url("/");
         format!(
             "[[sink]]\nname = \"{name}\"\nkind = \"http\"\nevents = [\"{labels}\"]\nurl = \"{url}\"\nsecret = \"whsec_{SECRET}\"\n"
         )
     };
-    let text = sink("slow", &town, &slow) + &sink("quick", &cups, &quick);
-    for town in [&town, &cups] {
-        town.write(1).await;
+    let toml = sink("slow", &fixture, &slow) + &sink("quick", &other, &fast);
+    for fixture in [&fixture, &other] {
+        fixture.write(1).await;
     }
-    let sidecar = start(&town, &folder.path().join("x.toml"), &text, false);
-    for town in [&town, &cups] {
-        town.settled().await;
+    let sidecar = start(&fixture, &dir.path().join("x.toml"), &toml, false);
+    for fixture in [&fixture, &other] {
+        fixture.wait_published().await;
     }
-    town.write(5000).await;
+    fixture.write(5000).await;
     for _ in 0..20 {
-        let ids = cups.write(1).await;
-        eventually(PATIENCE, "the quick one has it", async || {
-            let asked = quick.answered(204);
-            asked.iter().any(|asked| asked.text().contains(&ids[0]))
+        let ids = other.write(1).await;
+        eventually(TIMEOUT, "the quick one has it", async || {
+            let requests = fast.requests_with_status(204);
+            requests
+                .iter()
+                .any(|request| request.text().contains(&ids[0]))
         })
         .await;
     }
-    let backlog = town.unpublished().await;
+    let backlog = fixture.unpublished().await;
     assert!(backlog > 2500, "the quick hook waited for the slow one");
     sidecar.stop().await;
 }
 
 /// It takes a hundred rows in 50 ms, and is given more than it can take for a while. There was no outage, so nothing is held back.
 #[tokio::test]
-async fn a_hook_that_falls_behind_catches_up_at_its_own_speed() {
-    let town = Town::shared().await.unhurried();
-    let created = town.consumer().await;
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("x.toml");
-    let server = Hook::start().await;
-    server.answers(|_| Reply::Late(Duration::from_millis(50), Box::new(Reply::status(204))));
-    let sidecar = start(&town, &file, &hook(&server.url("/pots")), true);
-    let ids = town.write(10_000).await;
-    created.wait_for(ids.len(), PATIENCE).await;
-    town.settled().await;
-    assert!(server.asked().len() >= ids.len() / 100);
+async fn lagging_webhook_catches_up_unthrottled() {
+    let fixture = Fixture::shared().await.with_slow_timers();
+    let created = fixture.consumer().await;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("x.toml");
+    let server = WebhookServer::start().await;
+    server
+        .respond_with(|_| Reply::Delayed(Duration::from_millis(50), Box::new(Reply::status(204))));
+    let sidecar = start(&fixture, &file, &hook_config(&server.url("/pots")), true);
+    let ids = fixture.write(10_000).await;
+    created.wait_for(ids.len(), TIMEOUT).await;
+    fixture.wait_published().await;
+    assert!(server.requests().len() >= ids.len() / 100);
     sidecar.stop().await;
 }
 
 #[tokio::test]
-async fn what_it_rejects_is_dead_and_the_rest_arrives() {
-    let town = Town::shared().await.unhurried();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("x.toml");
-    let server = Hook::start().await;
-    let ids = town.write(100).await;
-    let bad = ids[37].clone();
-    let is_bad = bad.clone();
-    server.answers(move |asked| match asked.text().contains(&is_bad) {
+async fn only_rejected_message_is_dead_lettered() {
+    let fixture = Fixture::shared().await.with_slow_timers();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("x.toml");
+    let server = WebhookServer::start().await;
+    let ids = fixture.write(100).await;
+    let bad_id = ids[37].clone();
+    let needle = bad_id.clone();
+    server.respond_with(move |request| match request.text().contains(&needle) {
         true => Reply::status(400),
         false => Reply::status(204),
     });
-    let sidecar = start(&town, &file, &hook(&server.url("/pots")), false);
-    town.settled().await;
-    let taken: String = server
-        .answered(204)
+    let sidecar = start(&fixture, &file, &hook_config(&server.url("/pots")), false);
+    fixture.wait_published().await;
+    let bodies: String = server
+        .requests_with_status(204)
         .iter()
-        .map(|asked| asked.text().to_owned())
+        .map(|request| request.text().to_owned())
         .collect();
-    let arrived = ids.iter().filter(|id| taken.contains(id.as_str())).count();
+    let arrived = ids.iter().filter(|id| bodies.contains(id.as_str())).count();
     assert_eq!(arrived, 99);
-    let failed = state::failed(&town.rows()).await;
+    let failed = state::failed(&fixture.rows()).await;
     let [dead] = failed.as_slice() else {
         panic!("{failed:?}");
     };
@@ -198,90 +197,101 @@ async fn what_it_rejects_is_dead_and_the_rest_arrives() {
 
 /// Where a part of a row is done and another fails, whichever is written down first.
 #[tokio::test]
-async fn a_label_that_fails_at_first_is_not_forgotten_for_another_of_its_row() {
-    let mut road = Road::new().await;
+async fn failed_label_is_retried_when_sibling_succeeds() {
+    let mut fixture = WebhookFixture::new().await;
     // As it is by default: the longer it is, the more is written down together.
-    road.town.interval = Duration::from_secs(5);
+    fixture.base.interval = Duration::from_secs(5);
     let failed: Mutex<BTreeSet<String>> = Mutex::default();
-    road.hook.answers(move |asked| {
-        let is_created = asked.header("toa-label") == "created";
-        let row = asked.header("toa-row").to_owned();
+    fixture.hook.respond_with(move |request| {
+        let is_created = request.header("toa-label") == "created";
+        let row = request.header("toa-row").to_owned();
         match is_created && failed.lock().unwrap().insert(row) {
             true => Reply::status(500),
             false => Reply::status(204),
         }
     });
-    let sink = road.sink_of("hook", "\"*\"", "batch_size = 1");
-    let sidecar = road.start(&(road.pots("\"created\", \"sync\"", "") + &sink));
-    road.town.owned(&sidecar).await;
-    let ids = road.town.write(30).await;
-    let missing = || {
-        let taken = road.hook.answered(204);
-        let taken = taken.iter().map(|asked| {
-            let header = |name| asked.header(name).to_owned();
+    let sink = fixture.sink_for("hook", "\"*\"", "batch_size = 1");
+    let sidecar = fixture.start(&(fixture.component("\"created\", \"sync\"", "") + &sink));
+    fixture.base.wait_for_lanes(&sidecar).await;
+    let ids = fixture.base.write(30).await;
+    let count_missing = || {
+        let requests = fixture.hook.requests_with_status(204);
+        let delivered = requests.iter().map(|request| {
+            let header = |name| request.header(name).to_owned();
             (header("toa-row"), header("toa-label"))
         });
-        let taken: BTreeSet<(String, String)> = taken.collect();
-        let all = ids
+        let delivered: BTreeSet<(String, String)> = delivered.collect();
+        let expected = ids
             .iter()
             .flat_map(|id| ["created", "sync"].map(|label| (id.clone(), label.to_owned())));
-        all.filter(|one| !taken.contains(one)).count()
+        expected
+            .filter(|delivery| !delivered.contains(delivery))
+            .count()
     };
-    road.town.settled().await;
-    assert_eq!(missing(), 0, "of 60 messages, and every row is published");
+    fixture.base.wait_published().await;
+    assert_eq!(
+        count_missing(),
+        0,
+        "of 60 messages, and every row is published"
+    );
     assert!(sidecar.stop().await.success());
 }
 
 /// The program was there first, and the sinks began with it.
 #[tokio::test]
-async fn sinks_that_begin_now_have_the_first_events_of_a_database() {
-    let town = Town::shared().await.unhurried();
-    let folder = tempfile::tempdir().unwrap();
-    let (log, file) = (
-        folder.path().join("pots.jsonl"),
-        folder.path().join("x.toml"),
-    );
-    let server = Hook::start().await;
+async fn start_now_delivers_first_events_of_database() {
+    let fixture = Fixture::shared().await.with_slow_timers();
+    let dir = tempfile::tempdir().unwrap();
+    let (log, file) = (dir.path().join("pots.jsonl"), dir.path().join("x.toml"));
+    let server = WebhookServer::start().await;
     let ordered = format!(
         "[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*.created\"]\npath = {log:?}\n\
          order = \"commit\"\nstart = \"now\"\n"
     );
-    let text = hook(&server.url("/pots")) + "start = \"now\"\n" + &ordered;
-    let sidecar = start(&town, &file, &text, true);
-    sidecar.says("there is no outbox collection yet").await;
-    let ids = town.write(20).await;
-    town.settled().await;
-    let asked = server.answered(204);
-    let taken: String = asked.iter().map(|asked| asked.text().to_owned()).collect();
-    let missing = ids.iter().filter(|id| !taken.contains(id.as_str()));
+    let toml = hook_config(&server.url("/pots")) + "start = \"now\"\n" + &ordered;
+    let sidecar = start(&fixture, &file, &toml, true);
+    sidecar
+        .wait_for_log("there is no outbox collection yet")
+        .await;
+    let ids = fixture.write(20).await;
+    fixture.wait_published().await;
+    let requests = server.requests_with_status(204);
+    let bodies: String = requests
+        .iter()
+        .map(|request| request.text().to_owned())
+        .collect();
+    let missing = ids.iter().filter(|id| !bodies.contains(id.as_str()));
     assert_eq!(missing.count(), 0, "the webhook has all of them");
-    takes(&log, &ids).await;
+    assert_file_has(&log, &ids).await;
     sidecar.stop().await;
 }
 
 /// It begins now, and that was before the collection had its first row.
 #[tokio::test]
-async fn a_webhook_has_the_first_events_of_a_collection_that_is_new() {
-    let town = Town::shared().await.unhurried();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("x.toml");
-    let server = Hook::start().await;
-    let text = hook(&server.url("/pots")) + "start = \"now\"\n";
-    town.write(1).await;
-    let sidecar = start(&town, &file, &text, true);
-    town.settled().await;
-    let new = Town {
-        database: town.database.clone(),
-        mongodb: town.mongodb.clone(),
-        ..Town::shared().await
+async fn webhook_receives_first_events_of_new_collection() {
+    let fixture = Fixture::shared().await.with_slow_timers();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("x.toml");
+    let server = WebhookServer::start().await;
+    let toml = hook_config(&server.url("/pots")) + "start = \"now\"\n";
+    fixture.write(1).await;
+    let sidecar = start(&fixture, &file, &toml, true);
+    fixture.wait_published().await;
+    let other = Fixture {
+        database: fixture.database.clone(),
+        mongodb: fixture.mongodb.clone(),
+        ..Fixture::shared().await
     };
-    let ids = new.write(3).await;
-    new.settled().await;
-    let taken: String = server
-        .answered(204)
+    let ids = other.write(3).await;
+    other.wait_published().await;
+    let bodies: String = server
+        .requests_with_status(204)
         .iter()
-        .map(|asked| asked.text().to_owned())
+        .map(|request| request.text().to_owned())
         .collect();
-    assert!(ids.iter().all(|id| taken.contains(id.as_str())), "{taken}");
+    assert!(
+        ids.iter().all(|id| bodies.contains(id.as_str())),
+        "{bodies}"
+    );
     sidecar.stop().await;
 }

@@ -8,7 +8,7 @@ use lapin::{
 };
 use serde_json::Value;
 
-use super::{consumer::channel, json, row::row, world::Tea};
+use super::{consumer::channel, json, row::find_row, world::TestWorld};
 
 async fn declare(name: &str, kind: ExchangeKind, passive: bool) -> Result<(), lapin::Error> {
     let options = ExchangeDeclareOptions {
@@ -24,8 +24,8 @@ async fn declare(name: &str, kind: ExchangeKind, passive: bool) -> Result<(), la
 
 /// The broker refuses to declare an exchange anew that is not the same.
 #[then(regex = r#"^"(\S+)" is a durable fanout exchange without arguments$"#)]
-async fn is_fanout(w: &mut Tea, name: String) {
-    let name = w.local(&name);
+async fn assert_fanout(w: &mut TestWorld, name: String) {
+    let name = w.qualify(&name);
     declare(&name, ExchangeKind::Fanout, true)
         .await
         .expect("it exists");
@@ -35,15 +35,15 @@ async fn is_fanout(w: &mut Tea, name: String) {
 }
 
 #[given(regex = r#"^someone has declared "(\S+)" as a direct exchange$"#)]
-async fn is_direct(w: &mut Tea, name: String) {
-    declare(&w.local(&name), ExchangeKind::Direct, false)
+async fn declare_direct(w: &mut TestWorld, name: String) {
+    declare(&w.qualify(&name), ExchangeKind::Direct, false)
         .await
         .unwrap();
 }
 
 #[when(regex = r#"^someone deletes the exchange "(\S+)"$"#)]
-async fn delete(w: &mut Tea, name: String) {
-    let name = w.local(&name);
+async fn delete_exchange(w: &mut TestWorld, name: String) {
+    let name = w.qualify(&name);
     let options = ExchangeDeleteOptions::default();
     channel()
         .await
@@ -53,54 +53,54 @@ async fn delete(w: &mut Tea, name: String) {
 }
 
 #[then("it has these properties:")]
-async fn properties(w: &mut Tea, step: &Step) {
+async fn assert_properties(w: &mut TestWorld, step: &Step) {
     let delivery = w.delivery.clone().expect("a message");
     for line in &step.table.as_ref().expect("a table").rows {
-        let found = property(&delivery.properties, &line[0]);
+        let actual = property(&delivery.properties, &line[0]);
         match line[1].as_str() {
             "the second in which it was written" => {
-                let second: i64 = found.expect("a timestamp").parse().unwrap();
+                let second: i64 = actual.expect("a timestamp").parse().unwrap();
                 assert!(
-                    (w.written.0 / 1000..=w.written.1 / 1000).contains(&second),
+                    (w.write_window.0 / 1000..=w.write_window.1 / 1000).contains(&second),
                     "{second}"
                 );
             }
             text if text.starts_with("the id of the row") => {
-                let row = row(w, &w.pot).await.expect("a row");
+                let row = find_row(w, &w.pot).await.expect("a row");
                 let id = row.get("_id").and_then(|id| match id {
                     bson::Bson::Binary(binary) => binary.to_uuid().ok(),
                     _ => None,
                 });
-                assert_eq!(found, id.map(|id| id.to_string()));
+                assert_eq!(actual, id.map(|id| id.to_string()));
             }
-            "tea.pots" => assert_eq!(found, Some(w.local("tea.pots"))),
+            "tea.pots" => assert_eq!(actual, Some(w.qualify("tea.pots"))),
             text if text.starts_with('{') => {
-                let found = found.map(|text| json::value(&text));
-                assert_eq!(found, Some(json::value(text)), "{}", line[0]);
+                let actual = actual.map(|text| json::value(&text));
+                assert_eq!(actual, Some(json::value(text)), "{}", line[0]);
             }
-            text => assert_eq!(found.as_deref(), Some(text), "{}", line[0]),
+            text => assert_eq!(actual.as_deref(), Some(text), "{}", line[0]),
         }
     }
 }
 
-fn property(of: &BasicProperties, name: &str) -> Option<String> {
+fn property(props: &BasicProperties, name: &str) -> Option<String> {
     let text = |value: &Option<lapin::types::ShortString>| value.as_ref().map(ToString::to_string);
     match name {
-        "message_id" => text(of.message_id()),
-        "type" => text(of.kind()),
-        "app_id" => text(of.app_id()),
-        "content_type" => text(of.content_type()),
-        "timestamp" => of.timestamp().map(|second| second.to_string()),
-        "delivery_mode" => of.delivery_mode().map(|mode| mode.to_string()),
-        "headers" => of
+        "message_id" => text(props.message_id()),
+        "type" => text(props.kind()),
+        "app_id" => text(props.app_id()),
+        "content_type" => text(props.content_type()),
+        "timestamp" => props.timestamp().map(|second| second.to_string()),
+        "delivery_mode" => props.delivery_mode().map(|mode| mode.to_string()),
+        "headers" => props
             .headers()
             .as_ref()
-            .map(|headers| shown(headers).to_string()),
+            .map(|headers| headers_json(headers).to_string()),
         other => panic!("no property {other}"),
     }
 }
 
-fn shown(headers: &FieldTable) -> Value {
+fn headers_json(headers: &FieldTable) -> Value {
     let text = |value: &AMQPValue| match value {
         AMQPValue::LongString(text) => Value::from(text.to_string()),
         other => panic!("{other:?}"),

@@ -5,7 +5,7 @@ use cucumber::{gherkin::Step, then, when};
 
 use super::{
     json,
-    world::{PATIENCE, Tea},
+    world::{TIMEOUT, TestWorld},
 };
 
 pub fn now() -> i64 {
@@ -13,7 +13,7 @@ pub fn now() -> i64 {
 }
 
 /// The state of a pot.
-pub fn of(pot: &str, fields: Document) -> Document {
+pub fn pot_state(pot: &str, fields: Document) -> Document {
     let mut state = doc! { "_id": pot };
     state.extend(fields);
     state
@@ -22,18 +22,18 @@ pub fn of(pot: &str, fields: Document) -> Document {
 #[when(
     regex = r#"^the pot "(\w+)" is created( in vain)?(?: with (\{.*?\}))?(?: and the input (\{.*\}))?$"#
 )]
-async fn create(w: &mut Tea, pot: String, vain: String, fields: String, input: String) {
+async fn create(w: &mut TestWorld, pot: String, fails: String, fields: String, input: String) {
     let service = w.service().await;
-    let state = of(&pot, json::or_empty(&fields));
+    let state = pot_state(&pot, json::or_empty(&fields));
     let before = now();
     let result = service.create(state, json::or_null(&input)).await;
-    w.written = (before, now());
+    w.write_window = (before, now());
     w.pot = pot;
-    w.done(result, &vain);
+    w.check_result(result, &fails);
 }
 
 #[when(regex = r#"^the pot "(\w+)" is created with these fields:$"#)]
-async fn create_with(w: &mut Tea, pot: String, step: &Step) {
+async fn create_with(w: &mut TestWorld, pot: String, step: &Step) {
     let rows = step.table.as_ref().expect("a table").rows.iter().skip(1);
     w.fields = rows
         .clone()
@@ -44,28 +44,31 @@ async fn create_with(w: &mut Tea, pot: String, step: &Step) {
         .collect();
     w.service()
         .await
-        .create(of(&pot, fields), Bson::Null)
+        .create(pot_state(&pot, fields), Bson::Null)
         .await
         .unwrap();
 }
 
 #[when(regex = r#"^the pot "(\w+)" is being created$"#)]
-async fn being_created(w: &mut Tea, pot: String) {
+async fn spawn_create(w: &mut TestWorld, pot: String) {
     let service = w.service().await;
-    w.running = Some(tokio::spawn(async move {
-        service.create(of(&pot, doc! {}), Bson::Null).await.unwrap();
+    w.task = Some(tokio::spawn(async move {
+        service
+            .create(pot_state(&pot, doc! {}), Bson::Null)
+            .await
+            .unwrap();
     }));
 }
 
 #[then("the operation is not over")]
-fn not_over(w: &mut Tea) {
-    assert!(!w.running.as_ref().expect("an operation").is_finished());
+fn operation_is_pending(w: &mut TestWorld) {
+    assert!(!w.task.as_ref().expect("an operation").is_finished());
 }
 
 #[then("the operation is over")]
-async fn over(w: &mut Tea) {
-    let running = w.running.take().expect("an operation");
-    tokio::time::timeout(PATIENCE, running)
+async fn operation_finishes(w: &mut TestWorld) {
+    let task = w.task.take().expect("an operation");
+    tokio::time::timeout(TIMEOUT, task)
         .await
         .expect("over")
         .unwrap();
@@ -75,41 +78,45 @@ async fn over(w: &mut Tea) {
     regex = r#"^the pot "(\w+)" is transited to (\{.*?\})(?: with the input (\{.*\}))?(?: with the trailers (\{.*\}))?( in vain)?$"#
 )]
 async fn transit(
-    w: &mut Tea,
+    w: &mut TestWorld,
     pot: String,
-    to: String,
+    fields: String,
     input: String,
     trailers: String,
-    vain: String,
+    fails: String,
 ) {
     let service = w.service().await;
-    let result = service.transit(pot.as_str(), json::or_null(&input), |state, attached| {
-        state.extend(json::document(&to));
-        attached.extend(json::or_empty(&trailers));
-        Ok(())
-    });
+    let result = service.transit(
+        pot.as_str(),
+        json::or_null(&input),
+        |state, new_trailers| {
+            state.extend(json::document(&fields));
+            new_trailers.extend(json::or_empty(&trailers));
+            Ok(())
+        },
+    );
     let result = result.await;
-    w.done(result, &vain);
+    w.check_result(result, &fails);
 }
 
 #[when(
     regex = r#"^the pot "(\w+)" is assigned (\{.*?\})(?: with the input (\{.*\}))?( in vain)?$"#
 )]
-async fn assign(w: &mut Tea, pot: String, update: String, input: String, vain: String) {
+async fn assign(w: &mut TestWorld, pot: String, update: String, input: String, fails: String) {
     let service = w.service().await;
     let (filter, update) = (doc! { "_id": pot }, json::document(&update));
     let result = service.assign(filter, update, json::or_null(&input)).await;
-    w.done(result, &vain);
+    w.check_result(result, &fails);
 }
 
 #[when(regex = r#"^the pot "(\w+)" is terminated( in vain)?$"#)]
-async fn terminate(w: &mut Tea, pot: String, vain: String) {
+async fn terminate(w: &mut TestWorld, pot: String, fails: String) {
     let result = w.service().await.terminate(pot, Bson::Null).await;
-    w.done(result, &vain);
+    w.check_result(result, &fails);
 }
 
 #[then(regex = r"^the caller is told: (.+)$")]
-fn is_told(w: &mut Tea, expected: String) {
-    let told = w.refusal.take().expect("something done in vain");
-    assert!(told.contains(&expected), "{told}");
+fn assert_error(w: &mut TestWorld, expected: String) {
+    let error = w.error.take().expect("something done in vain");
+    assert!(error.contains(&expected), "{error}");
 }

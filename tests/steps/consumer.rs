@@ -5,58 +5,56 @@ use std::{collections::HashSet, time::Duration};
 use lapin::{
     BasicProperties, Channel, Connection, ConnectionProperties, options::BasicPublishOptions,
 };
-use tokio::time::timeout;
 
 use super::json;
-use crate::support::{Checker, Delivery, eventually, servers, unique};
+use crate::support::{Delivery, TestConsumer, eventually, servers, unique};
 
 /// The `type` of a message that only says: whatever the broker had before is here.
 const MARKER: &str = "marker";
 
 pub struct Consumer {
-    checker: Checker,
+    checker: TestConsumer,
     exchange: String,
     /// By order of arrival.
-    spoken_of: HashSet<usize>,
+    asserted: HashSet<usize>,
 }
 
 impl Consumer {
     pub async fn bind(exchanges: &[String]) -> Self {
         let names: Vec<&str> = exchanges.iter().map(String::as_str).collect();
         Self {
-            checker: Checker::bind_all(&servers().await.rabbit.uri(), &names).await,
+            checker: TestConsumer::bind_all(&servers().await.rabbit.uri(), &names).await,
             exchange: exchanges[0].clone(),
-            spoken_of: HashSet::new(),
+            asserted: HashSet::new(),
         }
     }
 
     /// What has arrived and was not spoken of.
-    pub fn news(&self) -> Vec<Delivery> {
+    pub fn unread(&self) -> Vec<Delivery> {
         let mut deliveries = self.checker.received();
-        deliveries.retain(|delivery| {
-            delivery.kind != MARKER && !self.spoken_of.contains(&delivery.order)
-        });
+        deliveries
+            .retain(|delivery| delivery.kind != MARKER && !self.asserted.contains(&delivery.index));
         deliveries
     }
 
-    pub fn speak_of(&mut self, deliveries: &[Delivery]) {
-        self.spoken_of
-            .extend(deliveries.iter().map(|delivery| delivery.order));
+    pub fn mark_read(&mut self, deliveries: &[Delivery]) {
+        self.asserted
+            .extend(deliveries.iter().map(|delivery| delivery.index));
     }
 
     /// Waits for one message that fits.
-    pub async fn arrival(
+    pub async fn wait_for(
         &mut self,
-        within: Duration,
-        fits: impl Fn(&Delivery) -> bool,
+        timeout: Duration,
+        matches: impl Fn(&Delivery) -> bool,
     ) -> Delivery {
-        let first = eventually(within * 2, "a message", async || {
-            self.news().into_iter().find(&fits)
+        let wait = eventually(timeout * 2, "a message", async || {
+            self.unread().into_iter().find(&matches)
         });
-        let found = timeout(within, first).await;
-        let delivery =
-            found.unwrap_or_else(|_| panic!("not within {within:?}; there are {:#?}", self.list()));
-        self.speak_of(std::slice::from_ref(&delivery));
+        let result = tokio::time::timeout(timeout, wait).await;
+        let delivery = result
+            .unwrap_or_else(|_| panic!("not within {timeout:?}; there are {:#?}", self.describe()));
+        self.mark_read(std::slice::from_ref(&delivery));
         delivery
     }
 
@@ -68,14 +66,14 @@ impl Consumer {
             .with_type(MARKER.into())
             .with_message_id(id.as_str().into());
         let options = BasicPublishOptions::default();
-        let sent = channel.basic_publish(
+        let publish = channel.basic_publish(
             self.exchange.as_str().into(),
             "".into(),
             options,
             b"",
             properties,
         );
-        sent.await.expect("a marker");
+        publish.await.expect("a marker");
         eventually(Duration::from_secs(10), "the marker", async || {
             self.checker
                 .received()
@@ -86,7 +84,7 @@ impl Consumer {
     }
 
     /// What arrived, for people.
-    pub fn list(&self) -> Vec<String> {
+    pub fn describe(&self) -> Vec<String> {
         let show = |delivery: Delivery| {
             format!(
                 "{} {}",
@@ -94,8 +92,8 @@ impl Consumer {
                 String::from_utf8_lossy(&delivery.body)
             )
         };
-        let spoken_of = |order| {
-            if self.spoken_of.contains(&order) {
+        let prefix = |order| {
+            if self.asserted.contains(&order) {
                 ""
             } else {
                 "news: "
@@ -104,13 +102,13 @@ impl Consumer {
         let deliveries = self.checker.received().into_iter();
         deliveries
             .filter(|delivery| delivery.kind != MARKER)
-            .map(|delivery| spoken_of(delivery.order).to_owned() + &show(delivery))
+            .map(|delivery| prefix(delivery.index).to_owned() + &show(delivery))
             .collect()
     }
 }
 
 /// The pot a message is of, where its body says.
-pub fn pot(delivery: &Delivery) -> Option<String> {
+pub fn pot_id(delivery: &Delivery) -> Option<String> {
     let body = json::body(delivery).ok()?;
     Some(body.get("_id")?.as_str()?.to_owned())
 }

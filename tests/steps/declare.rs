@@ -9,13 +9,13 @@ use bson::{Bson, doc};
 use cucumber::{given, when};
 use toa_outbox::{BoxError, Change, Component, Encoding, Label, Redact};
 
-use super::world::Tea;
+use super::world::TestWorld;
 
 /// What becomes the component `tea.pots`.
-pub struct Declared {
+pub struct ComponentSpec {
     pub labels: Vec<Label>,
     /// Whether labels that cannot be rendered can by now.
-    mended: Arc<AtomicBool>,
+    fixed: Arc<AtomicBool>,
     encoding: Encoding,
     mandatory: bool,
     header: Option<(String, String)>,
@@ -24,11 +24,11 @@ pub struct Declared {
     exchange: String,
 }
 
-impl Default for Declared {
+impl Default for ComponentSpec {
     fn default() -> Self {
         Self {
             labels: Vec::new(),
-            mended: Arc::default(),
+            fixed: Arc::default(),
             encoding: Encoding::Json,
             mandatory: false,
             header: None,
@@ -38,7 +38,7 @@ impl Default for Declared {
     }
 }
 
-impl Declared {
+impl ComponentSpec {
     pub fn component(&self, namespace: &str) -> Component {
         let component = Component::new(namespace, "pots")
             .labels(self.labels.clone())
@@ -53,16 +53,16 @@ impl Declared {
     }
 
     /// The exchange of a label, as a consumer would be told.
-    pub fn exchange_of(&self, namespace: &str, label: &str) -> String {
+    pub fn exchange_name(&self, namespace: &str, label: &str) -> String {
         let template = self.exchange.replace("{namespace}", namespace);
         template.replace("{name}", "pots").replace("{label}", label)
     }
 }
 
 #[given(regex = r"^the field (\w+) of the state is redacted$")]
-fn redacted(w: &mut Tea, field: String) {
+fn redact_field(w: &mut TestWorld, field: String) {
     let path = format!("state.{field}");
-    w.declared.redact.push(Redact::dropped(path));
+    w.spec.redact.push(Redact::remove(path));
 }
 
 /// The system's label of this name, or one of the user's own.
@@ -72,12 +72,12 @@ fn label(name: &str) -> Label {
         "updated" => Label::updated(),
         "deleted" => Label::deleted(),
         "sync" => Label::sync(),
-        own => Label::new(own.to_owned()),
+        custom => Label::new(custom.to_owned()),
     }
 }
 
 /// `a, b and c`.
-fn names(list: &str) -> Vec<String> {
+fn parse_list(list: &str) -> Vec<String> {
     list.replace(" and ", ", ")
         .split(", ")
         .map(str::to_owned)
@@ -85,18 +85,18 @@ fn names(list: &str) -> Vec<String> {
 }
 
 #[given(regex = r"^pots with the labels? (.+)$")]
-fn labels(w: &mut Tea, list: String) {
-    w.declared.labels = names(&list).iter().map(|name| label(name)).collect();
+fn set_labels(w: &mut TestWorld, list: String) {
+    w.spec.labels = parse_list(&list).iter().map(|name| label(name)).collect();
 }
 
 #[given(regex = r#"^a label "(\w+)"$"#)]
-fn one_more(w: &mut Tea, name: String) {
-    w.declared.labels.push(label(&name));
+fn add_label(w: &mut TestWorld, name: String) {
+    w.spec.labels.push(label(&name));
 }
 
 #[given(regex = r#"^a label "(\w+)" that carries the whole event$"#)]
-fn whole_event(w: &mut Tea, name: String) {
-    let whole = |change: &Change| {
+fn add_full_event_label(w: &mut TestWorld, name: String) {
+    let payload = |change: &Change| {
         Ok(Bson::from(doc! {
             "origin": change.origin.clone(),
             "state": change.state.clone(),
@@ -104,38 +104,38 @@ fn whole_event(w: &mut Tea, name: String) {
             "input": change.input.clone(),
         }))
     };
-    w.declared.labels.push(Label::new(name).payload(whole));
+    w.spec.labels.push(Label::new(name).payload(payload));
 }
 
 #[given(regex = r#"^a label "(\w+)" for pots of (\d+) degrees and more, that carries the input$"#)]
-fn boiled(w: &mut Tea, name: String, degrees: i32) {
-    let hot = move |change: &Change| {
+fn add_conditional_label(w: &mut TestWorld, name: String, degrees: i32) {
+    let is_hot = move |change: &Change| {
         Ok(change
             .state
             .get_i32("temperature")
-            .is_ok_and(|is| is >= degrees))
+            .is_ok_and(|actual| actual >= degrees))
     };
     let input = |change: &Change| Ok(change.input.clone());
-    w.declared
+    w.spec
         .labels
-        .push(Label::new(name).when(hot).payload(input));
+        .push(Label::new(name).when(is_hot).payload(input));
 }
 
 #[given(regex = r#"^a label "(\w+)" whose (payload|condition) (fails|panics)$"#)]
-fn broken(w: &mut Tea, name: String, part: String, fault: String) {
-    let mended = w.declared.mended.clone();
+fn add_failing_label(w: &mut TestWorld, name: String, part: String, fault: String) {
+    let fixed = w.spec.fixed.clone();
     let label = Label::new(name);
-    w.declared.labels.push(match part.as_str() {
+    w.spec.labels.push(match part.as_str() {
         "payload" => label.payload(move |event| {
-            attempt(&mended, &fault)?;
+            inject_fault(&fixed, &fault)?;
             Ok(event.state.clone().into())
         }),
-        _ => label.when(move |_| attempt(&mended, &fault).map(|()| true)),
+        _ => label.when(move |_| inject_fault(&fixed, &fault).map(|()| true)),
     });
 }
 
-fn attempt(mended: &Arc<AtomicBool>, fault: &str) -> Result<(), BoxError> {
-    match (mended.load(Relaxed), fault) {
+fn inject_fault(fixed: &Arc<AtomicBool>, fault: &str) -> Result<(), BoxError> {
+    match (fixed.load(Relaxed), fault) {
         (true, _) => Ok(()),
         (false, "panics") => panic!("the price list is missing"),
         (false, _) => Err("the price list is missing".into()),
@@ -143,28 +143,28 @@ fn attempt(mended: &Arc<AtomicBool>, fault: &str) -> Result<(), BoxError> {
 }
 
 #[when(regex = r#"^"\w+" can be rendered$"#)]
-fn mend(w: &mut Tea) {
-    w.declared.mended.store(true, Relaxed);
+fn fix_labels(w: &mut TestWorld) {
+    w.spec.fixed.store(true, Relaxed);
 }
 
 #[given(regex = r#"^the exchange is named "(.+)"$"#)]
-fn exchange(w: &mut Tea, template: String) {
-    w.declared.exchange = template;
+fn set_exchange(w: &mut TestWorld, template: String) {
+    w.spec.exchange = template;
 }
 
 #[given(regex = r#"^a header "(\w+)" of "(.+)"$"#)]
-fn header(w: &mut Tea, name: String, value: String) {
-    w.declared.header = Some((name, value));
+fn set_header(w: &mut TestWorld, name: String, value: String) {
+    w.spec.header = Some((name, value));
 }
 
 #[given("messages are mandatory")]
-fn mandatory(w: &mut Tea) {
-    w.declared.mandatory = true;
+fn set_mandatory(w: &mut TestWorld) {
+    w.spec.mandatory = true;
 }
 
 #[given(regex = r"^bodies in (.+)$")]
-fn encoding(w: &mut Tea, name: String) {
-    w.declared.encoding = match name.as_str() {
+fn set_encoding(w: &mut TestWorld, name: String) {
+    w.spec.encoding = match name.as_str() {
         "JSON" => Encoding::Json,
         "relaxed Extended JSON" => Encoding::RelaxedJson,
         "canonical Extended JSON" => Encoding::CanonicalJson,

@@ -40,7 +40,7 @@ pub fn or_empty(text: &str) -> Document {
 }
 
 /// A stored document as a feature would write it, numbers without their types.
-pub fn plain(document: Document) -> Value {
+pub fn relaxed(document: Document) -> Value {
     Bson::Document(document).into_relaxed_extjson()
 }
 

@@ -7,38 +7,38 @@ use cucumber::then;
 use futures::TryStreamExt;
 use mongodb::IndexModel;
 
-use super::world::Tea;
+use super::world::TestWorld;
 use crate::support::state;
 
-async fn indexes(w: &Tea) -> Vec<IndexModel> {
+async fn indexes(w: &TestWorld) -> Vec<IndexModel> {
     let indexes = w.rows().list_indexes().await.unwrap();
     indexes.try_collect().await.unwrap()
 }
 
 /// How long the server keeps a document after the date in `publishedAt`; none: for ever.
-async fn expiry(w: &Tea) -> Option<Duration> {
-    let expiring = |index: IndexModel| index.options.and_then(|options| options.expire_after);
-    let mut expiries = indexes(w).await.into_iter().filter_map(|index| {
+async fn ttl(w: &TestWorld) -> Option<Duration> {
+    let index_ttl = |index: IndexModel| index.options.and_then(|options| options.expire_after);
+    let mut ttls = indexes(w).await.into_iter().filter_map(|index| {
         let keys = index.keys.clone();
-        expiring(index).map(|after| (keys, after))
+        index_ttl(index).map(|duration| (keys, duration))
     });
-    let (keys, after) = expiries.next()?;
+    let (keys, duration) = ttls.next()?;
     assert_eq!(keys, doc! { "publishedAt": 1 });
-    assert!(expiries.next().is_none(), "two of them");
-    Some(after)
+    assert!(ttls.next().is_none(), "two of them");
+    Some(duration)
 }
 
 #[then("rows never expire")]
-async fn never(w: &mut Tea) {
-    assert_eq!(expiry(w).await, None);
+async fn rows_never_expire(w: &mut TestWorld) {
+    assert_eq!(ttl(w).await, None);
 }
 
 #[then(regex = r"^rows expire (\d+) s after leaving$")]
-async fn after(w: &mut Tea, seconds: u64) {
-    assert_eq!(expiry(w).await, Some(Duration::from_secs(seconds)));
+async fn rows_expire_after(w: &mut TestWorld, seconds: u64) {
+    assert_eq!(ttl(w).await, Some(Duration::from_secs(seconds)));
 }
 
 #[then("the outbox collection has its indexes")]
-async fn indexed(w: &mut Tea) {
+async fn has_indexes(w: &mut TestWorld) {
     assert!(state::is_indexed(&w.rows()).await, "{:?}", indexes(w).await);
 }

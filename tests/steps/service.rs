@@ -4,38 +4,38 @@ use std::time::Duration;
 
 use cucumber::{given, then, when};
 use futures::future::{join_all, try_join_all};
-use toa_outbox::{Left, Retention};
+use toa_outbox::{Retention, ShutdownReport};
 use tokio::sync::OnceCell;
 
-use super::world::{Broker, Tea};
+use super::world::{BrokerState, TestWorld};
 use crate::support::Mongo;
 
 #[given("the service runs")]
 #[when("the service starts")]
-async fn starts(w: &mut Tea) {
+async fn start(w: &mut TestWorld) {
     w.service().await;
 }
 
 #[when("the service starts in vain")]
-async fn starts_in_vain(w: &mut Tea) {
+async fn start_fails(w: &mut TestWorld) {
     let result = w.open().await;
-    w.done(result, "in vain");
+    w.check_result(result, "in vain");
 }
 
 #[when("the service starts again")]
-async fn starts_again(w: &mut Tea) {
+async fn restart(w: &mut TestWorld) {
     w.services.clear();
     w.start().await;
 }
 
-#[when(regex = r"^the service starts again with a retention of (\w+)(?: s)?$")]
-async fn starts_again_with(w: &mut Tea, retention: Retention) {
+#[when(regex = r"^the service starts again with a retention of (\w+ s|forever)$")]
+async fn restart_with_retention(w: &mut TestWorld, retention: Retention) {
     w.settings.retention = Some(retention);
-    starts_again(w).await;
+    restart(w).await;
 }
 
 #[given("two services that share the lanes")]
-async fn two(w: &mut Tea) {
+async fn start_two_slots(w: &mut TestWorld) {
     for slot in ["0/2", "1/2"] {
         w.settings.slot = Some(slot.parse().unwrap());
         w.start().await;
@@ -43,96 +43,99 @@ async fn two(w: &mut Tea) {
 }
 
 #[when(regex = r"^a service with the slot (\S+) starts$")]
-async fn another(w: &mut Tea, slot: String) {
+async fn start_with_slot(w: &mut TestWorld, slot: String) {
     w.settings.slot = Some(slot.parse().unwrap());
     w.start().await;
 }
 
 #[when(regex = r"^(\d+) services start at once$")]
-async fn at_once(w: &mut Tea, count: usize) {
-    w.listen().await;
+async fn start_concurrently(w: &mut TestWorld, count: usize) {
+    w.bind_consumer().await;
     w.services = try_join_all((0..count).map(|_| w.open())).await.unwrap();
 }
 
 #[given("replicas that agree on their lanes")]
-fn agreed(w: &mut Tea) {
+fn use_membership(w: &mut TestWorld) {
     w.settings.slot = None;
     w.settings.heartbeat = Duration::from_millis(500);
 }
 
 #[given(regex = r"^(\d+) s between their signs of life$")]
-fn beat(w: &mut Tea, seconds: u64) {
+fn set_heartbeat(w: &mut TestWorld, seconds: u64) {
     w.settings.heartbeat = Duration::from_secs(seconds);
 }
 
 #[when("one of them is shut down")]
-async fn one_shut_down(w: &mut Tea) {
-    assert_eq!(w.services.remove(0).shutdown().await, Left::default());
+async fn shut_down_one(w: &mut TestWorld) {
+    assert_eq!(
+        w.services.remove(0).shutdown().await,
+        ShutdownReport::default()
+    );
 }
 
 #[when("the service is dropped")]
-fn dropped(w: &mut Tea) {
+fn drop_services(w: &mut TestWorld) {
     w.services.clear();
 }
 
 #[when("the pump runs")]
-async fn pump(w: &mut Tea) {
+async fn pump(w: &mut TestWorld) {
     w.pump().await;
 }
 
 #[when("the pump is nudged")]
-async fn nudged(w: &mut Tea) {
-    w.service().await.nudge();
+async fn nudge(w: &mut TestWorld) {
+    w.service().await.wake();
 }
 
 #[when("the service is shut down")]
-async fn shut_down(w: &mut Tea) {
+async fn shut_down(w: &mut TestWorld) {
     let services = std::mem::take(&mut w.services);
-    let left = join_all(services.iter().map(|service| service.shutdown())).await;
+    let reports = join_all(services.iter().map(|service| service.shutdown())).await;
     w.services = services;
-    w.left = left.into_iter().next();
+    w.shutdown_report = reports.into_iter().next();
 }
 
 #[then("nothing was left")]
-fn nothing_left(w: &mut Tea) {
-    assert_eq!(w.left, Some(Left::default()));
+fn report_is_empty(w: &mut TestWorld) {
+    assert_eq!(w.shutdown_report, Some(ShutdownReport::default()));
 }
 
 #[then("a shutdown leaves nothing")]
-async fn leaves_nothing(w: &mut Tea) {
+async fn shutdown_is_clean(w: &mut TestWorld) {
     shut_down(w).await;
-    nothing_left(w);
+    report_is_empty(w);
 }
 
 #[then(regex = r"^it was left that (\d+) rows? may or may not have been sent$")]
-fn in_flight(w: &mut Tea, rows: usize) {
-    let left = w.left.expect("a shutdown");
-    assert_eq!((left.in_flight, left.unwritten), (rows, 0));
+fn assert_in_flight(w: &mut TestWorld, rows: usize) {
+    let report = w.shutdown_report.expect("a shutdown");
+    assert_eq!((report.in_flight, report.unwritten), (rows, 0));
 }
 
 #[given("the broker is away")]
-fn away(w: &mut Tea) {
-    w.cable.cut();
-    w.broker = Broker::Away;
+fn disconnect_broker(w: &mut TestWorld) {
+    w.proxy.disconnect();
+    w.broker = BrokerState::Down;
 }
 
 /// Connections stay open and nothing passes.
 #[given("the broker has gone quiet")]
 #[when("the broker has gone quiet")]
-fn quiet(w: &mut Tea) {
-    w.cable.blackhole();
-    w.broker = Broker::Away;
+fn blackhole_broker(w: &mut TestWorld) {
+    w.proxy.blackhole();
+    w.broker = BrokerState::Down;
 }
 
 #[when("the broker is back")]
-fn back(w: &mut Tea) {
-    w.cable.mend();
-    w.broker = Broker::There;
+fn restore_broker(w: &mut TestWorld) {
+    w.proxy.restore();
+    w.broker = BrokerState::Up;
 }
 
 #[given("a standalone MongoDB")]
-async fn standalone(w: &mut Tea) {
+async fn use_standalone(w: &mut TestWorld) {
     static STANDALONE: OnceCell<Mongo> = OnceCell::const_new();
     let uri = STANDALONE.get_or_init(Mongo::standalone).await.uri();
-    w.move_to(uri).await;
+    w.use_mongodb(uri).await;
 }

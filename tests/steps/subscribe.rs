@@ -4,50 +4,50 @@ use std::sync::Arc;
 
 use bson::Document;
 use cucumber::{then, when};
-use toa_outbox::{Heard, Message};
+use toa_outbox::{Message, SubscriptionEvent};
 
 use super::{
     json,
-    world::{PATIENCE, Tea},
+    world::{TIMEOUT, TestWorld},
 };
 
-impl Tea {
+impl TestWorld {
     /// What the subscription of that number hears next.
-    async fn hear(&mut self, number: usize) -> Option<Heard> {
-        let next = self.subscriptions[number].next();
-        let heard = tokio::time::timeout(PATIENCE, next).await;
-        heard.expect("something is heard")
+    async fn next_event(&mut self, index: usize) -> Option<SubscriptionEvent> {
+        let next = self.subscriptions[index].next();
+        let result = tokio::time::timeout(TIMEOUT, next).await;
+        result.expect("something is heard")
     }
 
-    async fn hear_message(&mut self, number: usize) -> Arc<Message> {
-        match self.hear(number).await {
-            Some(Heard::Message(message)) => message,
+    async fn next_message(&mut self, index: usize) -> Arc<Message> {
+        match self.next_event(index).await {
+            Some(SubscriptionEvent::Message(message)) => message,
             other => panic!("{other:?}"),
         }
     }
 }
 
 #[when(regex = r#"^a subscription to "(\S+)" begins( in vain)?$"#)]
-async fn begins(w: &mut Tea, pattern: String, vain: String) {
+async fn subscribe(w: &mut TestWorld, pattern: String, fails: String) {
     let service = w.service().await;
-    let result = service.subscribe(&w.local(&pattern)).await;
-    let begun = w.done(result, &vain);
-    w.subscriptions.extend(begun);
+    let result = service.subscribe(&w.qualify(&pattern)).await;
+    let subscription = w.check_result(result, &fails);
+    w.subscriptions.extend(subscription);
 }
 
 #[when("the last subscription ends")]
-fn ends(w: &mut Tea) {
+fn unsubscribe(w: &mut TestWorld) {
     w.subscriptions.pop();
 }
 
 #[when("the database is dropped")]
-async fn dropped(w: &mut Tea) {
+async fn drop_database(w: &mut TestWorld) {
     w.database.drop().await.unwrap();
 }
 
 #[then(regex = r#"^it hears "(\w+)" of the pot "(\w+)"$"#)]
-async fn hears(w: &mut Tea, label: String, pot: String) {
-    let message = w.hear_message(0).await;
+async fn receives(w: &mut TestWorld, label: String, pot: String) {
+    let message = w.next_message(0).await;
     assert_eq!(message.label(), label);
     let state: Document = message.payload().unwrap();
     assert_eq!(state.get_str("_id").unwrap(), pot);
@@ -56,43 +56,43 @@ async fn hears(w: &mut Tea, label: String, pot: String) {
 }
 
 #[then("it hears a message of another writer")]
-async fn hears_stranger(w: &mut Tea) {
-    let message = w.hear_message(0).await;
-    assert_eq!(message.entity().as_str(), Some("pot-0"));
+async fn receives_foreign_message(w: &mut TestWorld) {
+    let message = w.next_message(0).await;
+    assert_eq!(message.entity_id().as_str(), Some("pot-0"));
 }
 
 #[then(regex = r"^the other subscription hears of (\d+) messages$")]
-async fn other_hears(w: &mut Tea, count: u64) {
-    let mut heard = 0;
-    while heard < count {
-        heard += match w.hear(1).await {
-            Some(Heard::Message(_)) => 1,
-            Some(Heard::Missed(missed)) => missed,
+async fn other_receives(w: &mut TestWorld, count: u64) {
+    let mut total = 0;
+    while total < count {
+        total += match w.next_event(1).await {
+            Some(SubscriptionEvent::Message(_)) => 1,
+            Some(SubscriptionEvent::Lagged(missed)) => missed,
             other => panic!("{other:?}"),
         };
     }
 }
 
 #[then(regex = r"^it reports (\d+) missed messages, then receives (\d+)$")]
-async fn lags_then_receives(w: &mut Tea, missed: u64, count: usize) {
-    let event = w.hear(0).await;
+async fn lags_then_receives(w: &mut TestWorld, missed: u64, count: usize) {
+    let event = w.next_event(0).await;
     assert!(
-        matches!(event, Some(Heard::Missed(count)) if count == missed),
+        matches!(event, Some(SubscriptionEvent::Lagged(count)) if count == missed),
         "{event:?}"
     );
     for _ in 0..count {
-        w.hear_message(0).await;
+        w.next_message(0).await;
     }
 }
 
 #[then("it hears of a gap")]
-async fn hears_of_gap(w: &mut Tea) {
-    let heard = w.hear(0).await;
-    assert!(matches!(heard, Some(Heard::Gap)), "{heard:?}");
+async fn receives_gap(w: &mut TestWorld) {
+    let event = w.next_event(0).await;
+    assert!(matches!(event, Some(SubscriptionEvent::Gap)), "{event:?}");
 }
 
 #[then("it hears that it is over")]
-async fn is_over(w: &mut Tea) {
-    let heard = w.hear(0).await;
-    assert!(heard.is_none(), "{heard:?}");
+async fn stream_ends(w: &mut TestWorld) {
+    let event = w.next_event(0).await;
+    assert!(event.is_none(), "{event:?}");
 }

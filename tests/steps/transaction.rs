@@ -10,9 +10,9 @@ use bson::{Document, doc};
 use cucumber::{then, when};
 use futures::{FutureExt, future::join_all};
 use mongodb::{ClientSession, options::ReturnDocument};
-use toa_outbox::{Error, Event, Outbox, RowId, Transaction, Written};
+use toa_outbox::{Error, Event, Outbox, RowId, StagedRow, Transaction};
 
-use super::{change::now, json, world::Tea};
+use super::{change::now, json, world::TestWorld};
 
 /// Stores a pot and emits its event.
 async fn create(tx: &mut Transaction, pot: &str) -> toa_outbox::Result<()> {
@@ -27,80 +27,80 @@ async fn create(tx: &mut Transaction, pot: &str) -> toa_outbox::Result<()> {
 #[when(
     regex = r#"^a transaction creates the pot "(\w+)" and then (gives up|violates a unique index|panics)$"#
 )]
-async fn ends_badly(w: &mut Tea, pot: String, end: String) {
+async fn create_then_fail(w: &mut TestWorld, pot: String, ending: String) {
     let service = w.service().await;
-    let running = service.transaction(async |tx| {
+    let future = service.transaction(async |tx| {
         create(tx, &pot).await?;
-        match end.as_str() {
-            "gives up" => Err(Error::refused("out of clay")),
+        match ending.as_str() {
+            "gives up" => Err(Error::abort("out of clay")),
             "panics" => panic!("the pot was dropped"),
             _ => create(tx, &pot).await,
         }
     });
-    let told = match AssertUnwindSafe(running).catch_unwind().await {
+    let error = match AssertUnwindSafe(future).catch_unwind().await {
         Ok(result) => result.expect_err("an end").to_string(),
-        Err(panic) => text(&*panic),
+        Err(panic) => panic_message(&*panic),
     };
-    w.refusal = Some(told);
+    w.error = Some(error);
 }
 
-fn text(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     panic.downcast_ref::<&str>().expect("a text").to_string()
 }
 
 #[when(regex = r#"^a transaction creates the pots "(\w+)" and "(\w+)"$"#)]
-async fn two(w: &mut Tea, first: String, second: String) {
+async fn create_two(w: &mut TestWorld, first: String, second: String) {
     let service = w.service().await;
-    let running = service.transaction(async |tx| {
+    let future = service.transaction(async |tx| {
         create(tx, &first).await?;
         create(tx, &second).await
     });
-    running.await.unwrap();
+    future.await.unwrap();
 }
 
 #[when(regex = r#"^(\d+) transactions at once each add 1 to the temperature of the pot "(\w+)"$"#)]
-async fn warm(w: &mut Tea, count: usize, pot: String) {
+async fn increment(w: &mut TestWorld, count: usize, pot: String) {
     let service = w.service().await;
-    let warmers = (0..count).map(|_| tokio::spawn(warm_once(service.clone(), pot.clone())));
-    join_all(warmers)
+    let handles = (0..count).map(|_| tokio::spawn(increment_once(service.clone(), pot.clone())));
+    join_all(handles)
         .await
         .into_iter()
         .for_each(|task| task.unwrap());
 }
 
-async fn warm_once(service: Outbox, pot: String) {
-    let running = service.transaction(async move |tx| {
+async fn increment_once(service: Outbox, pot: String) {
+    let future = service.transaction(async move |tx| {
         let pots = tx.entities();
         let update = doc! { "$inc": { "temperature": 1 } };
-        let warmed = pots.find_one_and_update(doc! { "_id": &pot }, update);
-        let warmed = warmed.return_document(ReturnDocument::After);
-        let state: Option<Document> = warmed.session(tx.session()).await?;
+        let query = pots.find_one_and_update(doc! { "_id": &pot }, update);
+        let query = query.return_document(ReturnDocument::After);
+        let state: Option<Document> = query.session(tx.session()).await?;
         let origin = doc! { "_id": &pot };
         tx.emit(Event::changed(origin, state.expect("the pot")))
             .await
     });
-    running.await.unwrap();
+    future.await.unwrap();
 }
 
 #[when(
     regex = r#"^a transaction of the service's own creates the pot "(\w+)"(?:,| and) (commits and publishes|commits|aborts)$"#
 )]
-async fn own(w: &mut Tea, pot: String, end: String) {
+async fn manual_transaction(w: &mut TestWorld, pot: String, ending: String) {
     let service = w.service().await;
     let mut session = service.entities().client().start_session().await.unwrap();
     session.start_transaction().await.unwrap();
     let written = append(&service, &mut session, &pot).await;
-    if end == "aborts" {
+    if ending == "aborts" {
         session.abort_transaction().await.unwrap();
         return;
     }
     session.commit_transaction().await.unwrap();
-    if end == "commits and publishes" {
+    if ending == "commits and publishes" {
         service.publish(written);
     }
 }
 
-async fn append(service: &Outbox, session: &mut ClientSession, pot: &str) -> Written {
+async fn append(service: &Outbox, session: &mut ClientSession, pot: &str) -> StagedRow {
     let state = doc! { "_id": pot, "_version": 1 };
     service
         .entities()
@@ -118,26 +118,26 @@ async fn append(service: &Outbox, session: &mut ClientSession, pot: &str) -> Wri
 #[when(
     regex = r#"^the event (\{.*\}) is written under the id "(\w+)"(?: by (\d+) tasks)?( in vain)?$"#
 )]
-async fn under_id(w: &mut Tea, state: String, id: String, tasks: String, vain: String) {
+async fn write_with_id(w: &mut TestWorld, state: String, id: String, tasks: String, fails: String) {
     let service = w.service().await;
     let event = Event::created(json::document(&state)).id(RowId::Text(id));
     let tasks = tasks.parse().unwrap_or(1);
-    let written = (0..tasks).map(|_| tokio::spawn(write(service.clone(), event.clone())));
-    let results = join_all(written).await;
-    let all = results.into_iter().map(|task| task.unwrap()).collect();
-    w.done::<Vec<()>>(all, &vain);
+    let handles = (0..tasks).map(|_| tokio::spawn(write(service.clone(), event.clone())));
+    let results = join_all(handles).await;
+    let result = results.into_iter().map(|task| task.unwrap()).collect();
+    w.check_result::<Vec<()>>(result, &fails);
 }
 
 #[when(regex = r#"^the event (\{.*\}) is written for (\d+) ms later( in vain)?$"#)]
-async fn for_later(w: &mut Tea, state: String, ms: u64, vain: String) {
+async fn write_scheduled(w: &mut TestWorld, state: String, ms: u64, fails: String) {
     let service = w.service().await;
     let state = json::document(&state);
     let pot = state.get_str("_id").unwrap().to_owned();
     let earliest = now() + ms as i64;
-    let due = SystemTime::now() + Duration::from_millis(ms);
-    let event = Event::created(state).not_before(due);
+    let due_at = SystemTime::now() + Duration::from_millis(ms);
+    let event = Event::created(state).not_before(due_at);
     let result = write(service, event).await;
-    if w.done(result, &vain).is_some() {
+    if w.check_result(result, &fails).is_some() {
         let row = w.rows().find_one(doc! { "event.state._id": &pot }).await;
         let row = row.unwrap().expect("a row");
         assert!(row.get_i64("pending").unwrap() >= earliest);
@@ -154,25 +154,25 @@ async fn write(service: Outbox, event: Event) -> toa_outbox::Result<()> {
 #[when(
     regex = r#"^a transaction is told that the id "(\w+)" is taken, and writes (\{.*\}) under another$"#
 )]
-async fn told_and_goes_on(w: &mut Tea, id: String, state: String) {
+async fn recover_from_duplicate_id(w: &mut TestWorld, id: String, state: String) {
     let service = w.service().await;
     let event = Event::created(json::document(&state));
-    let running = service.transaction(async move |tx| {
-        let taken = event.clone().id(RowId::Text(id.clone()));
-        let told = tx.emit(taken).await.unwrap_err();
-        assert!(matches!(told, Error::IdTaken { .. }), "{told}");
-        assert!(!told.again());
+    let future = service.transaction(async move |tx| {
+        let duplicate = event.clone().id(RowId::Text(id.clone()));
+        let error = tx.emit(duplicate).await.unwrap_err();
+        assert!(matches!(error, Error::IdTaken { .. }), "{error}");
+        assert!(!error.is_retryable());
         tx.emit(event.clone()).await
     });
-    running.await.unwrap();
+    future.await.unwrap();
 }
 
 #[then("the caller is told that the row is too large, and how large it would be")]
-fn too_large(w: &mut Tea) {
-    let told = w.refusal.take().expect("something done in vain");
-    let size = told
+fn assert_too_large(w: &mut TestWorld) {
+    let error = w.error.take().expect("something done in vain");
+    let size = error
         .split_whitespace()
         .find_map(|word| word.parse::<usize>().ok());
-    assert!(size.is_some_and(|size| size > 16 * 1024 * 1024), "{told}");
-    assert!(told.contains("16760832"), "{told}");
+    assert!(size.is_some_and(|size| size > 16 * 1024 * 1024), "{error}");
+    assert!(error.contains("16760832"), "{error}");
 }

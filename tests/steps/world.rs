@@ -6,14 +6,14 @@ use bson::{Document, doc};
 use cucumber::World;
 use mongodb::{Client, Collection, Database};
 use serde_json::Value;
-use toa_outbox::{Amqp, Left, Outbox, Result, Settings, Slot, Subscription};
+use toa_outbox::{Amqp, Outbox, Result, Settings, ShutdownReport, Slot, Subscription};
 use tokio::task::JoinHandle;
 
-use super::{consumer::Consumer, declare::Declared, seed, sinks::Destination};
-use crate::support::{Cable, Delivery, eventually, servers, state::Failed, unique};
+use super::{consumer::Consumer, declare::ComponentSpec, seed, sinks::MockSink};
+use crate::support::{Delivery, Proxy, eventually, servers, state::FailedDelivery, unique};
 
 /// Long enough for anything that is going to happen.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A component `tea.pots`, the services that write it, and what was seen of it.
 ///
@@ -21,24 +21,24 @@ pub const PATIENCE: Duration = Duration::from_secs(30);
 /// a running service starts one, with what was declared by then.
 #[derive(World)]
 #[world(init = Self::new)]
-pub struct Tea {
+pub struct TestWorld {
     pub namespace: String,
     /// Where the services find MongoDB.
     pub mongodb: String,
     /// A look at the same database that needs no service.
     pub database: Database,
     /// What is between the services and the broker; consumers are not behind it.
-    pub cable: Cable,
-    pub broker: Broker,
+    pub proxy: Proxy,
+    pub broker: BrokerState,
 
-    pub declared: Declared,
+    pub spec: ComponentSpec,
     pub settings: Settings,
     /// The pump is idle from its first cycle on, until a step makes it run.
-    pub told: bool,
+    pub manual_pump: bool,
 
     pub services: Vec<Outbox>,
     /// The labels a consumer is to be there for once a service starts.
-    pub audience: Audience,
+    pub consumed: ConsumedLabels,
     pub consumer: Option<Consumer>,
 
     /// The pot that was spoken of last.
@@ -50,78 +50,78 @@ pub struct Tea {
     /// The rows of dead writers by pot, as they were left.
     pub seeds: HashMap<String, Document>,
     /// Milliseconds since the epoch, before and after the last change.
-    pub written: (i64, i64),
-    pub running: Option<JoinHandle<()>>,
+    pub write_window: (i64, i64),
+    pub task: Option<JoinHandle<()>>,
 
     /// How the last thing done in vain failed.
-    pub refusal: Option<String>,
+    pub error: Option<String>,
     /// The message that was spoken of last.
     pub delivery: Option<Delivery>,
-    pub left: Option<Left>,
+    pub shutdown_report: Option<ShutdownReport>,
     pub subscriptions: Vec<Subscription>,
     /// The sinks of the services' own.
-    pub sinks: Vec<Destination>,
+    pub sinks: Vec<MockSink>,
     /// The delivery that was spoken of last.
-    pub failed: Option<Failed>,
+    pub failure: Option<FailedDelivery>,
     /// Sinks that the next version does without.
-    pub gone: Vec<Destination>,
+    pub removed_sinks: Vec<MockSink>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub enum Broker {
-    There,
-    Away,
+pub enum BrokerState {
+    Up,
+    Down,
     /// None is configured.
     None,
 }
 
-pub enum Audience {
-    Nobody,
-    Everybody,
-    Some(Vec<String>),
+pub enum ConsumedLabels {
+    None,
+    All,
+    Only(Vec<String>),
 }
 
-impl Tea {
+impl TestWorld {
     async fn new() -> Self {
         let servers = servers().await;
         let namespace = unique("tea");
         let mongodb = servers.mongo.uri();
-        let cable = Cable::to(servers.rabbit.port()).await;
+        let proxy = Proxy::start(servers.rabbit.port()).await;
         Self {
             database: database(&mongodb, &namespace).await,
             mongodb,
             settings: Settings {
-                amqp: vec![format!("amqp://guest:guest@127.0.0.1:{}/%2f", cable.port())],
+                amqp: vec![format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())],
                 interval: Duration::from_millis(100),
-                slot: Some(Slot::WHOLE),
+                slot: Some(Slot::ALL),
                 ..Settings::default()
             },
             namespace,
-            cable,
-            broker: Broker::There,
-            declared: Declared::default(),
-            told: false,
+            proxy,
+            broker: BrokerState::Up,
+            spec: ComponentSpec::default(),
+            manual_pump: false,
             services: Vec::new(),
-            audience: Audience::Nobody,
+            consumed: ConsumedLabels::None,
             consumer: None,
             pot: String::new(),
             fields: Vec::new(),
             pots: Vec::new(),
             seeds: HashMap::new(),
-            written: (0, 0),
-            running: None,
-            refusal: None,
+            write_window: (0, 0),
+            task: None,
+            error: None,
             delivery: None,
-            left: None,
+            shutdown_report: None,
             subscriptions: Vec::new(),
             sinks: Vec::new(),
-            failed: None,
-            gone: Vec::new(),
+            failure: None,
+            removed_sinks: Vec::new(),
         }
     }
 
     /// Moves the scenario to another MongoDB.
-    pub async fn move_to(&mut self, mongodb: String) {
+    pub async fn use_mongodb(&mut self, mongodb: String) {
         self.database = database(&mongodb, &self.namespace).await;
         self.mongodb = mongodb;
     }
@@ -141,52 +141,49 @@ impl Tea {
     }
 
     /// Waits until no row is unpublished.
-    pub async fn settled(&self) {
-        eventually(PATIENCE, "every row is marked", async || {
+    pub async fn wait_published(&self) {
+        eventually(TIMEOUT, "every row is marked", async || {
             self.count(doc! { "published": { "$ne": true } }).await == 0
         })
         .await;
     }
 
     /// A name as it is in the servers.
-    pub fn local(&self, name: &str) -> String {
+    pub fn qualify(&self, name: &str) -> String {
         name.replace("tea", &self.namespace)
     }
 
     /// Opens one more outbox, as a process of its own would: with connections of its own.
     pub async fn open(&self) -> Result<Outbox> {
-        let (component, settings) = (
-            self.declared.component(&self.namespace),
-            self.settings.clone(),
-        );
+        let (component, settings) = (self.spec.component(&self.namespace), self.settings.clone());
         let database = database(&self.mongodb, &self.namespace).await;
         let builder = Outbox::builder(&database, component, settings.clone());
         let builder = self.sinks.iter().fold(builder, |builder, sink| {
-            sink.added_to(builder, |name| self.local(name))
+            sink.register(builder, |name| self.qualify(name))
         });
-        if self.broker != Broker::There {
+        if self.broker != BrokerState::Up {
             return builder.open().await;
         }
         let amqp = Amqp::start(&settings)?;
-        let up = tokio::time::timeout(PATIENCE, amqp.up()).await;
+        let up = tokio::time::timeout(TIMEOUT, amqp.connected()).await;
         up.expect("the broker is there");
         builder.amqp(&amqp).open().await
     }
 
     /// Starts a service, and a consumer before it if there shall be one.
     pub async fn start(&mut self) -> Outbox {
-        self.listen().await;
-        let idle = self.told && self.broker == Broker::There;
+        self.bind_consumer().await;
+        let idle = self.manual_pump && self.broker == BrokerState::Up;
         // Marked as soon as its first cycle has begun.
-        let first = seed::silent(0);
+        let probe = seed::probe_row(0);
         if idle {
-            self.rows().insert_one(&first).await.unwrap();
+            self.rows().insert_one(&probe).await.unwrap();
         }
         let outbox = self.open().await.unwrap();
         if idle {
-            self.settled().await;
-            let first = doc! { "_id": first.get("_id") };
-            self.rows().delete_one(first).await.unwrap();
+            self.wait_published().await;
+            let filter = doc! { "_id": probe.get("_id") };
+            self.rows().delete_one(filter).await.unwrap();
         }
         self.services.push(outbox.clone());
         outbox
@@ -201,21 +198,21 @@ impl Tea {
     }
 
     /// Binds the consumer unless it is there, or nobody is to listen.
-    pub async fn listen(&mut self) {
-        let labels = match &self.audience {
-            Audience::Nobody => return,
-            Audience::Everybody => self
-                .declared
+    pub async fn bind_consumer(&mut self) {
+        let labels = match &self.consumed {
+            ConsumedLabels::None => return,
+            ConsumedLabels::All => self
+                .spec
                 .labels
                 .iter()
                 .map(|label| label.name().to_owned())
                 .collect(),
-            Audience::Some(labels) => labels.clone(),
+            ConsumedLabels::Only(labels) => labels.clone(),
         };
         if self.consumer.is_none() {
             let exchanges: Vec<String> = labels
                 .iter()
-                .map(|label| self.declared.exchange_of(&self.namespace, label))
+                .map(|label| self.spec.exchange_name(&self.namespace, label))
                 .collect();
             self.consumer = Some(Consumer::bind(&exchanges).await);
         }
@@ -236,11 +233,11 @@ impl Tea {
     }
 
     /// Books what came of something done, `in vain` or not.
-    pub fn done<T>(&mut self, result: Result<T>, vain: &str) -> Option<T> {
-        match (result, vain.is_empty()) {
+    pub fn check_result<T>(&mut self, result: Result<T>, fails: &str) -> Option<T> {
+        match (result, fails.is_empty()) {
             (Ok(value), true) => Some(value),
             (Err(error), false) => {
-                self.refusal = Some(error.to_string());
+                self.error = Some(error.to_string());
                 None
             }
             (Err(error), true) => panic!("{error}"),
@@ -254,12 +251,12 @@ async fn database(mongodb: &str, name: &str) -> Database {
     client.database(name)
 }
 
-impl fmt::Debug for Tea {
+impl fmt::Debug for TestWorld {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let arrived = self.consumer.as_ref().map(Consumer::list);
+        let received = self.consumer.as_ref().map(Consumer::describe);
         f.debug_struct("Tea")
             .field("namespace", &self.namespace)
-            .field("arrived", &arrived)
+            .field("arrived", &received)
             .finish_non_exhaustive()
     }
 }

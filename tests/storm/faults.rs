@@ -11,10 +11,10 @@ use rand::{
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use crate::stage::Stage;
+use crate::fixture::Fixture;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum FaultKind {
     /// Replicas are killed and started again.
     Kill,
     /// Replicas are told to stop, and started again.
@@ -29,129 +29,129 @@ pub enum Fault {
     Webhook,
 }
 
-const ALL: [Fault; 6] = [
-    Fault::Kill,
-    Fault::Stop,
-    Fault::Freeze,
-    Fault::Broker,
-    Fault::Database,
-    Fault::Webhook,
+const ALL: [FaultKind; 6] = [
+    FaultKind::Kill,
+    FaultKind::Stop,
+    FaultKind::Freeze,
+    FaultKind::Broker,
+    FaultKind::Database,
+    FaultKind::Webhook,
 ];
 
 /// A fault that struck.
 #[derive(Clone, Debug)]
-pub struct Strike {
-    pub fault: Fault,
+pub struct Fault {
+    pub kind: FaultKind,
     /// The numbers of the replicas, or of the server.
-    pub struck: Vec<usize>,
-    pub begin: DateTime,
+    pub targets: Vec<usize>,
+    pub start: DateTime,
     pub end: DateTime,
 }
 
-impl fmt::Display for Strike {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let length = self.end.saturating_duration_since(self.begin);
-        let begin = self.begin.try_to_rfc3339_string().unwrap();
-        let Self { fault, struck, .. } = self;
-        write!(to, "{begin} for {length:.1?}: {fault:?} {struck:?}")
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let duration = self.end.saturating_duration_since(self.start);
+        let start = self.start.try_to_rfc3339_string().unwrap();
+        let Self { kind, targets, .. } = self;
+        write!(f, "{start} for {duration:.1?}: {kind:?} {targets:?}")
     }
 }
 
 /// Longer than a replica that says nothing keeps its lanes: three beats, one more until the others see it, and what a busy machine
 /// needs.
-const LONG: Duration = Duration::from_secs(5);
+const OUTAGE: Duration = Duration::from_secs(5);
 
-impl Stage {
+impl Fixture {
     /// Each fault so many times.
-    pub async fn strike_all(&mut self, times: usize) -> Vec<Strike> {
-        let mut chance = StdRng::seed_from_u64(self.seed);
-        let mut faults = ALL.repeat(times);
-        faults.shuffle(&mut chance);
-        let mut strikes: Vec<Strike> = Vec::new();
-        for fault in faults {
+    pub async fn inject_faults(&mut self, times: usize) -> Vec<Fault> {
+        let mut rng = StdRng::seed_from_u64(self.seed);
+        let mut kinds = ALL.repeat(times);
+        kinds.shuffle(&mut rng);
+        let mut faults: Vec<Fault> = Vec::new();
+        for kind in kinds {
             // Time is the subject: some fall upon the recovery from the one before.
-            sleep(Duration::from_millis(chance.random_range(500..2500))).await;
-            let before = strikes.iter().filter(|strike| strike.fault == fault);
-            let turn = before.count();
-            let begin = DateTime::now();
-            let struck = match fault {
-                Fault::Kill | Fault::Stop => self.send_away(fault, &mut chance).await,
-                Fault::Freeze => self.freeze(&mut chance).await,
-                Fault::Broker => self.kill_broker(turn).await,
-                Fault::Database => self.strike_database(turn).await,
-                Fault::Webhook => self.close_webhook().await,
+            sleep(Duration::from_millis(rng.random_range(500..2500))).await;
+            let previous = faults.iter().filter(|fault| fault.kind == kind);
+            let round = previous.count();
+            let start = DateTime::now();
+            let targets = match kind {
+                FaultKind::Kill | FaultKind::Stop => self.restart(kind, &mut rng).await,
+                FaultKind::Freeze => self.freeze(&mut rng).await,
+                FaultKind::Broker => self.kill_broker(round).await,
+                FaultKind::Database => self.disrupt_database(round).await,
+                FaultKind::Webhook => self.close_webhook().await,
             };
-            let strike = Strike {
-                fault,
-                struck,
-                begin,
+            let fault = Fault {
+                kind,
+                targets,
+                start,
                 end: DateTime::now(),
             };
-            println!("{strike}");
-            strikes.push(strike);
+            println!("{fault}");
+            faults.push(fault);
         }
-        strikes
+        faults
     }
 
     /// One of several that are alike, for a moment. Else all but one that lacks something, and for long.
-    async fn send_away(&mut self, fault: Fault, chance: &mut StdRng) -> Vec<usize> {
-        let (away, absence) = match self.lesser.choose(chance) {
+    async fn restart(&mut self, kind: FaultKind, rng: &mut StdRng) -> Vec<usize> {
+        let (targets, downtime) = match self.partial.choose(rng) {
             None => {
-                let absence = Duration::from_millis(chance.random_range(0..1000));
-                (vec![chance.random_range(0..self.replicas.len())], absence)
+                let downtime = Duration::from_millis(rng.random_range(0..1000));
+                (vec![rng.random_range(0..self.instances.len())], downtime)
             }
-            Some(stays) => {
-                let all = 0..self.replicas.len();
-                (all.filter(|replica| replica != stays).collect(), LONG)
+            Some(survivor) => {
+                let indexes = 0..self.instances.len();
+                (indexes.filter(|index| index != survivor).collect(), OUTAGE)
             }
         };
-        for &replica in &away {
-            match fault {
-                Fault::Kill => self.replicas[replica].kill().await,
-                _ => self.replicas[replica].stop().await,
+        for &index in &targets {
+            match kind {
+                FaultKind::Kill => self.instances[index].kill().await,
+                _ => self.instances[index].stop().await,
             }
         }
-        sleep(absence).await;
-        for &replica in &away {
-            self.replicas[replica].start();
+        sleep(downtime).await;
+        for &index in &targets {
+            self.instances[index].start();
         }
-        away
+        targets
     }
 
-    async fn freeze(&mut self, chance: &mut StdRng) -> Vec<usize> {
-        let number = chance.random_range(0..self.replicas.len());
-        let replica = &self.replicas[number];
-        replica.signal(Signal::STOP);
-        sleep(LONG).await;
-        replica.signal(Signal::CONT);
-        vec![number]
+    async fn freeze(&mut self, rng: &mut StdRng) -> Vec<usize> {
+        let index = rng.random_range(0..self.instances.len());
+        let instance = &self.instances[index];
+        instance.signal(Signal::STOP);
+        sleep(OUTAGE).await;
+        instance.signal(Signal::CONT);
+        vec![index]
     }
 
-    async fn kill_broker(&self, turn: usize) -> Vec<usize> {
-        let number = turn % self.brokers.len();
-        self.brokers[number].kill().await;
-        self.brokers[number].start_again().await;
-        vec![number]
+    async fn kill_broker(&self, round: usize) -> Vec<usize> {
+        let index = round % self.brokers.len();
+        self.brokers[index].kill().await;
+        self.brokers[index].restart().await;
+        vec![index]
     }
 
-    async fn strike_database(&self, turn: usize) -> Vec<usize> {
-        let number = turn % self.mongodb.members();
+    async fn disrupt_database(&self, round: usize) -> Vec<usize> {
+        let index = round % self.mongodb.members();
         if self.mongodb.members() == 1 {
-            self.mongodb.pause(number);
-            sleep(LONG).await;
-            self.mongodb.resume(number);
+            self.mongodb.pause(index);
+            sleep(OUTAGE).await;
+            self.mongodb.resume(index);
         } else {
-            self.mongodb.kill(number).await;
-            sleep(LONG).await;
-            self.mongodb.start_again(number).await;
+            self.mongodb.kill(index).await;
+            sleep(OUTAGE).await;
+            self.mongodb.restart(index).await;
         }
-        vec![number]
+        vec![index]
     }
 
     async fn close_webhook(&self) -> Vec<usize> {
-        self.webhook.server.leave().await;
-        sleep(LONG / 2).await;
-        self.webhook.server.come_back().await;
+        self.webhook.server.stop().await;
+        sleep(OUTAGE / 2).await;
+        self.webhook.server.restart().await;
         vec![0]
     }
 }

@@ -7,50 +7,50 @@
 mod support;
 
 mod faults;
+mod fixture;
+mod history;
+mod instance;
 mod receivers;
-mod record;
-mod replica;
-mod stage;
 mod writers;
 
-use replica::{REPLICAS, Serves};
-use stage::{Servers, Stage, is_long};
+use fixture::{Fixture, Servers, is_soak};
+use instance::{INSTANCES, InstanceConfig};
 
 /// What replicas that are alike deliver.
-const ALL: Serves = Serves {
+const FULL: InstanceConfig = InstanceConfig {
     labels: &["created", "sync"],
     has_hook: true,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_that_are_alike_lose_nothing() {
+async fn identical_instances_lose_nothing() {
     let servers = Servers::single().await;
-    Stage::new(servers, [ALL; REPLICAS]).await.storm().await;
+    Fixture::new(servers, [FULL; INSTANCES]).await.run().await;
 }
 
 /// Whenever replicas are killed or stopped, one is left that lacks the webhook or a label.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_lost_for_a_sink_or_a_label_that_no_replica_has_for_a_while() {
-    let without_hook = Serves {
+async fn temporarily_orphaned_routes_lose_nothing() {
+    let without_hook = InstanceConfig {
         has_hook: false,
-        ..ALL
+        ..FULL
     };
-    let without_sync = Serves {
+    let without_sync = InstanceConfig {
         labels: &["created"],
-        ..ALL
+        ..FULL
     };
     let servers = Servers::single().await;
-    let serve = [ALL, without_hook, without_sync];
-    Stage::new(servers, serve).await.storm().await;
+    let configs = [FULL, without_hook, without_sync];
+    Fixture::new(servers, configs).await.run().await;
 }
 
 /// Members of the replica set and nodes of the broker are killed in turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn servers_of_three_lose_nothing() {
-    if !is_long() {
+async fn clustered_servers_lose_nothing() {
+    if !is_soak() {
         println!("only with SOAK=1");
         return;
     }
-    let servers = Servers::of_three().await;
-    Stage::new(servers, [ALL; REPLICAS]).await.storm().await;
+    let servers = Servers::clustered().await;
+    Fixture::new(servers, [FULL; INSTANCES]).await.run().await;
 }

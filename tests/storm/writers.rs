@@ -21,7 +21,7 @@ const WRITERS: usize = 4;
 
 /// A row that was written, and what became of it.
 #[derive(Clone, Debug)]
-pub struct Written {
+pub struct WriteRecord {
     pub row: String,
     pub writer: usize,
     /// Whether the webhook rejects it.
@@ -42,65 +42,65 @@ pub enum Outcome {
 
 pub struct Writers {
     stop: CancellationToken,
-    writing: Vec<JoinHandle<Vec<Written>>>,
+    tasks: Vec<JoinHandle<Vec<WriteRecord>>>,
 }
 
 impl Writers {
     pub fn start(database: &Database, seed: u64) -> Self {
         let stop = CancellationToken::new();
-        let writing = (0..WRITERS).map(|number| {
+        let tasks = (0..WRITERS).map(|index| {
             let writer = Writer {
-                number,
+                index,
                 database: database.clone(),
-                chance: StdRng::seed_from_u64(seed + number as u64),
-                journal: Vec::new(),
+                rng: StdRng::seed_from_u64(seed + index as u64),
+                writes: Vec::new(),
             };
             tokio::spawn(writer.run(stop.clone()))
         });
         Self {
-            writing: writing.collect(),
+            tasks: tasks.collect(),
             stop,
         }
     }
 
     /// Ends them after the transactions that are open; what they wrote.
-    pub async fn stop(self) -> Vec<Written> {
+    pub async fn stop(self) -> Vec<WriteRecord> {
         self.stop.cancel();
-        let mut journal = Vec::new();
-        for writing in self.writing {
-            journal.extend(writing.await.unwrap());
+        let mut writes = Vec::new();
+        for task in self.tasks {
+            writes.extend(task.await.unwrap());
         }
-        journal
+        writes
     }
 }
 
 struct Writer {
-    number: usize,
+    index: usize,
     database: Database,
-    chance: StdRng,
-    journal: Vec<Written>,
+    rng: StdRng,
+    writes: Vec<WriteRecord>,
 }
 
 impl Writer {
-    async fn run(mut self, stop: CancellationToken) -> Vec<Written> {
+    async fn run(mut self, stop: CancellationToken) -> Vec<WriteRecord> {
         while !stop.is_cancelled() {
-            let is_poison = self.chance.random_ratio(1, 100);
+            let is_poison = self.rng.random_ratio(1, 100);
             let material = if is_poison { POISON } else { "clay" };
-            let count = self.chance.random_range(1..=4);
-            let rows = (0..count).map(|_| row(self.chance.random_range(0..128), material));
+            let count = self.rng.random_range(1..=4);
+            let rows = (0..count).map(|_| row(self.rng.random_range(0..128), material));
             let (ids, rows): (Vec<_>, Vec<_>) = rows.unzip();
             let outcome = self.transaction(material, rows).await;
             let outcome = outcome.unwrap_or(Outcome::Unknown);
             let at = DateTime::now();
-            self.journal.extend(ids.into_iter().map(|row| Written {
+            self.writes.extend(ids.into_iter().map(|row| WriteRecord {
                 row,
-                writer: self.number,
+                writer: self.index,
                 is_poison,
                 outcome,
                 at,
             }));
         }
-        self.journal
+        self.writes
     }
 
     async fn transaction(&mut self, material: &str, rows: Vec<Document>) -> Result<Outcome> {
@@ -113,9 +113,9 @@ impl Writer {
         let outbox = self.database.collection::<Document>(ROWS);
         outbox.insert_many(rows).session(&mut session).await?;
         // Time is the subject: transactions commit in another order than they began.
-        let held = self.chance.random_range(0..400);
-        tokio::time::sleep(Duration::from_millis(held)).await;
-        if self.chance.random_ratio(1, 20) {
+        let hold_ms = self.rng.random_range(0..400);
+        tokio::time::sleep(Duration::from_millis(hold_ms)).await;
+        if self.rng.random_ratio(1, 20) {
             session.abort_transaction().await?;
             return Ok(Outcome::RolledBack);
         }

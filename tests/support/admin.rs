@@ -12,13 +12,13 @@ use lapin::{
 
 use super::unique;
 
-pub struct Admin {
+pub struct BrokerAdmin {
     _connection: Connection,
     channel: Channel,
 }
 
-impl Admin {
-    pub async fn of(uri: &str) -> Self {
+impl BrokerAdmin {
+    pub async fn connect(uri: &str) -> Self {
         let connection = Connection::connect(uri, ConnectionProperties::default());
         let connection = connection.await.unwrap();
         let channel = connection.create_channel().await.unwrap();
@@ -28,7 +28,7 @@ impl Admin {
         }
     }
 
-    pub async fn delete(&self, exchange: &str) {
+    pub async fn delete_exchange(&self, exchange: &str) {
         let options = ExchangeDeleteOptions::default();
         self.channel
             .exchange_delete(exchange.into(), options)
@@ -37,27 +37,27 @@ impl Admin {
     }
 
     /// A durable fanout, as the sink declares it.
-    pub async fn declare(&self, exchange: &str) {
-        self.declare_as(exchange, ExchangeKind::Fanout).await;
+    pub async fn declare_fanout(&self, exchange: &str) {
+        self.declare_exchange(exchange, ExchangeKind::Fanout).await;
     }
 
     /// A durable one of another type.
-    pub async fn declare_as(&self, exchange: &str, kind: ExchangeKind) {
+    pub async fn declare_exchange(&self, exchange: &str, kind: ExchangeKind) {
         let options = ExchangeDeclareOptions {
             durable: true,
             ..Default::default()
         };
-        let none = FieldTable::default();
+        let arguments = FieldTable::default();
         self.channel
-            .exchange_declare(exchange.into(), kind, options, none)
+            .exchange_declare(exchange.into(), kind, options, arguments)
             .await
             .unwrap();
     }
 
     /// A queue on the exchange that takes `most` messages and refuses more; its name.
-    pub async fn full_queue(&self, exchange: &str, most: i32) -> String {
+    pub async fn bounded_queue(&self, exchange: &str, max_length: i32) -> String {
         let mut arguments = FieldTable::default();
-        arguments.insert("x-max-length".into(), AMQPValue::LongInt(most));
+        arguments.insert("x-max-length".into(), AMQPValue::LongInt(max_length));
         arguments.insert(
             "x-overflow".into(),
             AMQPValue::LongString("reject-publish".into()),
@@ -79,17 +79,17 @@ impl Admin {
 
     /// A durable queue on the exchange; its name.
     pub async fn queue(&self, exchange: &str) -> String {
-        self.bound(exchange, ExchangeKind::Fanout, "").await
+        self.bind_queue(exchange, ExchangeKind::Fanout, "").await
     }
 
     /// The same on an exchange of any type, by a routing key.
-    pub async fn bound(&self, exchange: &str, kind: ExchangeKind, key: &str) -> String {
+    pub async fn bind_queue(&self, exchange: &str, kind: ExchangeKind, key: &str) -> String {
         self.queue_with(exchange, kind, key, FieldTable::default())
             .await
     }
 
     /// Takes a message off a queue, if there is one.
-    pub async fn take(&self, queue: &str) -> Option<BasicGetMessage> {
+    pub async fn get(&self, queue: &str) -> Option<BasicGetMessage> {
         let options = BasicGetOptions { no_ack: true };
         self.channel.basic_get(queue.into(), options).await.unwrap()
     }
@@ -102,32 +102,32 @@ impl Admin {
         key: &str,
         arguments: FieldTable,
     ) -> String {
-        self.declare_as(exchange, kind).await;
+        self.declare_exchange(exchange, kind).await;
         let queue = unique("queue");
         let durable = QueueDeclareOptions::durable();
         self.channel
             .queue_declare(queue.as_str().into(), durable, arguments)
             .await
             .unwrap();
-        let none = FieldTable::default();
-        let bound = self.channel.queue_bind(
+        let no_args = FieldTable::default();
+        let bind = self.channel.queue_bind(
             queue.as_str().into(),
             exchange.into(),
             key.into(),
             QueueBindOptions::default(),
-            none,
+            no_args,
         );
-        bound.await.unwrap();
+        bind.await.unwrap();
         queue
     }
 
     /// How many messages are in a queue.
     pub async fn depth(&self, queue: &str) -> u32 {
         let passive = QueueDeclareOptions::durable().passive();
-        let found = self
+        let declare = self
             .channel
             .queue_declare(queue.into(), passive, FieldTable::default());
-        found.await.unwrap().message_count()
+        declare.await.unwrap().message_count()
     }
 
     pub async fn delete_queue(&self, queue: &str) {

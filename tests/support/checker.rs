@@ -19,9 +19,9 @@ use super::unique;
 #[derive(Clone, Debug)]
 pub struct Delivery {
     /// Its place among all deliveries of its checker, from 0.
-    pub order: usize,
+    pub index: usize,
     /// When it arrived.
-    pub at: Instant,
+    pub received_at: Instant,
     /// The exchange it came through.
     pub exchange: String,
     /// The property; empty where there is none.
@@ -36,7 +36,7 @@ pub struct Delivery {
 
 impl Delivery {
     /// What makes two deliveries the same message.
-    pub fn identity(&self) -> (String, String, String) {
+    pub fn key(&self) -> (String, String, String) {
         (
             self.exchange.clone(),
             self.message_id.clone(),
@@ -46,7 +46,7 @@ impl Delivery {
 }
 
 /// A queue on fanout exchanges, and everything that came through it.
-pub struct Checker {
+pub struct TestConsumer {
     queue: String,
     log: watch::Sender<Log>,
     /// Open while it consumes.
@@ -56,31 +56,31 @@ pub struct Checker {
 #[derive(Default)]
 struct Log {
     deliveries: Vec<Delivery>,
-    identities: HashSet<(String, String, String)>,
+    keys: HashSet<(String, String, String)>,
     /// Why nothing comes any more.
-    lost: Option<String>,
+    close_reason: Option<String>,
 }
 
 impl Log {
-    fn write(&mut self, delivery: lapin::message::Delivery) {
+    fn push(&mut self, delivery: lapin::message::Delivery) {
         let text = |value: &Option<ShortString>| {
             value.as_ref().map(ToString::to_string).unwrap_or_default()
         };
         let delivery = Delivery {
-            order: self.deliveries.len(),
-            at: Instant::now(),
+            index: self.deliveries.len(),
+            received_at: Instant::now(),
             exchange: delivery.exchange.to_string(),
             message_id: text(delivery.properties.message_id()),
             kind: text(delivery.properties.kind()),
             properties: delivery.properties,
             body: delivery.data,
         };
-        self.identities.insert(delivery.identity());
+        self.keys.insert(delivery.key());
         self.deliveries.push(delivery);
     }
 }
 
-impl Checker {
+impl TestConsumer {
     /// Declares the exchange as durable fanout, binds a queue of its own and consumes from now on.
     pub async fn bind(uri: &str, exchange: &str) -> Self {
         Self::bind_all(uri, &[exchange]).await
@@ -95,31 +95,31 @@ impl Checker {
             exclusive: true,
             ..Default::default()
         };
-        let none = FieldTable::default();
-        let (mut checker, connection) = Self::declare(uri, exchanges, options, none).await;
+        let arguments = FieldTable::default();
+        let (mut consumer, connection) = Self::declare(uri, exchanges, options, arguments).await;
 
         let channel = connection.create_channel().await.expect("a channel");
-        let consumer = consume(&channel, &checker.queue, true).await;
-        let log = checker.log.clone();
-        tokio::spawn(async move { record(consumer, log).await });
-        checker.connection = Some(connection);
-        checker
+        let stream = consume(&channel, &consumer.queue, true).await;
+        let log = consumer.log.clone();
+        tokio::spawn(async move { record(stream, log).await });
+        consumer.connection = Some(connection);
+        consumer
     }
 
     /// Only lets a durable queue collect what comes, which survives the broker's restart;
     /// [`drain`](Self::drain) reads it.
     pub async fn queue(uri: &str, exchange: &str) -> Self {
-        Self::queue_of(uri, &[exchange], "classic").await
+        Self::queue_with_type(uri, &[exchange], "classic").await
     }
 
     /// The same for several exchanges, by a queue of a type such as `quorum`.
-    pub async fn queue_of(uri: &str, exchanges: &[&str], kind: &str) -> Self {
+    pub async fn queue_with_type(uri: &str, exchanges: &[&str], kind: &str) -> Self {
         let mut arguments = FieldTable::default();
         arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
         let durable = QueueDeclareOptions::durable();
-        let (checker, connection) = Self::declare(uri, exchanges, durable, arguments).await;
+        let (consumer, connection) = Self::declare(uri, exchanges, durable, arguments).await;
         connection.close(200, "bound".into()).await.expect("closed");
-        checker
+        consumer
     }
 
     /// Takes everything out of the queue of [`Checker::queue`]; the next call takes what has come
@@ -133,26 +133,26 @@ impl Checker {
         let count = queue.await.expect("the queue").message_count() as usize;
 
         let mut messages = consume(&channel, &self.queue, false).await.take(count);
-        let all = BasicAckOptions { multiple: true };
-        let (mut last, mut taken) = (None, 0);
-        while let Some(message) = timeout(DRAIN, messages.next())
+        let ack_all = BasicAckOptions { multiple: true };
+        let (mut last, mut received) = (None, 0);
+        while let Some(message) = timeout(DRAIN_TIMEOUT, messages.next())
             .await
             .expect("the queue gives what it has")
         {
             let message = message.expect("a message");
             let acker = message.acker.clone();
-            self.log.send_modify(|log| log.write(message));
-            taken += 1;
+            self.log.send_modify(|log| log.push(message));
+            received += 1;
             // A quorum queue gives no more than some thousand that are not acknowledged.
-            if taken % 1000 == 0 {
-                acker.ack(all).await.expect("acknowledged");
+            if received % 1000 == 0 {
+                acker.ack(ack_all).await.expect("acknowledged");
             } else {
                 last = Some(acker);
             }
         }
         // What has come beyond them goes back into the queue.
-        if let Some(last) = last.filter(|_| taken % 1000 > 0) {
-            last.ack(all).await.expect("acknowledged");
+        if let Some(last) = last.filter(|_| received % 1000 > 0) {
+            last.ack(ack_all).await.expect("acknowledged");
         }
         connection
             .close(200, "drained".into())
@@ -172,40 +172,40 @@ impl Checker {
 
     /// How many different messages there were.
     pub fn distinct(&self) -> usize {
-        self.log.borrow().identities.len()
+        self.log.borrow().keys.len()
     }
 
     /// The deliveries of messages that had been delivered before.
     pub fn duplicates(&self) -> Vec<Delivery> {
         let mut seen = HashSet::new();
         let mut deliveries = self.received();
-        deliveries.retain(|delivery| !seen.insert(delivery.identity()));
+        deliveries.retain(|delivery| !seen.insert(delivery.key()));
         deliveries
     }
 
     /// How often the message came that came most often.
-    pub fn most_often(&self) -> usize {
-        let mut times = HashMap::<_, usize>::new();
+    pub fn max_deliveries(&self) -> usize {
+        let mut counts = HashMap::<_, usize>::new();
         for delivery in self.received() {
-            *times.entry(delivery.identity()).or_default() += 1;
+            *counts.entry(delivery.key()).or_default() += 1;
         }
-        times.into_values().max().unwrap_or_default()
+        counts.into_values().max().unwrap_or_default()
     }
 
     /// Waits for so many different messages; panics, saying what did come, when they do not within
     /// `deadline`.
-    pub async fn wait_for(&self, distinct: usize, deadline: Duration) {
+    pub async fn wait_for(&self, distinct: usize, limit: Duration) {
         let mut log = self.log.subscribe();
-        let enough = log.wait_for(|log| log.identities.len() >= distinct);
-        if timeout(deadline, enough).await.is_err() {
+        let wait = log.wait_for(|log| log.keys.len() >= distinct);
+        if timeout(limit, wait).await.is_err() {
             let log = self.log.borrow();
             panic!(
-                "not within {deadline:?}: {distinct} messages; there are {}, in {} deliveries{}",
-                log.identities.len(),
+                "not within {limit:?}: {distinct} messages; there are {}, in {} deliveries{}",
+                log.keys.len(),
                 log.deliveries.len(),
-                log.lost
+                log.close_reason
                     .as_ref()
-                    .map(|why| format!(", then the consumer ended: {why}"))
+                    .map(|reason| format!(", then the consumer ended: {reason}"))
                     .unwrap_or_default(),
             );
         }
@@ -221,7 +221,7 @@ impl Checker {
         let channel = connection.create_channel().await.expect("a channel");
         let queue = unique("checker");
 
-        let none = FieldTable::default;
+        let no_args = FieldTable::default;
         channel
             .queue_declare(queue.as_str().into(), options, arguments)
             .await
@@ -231,19 +231,19 @@ impl Checker {
                 durable: true,
                 ..Default::default()
             };
-            let declared =
-                channel.exchange_declare(exchange.into(), ExchangeKind::Fanout, durable, none());
-            declared.await.expect("a durable fanout exchange");
+            let declare =
+                channel.exchange_declare(exchange.into(), ExchangeKind::Fanout, durable, no_args());
+            declare.await.expect("a durable fanout exchange");
 
             let key = ShortString::default();
-            let bound = channel.queue_bind(
+            let bind = channel.queue_bind(
                 queue.as_str().into(),
                 exchange.into(),
                 key,
                 QueueBindOptions::default(),
-                none(),
+                no_args(),
             );
-            bound.await.expect("a binding");
+            bind.await.expect("a binding");
         }
         channel.close(200, "declared".into()).await.expect("closed");
 
@@ -259,7 +259,7 @@ impl Checker {
 }
 
 /// How long a queue may take to give one message it has.
-const DRAIN: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn connect(uri: &str) -> Connection {
     Connection::connect(uri, ConnectionProperties::default())
@@ -282,12 +282,12 @@ async fn consume(channel: &Channel, queue: &str, no_ack: bool) -> Consumer {
 }
 
 async fn record(mut consumer: Consumer, log: watch::Sender<Log>) {
-    let mut why = "cancelled".to_owned();
+    let mut reason = "cancelled".to_owned();
     while let Some(message) = consumer.next().await {
         match message {
-            Ok(message) => log.send_modify(|log| log.write(message)),
-            Err(error) => why = error.to_string(),
+            Ok(message) => log.send_modify(|log| log.push(message)),
+            Err(error) => reason = error.to_string(),
         }
     }
-    log.send_modify(|log| log.lost = Some(why));
+    log.send_modify(|log| log.close_reason = Some(reason));
 }

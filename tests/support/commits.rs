@@ -11,19 +11,19 @@ use super::id;
 
 /// The ids of rows in the order in which they are committed, as the server tells it, from when it was made. They are read at the
 /// end, so that no fault in between can break the stream.
-pub struct Commits {
+pub struct CommitLog {
     rows: Collection<Document>,
-    begin: Timestamp,
+    start_time: Timestamp,
 }
 
-impl Commits {
-    pub async fn of(rows: &Collection<Document>) -> Self {
+impl CommitLog {
+    pub async fn start(rows: &Collection<Document>) -> Self {
         let admin = rows.client().database("admin");
         let hello = admin.run_command(doc! { "hello": 1 }).await.unwrap();
         let now = hello.get_timestamp("operationTime").unwrap();
         Self {
             rows: rows.clone(),
-            begin: Timestamp {
+            start_time: Timestamp {
                 increment: now.increment + 1,
                 ..now
             },
@@ -31,10 +31,10 @@ impl Commits {
     }
 
     /// Waits until so many have been committed.
-    pub async fn all(self, count: usize, patience: Duration) -> Vec<String> {
+    pub async fn collect(self, count: usize, limit: Duration) -> Vec<String> {
         let mut order = Vec::new();
-        let reading = async {
-            let stream = self.rows.watch().start_at_operation_time(self.begin);
+        let read = async {
+            let stream = self.rows.watch().start_at_operation_time(self.start_time);
             let mut stream = stream.await.unwrap();
             while order.len() < count {
                 let event = stream.try_next().await.unwrap().unwrap();
@@ -43,24 +43,28 @@ impl Commits {
                 }
             }
         };
-        let read = timeout(patience, reading).await;
-        assert!(read.is_ok(), "{} of {count} commits", order.len());
+        let result = timeout(limit, read).await;
+        assert!(result.is_ok(), "{} of {count} commits", order.len());
         order
     }
 }
 
 /// By how many rows a log goes back, each time it does; everything else is the next one each time, and all of them are there.
-pub fn jumps(log: &[String], order: &[String]) -> Vec<usize> {
-    let place: HashMap<&String, usize> = order.iter().zip(0..).collect();
-    let (mut jumps, mut next) = (Vec::new(), 0);
+pub fn rewinds(log: &[String], order: &[String]) -> Vec<usize> {
+    let positions: HashMap<&String, usize> = order.iter().zip(0..).collect();
+    let (mut rewinds, mut next) = (Vec::new(), 0);
     for row in log {
-        let at = place[row];
-        assert!(at <= next, "{} rows were passed over", at - next);
-        if at < next {
-            jumps.push(next - at);
+        let position = positions[row];
+        assert!(
+            position <= next,
+            "{} rows were passed over",
+            position - next
+        );
+        if position < next {
+            rewinds.push(next - position);
         }
-        next = at + 1;
+        next = position + 1;
     }
     assert_eq!(next, order.len(), "complete");
-    jumps
+    rewinds
 }

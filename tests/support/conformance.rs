@@ -11,31 +11,31 @@ use std::{
 use bson::{DateTime, Document, doc};
 use mongodb::{Client, Collection, Database};
 use toa_outbox::{
-    BoxError, Builder, Component, Label, Message, Outbox, Settings, Sink, Slot, Verdict,
+    BoxError, Builder, Component, Label, Message, Outbox, Outcome, Settings, Sink, Slot,
 };
 
 use uuid::{NoContext, Timestamp, Uuid};
 
 use super::{
     eventually,
-    state::{self, Failed, Pause},
+    state::{self, FailedDelivery, PauseState},
     unique,
 };
 
 /// Long enough for anything that is going to happen.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How many pots are made under each conduct.
-const POTS: usize = 100;
+const ROUND_SIZE: usize = 100;
 
 /// Which of a hundred is not taken where one is not.
-const BAD: usize = 37;
+const POISON_INDEX: usize = 37;
 
 /// How a destination behaves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Conduct {
+pub enum Behavior {
     #[default]
-    Works,
+    Healthy,
     /// It says, or something says, that it did not work.
     Fails,
     /// It says nothing.
@@ -45,123 +45,132 @@ pub enum Conduct {
     /// It, or what speaks to it, breaks down.
     Panics,
     /// There is nobody.
-    IsAway,
+    Unavailable,
 }
 
 /// What a sink sends to, seen from outside.
-pub trait Destination {
+pub trait SinkHarness {
     /// What it can be made to do beside working.
-    const CONDUCTS: &[Conduct];
+    const BEHAVIORS: &[Behavior];
 
     /// Adds the sink that sends to it, under this name and for these labels.
-    async fn added_to(&self, builder: Builder, name: &str, labels: &str) -> Builder;
+    async fn add_sink(&self, builder: Builder, name: &str, label_pattern: &str) -> Builder;
 
     /// From now on.
-    async fn behave(&self, conduct: Conduct);
+    async fn set_behavior(&self, behavior: Behavior);
 
     /// The pots it has, each as often as it was given it.
-    fn pots(&self) -> Vec<usize>;
+    fn received_ids(&self) -> Vec<usize>;
 }
 
 /// Whether so numbered a pot is the bad one.
-pub fn is_bad(pot: usize) -> bool {
-    pot % POTS == BAD
+pub fn is_poison(id: usize) -> bool {
+    id % ROUND_SIZE == POISON_INDEX
 }
 
 /// Makes a destination do all it can do wrong, and then work again. However it behaves, a sibling of the sink is given all there
 /// is meanwhile; and once it works, it is given what it is owed. What it has rejected is dead, and nothing else is.
-pub async fn conforms<D: Destination>(mongodb: &str, destination: &D) {
-    let pots = Pots::new(mongodb).await;
-    let sibling = Plain::default();
-    let builder = pots.builder();
-    let builder = destination.added_to(builder, "tried", &pots.labels()).await;
-    let builder = sibling.added_to(builder, "sibling", &pots.labels()).await;
+pub async fn assert_conforms<D: SinkHarness>(mongodb: &str, harness: &D) {
+    let fixture = SinkFixture::new(mongodb).await;
+    let sibling = MockSink::default();
+    let builder = fixture.builder();
+    let builder = harness
+        .add_sink(builder, "tried", &fixture.label_pattern())
+        .await;
+    let builder = sibling
+        .add_sink(builder, "sibling", &fixture.label_pattern())
+        .await;
     let outbox = builder.open().await.expect("an outbox");
-    let mut made = 0;
-    let rounds = [Conduct::Works].iter().chain(D::CONDUCTS);
-    for &conduct in rounds {
-        println!("{conduct:?}");
-        destination.behave(conduct).await;
-        let numbers = made..made + POTS;
-        made += POTS;
-        pots.make(&outbox, numbers.clone()).await;
+    let mut total = 0;
+    let rounds = [Behavior::Healthy].iter().chain(D::BEHAVIORS);
+    for &behavior in rounds {
+        println!("{behavior:?}");
+        harness.set_behavior(behavior).await;
+        let ids = total..total + ROUND_SIZE;
+        total += ROUND_SIZE;
+        fixture.create_entities(&outbox, ids.clone()).await;
         // Before the other works again, so it waits for nothing of it.
-        all(&sibling, numbers.clone(), "the sibling has all").await;
-        misbehaved(destination, &pots, conduct, numbers.clone()).await;
-        destination.behave(Conduct::Works).await;
-        let taken = numbers.filter(|&number| conduct != Conduct::RejectsOne || !is_bad(number));
-        all(destination, taken, "in the end it has all, too").await;
-        pots.owed("in the end nothing is owed", |owed| owed == 0)
+        wait_received(&sibling, ids.clone(), "the sibling has all").await;
+        assert_fault_effect(harness, &fixture, behavior, ids.clone()).await;
+        harness.set_behavior(Behavior::Healthy).await;
+        let accepted = ids.filter(|&id| behavior != Behavior::RejectsOne || !is_poison(id));
+        wait_received(harness, accepted, "in the end it has all, too").await;
+        fixture
+            .wait_outstanding("in the end nothing is owed", |count| count == 0)
             .await;
     }
-    let rejected = rounds_of(D::CONDUCTS, Conduct::RejectsOne);
-    let rejected: Vec<Dead> = rejected
-        .map(|round| Dead::of("tried", round * POTS + BAD, 1))
+    let rejected = rounds_with(D::BEHAVIORS, Behavior::RejectsOne);
+    let rejected: Vec<DeadLetter> = rejected
+        .map(|round| DeadLetter::new("tried", round * ROUND_SIZE + POISON_INDEX, 1))
         .collect();
-    assert_eq!(pots.dead().await, rejected);
-    let mut taken = sibling.pots();
-    taken.sort_unstable();
-    assert!(taken.into_iter().eq(0..made), "each once to the sibling");
+    assert_eq!(fixture.dead_letters().await, rejected);
+    let mut received = sibling.received_ids();
+    received.sort_unstable();
+    assert!(
+        received.into_iter().eq(0..total),
+        "each once to the sibling"
+    );
     outbox.shutdown().await;
 }
 
 /// What is seen of a conduct while it lasts.
-async fn misbehaved<D: Destination>(
-    destination: &D,
-    pots: &Pots,
-    conduct: Conduct,
-    numbers: std::ops::Range<usize>,
+async fn assert_fault_effect<D: SinkHarness>(
+    harness: &D,
+    fixture: &SinkFixture,
+    behavior: Behavior,
+    ids: std::ops::Range<usize>,
 ) {
-    let owed = match conduct {
-        Conduct::Works => return,
-        Conduct::RejectsOne => {
-            let good = numbers.filter(|&number| !is_bad(number));
-            all(destination, good, "all but one are taken").await;
+    let expected = match behavior {
+        Behavior::Healthy => return,
+        Behavior::RejectsOne => {
+            let good = ids.filter(|&id| !is_poison(id));
+            wait_received(harness, good, "all but one are taken").await;
             0
         }
-        _ => POTS as u64,
+        _ => ROUND_SIZE as u64,
     };
-    pots.owed("what was not taken is owed", |count| count == owed)
+    fixture
+        .wait_outstanding("what was not taken is owed", |count| count == expected)
         .await;
 }
 
 /// In which rounds it behaves like this; first it works.
-fn rounds_of(conducts: &[Conduct], conduct: Conduct) -> impl Iterator<Item = usize> {
-    let rounds = conducts.iter().zip(1..);
-    rounds.filter_map(move |(&other, round)| (other == conduct).then_some(round))
+fn rounds_with(behaviors: &[Behavior], behavior: Behavior) -> impl Iterator<Item = usize> {
+    let rounds = behaviors.iter().zip(1..);
+    rounds.filter_map(move |(&other, round)| (other == behavior).then_some(round))
 }
 
-async fn all<D: Destination>(
-    destination: &D,
-    numbers: impl IntoIterator<Item = usize>,
-    what: &str,
+async fn wait_received<D: SinkHarness>(
+    harness: &D,
+    ids: impl IntoIterator<Item = usize>,
+    description: &str,
 ) {
-    let numbers: HashSet<usize> = numbers.into_iter().collect();
-    eventually(PATIENCE, what, async || {
-        let pots: HashSet<usize> = destination.pots().into_iter().collect();
-        numbers.is_subset(&pots)
+    let ids: HashSet<usize> = ids.into_iter().collect();
+    eventually(TIMEOUT, description, async || {
+        let received: HashSet<usize> = harness.received_ids().into_iter().collect();
+        ids.is_subset(&received)
     })
     .await;
 }
 
 /// A component of a test's own, `<unique>.pots`, without a broker, and what one looks at in it.
-pub struct Pots {
+pub struct SinkFixture {
     database: Database,
     namespace: String,
     pub component: Component,
     pub settings: Settings,
 }
 
-impl Pots {
+impl SinkFixture {
     pub async fn new(mongodb: &str) -> Self {
         let client = Client::with_uri_str(mongodb).await.expect("a client");
         let namespace = unique("tea");
         Self {
             database: client.database(&namespace),
-            component: Component::new(&namespace, "pots").labels(Label::system()),
+            component: Component::new(&namespace, "pots").labels(Label::defaults()),
             settings: Settings {
                 interval: Duration::from_millis(100),
-                slot: Some(Slot::WHOLE),
+                slot: Some(Slot::ALL),
                 // What hangs is to be seen within the test.
                 sink_timeout: Duration::from_millis(500),
                 ..Settings::default()
@@ -179,30 +188,31 @@ impl Pots {
     }
 
     /// A pattern of all its labels.
-    pub fn labels(&self) -> String {
+    pub fn label_pattern(&self) -> String {
         format!("{}.pots.*", self.namespace)
     }
 
     /// Makes pots whose `_id` is their number.
-    pub async fn make(&self, outbox: &Outbox, numbers: impl IntoIterator<Item = usize>) {
-        for number in numbers {
-            let pot = doc! { "_id": number as i64 };
-            outbox.create(pot, Document::new()).await.expect("a pot");
+    pub async fn create_entities(&self, outbox: &Outbox, ids: impl IntoIterator<Item = usize>) {
+        for id in ids {
+            let entity = doc! { "_id": id as i64 };
+            outbox.create(entity, Document::new()).await.expect("a pot");
         }
     }
 
     /// Rows of such pots as a writer left them that died two minutes ago, with a text of so many letters.
-    pub async fn seed(&self, letters: impl IntoIterator<Item = usize>) {
+    pub async fn seed(&self, sizes: impl IntoIterator<Item = usize>) {
         let now = DateTime::now().timestamp_millis() as u64;
-        let rows = letters.into_iter().enumerate().map(|(number, letters)| {
-            let state = doc! { "_id": number as i64, "text": "x".repeat(letters) };
-            let made = now - 120_000 + number as u64;
-            let at = Timestamp::from_unix(NoContext, made / 1000, (made % 1000) as u32 * 1_000_000);
+        let rows = sizes.into_iter().enumerate().map(|(id, size)| {
+            let state = doc! { "_id": id as i64, "text": "x".repeat(size) };
+            let millis = now - 120_000 + id as u64;
+            let timestamp =
+                Timestamp::from_unix(NoContext, millis / 1000, (millis % 1000) as u32 * 1_000_000);
             doc! {
-                "_id": bson::Uuid::from_bytes(*Uuid::new_v7(at).as_bytes()),
-                "lane": (number % 128) as i32,
+                "_id": bson::Uuid::from_bytes(*Uuid::new_v7(timestamp).as_bytes()),
+                "lane": (id % 128) as i32,
                 "published": false,
-                "pending": made as i64,
+                "pending": millis as i64,
                 "event": { "origin": null, "state": state, "trailers": null, "input": null },
             }
         });
@@ -211,17 +221,17 @@ impl Pots {
     }
 
     /// What is dead, by its number.
-    pub async fn dead(&self) -> Vec<Dead> {
+    pub async fn dead_letters(&self) -> Vec<DeadLetter> {
         let dead = state::dead(&self.rows()).await;
-        let mut dead: Vec<Dead> = dead.iter().map(Dead::read).collect();
-        dead.sort_by_key(|dead| dead.pot);
+        let mut dead: Vec<DeadLetter> = dead.iter().map(DeadLetter::from_failed).collect();
+        dead.sort_by_key(|dead| dead.id);
         dead
     }
 
     /// Waits until a sink is paused, and says why.
-    pub async fn paused(&self, sink: &str) -> Pause {
-        eventually(PATIENCE, "the sink is paused", async || {
-            state::paused(&self.database, sink).await
+    pub async fn wait_paused(&self, sink: &str) -> PauseState {
+        eventually(TIMEOUT, "the sink is paused", async || {
+            state::pause_state(&self.database, sink).await
         })
         .await
     }
@@ -231,8 +241,8 @@ impl Pots {
     }
 
     /// Waits until an ordered sink gets its rows from the change stream.
-    pub async fn streams(&self, sink: &str) {
-        eventually(PATIENCE, "the stream begins", async || {
+    pub async fn wait_streaming(&self, sink: &str) {
+        eventually(TIMEOUT, "the stream begins", async || {
             let cursor = state::cursor(&self.rows(), sink).await;
             cursor.is_some_and(|cursor| cursor.is_streaming)
         })
@@ -245,11 +255,11 @@ impl Pots {
     }
 
     /// Waits until so many rows are owed to someone.
-    pub async fn owed(&self, what: &str, is_right: impl Fn(u64) -> bool) {
+    pub async fn wait_outstanding(&self, description: &str, predicate: impl Fn(u64) -> bool) {
         let rows = self.rows();
-        eventually(PATIENCE, what, async || {
-            let owed = rows.count_documents(doc! { "published": false }).await;
-            owed.is_ok_and(&is_right)
+        eventually(TIMEOUT, description, async || {
+            let count = rows.count_documents(doc! { "published": false }).await;
+            count.is_ok_and(&predicate)
         })
         .await;
     }
@@ -257,83 +267,85 @@ impl Pots {
 
 /// A message that was given up.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Dead {
+pub struct DeadLetter {
     sink: String,
-    pot: usize,
+    id: usize,
     attempts: i64,
 }
 
-impl Dead {
-    pub fn of(sink: &str, pot: usize, attempts: i64) -> Self {
+impl DeadLetter {
+    pub fn new(sink: &str, id: usize, attempts: i64) -> Self {
         Self {
             sink: sink.into(),
-            pot,
+            id,
             attempts,
         }
     }
 
-    fn read(dead: &Failed) -> Self {
+    fn from_failed(dead: &FailedDelivery) -> Self {
         let state = dead.event.get_document("state").expect("a state");
-        let pot = state.get_i64("_id").expect("a number");
+        let id = state.get_i64("_id").expect("a number");
         let (sink, _) = dead.route.split_once('/').expect("a sink and a label");
-        Self::of(sink, usize::try_from(pot).expect("of a pot"), dead.attempts)
+        Self::new(sink, usize::try_from(id).expect("of a pot"), dead.attempts)
     }
 }
 
 /// A sink of the test's own, and its destination at once.
 #[derive(Clone, Default)]
-pub struct Plain {
+pub struct MockSink {
     shared: Arc<Shared>,
 }
 
 #[derive(Default)]
 struct Shared {
-    conduct: Mutex<Conduct>,
-    pots: Mutex<Vec<usize>>,
+    behavior: Mutex<Behavior>,
+    received: Mutex<Vec<usize>>,
 }
 
-impl Destination for Plain {
-    const CONDUCTS: &[Conduct] = &[
-        Conduct::Fails,
-        Conduct::Hangs,
-        Conduct::RejectsOne,
-        Conduct::Panics,
-        Conduct::IsAway,
+impl SinkHarness for MockSink {
+    const BEHAVIORS: &[Behavior] = &[
+        Behavior::Fails,
+        Behavior::Hangs,
+        Behavior::RejectsOne,
+        Behavior::Panics,
+        Behavior::Unavailable,
     ];
 
-    async fn added_to(&self, builder: Builder, name: &str, labels: &str) -> Builder {
-        builder.sink(name, [labels], self.clone())
+    async fn add_sink(&self, builder: Builder, name: &str, label_pattern: &str) -> Builder {
+        builder.sink(name, [label_pattern], self.clone())
     }
 
-    async fn behave(&self, conduct: Conduct) {
-        *self.shared.conduct.lock().unwrap() = conduct;
+    async fn set_behavior(&self, behavior: Behavior) {
+        *self.shared.behavior.lock().unwrap() = behavior;
     }
 
-    fn pots(&self) -> Vec<usize> {
-        self.shared.pots.lock().unwrap().clone()
+    fn received_ids(&self) -> Vec<usize> {
+        self.shared.received.lock().unwrap().clone()
     }
 }
 
-impl Sink for Plain {
-    async fn deliver(&self, batch: &[Message]) -> Result<Vec<Verdict>, BoxError> {
-        let conduct = *self.shared.conduct.lock().unwrap();
-        let pots: Vec<usize> = batch.iter().map(number).collect();
-        match conduct {
-            Conduct::Fails => return Err("the door is shut".into()),
-            Conduct::Hangs => std::future::pending().await,
-            Conduct::RejectsOne if pots.iter().any(|&pot| is_bad(pot)) => {
-                return Ok(vec![Verdict::Rejected("not this one".into()); pots.len()]);
+impl Sink for MockSink {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+        let behavior = *self.shared.behavior.lock().unwrap();
+        let ids: Vec<usize> = batch.iter().map(entity_id).collect();
+        match behavior {
+            Behavior::Fails => return Err("the door is shut".into()),
+            Behavior::Hangs => std::future::pending().await,
+            Behavior::RejectsOne if ids.iter().any(|&id| is_poison(id)) => {
+                return Ok(vec![Outcome::Reject("not this one".into()); ids.len()]);
             }
-            Conduct::Panics => panic!("a defect of the sink"),
-            Conduct::IsAway => return Err(toa_outbox::Unreachable::new("nobody is there").into()),
-            Conduct::Works | Conduct::RejectsOne => {}
+            Behavior::Panics => panic!("a defect of the sink"),
+            Behavior::Unavailable => {
+                return Err(toa_outbox::Unavailable::new("nobody is there").into());
+            }
+            Behavior::Healthy | Behavior::RejectsOne => {}
         }
-        self.shared.pots.lock().unwrap().extend(pots);
-        Ok(vec![Verdict::Accepted; batch.len()])
+        self.shared.received.lock().unwrap().extend(ids);
+        Ok(vec![Outcome::Delivered; batch.len()])
     }
 }
 
-fn number(message: &Message) -> usize {
-    let number = message.entity().as_i64().expect("a number");
-    usize::try_from(number).expect("of a pot")
+fn entity_id(message: &Message) -> usize {
+    let id = message.entity_id().as_i64().expect("a number");
+    usize::try_from(id).expect("of a pot")
 }

@@ -12,7 +12,7 @@
 //! - [`state`]: what rows owe and what is known of sinks, however that is stored
 //! - [`eventually`]: waits for a condition, never for a time
 //!
-//! `install.sh` brings the programs; `leash.sh` keeps a server from outliving the process that
+//! `install.sh` brings the programs; `child_process.sh` keeps a server from outliving the process that
 //! started it.
 
 // Each test binary uses a part of this.
@@ -20,36 +20,38 @@
 
 mod admin;
 mod authority;
-mod cable;
 mod checker;
+mod child_process;
 mod clock;
 mod commits;
 mod conformance;
 mod eventually;
-mod hook;
-mod leash;
 mod mongo;
 pub mod ports;
+mod proxy;
 mod rabbit;
 mod replica_set;
 mod rows;
 pub mod state;
 mod usage;
+mod webhook_server;
 
-pub use admin::Admin;
-pub use authority::{Authority, Identity};
-pub use cable::Cable;
-pub use checker::{Checker, Delivery};
+pub use admin::BrokerAdmin;
+pub use authority::{CertAuthority, Identity};
+pub use checker::{Delivery, TestConsumer};
 pub use clock::ClockOffset;
-pub use commits::{Commits, jumps};
-pub use conformance::{Conduct, Dead, Destination, Plain, Pots, conforms, is_bad};
-pub use eventually::{Outcome, eventually};
-pub use hook::{Asked, Hook, Reply};
+pub use commits::{CommitLog, rewinds};
+pub use conformance::{
+    Behavior, DeadLetter, MockSink, SinkFixture, SinkHarness, assert_conforms, is_poison,
+};
+pub use eventually::{Condition, eventually};
 pub use mongo::Mongo;
+pub use proxy::Proxy;
 pub use rabbit::Rabbit;
 pub use replica_set::ReplicaSet;
 pub use rows::{id, ids, row};
-pub use usage::{memory, peak_memory, processor_time};
+pub use usage::{cpu_time, memory, peak_memory};
+pub use webhook_server::{Reply, Request, WebhookServer};
 
 use tokio::sync::OnceCell;
 use uuid::Uuid;

@@ -10,16 +10,16 @@ use mongodb::options::ClientOptions;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
+use super::child_process::{self, ChildProcess};
 use super::eventually;
-use super::leash::{self, Leash};
 use super::ports;
 
 /// How long a server may take to serve.
-pub(super) const START: Duration = Duration::from_secs(400);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// One `mongod`: a standalone, or a member of a [`ReplicaSet`](super::ReplicaSet).
 pub struct Mongo {
-    leash: Leash,
+    process: ChildProcess,
     port: u16,
     /// What a client has to say of TLS, as options of a URI.
     tls: String,
@@ -34,7 +34,7 @@ impl Mongo {
     /// The same, with more arguments, such as `--auth`.
     pub async fn standalone_with(args: &[&str]) -> Self {
         let mongo = Self::start(args, "").await;
-        mongo.answers(|_| true).await;
+        mongo.wait_ready(|_| true).await;
         mongo
     }
 
@@ -56,83 +56,83 @@ impl Mongo {
 
     /// Kills it (-9) and waits until it is gone.
     pub async fn kill(&self) {
-        self.leash.signal(Signal::KILL);
-        self.leash.ended().await;
+        self.process.signal(Signal::KILL);
+        self.process.wait_exit().await;
     }
 
     /// Shuts it down cleanly.
     pub async fn stop(&self) {
-        self.leash.signal(Signal::TERM);
-        self.leash.ended().await;
+        self.process.signal(Signal::TERM);
+        self.process.wait_exit().await;
     }
 
     /// Starts it on the same data and port, after [`kill`](Self::kill) or [`stop`](Self::stop).
-    pub async fn start_again(&self) {
-        self.start_again_until(|_| true).await;
+    pub async fn restart(&self) {
+        self.restart_until(|_| true).await;
     }
 
-    pub(super) async fn start_again_until(&self, expected: impl Fn(&Document) -> bool) {
-        self.leash.start_again().await;
-        self.answers(expected).await;
+    pub(super) async fn restart_until(&self, is_ready: impl Fn(&Document) -> bool) {
+        self.process.restart().await;
+        self.wait_ready(is_ready).await;
     }
 
     /// Freezes the process: connections stay open, nothing answers.
     pub fn pause(&self) {
-        self.leash.signal(Signal::STOP);
+        self.process.signal(Signal::STOP);
     }
 
     /// Ends [`pause`](Self::pause).
     pub fn resume(&self) {
-        self.leash.signal(Signal::CONT);
+        self.process.signal(Signal::CONT);
     }
 
-    pub fn processor_time(&self) -> Duration {
-        self.leash.processor_time()
+    pub fn cpu_time(&self) -> Duration {
+        self.process.cpu_time()
     }
 
     /// Runs an administrative command on this very server; waits a few seconds at most.
-    pub async fn admin(&self, command: Document) -> mongodb::error::Result<Document> {
+    pub async fn admin_command(&self, command: Document) -> mongodb::error::Result<Document> {
         let mut options = ClientOptions::parse(self.uri()).await?;
         options.server_selection_timeout = Some(Duration::from_secs(2));
         let client = Client::with_options(options)?;
 
-        let answer = timeout(
+        let result = timeout(
             Duration::from_secs(5),
             client.database("admin").run_command(command),
         )
         .await;
         // Shutdown waits for the driver's server monitor and has no timeout of its own.
         let _ = timeout(Duration::from_secs(5), client.shutdown().immediate(true)).await;
-        answer.unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()))
+        result.unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()))
     }
 
     pub(super) async fn start(args: &[&str], tls: &str) -> Self {
-        let folder = leash::folder();
-        let data = folder.join("data");
+        let dir = child_process::create_dir();
+        let data = dir.join("data");
         fs::create_dir(&data).expect("a data folder");
 
-        let port = ports::free(1);
-        let mut command = Command::new(leash::script("mongod.sh"));
+        let port = ports::allocate(1);
+        let mut command = Command::new(child_process::script_path("mongod.sh"));
         command.arg(data).arg(port.to_string()).args(args);
 
         Self {
-            leash: Leash::hold(folder, command).await,
+            process: ChildProcess::spawn(dir, command).await,
             port,
             tls: tls.to_owned(),
         }
     }
 
     /// Waits until the server's `hello` says what is expected.
-    pub(super) async fn answers(&self, expected: impl Fn(&Document) -> bool) {
-        eventually(START, "mongod serves", async || {
+    pub(super) async fn wait_ready(&self, is_ready: impl Fn(&Document) -> bool) {
+        eventually(START_TIMEOUT, "mongod serves", async || {
             assert!(
-                self.leash.runs(),
+                self.process.is_running(),
                 "mongod ended (install.sh brings it): {}",
-                self.leash.output()
+                self.process.output()
             );
-            self.admin(doc! { "hello": 1 })
+            self.admin_command(doc! { "hello": 1 })
                 .await
-                .is_ok_and(|hello| expected(&hello))
+                .is_ok_and(|hello| is_ready(&hello))
         })
         .await;
     }

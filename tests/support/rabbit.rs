@@ -11,19 +11,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::authority::Identity;
+use super::child_process::{self, ChildProcess};
 use super::eventually;
-use super::leash::{self, Leash};
 use super::ports;
 use super::unique;
 
 /// How long a node may take to start on a busy machine. One that has ended is noticed at once.
-const START: Duration = Duration::from_secs(400);
+const START_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// One node with its own port mapper, cookie and data; nothing of the system's broker is touched.
 pub struct Rabbit {
-    leash: Leash,
+    process: ChildProcess,
     port: u16,
-    secure_port: Option<u16>,
+    tls_port: Option<u16>,
 }
 
 impl Rabbit {
@@ -34,7 +34,7 @@ impl Rabbit {
 
     /// The same, with lines of `rabbitmq.conf`, such as `max_message_size = 1048576`.
     pub async fn start_with(config: &[&str]) -> Self {
-        Self::start_in(leash::folder(), config).await
+        Self::start_in(child_process::create_dir(), config).await
     }
 
     /// Nodes that are one cluster; each may be killed and started again.
@@ -42,67 +42,67 @@ impl Rabbit {
         let cookie = unique("cookie");
         let mut cluster: Vec<Self> = Vec::new();
         for _ in 0..nodes {
-            let folder = leash::folder();
-            let secret = folder.join(".erlang.cookie");
-            fs::write(&secret, &cookie).expect("a cookie");
-            let private = fs::Permissions::from_mode(0o400);
-            fs::set_permissions(&secret, private).expect("a cookie of the owner's alone");
+            let dir = child_process::create_dir();
+            let cookie_path = dir.join(".erlang.cookie");
+            fs::write(&cookie_path, &cookie).expect("a cookie");
+            let permissions = fs::Permissions::from_mode(0o400);
+            fs::set_permissions(&cookie_path, permissions).expect("a cookie of the owner's alone");
             let mut config = Vec::new();
             if let Some(first) = cluster.first() {
-                fs::write(folder.join("mapper"), (first.port + 2).to_string()).expect("mapper");
+                fs::write(dir.join("mapper"), (first.port + 2).to_string()).expect("mapper");
                 let first = format!("toa{}@localhost", first.port);
                 config.push(format!(
                     "cluster_formation.classic_config.nodes.1 = {first}"
                 ));
             }
             let config: Vec<&str> = config.iter().map(String::as_str).collect();
-            cluster.push(Self::start_in(folder, &config).await);
+            cluster.push(Self::start_in(dir, &config).await);
         }
         cluster
     }
 
-    async fn start_in(folder: PathBuf, config: &[&str]) -> Self {
-        fs::write(folder.join("rabbitmq.conf"), config.join("\n") + "\n").expect("rabbitmq.conf");
+    async fn start_in(dir: PathBuf, config: &[&str]) -> Self {
+        fs::write(dir.join("rabbitmq.conf"), config.join("\n") + "\n").expect("rabbitmq.conf");
 
         // AMQP, distribution, port mapper.
-        let port = ports::free(3);
-        let mut command = Command::new(leash::script("rabbit.sh"));
+        let port = ports::allocate(3);
+        let mut command = Command::new(child_process::script_path("rabbit.sh"));
         command
-            .arg(&folder)
+            .arg(&dir)
             .arg(port.to_string())
             .arg("rabbitmq-server");
 
         let rabbit = Self {
-            leash: Leash::hold(folder, command).await,
+            process: ChildProcess::spawn(dir, command).await,
             port,
-            secure_port: None,
+            tls_port: None,
         };
-        rabbit.serves().await;
+        rabbit.wait_ready().await;
         rabbit
     }
 
     /// One that speaks TLS on another port, to clients with a certificate that `ca` signed.
-    pub async fn start_secure(ca: &Path, own: &Identity) -> Self {
-        let port = ports::free(1);
-        let file = |name: &str, path: &Path| format!("ssl_options.{name} = {}", path.display());
+    pub async fn start_tls(ca: &Path, identity: &Identity) -> Self {
+        let port = ports::allocate(1);
+        let option = |name: &str, path: &Path| format!("ssl_options.{name} = {}", path.display());
         let config = [
             format!("listeners.ssl.1 = 127.0.0.1:{port}"),
-            file("cacertfile", ca),
-            file("certfile", &own.cert),
-            file("keyfile", &own.key),
+            option("cacertfile", ca),
+            option("certfile", &identity.cert),
+            option("keyfile", &identity.key),
             "ssl_options.verify = verify_peer".into(),
             "ssl_options.fail_if_no_peer_cert = true".into(),
         ];
         let config: Vec<&str> = config.iter().map(String::as_str).collect();
         Self {
-            secure_port: Some(port),
+            tls_port: Some(port),
             ..Self::start_with(&config).await
         }
     }
 
     /// Where clients connect that speak TLS.
-    pub fn secure_port(&self) -> u16 {
-        self.secure_port.expect("it speaks TLS")
+    pub fn tls_port(&self) -> u16 {
+        self.tls_port.expect("it speaks TLS")
     }
 
     /// Where AMQP clients connect.
@@ -129,8 +129,8 @@ impl Rabbit {
 
     /// Runs `rabbitmqctl`; what it printed, or what it complained about.
     pub async fn ctl(&self, args: &[&str]) -> Result<String, String> {
-        let output = tokio::process::Command::new(leash::script("rabbit.sh"))
-            .arg(self.leash.folder())
+        let output = tokio::process::Command::new(child_process::script_path("rabbit.sh"))
+            .arg(self.process.dir())
             .arg(self.port.to_string())
             .args(["rabbitmqctl", "--quiet"])
             .args(args)
@@ -149,40 +149,40 @@ impl Rabbit {
 
     /// Shuts the node down cleanly: clients are told, durable queues are kept.
     pub async fn stop(&self) {
-        self.leash.signal(Signal::TERM);
-        self.leash.ended().await;
+        self.process.signal(Signal::TERM);
+        self.process.wait_exit().await;
     }
 
     /// Kills the node (-9) and waits until it is gone.
     pub async fn kill(&self) {
-        self.leash.signal(Signal::KILL);
-        self.leash.ended().await;
+        self.process.signal(Signal::KILL);
+        self.process.wait_exit().await;
     }
 
     /// Starts it on the same data and port, after [`stop`](Self::stop) or [`kill`](Self::kill).
-    pub async fn start_again(&self) {
-        self.leash.start_again().await;
-        self.serves().await;
+    pub async fn restart(&self) {
+        self.process.restart().await;
+        self.wait_ready().await;
     }
 
     /// Freezes the process: connections stay open, nothing answers.
     pub fn pause(&self) {
-        self.leash.signal(Signal::STOP);
+        self.process.signal(Signal::STOP);
     }
 
     /// Ends [`pause`](Self::pause).
     pub fn resume(&self) {
-        self.leash.signal(Signal::CONT);
+        self.process.signal(Signal::CONT);
     }
 
     /// What it has used of the processors since it was last started.
-    pub fn processor_time(&self) -> Duration {
-        self.leash.processor_time()
+    pub fn cpu_time(&self) -> Duration {
+        self.process.cpu_time()
     }
 
     /// How often a channel was closed for an exchange that is missing, by the broker's own log.
-    pub fn missed(&self, exchange: &str) -> usize {
-        let log = self.leash.folder().join("log");
+    pub fn missing_exchange_errors(&self, exchange: &str) -> usize {
+        let log = self.process.dir().join("log");
         let log = log.join(format!("toa{}@localhost.log", self.port));
         let log = fs::read_to_string(log).expect("the log of the broker");
         log.matches(&format!("no exchange '{exchange}'")).count()
@@ -210,55 +210,57 @@ impl Rabbit {
     }
 
     /// Has a queue hang: it is given messages, and answers for none of them.
-    pub async fn hang(&self, queue: &str) {
-        self.tell(queue, "suspend").await;
+    pub async fn suspend_queue(&self, queue: &str) {
+        self.signal_queue(queue, "suspend").await;
     }
 
     /// Ends [`hang`](Self::hang).
-    pub async fn revive(&self, queue: &str) {
-        self.tell(queue, "resume").await;
+    pub async fn resume_queue(&self, queue: &str) {
+        self.signal_queue(queue, "resume").await;
     }
 
     /// Loses a stream, and keeps its queue with the bindings, as a deletion does that fails half way. RabbitMQ ends each connection that publishes to it.
-    pub async fn lose(&self, stream: &str) {
+    pub async fn corrupt_stream(&self, stream: &str) {
         let delete = "ra:process_command({rabbit_stream_coordinator, node()}, \
                       {delete_stream, maps:get(name, amqqueue:get_type_state(Q)), #{}})";
-        self.ask(stream, delete).await.expect("deleted");
-        let is_there = "rabbit_stream_coordinator:register_listener(Q)";
-        eventually(START, "the stream is lost", async || {
-            let answer = self.ask(stream, is_there).await.expect("an answer");
-            answer.contains("stream_not_found")
+        self.eval_on_queue(stream, delete).await.expect("deleted");
+        let probe = "rabbit_stream_coordinator:register_listener(Q)";
+        eventually(START_TIMEOUT, "the stream is lost", async || {
+            let output = self.eval_on_queue(stream, probe).await.expect("an answer");
+            output.contains("stream_not_found")
         })
         .await;
     }
 
-    async fn tell(&self, queue: &str, what: &str) {
-        let told = format!("sys:{what}(amqqueue:get_pid(Q))");
-        self.ask(queue, &told).await.expect(what);
+    async fn signal_queue(&self, queue: &str, action: &str) {
+        let expression = format!("sys:{action}(amqqueue:get_pid(Q))");
+        self.eval_on_queue(queue, &expression).await.expect(action);
     }
 
     /// What an expression comes to in which this queue is `Q`.
-    async fn ask(&self, queue: &str, expression: &str) -> Result<String, String> {
-        let asked = format!(
+    async fn eval_on_queue(&self, queue: &str, expression: &str) -> Result<String, String> {
+        let script = format!(
             "{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<\"/\">>, queue, <<\"{queue}\">>)), {expression}."
         );
-        self.ctl(&["eval", &asked]).await
+        self.ctl(&["eval", &script]).await
     }
 
-    async fn serves(&self) {
-        eventually(START, "RabbitMQ serves", async || {
+    async fn wait_ready(&self) {
+        eventually(START_TIMEOUT, "RabbitMQ serves", async || {
             assert!(
-                self.leash.runs(),
+                self.process.is_running(),
                 "RabbitMQ ended (install.sh brings it): {}",
-                self.leash.output()
+                self.process.output()
             );
-            self.greets().await.is_ok_and(|first| first == METHOD_FRAME)
+            self.handshake()
+                .await
+                .is_ok_and(|frame| frame == METHOD_FRAME)
         })
         .await;
     }
 
     /// Opens the protocol; the type of the frame that the node answers with.
-    async fn greets(&self) -> std::io::Result<u8> {
+    async fn handshake(&self) -> std::io::Result<u8> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await?;
         stream.write_all(b"AMQP\x00\x00\x09\x01").await?;
         stream.read_u8().await

@@ -9,9 +9,9 @@ use mongodb::bson::{Document, doc};
 
 use super::authority::Identity;
 use super::eventually;
-use super::mongo::{Mongo, START};
+use super::mongo::{Mongo, START_TIMEOUT};
 
-const SET: &str = "rs0";
+const SET_NAME: &str = "rs0";
 
 /// Members that replicate; one is enough for transactions and change streams.
 pub struct ReplicaSet {
@@ -28,26 +28,29 @@ impl ReplicaSet {
 
     /// The same, with more arguments for each `mongod`.
     pub async fn start_with(members: usize, args: &[&str]) -> Self {
-        Self::start_speaking(members, args, String::new()).await
+        Self::launch(members, args, String::new()).await
     }
 
     /// One member that speaks nothing but TLS, to clients with a certificate that `ca` signed, such as `client`.
-    pub async fn start_secure(ca: &Path, own: &Identity, client: &Identity) -> Self {
-        let (ca, own) = (ca.display().to_string(), own.both.display().to_string());
+    pub async fn start_tls(ca: &Path, server: &Identity, client: &Identity) -> Self {
+        let (ca, server) = (
+            ca.display().to_string(),
+            server.bundle.display().to_string(),
+        );
         let args = [
             ["--tlsMode", "requireTLS"],
             ["--tlsCAFile", &ca],
-            ["--tlsCertificateKeyFile", &own],
+            ["--tlsCertificateKeyFile", &server],
         ];
-        let shown = client.both.display();
-        let tls = format!("&tls=true&tlsCAFile={ca}&tlsCertificateKeyFile={shown}");
-        Self::start_speaking(1, args.as_flattened(), tls).await
+        let client_pem = client.bundle.display();
+        let tls = format!("&tls=true&tlsCAFile={ca}&tlsCertificateKeyFile={client_pem}");
+        Self::launch(1, args.as_flattened(), tls).await
     }
 
-    async fn start_speaking(members: usize, args: &[&str], tls: String) -> Self {
-        let args = [&["--replSet", SET, "--oplogSize", "200"], args].concat();
+    async fn launch(members: usize, args: &[&str], tls: String) -> Self {
+        let args = [&["--replSet", SET_NAME, "--oplogSize", "200"], args].concat();
         let members = join_all((0..members).map(|_| Mongo::start(&args, &tls))).await;
-        join_all(members.iter().map(|member| member.answers(|_| true))).await;
+        join_all(members.iter().map(|member| member.wait_ready(|_| true))).await;
 
         let set = Self { members, tls };
         set.initiate().await;
@@ -57,7 +60,7 @@ impl ReplicaSet {
     /// Leads to whoever is primary.
     pub fn uri(&self) -> String {
         let (hosts, tls) = (self.hosts().join(","), &self.tls);
-        format!("mongodb://{hosts}/?replicaSet={SET}{tls}")
+        format!("mongodb://{hosts}/?replicaSet={SET_NAME}{tls}")
     }
 
     /// Leads to one member, whatever it is.
@@ -82,22 +85,25 @@ impl ReplicaSet {
 
     /// The member that takes writes, once there is one.
     pub async fn primary_index(&self) -> usize {
-        eventually(START, "the set has a primary", async || {
+        eventually(START_TIMEOUT, "the set has a primary", async || {
             // The first to say so: a frozen member would keep the others' answers waiting.
-            let claims = self.members.iter().enumerate().map(|(index, member)| {
+            let probes = self.members.iter().enumerate().map(|(index, member)| {
                 Box::pin(async move {
-                    let hello = member.admin(doc! { "hello": 1 }).await.map_err(drop)?;
+                    let hello = member
+                        .admin_command(doc! { "hello": 1 })
+                        .await
+                        .map_err(drop)?;
                     is_primary(&hello).then_some(index).ok_or(())
                 })
             });
-            select_ok(claims).await.ok().map(|(index, _)| index)
+            select_ok(probes).await.ok().map(|(index, _)| index)
         })
         .await
     }
 
     /// What its members have used of the processors since they were last started.
-    pub fn processor_time(&self) -> Duration {
-        self.members.iter().map(Mongo::processor_time).sum()
+    pub fn cpu_time(&self) -> Duration {
+        self.members.iter().map(Mongo::cpu_time).sum()
     }
 
     /// Kills a member (-9) and waits until it is gone.
@@ -111,10 +117,10 @@ impl ReplicaSet {
     }
 
     /// Starts a member that was killed or stopped and waits until it leads or follows.
-    pub async fn start_again(&self, index: usize) {
+    pub async fn restart(&self, index: usize) {
         let member = &self.members[index];
         member
-            .start_again_until(|hello| is_primary(hello) || is_secondary(hello))
+            .restart_until(|hello| is_primary(hello) || is_secondary(hello))
             .await;
         if self.members.len() == 1 {
             // Alone it follows for a moment before it leads.
@@ -140,15 +146,20 @@ impl ReplicaSet {
 
         let primary = self.primary_index().await;
         self.members[primary]
-            .admin(command)
+            .admin_command(command)
             .await
             .expect("failCommand");
     }
 
     /// Ends [`fail_command`](Self::fail_command), on all members: another may be primary by now.
-    pub async fn fail_off(&self) {
-        let off = doc! { "configureFailPoint": "failCommand", "mode": "off" };
-        join_all(self.members.iter().map(|member| member.admin(off.clone()))).await;
+    pub async fn clear_fail_point(&self) {
+        let command = doc! { "configureFailPoint": "failCommand", "mode": "off" };
+        join_all(
+            self.members
+                .iter()
+                .map(|member| member.admin_command(command.clone())),
+        )
+        .await;
     }
 
     fn hosts(&self) -> Vec<String> {
@@ -165,16 +176,16 @@ impl ReplicaSet {
             .collect();
         // The defaults, 10 s and 2 s, would make every failover a long test.
         let settings = doc! { "electionTimeoutMillis": 2000, "heartbeatIntervalMillis": 500 };
-        let config = doc! { "_id": SET, "members": members, "settings": settings };
+        let config = doc! { "_id": SET_NAME, "members": members, "settings": settings };
 
         let first = &self.members[0];
         first
-            .admin(doc! { "replSetInitiate": config })
+            .admin_command(doc! { "replSetInitiate": config })
             .await
             .expect("initiated");
-        first.answers(is_primary).await;
+        first.wait_ready(is_primary).await;
         for member in &self.members[1..] {
-            member.answers(is_secondary).await;
+            member.wait_ready(is_secondary).await;
         }
     }
 }

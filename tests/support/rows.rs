@@ -30,7 +30,7 @@ pub fn id(row: &Document) -> String {
 
 /// The ids of the rows that fit.
 pub async fn ids(rows: &Collection<Document>, filter: Document) -> HashSet<String> {
-    let found = rows.find(filter).await.expect("a cursor");
-    let found: Vec<Document> = found.try_collect().await.expect("rows");
-    found.iter().map(id).collect()
+    let cursor = rows.find(filter).await.expect("a cursor");
+    let documents: Vec<Document> = cursor.try_collect().await.expect("rows");
+    documents.iter().map(id).collect()
 }

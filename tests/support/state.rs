@@ -14,25 +14,25 @@ use mongodb::{Collection, Database};
 type Rows = Collection<Document>;
 
 /// The field with what a row owes, for tests that write nonsense into it.
-pub const OWED: &str = "owed";
+pub const DELIVERIES: &str = "owed";
 
 /// What a row owes.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Owed {
+pub enum Outstanding {
     /// Every route that is registered: nothing of it is settled yet.
-    Everything,
+    All,
     /// These routes, whether they are due or tried again later; none if all is done or dead.
     Only(BTreeSet<String>),
 }
 
-impl Owed {
+impl Outstanding {
     pub fn only<const N: usize>(routes: [&str; N]) -> Self {
         Self::Only(routes.map(str::to_owned).into())
     }
 }
 
 /// What `outbox_slots` has of a collection whose messages to RabbitMQ others deliver, for as long as it stands there.
-pub fn delivered_by(owner: Document, collection: &str) -> Document {
+pub fn claim_document(owner: Document, collection: &str) -> Document {
     let until = DateTime::from_millis(i64::from(u32::MAX) * 1000);
     // The group of a service has the name of its collection.
     let service = owner
@@ -47,20 +47,20 @@ pub fn delivered_by(owner: Document, collection: &str) -> Document {
 }
 
 /// What this row owes.
-pub fn owed(row: &Document) -> Owed {
+pub fn outstanding(row: &Document) -> Outstanding {
     if row.get_bool("published").is_ok_and(|published| published) {
-        return Owed::only([]);
+        return Outstanding::only([]);
     }
-    match row.get_array(OWED) {
-        Ok(entries) => Owed::Only(entries.iter().map(route_of).collect()),
-        Err(_) => Owed::Everything,
+    match row.get_array(DELIVERIES) {
+        Ok(entries) => Outstanding::Only(entries.iter().map(entry_route).collect()),
+        Err(_) => Outstanding::All,
     }
 }
 
-fn route_of(entry: &Bson) -> String {
+fn entry_route(entry: &Bson) -> String {
     let entry = entry.as_document().expect("a route");
-    let text = |field| entry.get_str(field).expect("a text");
-    format!("{}/{}", text("sink"), text("label"))
+    let get_str = |field| entry.get_str(field).expect("a text");
+    format!("{}/{}", get_str("sink"), get_str("label"))
 }
 
 fn entry(route: &str) -> Document {
@@ -69,60 +69,69 @@ fn entry(route: &str) -> Document {
 }
 
 /// Since when this row is done: nothing of it is owed, nothing is dead, and the retention has begun.
-pub fn done_at(row: &Document) -> Option<DateTime> {
-    let is_done =
-        owed(row) == Owed::only([]) && !row.contains_key(OWED) && !row.contains_key("dead");
+pub fn published_at(row: &Document) -> Option<DateTime> {
+    let is_done = outstanding(row) == Outstanding::only([])
+        && !row.contains_key(DELIVERIES)
+        && !row.contains_key("dead");
     let at = row.get_datetime("publishedAt").ok().copied();
     at.filter(|_| is_done)
 }
 
 /// The fields of a row that has been done since then; as a filter, they find it.
-pub fn done(at: DateTime) -> Document {
+pub fn published_fields(at: DateTime) -> Document {
     doc! { "published": true, "publishedAt": at }
 }
 
 /// The fields of a row that owes these routes and no others, because the rest of it is done.
-pub fn owing<const N: usize>(routes: [&str; N]) -> Document {
+pub fn outstanding_fields<const N: usize>(routes: [&str; N]) -> Document {
     let now = DateTime::now().timestamp_millis();
-    let due = |route| {
+    let due_entry = |route| {
         let mut entry = entry(route);
         entry.insert("due", now);
         entry
     };
-    doc! { OWED: routes.map(due).to_vec() }
+    doc! { DELIVERIES: routes.map(due_entry).to_vec() }
 }
 
 /// The fields of a row of which nothing is owed, and these routes were given up.
-pub fn given_up<const N: usize>(routes: [&str; N]) -> Document {
-    let dead = |route| {
+pub fn dead_fields<const N: usize>(routes: [&str; N]) -> Document {
+    let dead_entry = |route| {
         let mut entry = entry(route);
         entry.extend(doc! { "attempts": 1_i64, "error": "no such account", "at": DateTime::now() });
         entry
     };
-    doc! { "published": true, "dead": routes.map(dead).to_vec() }
+    doc! { "published": true, "dead": routes.map(dead_entry).to_vec() }
 }
 
 /// How many rows owe exactly these routes.
-pub async fn count_owing(rows: &Rows, routes: &[&str]) -> u64 {
-    let expected = Owed::Only(routes.iter().map(|&route| route.to_owned()).collect());
-    let all = unpublished(rows).await;
-    all.iter().filter(|row| owed(row) == expected).count() as u64
+pub async fn count_outstanding(rows: &Rows, routes: &[&str]) -> u64 {
+    let expected = Outstanding::Only(routes.iter().map(|&route| route.to_owned()).collect());
+    let rows = unpublished(rows).await;
+    rows.iter()
+        .filter(|row| outstanding(row) == expected)
+        .count() as u64
 }
 
 /// How many rows owe anything but these routes.
-pub async fn count_owing_more(rows: &Rows, routes: &[&str]) -> u64 {
-    let owes_more = |row: &&Document| match owed(row) {
-        Owed::Everything => true,
-        Owed::Only(owed) => owed.iter().any(|route| !routes.contains(&route.as_str())),
+pub async fn count_other_routes(rows: &Rows, routes: &[&str]) -> u64 {
+    let has_other_route = |row: &&Document| match outstanding(row) {
+        Outstanding::All => true,
+        Outstanding::Only(outstanding) => outstanding
+            .iter()
+            .any(|route| !routes.contains(&route.as_str())),
     };
-    unpublished(rows).await.iter().filter(owes_more).count() as u64
+    unpublished(rows)
+        .await
+        .iter()
+        .filter(has_other_route)
+        .count() as u64
 }
 
 async fn unpublished(rows: &Rows) -> Vec<Document> {
-    let found = rows
+    let cursor = rows
         .find(doc! { "published": false })
         .projection(doc! { "event": 0 });
-    found
+    cursor
         .await
         .expect("a cursor")
         .try_collect()
@@ -130,19 +139,21 @@ async fn unpublished(rows: &Rows) -> Vec<Document> {
         .expect("rows")
 }
 
-async fn count(all: &Collection<Document>, filter: Document) -> u64 {
-    all.count_documents(filter).await.expect("a count")
+async fn count(collection: &Collection<Document>, filter: Document) -> u64 {
+    collection.count_documents(filter).await.expect("a count")
 }
 
 /// Deletes the rows that a retention would, had it passed.
 pub async fn expire(rows: &Rows) {
-    let done = doc! { "published": true, "publishedAt": { "$type": "date" } };
-    rows.delete_many(done).await.expect("no rows that are done");
+    let filter = doc! { "published": true, "publishedAt": { "$type": "date" } };
+    rows.delete_many(filter)
+        .await
+        .expect("no rows that are done");
 }
 
 /// A delivery that failed.
 #[derive(Clone, Debug)]
-pub struct Failed {
+pub struct FailedDelivery {
     /// The `_id` of its row.
     pub row: Bson,
     /// What is to be sent still.
@@ -157,27 +168,29 @@ pub struct Failed {
 }
 
 /// Every delivery that has failed and is tried again, or was replayed and has not arrived, or is dead.
-pub async fn failed(rows: &Rows) -> Vec<Failed> {
-    let tried = ["owed.attempts", "owed.replays"].map(|field| doc! { field: { "$gt": 0 } });
-    let mut any = vec![doc! { "dead": { "$exists": true } }];
-    any.extend(tried);
-    let any = doc! { "$or": any };
-    let found = rows.find(any).await.expect("a cursor");
-    let found: Vec<Document> = found.try_collect().await.expect("what failed");
-    let failed = found.iter().flat_map(|row| {
-        [(OWED, false), ("dead", true)]
+pub async fn failed(rows: &Rows) -> Vec<FailedDelivery> {
+    let attempted = ["owed.attempts", "owed.replays"].map(|field| doc! { field: { "$gt": 0 } });
+    let mut clauses = vec![doc! { "dead": { "$exists": true } }];
+    clauses.extend(attempted);
+    let filter = doc! { "$or": clauses };
+    let cursor = rows.find(filter).await.expect("a cursor");
+    let documents: Vec<Document> = cursor.try_collect().await.expect("what failed");
+    let failed = documents.iter().flat_map(|row| {
+        [(DELIVERIES, false), ("dead", true)]
             .into_iter()
             .flat_map(move |(field, is_dead)| {
                 let entries = row.get_array(field).map(Vec::as_slice).unwrap_or_default();
-                entries.iter().map(move |entry| read(row, entry, is_dead))
+                entries
+                    .iter()
+                    .map(move |entry| parse_failed(row, entry, is_dead))
             })
     });
     failed
-        .filter(|one| one.is_dead || one.attempts > 0 || one.is_replayed)
+        .filter(|delivery| delivery.is_dead || delivery.attempts > 0 || delivery.is_replayed)
         .collect()
 }
 
-fn read(row: &Document, entry: &Bson, is_dead: bool) -> Failed {
+fn parse_failed(row: &Document, entry: &Bson, is_dead: bool) -> FailedDelivery {
     let fields = entry.as_document().expect("a route");
     assert!(!is_dead || fields.get_datetime("at").is_ok(), "{entry}");
     let attempts = match fields.get("attempts") {
@@ -189,10 +202,10 @@ fn read(row: &Document, entry: &Bson, is_dead: bool) -> Failed {
     let is_replayed = fields
         .get("replays")
         .is_some_and(|replays| *replays != Bson::Int64(0));
-    Failed {
+    FailedDelivery {
         row: row.get("_id").expect("an id").clone(),
         event: row.get_document("event").cloned().unwrap_or_default(),
-        route: route_of(entry),
+        route: entry_route(entry),
         is_dead,
         is_replayed,
         attempts,
@@ -202,104 +215,104 @@ fn read(row: &Document, entry: &Bson, is_dead: bool) -> Failed {
 
 /// Whether there is a dead letter.
 pub async fn has_dead(rows: &Rows) -> bool {
-    let any = rows.find_one(doc! { "dead": { "$exists": true } }).await;
-    any.expect("an answer").is_some()
+    let row = rows.find_one(doc! { "dead": { "$exists": true } }).await;
+    row.expect("an answer").is_some()
 }
 
 /// Those that are dead.
-pub async fn dead(rows: &Rows) -> Vec<Failed> {
+pub async fn dead(rows: &Rows) -> Vec<FailedDelivery> {
     let mut dead = failed(rows).await;
-    dead.retain(|one| one.is_dead);
+    dead.retain(|delivery| delivery.is_dead);
     dead
 }
 
 /// Inserts rows of which nothing is left but this route, which is dead.
 pub async fn insert_dead(rows: &Rows, bodies: Vec<Document>, route: &str) {
-    let dead = bodies.into_iter().map(|mut row| {
+    let documents = bodies.into_iter().map(|mut row| {
         let mut dead = entry(route);
         dead.extend(doc! { "attempts": 1_i64, "error": "it was made so", "at": DateTime::now() });
         row.extend(doc! { "published": true, "dead": [dead] });
         row
     });
-    rows.insert_many(dead).await.expect("rows");
+    rows.insert_many(documents).await.expect("rows");
 }
 
 /// Inserts rows that owe this route alone, which failed once and is tried again `at` that time.
-pub async fn insert_later(rows: &Rows, bodies: Vec<Document>, route: &str, at: DateTime) {
-    let later = bodies.into_iter().map(|mut row| {
-        let mut owed = entry(route);
-        let due = at.timestamp_millis();
-        owed.extend(doc! { "attempts": 1_i64, "error": "it was made so", "due": due });
-        row.extend(doc! { OWED: [owed] });
+pub async fn insert_retrying(rows: &Rows, bodies: Vec<Document>, route: &str, retry_at: DateTime) {
+    let documents = bodies.into_iter().map(|mut row| {
+        let mut delivery = entry(route);
+        let due_ms = retry_at.timestamp_millis();
+        delivery.extend(doc! { "attempts": 1_i64, "error": "it was made so", "due": due_ms });
+        row.extend(doc! { DELIVERIES: [delivery] });
         row
     });
-    rows.insert_many(later).await.expect("rows");
+    rows.insert_many(documents).await.expect("rows");
 }
 
 /// Replays one route of a row, as an operator does, whether it is dead or done.
 pub async fn replay(rows: &Rows, id: &Bson, route: &str) {
-    let mut owed = entry(route);
-    owed.extend(doc! { "due": DateTime::now().timestamp_millis(), "replays": 1_i64 });
-    let again = doc! {
+    let mut delivery = entry(route);
+    delivery.extend(doc! { "due": DateTime::now().timestamp_millis(), "replays": 1_i64 });
+    let update = doc! {
         "$set": { "published": false },
         "$unset": { "publishedAt": "", "dead": "" },
-        "$push": { OWED: owed },
+        "$push": { DELIVERIES: delivery },
     };
-    let asked = rows.update_one(doc! { "_id": id }, again).await;
-    assert_eq!(asked.expect("a replay").matched_count, 1);
+    let result = rows.update_one(doc! { "_id": id }, update).await;
+    assert_eq!(result.expect("a replay").matched_count, 1);
 }
 
 /// Replays one dead delivery of a row, and leaves the others dead.
-pub async fn replay_one(rows: &Rows, dead: &Failed) {
-    let mut owed = entry(&dead.route);
-    owed.extend(doc! { "due": DateTime::now().timestamp_millis(), "replays": 1_i64 });
-    let again = doc! {
+pub async fn replay_one(rows: &Rows, dead: &FailedDelivery) {
+    let mut delivery = entry(&dead.route);
+    delivery.extend(doc! { "due": DateTime::now().timestamp_millis(), "replays": 1_i64 });
+    let update = doc! {
         "$set": { "published": false },
-        "$push": { OWED: owed },
+        "$push": { DELIVERIES: delivery },
         "$pull": { "dead": entry(&dead.route) },
     };
-    let asked = rows.update_one(doc! { "_id": &dead.row }, again).await;
-    assert_eq!(asked.expect("a replay").matched_count, 1);
+    let result = rows.update_one(doc! { "_id": &dead.row }, update).await;
+    assert_eq!(result.expect("a replay").matched_count, 1);
 }
 
 /// Discards a dead delivery, as an operator does.
-pub async fn discard(rows: &Rows, dead: &Failed) {
-    let done = doc! { "$unset": { "dead": "" }, "$currentDate": { "publishedAt": true } };
-    let discarded = rows
-        .update_one(doc! { "_id": &dead.row, "published": true }, done)
+pub async fn discard(rows: &Rows, dead: &FailedDelivery) {
+    let update = doc! { "$unset": { "dead": "" }, "$currentDate": { "publishedAt": true } };
+    let result = rows
+        .update_one(doc! { "_id": &dead.row, "published": true }, update)
         .await;
-    assert_eq!(discarded.expect("an answer").modified_count, 1);
+    assert_eq!(result.expect("an answer").modified_count, 1);
 }
 
 /// Makes everything due that is tried again later, with so many attempts behind it.
-pub async fn have_failed(rows: &Rows, attempts: i32) {
-    let due = DateTime::now().timestamp_millis();
-    let failed =
-        doc! { "$set": { "owed.$[one].attempts": i64::from(attempts), "owed.$[one].due": due } };
-    let changed = rows
-        .update_many(doc! { "owed.attempts": { "$gt": 0 } }, failed)
+pub async fn set_attempts(rows: &Rows, attempts: i32) {
+    let due_ms = DateTime::now().timestamp_millis();
+    let update =
+        doc! { "$set": { "owed.$[one].attempts": i64::from(attempts), "owed.$[one].due": due_ms } };
+    let result = rows
+        .update_many(doc! { "owed.attempts": { "$gt": 0 } }, update)
         .array_filters([doc! { "one.attempts": { "$gt": 0 } }]);
-    changed.await.expect("attempts");
+    result.await.expect("attempts");
 }
 
 /// Leaves everything that is tried again later as a replica does that dies during the attempt: nobody else tries it before `until`.
-pub async fn are_held(rows: &Rows, until: DateTime) {
-    let held = doc! { "$set": { "owed.$[].due": until.timestamp_millis() } };
-    let changed = rows
-        .update_many(doc! { OWED: { "$exists": true } }, held)
+pub async fn postpone_retries(rows: &Rows, until: DateTime) {
+    let update = doc! { "$set": { "owed.$[].due": until.timestamp_millis() } };
+    let result = rows
+        .update_many(doc! { DELIVERIES: { "$exists": true } }, update)
         .await;
-    changed.expect("later attempts");
+    result.expect("later attempts");
 }
 
 /// The queries, as the server's profiler writes them down, by which a replica looks for what is to be tried again; and how many keys
 /// of an index one of them may read when nothing is due.
-pub fn looks(rows: &Rows) -> (Document, i32) {
-    let asked = doc! { "ns": rows.namespace().to_string(), "op": "query", "command.filter.owed": { "$type": "object" } };
+pub fn retry_poll_filter(rows: &Rows) -> (Document, i32) {
+    let filter = doc! { "ns": rows.namespace().to_string(), "op": "query", "command.filter.owed": { "$type": "object" } };
     // Two scans, each with one key per lane and one that ends it.
-    (asked, 2 * (128 + 1))
+    (filter, 2 * (128 + 1))
 }
 
-fn sink_of(route: &str) -> &str {
+fn route_sink(route: &str) -> &str {
     route.split_once('/').expect("a sink and a label").0
 }
 
@@ -309,116 +322,116 @@ fn database(rows: &Rows) -> Database {
 
 /// Why a sink is given nothing, and by what it is resumed.
 #[derive(Debug)]
-pub struct Pause {
+pub struct PauseState {
     pub circuit: String,
     pub reason: String,
 }
 
 /// Whether a sink is paused, whatever collections it is fed from.
-pub async fn paused(database: &Database, sink: &str) -> Option<Pause> {
+pub async fn pause_state(database: &Database, sink: &str) -> Option<PauseState> {
     let sinks = sinks(database);
-    let found = sinks.find_one(doc! { "_id": { "sink": sink } });
-    let found = found.await.expect("an answer")?;
-    let paused = found.get_document("paused").ok()?;
-    let text = |field| paused.get_str(field).expect("a text").to_owned();
-    Some(Pause {
-        circuit: text("circuit"),
-        reason: text("reason"),
+    let document = sinks.find_one(doc! { "_id": { "sink": sink } });
+    let document = document.await.expect("an answer")?;
+    let paused = document.get_document("paused").ok()?;
+    let get_str = |field| paused.get_str(field).expect("a text").to_owned();
+    Some(PauseState {
+        circuit: get_str("circuit"),
+        reason: get_str("reason"),
     })
 }
 
 pub async fn pause(database: &Database, sink: &str) {
     let paused = doc! { "circuit": "count", "reason": "a count", "since": DateTime::now() };
     let paused = doc! { "_id": { "sink": sink }, "paused": paused };
-    let made = sinks(database).insert_one(paused).await;
-    made.expect("a pause");
+    let result = sinks(database).insert_one(paused).await;
+    result.expect("a pause");
 }
 
 pub async fn resume(database: &Database, sink: &str) {
-    let pause = doc! { "_id": { "sink": sink } };
-    let resumed = sinks(database).delete_one(pause).await;
-    assert_eq!(resumed.expect("an answer").deleted_count, 1);
+    let filter = doc! { "_id": { "sink": sink } };
+    let result = sinks(database).delete_one(filter).await;
+    assert_eq!(result.expect("an answer").deleted_count, 1);
 }
 
 /// Whether anything at all is known of a sink.
-pub async fn is_known(database: &Database, sink: &str) -> bool {
-    let any = doc! { "$or": [{ "_id.sink": sink }, { "_id.cursor.sink": sink }, { "_id.firstStart": sink }] };
-    count(&sinks(database), any).await > 0
+pub async fn has_sink(database: &Database, sink: &str) -> bool {
+    let filter = doc! { "$or": [{ "_id.sink": sink }, { "_id.cursor.sink": sink }, { "_id.firstStart": sink }] };
+    count(&sinks(database), filter).await > 0
 }
 
 /// Whether new rows owe anything to a sink.
 pub async fn is_registered(database: &Database, sink: &str) -> bool {
-    let any = doc! { "_id.sink": sink, "routes.route": { "$exists": true } };
-    count(&sinks(database), any).await > 0
+    let filter = doc! { "_id.sink": sink, "routes.route": { "$exists": true } };
+    count(&sinks(database), filter).await > 0
 }
 
 /// Whether it stands there by whose leave a sink was resumed.
 pub async fn is_approved(database: &Database, sink: &str, approval: &str) -> bool {
-    let approved = doc! { "_id.approval": approval, "_id.sink": sink };
-    count(&sinks(database), approved).await == 1
+    let filter = doc! { "_id.approval": approval, "_id.sink": sink };
+    count(&sinks(database), filter).await == 1
 }
 
 /// Everything that is known of sinks, to be compared or restored.
 pub async fn registry(database: &Database) -> Vec<Document> {
     let sinks = sinks(database);
-    let all = sinks.find(doc! {}).sort(doc! { "_id": 1 });
-    let all = all.await.expect("a cursor").try_collect().await;
-    all.expect("the registry")
+    let documents = sinks.find(doc! {}).sort(doc! { "_id": 1 });
+    let documents = documents.await.expect("a cursor").try_collect().await;
+    documents.expect("the registry")
 }
 
 /// Registers a route that nobody has served for long. Rows owe it, unless it `leaves`: then it is being taken off them.
-pub async fn register(rows: &Rows, route: &str, leaves: bool) {
+pub async fn register(rows: &Rows, route: &str, is_removed: bool) {
     // Not so long that it is given up, unless it is to be.
-    let long_ago = match leaves {
+    let renewed_at = match is_removed {
         true => DateTime::from_millis(0),
         false => DateTime::from_millis(DateTime::now().timestamp_millis() - 3_600_000),
     };
-    let served = vec![doc! { "route": route, "at": long_ago }];
-    let (kind, routes, leaving) = match leaves {
-        true => ("consumer", vec![], served),
-        false => ("sink", served, vec![]),
+    let entries = vec![doc! { "route": route, "at": renewed_at }];
+    let (kind, routes, removed) = match is_removed {
+        true => ("consumer", vec![], entries),
+        false => ("sink", entries, vec![]),
     };
     let sink = doc! {
-        "_id": { "collection": rows.name(), "sink": sink_of(route) },
-        "kind": kind, "mode": "lanes", "since": long_ago, "routes": routes, "leaving": leaving,
+        "_id": { "collection": rows.name(), "sink": route_sink(route) },
+        "kind": kind, "mode": "lanes", "since": renewed_at, "routes": routes, "leaving": removed,
     };
-    let made = sinks(&database(rows)).insert_one(sink).await;
-    made.expect("a sink");
+    let result = sinks(&database(rows)).insert_one(sink).await;
+    result.expect("a sink");
 }
 
 /// Makes the registry say that nobody has served the routes to a sink for years, as after a long outage or a restored copy.
-pub async fn make_old(rows: &Rows, sink: &str) {
-    let sink = doc! { "_id": { "collection": rows.name(), "sink": sink } };
-    let old = doc! { "$set": { "routes.$[].at": DateTime::from_millis(0) } };
-    let changed = sinks(&database(rows)).update_one(sink, old).await;
-    assert_eq!(changed.expect("an answer").modified_count, 1);
+pub async fn backdate(rows: &Rows, sink: &str) {
+    let filter = doc! { "_id": { "collection": rows.name(), "sink": sink } };
+    let update = doc! { "$set": { "routes.$[].at": DateTime::from_millis(0) } };
+    let result = sinks(&database(rows)).update_one(filter, update).await;
+    assert_eq!(result.expect("an answer").modified_count, 1);
 }
 
 /// Whether somebody has said since then that they are served.
-pub async fn is_served(rows: &Rows, sink: &str) -> bool {
-    let served = doc! {
+pub async fn is_renewed(rows: &Rows, sink: &str) -> bool {
+    let filter = doc! {
         "_id": { "collection": rows.name(), "sink": sink },
         "routes.at": { "$gt": DateTime::from_millis(0) },
     };
-    let found = sinks(&database(rows)).count_documents(served).await;
-    found.expect("an answer") == 1
+    let count = sinks(&database(rows)).count_documents(filter).await;
+    count.expect("an answer") == 1
 }
 
 /// Registers a route as served again that was leaving.
-pub async fn serve_again(rows: &Rows, route: &str) {
-    let served = vec![doc! { "route": route, "at": DateTime::now() }];
-    let served = doc! { "$set": { "leaving": [], "routes": served } };
-    let sink = doc! { "_id": { "collection": rows.name(), "sink": sink_of(route) } };
-    let changed = sinks(&database(rows)).update_one(sink, served).await;
-    assert_eq!(changed.expect("an answer").matched_count, 1);
+pub async fn reregister(rows: &Rows, route: &str) {
+    let entries = vec![doc! { "route": route, "at": DateTime::now() }];
+    let update = doc! { "$set": { "leaving": [], "routes": entries } };
+    let filter = doc! { "_id": { "collection": rows.name(), "sink": route_sink(route) } };
+    let result = sinks(&database(rows)).update_one(filter, update).await;
+    assert_eq!(result.expect("an answer").matched_count, 1);
 }
 
 /// Has nothing known of sinks but what this copy says.
-pub async fn restore_registry(database: &Database, copy: Vec<Document>) {
+pub async fn restore_registry(database: &Database, snapshot: Vec<Document>) {
     let sinks = sinks(database);
     sinks.delete_many(doc! {}).await.expect("an answer");
-    if !copy.is_empty() {
-        sinks.insert_many(copy).await.expect("an answer");
+    if !snapshot.is_empty() {
+        sinks.insert_many(snapshot).await.expect("an answer");
     }
 }
 
@@ -443,30 +456,34 @@ pub struct Cursor {
 
 pub async fn cursor(rows: &Rows, sink: &str) -> Option<Cursor> {
     let sinks = sinks(&database(rows));
-    let found = sinks.find_one(cursor_of(rows, sink));
-    let found = found.await.expect("an answer")?;
-    let failed = found.get_document("failed").ok();
-    let times = failed.map(|failed| failed.get_i64("times").expect("a number"));
+    let document = sinks.find_one(cursor_filter(rows, sink));
+    let document = document.await.expect("an answer")?;
+    let failed = document.get_document("failed").ok();
+    let failures = failed.map(|failed| failed.get_i64("times").expect("a number"));
     Some(Cursor {
-        epoch: found.get_i64("epoch").expect("an epoch"),
-        row: found.get("row").cloned(),
-        token: found.get("token").cloned(),
-        failures: times.unwrap_or(0),
-        is_streaming: found.get_str("phase").is_ok_and(|phase| phase == "stream"),
+        epoch: document.get_i64("epoch").expect("an epoch"),
+        row: document.get("row").cloned(),
+        token: document.get("token").cloned(),
+        failures: failures.unwrap_or(0),
+        is_streaming: document
+            .get_str("phase")
+            .is_ok_and(|phase| phase == "stream"),
     })
 }
 
 /// The fields of a row that owes this route alone, as a replica writes them that takes its sink for an ordered one.
-pub fn owing_in_order(route: &str) -> Document {
-    doc! { OWED: [entry(route)] }
+pub fn ordered_fields(route: &str) -> Document {
+    doc! { DELIVERIES: [entry(route)] }
 }
 
 /// Changes the resume token from which the change stream of an ordered sink goes on.
-pub async fn displace(rows: &Rows, sink: &str, token: impl Fn(&str) -> String) {
+pub async fn rewrite_token(rows: &Rows, sink: &str, rewrite: impl Fn(&str) -> String) {
     let cursor = cursor(rows, sink).await.expect("a cursor");
-    let was = cursor.token.expect("a place in the stream");
-    let was = was.as_document().and_then(|was| was.get_str("_data").ok());
-    let token = token(was.expect("a token of the server's"));
+    let previous = cursor.token.expect("a place in the stream");
+    let previous = previous
+        .as_document()
+        .and_then(|previous| previous.get_str("_data").ok());
+    let token = rewrite(previous.expect("a token of the server's"));
     set_cursor(rows, sink, doc! { "$set": { "token": { "_data": token } } }).await;
 }
 
@@ -476,17 +493,17 @@ pub async fn take_over(rows: &Rows, sink: &str) {
 }
 
 /// Has an ordered sink go on as one that begins now: what the outbox holds, and its stream does not bring, is not for it.
-pub async fn begin_now(rows: &Rows, sink: &str) {
+pub async fn start_from_now(rows: &Rows, sink: &str) {
     set_cursor(rows, sink, doc! { "$set": { "phase": "skip" } }).await;
 }
 
 async fn set_cursor(rows: &Rows, sink: &str, update: Document) {
     let sinks = sinks(&database(rows));
-    let changed = sinks.update_one(cursor_of(rows, sink), update).await;
-    assert_eq!(changed.expect("an answer").matched_count, 1);
+    let result = sinks.update_one(cursor_filter(rows, sink), update).await;
+    assert_eq!(result.expect("an answer").matched_count, 1);
 }
 
-fn cursor_of(rows: &Rows, sink: &str) -> Document {
+fn cursor_filter(rows: &Rows, sink: &str) -> Document {
     doc! { "_id": { "cursor": { "collection": rows.name(), "sink": sink } } }
 }
 
@@ -497,19 +514,19 @@ pub fn due_index() -> Document {
 
 /// Whether a collection has the indexes that every outbox has, and no others.
 pub async fn is_indexed(rows: &Rows) -> bool {
-    let found = rows.list_indexes().await.expect("a cursor");
-    let found: Vec<_> = found.try_collect().await.expect("indexes");
-    let wanted = [
+    let cursor = rows.list_indexes().await.expect("a cursor");
+    let indexes: Vec<_> = cursor.try_collect().await.expect("indexes");
+    let expected = [
         due_index(),
         doc! { "owed.sink": 1, "owed.label": 1, "lane": 1, "owed.due": 1 },
         doc! { "dead.sink": 1, "dead.at": 1 },
         doc! { "publishedAt": 1 },
     ];
     // And that of _id.
-    found.len() == wanted.len() + 1
-        && wanted
+    indexes.len() == expected.len() + 1
+        && expected
             .iter()
-            .all(|keys| found.iter().any(|index| index.keys == *keys))
+            .all(|keys| indexes.iter().any(|index| index.keys == *keys))
 }
 
 /// The collections beside the rows of an outbox in which deliveries are written down.

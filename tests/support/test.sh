@@ -14,9 +14,9 @@ declare -A core=(
     [features]=''
     [http]='_conform'
     [inputs]='settings::'
-    [operate]='help:: init:: look::'
-    [sidecar]='file:: follow:: mixed:: toa:: failing_polls'
-    [storm]='replicas_that_are_alike'
+    [operate]='help:: init:: inspect::'
+    [sidecar]='file:: delivery:: discovery:: toa:: failing_polls'
+    [storm]='identical_instances'
 )
 
 # Tests of the extended tier that saturate two cores, by suite. Each runs alone.

@@ -3,7 +3,7 @@
 use std::{fs, time::Duration};
 
 /// Of the processors so far.
-pub fn processor_time(pid: u32) -> Duration {
+pub fn cpu_time(pid: u32) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("a process that runs");
     let (_, fields) = stat.rsplit_once(") ").expect("a name in brackets");
     let fields: Vec<&str> = fields.split(' ').collect();
@@ -16,17 +16,17 @@ pub fn processor_time(pid: u32) -> Duration {
 
 /// Of memory now, in KiB.
 pub fn memory(pid: u32) -> u64 {
-    of_memory(pid, "VmRSS:")
+    status_kib(pid, "VmRSS:")
 }
 
 /// The most it ever had of memory, in KiB.
 pub fn peak_memory(pid: u32) -> u64 {
-    of_memory(pid, "VmHWM:")
+    status_kib(pid, "VmHWM:")
 }
 
-fn of_memory(pid: u32, what: &str) -> u64 {
+fn status_kib(pid: u32, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("a process that runs");
-    let line = status.lines().find_map(|line| line.strip_prefix(what));
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
     let size = line.expect("a line of each kind").trim();
     size.trim_end_matches(" kB").parse().expect("a number")
 }

@@ -23,24 +23,24 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .with_writer(std::io::stderr)
         .init();
     match std::env::args().nth(1).as_deref() {
-        Some("service") => service().await,
-        _ => stage::play().await,
+        Some("service") => run_service().await,
+        _ => stage::run().await,
     }
 }
 
 /// The component: what is published of it, and under which names.
 fn pots() -> Component {
-    let boiling = |pot: &Document| pot.get_i32("temperature").unwrap_or_default() >= 100;
+    let is_boiling = |pot: &Document| pot.get_i32("temperature").unwrap_or_default() >= 100;
     let boiled = Label::new("boiled")
         .when(move |change| {
-            Ok(boiling(&change.state) && !change.origin.as_ref().is_some_and(boiling))
+            Ok(is_boiling(&change.state) && !change.origin.as_ref().is_some_and(is_boiling))
         })
         .payload(|change| Ok(doc! { "pot": change.state.get_object_id("_id")? }.into()));
-    Component::new("tea", "pots").labels(Label::system().into_iter().chain([boiled]))
+    Component::new("tea", "pots").labels(Label::defaults().into_iter().chain([boiled]))
 }
 
 /// Makes changes until it is ended, and tells of each on standard output once it has committed.
-async fn service() -> Result<(), Box<dyn std::error::Error>> {
+async fn run_service() -> Result<(), Box<dyn std::error::Error>> {
     let settings = Settings::from_env()?;
     let uri = settings
         .mongodb
@@ -50,13 +50,13 @@ async fn service() -> Result<(), Box<dyn std::error::Error>> {
         .await?
         .database("teapots");
     let outbox = Outbox::open(&database, pots(), settings).await?;
-    let enough = CancellationToken::new();
+    let stop = CancellationToken::new();
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..TASKS {
-        let (outbox, enough) = (outbox.clone(), enough.clone());
+        let (outbox, stop) = (outbox.clone(), stop.clone());
         tasks.spawn(async move {
-            while !enough.is_cancelled() {
-                live(&outbox).await?;
+            while !stop.is_cancelled() {
+                run_lifecycle(&outbox).await?;
             }
             Ok::<(), Error>(())
         });
@@ -65,43 +65,43 @@ async fn service() -> Result<(), Box<dyn std::error::Error>> {
     let closed = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new()));
     tokio::spawn(async move {
         let _ = closed.await;
-        enough.cancel();
+        stop.cancel();
     });
     // As a service does with its requests: what has begun is finished, and then the outbox is shut down.
-    while let Some(ended) = tasks.join_next().await {
-        ended??;
+    while let Some(result) = tasks.join_next().await {
+        result??;
     }
     outbox.shutdown().await;
     Ok(())
 }
 
 /// The life of one pot.
-async fn live(pots: &Outbox) -> Result<(), Error> {
+async fn run_lifecycle(pots: &Outbox) -> Result<(), Error> {
     let pot = pots
         .create(
             doc! { "temperature": 20, "cups": 0 },
             doc! { "material": "glass" },
         )
         .await?;
-    told(&pot).await;
+    report_commit(&pot).await;
     let id = pot.get_object_id("_id").unwrap_or_else(|_| ObjectId::new());
     let boil = doc! { "$set": { "temperature": 100 } };
-    told(&pots.assign(doc! { "_id": id }, boil, "boil").await?).await;
+    report_commit(&pots.assign(doc! { "_id": id }, boil, "boil").await?).await;
     for cups in 1..=3 {
         let poured = pots.transit(id, doc! { "cups": cups }, move |pot, trailers| {
             pot.insert("cups", cups);
             trailers.insert("spilled", false);
             Ok(())
         });
-        told(&poured.await?).await;
+        report_commit(&poured.await?).await;
     }
-    told(&pots.terminate(id, "retire").await?).await;
+    report_commit(&pots.terminate(id, "retire").await?).await;
     Ok(())
 }
 
 /// Tells which change committed, and takes a breath.
-async fn told(pot: &Document) {
-    let now = stage::micros();
+async fn report_commit(pot: &Document) {
+    let now = stage::now_micros();
     if let (Ok(id), Ok(version)) = (pot.get_object_id("_id"), pot.get_i64("_version")) {
         println!("{id} {version} {now}");
     }

@@ -25,26 +25,26 @@ use crate::support::{Rabbit, ReplicaSet};
 const CHANGES: u64 = 4_000;
 
 /// How long the broker is away.
-const AWAY: Duration = Duration::from_secs(3);
+const OUTAGE: Duration = Duration::from_secs(3);
 
 /// When what is still missing counts as lost.
-const PATIENCE: Duration = Duration::from_secs(60);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 const QUEUE: &str = "teapots.demo";
 
 const LABELS: [&str; 4] = ["created", "updated", "deleted", "boiled"];
 
-type Failure = Box<dyn Error>;
+type BoxError = Box<dyn Error>;
 
 /// Microseconds since the epoch.
-pub fn micros() -> i64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since.map_or(0, |since| since.as_micros() as i64)
+pub fn now_micros() -> i64 {
+    let elapsed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    elapsed.map_or(0, |elapsed| elapsed.as_micros() as i64)
 }
 
 /// Everything that was seen.
 #[derive(Default)]
-struct Seen {
+struct Stats {
     /// When the service said that a change had committed, by pot and version.
     committed: HashMap<(String, i64), i64>,
     /// How often a message arrived, by row and label.
@@ -55,50 +55,50 @@ struct Seen {
     arrived: HashMap<(String, i64), i64>,
 }
 
-pub async fn play() -> Result<(), Failure> {
+pub async fn run() -> Result<(), BoxError> {
     let bar = ProgressBar::new(CHANGES);
     let style = "{elapsed:>4} [{bar:40}] {pos}/{len} delivered  {msg}";
     bar.set_style(ProgressStyle::with_template(style)?);
     bar.enable_steady_tick(Duration::from_millis(200));
     bar.set_message("starting MongoDB and RabbitMQ");
     let servers = Servers::start().await;
-    let rows = servers.rows().await?;
-    let seen = Arc::new(Mutex::new(Seen::default()));
+    let rows = servers.reset_outbox().await?;
+    let stats = Arc::new(Mutex::new(Stats::default()));
     bind(&servers.amqp).await?;
-    let consumer = tokio::spawn(consume(servers.amqp.clone(), seen.clone(), bar.clone()));
+    let consumer = tokio::spawn(consume(servers.amqp.clone(), stats.clone(), bar.clone()));
 
     bar.set_message("all is well");
-    let mut service = servers.service(&seen)?;
-    committed(&rows, CHANGES / 3).await?;
-    let calm_until = micros();
+    let mut service = servers.spawn_service(&stats)?;
+    wait_for_commits(&rows, CHANGES / 3).await?;
+    let healthy_until = now_micros();
 
     bar.set_message("the service is killed and started again");
     service.kill().await?;
-    service = servers.service(&seen)?;
-    committed(&rows, CHANGES * 2 / 3).await?;
+    service = servers.spawn_service(&stats)?;
+    wait_for_commits(&rows, CHANGES * 2 / 3).await?;
 
     bar.set_message("the broker is away");
     servers.stop_broker().await?;
-    tokio::time::sleep(AWAY).await;
+    tokio::time::sleep(OUTAGE).await;
     servers.start_broker().await?;
-    let (back, waiting) = (Instant::now(), ids(&rows).await?);
+    let (restarted, backlog) = (Instant::now(), committed_ids(&rows).await?);
     bar.set_message("the broker is back");
-    everything(&seen, &waiting).await;
-    let recovery = back.elapsed();
+    wait_for_delivery(&stats, &backlog).await;
+    let recovery = restarted.elapsed();
 
-    committed(&rows, CHANGES).await?;
+    wait_for_commits(&rows, CHANGES).await?;
     // What committed before the service was connected again waits for its next sweep: a service
     // that stops now would leave it in the outbox, and the demo has no other replica to send it.
-    everything(&seen, &ids(&rows).await?).await;
+    wait_for_delivery(&stats, &committed_ids(&rows).await?).await;
     bar.set_message("the service is asked to stop");
     drop(service.stdin.take());
     service.wait().await?;
-    let all = ids(&rows).await?;
-    everything(&seen, &all).await;
+    let row_ids = committed_ids(&rows).await?;
+    wait_for_delivery(&stats, &row_ids).await;
     consumer.abort();
     bar.finish_and_clear();
-    let seen = seen.lock().unwrap();
-    report(&seen, &all, calm_until, recovery)
+    let stats = stats.lock().unwrap();
+    report(&stats, &row_ids, healthy_until, recovery)
 }
 
 /// The servers: those of the compose file if the Makefile started them, else private ones.
@@ -110,8 +110,8 @@ struct Servers {
 
 impl Servers {
     async fn start() -> Self {
-        let given = |name| std::env::var(name).ok();
-        match (given("TOA_OUTBOX_MONGODB"), given("TOA_OUTBOX_AMQP")) {
+        let env = |name| std::env::var(name).ok();
+        match (env("TOA_OUTBOX_MONGODB"), env("TOA_OUTBOX_AMQP")) {
             (Some(mongodb), Some(amqp)) => Self {
                 mongodb,
                 amqp,
@@ -128,7 +128,7 @@ impl Servers {
         }
     }
 
-    async fn stop_broker(&self) -> Result<(), Failure> {
+    async fn stop_broker(&self) -> Result<(), BoxError> {
         match &self.local {
             Some((_, rabbit)) => rabbit.stop().await,
             None => compose("stop").await?,
@@ -136,7 +136,7 @@ impl Servers {
         Ok(())
     }
 
-    async fn start_broker(&self) -> Result<(), Failure> {
+    async fn start_broker(&self) -> Result<(), BoxError> {
         match &self.local {
             Some((_, rabbit)) => rabbit.start_again().await,
             None => compose("start").await?,
@@ -144,7 +144,7 @@ impl Servers {
         Ok(())
     }
 
-    async fn rows(&self) -> Result<Collection<Document>, Failure> {
+    async fn reset_outbox(&self) -> Result<Collection<Document>, BoxError> {
         let database = mongodb::Client::with_uri_str(&self.mongodb)
             .await?
             .database("teapots");
@@ -153,7 +153,7 @@ impl Servers {
     }
 
     /// This program again, as the service.
-    fn service(&self, seen: &Arc<Mutex<Seen>>) -> Result<Child, Failure> {
+    fn spawn_service(&self, stats: &Arc<Mutex<Stats>>) -> Result<Child, BoxError> {
         let mut service = Command::new(std::env::current_exe()?)
             .arg("service")
             .env("TOA_OUTBOX_MONGODB", &self.mongodb)
@@ -163,34 +163,36 @@ impl Servers {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let told = service
+        let stdout = service
             .stdout
             .take()
             .ok_or("the service has no standard output")?;
-        tokio::spawn(listen(told, seen.clone()));
+        tokio::spawn(record_commits(stdout, stats.clone()));
         Ok(service)
     }
 }
 
-async fn compose(command: &str) -> Result<(), Failure> {
-    let done = Command::new("docker")
+async fn compose(command: &str) -> Result<(), BoxError> {
+    let status = Command::new("docker")
         .args(["compose", command, "rabbitmq"])
         .status()
         .await?;
-    done.success()
+    status
+        .success()
         .then_some(())
         .ok_or_else(|| format!("docker compose {command} failed").into())
 }
 
 /// Writes down what the service says it has committed.
-async fn listen(told: tokio::process::ChildStdout, seen: Arc<Mutex<Seen>>) {
-    let mut lines = BufReader::new(told).lines();
+async fn record_commits(stdout: tokio::process::ChildStdout, stats: Arc<Mutex<Stats>>) {
+    let mut lines = BufReader::new(stdout).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         let mut words = line.split(' ');
         if let (Some(pot), Some(version), Some(at)) = (words.next(), words.next(), words.next())
             && let (Ok(version), Ok(at)) = (version.parse(), at.parse())
         {
-            seen.lock()
+            stats
+                .lock()
                 .unwrap()
                 .committed
                 .insert((pot.to_owned(), version), at);
@@ -199,10 +201,10 @@ async fn listen(told: tokio::process::ChildStdout, seen: Arc<Mutex<Seen>>) {
 }
 
 /// Consumes until it is aborted, through every loss of the broker.
-async fn consume(amqp: String, seen: Arc<Mutex<Seen>>, bar: ProgressBar) {
+async fn consume(amqp: String, stats: Arc<Mutex<Stats>>, bar: ProgressBar) {
     loop {
         // The broker is away for a while; there is nobody to tell.
-        let _ = consume_once(&amqp, &seen, &bar).await;
+        let _ = consume_connection(&amqp, &stats, &bar).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -211,12 +213,14 @@ async fn consume(amqp: String, seen: Arc<Mutex<Seen>>, bar: ProgressBar) {
 async fn bind(amqp: &str) -> Result<(), lapin::Error> {
     let connection = lapin::Connection::connect(amqp, Default::default()).await?;
     let channel = connection.create_channel().await?;
-    let none = FieldTable::default;
+    let no_args = FieldTable::default;
     let durable = QueueDeclareOptions {
         durable: true,
         ..Default::default()
     };
-    channel.queue_declare(QUEUE.into(), durable, none()).await?;
+    channel
+        .queue_declare(QUEUE.into(), durable, no_args())
+        .await?;
     for label in LABELS {
         let exchange = format!("tea.pots.{label}");
         let durable = ExchangeDeclareOptions {
@@ -225,19 +229,19 @@ async fn bind(amqp: &str) -> Result<(), lapin::Error> {
         };
         let fanout = lapin::ExchangeKind::Fanout;
         channel
-            .exchange_declare(exchange.as_str().into(), fanout, durable, none())
+            .exchange_declare(exchange.as_str().into(), fanout, durable, no_args())
             .await?;
         let bind = QueueBindOptions::default();
         channel
-            .queue_bind(QUEUE.into(), exchange.into(), "".into(), bind, none())
+            .queue_bind(QUEUE.into(), exchange.into(), "".into(), bind, no_args())
             .await?;
     }
     Ok(())
 }
 
-async fn consume_once(
+async fn consume_connection(
     amqp: &str,
-    seen: &Mutex<Seen>,
+    stats: &Mutex<Stats>,
     bar: &ProgressBar,
 ) -> Result<(), lapin::Error> {
     let connection = lapin::Connection::connect(amqp, Default::default()).await?;
@@ -248,7 +252,7 @@ async fn consume_once(
         .await?;
     while let Some(message) = messages.next().await {
         let message = message?;
-        let changes = book(&mut seen.lock().unwrap(), &message);
+        let changes = record_delivery(&mut stats.lock().unwrap(), &message);
         bar.set_position(changes.min(CHANGES as usize) as u64);
         // Only now, so that what is on its way when the broker goes is sent again.
         message.ack(BasicAckOptions::default()).await?;
@@ -257,7 +261,7 @@ async fn consume_once(
 }
 
 /// Writes down a message; how many changes have arrived by now.
-fn book(seen: &mut Seen, message: &lapin::message::Delivery) -> usize {
+fn record_delivery(stats: &mut Stats, message: &lapin::message::Delivery) -> usize {
     let text = |value: &Option<lapin::types::ShortString>| {
         value.as_ref().map(ToString::to_string).unwrap_or_default()
     };
@@ -265,65 +269,72 @@ fn book(seen: &mut Seen, message: &lapin::message::Delivery) -> usize {
         text(message.properties.message_id()),
         text(message.properties.kind()),
     );
-    let is_system = label != "boiled";
-    if is_system {
-        seen.rows.insert(row.clone());
+    let is_default = label != "boiled";
+    if is_default {
+        stats.rows.insert(row.clone());
     }
-    *seen.delivered.entry((row, label)).or_default() += 1;
-    if is_system && let Ok(pot) = serde_json::from_slice::<serde_json::Value>(&message.data) {
+    *stats.delivered.entry((row, label)).or_default() += 1;
+    if is_default && let Ok(pot) = serde_json::from_slice::<serde_json::Value>(&message.data) {
         let change = (
             pot["_id"].as_str().unwrap_or_default().to_owned(),
             pot["_version"].as_i64().unwrap_or_default(),
         );
-        seen.arrived.entry(change).or_insert_with(micros);
+        stats.arrived.entry(change).or_insert_with(now_micros);
     }
-    seen.arrived.len()
+    stats.arrived.len()
 }
 
 /// Waits until so many rows have committed.
-async fn committed(rows: &Collection<Document>, enough: u64) -> Result<(), Failure> {
-    while rows.count_documents(doc! {}).await? < enough {
+async fn wait_for_commits(rows: &Collection<Document>, count: u64) -> Result<(), BoxError> {
+    while rows.count_documents(doc! {}).await? < count {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(())
 }
 
 /// The rows that have committed: the truth everything is measured against.
-async fn ids(rows: &Collection<Document>) -> Result<HashSet<String>, Failure> {
-    let found = rows.find(doc! {}).projection(doc! { "_id": 1 }).await?;
-    let found: Vec<Document> = found.try_collect().await?;
+async fn committed_ids(rows: &Collection<Document>) -> Result<HashSet<String>, BoxError> {
+    let cursor = rows.find(doc! {}).projection(doc! { "_id": 1 }).await?;
+    let documents: Vec<Document> = cursor.try_collect().await?;
     let id = |row: &Document| match row.get("_id") {
         Some(Bson::Binary(id)) => id.to_uuid().ok().map(|id| id.to_string()),
         _ => None,
     };
-    Ok(found.iter().filter_map(id).collect())
+    Ok(documents.iter().filter_map(id).collect())
 }
 
 /// Waits until each of these rows has arrived.
-async fn everything(seen: &Mutex<Seen>, rows: &HashSet<String>) {
-    let until = Instant::now() + PATIENCE;
-    while !rows.is_subset(&seen.lock().unwrap().rows) && Instant::now() < until {
+async fn wait_for_delivery(stats: &Mutex<Stats>, rows: &HashSet<String>) {
+    let deadline = Instant::now() + DELIVERY_TIMEOUT;
+    while !rows.is_subset(&stats.lock().unwrap().rows) && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 fn report(
-    seen: &Seen,
+    stats: &Stats,
     rows: &HashSet<String>,
-    calm_until: i64,
+    healthy_until: i64,
     recovery: Duration,
-) -> Result<(), Failure> {
+) -> Result<(), BoxError> {
     let mut latency = Histogram::<u64>::new(3)?;
-    for (change, committed) in seen.committed.iter().filter(|(_, at)| **at < calm_until) {
-        if let Some(arrived) = seen.arrived.get(change) {
+    for (change, committed) in stats
+        .committed
+        .iter()
+        .filter(|(_, at)| **at < healthy_until)
+    {
+        if let Some(arrived) = stats.arrived.get(change) {
             latency.record((arrived - committed).max(1) as u64)?;
         }
     }
     let millis = |quantile| latency.value_at_quantile(quantile) as f64 / 1000.0;
-    let lost = rows.difference(&seen.rows).count();
-    let duplicates: u64 = seen.delivered.values().map(|times| times - 1).sum();
+    let lost = rows.difference(&stats.rows).count();
+    let duplicates: u64 = stats.delivered.values().map(|count| count - 1).sum();
     println!("committed             {:>8} changes", rows.len());
-    println!("delivered (distinct)  {:>8} messages", seen.delivered.len());
+    println!(
+        "delivered (distinct)  {:>8} messages",
+        stats.delivered.len()
+    );
     println!("duplicates            {duplicates:>8}");
     println!("lost                  {lost:>8}");
     println!(

@@ -5,10 +5,10 @@
 
 #[path = "../../../tests/support/authority.rs"]
 mod authority;
+#[path = "../../../tests/support/child_process.rs"]
+mod child_process;
 #[path = "../../../tests/support/eventually.rs"]
 mod eventually;
-#[path = "../../../tests/support/leash.rs"]
-mod leash;
 #[path = "../../../tests/support/mongo.rs"]
 mod mongo;
 #[path = "../../../tests/support/ports.rs"]

@@ -2,111 +2,119 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{ASK_AGAIN, Findings, Level, Observed};
+use super::{CheckContext, Findings, Level, RETRY_HINT};
 use crate::{
-    admin::{Collection, seconds, sinks::Sink, status::Status},
+    admin::{OutboxHandle, format_secs, sinks::SinkStatus, status::Status},
     error::Result,
     model::{route::RouteId, sink::IssueScope},
     store::{
-        backlog::Kept,
-        inspect::{Faults, MOST_COUNTED},
+        backlog::RowFilter,
+        inspect::{InvalidRows, MAX_UNREADABLE},
         members::{
-            claims::{ClaimOwner, SHARE},
+            claims::{ClaimOwner, STATIC_SLOT_HINT},
             snapshot::Group,
         },
-        schema_check::Drift,
+        schema_check::SchemaDrift,
     },
 };
 
 /// For how long a row may wait before that is worth a word.
-const LONG: Duration = Duration::from_secs(60);
+const MAX_ROW_AGE: Duration = Duration::from_secs(60);
 
 /// The most waiting rows that are counted.
-const MOST: u64 = 100_000;
+const MAX_BACKLOG_ROWS: u64 = 100_000;
 
 impl Findings {
-    pub(super) async fn collections(&mut self, of: &Observed<'_>) {
-        let (mut told, census) = (BTreeSet::new(), of.census.as_ref());
-        for collection in &of.collections {
-            let group = census.and_then(|census| census.group_of(collection.name()));
-            let before = self.0.len();
+    pub(super) async fn check_outboxes(&mut self, ctx: &CheckContext<'_>) {
+        let (mut reported, membership) = (BTreeSet::new(), ctx.membership.as_ref());
+        for collection in &ctx.collections {
+            let group = membership.and_then(|membership| membership.group_for(collection.name()));
+            let initial_len = self.0.len();
             let name = collection.store.name();
-            if let Err(error) = self.rows(of, collection, group.as_ref()).await {
-                self.wrong(&name, error.to_string(), ASK_AGAIN);
+            if let Err(error) = self.check_rows(ctx, collection, group.as_ref()).await {
+                self.error(&name, error.to_string(), RETRY_HINT);
             }
-            if self.0.len() == before {
-                self.fine(&name, "indexes, validator and rows are as they should be");
+            if self.0.len() == initial_len {
+                self.ok(&name, "indexes, validator and rows are as they should be");
             }
-            let Some(census) = census else { continue };
-            let delivered_by = census.delivered_by(collection.name());
+            let Some(membership) = membership else {
+                continue;
+            };
+            let delivered_by = membership.primary_owner(collection.name());
             if let Some(owner) = delivered_by
-                && census.is_claimed(collection.name())
+                && membership.is_claimed(collection.name())
             {
-                self.bound(of, collection.name(), owner);
+                self.check_claim(ctx, collection.name(), owner);
             }
             // What is true of a group is said once, however many collections are its.
-            if told.insert(delivered_by) {
-                self.members(delivered_by, group.as_ref());
+            if reported.insert(delivered_by) {
+                self.check_members(delivered_by, group.as_ref());
             }
             if let Some(group) = &group {
-                self.served(of, collection, group);
+                self.check_routes(ctx, collection, group);
             }
         }
     }
 
-    async fn rows(
+    async fn check_rows(
         &mut self,
-        of: &Observed<'_>,
-        collection: &Collection,
+        ctx: &CheckContext<'_>,
+        collection: &OutboxHandle,
         group: Option<&Group>,
     ) -> Result<()> {
-        let (store, rows) = (&collection.store, collection.name());
+        let (store, outbox) = (&collection.store, collection.name());
         let (name, component) = (store.name(), collection.component.id());
-        let drift = store.drift(of.topology.settings.retention).await?;
+        let drift = store.drift(ctx.topology.settings.retention).await?;
         for drift in &drift {
             match drift {
-                Drift::Index(_) => self.wrong(&name, drift.to_string(), drift.remedy(rows)),
-                _ => self.warn(&name, drift.to_string(), drift.remedy(rows)),
+                SchemaDrift::Index(_) => self.error(&name, drift.to_string(), drift.remedy(outbox)),
+                _ => self.warn(&name, drift.to_string(), drift.remedy(outbox)),
             }
         }
-        if drift.contains(&Drift::Collection) {
+        if drift.contains(&SchemaDrift::Collection) {
             return Ok(());
         }
-        let mut waiting = store.waiting(Kept::Whole, MOST).await?;
-        waiting.join(store.waiting(Kept::Partly, MOST).await?);
-        self.late(&name, waiting.rows, waiting.age());
-        let is_guarded = !drift.contains(&Drift::Validator);
-        let unreadable = store.unreadable(is_guarded).await?;
-        let mut tell = |faults: &Faults, what: &str, remedy: &str| {
+        let mut backlog = store
+            .backlog_stats(RowFilter::New, MAX_BACKLOG_ROWS)
+            .await?;
+        backlog.merge(
+            store
+                .backlog_stats(RowFilter::Partial, MAX_BACKLOG_ROWS)
+                .await?,
+        );
+        self.check_age(&name, backlog.rows, backlog.age());
+        let has_validator = !drift.contains(&SchemaDrift::Validator);
+        let unreadable = store.scan_unreadable(has_validator).await?;
+        let mut report = |faults: &InvalidRows, problem: &str, remedy: &str| {
             let count = match faults.rows {
                 0 => return,
-                MOST_COUNTED.. => format!("at least {MOST_COUNTED}"),
+                MAX_UNREADABLE.. => format!("at least {MAX_UNREADABLE}"),
                 rows => rows.to_string(),
             };
-            self.wrong(
+            self.error(
                 &name,
                 format!(
-                    "{count} rows that {what}, such as {}",
-                    faults.first.join("; ")
+                    "{count} rows that {problem}, such as {}",
+                    faults.examples.join("; ")
                 ),
                 format!(
                     "see them with `toa-outbox list --state unreadable --component {component}`{remedy}"
                 ),
             );
         };
-        tell(
+        report(
             &unreadable.malformed,
             "nobody can read",
             &format!(
-                ", mend or delete them, and run `toa-outbox init {rows}`, which refuses such rows"
+                ", mend or delete them, and run `toa-outbox init {outbox}`, which refuses such rows"
             ),
         );
-        tell(
+        report(
             &unreadable.altered,
             "were changed after they were written",
             "; restore or delete them, they are not sent",
         );
-        tell(
+        report(
             &unreadable.toa_managed,
             "only Toa can deliver",
             "; keep Toa running, toa-outbox neither sends nor modifies them",
@@ -118,20 +126,23 @@ impl Findings {
                 "look again when less is waiting",
             );
         }
-        let own = collection.routes.all.iter().map(|route| route.id.clone());
+        let configured = collection.routes.list.iter().map(|route| route.id.clone());
         let live = group
             .into_iter()
             .flat_map(Group::routes)
             .filter_map(RouteId::parse);
-        let registered = of.known.of(rows).flat_map(|sink| sink.all().cloned());
-        let routes: Vec<RouteId> = own.chain(live).chain(registered).collect();
-        for (route, count) in store.strangers(&routes).await? {
+        let registered = ctx
+            .registry
+            .sinks_for(outbox)
+            .flat_map(|sink| sink.all_routes().cloned());
+        let routes: Vec<RouteId> = configured.chain(live).chain(registered).collect();
+        for (route, count) in store.unknown_routes(&routes).await? {
             let RouteId { sink, label } = &route;
-            self.wrong(
+            self.error(
                 &name,
                 format!("{count} rows owe {route}, and nobody here knows that route"),
                 format!(
-                    "declare its label and run a replica that does, or, if it is gone for good: `toa-outbox sinks remove {sink} --collection {rows} --label {label}`"
+                    "declare its label and run a replica that does, or, if it is gone for good: `toa-outbox sinks remove {sink} --collection {outbox} --label {label}`"
                 ),
             );
         }
@@ -139,54 +150,54 @@ impl Findings {
     }
 
     /// Whether the collection is delivered in the way this configuration would.
-    fn bound(&mut self, of: &Observed<'_>, collection: &str, delivered_by: &ClaimOwner) {
-        let slot = of.topology.settings.slot;
-        let ours = match slot {
+    fn check_claim(&mut self, ctx: &CheckContext<'_>, collection: &str, delivered_by: &ClaimOwner) {
+        let slot = ctx.topology.settings.slot;
+        let expected = match slot {
             Some(slot) => ClaimOwner::StaticSlots(slot.count()),
-            None => ClaimOwner::Group(of.database.name().to_owned()),
+            None => ClaimOwner::Group(ctx.database.name().to_owned()),
         };
         // The group of a service that uses the library.
-        let library = ClaimOwner::service(of.database.name(), collection);
+        let library = ClaimOwner::service(ctx.database.name(), collection);
         // Whoever has no slot of his own is an operator, or would be told by the replica itself.
-        let is_theirs =
+        let is_external =
             *delivered_by == library || matches!(delivered_by, ClaimOwner::StaticSlots(_));
-        let is_fine = slot.is_none() && is_theirs;
-        if *delivered_by == ours || is_fine {
+        let is_allowed = slot.is_none() && is_external;
+        if *delivered_by == expected || is_allowed {
             return;
         }
-        self.wrong(
+        self.error(
             collection,
-            format!("its rows are delivered by {delivered_by}, a replica with these settings ({ours}) would stand by"),
-            format!("if all are to share the rows, {SHARE}; if the others are gone for good, it takes over by itself minutes later"),
+            format!("its rows are delivered by {delivered_by}, a replica with these settings ({expected}) would stand by"),
+            format!("if all are to share the rows, {STATIC_SLOT_HINT}; if the others are gone for good, it takes over by itself minutes later"),
         );
     }
 
     /// Whether somebody serves what is configured here, where somebody publishes at all. Of what is registered it is told with its sink.
-    fn served(&mut self, of: &Observed<'_>, collection: &Collection, group: &Group) {
-        let registered = of.known.of(collection.name());
-        let registered: Vec<&RouteId> = registered.flat_map(|sink| sink.all()).collect();
-        let (components, sinks) = (&of.topology.components, &of.topology.sinks);
-        let is_meant = !components.is_empty() || !sinks.is_empty() || registered.is_empty();
-        if group.alive() == 0 || !is_serving(group) || !is_meant {
+    fn check_routes(&mut self, ctx: &CheckContext<'_>, collection: &OutboxHandle, group: &Group) {
+        let registered = ctx.registry.sinks_for(collection.name());
+        let registered: Vec<&RouteId> = registered.flat_map(|sink| sink.all_routes()).collect();
+        let (components, sinks) = (&ctx.topology.components, &ctx.topology.sinks);
+        let is_relevant = !components.is_empty() || !sinks.is_empty() || registered.is_empty();
+        if group.live_count() == 0 || !is_serving(group) || !is_relevant {
             return;
         }
         let served = group.routes();
-        let routes = collection.routes.all.iter().map(|route| &route.id);
-        let unserved = routes
+        let routes = collection.routes.list.iter().map(|route| &route.id);
+        let orphaned = routes
             .filter(|id| !registered.contains(id) && !served.contains(id.to_string().as_str()));
-        let unserved: Vec<String> = unserved.map(RouteId::to_string).collect();
-        if !unserved.is_empty() {
+        let orphaned: Vec<String> = orphaned.map(RouteId::to_string).collect();
+        if !orphaned.is_empty() {
             self.warn(
                 &collection.store.name(),
-                format!("no member serves {}", unserved.join(", ")),
+                format!("no member serves {}", orphaned.join(", ")),
                 "start a replica that is configured as this one is",
             );
         }
     }
 
     /// Says that rows wait for long, where they do.
-    fn late(&mut self, name: &str, rows: u64, age: Duration) {
-        if age > LONG {
+    fn check_age(&mut self, name: &str, rows: u64, age: Duration) {
+        if age > MAX_ROW_AGE {
             self.warn(
                 name,
                 format!("{rows} rows wait, the oldest for {} s", age.as_secs()),
@@ -195,26 +206,26 @@ impl Findings {
         }
     }
 
-    fn members(&mut self, delivered_by: Option<&ClaimOwner>, group: Option<&Group>) {
+    fn check_members(&mut self, delivered_by: Option<&ClaimOwner>, group: Option<&Group>) {
         let subject = &delivered_by.map_or("replicas".into(), ClaimOwner::to_string);
         let group = match group {
             Some(group) => group,
             None if matches!(delivered_by, Some(ClaimOwner::StaticSlots(_))) => {
-                return self.fine(
+                return self.ok(
                     subject,
                     "who has which lanes is up to the settings of each replica",
                 );
             }
             None => &Group::default(),
         };
-        if let Some(foreign) = &group.foreign {
+        if let Some(foreign) = &group.parse_error {
             return self.warn(
                 subject,
                 foreign.clone(),
                 "use the version of toa-outbox that the replicas have",
             );
         }
-        let (members, alive) = (group.members.len(), group.alive());
+        let (members, alive) = (group.members.len(), group.live_count());
         if members == 0 {
             return self.warn(
                 subject,
@@ -223,7 +234,7 @@ impl Findings {
             );
         }
         if alive == 0 {
-            return self.wrong(
+            return self.error(
                 subject,
                 format!("none of its {members} members is alive, so nobody delivers"),
                 "start a replica; if one runs, read its log",
@@ -246,37 +257,38 @@ impl Findings {
             }
         }
         if !is_serving(group) {
-            self.wrong(
+            self.error(
                 subject,
                 "all members are alive and none of them publishes anything, so nobody owns a lane",
                 "read their log: they have had no broker, or could mark nothing, for long",
             );
         }
-        self.fine(subject, format!("{alive} of {members} members are alive"));
+        self.ok(subject, format!("{alive} of {members} members are alive"));
     }
 
     /// What is wrong with sinks that rows are owed to.
-    pub(super) fn owed(&mut self, sinks: &[Sink]) {
-        let mut told = BTreeSet::new();
-        let or_more = |more: bool| if more { "or more " } else { "" };
+    pub(super) fn check_sinks(&mut self, sinks: &[SinkStatus]) {
+        let mut reported = BTreeSet::new();
+        let or_more = |truncated: bool| if truncated { "or more " } else { "" };
         for sink in sinks {
             let name = &sink.sink;
             let subject = format!("sink {name} of {}", sink.collection);
-            if let Some(left) = sink.given_up_in_seconds() {
-                let labels = sink.unserved_labels();
-                let more = or_more(sink.owed_more);
+            if let Some(remaining) = sink.dead_in_seconds() {
+                let labels = sink.orphaned_labels();
+                let suffix = or_more(sink.outstanding_more);
                 // Other collections may feed a sink of the same name, whose service is down for a moment.
                 let remove = format!(
                     "toa-outbox sinks remove {name} --collection {}",
                     sink.collection
                 );
-                let (what, remove) = match sink.served {
+                let (target, remove) = match sink.is_served {
                     true => {
-                        let each = labels.iter();
-                        let each = each.map(|label| format!("{remove} --label {label} --yes"));
+                        let commands = labels.iter();
+                        let commands =
+                            commands.map(|label| format!("{remove} --label {label} --yes"));
                         (
                             format!("its labels {}", labels.join(", ")),
-                            each.collect::<Vec<_>>().join(" && "),
+                            commands.collect::<Vec<_>>().join(" && "),
                         )
                     }
                     false => ("it".to_owned(), format!("{remove} --yes")),
@@ -284,17 +296,17 @@ impl Findings {
                 self.warn(
                     &subject,
                     format!(
-                        "nobody serves {what}, and {} rows {more}are kept for it, which become dead letters in {}",
-                        sink.owed,
-                        seconds(left)
+                        "nobody serves {target}, and {} rows {suffix}are kept for it, which become dead letters in {}",
+                        sink.outstanding,
+                        format_secs(remaining)
                     ),
                     format!("start a service that has it; if nobody needs it any more: {remove}"),
                 );
             }
-            for trouble in &sink.troubles {
+            for issue in &sink.issues {
                 // The same is true of all that feed it.
-                if told.insert(trouble.reason.clone()) {
-                    let remedy = match trouble.scope {
+                if reported.insert(issue.reason.clone()) {
+                    let remedy = match issue.scope {
                         IssueScope::Dropping(_) => {
                             "bind a queue, then resend the dropped messages: `toa-outbox replay --sink amqp --state delivered --since TIME`"
                         }
@@ -302,11 +314,15 @@ impl Findings {
                             "mend that; what is owed then goes out by itself"
                         }
                     };
-                    self.warn(&format!("sink {name}"), trouble.reason.clone(), remedy);
+                    self.warn(&format!("sink {name}"), issue.reason.clone(), remedy);
                 }
             }
             // A pause is that of a name.
-            if let Some(pause) = sink.paused.as_ref().filter(|_| told.insert(name.clone())) {
+            if let Some(pause) = sink
+                .paused
+                .as_ref()
+                .filter(|_| reported.insert(name.clone()))
+            {
                 self.warn(
                     &format!("sink {name}"),
                     format!("it is paused: {}", pause.reason),
@@ -317,21 +333,21 @@ impl Findings {
                 );
             }
             if let Some(error) = &sink.error {
-                let more = or_more(sink.again_later_more);
+                let suffix = or_more(sink.retrying_more);
                 self.warn(
                     &subject,
                     format!(
-                        "{} {more}deliveries have failed and are tried again: {error}",
-                        sink.again_later
+                        "{} {suffix}deliveries have failed and are tried again: {error}",
+                        sink.retrying
                     ),
                     "mend that; they go out by themselves",
                 );
             }
             if sink.dead > 0 {
-                let more = or_more(sink.dead_more);
+                let suffix = or_more(sink.dead_more);
                 self.warn(
                     &subject,
-                    format!("{} {more}deliveries are dead", sink.dead),
+                    format!("{} {suffix}deliveries are dead", sink.dead),
                     format!(
                         "see why with `toa-outbox list --state dead --sink {name}`, mend the cause, and replay or discard them"
                     ),
@@ -342,19 +358,21 @@ impl Findings {
 }
 
 /// What is wrong as far as that can be seen without looking into the rows.
-pub(crate) fn at_a_glance(status: &Status) -> Findings {
-    let (mut findings, mut told) = (Findings::default(), BTreeSet::new());
-    for one in &status.collections {
-        let age = one.oldest_seconds.and_then(|age| u64::try_from(age).ok());
+pub(crate) fn quick_check(status: &Status) -> Findings {
+    let (mut findings, mut reported) = (Findings::default(), BTreeSet::new());
+    for outbox in &status.collections {
+        let age = outbox
+            .oldest_seconds
+            .and_then(|age| u64::try_from(age).ok());
         let age = Duration::from_secs(age.unwrap_or(0));
-        findings.late(&one.collection, one.unpublished, age);
-        let delivered_by = status.census.delivered_by(&one.collection);
-        if told.insert(delivered_by) {
-            let group = status.census.group_of(&one.collection);
-            findings.members(delivered_by, group.as_ref());
+        findings.check_age(&outbox.collection, outbox.unpublished, age);
+        let delivered_by = status.membership.primary_owner(&outbox.collection);
+        if reported.insert(delivered_by) {
+            let group = status.membership.group_for(&outbox.collection);
+            findings.check_members(delivered_by, group.as_ref());
         }
     }
-    findings.owed(&status.sinks);
+    findings.check_sinks(&status.sinks);
     findings.0.retain(|finding| finding.level != Level::Ok);
     findings
 }

@@ -2,21 +2,21 @@
 
 use mongodb::Database;
 
-use super::{Findings, Level, Observed};
+use super::{CheckContext, Findings, Level};
 use crate::store::{
-    access::{self, Write},
-    change_stream::{Collections, Feed},
-    registry::Sink,
-    server::Skew,
+    access::{self, WriteKind},
+    change_stream::{Collections, InsertStream},
+    registry::SinkRecord,
+    server::ClockSkew,
 };
 
 impl Findings {
     /// Whether there is a server to ask more of.
-    pub(super) async fn server(&mut self, database: &Database) -> bool {
-        let (hello, clock) = match Skew::ask(database).await {
-            Ok(answer) => answer,
+    pub(super) async fn check_server(&mut self, database: &Database) -> bool {
+        let (hello, skew) = match ClockSkew::measure(database).await {
+            Ok(reply) => reply,
             Err(error) => {
-                self.wrong(
+                self.error(
                     "mongodb",
                     error.to_string(),
                     "check the connection string: hosts, replicaSet, user and password, tls options",
@@ -24,17 +24,17 @@ impl Findings {
                 return false;
             }
         };
-        match hello.is_transactional() {
-            true => self.fine("mongodb", "a replica set or a sharded cluster answers"),
-            false => self.wrong(
+        match hello.supports_transactions() {
+            true => self.ok("mongodb", "a replica set or a sharded cluster answers"),
+            false => self.error(
                 "mongodb",
                 "this is a standalone server, which has neither transactions nor change streams",
                 "run it as a replica set, one member is enough: mongod --replSet rs0, then rs.initiate()",
             ),
         }
-        if clock.is_large() {
-            let seconds = clock.ahead.abs() as f64 / 1000.0;
-            let side = if clock.ahead > 0 {
+        if skew.is_large() {
+            let seconds = skew.offset_ms.abs() as f64 / 1000.0;
+            let direction = if skew.offset_ms > 0 {
                 "ahead of"
             } else {
                 "behind"
@@ -42,44 +42,46 @@ impl Findings {
             self.warn(
                 "clock",
                 format!(
-                    "the server's is {seconds:.1} s {side} this machine's, give or take {} ms",
-                    clock.uncertain
+                    "the server's is {seconds:.1} s {direction} this machine's, give or take {} ms",
+                    skew.margin_ms
                 ),
                 "synchronise both, by NTP for example: rows are due by the server's clock",
             );
         } else {
-            let millis = clock.ahead.abs().max(1);
-            self.fine("clock", format!("within {millis} ms of the server's"));
+            let millis = skew.offset_ms.abs().max(1);
+            self.ok("clock", format!("within {millis} ms of the server's"));
         }
         true
     }
 
     /// Runs the privilege checks that a relay runs at startup.
-    pub(super) async fn rights(&mut self, of: &Observed<'_>) {
-        let database = of.database;
+    pub(super) async fn check_privileges(&mut self, ctx: &CheckContext<'_>) {
+        let database = ctx.database;
         let mut results = vec![access::check_shared(database).await];
         // Only sidecars watch the whole database.
-        let mut has_sidecar = of.collections.is_empty();
-        for collection in &of.collections {
+        let mut has_sidecar = ctx.collections.is_empty();
+        for collection in &ctx.collections {
             let name = collection.name();
-            has_sidecar |= !of
-                .census
+            has_sidecar |= !ctx
+                .membership
                 .as_ref()
-                .is_some_and(|all| all.is_of_service(name));
-            results.push(access::check(database, name, Write::Update).await);
-            if of.known.of(name).any(Sink::is_ordered) {
-                results.push(access::authorized(Feed::of_one(&collection.store).await));
+                .is_some_and(|membership| membership.is_embedded(name));
+            results.push(access::check(database, name, WriteKind::Update).await);
+            if ctx.registry.sinks_for(name).any(SinkRecord::is_ordered) {
+                results.push(access::ensure_authorized(
+                    InsertStream::open_outbox(&collection.store).await,
+                ));
             }
         }
-        if has_sidecar && !of.topology.settings.defer {
-            let feed = Feed::open(database, &Collections::All, &[]).await;
-            results.push(access::authorized(feed));
+        if has_sidecar && !ctx.topology.settings.defer {
+            let stream = InsertStream::open(database, &Collections::All, &[]).await;
+            results.push(access::ensure_authorized(stream));
         }
         if results.iter().all(Result::is_ok) {
-            self.fine("privileges", "no operation of the relay was refused");
+            self.ok("privileges", "no operation of the relay was refused");
         }
         for error in results.into_iter().filter_map(Result::err) {
-            self.add(Level::Wrong, "privileges", error.to_string(), None);
+            self.add(Level::Error, "privileges", error.to_string(), None);
         }
     }
 }

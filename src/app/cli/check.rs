@@ -5,36 +5,39 @@ use std::process::ExitCode;
 use clap::builder::styling::AnsiColor;
 
 use super::{
-    failure::{Failure, Outcome},
+    failure::{CliError, CliResult},
     options::Options,
-    output::{Output, coloured},
+    output::{Output, colored},
     target::Target,
 };
 use crate::admin::check::{Findings, Level, check};
 
-pub(super) async fn run(target: &Target, options: &Options) -> Outcome {
-    let configuration = options.configuration()?;
-    let database = configuration.impatient().await?;
-    let findings = check(&database, &configuration.topology(), &target.names).await?;
-    tell(&findings, Output::to_whoever_reads(options.json))
+pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
+    let config = options.load_config()?;
+    let database = config.connect_fail_fast().await?;
+    let findings = check(&database, &config.topology(), &target.names).await?;
+    print_findings(&findings, Output::best_effort(options.json))
 }
 
-fn tell(findings: &Findings, mut output: Output) -> Outcome {
+fn print_findings(findings: &Findings, mut output: Output) -> CliResult {
     for finding in &findings.0 {
         let level = match finding.level {
-            Level::Ok => coloured(AnsiColor::Green, "ok"),
-            Level::Warning => coloured(AnsiColor::Yellow, "warning"),
-            Level::Wrong => coloured(AnsiColor::Red, "wrong"),
+            Level::Ok => colored(AnsiColor::Green, "ok"),
+            Level::Warning => colored(AnsiColor::Yellow, "warning"),
+            Level::Error => colored(AnsiColor::Red, "wrong"),
         };
         let remedy = finding.remedy.as_ref();
         let remedy = remedy.map_or_else(String::new, |remedy| format!("; {remedy}"));
         // What a server says may have lines of its own.
-        let text = format!("{}: {}{remedy}", finding.subject, finding.finding).replace('\n', " ");
+        let text = format!("{}: {}{remedy}", finding.subject, finding.message).replace('\n', " ");
         output.print(finding, format_args!("{level}: {text}"))?;
     }
-    let is_wrong = findings.0.iter().any(|one| one.level == Level::Wrong);
-    match is_wrong {
-        true => Err(Failure::Said(ExitCode::FAILURE)),
+    let has_errors = findings
+        .0
+        .iter()
+        .any(|finding| finding.level == Level::Error);
+    match has_errors {
+        true => Err(CliError::Reported(ExitCode::FAILURE)),
         false => Ok(()),
     }
 }

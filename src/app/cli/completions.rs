@@ -3,9 +3,9 @@
 use clap::CommandFactory;
 use clap_complete::Shell;
 
-use super::{Cli, failure::Outcome, output::Output};
+use super::{Cli, failure::CliResult, output::Output};
 
-pub(super) fn run(shell: Shell) -> Outcome {
+pub(super) fn run(shell: Shell) -> CliResult {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "toa-outbox", &mut script);
     // For bash it calls the commands of a program with a hyphen in its name by two names, one where they are set and

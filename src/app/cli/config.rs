@@ -3,29 +3,32 @@
 use humantime::format_duration;
 use serde_json::{Map, Value, json};
 
-use super::{failure::Outcome, options::Options, output::Output};
-use crate::app::config::{Configuration, masked};
+use super::{failure::CliResult, options::Options, output::Output};
+use crate::app::config::{Config, mask_uris};
 
-pub(super) fn run(options: &Options) -> Outcome {
+pub(super) fn run(options: &Options) -> CliResult {
     let mut output = Output::new(options.json);
-    let all = summary(&options.configuration()?);
+    let summary = summarize(&options.load_config()?);
     if output.is_json {
-        return Ok(output.json(&all)?);
+        return Ok(output.json(&summary)?);
     }
     let fields = |value: &Value| value.as_object().cloned().unwrap_or_default();
-    for (key, setting) in fields(&all["settings"]) {
-        let (value, origin) = (plain(&setting["value"]), plain(&setting["origin"]));
+    for (key, setting) in fields(&summary["settings"]) {
+        let (value, origin) = (
+            format_plain(&setting["value"]),
+            format_plain(&setting["origin"]),
+        );
         output.line(format_args!("{key:<16} {value:<40} {origin}"))?;
     }
-    for (variable, labels) in fields(&all["consumed"]) {
-        let labels = plain(&labels);
+    for (variable, labels) in fields(&summary["consumed"]) {
+        let labels = format_plain(&labels);
         output.line(format_args!(
             "consumed         {labels:<40} environment: {variable}"
         ))?;
     }
-    for (part, title) in [("sinks", "sink"), ("components", "component")] {
-        for table in all[part].as_array().into_iter().flatten() {
-            let (name, origin) = (plain(&table["name"]), plain(&table["origin"]));
+    for (section, title) in [("sinks", "sink"), ("components", "component")] {
+        for table in summary[section].as_array().into_iter().flatten() {
+            let (name, origin) = (format_plain(&table["name"]), format_plain(&table["origin"]));
             let name = match &table["namespace"] {
                 Value::String(namespace) => format!("{namespace}.{name}"),
                 _ => name,
@@ -37,7 +40,7 @@ pub(super) fn run(options: &Options) -> Outcome {
                     Value::Array(labels) if key == "label" => labels,
                     value => vec![value],
                 };
-                for value in values.iter().map(plain) {
+                for value in values.iter().map(format_plain) {
                     if value != "-" && !["namespace", "name", "origin"].contains(&&*key) {
                         output.line(format_args!("  {key:<14} {value}"))?;
                     }
@@ -48,15 +51,18 @@ pub(super) fn run(options: &Options) -> Outcome {
     Ok(())
 }
 
-fn summary(configuration: &Configuration) -> Value {
-    let (settings, program) = (&configuration.settings, &configuration.program);
-    let tokens = program.console_tokens.iter();
+fn summarize(config: &Config) -> Value {
+    let (settings, process) = (&config.settings, &config.process);
+    let tokens = process.console_tokens.iter();
     let values = [
-        ("mongodb", json!(settings.mongodb.as_deref().map(masked))),
-        ("database", json!(settings.database.as_deref().map(masked))),
+        ("mongodb", json!(settings.mongodb.as_deref().map(mask_uris))),
+        (
+            "database",
+            json!(settings.database.as_deref().map(mask_uris)),
+        ),
         (
             "amqp",
-            settings.amqp.iter().map(|uri| masked(uri)).collect(),
+            settings.amqp.iter().map(|uri| mask_uris(uri)).collect(),
         ),
         ("amqp_ca", json!(settings.amqp_ca)),
         ("amqp_cert", json!(settings.amqp_cert)),
@@ -78,51 +84,58 @@ fn summary(configuration: &Configuration) -> Value {
             format_duration(settings.heartbeat).to_string().into(),
         ),
         ("auto_migrate", json!(settings.auto_migrate)),
-        ("listen", json!(program.listen)),
+        ("listen", json!(process.listen)),
         ("console_tokens", tokens.map(|token| &*token.name).collect()),
-        ("console_payloads", json!(program.console_payloads)),
+        ("console_payloads", json!(process.console_payloads)),
         (
             "log_format",
-            json!(if program.logs_json { "json" } else { "text" }),
+            json!(if process.json_logs { "json" } else { "text" }),
         ),
-        ("log_level", json!(program.log_level)),
-        ("config", json!(configuration.file)),
+        ("log_level", json!(process.log_level)),
+        ("config", json!(config.file)),
     ];
     let values = values.into_iter().map(|(key, value)| {
-        let origin = match configuration.layer.origins.get(key) {
+        let origin = match config.layer.origins.get(key) {
             Some(origin) => format!("{}: {}", origin.location, origin.name),
             None => "default".to_owned(),
         };
         (key.to_owned(), json!({ "value": value, "origin": origin }))
     });
-    let components = configuration.components.iter().zip(&configuration.sources);
+    let components = config.components.iter().zip(&config.sources);
     let components = components.map(|(component, source)| {
-        let mut summary = component.shown();
+        let mut summary = component.to_json();
         summary["origin"] = json!(source.origin);
-        for (key, value) in source.written.as_object().into_iter().flatten() {
+        for (key, value) in source.raw_keys.as_object().into_iter().flatten() {
             summary[key] = value.clone();
         }
         summary
     });
     json!({
         "settings": values.collect::<Map<_, _>>(),
-        "sinks": configuration.sinks.iter().map(|sink| &sink.summary).collect::<Vec<_>>(),
+        "sinks": config.sinks.iter().map(|sink| &sink.summary).collect::<Vec<_>>(),
         "components": components.collect::<Vec<_>>(),
         "consumed": settings.events,
     })
 }
 
 /// Formats a value without quotes or brackets. Null and empty values become a dash.
-pub(super) fn plain(value: &Value) -> String {
+pub(super) fn format_plain(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
         Value::Array(values) if values.is_empty() => "-".to_owned(),
-        Value::Array(values) => values.iter().map(plain).collect::<Vec<_>>().join(" "),
+        Value::Array(values) => values
+            .iter()
+            .map(format_plain)
+            .collect::<Vec<_>>()
+            .join(" "),
         Value::Object(fields) if fields.is_empty() => "-".to_owned(),
         Value::Object(fields) => {
-            let field = |(name, value): (&String, &Value)| format!("{name}: {}", plain(value));
-            let present = fields.iter().filter(|(_, value)| plain(value) != "-");
+            let field =
+                |(name, value): (&String, &Value)| format!("{name}: {}", format_plain(value));
+            let present = fields
+                .iter()
+                .filter(|(_, value)| format_plain(value) != "-");
             present.map(field).collect::<Vec<_>>().join(", ")
         }
         other => other.to_string(),

@@ -3,29 +3,29 @@
 use std::net::Ipv4Addr;
 
 use super::{
-    failure::{Outcome, say},
+    failure::{CliResult, print_stderr},
     log,
     options::Options,
-    run::{Signals, listen},
+    run::{Signals, bind},
 };
 use crate::app::console::Console;
 
 /// Where it is where nothing else is said: beside a sidecar, which has the port before.
-const ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9465);
+const DEFAULT_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9465);
 
-pub(super) async fn run(options: &Options) -> Outcome {
+pub(super) async fn run(options: &Options) -> CliResult {
     let mut signals = Signals::new();
-    let configuration = options.configuration()?;
-    log::show(&configuration.program);
-    let database = configuration.database().await?;
-    let asked = configuration.program.listen;
-    let address = asked.unwrap_or_else(|| ADDRESS.into());
-    let listener = listen(&configuration, address).await?;
-    let bound = listener.local_addr()?;
-    say(&format!("the console is at http://{bound}/"));
-    let pages = Console::new(&database, configuration.into(), address).router();
+    let config = options.load_config()?;
+    log::init(&config.process);
+    let database = config.connect().await?;
+    let configured = config.process.listen;
+    let address = configured.unwrap_or_else(|| DEFAULT_ADDRESS.into());
+    let listener = bind(&config, address).await?;
+    let local_addr = listener.local_addr()?;
+    print_stderr(&format!("the console is at http://{local_addr}/"));
+    let router = Console::new(&database, config.into(), address).router();
     tokio::select! {
-        served = axum::serve(listener, pages).into_future() => Ok(served?),
+        result = axum::serve(listener, router).into_future() => Ok(result?),
         () = signals.next() => Ok(()),
     }
 }

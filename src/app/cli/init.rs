@@ -4,17 +4,17 @@ use clap::Args;
 use serde_json::json;
 
 use super::{
-    failure::{Failure, Outcome},
+    failure::{CliError, CliResult},
     options::Options,
     output::Output,
     target::Target,
 };
 use crate::{
-    admin::{Outboxes, refuse},
-    app::config::Configuration,
+    admin::{Outboxes, invalid_arg},
+    app::config::Config,
     error::Error,
     routing::component::Component,
-    store::{Store, init, schema_check::Drift},
+    store::{Store, init, schema_check::SchemaDrift},
 };
 
 /// Create outbox collections with their indexes, retention and validator.
@@ -33,27 +33,27 @@ pub(super) struct Init {
 }
 
 impl Init {
-    pub(super) async fn run(self, options: &Options) -> Outcome {
-        let configuration = options.configuration()?;
-        let database = configuration.database().await?;
-        let retention = configuration.settings.retention;
+    pub(super) async fn run(self, options: &Options) -> CliResult {
+        let config = options.load_config()?;
+        let database = config.connect().await?;
+        let retention = config.settings.retention;
         for name in &self.collections {
-            named(name, &configuration, database.name())?;
+            check_outbox_name(name, &config, database.name())?;
         }
         let mut collections = self.collections.clone();
-        if collections.is_empty() || self.target.is_narrowed() {
-            let found =
-                Outboxes::find(&database, &configuration.topology(), &self.target.names).await?;
-            let found = found.collections.iter();
-            collections.extend(found.map(|one| one.name().to_owned()));
+        if collections.is_empty() || self.target.is_filtered() {
+            let outboxes =
+                Outboxes::find(&database, &config.topology(), &self.target.names).await?;
+            let outboxes = outboxes.collections.iter();
+            collections.extend(outboxes.map(|outbox| outbox.name().to_owned()));
         }
         if collections.is_empty() {
-            return Err(Failure::Because(format!(
+            return Err(CliError::Failed(format!(
                 "no component is configured and {} has no outbox collection: name one, such as tea_pots_outbox",
                 database.name()
             )));
         }
-        let mut output = Output::to_whoever_reads(options.json);
+        let mut output = Output::best_effort(options.json);
         for collection in &collections {
             init(&database, collection, retention).await?;
             // The outbox is ready even if this user may not list collections.
@@ -61,7 +61,7 @@ impl Init {
             let warnings: Vec<_> = drift
                 .iter()
                 .flatten()
-                .filter(|drift| matches!(drift, Drift::ForeignTtl { .. }))
+                .filter(|drift| matches!(drift, SchemaDrift::ForeignTtl { .. }))
                 .map(|drift| format!("{drift}; {}", drift.remedy(collection)))
                 .collect();
             let mut lines = vec![format!("{collection}: ready")];
@@ -74,25 +74,27 @@ impl Init {
 }
 
 /// Whether a collection is one for rows: on any other the validator would refuse what belongs there.
-fn named(name: &str, configuration: &Configuration, database: &str) -> Result<(), Error> {
-    let declared = &configuration.components;
-    if declared.iter().any(|component| component.rows() == name)
-        || Component::of_rows(database, name).is_some()
+fn check_outbox_name(name: &str, config: &Config, database: &str) -> Result<(), Error> {
+    let declared = &config.components;
+    if declared
+        .iter()
+        .any(|component| component.outbox_collection() == name)
+        || Component::from_outbox(database, name).is_some()
     {
         return Ok(());
     }
-    let meant = declared
+    let suggestion = declared
         .iter()
-        .find(|component| component.entities() == name || component.id() == name);
-    let meant = meant.map_or_else(|| suggestion(name), Component::rows);
-    let expected = format!("this is no outbox collection; did you mean {meant}?");
-    Err(refuse("COLLECTION", name, expected))
+        .find(|component| component.entity_collection() == name || component.id() == name);
+    let suggestion = suggestion.map_or_else(|| suggest_name(name), Component::outbox_collection);
+    let expected = format!("this is no outbox collection; did you mean {suggestion}?");
+    Err(invalid_arg("COLLECTION", name, expected))
 }
 
 /// Made of no more than a name: a connection string in its place is not repeated.
-fn suggestion(name: &str) -> String {
-    let is_name = |c: char| c.is_alphanumeric() || "_-.".contains(c);
-    match !name.is_empty() && name.chars().all(is_name) {
+fn suggest_name(name: &str) -> String {
+    let is_name_char = |c: char| c.is_alphanumeric() || "_-.".contains(c);
+    match !name.is_empty() && name.chars().all(is_name_char) {
         true => format!("{}_outbox", name.replace('.', "_")),
         false => "tea_pots_outbox".into(),
     }

@@ -6,31 +6,31 @@ use tracing_subscriber::{
     EnvFilter, filter::filter_fn, fmt, layer::SubscriberExt, util::SubscriberInitExt,
 };
 
-use crate::app::config::Program;
+use crate::app::config::ProcessConfig;
 
 /// Shows what is told from now on, as text for people or a JSON document a line, coloured on a terminal only.
 /// The level may be all that <https://docs.rs/tracing-subscriber/latest/tracing_subscriber/filter/struct.EnvFilter.html>
 /// describes.
-pub(super) fn show(program: &Program) {
-    let lines = fmt()
-        .with_env_filter(EnvFilter::new(&program.log_level))
+pub(super) fn init(config: &ProcessConfig) {
+    let builder = fmt()
+        .with_env_filter(EnvFilter::new(&config.log_level))
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
-    let fit = filter_fn(|metadata| !is_secret(metadata.target()));
+    let secret_filter = filter_fn(|metadata| !may_leak_secrets(metadata.target()));
     // Where an application has its own, that one is kept.
-    let _ = match program.logs_json {
-        true => lines
+    let _ = match config.json_logs {
+        true => builder
             .json()
             .flatten_event(true)
             .finish()
-            .with(fit)
+            .with(secret_filter)
             .try_init(),
-        false => lines.finish().with(fit).try_init(),
+        false => builder.finish().with(secret_filter).try_init(),
     };
 }
 
 /// Whether a line is from the client of the broker, which repeats what is sent byte by byte, messages and the password. No filter shows it;
 /// what matters of it we say ourselves.
-fn is_secret(target: &str) -> bool {
+fn may_leak_secrets(target: &str) -> bool {
     target.starts_with("lapin") || target.starts_with("amq_protocol")
 }

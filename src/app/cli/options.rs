@@ -10,9 +10,9 @@ use mongodb::{
 use serde::Serialize;
 use serde_json::json;
 
-use super::config::plain;
+use super::config::format_plain;
 use crate::{
-    app::config::Configuration,
+    app::config::Config,
     error::Error,
     model::settings::{env::KEYS, layer::Layer},
     sink::amqp::Node,
@@ -106,16 +106,16 @@ pub(super) struct Options {
 
 impl Options {
     /// Loads the configuration and validates its URIs without connecting.
-    pub(super) fn configuration(&self) -> Result<Configuration, Error> {
-        let configuration = Configuration::load(self.layer()?)?;
-        let settings = &configuration.settings;
+    pub(super) fn load_config(&self) -> Result<Config, Error> {
+        let config = Config::load(self.layer()?)?;
+        let settings = &config.settings;
         if let Some(uri) = &settings.mongodb {
-            ConnectionString::parse(uri).map_err(|_| configuration.invalid_uri())?;
+            ConnectionString::parse(uri).map_err(|_| config.invalid_uri())?;
         }
         if !settings.amqp.is_empty() {
-            Node::list(settings).map_err(|error| configuration.layer.locate("", error))?;
+            Node::from_settings(settings).map_err(|error| config.layer.locate("", error))?;
         }
-        Ok(configuration)
+        Ok(config)
     }
 
     fn layer(&self) -> Result<Layer, Error> {
@@ -124,7 +124,7 @@ impl Options {
             let flag = format!("--{}", key.replace('_', "-"));
             layer.insert(
                 key,
-                plain(&options[key]).trim().into(),
+                format_plain(&options[key]).trim().into(),
                 &flag,
                 "command line",
             );
@@ -133,9 +133,9 @@ impl Options {
     }
 }
 
-impl Configuration {
+impl Config {
     /// Fails unless a broker or another sink is configured.
-    pub(super) fn wants_sink(&self) -> Result<(), Error> {
+    pub(super) fn require_sink(&self) -> Result<(), Error> {
         if !self.settings.amqp.is_empty() || !self.sinks.is_empty() {
             return Ok(());
         }
@@ -145,41 +145,44 @@ impl Configuration {
 
     /// Connects to the database, failing fast if no server responds. The returned handle uses the
     /// driver's longer timeout, so that it survives an election.
-    pub(crate) async fn database(&self) -> Result<Database, Error> {
-        Hello::ask(&self.impatient().await?).await?;
-        self.unasked().await
+    pub(crate) async fn connect(&self) -> Result<Database, Error> {
+        Hello::fetch(&self.connect_fail_fast().await?).await?;
+        self.connect_lazy().await
     }
 
     /// Returns a handle whose requests fail fast if no server responds.
-    pub(super) async fn impatient(&self) -> Result<Database, Error> {
+    pub(super) async fn connect_fail_fast(&self) -> Result<Database, Error> {
         let fail_fast = |options: &mut ClientOptions| {
             options
                 .server_selection_timeout
                 .get_or_insert(CONNECT_TIMEOUT);
         };
-        self.opened(fail_fast).await
+        self.connect_with(fail_fast).await
     }
 
     /// Returns a handle without checking that a server responds.
-    pub(crate) async fn unasked(&self) -> Result<Database, Error> {
-        self.opened(|_| {}).await
+    pub(crate) async fn connect_lazy(&self) -> Result<Database, Error> {
+        self.connect_with(|_| {}).await
     }
 
     /// Returns a handle with an unbounded pool, because each change stream holds a connection.
-    pub(crate) async fn streams(&self) -> Result<Database, Error> {
-        self.opened(|options| options.max_pool_size = Some(u32::MAX))
+    pub(crate) async fn connect_streams(&self) -> Result<Database, Error> {
+        self.connect_with(|options| options.max_pool_size = Some(u32::MAX))
             .await
     }
 
-    async fn opened(&self, with: impl FnOnce(&mut ClientOptions)) -> Result<Database, Error> {
+    async fn connect_with(
+        &self,
+        configure: impl FnOnce(&mut ClientOptions),
+    ) -> Result<Database, Error> {
         let uri = self.settings.mongodb.as_ref();
         let uri = uri.ok_or_else(|| missing("TOA_OUTBOX_MONGODB", "set it, or pass --mongodb"))?;
-        let opening = async {
+        let connect = async {
             let mut options = ClientOptions::parse(uri).await?;
-            with(&mut options);
+            configure(&mut options);
             Client::with_options(options)
         };
-        let client = opening.await.map_err(|error| match error.kind.as_ref() {
+        let client = connect.await.map_err(|error| match error.kind.as_ref() {
             mongodb::error::ErrorKind::InvalidArgument { .. } => self.invalid_uri(),
             _ => Error::store("opening connections", "MongoDB", error),
         })?;
@@ -197,11 +200,11 @@ impl Configuration {
     fn invalid_uri(&self) -> Error {
         let expected = "expected a connection string such as \
             mongodb://user:password@host/?replicaSet=rs0, with user and password percent-encoded";
-        self.refuse("mongodb", "…", expected)
+        self.setting_error("mongodb", "…", expected)
     }
 
     /// Builds an error for `key` that says where the key was set.
-    pub(super) fn refuse(
+    pub(super) fn setting_error(
         &self,
         key: &str,
         value: impl AsRef<str>,
@@ -228,9 +231,9 @@ mod tests {
         let row = |argument: &clap::Arg| {
             let name = KEYS.into_iter().find(|key| argument.get_id() == key)?;
             let help = argument.get_help()?.to_string().replace('|', "\\|");
-            let (meaning, _) = help.rsplit_once(" [")?;
-            let variable = crate::model::settings::env::variable(name);
-            Some(format!("| `{name}` | `{variable}` | {meaning} |\n"))
+            let (description, _) = help.rsplit_once(" [")?;
+            let variable = crate::model::settings::env::var_name(name);
+            Some(format!("| `{name}` | `{variable}` | {description} |\n"))
         };
         let rows: String = command.get_arguments().filter_map(row).collect();
         format!("\n| setting | variable | meaning |\n| --- | --- | --- |\n{rows}\n")
@@ -241,12 +244,12 @@ mod tests {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/settings.md");
         let page = std::fs::read_to_string(path).unwrap();
         let (before, rest) = page.split_once(BEGIN).unwrap();
-        let (written, after) = rest.split_once(END).unwrap();
+        let (actual, after) = rest.split_once(END).unwrap();
         let table = table();
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, format!("{before}{BEGIN}{table}{END}{after}")).unwrap();
         } else {
-            assert_eq!(written, table, "run it again with UPDATE_DOCS=1");
+            assert_eq!(actual, table, "run it again with UPDATE_DOCS=1");
         }
     }
 }

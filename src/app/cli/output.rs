@@ -19,7 +19,7 @@ pub(super) struct Output {
     stream: AutoStream<StdoutLock<'static>>,
     pub(super) is_json: bool,
     /// Whether the command has more to do than to print, so that it goes on when nobody reads any more.
-    goes_on: bool,
+    ignore_broken_pipe: bool,
 }
 
 impl Output {
@@ -27,14 +27,14 @@ impl Output {
         Self {
             stream: anstream::stdout().lock(),
             is_json,
-            goes_on: false,
+            ignore_broken_pipe: false,
         }
     }
 
     /// Of a command that works or judges, whoever reads it.
-    pub(super) fn to_whoever_reads(is_json: bool) -> Self {
+    pub(super) fn best_effort(is_json: bool) -> Self {
         Self {
-            goes_on: true,
+            ignore_broken_pipe: true,
             ..Self::new(is_json)
         }
     }
@@ -42,8 +42,10 @@ impl Output {
     pub(super) fn line(&mut self, text: impl Display) -> io::Result<()> {
         // Standard output is written line by line, so nothing is left to be flushed.
         match writeln!(self.stream, "{text}") {
-            Err(error) if self.goes_on && error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-            written => written,
+            Err(error) if self.ignore_broken_pipe && error.kind() == io::ErrorKind::BrokenPipe => {
+                Ok(())
+            }
+            result => result,
         }
     }
 
@@ -52,8 +54,8 @@ impl Output {
         self.line(text)
     }
 
-    pub(super) fn documents(&mut self, all: &[impl Serialize]) -> io::Result<()> {
-        all.iter().try_for_each(|one| self.json(one))
+    pub(super) fn json_lines(&mut self, items: &[impl Serialize]) -> io::Result<()> {
+        items.iter().try_for_each(|item| self.json(item))
     }
 
     /// One thing, as a document for programs or as text for people.
@@ -72,30 +74,30 @@ impl Output {
     pub(super) fn header<T>(&mut self, columns: &[Column<T>], widths: &[usize]) -> io::Result<()> {
         match self.is_json || !is_terminal() {
             true => Ok(()),
-            false => self.line(aligned(&names(columns), widths)),
+            false => self.line(align(&names(columns), widths)),
         }
     }
 
     /// One of many that are printed as they come: as a document, or in columns for people and between tabs for programs.
     pub(super) fn row<T: Serialize>(
         &mut self,
-        one: &T,
+        item: &T,
         columns: &[Column<T>],
         widths: &[usize],
     ) -> io::Result<()> {
         match (self.is_json, is_terminal()) {
-            (true, _) => self.json(one),
-            (_, true) => self.line(aligned(&cells(one, columns), widths)),
-            (_, false) => self.line(cells(one, columns).join("\t")),
+            (true, _) => self.json(item),
+            (_, true) => self.line(align(&cells(item, columns), widths)),
+            (_, false) => self.line(cells(item, columns).join("\t")),
         }
     }
 
     pub(super) fn table<'a, T: 'a>(
         &mut self,
         columns: &[Column<T>],
-        all: impl IntoIterator<Item = &'a T>,
+        items: impl IntoIterator<Item = &'a T>,
     ) -> io::Result<()> {
-        let rows = all.into_iter().map(|one| cells(one, columns));
+        let rows = items.into_iter().map(|item| cells(item, columns));
         let lines: Vec<Vec<String>> = [names(columns)].into_iter().chain(rows).collect();
         let width = |column: usize| {
             let cells = lines.iter().map(|line| line[column].chars().count());
@@ -103,7 +105,7 @@ impl Output {
         };
         let widths: Vec<usize> = (0..columns.len()).map(width).collect();
         let mut lines = lines.iter();
-        lines.try_for_each(|line| self.line(aligned(line, &widths)))
+        lines.try_for_each(|line| self.line(align(line, &widths)))
     }
 }
 
@@ -111,26 +113,27 @@ fn names<T>(columns: &[Column<T>]) -> Vec<String> {
     columns.iter().map(|(name, _)| (*name).to_owned()).collect()
 }
 
-fn cells<T>(one: &T, columns: &[Column<T>]) -> Vec<String> {
-    columns.iter().map(|(_, cell)| cell(one)).collect()
+fn cells<T>(item: &T, columns: &[Column<T>]) -> Vec<String> {
+    columns.iter().map(|(_, cell)| cell(item)).collect()
 }
 
 /// How often a bar is drawn while nothing happens.
-const TICK: Duration = Duration::from_millis(200);
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A bar over so many of something, drawn on a terminal only; zero: nobody knows how many.
-pub(super) fn bar(total: u64, what: &str) -> ProgressBar {
-    let of = if total > 0 { " of {len}" } else { "" };
-    let style = format!("{{spinner}} {{pos}}{of} {what}, {{per_sec}}, {{elapsed}} {{msg}}");
+pub(super) fn progress_bar(total: u64, unit: &str) -> ProgressBar {
+    let total_suffix = if total > 0 { " of {len}" } else { "" };
+    let style =
+        format!("{{spinner}} {{pos}}{total_suffix} {unit}, {{per_sec}}, {{elapsed}} {{msg}}");
     let style = ProgressStyle::with_template(&style);
     let bar = ProgressBar::new(total);
     let bar = bar.with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-    bar.enable_steady_tick(TICK);
+    bar.enable_steady_tick(TICK_INTERVAL);
     bar
 }
 
 /// Cells side by side, each at least as wide as its column.
-fn aligned(cells: &[String], widths: &[usize]) -> String {
+fn align(cells: &[String], widths: &[usize]) -> String {
     let cells = cells.iter().zip(widths);
     let cells: Vec<String> = cells
         .map(|(cell, &width)| format!("{cell:<width$}"))
@@ -148,8 +151,8 @@ pub(super) fn or_dash(value: Option<impl ToString>) -> String {
 }
 
 /// Text in a colour that means something.
-pub(super) fn coloured(colour: AnsiColor, text: &str) -> String {
-    let style = Style::new().fg_color(Some(colour.into()));
+pub(super) fn colored(color: AnsiColor, text: &str) -> String {
+    let style = Style::new().fg_color(Some(color.into()));
     format!("{style}{text}{style:#}")
 }
 
@@ -158,9 +161,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cells_stand_under_each_other() {
+    fn cells_are_padded_to_column_width() {
         let cells = ["ü", "5", ""].map(str::to_owned);
-        assert_eq!(aligned(&cells, &[3, 2, 4]), "ü    5");
-        assert_eq!(aligned(&cells, &[0, 0, 0]), "ü  5");
+        assert_eq!(align(&cells, &[3, 2, 4]), "ü    5");
+        assert_eq!(align(&cells, &[0, 0, 0]), "ü  5");
     }
 }

@@ -5,15 +5,15 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    failure::{Failure, Outcome, say},
+    failure::{CliError, CliResult, print_stderr},
     options::Options,
-    output::{Output, bar},
+    output::{Output, progress_bar},
     rows::Selector,
 };
 use crate::{
     admin::{
+        invalid_arg,
         limits::Limits,
-        refuse,
         replay::{Operation, Plan, SkipReason},
     },
     model::route::RouteId,
@@ -22,7 +22,7 @@ use crate::{
 
 /// The arguments that `replay` and `discard` share.
 #[derive(Args)]
-pub(super) struct Change {
+pub(super) struct ReplayArgs {
     #[command(flatten)]
     selector: Selector,
     /// Print what would change, without changing it
@@ -30,24 +30,24 @@ pub(super) struct Change {
     dry_run: bool,
 }
 
-impl Change {
+impl ReplayArgs {
     pub(super) async fn run(
         self,
         operation: Operation,
         limits: &Limits,
         options: &Options,
-    ) -> Outcome {
+    ) -> CliResult {
         let Selector { filter, target } = self.selector;
         if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
             let expected =
                 "pass row ids, --sink or --state; `--state dead` selects all dead letters";
-            return Err(refuse("ID", "", expected).into());
+            return Err(invalid_arg("ID", "", expected).into());
         }
         if operation == Operation::Discard
             && filter.state.is_some_and(|state| state != StateFilter::Dead)
         {
             let expected = "only dead letters can be discarded; `toa-outbox sinks remove` drops outstanding deliveries";
-            return Err(refuse("--state", "", expected).into());
+            return Err(invalid_arg("--state", "", expected).into());
         }
         let verb = match (operation, self.dry_run) {
             (Operation::Replay, false) => "replayed",
@@ -63,10 +63,10 @@ impl Change {
         plan.warnings()
             .await?
             .iter()
-            .for_each(|warning| say(warning));
+            .for_each(|warning| print_stderr(warning));
 
-        let bar = bar(plan.summary.remaining, "deliveries");
-        let mut output = Output::to_whoever_reads(options.json);
+        let bar = progress_bar(plan.summary.remaining, "deliveries");
+        let mut output = Output::best_effort(options.json);
         let report = |id: &str, route: &RouteId, skipped: Option<&SkipReason>| {
             bar.inc(1);
             let skipped = skipped.map(ToString::to_string);
@@ -93,8 +93,8 @@ impl Change {
         document["dryRun"] = json!(self.dry_run);
         output.print(&document, text)?;
         result?;
-        if summary.more {
-            say(
+        if summary.truncated {
+            print_stderr(
                 "more rows match than were selected; raise --limit, or continue with a narrower filter",
             );
         }
@@ -102,6 +102,6 @@ impl Change {
         if unchanged.is_empty() {
             return Ok(());
         }
-        Err(Failure::Because(unchanged.join("\n")))
+        Err(CliError::Failed(unchanged.join("\n")))
     }
 }

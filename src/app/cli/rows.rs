@@ -3,23 +3,24 @@
 use clap::Args;
 
 use super::{
-    failure::{Failure, Outcome, say},
+    failure::{CliError, CliResult, print_stderr},
     options::Options,
     output::{Column, Output, or_dash},
     target::Target,
 };
 use crate::{
     admin::{
-        Date,
-        rows::{Delivery, Explained, Made, body, exchange, explain, properties, search},
-        seconds,
-        sinks::stranger,
-        span,
+        Date, format_millis, format_secs,
+        rows::{
+            Delivery, Rendered, RowDetails, amqp_exchange, amqp_properties, body_json, row_details,
+            search,
+        },
+        sinks::unknown_sink_hint,
     },
-    app::config::masked,
-    model::row::now,
+    app::config::mask_uris,
+    model::row::now_millis,
     store::{
-        inspect::{Filter, Found, Glance},
+        inspect::{Filter, RowMatch, RowSummary},
         registry::Registry,
     },
 };
@@ -33,61 +34,64 @@ pub(super) struct Selector {
     pub(super) target: Target,
 }
 
-const ROWS: [Column<Found>; 5] = [
-    ("ID", |found| found.row.id.clone()),
-    ("COMPONENT", |found| found.component.clone()),
-    ("LANE", |found| or_dash(found.row.lane)),
-    ("STATE", |found| state(&found.row)),
-    ("UNDELIVERED", |found| {
-        found
-            .problem
+const ROW_COLUMNS: [Column<RowMatch>; 5] = [
+    ("ID", |item| item.row.id.clone()),
+    ("COMPONENT", |item| item.component.clone()),
+    ("LANE", |item| or_dash(item.row.lane)),
+    ("STATE", |item| format_state(&item.row)),
+    ("UNDELIVERED", |item| {
+        item.problem
             .clone()
-            .unwrap_or_else(|| undelivered(&found.row))
+            .unwrap_or_else(|| format_undelivered(&item.row))
     }),
 ];
 
 /// Rows are streamed, so the column widths are fixed.
 const WIDTHS: [usize; 5] = [36, 20, 4, 34, 0];
 
-const DELIVERIES: [Column<Delivery>; 6] = [
+const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
     ("SINK", |delivery| delivery.route.sink.to_string()),
     ("LABEL", |delivery| delivery.route.label.to_string()),
-    ("STATE", |delivery| delivery.state.word().into()),
+    ("STATE", |delivery| delivery.state.as_str().into()),
     ("ATTEMPTS", |delivery| delivery.attempt.attempts.to_string()),
-    ("WHEN", |delivery| match (delivery.dead_at, delivery.due) {
-        (None, Some(Date(due))) if due > now() => format!("in {}", span(due - now())),
-        (Some(at), _) | (None, Some(at)) => format!("since {at}"),
-        (None, None) => "-".into(),
+    ("WHEN", |delivery| {
+        match (delivery.dead_at, delivery.next_attempt_at) {
+            (None, Some(Date(due))) if due > now_millis() => {
+                format!("in {}", format_millis(due - now_millis()))
+            }
+            (Some(at), _) | (None, Some(at)) => format!("since {at}"),
+            (None, None) => "-".into(),
+        }
     }),
     ("REASON", |delivery| {
-        let orphaned = delivery.given_up_in_seconds.map(seconds);
-        let orphaned = orphaned.map(|left| {
-            format!("no replica serves this label, and the message is a dead letter in {left}")
+        let orphaned = delivery.dead_in_seconds.map(format_secs);
+        let orphaned = orphaned.map(|remaining| {
+            format!("no replica serves this label, and the message is a dead letter in {remaining}")
         });
         Vec::from_iter(delivery.reasons().cloned().chain(orphaned)).join("; ")
     }),
 ];
 
-pub(super) async fn list(Selector { filter, target }: &Selector, options: &Options) -> Outcome {
+pub(super) async fn list(Selector { filter, target }: &Selector, options: &Options) -> CliResult {
     let (_, outboxes) = target.open(options).await?;
-    let known = Registry::new(&outboxes.database).look().await?;
-    let mut rows = search(&outboxes.collections, &known, filter).await?;
+    let registry = Registry::new(&outboxes.database).load().await?;
+    let mut rows = search(&outboxes.collections, &registry, filter).await?;
     let mut output = Output::new(options.json);
-    output.header(&ROWS, &WIDTHS)?;
+    output.header(&ROW_COLUMNS, &WIDTHS)?;
     let mut is_empty = true;
-    while let Some((_, found)) = rows.next().await? {
+    while let Some((_, item)) = rows.next().await? {
         is_empty = false;
-        output.row(&found, &ROWS, &WIDTHS)?;
+        output.row(&item, &ROW_COLUMNS, &WIDTHS)?;
     }
     if let Some(sink) = filter.sink.as_ref().filter(|_| is_empty)
-        && let Some(hint) = stranger(sink, &known, &outboxes.database)
+        && let Some(hint) = unknown_sink_hint(sink, &registry, &outboxes.database)
     {
-        say(&format!("{}: {hint}", masked(sink)));
+        print_stderr(&format!("{}: {hint}", mask_uris(sink)));
     }
     Ok(())
 }
 
-fn state(row: &Glance) -> String {
+fn format_state(row: &RowSummary) -> String {
     if let Some(at) = row.published_at {
         return format!("delivered {at}");
     }
@@ -95,46 +99,46 @@ fn state(row: &Glance) -> String {
         return format!("dead {}", dead.at);
     }
     let next_attempt = row
-        .owed
+        .outstanding
         .iter()
         .flatten()
-        .filter_map(|entry| entry.due)
+        .filter_map(|entry| entry.next_attempt_at)
         .min();
     match next_attempt.or(row.pending.map(|Date(pending)| pending)) {
-        Some(due) if due > now() => format!("due in {}", span(due - now())),
-        Some(due) => format!("due for {}", span(now() - due)),
+        Some(due) if due > now_millis() => format!("due in {}", format_millis(due - now_millis())),
+        Some(due) => format!("due for {}", format_millis(now_millis() - due)),
         None => "unreadable".into(),
     }
 }
 
 /// Formats the outstanding and dead routes of a row, each with its last error.
-fn undelivered(row: &Glance) -> String {
-    let routes = row.left().map(|(is_dead, route, error)| {
+fn format_undelivered(row: &RowSummary) -> String {
+    let routes = row.unfinished().map(|(is_dead, route, error)| {
         let dead = if is_dead { "dead: " } else { "" };
         let error = error.map_or_else(String::new, |error| format!(" ({error})"));
         format!("{dead}{route}{error}")
     });
-    match (&row.owed, routes.collect::<Vec<_>>().join(",")) {
+    match (&row.outstanding, routes.collect::<Vec<_>>().join(",")) {
         (None, _) => "all".into(),
         (Some(_), routes) if routes.is_empty() => "none".into(),
         (Some(_), routes) => routes,
     }
 }
 
-pub(super) async fn show(id: &str, target: &Target, options: &Options) -> Outcome {
+pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliResult {
     let (_, outboxes) = target.open(options).await?;
-    let rows = explain(&outboxes, id).await?;
+    let rows = row_details(&outboxes, id).await?;
     if rows.is_empty() {
-        return Err(Failure::Because(format!(
+        return Err(CliError::Failed(format!(
             "no row {} in database {}; delivered rows are deleted after the retention period",
-            masked(id),
+            mask_uris(id),
             outboxes.database.name(),
         )));
     }
     let mut output = Output::new(options.json);
     for row in &rows {
         if output.is_json {
-            output.json(&row.json())?;
+            output.json(&row.to_json())?;
         } else {
             print_row(row, &mut output)?;
         }
@@ -142,28 +146,31 @@ pub(super) async fn show(id: &str, target: &Target, options: &Options) -> Outcom
     Ok(())
 }
 
-fn print_row(row: &Explained, output: &mut Output) -> std::io::Result<()> {
+fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
     output.line(format_args!(
         "{} in {}\n{:#}\n",
-        row.component, row.place, row.row
+        row.component, row.namespace, row.row
     ))?;
     if let Some(problem) = &row.problem {
         output.line(format_args!("unreadable: {problem}"))?;
     }
-    output.table(&DELIVERIES, row.routes.iter().map(|(delivery, _)| delivery))?;
-    for (delivery, made) in &row.routes {
-        let text = match made {
-            Made::Nothing => continue,
-            Made::Failed(problem) => format!("cannot be rendered: {problem}"),
-            Made::Unknown | Made::Hidden => "the label is not in this configuration".into(),
-            Made::Message(message) => {
+    output.table(
+        &DELIVERY_COLUMNS,
+        row.routes.iter().map(|(delivery, _)| delivery),
+    )?;
+    for (delivery, rendered) in &row.routes {
+        let text = match rendered {
+            Rendered::Filtered => continue,
+            Rendered::Failed(problem) => format!("cannot be rendered: {problem}"),
+            Rendered::Unknown | Rendered::Hidden => "the label is not in this configuration".into(),
+            Rendered::Message(message) => {
                 let exchange =
-                    exchange(delivery, message).map(|name| format!("to exchange {name}"));
+                    amqp_exchange(delivery, message).map(|name| format!("to exchange {name}"));
                 format!(
                     "{}\n{:#}\n{:#}",
                     exchange.unwrap_or_default(),
-                    properties(message),
-                    body(message)
+                    amqp_properties(message),
+                    body_json(message)
                 )
             }
         };

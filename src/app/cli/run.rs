@@ -17,15 +17,15 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    failure::{Failure, Outcome, told},
+    failure::{CliError, CliResult, describe_error},
     log,
     options::Options,
 };
 use crate::{
     app::{
-        config::Configuration,
+        config::Config,
         console::Console,
-        health::{self, Health, pulse},
+        health::{self, Health, ping_loop},
         sidecar::{Connections, Sidecar},
     },
     error::Error,
@@ -35,99 +35,99 @@ use crate::{
 };
 
 /// How long after a signal the same may arrive again.
-const ECHO: Duration = Duration::from_millis(300);
+const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 
-pub(super) async fn run(options: &Options) -> Outcome {
+pub(super) async fn run(options: &Options) -> CliResult {
     let mut signals = Signals::new();
-    let configuration = Arc::new(options.configuration()?);
-    log::show(&configuration.program);
-    let ended = sidecar(&configuration, &mut signals).await;
-    ended.map_err(|failure| match configuration.program.logs_json {
+    let config = Arc::new(options.load_config()?);
+    log::init(&config.process);
+    let result = start(&config, &mut signals).await;
+    result.map_err(|error| match config.process.json_logs {
         // Not a line of text among documents.
-        true => failure.logged(),
-        false => failure,
+        true => error.log(),
+        false => error,
     })
 }
 
-async fn sidecar(configuration: &Arc<Configuration>, signals: &mut Signals) -> Outcome {
-    configuration.wants_sink()?;
+async fn start(config: &Arc<Config>, signals: &mut Signals) -> CliResult {
+    config.require_sink()?;
     // First of all: handles of metrics that were made before it count nothing.
-    let shown = http_pages(configuration).await?;
-    let broker = match configuration.settings.amqp.is_empty() {
+    let http = prepare_http(config).await?;
+    let broker = match config.settings.amqp.is_empty() {
         true => None,
-        false => Some(Amqp::start(&configuration.settings)?),
+        false => Some(Amqp::start(&config.settings)?),
     };
-    let watched = broker.as_ref();
-    let watched = watched.map(|broker| (broker.state(), broker.troubles()));
-    let health = Health::new(watched);
-    let over = CancellationToken::new();
-    let showing = shown.map(|(listener, metrics, console)| {
-        health::serve(listener, health.clone(), metrics, console, over.clone())
+    let broker_health = broker.as_ref();
+    let broker_health = broker_health.map(|broker| (broker.state(), broker.exchange_issues()));
+    let health = Health::new(broker_health);
+    let shutdown = CancellationToken::new();
+    let server = http.map(|(listener, metrics, console)| {
+        health::serve(listener, health.clone(), metrics, console, shutdown.clone())
     });
-    let work = work(configuration, broker, &health, signals, showing.is_some());
-    let work = work.inspect(|_| over.cancel());
-    let (worked, _) = join!(work, OptionFuture::from(showing));
-    worked
+    let relay = run_relay(config, broker, &health, signals, server.is_some());
+    let relay = relay.inspect(|_| shutdown.cancel());
+    let (result, _) = join!(relay, OptionFuture::from(server));
+    result
 }
 
 /// Connects, and says why MongoDB does not answer if it does not soon: the sidecar waits longer for it.
-async fn connected(configuration: &Configuration) -> Result<Connections, Error> {
-    let (rows, groups) = try_join!(configuration.unasked(), configuration.unasked())?;
-    let mut sinks = configuration.sinks.iter();
+async fn connect(config: &Config) -> Result<Connections, Error> {
+    let (rows, membership) = try_join!(config.connect_lazy(), config.connect_lazy())?;
+    let mut sinks = config.sinks.iter();
     let streams = match sinks.any(|sink| sink.options.order.is_some()) {
-        true => configuration.streams().await?,
+        true => config.connect_streams().await?,
         // Nobody uses them.
         false => rows.clone(),
     };
-    if let Err(error) = configuration.database().await {
-        tracing::warn!("{}", told(&error));
+    if let Err(error) = config.connect().await {
+        tracing::warn!("{}", describe_error(&error));
     }
     Ok(Connections {
         rows,
-        groups,
+        membership,
         streams,
     })
 }
 
 /// From the first look at the database to the last mark.
-async fn work(
-    configuration: &Arc<Configuration>,
+async fn run_relay(
+    config: &Arc<Config>,
     broker: Option<Amqp>,
     health: &Health,
     signals: &mut Signals,
-    is_watched: bool,
-) -> Outcome {
+    has_metrics: bool,
+) -> CliResult {
     let connections = tokio::select! {
-        connected = connected(configuration) => connected?,
+        result = connect(config) => result?,
         () = signals.next() => return Ok(()),
     };
     let database = connections.rows.clone();
     let (version, name) = (env!("CARGO_PKG_VERSION"), database.name());
-    let fed = configuration.sinks.iter().map(|sink| sink.name.as_str());
-    let sinks: Vec<&str> = broker.iter().map(|_| AMQP).chain(fed).collect();
+    let configured = config.sinks.iter().map(|sink| sink.name.as_str());
+    let sinks: Vec<&str> = broker.iter().map(|_| AMQP).chain(configured).collect();
     let sinks = sinks.join(" ");
     tracing::info!(version, database = name, sinks, "toa-outbox");
-    let work = async {
-        let configuration = configuration.clone();
-        let open = Sidecar::open(&connections, configuration, broker, health, is_watched);
+    let relay = async {
+        let config = config.clone();
+        let open = Sidecar::open(&connections, config, broker, health, has_metrics);
         let sidecar = tokio::select! {
-            open = open => open?,
+            result = open => result?,
             () = signals.next() => return Ok(()),
         };
-        publish(&sidecar, health, signals).await
+        run_until_signal(&sidecar, health, signals).await
     };
     tokio::select! {
-        worked = work => worked,
+        result = relay => result,
         // It never ends by itself.
-        () = pulse(&database, health) => Ok(()),
+        () = ping_loop(&database, health) => Ok(()),
     }
 }
 
 /// Runs it until it is told to stop, and drains it.
-async fn publish(sidecar: &Sidecar, health: &Health, signals: &mut Signals) -> Outcome {
-    let ended = tokio::select! {
+async fn run_until_signal(sidecar: &Sidecar, health: &Health, signals: &mut Signals) -> CliResult {
+    let result = tokio::select! {
         () = sidecar.run() => Ok(()),
-        () = sidecar.tell() => Err(Failure::Because(
+        () = sidecar.report_health() => Err(CliError::Failed(
             "a loop of the relay died, the log says how; rows are left to other replicas and to the next start".into(),
         )),
         () = signals.next() => {
@@ -135,53 +135,50 @@ async fn publish(sidecar: &Sidecar, health: &Health, signals: &mut Signals) -> O
             Ok(())
         }
     };
-    health.draining();
+    health.set_draining();
     tokio::select! {
-        _ = sidecar.shutdown() => ended,
-        () = signals.second() => Err(Failure::Because("ended by a second signal".into())),
+        _ = sidecar.shutdown() => result,
+        () = signals.second() => Err(CliError::Failed("ended by a second signal".into())),
     }
 }
 
 /// Takes the address to be asked at, if there is one, and makes what is shown there: the metrics and the console.
-async fn http_pages(
-    configuration: &Arc<Configuration>,
-) -> Result<Option<(TcpListener, PrometheusHandle, Router)>, Failure> {
-    let Some(address) = configuration.program.listen else {
+async fn prepare_http(
+    config: &Arc<Config>,
+) -> Result<Option<(TcpListener, PrometheusHandle, Router)>, CliError> {
+    let Some(address) = config.process.listen else {
         return Ok(None);
     };
-    let listener = listen(configuration, address).await?;
-    let failed =
-        |error: &dyn std::fmt::Display| Failure::Because(format!("setting up metrics: {error}"));
-    let recorder = prometheus::recorder().map_err(|error| failed(&error))?;
+    let listener = bind(config, address).await?;
+    let to_error =
+        |error: &dyn std::fmt::Display| CliError::Failed(format!("setting up metrics: {error}"));
+    let recorder = prometheus::recorder().map_err(|error| to_error(&error))?;
     let metrics = recorder.handle();
-    metrics::set_global_recorder(recorder).map_err(|error| failed(&error))?;
+    metrics::set_global_recorder(recorder).map_err(|error| to_error(&error))?;
     prometheus::describe();
     if let Ok(address) = listener.local_addr() {
         tracing::info!(%address, "shows /livez, /readyz and /metrics");
     }
-    let database = configuration.impatient().await?;
-    let console = Console::new(&database, configuration.clone(), address).router();
+    let database = config.connect_fail_fast().await?;
+    let console = Console::new(&database, config.clone(), address).router();
     Ok(Some((listener, metrics, console)))
 }
 
 /// Takes the address to be asked at. A port that another process has may be free later, so that is no mistake of the
 /// settings.
-pub(super) async fn listen(
-    configuration: &Configuration,
-    address: SocketAddr,
-) -> Result<TcpListener, Failure> {
-    let bound = TcpListener::bind(address).await;
-    bound.map_err(|error| match error.kind() {
-        io::ErrorKind::AddrInUse => Failure::Because(format!(
+pub(super) async fn bind(config: &Config, address: SocketAddr) -> Result<TcpListener, CliError> {
+    let result = TcpListener::bind(address).await;
+    result.map_err(|error| match error.kind() {
+        io::ErrorKind::AddrInUse => CliError::Failed(format!(
             "listening on {address}: {error}; end who has that port, or choose another by --listen, 0 for any"
         )),
         // The address of a VPN may come later.
-        io::ErrorKind::AddrNotAvailable => Failure::Because(format!(
+        io::ErrorKind::AddrNotAvailable => CliError::Failed(format!(
             "listening on {address}: {error}; choose an address of this machine by --listen, if it does not come by itself"
         )),
         _ => {
             let problem = format!("cannot listen there: {error}; choose an address of this machine");
-            configuration.refuse("listen", address.to_string(), problem).into()
+            config.setting_error("listen", address.to_string(), problem).into()
         }
     })
 }
@@ -198,8 +195,8 @@ impl Signals {
 
     /// One that somebody sends after the first. Under `npx`, a single Ctrl-C arrives twice.
     pub(super) async fn second(&mut self) {
-        let echo = Instant::now() + ECHO;
-        while timeout_at(echo, self.next()).await.is_ok() {}
+        let deadline = Instant::now() + SIGNAL_DEBOUNCE;
+        while timeout_at(deadline, self.next()).await.is_ok() {}
         self.next().await;
     }
 

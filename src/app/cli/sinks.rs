@@ -5,17 +5,15 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    failure::Outcome,
+    failure::CliResult,
     options::Options,
     output::{Column, Output, or_dash},
     target::Target,
 };
 use crate::admin::{
-    Date,
+    Date, format_millis, format_secs,
     limits::Limits,
-    seconds,
-    sinks::{self, Removal, Removed, Sink},
-    span,
+    sinks::{self, RemovalReport, RemoveArgs, SinkStatus},
 };
 
 /// Pause, resume or remove a sink.
@@ -25,7 +23,7 @@ use crate::admin::{
 #[derive(Subcommand)]
 #[command(after_help = "Example:
   toa-outbox sinks pause billing --reason 'the ledger is being migrated'")]
-pub(super) enum Sinks {
+pub(super) enum SinksCommand {
     /// Have no replica deliver to a sink until it is resumed.
     ///
     /// Replicas stop within TOA_OUTBOX_INTERVAL. What the sink is owed is kept, and every row that owes it. One that is paused
@@ -60,11 +58,11 @@ pub(super) enum Sinks {
     /// Rows that owe it alone are published by that. Dead deliveries stay, to be looked at. A service that has the sink registers it again.
     #[command(after_help = "Example:
   toa-outbox sinks remove billing --dry-run")]
-    Remove(Removal),
+    Remove(RemoveArgs),
 }
 
-impl Sinks {
-    pub(super) async fn run(self, options: &Options) -> Outcome {
+impl SinksCommand {
+    pub(super) async fn run(self, options: &Options) -> CliResult {
         match self {
             Self::Pause { name, reason } => pause(&name, &reason, options).await,
             Self::Resume {
@@ -72,42 +70,47 @@ impl Sinks {
                 circuit,
                 limits,
             } => resume(&name, &circuit, &limits, options).await,
-            Self::Remove(removal) => remove(&removal, options).await,
+            Self::Remove(args) => remove(&args, options).await,
         }
     }
 }
 
 /// The columns that `status` prints of a sink.
-pub(super) const COLUMNS: [Column<Sink>; 10] = [
+pub(super) const COLUMNS: [Column<SinkStatus>; 10] = [
     ("SINK", |sink| sink.sink.clone()),
     ("COLLECTION", |sink| sink.collection.clone()),
     ("KIND", |sink| sink.kind.into()),
     ("MODE", |sink| sink.mode.clone()),
-    ("STATE", state),
-    ("OUTSTANDING", |sink| counted(sink.owed, sink.owed_more)),
+    ("STATE", format_state),
+    ("OUTSTANDING", |sink| {
+        format_count(sink.outstanding, sink.outstanding_more)
+    }),
     ("OLDEST", |sink| {
-        let pinned = sink.pins.as_ref();
-        or_dash(pinned.map(|oldest| format!("{} {}", span(oldest.age.max(0)), oldest.row)))
+        let oldest = sink.oldest.as_ref();
+        or_dash(oldest.map(|oldest| format!("{} {}", format_millis(oldest.age.max(0)), oldest.row)))
     }),
     ("RETRYING", |sink| {
-        counted(sink.again_later, sink.again_later_more)
+        format_count(sink.retrying, sink.retrying_more)
     }),
-    ("DEAD", |sink| counted(sink.dead, sink.dead_more)),
-    ("REASON", why),
+    ("DEAD", |sink| format_count(sink.dead, sink.dead_more)),
+    ("REASON", format_reasons),
 ];
 
 /// Whether somebody serves a sink, and all of its labels.
-fn state(sink: &Sink) -> String {
-    let unserved = sink.unserved_labels();
-    match (&sink.paused, sink.served) {
+fn format_state(sink: &SinkStatus) -> String {
+    let orphaned = sink.orphaned_labels();
+    match (&sink.paused, sink.is_served) {
         (Some(_), _) => "paused".into(),
-        (None, true) if !unserved.is_empty() => format!("served, but {}", unserved.join(",")),
+        (None, true) if !orphaned.is_empty() => format!("served, but {}", orphaned.join(",")),
         (None, true) => "served".into(),
-        (None, false) => format!("by nobody, seen {} ago", seconds(sink.last_served_seconds)),
+        (None, false) => format!(
+            "by nobody, seen {} ago",
+            format_secs(sink.last_served_seconds)
+        ),
     }
 }
 
-fn why(sink: &Sink) -> String {
+fn format_reasons(sink: &SinkStatus) -> String {
     let reason = |(reason, since): (String, Option<Date>)| match since {
         Some(since) => format!("{reason} (since {since})"),
         None => reason,
@@ -116,79 +119,77 @@ fn why(sink: &Sink) -> String {
 }
 
 /// A number, and whether there may be more.
-pub(super) fn counted(number: u64, more: bool) -> String {
-    let more = if more { "+" } else { "" };
-    format!("{number}{more}")
+pub(super) fn format_count(count: u64, truncated: bool) -> String {
+    let suffix = if truncated { "+" } else { "" };
+    format!("{count}{suffix}")
 }
 
 /// How it came to be, and how it ends.
-pub(super) fn paused(sink: &Sink) -> Option<String> {
+pub(super) fn format_pause(sink: &SinkStatus) -> Option<String> {
     let (name, pause) = (&sink.sink, sink.paused.as_ref()?);
-    let advice = pause.advice_seconds.map(seconds);
-    let advice = advice.map(|span| format!("; the destination asked to be left alone for {span}"));
+    let retry_after = pause.retry_after_seconds.map(format_secs);
+    let retry_after = retry_after
+        .map(|duration| format!("; the destination asked to be left alone for {duration}"));
     Some(format!(
         "{name} is paused since {}: {}{}; to resume it: toa-outbox sinks resume {name} --circuit {}",
         pause.since,
         pause.reason,
-        advice.unwrap_or_default(),
+        retry_after.unwrap_or_default(),
         pause.circuit
     ))
 }
 
-async fn pause(name: &str, reason: &str, options: &Options) -> Outcome {
-    let database = options.configuration()?.database().await?;
+async fn pause(name: &str, reason: &str, options: &Options) -> CliResult {
+    let database = options.load_config()?.connect().await?;
     let (pause, is_new) = sinks::pause(&database, name, reason).await?;
     let (circuit, reason) = (&pause.circuit, &pause.reason);
-    let done = json!({ "sink": name, "circuit": circuit, "reason": reason, "done": is_new });
-    let what = match is_new {
+    let document = json!({ "sink": name, "circuit": circuit, "reason": reason, "done": is_new });
+    let status = match is_new {
         true => "paused, replicas stop within TOA_OUTBOX_INTERVAL".to_owned(),
         false => format!("was paused already: {reason}"),
     };
-    let text =
-        format!("{name}: {what}; to resume it: toa-outbox sinks resume {name} --circuit {circuit}");
-    Ok(Output::to_whoever_reads(options.json).print(&done, text)?)
+    let text = format!(
+        "{name}: {status}; to resume it: toa-outbox sinks resume {name} --circuit {circuit}"
+    );
+    Ok(Output::best_effort(options.json).print(&document, text)?)
 }
 
-async fn resume(name: &str, circuit: &str, limits: &Limits, options: &Options) -> Outcome {
+async fn resume(name: &str, circuit: &str, limits: &Limits, options: &Options) -> CliResult {
     let (_, outboxes) = Target::default().open(options).await?;
     let stop = CancellationToken::new();
-    let is_done = sinks::resume(&outboxes, name, circuit, limits, &stop).await?;
-    let what = match is_done {
+    let is_resumed = sinks::resume(&outboxes, name, circuit, limits, &stop).await?;
+    let status = match is_resumed {
         true => "resumed, replicas begin within TOA_OUTBOX_INTERVAL",
         false => "is not paused, nothing to do",
     };
-    let done = json!({ "sink": name, "done": is_done });
-    let mut output = Output::to_whoever_reads(options.json);
-    Ok(output.print(&done, format_args!("{name}: {what}"))?)
+    let document = json!({ "sink": name, "done": is_resumed });
+    let mut output = Output::best_effort(options.json);
+    Ok(output.print(&document, format_args!("{name}: {status}"))?)
 }
 
-async fn remove(removal: &Removal, options: &Options) -> Outcome {
+async fn remove(args: &RemoveArgs, options: &Options) -> CliResult {
     let (_, outboxes) = Target::default().open(options).await?;
-    let mut output = Output::to_whoever_reads(options.json);
-    for one in &sinks::remove(&outboxes, removal).await? {
-        output.print(one, removed(one, removal))?;
+    let mut output = Output::best_effort(options.json);
+    for report in &sinks::remove(&outboxes, args).await? {
+        output.print(report, format_removal(report, args))?;
     }
     Ok(())
 }
 
-fn removed(one: &Removed, removal: &Removal) -> String {
-    let (owed, dead) = (
-        counted(one.owed, one.owed_more),
-        counted(one.dead, one.dead_more),
+fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
+    let (outstanding, dead) = (
+        format_count(report.outstanding, report.outstanding_more),
+        format_count(report.dead, report.dead_more),
     );
     // Rows are not counted by label.
-    let most = if removal.label.is_some() {
-        "at most "
-    } else {
-        ""
-    };
-    let would = if one.done { "" } else { "would be " };
-    let fate = match removal.discard_dead {
+    let qualifier = if args.label.is_some() { "at most " } else { "" };
+    let would = if report.done { "" } else { "would be " };
+    let dead_status = match args.discard_dead {
         true => format!("{would}discarded"),
         false => "stay".into(),
     };
     format!(
-        "{} of {}: {would}removed, {most}{owed} rows {would}released, {dead} dead deliveries {fate}",
-        one.sink, one.collection
+        "{} of {}: {would}removed, {qualifier}{outstanding} rows {would}released, {dead} dead deliveries {dead_status}",
+        report.sink, report.collection
     )
 }

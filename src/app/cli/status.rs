@@ -6,72 +6,82 @@ use futures::try_join;
 use serde_json::json;
 
 use super::{
-    failure::Outcome,
+    failure::CliResult,
     options::Options,
     output::{Column, Output, or_dash},
     sinks,
     target::Target,
 };
 use crate::admin::{
-    failures::{Blame, Failure, failures},
-    status::{CollectionStatus, Node, Replica, Status, broker, replicas, status},
+    failures::{FailureSummary, LikelyCause, failure_groups},
+    status::{
+        BrokerNode, CollectionStatus, InstanceStatus, Status, instance_statuses, load_status,
+        probe_broker,
+    },
 };
 
-pub(super) async fn run(target: &Target, options: &Options) -> Outcome {
-    let (configuration, outboxes) = target.open(options).await?;
-    let broker = broker(&configuration.settings);
-    let (state, broker) = try_join!(status(&outboxes, None), broker)?;
-    let failures = failures(&outboxes.collections, &state.sinks).await?;
+pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
+    let (config, outboxes) = target.open(options).await?;
+    let broker = probe_broker(&config.settings);
+    let (report, broker) = try_join!(load_status(&outboxes, None), broker)?;
+    let failures = failure_groups(&outboxes.collections, &report.sinks).await?;
     let mut output = Output::new(options.json);
     match output.is_json {
         true => {
-            output.documents(&state.collections)?;
-            output.documents(&state.sinks)?;
-            output.documents(&broker)?;
+            output.json_lines(&report.collections)?;
+            output.json_lines(&report.sinks)?;
+            output.json_lines(&broker)?;
             for failure in &failures {
                 output.json(&json!({ "failure": failure }))?;
             }
         }
-        false => tables(&mut output, &state, &failures, &broker)?,
+        false => print_tables(&mut output, &report, &failures, &broker)?,
     }
-    for (collection, alone) in &outboxes.alone {
-        let left = json!({ "collection": collection, "leftAlone": alone.to_string() });
-        output.print(&left, format_args!("{collection} is left alone: {alone}"))?;
+    for (collection, reason) in &outboxes.skipped {
+        let document = json!({ "collection": collection, "leftAlone": reason.to_string() });
+        output.print(
+            &document,
+            format_args!("{collection} is left alone: {reason}"),
+        )?;
     }
     Ok(())
 }
 
-const COMPONENTS: [Column<CollectionStatus>; 7] = [
-    ("COMPONENT", |one| one.component.clone()),
-    ("UNPUBLISHED", |one| one.unpublished.to_string()),
-    ("DUE", |one| one.due.to_string()),
-    ("OLDEST", |one| or_dash(one.oldest())),
-    ("PUBLISHED", |one| or_dash(one.published)),
-    ("DELIVERED BY", |one| or_dash(one.delivered_by.as_ref())),
-    ("REPLICAS", |one| match (one.replicas, one.alive) {
-        _ if one.foreign.is_some() => "another version's".into(),
-        (Some(replicas), Some(alive)) => format!("{alive} of {replicas} alive"),
-        _ if one.delivered_by.is_some() => "static".into(),
-        _ => "nobody".into(),
+const COMPONENT_COLUMNS: [Column<CollectionStatus>; 7] = [
+    ("COMPONENT", |outbox| outbox.component.clone()),
+    ("UNPUBLISHED", |outbox| outbox.unpublished.to_string()),
+    ("DUE", |outbox| outbox.due.to_string()),
+    ("OLDEST", |outbox| or_dash(outbox.format_oldest())),
+    ("PUBLISHED", |outbox| or_dash(outbox.published)),
+    ("DELIVERED BY", |outbox| {
+        or_dash(outbox.delivered_by.as_ref())
+    }),
+    ("REPLICAS", |outbox| {
+        match (outbox.instances, outbox.alive) {
+            _ if outbox.incompatible.is_some() => "another version's".into(),
+            (Some(instances), Some(alive)) => format!("{alive} of {instances} alive"),
+            _ if outbox.delivered_by.is_some() => "static".into(),
+            _ => "nobody".into(),
+        }
     }),
 ];
 
-const REPLICAS: [Column<Replica>; 5] = [
-    ("DELIVERED BY", |one| one.group.clone()),
-    ("REPLICA", |one| {
-        one.name.clone().unwrap_or_else(|| "nobody".into())
+const INSTANCE_COLUMNS: [Column<InstanceStatus>; 5] = [
+    ("DELIVERED BY", |instance| instance.group.clone()),
+    ("REPLICA", |instance| {
+        instance.name.clone().unwrap_or_else(|| "nobody".into())
     }),
-    ("ALIVE", |one| match one.name {
+    ("ALIVE", |instance| match instance.name {
         None => "-".into(),
-        Some(_) => if one.alive { "yes" } else { "no" }.into(),
+        Some(_) => if instance.alive { "yes" } else { "no" }.into(),
     }),
-    ("LANES", Replica::lanes),
-    ("UNPUBLISHED", |one| one.unpublished.to_string()),
+    ("LANES", InstanceStatus::format_lanes),
+    ("UNPUBLISHED", |instance| instance.unpublished.to_string()),
 ];
 
-const FAILURES: [Column<Failure>; 7] = [
+const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
     ("DELIVERIES", |failure| {
-        sinks::counted(failure.reason.deliveries, failure.more)
+        sinks::format_count(failure.reason.deliveries, failure.truncated)
     }),
     ("STATE", |failure| {
         if failure.reason.is_dead {
@@ -86,37 +96,37 @@ const FAILURES: [Column<Failure>; 7] = [
         Vec::from_iter(failure.reason.labels.clone()).join(",")
     }),
     ("SINCE", |failure| or_dash(failure.reason.since)),
-    ("LIKELY CAUSE", |failure| match failure.blame {
-        Blame::Destination => "destination".into(),
-        Blame::Message => "message".into(),
-        Blame::Unknown => "-".into(),
+    ("LIKELY CAUSE", |failure| match failure.likely_cause {
+        LikelyCause::Destination => "destination".into(),
+        LikelyCause::Message => "message".into(),
+        LikelyCause::Unknown => "-".into(),
     }),
     ("ERROR", |failure| failure.reason.error.clone()),
 ];
 
-fn tables(
+fn print_tables(
     output: &mut Output,
-    state: &Status,
-    failures: &[Failure],
-    broker: &[Node],
+    report: &Status,
+    failures: &[FailureSummary],
+    broker: &[BrokerNode],
 ) -> std::io::Result<()> {
-    output.table(&COMPONENTS, &state.collections)?;
-    let replicas = replicas(&state.collections);
-    if !replicas.is_empty() {
+    output.table(&COMPONENT_COLUMNS, &report.collections)?;
+    let instances = instance_statuses(&report.collections);
+    if !instances.is_empty() {
         output.line("")?;
-        output.table(&REPLICAS, &replicas)?;
+        output.table(&INSTANCE_COLUMNS, &instances)?;
     }
-    if !state.sinks.is_empty() {
+    if !report.sinks.is_empty() {
         output.line("")?;
-        output.table(&sinks::COLUMNS, &state.sinks)?;
+        output.table(&sinks::COLUMNS, &report.sinks)?;
     }
     if !failures.is_empty() {
         output.line("")?;
-        output.table(&FAILURES, failures)?;
+        output.table(&FAILURE_COLUMNS, failures)?;
     }
     output.line("")?;
     // A sink is listed once per collection, but paused as a whole.
-    for line in BTreeSet::from_iter(state.sinks.iter().filter_map(sinks::paused)) {
+    for line in BTreeSet::from_iter(report.sinks.iter().filter_map(sinks::format_pause)) {
         output.line(line)?;
     }
     if broker.is_empty() {

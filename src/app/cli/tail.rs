@@ -4,7 +4,7 @@ use clap::Args;
 use mongodb::Database;
 
 use super::{
-    failure::{Failure, Outcome, say},
+    failure::{CliError, CliResult, print_stderr},
     options::Options,
     output::{Output, or_dash},
     run::Signals,
@@ -12,10 +12,10 @@ use super::{
 };
 use crate::{
     admin::{
-        Collection, Outboxes,
-        tail::{Committed, Live},
+        OutboxHandle, Outboxes,
+        tail::{CommittedRow, RowTail},
     },
-    app::config::Configuration,
+    app::config::Config,
     store::server::Hello,
 };
 
@@ -34,47 +34,41 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    pub(super) async fn run(self, options: &Options) -> Outcome {
-        let configuration = options.configuration()?;
-        let database = configuration.database().await?;
-        if !Hello::ask(&database).await?.is_transactional() {
-            return Err(Failure::Because(format!(
+    pub(super) async fn run(self, options: &Options) -> CliResult {
+        let config = options.load_config()?;
+        let database = config.connect().await?;
+        if !Hello::fetch(&database).await?.supports_transactions() {
+            return Err(CliError::Failed(format!(
                 "following {}: a standalone server has no change streams; run it as a replica set, one member is enough",
                 database.name()
             )));
         }
         let mut signals = Signals::new();
         tokio::select! {
-            ended = self.follow(&configuration, &database, Output::new(options.json)) => ended,
+            result = self.follow(&config, &database, Output::new(options.json)) => result,
             () = signals.next() => Ok(()),
         }
     }
 
-    async fn follow(
-        &self,
-        configuration: &Configuration,
-        database: &Database,
-        mut output: Output,
-    ) -> Outcome {
-        let outboxes =
-            Outboxes::find(database, &configuration.topology(), &self.target.names).await?;
-        let is_open = configuration.components.is_empty() && !self.target.is_narrowed();
-        let names = outboxes.collections.iter().map(Collection::name);
+    async fn follow(&self, config: &Config, database: &Database, mut output: Output) -> CliResult {
+        let outboxes = Outboxes::find(database, &config.topology(), &self.target.names).await?;
+        let watch_all = config.components.is_empty() && !self.target.is_filtered();
+        let names = outboxes.collections.iter().map(OutboxHandle::name);
         let names: Vec<&str> = names.collect();
-        let mut live = Live::open(&outboxes, is_open, self.state).await?;
-        say(&match is_open {
+        let mut stream = RowTail::open(&outboxes, watch_all, self.state).await?;
+        print_stderr(&match watch_all {
             true => format!("following every outbox collection of {}", database.name()),
             false => format!("following {}", names.join(", ")),
         });
         loop {
-            if let Some(row) = live.next().await? {
-                tell(&mut output, &row)?;
+            if let Some(row) = stream.next().await? {
+                print_row(&mut output, &row)?;
             }
         }
     }
 }
 
-fn tell(output: &mut Output, row: &Committed) -> std::io::Result<()> {
+fn print_row(output: &mut Output, row: &CommittedRow) -> std::io::Result<()> {
     let (lane, pending) = (or_dash(row.lane), or_dash(row.pending));
     let state = row.state.as_ref();
     let state = state.map(|state| format!("\t{state}")).unwrap_or_default();

@@ -67,12 +67,12 @@ impl AddressKeys<'_> {
             return Err(section.error("routing_key", problem));
         }
         let priority = compile("priority", self.priority)?;
-        if let Some(text) = priority.as_ref().and_then(Template::fixed) {
-            integer::<u8>(text.into(), u8::MAX)
+        if let Some(text) = priority.as_ref().and_then(Template::as_literal) {
+            to_integer::<u8>(text.into(), u8::MAX)
                 .map_err(|error| section.error("priority", error))?;
         }
         let mut expiration = compile("expiration", self.expiration)?;
-        if let Some(text) = expiration.as_ref().and_then(Template::fixed) {
+        if let Some(text) = expiration.as_ref().and_then(Template::as_literal) {
             let duration = humantime::parse_duration(text).ok();
             let millis = duration.and_then(|duration| u32::try_from(duration.as_millis()).ok());
             let expected = "expected a duration of at most 49 days, such as \"10m\"";
@@ -111,7 +111,7 @@ impl AddressTemplates {
 
     /// Removes and returns the constant headers, which the component adds to every message.
     pub(super) fn take_fixed_headers(&mut self) -> Vec<(String, Template)> {
-        let is_fixed = |(_, value): &mut (String, Template)| value.fixed().is_some();
+        let is_fixed = |(_, value): &mut (String, Template)| value.as_literal().is_some();
         self.headers.extract_if(.., is_fixed).collect()
     }
 
@@ -123,26 +123,26 @@ impl AddressTemplates {
     }
 
     pub(super) fn render(&self, message: &Message) -> Result<Address, BoxError> {
-        let key = self.routing_key.as_ref().map(|key| key.text(message));
+        let key = self.routing_key.as_ref().map(|key| key.render(message));
         let key = key
             .transpose()
             .map_err(|error| format!("routing_key: {error}"))?;
         let mut address = Address::key(key.unwrap_or_default());
         if let Some(template) = &self.priority {
             let priority = template
-                .value(message)
-                .and_then(|value| integer(value, u8::MAX));
+                .eval(message)
+                .and_then(|value| to_integer(value, u8::MAX));
             address.priority = priority.map_err(|error| format!("priority: {error}"))?;
         }
         if let Some(template) = &self.expiration {
             let millis = template
-                .value(message)
-                .and_then(|value| integer(value, u32::MAX));
+                .eval(message)
+                .and_then(|value| to_integer(value, u32::MAX));
             let millis = millis.map_err(|error| format!("expiration: {error}"))?;
             address.expiration = millis.map(|millis| Duration::from_millis(millis.into()));
         }
         for (name, template) in &self.headers {
-            let value = template.value(message);
+            let value = template.eval(message);
             address = address.header(
                 name,
                 value.map_err(|error| format!("header {name}: {error}"))?,
@@ -153,7 +153,10 @@ impl AddressTemplates {
 }
 
 /// Converts `value` to an unsigned integer whose type has the maximum `max`. Null becomes `None`.
-fn integer<T: TryFrom<u64> + std::fmt::Display>(value: Bson, max: T) -> Result<Option<T>, String> {
+fn to_integer<T: TryFrom<u64> + std::fmt::Display>(
+    value: Bson,
+    max: T,
+) -> Result<Option<T>, String> {
     let number = match value {
         Bson::Null => return Ok(None),
         Bson::Int32(number) => u64::try_from(number).ok(),

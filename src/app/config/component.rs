@@ -14,7 +14,7 @@ use crate::{
     error::{Error, Result},
     model::settings::Settings,
     routing::{
-        component::{Component, unusable_template},
+        component::{Component, template_error},
         label::{Encoding, Label, address::ExchangeType, cel},
     },
 };
@@ -23,7 +23,7 @@ use crate::{
 pub(crate) struct Source {
     pub(crate) origin: String,
     /// The keys that a [`Component`] holds only in compiled form.
-    pub(crate) written: Value,
+    pub(crate) raw_keys: Value,
 }
 
 #[derive(Default, Deserialize)]
@@ -78,17 +78,17 @@ pub(super) fn build_all(
     let build = |(index, table): (usize, &ComponentTable)| {
         let section = root.element("component", index);
         let (component, origin) = (table.build(&section)?, section.location("name"));
-        let consumed = settings.events.get(&component.variable());
+        let consumed = settings.events.get(&component.events_env_var());
         let problem = if !ids.insert(component.id()) {
             Some("declared twice; remove one declaration".to_owned())
-        } else if !outboxes.insert(component.rows()) {
-            let outbox = component.rows();
+        } else if !outboxes.insert(component.outbox_collection()) {
+            let outbox = component.outbox_collection();
             Some(format!(
                 "another component uses {outbox}; give each its own outbox"
             ))
         } else {
-            match component.routes(consumed.map(Vec::as_slice)) {
-                Ok(_) => component.contradiction(&mut exchanges),
+            match component.broker_routes(consumed.map(Vec::as_slice)) {
+                Ok(_) => component.exchange_conflict(&mut exchanges),
                 Err(Error::Component { problem, .. }) => Some(problem),
                 Err(error) => return Err(error),
             }
@@ -97,11 +97,11 @@ pub(super) fn build_all(
             let (component, problem) = (component.id(), format!("{problem} ({origin})"));
             return Err(Error::Component { component, problem });
         }
-        let written = json!({
+        let raw_keys = json!({
             "routing_key": table.routing_key, "headers": table.headers, "priority": table.priority,
             "expiration": table.expiration, "label": table.label,
         });
-        Ok((component, Source { origin, written }))
+        Ok((component, Source { origin, raw_keys }))
     };
     tables.iter().enumerate().map(build).collect()
 }
@@ -121,7 +121,7 @@ impl ComponentTable {
         if let Some(name) = self.outbox.clone() {
             component = component.outbox(name);
         }
-        if let Some(template) = exchange(&self.exchange, section)? {
+        if let Some(template) = validate_exchange(&self.exchange, section)? {
             component = component.exchange(template);
         }
         if let Some(exchange_type) = self.exchange_type {
@@ -133,7 +133,7 @@ impl ComponentTable {
         }
         let mut address = self.address(section)?;
         for (name, value) in address.take_fixed_headers() {
-            component = component.header(name, value.fixed().unwrap_or_default());
+            component = component.header(name, value.as_literal().unwrap_or_default());
         }
         if !address.is_empty() {
             component = component.address(move |message| address.render(message));
@@ -154,7 +154,7 @@ impl ComponentTable {
 
     fn system_labels(&self, section: &Section<'_>) -> Result<Vec<Label>> {
         let Some(names) = &self.labels else {
-            return Ok(Label::system().into());
+            return Ok(Label::defaults().into());
         };
         let label = |name: &String| match name.as_str() {
             "created" => Ok(Label::created()),
@@ -177,13 +177,15 @@ impl ComponentTable {
     ) -> Result<Label> {
         require("name", &table.name, section)?;
         let mut label = Label::new(table.name.clone());
-        label.exchange = exchange(&table.exchange, section)?;
+        label.exchange = validate_exchange(&table.exchange, section)?;
         label.exchange_type = table.exchange_type;
         if let Some(text) = &table.when {
-            label.condition = cel::condition(text).map_err(|error| section.error("when", error))?;
+            label.condition =
+                cel::compile_condition(text).map_err(|error| section.error("when", error))?;
         }
         if let Some(text) = &table.payload {
-            label.payload = cel::payload(text).map_err(|error| section.error("payload", error))?;
+            label.payload =
+                cel::compile_payload(text).map_err(|error| section.error("payload", error))?;
         }
         let keys = AddressKeys {
             exchange_type: table.exchange_type.or(self.exchange_type),
@@ -208,8 +210,8 @@ fn require(key: &str, value: &str, section: &Section<'_>) -> Result<()> {
     Ok(())
 }
 
-fn exchange(template: &Option<String>, section: &Section<'_>) -> Result<Option<String>> {
-    match template.as_deref().and_then(unusable_template) {
+fn validate_exchange(template: &Option<String>, section: &Section<'_>) -> Result<Option<String>> {
+    match template.as_deref().and_then(template_error) {
         Some(problem) => Err(section.error("exchange", problem)),
         None => Ok(template.clone()),
     }

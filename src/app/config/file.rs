@@ -21,8 +21,10 @@ const DEFAULT_PATH: &str = "toa-outbox.toml";
 /// Reads the file named by the first of `layers` that sets `config`, or else the default file if it
 /// exists. Returns its path and its values.
 pub(super) fn read(layers: [&Layer; 2]) -> Result<(Option<String>, Layer)> {
-    let named = |layer: &'_ Layer| Some(layer.values.get("config")?.to_string());
-    let explicit = layers.iter().find_map(|layer| Some((layer, named(layer)?)));
+    let config_path = |layer: &'_ Layer| Some(layer.values.get("config")?.to_string());
+    let explicit = layers
+        .iter()
+        .find_map(|layer| Some((layer, config_path(layer)?)));
     let path = explicit.as_ref().map_or(DEFAULT_PATH, |(_, path)| path);
     let error = match fs::read_to_string(path) {
         Ok(text) => return Ok((Some(path.to_owned()), parse(path, &text)?)),
@@ -159,7 +161,7 @@ impl<'a> Section<'a> {
 mod tests {
     use super::*;
     use crate::{
-        app::config::{Program, Tables, component, sinks},
+        app::config::{ProcessConfig, Tables, component, sinks},
         model::settings::Settings,
     };
 
@@ -176,7 +178,7 @@ mod tests {
     fn validate(text: &str) -> Result<()> {
         let layer = parse("page", text)?;
         let (settings, root) = (Settings::load(&layer)?, Section::root(&layer));
-        layer.deserialize::<Program>()?;
+        layer.deserialize::<ProcessConfig>()?;
         let tables: Tables = layer.deserialize()?;
         let (components, _) = component::build_all(&tables.component, &root, &settings)?;
         sinks::build_all(&tables.sink, &root, &components).map(drop)

@@ -16,7 +16,7 @@ const MIN_TOKEN_LEN: usize = 20;
 /// Listener, console and logging settings.
 #[derive(Debug, Deserialize)]
 #[serde(default)]
-pub(crate) struct Program {
+pub(crate) struct ProcessConfig {
     /// Address of the health, metrics and console endpoints. `None` disables them.
     #[serde(deserialize_with = "listen_address")]
     pub(crate) listen: Option<SocketAddr>,
@@ -26,33 +26,33 @@ pub(crate) struct Program {
     /// Whether the console shows event and message payloads.
     pub(crate) console_payloads: bool,
     #[serde(rename = "log_format", deserialize_with = "is_json")]
-    pub(crate) logs_json: bool,
+    pub(crate) json_logs: bool,
     /// A `tracing` filter, such as `warn,toa_outbox=debug`.
     #[serde(deserialize_with = "log_filter")]
     pub(crate) log_level: String,
 }
 
-impl Default for Program {
+impl Default for ProcessConfig {
     fn default() -> Self {
         Self {
             listen: None,
             console_tokens: Vec::new(),
             console_payloads: true,
-            logs_json: false,
+            json_logs: false,
             log_level: "info".into(),
         }
     }
 }
 
-impl Program {
+impl ProcessConfig {
     pub(super) fn load(layer: &Layer) -> Result<Self> {
-        let mut program: Self = layer.deserialize()?;
+        let mut config: Self = layer.deserialize()?;
         if layer.values.contains_key("console_tokens") {
             let (path, text) = layer.read_file("console_tokens")?;
-            program.console_tokens =
-                tokens(&text).map_err(|problem| layer.error("console_tokens", &path, problem))?;
+            config.console_tokens = parse_tokens(&text)
+                .map_err(|problem| layer.error("console_tokens", &path, problem))?;
         }
-        Ok(program)
+        Ok(config)
     }
 }
 
@@ -94,12 +94,12 @@ fn log_filter<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
 pub(crate) struct Token {
     pub(crate) name: String,
     /// Whether the token grants write access.
-    pub(crate) may_act: bool,
+    pub(crate) can_write: bool,
     pub(crate) secret: SecretString,
 }
 
 /// Parses lines of the form `NAME read|write TOKEN`, skipping blank lines and `#` comments.
-fn tokens(text: &str) -> Result<Vec<Token>, String> {
+fn parse_tokens(text: &str) -> Result<Vec<Token>, String> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-@".contains(c);
     let mut tokens: Vec<Token> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
@@ -114,7 +114,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, String> {
             {
                 tokens.push(Token {
                     name: name.to_owned(),
-                    may_act: access == "write",
+                    can_write: access == "write",
                     secret: secret.into(),
                 });
             }
@@ -139,8 +139,8 @@ mod tests {
     fn token_lines_have_name_access_and_long_secret() {
         let secret = "0123456789abcdefghij";
         let text = format!("# comment\n\nscreen read {secret}\nanna  write\t{secret}");
-        let parsed = tokens(&text).unwrap();
-        assert!(parsed[0].name == "screen" && !parsed[0].may_act && parsed[1].may_act);
+        let parsed = parse_tokens(&text).unwrap();
+        assert!(parsed[0].name == "screen" && !parsed[0].can_write && parsed[1].can_write);
         assert_eq!(parsed[0].secret.expose_secret(), secret);
         assert!(!format!("{parsed:?}").contains(secret));
         for text in [
@@ -150,7 +150,7 @@ mod tests {
             format!("anna read {secret}\nanna write {secret}"),
             "anna write short".to_owned(),
         ] {
-            assert!(!tokens(&text).unwrap_err().contains(secret), "{text}");
+            assert!(!parse_tokens(&text).unwrap_err().contains(secret), "{text}");
         }
     }
 }

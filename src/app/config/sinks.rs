@@ -11,12 +11,12 @@ use super::{file::Section, variant};
 use crate::{
     error::Result,
     model::{
-        rate_limit::Safety,
-        retry::{Policy, SinkOptions},
+        rate_limit::RateLimit,
+        retry::{RetryPolicy, SinkOptions},
         settings::{de, layer::join},
     },
     routing::component::Component,
-    sink::{Erased, file::JsonLines, http::Http, stdout::Stdout, unusable_name},
+    sink::{DynSink, file::JsonLines, http::Http, name_error, stdout::Stdout},
 };
 
 const DEFAULT_MAX_FILES: u32 = 5;
@@ -26,14 +26,14 @@ pub(crate) struct SinkConfig {
     pub(crate) name: String,
     pub(crate) patterns: Vec<String>,
     pub(crate) options: SinkOptions,
-    pub(crate) destination: Destination,
+    pub(crate) target: SinkTarget,
     /// Location of the `order` key, for errors about a conflicting registration.
     pub(crate) order_origin: String,
     /// What the `config` command prints. Contains no secrets.
     pub(crate) summary: Value,
 }
 
-pub(crate) enum Destination {
+pub(crate) enum SinkTarget {
     Http(Arc<Http>),
     File {
         path: PathBuf,
@@ -43,15 +43,15 @@ pub(crate) enum Destination {
     Stdout,
 }
 
-impl Destination {
-    pub(crate) async fn open(&self) -> Result<Arc<dyn Erased>> {
+impl SinkTarget {
+    pub(crate) async fn open(&self) -> Result<Arc<dyn DynSink>> {
         Ok(match self {
             Self::Http(http) => http.clone(),
             Self::Stdout => Arc::new(Stdout::new()),
             Self::File { path, rotation } => {
                 let file = JsonLines::open(path).await?;
                 match rotation {
-                    Some((bytes, files)) => Arc::new(file.rotated(*bytes, *files)),
+                    Some((bytes, files)) => Arc::new(file.rotate(*bytes, *files)),
                     None => Arc::new(file),
                 }
             }
@@ -146,7 +146,7 @@ enum Retry {
     deny_unknown_fields,
     expecting = "a boolean, or a table with `requests` and `bytes`"
 )]
-struct RateLimit {
+struct RateLimitTable {
     #[serde(deserialize_with = "de::positive")]
     requests: u64,
     #[serde(deserialize_with = "size")]
@@ -180,8 +180,11 @@ pub(super) fn build_all(
         }
         // A pattern that matches nothing may be meant for a future outbox, so reject only typos.
         for pattern in &sink.patterns {
-            if let Some(meant) = components.iter().find_map(|one| one.meant(pattern)) {
-                let problem = format!("{pattern:?} matches no event; did you mean {meant}?");
+            if let Some(suggestion) = components
+                .iter()
+                .find_map(|component| component.suggest_prefix(pattern))
+            {
+                let problem = format!("{pattern:?} matches no event; did you mean {suggestion}?");
                 return Err(section.error("events", problem));
             }
         }
@@ -195,7 +198,7 @@ impl SinkTable {
         if self.name.is_empty() {
             return Err(section.error("name", "this key is required"));
         }
-        if let Some(problem) = unusable_name(&self.name) {
+        if let Some(problem) = name_error(&self.name) {
             return Err(section.error("name", problem));
         }
         let patterns = self.events.clone().unwrap_or_else(|| vec!["*".into()]);
@@ -203,15 +206,19 @@ impl SinkTable {
             let problem = "expected at least one pattern; omit the key to match all events";
             return Err(section.error("events", problem));
         }
-        let (destination, address) = self.destination(section)?;
+        let (target, address) = self.target(section)?;
         let order = self.order.unwrap_or(Order::None);
         let (mut options, default_start, default_retry) = match order {
             Order::None => (SinkOptions::new(), Start::Backlog, Retry::Backoff),
-            Order::Commit => (SinkOptions::ordered(), Start::Beginning, Retry::Backoff),
+            Order::Commit => (
+                SinkOptions::commit_order(),
+                Start::Beginning,
+                Retry::Backoff,
+            ),
             Order::Audit => (SinkOptions::audit(), Start::Beginning, Retry::Forever),
         };
         let start = self.start.unwrap_or(default_start);
-        options.is_from_now = start == Start::Now;
+        options.starts_now = start == Start::Now;
         if start != default_start && start != Start::Now {
             let (default, order) = (json!(default_start), json!(order));
             let problem = format!("expected {default} or \"now\" with order = {order}");
@@ -225,18 +232,18 @@ impl SinkTable {
         match retry {
             // Keep the default number of attempts, which depends on the order.
             Retry::Backoff => {}
-            Retry::Webhook => options.policy = Policy::webhook(),
-            Retry::Forever => options.policy = Policy::flat(),
+            Retry::Webhook => options.retry = RetryPolicy::webhook(),
+            Retry::Forever => options.retry = RetryPolicy::forever(),
         }
         if let Some(attempts) = self.max_attempts {
             if retry == Retry::Forever {
                 let problem = "this sink retries forever; remove the key";
                 return Err(section.error("max_attempts", problem));
             }
-            options.policy = options.policy.attempts(attempts);
+            options.retry = options.retry.max_attempts(attempts);
         }
         if let Some(value) = &self.rate_limit {
-            options = options.safety(rate_limit(value, section)?);
+            options = options.rate_limit(parse_rate_limit(value, section)?);
         }
         let summary = json!({
             "name": self.name, "kind": self.kind, "to": address, "events": patterns,
@@ -246,14 +253,14 @@ impl SinkTable {
             name: self.name.clone(),
             patterns,
             options,
-            destination,
+            target,
             order_origin: section.location("order"),
             summary,
         })
     }
 
     /// Returns the destination and a description of it that contains no secrets.
-    fn destination(&self, section: &Section<'_>) -> Result<(Destination, String)> {
+    fn target(&self, section: &Section<'_>) -> Result<(SinkTarget, String)> {
         let missing = || section.error("kind", "expected one of `http`, `file`, `stdout`");
         let kind = self.kind.ok_or_else(missing)?;
         let is_set = |key: &&&str| {
@@ -271,7 +278,7 @@ impl SinkTable {
             Kind::Http => {
                 let http = self.http(section)?;
                 let address = http.address();
-                Ok((Destination::Http(Arc::new(http)), address))
+                Ok((SinkTarget::Http(Arc::new(http)), address))
             }
             Kind::File if self.path.as_os_str().is_empty() => {
                 Err(section.error("path", "this key is required"))
@@ -280,11 +287,11 @@ impl SinkTable {
                 let files = self.max_files.unwrap_or(DEFAULT_MAX_FILES) as usize;
                 let (path, rotation) = (self.path.clone(), self.max_size.map(|max| (max, files)));
                 Ok((
-                    Destination::File { path, rotation },
+                    SinkTarget::File { path, rotation },
                     self.path.display().to_string(),
                 ))
             }
-            Kind::Stdout => Ok((Destination::Stdout, "standard output".into())),
+            Kind::Stdout => Ok((SinkTarget::Stdout, "standard output".into())),
         }
     }
 
@@ -313,28 +320,28 @@ impl SinkTable {
         if self.cloud_events {
             http = http.cloud_events();
         }
-        let built = http.build();
-        built.map_err(|error| section.layer.locate(&section.path, error))
+        let result = http.build();
+        result.map_err(|error| section.layer.locate(&section.path, error))
     }
 }
 
 /// Parses `rate_limit`: `false` for no limit, `true` for the default limit, or a table.
-fn rate_limit(value: &config::Value, section: &Section<'_>) -> Result<Option<Safety>> {
+fn parse_rate_limit(value: &config::Value, section: &Section<'_>) -> Result<Option<RateLimit>> {
     if let Ok(is_enabled) = value.clone().into_bool() {
-        return Ok(is_enabled.then(Safety::default));
+        return Ok(is_enabled.then(RateLimit::default));
     }
     let path = join(&section.path, "rate_limit");
-    let limit: RateLimit = section.layer.deserialize_value(&path, value.clone())?;
+    let limit: RateLimitTable = section.layer.deserialize_value(&path, value.clone())?;
     if limit.per.is_some_and(|per| per != Duration::from_secs(60)) {
         return Err(section.error(
             "rate_limit.per",
             "expected \"1m\", the only supported window",
         ));
     }
-    let default_batch_bytes = Safety::default().batch_bytes().min(limit.bytes);
+    let default_batch_bytes = RateLimit::default().batch_bytes().min(limit.bytes);
     let batch_bytes = limit.batch_bytes.unwrap_or(default_batch_bytes);
     if batch_bytes > limit.bytes {
         return Err(section.error("rate_limit.batch_bytes", "expected at most `bytes`"));
     }
-    Safety::new(batch_bytes, limit.requests, limit.bytes, 1).map(Some)
+    RateLimit::new(batch_bytes, limit.requests, limit.bytes, 1).map(Some)
 }

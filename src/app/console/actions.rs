@@ -23,42 +23,43 @@ use uuid::Uuid;
 
 use super::{
     Console,
-    auth::Visitor,
-    form::{Fields, address},
-    rows::{link, narrowed},
-    view::{Refusal, View, ago, answer, badge, count, nothing, table},
+    auth::Session,
+    form::{Fields, url},
+    rows::{row_link, selected_outboxes},
+    view::{
+        HttpError, View, badge, empty_state, format_count, json_response, relative_time, table,
+    },
 };
 use crate::{
     admin::{
-        Date, Problem,
-        limits::{HARD_ROWS, Limits, approval},
-        refuse,
+        AdminError, Date, invalid_arg,
+        limits::{APPROVAL_THRESHOLD, Limits, parse_approval},
         replay::{Operation, Plan, SkipReason},
-        sinks::{MOST, pause, resume},
+        sinks::{MAX_COUNT, pause, resume},
     },
-    model::{lock::locked, route::RouteId},
+    model::{lock::lock, route::RouteId},
     store::{
-        Dead,
-        audit_log::{Action, Ended},
+        DeadDelivery,
+        audit_log::{AuditEntry, AuditResult},
         inspect::{Filter, StateFilter, parse},
         registry::Registry,
     },
 };
 
 /// For how long a page waits for an action to end, so that what is quick is shown as done.
-const QUICK: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How many dead letters are shown of those that are about to be sent or discarded.
-const EXAMPLES: usize = 10;
+const MAX_EXAMPLES: usize = 10;
 
 /// How long a replay waits for the next delivery attempt before it reports its result.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The most dead letters that one action takes. It has them in memory, about 1 KB each, beside what this process delivers.
-const AT_ONCE: u32 = 20_000;
+const MAX_ROWS: u32 = 20_000;
 
 /// What goes on in this process, by the id of the action.
-pub(super) type Running = Mutex<HashMap<String, Arc<Progress>>>;
+pub(super) type RunningActions = Mutex<HashMap<String, Arc<Progress>>>;
 
 /// How far an action is.
 #[derive(Default)]
@@ -70,7 +71,7 @@ pub(super) struct Progress {
 
 /// Something that can be done.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum What {
+enum ActionKind {
     Replay,
     Discard,
     Pause,
@@ -78,7 +79,7 @@ enum What {
     Retry,
 }
 
-impl What {
+impl ActionKind {
     fn operation(self) -> Operation {
         if self == Self::Discard {
             Operation::Discard
@@ -88,12 +89,12 @@ impl What {
     }
 
     /// Whether this action is done to dead letters, and not to a sink.
-    fn is_about_dead(self) -> bool {
+    fn targets_dead_letters(self) -> bool {
         matches!(self, Self::Replay | Self::Discard)
     }
 
-    fn read(fields: &Fields) -> Result<Self, Problem> {
-        let what = fields.read("what", |text| match text {
+    fn from_fields(fields: &Fields) -> Result<Self, AdminError> {
+        let kind = fields.parse_field("what", |text| match text {
             "replay" => Ok(Self::Replay),
             "discard" => Ok(Self::Discard),
             "pause" => Ok(Self::Pause),
@@ -101,18 +102,18 @@ impl What {
             "retry" => Ok(Self::Retry),
             _ => Err("expected replay, discard, pause, resume or retry".into()),
         });
-        what?.ok_or_else(|| refuse("what", "", "say what is to be done").into())
+        kind?.ok_or_else(|| invalid_arg("what", "", "say what is to be done").into())
     }
 }
 
 /// The dead letters that something is to be done to. Who means all of them has to say so.
-fn meant(fields: &Fields) -> Result<Filter, Problem> {
-    let are_selected = fields.get("only").is_some();
-    if are_selected && fields.get("letter").is_none() {
+fn action_filter(fields: &Fields) -> Result<Filter, AdminError> {
+    let is_selection = fields.get("only").is_some();
+    if is_selection && fields.get("letter").is_none() {
         let problem = "No row is selected. Go back and select at least one.";
-        return Err(Problem::Because(problem.into()));
+        return Err(AdminError::Failed(problem.into()));
     }
-    let narrowing = [
+    let filter_keys = [
         "id",
         "letter",
         "sink",
@@ -121,59 +122,63 @@ fn meant(fields: &Fields) -> Result<Filter, Problem> {
         "collection",
         "all",
     ];
-    if narrowing.iter().all(|name| fields.get(name).is_none()) {
+    if filter_keys.iter().all(|name| fields.get(name).is_none()) {
         let problem = "This would mean every dead letter there is. Name rows, a sink, a label, a reason or a collection, or say all=1.";
-        return Err(Problem::Because(problem.into()));
+        return Err(AdminError::Failed(problem.into()));
     }
     Ok(Filter {
-        until: fields.read("until", parse::moment)?,
-        ..selection(fields)
+        until: fields.parse_field("until", parse::timestamp)?,
+        ..dead_letter_filter(fields)
     })
 }
 
 /// Builds a filter for dead letters from the request's fields.
-pub(super) fn selection(fields: &Fields) -> Filter {
-    let dead_letters: Vec<_> = fields.all("letter").map(letter).collect();
+pub(super) fn dead_letter_filter(fields: &Fields) -> Filter {
+    let dead_letters: Vec<_> = fields.get_all("letter").map(parse_dead_letter).collect();
     let rows = dead_letters.iter().map(|(_, row, _)| row.as_str());
     Filter {
-        ids: fields.all("id").chain(rows).map(str::to_owned).collect(),
+        ids: fields
+            .get_all("id")
+            .chain(rows)
+            .map(str::to_owned)
+            .collect(),
         dead_letters,
         state: Some(StateFilter::Dead),
-        sink: fields.text("sink"),
-        labels: fields.all("label").map(str::to_owned).collect(),
-        reason: fields.text("reason"),
+        sink: fields.get_owned("sink"),
+        labels: fields.get_all("label").map(str::to_owned).collect(),
+        reason: fields.get_owned("reason"),
         ..Filter::default()
     }
 }
 
 /// Reads `<collection>|<row>|<sink>/<label>`. A text that is something else fits no dead letter.
-fn letter(text: &str) -> (String, String, RouteId) {
+fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
     let (collection, text) = text.split_once('|').unwrap_or_default();
     let (row, route) = text.rsplit_once('|').unwrap_or_default();
     let route = RouteId::parse(route).unwrap_or_else(|| RouteId::new("", ""));
     (collection.to_owned(), row.to_owned(), route)
 }
 
-fn limits(fields: &Fields) -> Result<Limits, Problem> {
-    let number = |text: &str| {
+fn parse_limits(fields: &Fields) -> Result<Limits, AdminError> {
+    let parse_count = |text: &str| {
         let number = text.parse().ok().filter(|&number: &u64| number > 0);
         number.ok_or_else(|| "expected a number, at least 1".to_owned())
     };
     Ok(Limits {
-        max_rows: fields.read("most", number)?,
+        max_rows: fields.parse_field("most", parse_count)?,
         canary: fields.get("canary").is_some(),
-        approval: fields.read("approval", approval)?,
+        approval: fields.parse_field("approval", parse_approval)?,
         ..Limits::default()
     })
 }
 
 /// What an action is about, in words.
-fn subject(fields: &Fields) -> String {
+fn describe_subject(fields: &Fields) -> String {
     let Filter {
         ids,
         dead_letters: letters,
         ..
-    } = selection(fields);
+    } = dead_letter_filter(fields);
     let rows = match (letters.as_slice(), ids.as_slice()) {
         ([], []) => None,
         ([], [id]) => Some(format!("row {id}")),
@@ -181,120 +186,120 @@ fn subject(fields: &Fields) -> String {
         ([(_, row, route)], _) => Some(format!("row {row} to {route}")),
         (letters, _) => Some(format!("{} dead letters", letters.len())),
     };
-    let named = ["sink", "label", "collection", "reason"].into_iter();
-    let named = named.filter_map(|name| Some(format!("{name} {}", fields.get(name)?)));
-    let all: Vec<String> = rows.into_iter().chain(named).collect();
-    match all.is_empty() {
+    let filters = ["sink", "label", "collection", "reason"].into_iter();
+    let filters = filters.filter_map(|name| Some(format!("{name} {}", fields.get(name)?)));
+    let parts: Vec<String> = rows.into_iter().chain(filters).collect();
+    match parts.is_empty() {
         true => "everything".into(),
-        false => all.join(", "),
+        false => parts.join(", "),
     }
 }
 
 /// Begins an action, or stops one that goes on.
-pub(super) async fn act(
+pub(super) async fn handle_action(
     State(console): State<Arc<Console>>,
-    visitor: Visitor,
+    session: Session,
     uri: Uri,
     headers: HeaderMap,
     fields: Fields,
 ) -> Response {
-    let begun = match visitor.acts(&headers, &fields) {
-        Ok(who) if fields.get("stop").is_some() => stop(&console, who, &fields),
-        Ok(who) => begin(&console, who, fields).await.map_err(Refusal::from),
+    let result = match session.authorize_write(&headers, &fields) {
+        Ok(user) if fields.get("stop").is_some() => stop(&console, user, &fields),
+        Ok(user) => start(&console, user, fields).await.map_err(HttpError::from),
         Err(refusal) => Err(refusal),
     };
     let is_json = uri.path().starts_with("/api/");
-    match begun {
-        Ok(id) if is_json => answer(&json!({ "id": id })),
-        Ok(id) => Redirect::to(&address("/actions", [("id", id.as_str())])).into_response(),
-        Err(refusal) if is_json => refusal.in_json(),
+    match result {
+        Ok(id) if is_json => json_response(&json!({ "id": id })),
+        Ok(id) => Redirect::to(&url("/actions", [("id", id.as_str())])).into_response(),
+        Err(refusal) if is_json => refusal.into_json(),
         Err(refusal) => refusal.into_response(),
     }
 }
 
-fn stop(console: &Console, who: &str, fields: &Fields) -> Result<String, Refusal> {
-    let id = fields.text("stop").unwrap_or_default();
-    let Some(progress) = locked(&console.running).get(&id).cloned() else {
+fn stop(console: &Console, user: &str, fields: &Fields) -> Result<String, HttpError> {
+    let id = fields.get_owned("stop").unwrap_or_default();
+    let Some(progress) = lock(&console.running).get(&id).cloned() else {
         let reason = "This action does not go on here. It has ended, or another replica does it.";
-        return Err(Refusal::new(StatusCode::CONFLICT, reason));
+        return Err(HttpError::new(StatusCode::CONFLICT, reason));
     };
     progress.stop.cancel();
-    tracing::info!(who, id, "console: stopped");
+    tracing::info!(user, id, "console: stopped");
     Ok(id)
 }
 
 /// Writes down what is done before it is.
-async fn begin(console: &Arc<Console>, who: &str, fields: Fields) -> Result<String, Problem> {
-    let what = What::read(&fields)?;
-    let action = Action {
+async fn start(console: &Arc<Console>, user: &str, fields: Fields) -> Result<String, AdminError> {
+    let kind = ActionKind::from_fields(&fields)?;
+    let action = AuditEntry {
         id: Uuid::now_v7().simple().to_string(),
-        who: who.to_owned(),
-        what: fields.text("what").unwrap_or_default(),
-        subject: subject(&fields),
+        actor: user.to_owned(),
+        action: fields.get_owned("what").unwrap_or_default(),
+        subject: describe_subject(&fields),
         at: DateTime::now(),
-        ended: None,
+        result: None,
     };
-    console.journal.begin(&action).await?;
+    console.audit_log.begin(&action).await?;
     let (id, progress) = (action.id.clone(), Arc::new(Progress::default()));
-    locked(&console.running).insert(id.clone(), progress.clone());
-    let going = tokio::spawn(carry_out(console.clone(), action, what, fields, progress));
+    lock(&console.running).insert(id.clone(), progress.clone());
+    let task = tokio::spawn(execute(console.clone(), action, kind, fields, progress));
     // It goes on after that.
-    let _ = timeout(QUICK, going).await;
+    let _ = timeout(RESPONSE_TIMEOUT, task).await;
     Ok(id)
 }
 
-async fn carry_out(
+async fn execute(
     console: Arc<Console>,
-    action: Action,
-    what: What,
+    action: AuditEntry,
+    kind: ActionKind,
     fields: Fields,
     progress: Arc<Progress>,
 ) {
-    let outcome = match what {
-        What::Replay | What::Discard | What::Retry => {
-            apply(&console, what, &fields, &progress).await
+    let result = match kind {
+        ActionKind::Replay | ActionKind::Discard | ActionKind::Retry => {
+            apply(&console, kind, &fields, &progress).await
         }
-        What::Pause => paused(&console, &fields).await,
-        What::Resume => resumed(&console, &fields, &progress).await,
+        ActionKind::Pause => pause_sink(&console, &fields).await,
+        ActionKind::Resume => resume_sink(&console, &fields, &progress).await,
     };
-    let ended = Ended {
+    let completion = AuditResult {
         at: DateTime::now(),
-        done: progress.done.load(Ordering::Relaxed),
-        has_failed: outcome.is_err(),
-        outcome: outcome.unwrap_or_else(|problem| problem.to_string()),
+        affected: progress.done.load(Ordering::Relaxed),
+        has_failed: result.is_err(),
+        outcome: result.unwrap_or_else(|error| error.to_string()),
     };
-    let (id, who, what) = (&action.id, action.who, action.what);
-    let (subject, done, outcome) = (action.subject, ended.done, &ended.outcome);
-    tracing::info!(who, what, subject, done, "console: {outcome}");
-    if let Err(error) = console.journal.end(id, &ended).await {
+    let (id, user, kind) = (&action.id, action.actor, action.action);
+    let (subject, done, outcome) = (action.subject, completion.affected, &completion.outcome);
+    tracing::info!(user, kind, subject, done, "console: {outcome}");
+    if let Err(error) = console.audit_log.end(id, &completion).await {
         tracing::warn!(id, "console: {error}");
     }
-    locked(&console.running).remove(id);
-    console.changed().await;
+    lock(&console.running).remove(id);
+    console.invalidate_caches().await;
 }
 
 /// Runs a replay, discard or retry and describes its result.
 async fn apply(
     console: &Console,
-    what: What,
+    kind: ActionKind,
     fields: &Fields,
     progress: &Progress,
-) -> Result<String, Problem> {
+) -> Result<String, AdminError> {
     let outboxes = console.outboxes().await?;
     let mut filter = Filter {
-        limit: AT_ONCE,
-        ..meant(fields)?
+        limit: MAX_ROWS,
+        ..action_filter(fields)?
     };
-    if what == What::Retry {
+    if kind == ActionKind::Retry {
         filter.state = Some(StateFilter::Retrying);
     }
-    let limits = if what == What::Replay {
-        limits(fields)?
+    let limits = if kind == ActionKind::Replay {
+        parse_limits(fields)?
     } else {
         Limits::default()
     };
-    let collections = narrowed(&outboxes, fields);
-    let mut plan = Plan::new(what.operation(), &console.database, collections, filter).await?;
+    let collections = selected_outboxes(&outboxes, fields);
+    let mut plan = Plan::new(kind.operation(), &console.database, collections, filter).await?;
     progress
         .total
         .store(plan.summary.remaining, Ordering::Relaxed);
@@ -313,9 +318,9 @@ async fn apply(
     result?;
 
     let warnings = plan.warnings().await?;
-    let mut counts = match what {
-        What::Discard => vec![(summary.deliveries, "were discarded")],
-        What::Retry => vec![(summary.deliveries, "are tried now")],
+    let mut counts = match kind {
+        ActionKind::Discard => vec![(summary.deliveries, "were discarded")],
+        ActionKind::Retry => vec![(summary.deliveries, "are tried now")],
         _ => {
             let timeout = if warnings.is_empty() {
                 IDLE_TIMEOUT
@@ -340,10 +345,10 @@ async fn apply(
     counts.retain(|(number, _)| *number > 0);
     let parts = counts
         .iter()
-        .map(|(number, what)| format!("{} {what}", count(*number, false)));
+        .map(|(number, text)| format!("{} {text}", format_count(*number, false)));
     let mut parts: Vec<String> = parts.chain(warnings).collect();
-    if summary.more {
-        let max = count(AT_ONCE.into(), false);
+    if summary.truncated {
+        let max = format_count(MAX_ROWS.into(), false);
         parts.push(format!(
             "one action covers at most {max} rows; for the others, do it again or narrow the search"
         ));
@@ -354,7 +359,7 @@ async fn apply(
     Ok(parts.join("; "))
 }
 
-async fn paused(console: &Console, fields: &Fields) -> Result<String, Problem> {
+async fn pause_sink(console: &Console, fields: &Fields) -> Result<String, AdminError> {
     let (sink, reason) = (fields.get("sink"), fields.get("reason"));
     let reason = reason.unwrap_or("by an operator");
     let (pause, is_new) = pause(&console.database, sink.unwrap_or_default(), reason).await?;
@@ -364,16 +369,16 @@ async fn paused(console: &Console, fields: &Fields) -> Result<String, Problem> {
     })
 }
 
-async fn resumed(
+async fn resume_sink(
     console: &Console,
     fields: &Fields,
     progress: &Progress,
-) -> Result<String, Problem> {
+) -> Result<String, AdminError> {
     let field = |name| fields.get(name).unwrap_or_default();
-    let (sink, circuit, limits) = (field("sink"), field("circuit"), limits(fields)?);
+    let (sink, circuit, limits) = (field("sink"), field("circuit"), parse_limits(fields)?);
     let outboxes = console.outboxes().await?;
-    let is_done = resume(&outboxes, sink, circuit, &limits, &progress.stop).await?;
-    Ok(match is_done {
+    let is_resumed = resume(&outboxes, sink, circuit, &limits, &progress.stop).await?;
+    Ok(match is_resumed {
         true => "it is resumed: replicas begin within some seconds".into(),
         false => "it was not paused".into(),
     })
@@ -381,218 +386,220 @@ async fn resumed(
 
 /// What would be done, so that somebody can look at it before it is.
 pub(super) struct Review {
-    what: What,
-    asked: Fields,
-    number: u64,
-    more: bool,
-    examples: Vec<(String, Dead)>,
-    notes: Vec<String>,
+    kind: ActionKind,
+    params: Fields,
+    count: u64,
+    truncated: bool,
+    examples: Vec<(String, DeadDelivery)>,
+    warnings: Vec<String>,
 }
 
 impl View for Review {
     const PAGE: &str = "/actions";
 
-    async fn ask(console: &Console, fields: &Fields) -> Result<Self, Problem> {
+    async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
         let mut review = Self {
-            what: What::read(fields)?,
-            asked: fields.clone(),
-            number: 0,
-            more: false,
+            kind: ActionKind::from_fields(fields)?,
+            params: fields.clone(),
+            count: 0,
+            truncated: false,
             examples: Vec::new(),
-            notes: Vec::new(),
+            warnings: Vec::new(),
         };
-        if !review.what.is_about_dead() {
-            let (status, sink) = (console.status().await?, fields.get("sink"));
+        if !review.kind.targets_dead_letters() {
+            let (status, name) = (console.status().await?, fields.get("sink"));
             let sinks = status.sinks.iter();
-            for sink in sinks.filter(|known| Some(known.sink.as_str()) == sink) {
-                review.number += sink.owed;
-                review.more |= sink.owed_more;
+            for sink in sinks.filter(|sink| Some(sink.sink.as_str()) == name) {
+                review.count += sink.outstanding;
+                review.truncated |= sink.outstanding_more;
             }
             return Ok(review);
         }
         let outboxes = console.outboxes().await?;
-        let collections = narrowed(&outboxes, fields);
+        let collections = selected_outboxes(&outboxes, fields);
         // Dead letters that come while somebody reads this page are left alone.
-        let now = Registry::new(&console.database).look().await?.now();
-        review.asked = fields.with("until", &Date(now + 1).to_string());
-        let limit = u32::try_from(MOST).unwrap_or(u32::MAX);
+        let now = Registry::new(&console.database).load().await?.now();
+        review.params = fields.with("until", &Date(now + 1).to_string());
+        let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
         let filter = Filter {
             limit,
-            ..meant(&review.asked)?
+            ..action_filter(&review.params)?
         };
         let plan = Plan::new(
-            review.what.operation(),
+            review.kind.operation(),
             &console.database,
             collections,
             filter,
         )
         .await?;
-        (review.number, review.more) = (plan.summary.remaining, plan.summary.more);
-        let examples = plan.dead_letters().take(EXAMPLES);
+        (review.count, review.truncated) = (plan.summary.remaining, plan.summary.truncated);
+        let examples = plan.dead_letters().take(MAX_EXAMPLES);
         review.examples = examples
             .map(|(id, dead)| (id.to_owned(), dead.clone()))
             .collect();
-        review.notes = plan.warnings().await?;
+        review.warnings = plan.warnings().await?;
         Ok(review)
     }
 
     fn title(&self) -> String {
-        match self.what {
-            What::Replay => "Send again?",
-            What::Discard => "Discard for good?",
-            What::Pause => "Pause?",
-            What::Resume => "Resume?",
-            What::Retry => "Try now?",
+        match self.kind {
+            ActionKind::Replay => "Send again?",
+            ActionKind::Discard => "Discard for good?",
+            ActionKind::Pause => "Pause?",
+            ActionKind::Resume => "Resume?",
+            ActionKind::Retry => "Try now?",
         }
         .into()
     }
 
-    fn json(&self) -> Value {
-        json!({ "number": self.number, "more": self.more, "examples": self.examples, "notes": self.notes })
+    fn to_json(&self) -> Value {
+        json!({ "number": self.count, "more": self.truncated, "examples": self.examples, "notes": self.warnings })
     }
 
-    fn draw(&self, visitor: &Visitor) -> Markup {
-        let number = count(self.number, self.more);
-        let subject = subject(&self.asked);
-        let said = match self.what {
-            What::Replay => {
+    fn render(&self, session: &Session) -> Markup {
+        let number = format_count(self.count, self.truncated);
+        let subject = describe_subject(&self.params);
+        let summary = match self.kind {
+            ActionKind::Replay => {
                 format!("{number} dead letters are sent to their sinks again: {subject}.")
             }
-            What::Discard => format!(
+            ActionKind::Discard => format!(
                 "{number} dead letters are deleted, and nobody can send them any more: {subject}."
             ),
-            What::Pause => format!(
+            ActionKind::Pause => format!(
                 "Nothing is sent to it any more, and {number} rows are kept for it: {subject}."
             ),
-            What::Resume => format!("{number} rows wait for it, and are sent at once: {subject}."),
-            What::Retry => format!(
+            ActionKind::Resume => {
+                format!("{number} rows wait for it, and are sent at once: {subject}.")
+            }
+            ActionKind::Retry => format!(
                 "{number} rows wait for it. Those that have failed are tried now, and not when their next attempt is due: {subject}."
             ),
         };
-        let asked = self.asked.iter().filter(|(name, _)| *name != "only");
+        let params = self.params.iter().filter(|(name, _)| *name != "only");
         html! {
-            p.lead { (said) }
-            @for note in &self.notes { p.problem { (note) } }
-            @if self.number == 0 && self.what.is_about_dead() {
-                (nothing("Nothing fits any more."))
-            } @else if visitor.may_act {
+            p.lead { (summary) }
+            @for warning in &self.warnings { p.problem { (warning) } }
+            @if self.count == 0 && self.kind.targets_dead_letters() {
+                (empty_state("Nothing fits any more."))
+            } @else if session.can_write {
                 form.card method="post" action="/act" {
-                    (visitor.proof())
-                    (hidden(asked))
-                    @if matches!(self.what, What::Replay | What::Resume) { (self.limits()) }
-                    button.main.danger[self.what == What::Discard] { (self.verb()) }
-                    " " a.button href=(visitor.from.as_deref().unwrap_or("/failures")) { "Leave it" }
+                    (session.csrf_input())
+                    (hidden_inputs(params))
+                    @if matches!(self.kind, ActionKind::Replay | ActionKind::Resume) { (self.limit_inputs()) }
+                    button.main.danger[self.kind == ActionKind::Discard] { (self.submit_label()) }
+                    " " a.button href=(session.referer.as_deref().unwrap_or("/failures")) { "Leave it" }
                 }
             } @else {
                 p { "To do this takes a token with the right to act." }
             }
             @if !self.examples.is_empty() {
                 h2 { "Such as" }
-                (table(&["Row", "Sink and label", "Given up", "Why"], self.examples.iter().map(example)))
+                (table(&["Row", "Sink and label", "Given up", "Why"], self.examples.iter().map(example_cells)))
             }
         }
     }
 }
 
 impl Review {
-    fn verb(&self) -> String {
-        let number = count(self.number, self.more);
-        match self.what {
-            What::Replay => format!("Send {number} again"),
-            What::Discard => format!("Discard {number} for good"),
-            What::Pause => "Pause".into(),
-            What::Resume => "Resume".into(),
-            What::Retry => "Try now".into(),
+    fn submit_label(&self) -> String {
+        let number = format_count(self.count, self.truncated);
+        match self.kind {
+            ActionKind::Replay => format!("Send {number} again"),
+            ActionKind::Discard => format!("Discard {number} for good"),
+            ActionKind::Pause => "Pause".into(),
+            ActionKind::Resume => "Resume".into(),
+            ActionKind::Retry => "Try now".into(),
         }
     }
 
-    fn limits(&self) -> Markup {
+    fn limit_inputs(&self) -> Markup {
         html! {
             label.check {
-                input type="checkbox" name="canary" value="1" checked[self.number > 1];
+                input type="checkbox" name="canary" value="1" checked[self.count > 1];
                 " Send one first, and the rest only if that arrives"
             }
-            @if self.what == What::Replay {
+            @if self.kind == ActionKind::Replay {
                 label { "At most" input name="most" inputmode="numeric" placeholder="all" size="8"; }
             }
-            @if self.number > HARD_ROWS {
+            @if self.count > APPROVAL_THRESHOLD {
                 label { "Approved by"
                     input name="approval" required placeholder="a ticket, or a name" pattern="\\S+" title="One word, such as OPS-17";
                 }
-                p.hint { "More than " (HARD_ROWS) " rows take an approval. It is written down." }
+                p.hint { "More than " (APPROVAL_THRESHOLD) " rows take an approval. It is written down." }
             }
         }
     }
 }
 
-fn example((id, dead): &(String, Dead)) -> Vec<Markup> {
+fn example_cells((id, dead): &(String, DeadDelivery)) -> Vec<Markup> {
     vec![
-        link(id),
+        row_link(id),
         html! { (dead.route) },
-        ago(dead.at),
+        relative_time(dead.at),
         html! { (dead.error) },
     ]
 }
 
 /// Fields that a form carries without showing them.
-pub(super) fn hidden<'a>(fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> Markup {
+pub(super) fn hidden_inputs<'a>(fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> Markup {
     html! {
         @for (name, value) in fields { input type="hidden" name=(name) value=(value); }
     }
 }
 
 /// What operators did, the newest first; or one action.
-pub(super) struct Actions(Vec<(Action, Option<Arc<Progress>>)>);
+pub(super) struct Actions(Vec<(AuditEntry, Option<Arc<Progress>>)>);
 
 impl View for Actions {
     const PAGE: &str = "/actions";
 
-    async fn ask(console: &Console, fields: &Fields) -> Result<Self, Problem> {
-        let actions = console.journal.look(fields.get("id")).await?;
-        let running = locked(&console.running);
-        let progress = |action: Action| {
+    async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
+        let actions = console.audit_log.list(fields.get("id")).await?;
+        let running = lock(&console.running);
+        let progress = |action: AuditEntry| {
             let progress = running.get(&action.id).cloned();
             (action, progress)
         };
         Ok(Self(actions.into_iter().map(progress).collect()))
     }
 
-    fn refresh(&self) -> Option<u32> {
-        let is_going_on = self.0.iter().any(|(_, progress)| progress.is_some());
-        Some(if is_going_on { 1 } else { 10 })
+    fn refresh_secs(&self) -> Option<u32> {
+        let is_running = self.0.iter().any(|(_, progress)| progress.is_some());
+        Some(if is_running { 1 } else { 10 })
     }
 
-    fn json(&self) -> Value {
-        let action = |(action, progress): &(Action, Option<Arc<Progress>>)| {
-            let ended = action.ended.as_ref();
+    fn to_json(&self) -> Value {
+        let action = |(action, progress): &(AuditEntry, Option<Arc<Progress>>)| {
+            let completion = action.result.as_ref();
             json!({
                 "id": action.id,
-                "who": action.who,
-                "what": action.what,
+                "who": action.actor,
+                "what": action.action,
                 "subject": action.subject,
                 "at": Date::from(action.at),
                 "goesOn": progress.is_some(),
-                "endedAt": ended.map(|ended| Date::from(ended.at)),
-                "done": ended.map(|ended| ended.done),
-                "outcome": ended.map(|ended| &ended.outcome),
-                "failed": ended.map(|ended| ended.has_failed),
+                "endedAt": completion.map(|completion| Date::from(completion.at)),
+                "done": completion.map(|completion| completion.affected),
+                "outcome": completion.map(|completion| &completion.outcome),
+                "failed": completion.map(|completion| completion.has_failed),
             })
         };
         self.0.iter().map(action).collect()
     }
 
-    fn draw(&self, visitor: &Visitor) -> Markup {
-        let cells = |(action, progress): &(Action, Option<Arc<Progress>>)| {
+    fn render(&self, session: &Session) -> Markup {
+        let cells = |(action, progress): &(AuditEntry, Option<Arc<Progress>>)| {
             vec![
-                ago(action.at.into()),
-                html! { (action.who) },
-                html! { (action.what) },
+                relative_time(action.at.into()),
+                html! { (action.actor) },
+                html! { (action.action) },
                 html! { (action.subject) },
-                match (progress, &action.ended) {
-                    (Some(progress), _) => going_on(action, progress, visitor),
-                    (None, Some(ended)) => html! {
-                        (badge(if ended.has_failed { "bad" } else { "good" }, if ended.has_failed { "failed" } else { "done" }))
-                        " " (ended.outcome)
+                match (progress, &action.result) {
+                    (Some(progress), _) => render_progress(action, progress, session),
+                    (None, Some(completion)) => html! {
+                        (badge(if completion.has_failed { "bad" } else { "good" }, if completion.has_failed { "failed" } else { "done" }))
+                        " " (completion.outcome)
                     },
                     (None, None) => {
                         html! { "It goes on in another replica, or its program was stopped." }
@@ -602,7 +609,7 @@ impl View for Actions {
         };
         html! {
             @if self.0.is_empty() {
-                (nothing("Nobody has done anything from here in the last three months."))
+                (empty_state("Nobody has done anything from here in the last three months."))
             } @else {
                 (table(&["When", "Who", "What", "To what", "Result"], self.0.iter().map(cells)))
             }
@@ -610,18 +617,18 @@ impl View for Actions {
     }
 }
 
-fn going_on(action: &Action, progress: &Progress, visitor: &Visitor) -> Markup {
+fn render_progress(action: &AuditEntry, progress: &Progress, session: &Session) -> Markup {
     let [done, total] =
         [&progress.done, &progress.total].map(|number| number.load(Ordering::Relaxed));
     html! {
         @if total > 0 {
             progress value=(done) max=(total) {}
-            " " (count(done, false)) " of " (count(total, false))
+            " " (format_count(done, false)) " of " (format_count(total, false))
         } @else { "It has begun." }
-        @if visitor.may_act {
+        @if session.can_write {
             form.line method="post" action="/act" {
-                (visitor.proof())
-                (hidden([("stop", action.id.as_str())]))
+                (session.csrf_input())
+                (hidden_inputs([("stop", action.id.as_str())]))
                 button { "Stop" }
             }
         }

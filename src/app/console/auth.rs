@@ -25,26 +25,26 @@ use secrecy::ExposeSecret;
 
 use super::{
     Console,
-    form::{Fields, address},
-    view::{Refusal, draw},
+    form::{Fields, url},
+    view::{HttpError, layout},
 };
-use crate::{app::config::Token, model::row::now};
+use crate::{app::config::Token, model::row::now_millis};
 
 /// How long a browser is known, in seconds.
-const SESSION: i64 = 12 * 3600;
+const SESSION_SECS: i64 = 12 * 3600;
 
 /// The answer to somebody who wants to do something and is not signed in, for example because the [`SESSION`] has ended.
-const SIGNED_OUT: &str = "Nothing was done: this takes a token with the right to act, and you are not signed in, or not any more. Sign in, and \
+const SIGNED_OUT_MESSAGE: &str = "Nothing was done: this takes a token with the right to act, and you are not signed in, or not any more. Sign in, and \
                           do it again.";
 
 /// The name of its cookie.
-const NAME: &str = "toa-outbox";
+const COOKIE_NAME: &str = "toa-outbox";
 
-const FORWARDED: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The headers that proxies add to the requests of others.
-const PROXIED: [&str; 6] = [
+const PROXY_HEADERS: [&str; 6] = [
     "forwarded",
     "via",
     "x-forwarded-for",
@@ -53,104 +53,112 @@ const PROXIED: [&str; 6] = [
     "x-real-ip",
 ];
 
-pub(super) struct Access {
+pub(super) struct Authenticator {
     tokens: Vec<Token>,
     /// Whether only this machine can ask.
-    is_local: bool,
+    is_loopback: bool,
 }
 
 /// Whoever asks.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Visitor {
+pub(super) struct Session {
     /// None: somebody on this machine.
     pub(super) name: Option<String>,
-    pub(super) may_act: bool,
+    pub(super) can_write: bool,
     /// What the forms of his pages carry. None where no browser asks.
-    pub(super) form: Option<String>,
+    pub(super) csrf_token: Option<String>,
     /// The page of this console from which he comes, with its search.
-    pub(super) from: Option<String>,
+    pub(super) referer: Option<String>,
 }
 
-impl Visitor {
-    fn of(token: &Token, form: Option<String>) -> Self {
+impl Session {
+    fn from_token(token: &Token, csrf_token: Option<String>) -> Self {
         Self {
             name: Some(token.name.clone()),
-            may_act: token.may_act,
-            form,
-            from: None,
+            can_write: token.can_write,
+            csrf_token,
+            referer: None,
         }
     }
 
     /// The field by which a form shows that it is of a page of ours.
-    pub(super) fn proof(&self) -> Markup {
-        html! { input type="hidden" name="form" value=[self.form.as_deref()]; }
+    pub(super) fn csrf_input(&self) -> Markup {
+        html! { input type="hidden" name="form" value=[self.csrf_token.as_deref()]; }
     }
 
     /// Whether what he sends in a form is his own, and he may act.
-    pub(super) fn acts(&self, headers: &HeaderMap, fields: &Fields) -> Result<&str, Refusal> {
-        let is_own = self.form.is_none() || fields.get("form") == self.form.as_deref();
+    pub(super) fn authorize_write(
+        &self,
+        headers: &HeaderMap,
+        fields: &Fields,
+    ) -> Result<&str, HttpError> {
+        let is_csrf_valid =
+            self.csrf_token.is_none() || fields.get("form") == self.csrf_token.as_deref();
         let reason = match &self.name {
-            None => SIGNED_OUT,
-            Some(_) if !self.may_act => {
+            None => SIGNED_OUT_MESSAGE,
+            Some(_) if !self.can_write => {
                 "This takes a token with the right to act. Yours may only look."
             }
-            Some(name) if is_own && is_from_here(headers) => return Ok(name),
+            Some(name) if is_csrf_valid && is_same_origin(headers) => return Ok(name),
             Some(_) => {
                 "This request does not come from a page of this console. Nothing was done. Open the page again."
             }
         };
-        Err(Refusal::new(StatusCode::FORBIDDEN, reason))
+        Err(HttpError::new(StatusCode::FORBIDDEN, reason))
     }
 }
 
-impl Access {
-    pub(super) fn new(tokens: Vec<Token>, is_local: bool) -> Self {
-        Self { tokens, is_local }
+impl Authenticator {
+    pub(super) fn new(tokens: Vec<Token>, is_loopback: bool) -> Self {
+        Self {
+            tokens,
+            is_loopback,
+        }
     }
 
-    fn visitor(&self, headers: &HeaderMap) -> Option<Visitor> {
-        let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        if let Some(secret) = text(AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")) {
-            let token = self.token(secret)?;
-            return Some(Visitor::of(token, None));
+    fn authenticate(&self, headers: &HeaderMap) -> Option<Session> {
+        let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
+        if let Some(secret) = header(AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "))
+        {
+            let token = self.find_token(secret)?;
+            return Some(Session::from_token(token, None));
         }
-        let cookies = text(COOKIE).into_iter().flat_map(|all| all.split("; "));
-        let mut cookies = cookies.filter_map(|cookie| cookie.strip_prefix(NAME)?.strip_prefix('='));
-        if let Some(known) = cookies.find_map(|cookie| self.known(cookie, now())) {
-            return Some(known);
+        let cookies = header(COOKIE)
+            .into_iter()
+            .flat_map(|value| value.split("; "));
+        let mut cookies =
+            cookies.filter_map(|cookie| cookie.strip_prefix(COOKIE_NAME)?.strip_prefix('='));
+        if let Some(session) = cookies.find_map(|cookie| self.verify_cookie(cookie, now_millis())) {
+            return Some(session);
         }
-        let is_proxied = PROXIED.iter().any(|name| headers.contains_key(*name));
-        let is_open = self.is_local && !is_proxied && text(HOST).is_some_and(is_this_machine);
-        is_open.then(Visitor::default)
+        let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
+        let allow_anonymous =
+            self.is_loopback && !is_proxied && header(HOST).is_some_and(is_localhost);
+        allow_anonymous.then(Session::default)
     }
 
     /// The token with this secret. How long it takes tells nothing of the others.
-    fn token(&self, secret: &str) -> Option<&Token> {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, NAME.as_bytes());
-        let given = hmac::sign(&key, secret.trim().as_bytes());
-        let fits = |token: &&Token| {
-            hmac::verify(
-                &key,
-                token.secret.expose_secret().as_bytes(),
-                given.as_ref(),
-            )
-            .is_ok()
+    fn find_token(&self, secret: &str) -> Option<&Token> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, COOKIE_NAME.as_bytes());
+        let tag = hmac::sign(&key, secret.trim().as_bytes());
+        let matches = |token: &&Token| {
+            hmac::verify(&key, token.secret.expose_secret().as_bytes(), tag.as_ref()).is_ok()
         };
-        self.tokens.iter().find(fits)
+        self.tokens.iter().find(matches)
     }
 
     /// Whose cookie this is, if we made it and it has not ended.
-    fn known(&self, cookie: &str, now: i64) -> Option<Visitor> {
-        let (said, _) = cookie.rsplit_once('.')?;
-        let (name, until) = said.split_once('.')?;
+    fn verify_cookie(&self, cookie: &str, now: i64) -> Option<Session> {
+        let (payload, _) = cookie.rsplit_once('.')?;
+        let (name, expires_at) = payload.split_once('.')?;
         let token = self.tokens.iter().find(|token| token.name == name)?;
-        let is_ours = signed(token, said) == cookie && until.parse::<i64>().ok()? > now;
-        is_ours.then(|| Visitor::of(token, Some(signature(token, cookie))))
+        let is_valid = sign(token, payload) == cookie && expires_at.parse::<i64>().ok()? > now;
+        is_valid.then(|| Session::from_token(token, Some(signature(token, cookie))))
     }
 }
 
 /// A text with a signature that only the token makes.
-fn signed(token: &Token, text: &str) -> String {
+fn sign(token: &Token, text: &str) -> String {
     format!("{text}.{}", signature(token, text))
 }
 
@@ -160,7 +168,7 @@ fn signature(token: &Token, text: &str) -> String {
 }
 
 /// Whether a name is one of this machine, whatever the port.
-fn is_this_machine(host: &str) -> bool {
+fn is_localhost(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.chars().all(|c| c.is_ascii_digit()) => name,
         _ => host,
@@ -169,11 +177,11 @@ fn is_this_machine(host: &str) -> bool {
 }
 
 /// Whether a browser says that a request comes from a page of ours. Where nothing is said, no browser asks.
-fn is_from_here(headers: &HeaderMap) -> bool {
-    let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-    let is_same_site = text(SITE).is_none_or(|site| site == "same-origin");
-    let host = text(HOST).unwrap_or_default();
-    let is_same_host = text(ORIGIN).is_none_or(|origin| {
+fn is_same_origin(headers: &HeaderMap) -> bool {
+    let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
+    let is_same_site = header(SEC_FETCH_SITE).is_none_or(|site| site == "same-origin");
+    let host = header(HOST).unwrap_or_default();
+    let is_same_host = header(ORIGIN).is_none_or(|origin| {
         let origin = origin.split_once("://");
         origin.is_some_and(|(_, origin)| origin == host)
     });
@@ -181,47 +189,47 @@ fn is_from_here(headers: &HeaderMap) -> bool {
 }
 
 /// The page of this console on which somebody has followed a link or sent a form; none if that was the login.
-fn from(headers: &HeaderMap) -> Option<String> {
-    let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-    let page: Uri = text(REFERER)?.parse().ok()?;
-    let is_ours = page.authority().map(|of| of.as_str()) == text(HOST);
-    let leads_back = is_ours && page.path() != "/login";
-    let path = page.path_and_query().filter(|_| leads_back)?;
+fn referer_path(headers: &HeaderMap) -> Option<String> {
+    let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
+    let page: Uri = header(REFERER)?.parse().ok()?;
+    let is_same_host = page.authority().map(|authority| authority.as_str()) == header(HOST);
+    let is_returnable = is_same_host && page.path() != "/login";
+    let path = page.path_and_query().filter(|_| is_returnable)?;
     Some(path.as_str().to_owned())
 }
 
-impl FromRequestParts<Arc<Console>> for Visitor {
+impl FromRequestParts<Arc<Console>> for Session {
     type Rejection = Response;
 
     async fn from_request_parts(
         parts: &mut Parts,
         console: &Arc<Console>,
     ) -> Result<Self, Response> {
-        if let Some(visitor) = console.access.visitor(&parts.headers) {
-            let from = from(&parts.headers);
-            return Ok(Visitor { from, ..visitor });
+        if let Some(session) = console.auth.authenticate(&parts.headers) {
+            let referer = referer_path(&parts.headers);
+            return Ok(Session { referer, ..session });
         }
-        let wanted = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-        if wanted.starts_with("/api/") {
+        let target = parts.uri.path_and_query().map_or("/", |path| path.as_str());
+        if target.starts_with("/api/") {
             let reason = "This takes a token: Authorization: Bearer TOKEN";
-            return Err(Refusal::new(StatusCode::UNAUTHORIZED, reason).in_json());
+            return Err(HttpError::new(StatusCode::UNAUTHORIZED, reason).into_json());
         }
         if parts.method == Method::POST {
             // The login would lead back to this address, but without what the form says.
-            return Err(Refusal::new(StatusCode::FORBIDDEN, SIGNED_OUT).into_response());
+            return Err(HttpError::new(StatusCode::FORBIDDEN, SIGNED_OUT_MESSAGE).into_response());
         }
-        Err(Redirect::to(&address("/login", [("to", wanted)])).into_response())
+        Err(Redirect::to(&url("/login", [("to", target)])).into_response())
     }
 }
 
 /// Where somebody says who he is.
-pub(super) async fn form(State(console): State<Arc<Console>>, fields: Fields) -> Response {
-    ask(&console, &fields, None)
+pub(super) async fn login_form(State(console): State<Arc<Console>>, fields: Fields) -> Response {
+    render_login(&console, &fields, None)
 }
 
-fn ask(console: &Console, fields: &Fields, problem: Option<&str>) -> Response {
+fn render_login(console: &Console, fields: &Fields, error: Option<&str>) -> Response {
     let body = html! {
-        @if console.access.tokens.is_empty() {
+        @if console.auth.tokens.is_empty() {
             div.card.narrow {
                 p { "Nobody can sign in here yet, because the program was started without tokens." }
                 p { "Write a file with a name, the word " code { "read" } " or " code { "act" } ", and a long random token on each line. Name the \
@@ -229,8 +237,8 @@ fn ask(console: &Console, fields: &Fields, problem: Option<&str>) -> Response {
             }
         } @else {
             form.card.narrow method="post" action="/login" {
-                @if let Some(problem) = problem {
-                    p.problem role="alert" { (problem) }
+                @if let Some(error) = error {
+                    p.problem role="alert" { (error) }
                 }
                 input type="hidden" name="to" value=(fields.get("to").unwrap_or("/"));
                 label { "Your token"
@@ -240,11 +248,11 @@ fn ask(console: &Console, fields: &Fields, problem: Option<&str>) -> Response {
             }
         }
     };
-    let status = match problem {
+    let status = match error {
         Some(_) => StatusCode::FORBIDDEN,
         None => StatusCode::OK,
     };
-    (status, draw(None, "/login", "Sign in", &body)).into_response()
+    (status, layout(None, "/login", "Sign in", &body)).into_response()
 }
 
 pub(super) async fn login(
@@ -253,31 +261,37 @@ pub(super) async fn login(
     fields: Fields,
 ) -> Response {
     let secret = fields.get("token").unwrap_or_default();
-    let token = console.access.token(secret);
-    let Some(token) = token.filter(|_| is_from_here(&headers)) else {
-        return ask(&console, &fields, Some("No one has this token."));
+    let token = console.auth.find_token(secret);
+    let Some(token) = token.filter(|_| is_same_origin(&headers)) else {
+        return render_login(&console, &fields, Some("No one has this token."));
     };
-    let until = now() + SESSION * 1000;
-    let cookie = signed(token, &format!("{}.{until}", token.name));
+    let expires_at = now_millis() + SESSION_SECS * 1000;
+    let cookie = sign(token, &format!("{}.{expires_at}", token.name));
     // Only to our own pages, or else another site could have somebody follow a link through here.
-    let to = fields
-        .get("to")
-        .filter(|to| to.starts_with('/') && !to.starts_with("//") && !to.contains('\\'));
-    let to = Redirect::to(to.unwrap_or("/"));
+    let target = fields.get("to").filter(|target| {
+        target.starts_with('/') && !target.starts_with("//") && !target.contains('\\')
+    });
+    let redirect = Redirect::to(target.unwrap_or("/"));
     tracing::info!(who = token.name, "console: signed in");
-    ([(SET_COOKIE, keep(&headers, &cookie, SESSION))], to).into_response()
+    (
+        [(SET_COOKIE, session_cookie(&headers, &cookie, SESSION_SECS))],
+        redirect,
+    )
+        .into_response()
 }
 
 pub(super) async fn logout(headers: HeaderMap) -> Response {
-    let forget = [(SET_COOKIE, keep(&headers, "", 0))];
-    (forget, Redirect::to("/")).into_response()
+    let clear_cookie = [(SET_COOKIE, session_cookie(&headers, "", 0))];
+    (clear_cookie, Redirect::to("/")).into_response()
 }
 
 /// A cookie that scripts cannot read. Links that are followed from elsewhere bring it, as those to a row in a chat; forms do not.
-fn keep(headers: &HeaderMap, value: &str, seconds: i64) -> String {
-    let is_secure = headers.get(FORWARDED).is_some_and(|by| by == "https");
+fn session_cookie(headers: &HeaderMap, value: &str, seconds: i64) -> String {
+    let is_secure = headers
+        .get(FORWARDED_PROTO)
+        .is_some_and(|proto| proto == "https");
     let secure = if is_secure { "; Secure" } else { "" };
-    format!("{NAME}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
+    format!("{COOKIE_NAME}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
 }
 
 #[cfg(test)]
@@ -287,106 +301,119 @@ mod tests {
 
     const SECRET: &str = "0123456789abcdefghij";
 
-    fn access(is_local: bool) -> Access {
-        let token = |name: &str, may_act, secret: String| Token {
+    fn authenticator(is_loopback: bool) -> Authenticator {
+        let token = |name: &str, can_write, secret: String| Token {
             name: name.into(),
-            may_act,
+            can_write,
             secret: secret.into(),
         };
         let tokens = vec![
             token("anna", true, SECRET.into()),
             token("screen", false, format!("{SECRET}x")),
         ];
-        Access::new(tokens, is_local)
+        Authenticator::new(tokens, is_loopback)
     }
 
-    fn headers<const N: usize>(all: [(HeaderName, &str); N]) -> HeaderMap {
+    fn headers<const N: usize>(pairs: [(HeaderName, &str); N]) -> HeaderMap {
         let header = |(name, value): (_, &str)| (name, HeaderValue::from_str(value).unwrap());
-        all.map(header).into_iter().collect()
+        pairs.map(header).into_iter().collect()
     }
 
     #[test]
-    fn anybody_on_this_machine_may_look_by_its_own_name() {
-        for (host, is_let_in) in [
+    fn localhost_has_anonymous_read_access() {
+        for (host, is_allowed) in [
             ("localhost:9464", true),
             ("127.0.0.1:9464", true),
             ("[::1]", true),
             ("rebound.example:9464", false),
             ("localhost.example", false),
         ] {
-            let visitor = access(true).visitor(&headers([(HOST, host)]));
-            assert_eq!(visitor.is_some(), is_let_in, "{host}");
-            assert!(visitor.is_none_or(|visitor| !visitor.may_act));
+            let session = authenticator(true).authenticate(&headers([(HOST, host)]));
+            assert_eq!(session.is_some(), is_allowed, "{host}");
+            assert!(session.is_none_or(|session| !session.can_write));
         }
-        let elsewhere = access(false).visitor(&headers([(HOST, "localhost")]));
-        assert!(elsewhere.is_none());
+        let remote = authenticator(false).authenticate(&headers([(HOST, "localhost")]));
+        assert!(remote.is_none());
     }
 
     /// A proxy such as nginx asks for `localhost` by default, whatever name the browser asked for.
     #[test]
-    fn who_comes_through_a_proxy_is_not_on_this_machine() {
-        for name in PROXIED {
-            let added = (HeaderName::from_static(name), "203.0.113.7");
-            let visitor = access(true).visitor(&headers([(HOST, "localhost:9464"), added]));
-            assert!(visitor.is_none(), "{name}");
+    fn proxied_request_is_not_local() {
+        for name in PROXY_HEADERS {
+            let proxy_header = (HeaderName::from_static(name), "203.0.113.7");
+            let session = authenticator(true)
+                .authenticate(&headers([(HOST, "localhost:9464"), proxy_header]));
+            assert!(session.is_none(), "{name}");
         }
     }
 
     #[test]
-    fn a_token_is_known_by_its_secret() {
-        let by = |secret: &str| {
+    fn bearer_token_is_matched_by_secret() {
+        let with_bearer = |secret: &str| {
             let bearer = format!("Bearer {secret}");
-            access(false).visitor(&headers([(AUTHORIZATION, &bearer)]))
+            authenticator(false).authenticate(&headers([(AUTHORIZATION, &bearer)]))
         };
-        assert_eq!(by(SECRET).unwrap().name.as_deref(), Some("anna"));
-        assert!(!by(&format!("{SECRET}x")).unwrap().may_act);
-        assert!(by("").is_none() && by("0123456789").is_none());
+        assert_eq!(with_bearer(SECRET).unwrap().name.as_deref(), Some("anna"));
+        assert!(!with_bearer(&format!("{SECRET}x")).unwrap().can_write);
+        assert!(with_bearer("").is_none() && with_bearer("0123456789").is_none());
     }
 
     #[test]
-    fn a_cookie_ends_and_cannot_be_made_up() {
-        let access = access(false);
-        let anna = &access.tokens[0];
-        let cookie = signed(anna, "anna.1000");
-        let known = access.known(&cookie, 999).unwrap();
-        assert!(known.may_act && known.form.is_some());
-        assert!(access.known(&cookie, 1000).is_none(), "it has ended");
-        let longer = cookie.replace("1000", "2000");
-        assert!(access.known(&longer, 999).is_none());
-        assert!(access.known(&signed(anna, "screen.1000"), 999).is_none());
+    fn cookie_expires_and_cannot_be_forged() {
+        let auth = authenticator(false);
+        let anna = &auth.tokens[0];
+        let cookie = sign(anna, "anna.1000");
+        let session = auth.verify_cookie(&cookie, 999).unwrap();
+        assert!(session.can_write && session.csrf_token.is_some());
+        assert!(auth.verify_cookie(&cookie, 1000).is_none(), "it has ended");
+        let extended = cookie.replace("1000", "2000");
+        assert!(auth.verify_cookie(&extended, 999).is_none());
+        assert!(
+            auth.verify_cookie(&sign(anna, "screen.1000"), 999)
+                .is_none()
+        );
     }
 
     #[test]
-    fn nobody_is_sent_back_to_the_login_or_to_another_site() {
-        let came = |referer| from(&headers([(HOST, "console:1"), (REFERER, referer)]));
-        let search = came("http://console:1/rows?state=dead&sink=shop");
+    fn referer_excludes_login_and_other_hosts() {
+        let path_of = |referer| referer_path(&headers([(HOST, "console:1"), (REFERER, referer)]));
+        let search = path_of("http://console:1/rows?state=dead&sink=shop");
         assert_eq!(search.as_deref(), Some("/rows?state=dead&sink=shop"));
         for other in [
             "http://console:1/login?to=%2Freview",
             "http://evil.example/rows",
             "/rows",
         ] {
-            assert_eq!(came(other), None, "{other}");
+            assert_eq!(path_of(other), None, "{other}");
         }
-        assert_eq!(from(&headers([(HOST, "console:1")])), None);
+        assert_eq!(referer_path(&headers([(HOST, "console:1")])), None);
     }
 
     #[test]
-    fn a_form_of_another_site_does_nothing() {
-        let access = access(false);
-        let anna = access.known(&signed(&access.tokens[0], "anna.1000"), 0);
+    fn cross_site_form_is_rejected() {
+        let auth = authenticator(false);
+        let anna = auth.verify_cookie(&sign(&auth.tokens[0], "anna.1000"), 0);
         let anna = anna.unwrap();
-        let own = Fields::parse(&format!("form={}", anna.form.as_ref().unwrap()));
-        let here = [(HOST, "console:1"), (ORIGIN, "http://console:1")];
-        assert!(anna.acts(&headers(here.clone()), &own).is_ok());
-        assert!(anna.acts(&headers(here), &Fields::default()).is_err());
-        let elsewhere = [(HOST, "console:1"), (ORIGIN, "http://evil.example")];
-        assert!(anna.acts(&headers(elsewhere), &own).is_err());
-        assert!(anna.acts(&headers([(SITE, "cross-site")]), &own).is_err());
-        let reader = Visitor {
-            may_act: false,
+        let form = Fields::parse(&format!("form={}", anna.csrf_token.as_ref().unwrap()));
+        let same_origin = [(HOST, "console:1"), (ORIGIN, "http://console:1")];
+        assert!(
+            anna.authorize_write(&headers(same_origin.clone()), &form)
+                .is_ok()
+        );
+        assert!(
+            anna.authorize_write(&headers(same_origin), &Fields::default())
+                .is_err()
+        );
+        let cross_origin = [(HOST, "console:1"), (ORIGIN, "http://evil.example")];
+        assert!(anna.authorize_write(&headers(cross_origin), &form).is_err());
+        assert!(
+            anna.authorize_write(&headers([(SEC_FETCH_SITE, "cross-site")]), &form)
+                .is_err()
+        );
+        let reader = Session {
+            can_write: false,
             ..anna
         };
-        assert!(reader.acts(&headers([]), &own).is_err());
+        assert!(reader.authorize_write(&headers([]), &form).is_err());
     }
 }

@@ -2,8 +2,8 @@
 
 use maud::{Markup, html};
 
-use super::view::ago;
-use crate::admin::history::Minute;
+use super::view::relative_time;
+use crate::admin::history::MinuteStats;
 
 const WIDTH: usize = 600;
 const HEIGHT: f64 = 80.0;
@@ -11,20 +11,22 @@ const HEIGHT: f64 = 80.0;
 /// A bar for each minute; where it has no value, a gap. Each says what it is to who points at it.
 pub(super) fn bars(
     title: &str,
-    minutes: &[Minute],
-    value: impl Fn(&Minute) -> Option<f64>,
-    tell: impl Fn(f64) -> String,
+    minutes: &[MinuteStats],
+    value: impl Fn(&MinuteStats) -> Option<f64>,
+    format_value: impl Fn(f64) -> String,
 ) -> Markup {
-    let known = || minutes.iter().filter_map(&value);
-    let most = known().fold(0.0, f64::max);
+    let values = || minutes.iter().filter_map(&value);
+    let max = values().fold(0.0, f64::max);
     let width = WIDTH as f64 / minutes.len().max(1) as f64;
-    let height = |value: f64| match most > 0.0 {
+    let height = |value: f64| match max > 0.0 {
         // What is there at all can be seen.
-        true => (value / most * HEIGHT).max(if value > 0.0 { 1.0 } else { 0.0 }),
+        true => (value / max * HEIGHT).max(if value > 0.0 { 1.0 } else { 0.0 }),
         false => 0.0,
     };
-    let last = known().next_back().map_or_else(|| "-".into(), &tell);
-    let summary = format!("{title}: {last} now, {} at most", tell(most));
+    let last = values()
+        .next_back()
+        .map_or_else(|| "-".into(), &format_value);
+    let summary = format!("{title}: {last} now, {} at most", format_value(max));
     html! {
         figure.chart {
             figcaption { (title) strong { (last) } }
@@ -32,14 +34,14 @@ pub(super) fn bars(
                 @for (index, minute) in minutes.iter().enumerate() {
                     @if let Some(value) = value(minute) {
                         rect x={ (index as f64 * width) } y=(HEIGHT - height(value)) width=(width - 2.0) height=(height(value)) {
-                            title { (tell(value)) ", " (minute.at) }
+                            title { (format_value(value)) ", " (minute.at) }
                         }
                     }
                 }
             }
             p.scale {
-                @if let Some(first) = minutes.first() { span { (ago(first.at)) } }
-                span { "at most " (tell(most)) }
+                @if let Some(first) = minutes.first() { span { (relative_time(first.at)) } }
+                span { "at most " (format_value(max)) }
             }
         }
     }

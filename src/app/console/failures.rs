@@ -7,95 +7,95 @@ use serde_json::{Value, json};
 
 use super::{
     Console,
-    auth::Visitor,
-    form::{Fields, address},
-    view::{View, ago, badge, count, nothing, table},
+    auth::Session,
+    form::{Fields, url},
+    view::{View, badge, empty_state, format_count, relative_time, table},
 };
 use crate::{
     admin::{
-        Problem,
-        failures::{Blame, Failure},
+        AdminError,
+        failures::{FailureSummary, LikelyCause},
     },
-    store::inspect::Reason,
+    store::inspect::FailureStats,
 };
 
-pub(super) struct Failures(Arc<Vec<Failure>>);
+pub(super) struct Failures(Arc<Vec<FailureSummary>>);
 
 impl View for Failures {
     const PAGE: &str = "/failures";
 
-    async fn ask(console: &Console, _: &Fields) -> Result<Self, Problem> {
+    async fn load(console: &Console, _: &Fields) -> Result<Self, AdminError> {
         Ok(Self(console.failures().await?))
     }
 
-    fn refresh(&self) -> Option<u32> {
+    fn refresh_secs(&self) -> Option<u32> {
         Some(5)
     }
 
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         json!(*self.0)
     }
 
-    fn draw(&self, visitor: &Visitor) -> Markup {
+    fn render(&self, session: &Session) -> Markup {
         html! {
             @if self.0.is_empty() {
-                (nothing("Nothing has failed, and nothing is paused."))
+                (empty_state("Nothing has failed, and nothing is paused."))
             } @else {
                 p.lead { "Deliveries that failed for the same reason are one line. Open a number to see its rows, and to send them again." }
-                (table(&["Deliveries", "Sink", "Why", "Look at", "Labels", "Since", ""], self.0.iter().map(|one| cells(one, visitor))))
+                (table(&["Deliveries", "Sink", "Why", "Look at", "Labels", "Since", ""], self.0.iter().map(|group| cells(group, session))))
             }
         }
     }
 }
 
-fn cells(one: &Failure, visitor: &Visitor) -> Vec<Markup> {
-    let names = |names: &BTreeSet<String>| names.iter().cloned().collect::<Vec<_>>().join(", ");
-    let reason = &one.reason;
+fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
+    let join = |join: &BTreeSet<String>| join.iter().cloned().collect::<Vec<_>>().join(", ");
+    let reason = &group.reason;
     vec![
         html! {
-            a.number href=(rows(one)) { (count(reason.deliveries, one.more)) } " "
+            a.number href=(rows_url(group)) { (format_count(reason.deliveries, group.truncated)) } " "
             @if reason.is_dead { (badge("bad", "dead")) } @else { (badge("warn", "wait")) }
         },
-        html! { (reason.sink) br; small { (names(&one.components)) } },
+        html! { (reason.sink) br; small { (join(&group.components)) } },
         html! { strong { (reason.error) } },
-        match one.blame {
-            Blame::Destination => {
+        match group.likely_cause {
+            LikelyCause::Destination => {
                 html! { strong { "the destination" } br; small { "does not take them" } }
             }
-            Blame::Message => {
+            LikelyCause::Message => {
                 html! { strong { "the messages" } br; small { "others arrive" } }
             }
-            Blame::Unknown => html! { "both" br; small { "too little was sent to tell" } },
+            LikelyCause::Unknown => html! { "both" br; small { "too little was sent to tell" } },
         },
-        html! { (names(&reason.labels)) },
-        html! { @match reason.since { Some(since) => (ago(since)), None => "-" } },
+        html! { (join(&reason.labels)) },
+        html! { @match reason.since { Some(since) => (relative_time(since)), None => "-" } },
         html! {
-            @if visitor.may_act && reason.is_dead {
-                a.button href=(again(reason)) { "Send again …" }
-            } @else if visitor.may_act {
-                a.button href=(address("/review", [("what", "retry"), ("sink", reason.sink.as_str())])) { "Try now …" }
+            @if session.can_write && reason.is_dead {
+                a.button href=(replay_url(reason)) { "Send again …" }
+            } @else if session.can_write {
+                a.button href=(url("/review", [("what", "retry"), ("sink", reason.sink.as_str())])) { "Try now …" }
             }
         },
     ]
 }
 
 /// Where somebody is asked whether all of them are to be sent again.
-fn again(one: &Reason) -> String {
+fn replay_url(reason: &FailureStats) -> String {
     let fields = [
         ("what", "replay"),
-        ("sink", &one.sink),
-        ("reason", &one.error),
+        ("sink", &reason.sink),
+        ("reason", &reason.error),
     ];
-    address("/review", fields)
+    url("/review", fields)
 }
 
 /// Where the rows of a failure are listed.
-fn rows(one: &Failure) -> String {
-    let reason = &one.reason;
+fn rows_url(group: &FailureSummary) -> String {
+    let reason = &group.reason;
     let state = match reason.is_dead {
         true => "dead",
         // What a sink does not take at all says nothing of it.
-        false if one.is_held => "waiting",
+        false if group.is_blocked => "waiting",
         false => "failing",
     };
     let fields = [
@@ -104,8 +104,8 @@ fn rows(one: &Failure) -> String {
         ("reason", &reason.error),
     ];
     let fields = fields.into_iter();
-    address(
+    url(
         "/rows",
-        fields.filter(|(name, _)| *name != "reason" || !one.is_held),
+        fields.filter(|(name, _)| *name != "reason" || !group.is_blocked),
     )
 }

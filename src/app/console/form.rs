@@ -6,42 +6,44 @@ use axum::{
 };
 use form_urlencoded::Serializer;
 
-use crate::admin::{Problem, refuse};
+use crate::admin::{AdminError, invalid_arg};
 
 /// Names and values in their order. A name may come more than once.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fields(Vec<(String, String)>);
 
 impl Fields {
-    pub(super) fn parse(text: &str) -> Self {
-        let fields = form_urlencoded::parse(text.as_bytes()).into_owned();
-        let filled = fields.filter(|(_, value)| !value.trim().is_empty());
-        Self(filled.collect())
+    pub(super) fn parse(input: &str) -> Self {
+        let fields = form_urlencoded::parse(input.as_bytes()).into_owned();
+        let non_empty = fields.filter(|(_, value)| !value.trim().is_empty());
+        Self(non_empty.collect())
     }
 
     /// The value of a field, if it was filled in.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         let mut fields = self.iter();
-        fields.find_map(|(known, value)| (known == name).then_some(value))
+        fields.find_map(|(key, value)| (key == name).then_some(value))
     }
 
-    pub(super) fn text(&self, name: &str) -> Option<String> {
+    pub(super) fn get_owned(&self, name: &str) -> Option<String> {
         self.get(name).map(str::to_owned)
     }
 
     /// The same as `read` has it.
-    pub(super) fn read<T>(
+    pub(super) fn parse_field<T>(
         &self,
         name: &str,
-        read: impl FnOnce(&str) -> Result<T, String>,
-    ) -> Result<Option<T>, Problem> {
-        let refused = |text| move |expected: String| refuse(name, text, expected);
-        let value = self.get(name).map(|text| read(text).map_err(refused(text)));
+        parse: impl FnOnce(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, AdminError> {
+        let invalid = |input| move |expected: String| invalid_arg(name, input, expected);
+        let value = self
+            .get(name)
+            .map(|input| parse(input).map_err(invalid(input)));
         Ok(value.transpose()?)
     }
 
-    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        let fields = self.iter().filter(move |(known, _)| *known == name);
+    pub(super) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let fields = self.iter().filter(move |(key, _)| *key == name);
         fields.map(|(_, value)| value)
     }
 
@@ -52,22 +54,19 @@ impl Fields {
 
     /// The same with another value for one of them.
     pub(super) fn with(&self, name: &str, value: &str) -> Self {
-        let others = self.0.iter().filter(|(known, _)| known != name).cloned();
-        let changed = (name.to_owned(), value.to_owned());
-        Self(others.chain([changed]).collect())
+        let others = self.0.iter().filter(|(key, _)| key != name).cloned();
+        let pair = (name.to_owned(), value.to_owned());
+        Self(others.chain([pair]).collect())
     }
 
     /// The address of a page that is asked for with these.
-    pub(super) fn address(&self, path: &str) -> String {
-        address(path, self.iter())
+    pub(super) fn url(&self, path: &str) -> String {
+        url(path, self.iter())
     }
 }
 
 /// The address of a page with these fields.
-pub(super) fn address<'a>(
-    path: &str,
-    fields: impl IntoIterator<Item = (&'a str, &'a str)>,
-) -> String {
+pub(super) fn url<'a>(path: &str, fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let query = Serializer::new(String::new()).extend_pairs(fields).finish();
     match query.is_empty() {
         true => path.to_owned(),
@@ -91,23 +90,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_that_is_empty_is_none() {
+    fn empty_field_is_absent() {
         let fields = Fields::parse("sink=&id=a&id=b+c&label=%20");
         assert_eq!((fields.get("sink"), fields.get("label")), (None, None));
-        assert_eq!(fields.all("id").collect::<Vec<_>>(), ["a", "b c"]);
-        let other = fields.with("id", "d&e");
-        assert_eq!(other.address("/rows"), "/rows?id=d%26e");
-        assert_eq!(Fields::default().address("/rows"), "/rows");
+        assert_eq!(fields.get_all("id").collect::<Vec<_>>(), ["a", "b c"]);
+        let updated = fields.with("id", "d&e");
+        assert_eq!(updated.url("/rows"), "/rows?id=d%26e");
+        assert_eq!(Fields::default().url("/rows"), "/rows");
     }
 
     #[test]
-    fn a_field_that_cannot_be_used_is_named_as_it_was_given() {
-        let number = |text: &str| text.parse::<u8>().map_err(|_| "expected 1 to 9".to_owned());
+    fn parse_error_names_field_and_value() {
+        let number = |input: &str| {
+            input
+                .parse::<u8>()
+                .map_err(|_| "expected 1 to 9".to_owned())
+        };
         let fields = Fields::parse("page=2&older=x");
-        assert_eq!(fields.read("page", number).unwrap(), Some(2));
-        assert_eq!(fields.read("most", number).unwrap(), None);
-        let refused = fields.read("older", number).unwrap_err().to_string();
+        assert_eq!(fields.parse_field("page", number).unwrap(), Some(2));
+        assert_eq!(fields.parse_field("most", number).unwrap(), None);
+        let error = fields.parse_field("older", number).unwrap_err().to_string();
         let expected = "older (argument): \"x\" cannot be used: expected 1 to 9";
-        assert_eq!(refused, expected);
+        assert_eq!(error, expected);
     }
 }

@@ -5,43 +5,45 @@ use serde_json::Value;
 
 use super::{
     Console,
-    actions::hidden,
-    auth::Visitor,
-    form::{Fields, address},
-    view::{View, ago, attempts, badge, nothing, table},
+    actions::hidden_inputs,
+    auth::Session,
+    form::{Fields, url},
+    view::{View, badge, empty_state, format_attempts, relative_time, table},
 };
 use crate::admin::{
-    Problem,
-    diff::Change,
-    refuse,
-    rows::{Delivery, Explained, Made, State, body, exchange, explain, properties},
-    seconds,
+    AdminError,
+    diff::FieldChange,
+    format_secs, invalid_arg,
+    rows::{
+        Delivery, DeliveryState, Rendered, RowDetails, amqp_exchange, amqp_properties, body_json,
+        row_details,
+    },
 };
 
 /// The rows that an id may mean: one, as a rule.
 pub(super) struct Row {
     id: String,
-    found: Vec<Explained>,
-    shows_payloads: bool,
+    rows: Vec<RowDetails>,
+    show_payloads: bool,
 }
 
 impl View for Row {
     const PAGE: &str = "/rows";
 
-    async fn ask(console: &Console, fields: &Fields) -> Result<Self, Problem> {
-        let id = fields.text("id");
-        let id = id.ok_or_else(|| refuse("id", "", "expected the id of a row"))?;
+    async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
+        let id = fields.get_owned("id");
+        let id = id.ok_or_else(|| invalid_arg("id", "", "expected the id of a row"))?;
         let outboxes = console.outboxes().await?;
-        let found = explain(&outboxes, &id).await?;
-        let shows_payloads = console.configuration.program.console_payloads;
-        let shown = |row: Explained| match shows_payloads {
+        let rows = row_details(&outboxes, &id).await?;
+        let show_payloads = console.config.process.console_payloads;
+        let redact = |row: RowDetails| match show_payloads {
             true => row,
             false => row.without_payloads(),
         };
         Ok(Self {
-            found: found.into_iter().map(shown).collect(),
+            rows: rows.into_iter().map(redact).collect(),
             id,
-            shows_payloads,
+            show_payloads,
         })
     }
 
@@ -49,22 +51,22 @@ impl View for Row {
         format!("Row {}", self.id)
     }
 
-    fn json(&self) -> Value {
-        self.found.iter().map(Explained::json).collect()
+    fn to_json(&self) -> Value {
+        self.rows.iter().map(RowDetails::to_json).collect()
     }
 
-    fn draw(&self, visitor: &Visitor) -> Markup {
+    fn render(&self, session: &Session) -> Markup {
         html! {
-            @if self.found.is_empty() {
-                (nothing("There is no such row. One that every sink has is kept for some time only, by default for a day."))
+            @if self.rows.is_empty() {
+                (empty_state("There is no such row. One that every sink has is kept for some time only, by default for a day."))
             }
-            @for row in &self.found {
-                (summary(row))
+            @for row in &self.rows {
+                (render_summary(row))
                 h2 { "What became of it" }
-                (table(&["Sink", "Label", "State", "When", "Why", ""], row.routes.iter().map(|(one, _)| became(one, self.actions(row, one, visitor)))))
-                @match self.shows_payloads {
-                    true => (event(row)),
-                    false => (nothing("What is in events and messages is not shown here: console_payloads is off.")),
+                (table(&["Sink", "Label", "State", "When", "Why", ""], row.routes.iter().map(|(delivery, _)| delivery_cells(delivery, self.actions(row, delivery, session)))))
+                @match self.show_payloads {
+                    true => (render_event(row)),
+                    false => (empty_state("What is in events and messages is not shown here: console_payloads is off.")),
                 }
             }
         }
@@ -73,37 +75,37 @@ impl View for Row {
 
 impl Row {
     /// What can be done about a delivery that is dead: it is sent again at once, and discarded after another question.
-    fn actions(&self, row: &Explained, one: &Delivery, visitor: &Visitor) -> Markup {
-        let it = [
+    fn actions(&self, row: &RowDetails, delivery: &Delivery, session: &Session) -> Markup {
+        let fields = [
             ("id", self.id.as_str()),
             ("collection", &row.collection),
-            ("sink", &one.route.sink),
-            ("label", &one.route.label),
+            ("sink", &delivery.route.sink),
+            ("label", &delivery.route.label),
         ];
         html! {
-            @if one.state == State::Dead && visitor.may_act {
+            @if delivery.state == DeliveryState::Dead && session.can_write {
                 form.line method="post" action="/act" {
-                    (visitor.proof())
-                    (hidden(it))
+                    (session.csrf_input())
+                    (hidden_inputs(fields))
                     button name="what" value="replay" { "Send again" }
-                    a.button href=(address("/review", it.into_iter().chain([("what", "discard")]))) { "Discard …" }
+                    a.button href=(url("/review", fields.into_iter().chain([("what", "discard")]))) { "Discard …" }
                 }
             }
         }
     }
 }
 
-fn summary(row: &Explained) -> Markup {
+fn render_summary(row: &RowDetails) -> Markup {
     html! {
         dl.facts {
-            div { dt { "Collection" } dd { (row.place) } }
-            @if let Some(written) = row.written {
-                div { dt { "Written" } dd { (ago(written)) } }
+            div { dt { "Collection" } dd { (row.namespace) } }
+            @if let Some(written_at) = row.written_at {
+                div { dt { "Written" } dd { (relative_time(written_at)) } }
             }
             @if let Some(lane) = row.row.get("lane") {
                 div { dt { "Lane" } dd { (lane) } }
             }
-            @if let Some(trace) = row.trace() {
+            @if let Some(trace) = row.trace_id() {
                 div { dt { "Trace" } dd { code { (trace) } } }
             }
         }
@@ -113,47 +115,47 @@ fn summary(row: &Explained) -> Markup {
     }
 }
 
-fn became(one: &Delivery, actions: Markup) -> Vec<Markup> {
-    let state = match one.state {
-        State::Done => badge("good", "done"),
-        State::Owed => badge("warn", "waits"),
-        State::Dead => badge("bad", "dead"),
-        State::Skipped => badge("plain", "not for it"),
+fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
+    let state = match delivery.state {
+        DeliveryState::Delivered => badge("good", "done"),
+        DeliveryState::Outstanding => badge("warn", "waits"),
+        DeliveryState::Dead => badge("bad", "dead"),
+        DeliveryState::Skipped => badge("plain", "not for it"),
     };
-    let given_up = one.given_up_in_seconds.map(|left| {
-        let left = seconds(left);
-        format!("No replica has this label. The message becomes a dead letter in {left}.")
+    let orphan_note = delivery.dead_in_seconds.map(|remaining| {
+        let remaining = format_secs(remaining);
+        format!("No replica has this label. The message becomes a dead letter in {remaining}.")
     });
     vec![
-        html! { (one.route.sink) },
-        html! { (one.route.label) },
+        html! { (delivery.route.sink) },
+        html! { (delivery.route.label) },
         html! {
             (state)
-            @if one.attempt.attempts > 0 { " after " (attempts(one.attempt.attempts)) }
+            @if delivery.attempt.attempts > 0 { " after " (format_attempts(delivery.attempt.attempts)) }
         },
         html! {
-            @match (one.dead_at, one.due) {
-                (Some(at), _) => (ago(at)),
-                (None, Some(due)) => { "due " (ago(due)) },
+            @match (delivery.dead_at, delivery.next_attempt_at) {
+                (Some(at), _) => (relative_time(at)),
+                (None, Some(due)) => { "due " (relative_time(due)) },
                 (None, None) => "-",
             }
         },
         html! {
-            @for reason in one.reasons() { p { (reason) } }
-            @if let Some(given_up) = given_up { p { (given_up) } }
+            @for reason in delivery.reasons() { p { (reason) } }
+            @if let Some(orphan_note) = orphan_note { p { (orphan_note) } }
         },
         actions,
     ]
 }
 
 /// What has changed, and what each sink receives.
-fn event(row: &Explained) -> Markup {
+fn render_event(row: &RowDetails) -> Markup {
     html! {
         @match (row.changes(), row.row.get("event")) {
             (Some(changes), _) => {
                 h2 { "What changed" }
-                @if changes.is_empty() { (nothing("Nothing: before and after are the same.")) }
-                @else { (table(&["Field", "Before", "After"], changes.iter().map(change))) }
+                @if changes.is_empty() { (empty_state("Nothing: before and after are the same.")) }
+                @else { (table(&["Field", "Before", "After"], changes.iter().map(change_cells))) }
             }
             // A message by a name of its own is no change of a record.
             (None, Some(event)) => {
@@ -163,7 +165,7 @@ fn event(row: &Explained) -> Markup {
             (None, None) => {}
         }
         h2 { "Messages" }
-        @for (delivery, made) in &row.routes { (message(delivery, made)) }
+        @for (delivery, rendered) in &row.routes { (render_message(delivery, rendered)) }
         details {
             summary { "The row as it is stored" }
             pre { (format!("{:#}", row.row)) }
@@ -171,29 +173,29 @@ fn event(row: &Explained) -> Markup {
     }
 }
 
-fn change(change: &Change) -> Vec<Markup> {
+fn change_cells(change_cells: &FieldChange) -> Vec<Markup> {
     let value = |value: &Option<Value>| {
         html! { @match value { Some(value) => code { (value) }, None => "-" } }
     };
     vec![
-        html! { (change.field) },
-        value(&change.before),
-        value(&change.after),
+        html! { (change_cells.field) },
+        value(&change_cells.before),
+        value(&change_cells.after),
     ]
 }
 
-fn message(delivery: &Delivery, made: &Made) -> Markup {
+fn render_message(delivery: &Delivery, rendered: &Rendered) -> Markup {
     let name = delivery.route.to_string();
     html! {
-        @match made {
-            Made::Message(message) => details {
-                summary { (name) @if let Some(exchange) = exchange(delivery, message) { ", exchange " (exchange) } }
-                pre { (format!("{:#}", body(message))) }
-                pre { (format!("{:#}", properties(message))) }
+        @match rendered {
+            Rendered::Message(message) => details {
+                summary { (name) @if let Some(exchange) = amqp_exchange(delivery, message) { ", exchange " (exchange) } }
+                pre { (format!("{:#}", body_json(message))) }
+                pre { (format!("{:#}", amqp_properties(message))) }
             },
-            Made::Failed(problem) => p.problem { (name) " cannot be made: " (problem) },
-            Made::Unknown => p { (name) ": this program does not know the label, and cannot show its message." },
-            Made::Nothing | Made::Hidden => {}
+            Rendered::Failed(problem) => p.problem { (name) " cannot be made: " (problem) },
+            Rendered::Unknown => p { (name) ": this program does not know the label, and cannot show its message." },
+            Rendered::Filtered | Rendered::Hidden => {}
         }
     }
 }

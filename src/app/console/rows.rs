@@ -8,31 +8,31 @@ use serde_json::{Value, json};
 
 use super::{
     Console,
-    actions::{hidden, selection},
-    auth::Visitor,
-    form::{Fields, address},
-    view::{View, ago, attempts, badge, nothing, table},
+    actions::{dead_letter_filter, hidden_inputs},
+    auth::Session,
+    form::{Fields, url},
+    view::{View, badge, empty_state, format_attempts, relative_time, table},
 };
 use crate::{
     admin::{
-        Collection, Outboxes, Problem, refuse,
-        rows::{PAGES, Page, page},
+        AdminError, OutboxHandle, Outboxes, invalid_arg,
+        rows::{MAX_PAGES, Page, load_page},
     },
     store::{
-        Dead,
-        inspect::{Filter, Found, StateFilter, WINDOW, ids, parse},
+        DeadDelivery,
+        inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter, id_candidates, parse},
         registry::Registry,
     },
 };
 
 pub(super) struct Rows {
-    asked: Fields,
+    params: Fields,
     outboxes: Arc<Outboxes>,
     sinks: BTreeSet<String>,
     /// Whether it may be asked what is in events.
-    has_fields: bool,
+    show_payloads: bool,
     /// Which page of them it is, counted from zero.
-    number: usize,
+    page_index: usize,
     filter: Filter,
     page: Page,
 }
@@ -46,95 +46,95 @@ const STATES: [(&str, &str, StateFilter); 4] = [
 ];
 
 /// The collections that are meant, all unless one is named.
-pub(super) fn narrowed<'a>(outboxes: &'a Outboxes, fields: &Fields) -> &'a [Collection] {
-    let all = &outboxes.collections;
+pub(super) fn selected_outboxes<'a>(outboxes: &'a Outboxes, fields: &Fields) -> &'a [OutboxHandle] {
+    let collections = &outboxes.collections;
     let Some(name) = fields.get("collection") else {
-        return all;
+        return collections;
     };
-    let found = all.iter().find(|one| one.name() == name);
-    found.map_or(&[], std::slice::from_ref)
+    let selected = collections.iter().find(|outbox| outbox.name() == name);
+    selected.map_or(&[], std::slice::from_ref)
 }
 
 impl View for Rows {
     const PAGE: &str = "/rows";
 
-    async fn ask(console: &Console, fields: &Fields) -> Result<Self, Problem> {
+    async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
         let outboxes = console.outboxes().await?;
-        let known = Registry::new(&console.database).look().await?;
-        let collections = narrowed(&outboxes, fields);
-        let has_fields = console.configuration.program.console_payloads;
-        let number = number(fields)?;
-        let filter = filter(fields, has_fields)?;
-        let mut page = page(collections, &known, &filter, number).await?;
-        if !has_fields {
-            page.rows.iter_mut().for_each(|found| found.row.key = None);
+        let registry = Registry::new(&console.database).load().await?;
+        let collections = selected_outboxes(&outboxes, fields);
+        let show_payloads = console.config.process.console_payloads;
+        let page_index = parse_page(fields)?;
+        let filter = parse_filter(fields, show_payloads)?;
+        let mut page = load_page(collections, &registry, &filter, page_index).await?;
+        if !show_payloads {
+            page.rows.iter_mut().for_each(|item| item.row.key = None);
         }
         Ok(Self {
-            asked: fields.clone(),
+            params: fields.clone(),
             outboxes,
             // A sink that was removed may still have dead letters. If it were missing here, the next search would be for those of all sinks.
-            sinks: known
+            sinks: registry
                 .sinks
                 .into_iter()
                 .map(|sink| sink.sink)
-                .chain(fields.text("sink"))
+                .chain(fields.get_owned("sink"))
                 .collect(),
-            has_fields,
-            number,
+            show_payloads,
+            page_index,
             filter,
             page,
         })
     }
 
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         json!(self.page)
     }
 
-    fn draw(&self, visitor: &Visitor) -> Markup {
+    fn render(&self, session: &Session) -> Markup {
         html! {
-            (self.search())
+            (self.search_form())
             @if self.filter.state() == StateFilter::Dead {
-                (self.dead(&self.page, visitor))
+                (self.render_dead(&self.page, session))
             } @else {
-                (self.rows(&self.page))
+                (self.render_rows(&self.page))
             }
         }
     }
 }
 
 /// Which page is asked for, counted from zero. A page beyond the last one is refused, since a script would take an empty one for the end of all rows.
-fn number(fields: &Fields) -> Result<usize, Problem> {
-    let number = |text: &str| {
+fn parse_page(fields: &Fields) -> Result<usize, AdminError> {
+    let parse = |text: &str| {
         let number = text.parse().ok();
-        let number = number.filter(|number| (1..=PAGES).contains(number));
+        let number = number.filter(|number| (1..=MAX_PAGES).contains(number));
         number.ok_or_else(|| {
             format!(
-                "expected 1 to {PAGES}; to see other rows, narrow the search, or run `toa-outbox list --limit 0`"
+                "expected 1 to {MAX_PAGES}; to see other rows, narrow the search, or run `toa-outbox list --limit 0`"
             )
         })
     };
-    Ok(fields.read("page", number)?.unwrap_or(1) - 1)
+    Ok(fields.parse_field("page", parse)?.unwrap_or(1) - 1)
 }
 
 /// What is looked for, as the address bar says it.
-fn filter(fields: &Fields, has_fields: bool) -> Result<Filter, Problem> {
+fn parse_filter(fields: &Fields, show_payloads: bool) -> Result<Filter, AdminError> {
     let state = fields.get("state").unwrap_or(STATES[0].0);
-    let known = STATES.iter().find(|(name, ..)| *name == state);
-    let (.., kind) = known.ok_or_else(|| {
+    let entry = STATES.iter().find(|(name, ..)| *name == state);
+    let (.., kind) = entry.ok_or_else(|| {
         let names: Vec<&str> = STATES.iter().map(|(name, ..)| *name).collect();
-        refuse("state", state, format!("expected {}", names.join(", ")))
+        invalid_arg("state", state, format!("expected {}", names.join(", ")))
     })?;
     let mut filter = Filter {
         state: Some(*kind),
         newest: true,
-        ..selection(fields)
+        ..dead_letter_filter(fields)
     };
     // Replay and discard ignore age and event fields, so the dead letter page must not use them.
     if *kind == StateFilter::Dead {
         return Ok(filter);
     }
-    filter.until = fields.read("older", parse::moment)?;
-    filter.condition = field(fields).filter(|_| has_fields);
+    filter.until = fields.parse_field("older", parse::timestamp)?;
+    filter.condition = field_condition(fields).filter(|_| show_payloads);
     if *kind == StateFilter::Delivered {
         (filter.sink, filter.reason) = (None, None);
     } else {
@@ -144,30 +144,30 @@ fn filter(fields: &Fields, has_fields: bool) -> Result<Filter, Problem> {
 }
 
 /// A field of the event, which may be of any type that looks like the text.
-fn field(fields: &Fields) -> Option<Document> {
+fn field_condition(fields: &Fields) -> Option<Document> {
     let (name, value) = (fields.get("field")?, fields.get("value")?);
-    Some(doc! { format!("event.{name}"): { "$in": ids(value) } })
+    Some(doc! { format!("event.{name}"): { "$in": id_candidates(value) } })
 }
 
 impl Rows {
-    fn search(&self) -> Markup {
-        let asked = |name: &'static str| self.asked.get(name);
+    fn search_form(&self) -> Markup {
+        let param = |name: &'static str| self.params.get(name);
         let collections = self.outboxes.collections.iter();
-        let collections = collections.map(|one| (one.name(), one.name()));
+        let collections = collections.map(|outbox| (outbox.name(), outbox.name()));
         let sinks = self.sinks.iter().map(|name| (&**name, &**name));
         let states = STATES.iter().map(|(name, text, _)| (*name, *text));
         html! {
             form.search action="/rows" {
-                label { "State" (self.choice("state", None, states)) }
-                label { "Collection" (self.choice("collection", Some("all"), collections)) }
-                label { "Sink" (self.choice("sink", Some("all"), sinks)) }
-                label { "Label" input name="label" value=[asked("label")] placeholder="created" size="9"; }
-                label { "Waits for more than" input name="older" value=[asked("older")] placeholder="5m" size="6"; }
-                @if self.has_fields && asked("state") != Some("dead") {
-                    label { "Field of the event" input name="field" value=[asked("field")] placeholder="payload.country" size="14"; }
-                    label { "is" input name="value" value=[asked("value")] placeholder="de" size="12"; }
+                label { "State" (self.dropdown("state", None, states)) }
+                label { "Collection" (self.dropdown("collection", Some("all"), collections)) }
+                label { "Sink" (self.dropdown("sink", Some("all"), sinks)) }
+                label { "Label" input name="label" value=[param("label")] placeholder="created" size="9"; }
+                label { "Waits for more than" input name="older" value=[param("older")] placeholder="5m" size="6"; }
+                @if self.show_payloads && param("state") != Some("dead") {
+                    label { "Field of the event" input name="field" value=[param("field")] placeholder="payload.country" size="14"; }
+                    label { "is" input name="value" value=[param("value")] placeholder="de" size="12"; }
                 }
-                @if let Some(reason) = asked("reason") {
+                @if let Some(reason) = param("reason") {
                     label.wide { "Reason" input name="reason" value=(reason); }
                 }
                 button.main { "Search" }
@@ -176,144 +176,148 @@ impl Rows {
     }
 
     /// One of several values, or `none` of them.
-    fn choice<'a>(
+    fn dropdown<'a>(
         &self,
         name: &str,
-        none: Option<&str>,
+        placeholder: Option<&str>,
         values: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Markup {
-        let asked = self.asked.get(name);
+        let current = self.params.get(name);
         html! {
             select name=(name) {
-                @if let Some(none) = none { option value="" { (none) } }
+                @if let Some(placeholder) = placeholder { option value="" { (placeholder) } }
                 @for (value, text) in values {
-                    option value=(value) selected[asked == Some(value)] { (text) }
+                    option value=(value) selected[current == Some(value)] { (text) }
                 }
             }
         }
     }
 
-    fn is_asked_for(&self, names: &[&str]) -> bool {
-        names.iter().any(|name| self.asked.get(name).is_some())
+    fn has_any_param(&self, names: &[&str]) -> bool {
+        names.iter().any(|name| self.params.get(name).is_some())
     }
 
-    fn rows(&self, page: &Page) -> Markup {
-        let is_published = self.asked.get("state") == Some("published");
+    fn render_rows(&self, page: &Page) -> Markup {
+        let is_published = self.params.get("state") == Some("published");
         html! {
-            @if self.asked.get("field").is_some() {
-                p.lead { "Fields are looked for in the newest " (WINDOW) " rows of each collection that fit the rest of the search." }
+            @if self.params.get("field").is_some() {
+                p.lead { "Fields are looked for in the newest " (SCAN_WINDOW) " rows of each collection that fit the rest of the search." }
             }
-            @if self.asked.get("state") == Some("failing") {
-                p.lead { "They are looked for among " (WINDOW) " rows of each collection." }
+            @if self.params.get("state") == Some("failing") {
+                p.lead { "They are looked for among " (SCAN_WINDOW) " rows of each collection." }
             }
-            @if is_published && self.is_asked_for(&["sink", "label", "reason"]) {
+            @if is_published && self.has_any_param(&["sink", "label", "reason"]) {
                 p.lead { "Published rows are not searched by sink, label or reason. These fit the rest of the search." }
             }
             @if page.rows.is_empty() {
-                (nothing("No row fits."))
+                (empty_state("No row fits."))
             } @else {
                 (table(&["Row", "Collection", "State", "Owed to"], page.rows.iter().map(cells)))
             }
-            (self.turn(page.more))
+            (self.pagination(page.has_more))
         }
     }
 
     /// Links to the pages before and after this one.
-    fn turn(&self, more: bool) -> Markup {
-        let (number, is_last) = (self.number, self.number + 1 == PAGES);
-        let turn = |to: usize| self.asked.with("page", &to.to_string()).address("/rows");
+    fn pagination(&self, has_more: bool) -> Markup {
+        let (index, is_last) = (self.page_index, self.page_index + 1 == MAX_PAGES);
+        let page_url = |page: usize| self.params.with("page", &page.to_string()).url("/rows");
         html! {
             nav.turn aria-label="More rows" {
-                @if number > 0 { a href=(turn(number)) rel="prev" { "Previous" } }
-                @if more && !is_last { a href=(turn(number + 2)) rel="next" { "Next" } }
+                @if index > 0 { a href=(page_url(index)) rel="prev" { "Previous" } }
+                @if has_more && !is_last { a href=(page_url(index + 2)) rel="next" { "Next" } }
             }
-            @if more && is_last { (nothing("There are more. Narrow the search to see them.")) }
+            @if has_more && is_last { (empty_state("There are more. Narrow the search to see them.")) }
         }
     }
 
-    fn dead(&self, page: &Page, visitor: &Visitor) -> Markup {
+    fn render_dead(&self, page: &Page, session: &Session) -> Markup {
         let names = ["collection", "sink", "label", "reason"];
-        let asked = || {
+        let filters = || {
             names
                 .iter()
-                .filter_map(|name| Some((*name, self.asked.get(name)?)))
+                .filter_map(|name| Some((*name, self.params.get(name)?)))
         };
-        let all = |what| address("/review", asked().chain([("what", what), ("all", "1")]));
-        let cells = |(one, dead): (&Found, &Dead)| {
-            let id = &one.row.id;
-            let letter = format!("{}|{id}|{}", one.collection, dead.route);
+        let bulk_url = |action| url("/review", filters().chain([("what", action), ("all", "1")]));
+        let cells = |(item, dead): (&RowMatch, &DeadDelivery)| {
+            let id = &item.row.id;
+            let key = format!("{}|{id}|{}", item.collection, dead.route);
             vec![
                 html! {
-                    @if visitor.may_act {
-                        input type="checkbox" name="letter" value=(letter)
+                    @if session.can_write {
+                        input type="checkbox" name="letter" value=(key)
                             aria-label={ "Select " (id) " to " (dead.route) };
                         " "
                     }
-                    (link(id))
+                    (row_link(id))
                 },
-                html! { (one.component) },
+                html! { (item.component) },
                 html! { (dead.route) },
-                html! { (ago(dead.at)) ", after " (attempts(dead.attempt.attempts)) },
+                html! { (relative_time(dead.at)) ", after " (format_attempts(dead.attempt.attempts)) },
                 html! { (dead.error) },
             ]
         };
-        let listed = table(
+        let listing = table(
             &["Row", "Collection", "Sink and label", "Given up", "Why"],
             page.rows
                 .iter()
-                .flat_map(|found| self.filter.dead(found).map(move |dead| (found, dead)))
+                .flat_map(|item| {
+                    self.filter
+                        .dead_deliveries(item)
+                        .map(move |dead| (item, dead))
+                })
                 .map(cells),
         );
         html! {
-            @if self.is_asked_for(&["older", "field"]) {
+            @if self.has_any_param(&["older", "field"]) {
                 p.lead { "Dead letters are not searched by their age or their fields. These fit the rest of the search." }
             }
             @if page.rows.is_empty() {
-                (nothing("No dead letter fits."))
-            } @else if visitor.may_act {
+                (empty_state("No dead letter fits."))
+            } @else if session.can_write {
                 form method="post" action="/review" {
-                    (hidden(asked()))
+                    (hidden_inputs(filters()))
                     input type="hidden" name="only" value="selected";
                     div.actions {
                         button name="what" value="replay" { "Send selected again …" }
                         button name="what" value="discard" { "Discard selected …" }
-                        a.button href=(all("replay")) { "Send all that fit again …" }
-                        a.button href=(all("discard")) { "Discard all that fit …" }
+                        a.button href=(bulk_url("replay")) { "Send all that fit again …" }
+                        a.button href=(bulk_url("discard")) { "Discard all that fit …" }
                     }
-                    (listed)
+                    (listing)
                 }
             } @else {
-                (listed)
+                (listing)
             }
-            (self.turn(page.more))
+            (self.pagination(page.has_more))
         }
     }
 }
 
-pub(super) fn link(row: &str) -> Markup {
-    html! { a.id href=(address("/row", [("id", row)])) { (row) } }
+pub(super) fn row_link(row: &str) -> Markup {
+    html! { a.id href=(url("/row", [("id", row)])) { (row) } }
 }
 
-fn cells(one: &Found) -> Vec<Markup> {
-    let row = &one.row;
+fn cells(item: &RowMatch) -> Vec<Markup> {
+    let row = &item.row;
     let state = match (row.published_at, row.pending) {
-        (Some(at), _) => html! { (badge("good", "done")) " " (ago(at)) },
+        (Some(at), _) => html! { (badge("good", "done")) " " (relative_time(at)) },
         (None, _) if row.is_published => badge("bad", "dead"),
-        (None, Some(due)) => html! { "due " (ago(due)) },
+        (None, Some(due)) => html! { "due " (relative_time(due)) },
         (None, None) => badge("bad", "unreadable"),
     };
     vec![
         html! {
-            (link(&row.id))
+            (row_link(&row.id))
             @if let Some(name) = &row.name {
                 p { (name) @if let Some(key) = &row.key { " of " (key) } }
             }
         },
-        html! { (one.component) },
+        html! { (item.component) },
         state,
         html! {
-            @if row.owed.is_none() { "all sinks" }
-            @for (is_dead, route, error) in row.left() {
+            @if row.outstanding.is_none() { "all sinks" }
+            @for (is_dead, route, error) in row.unfinished() {
                 p {
                     (route)
                     @if is_dead { " " (badge("bad", "dead")) }

@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 
 use super::{
     Console,
-    actions::hidden,
-    auth::Visitor,
-    form::{Fields, address},
-    view::{View, ago, badge, count, nothing, table},
+    actions::hidden_inputs,
+    auth::Session,
+    form::{Fields, url},
+    view::{View, badge, empty_state, format_count, relative_time, table},
 };
 use crate::{
-    admin::{Problem, sinks::Sink, span, status::Status},
+    admin::{AdminError, format_millis, sinks::SinkStatus, status::Status},
     model::{pause::Pause, sink::AMQP},
 };
 
@@ -22,33 +22,33 @@ pub(super) struct Sinks(Arc<Status>);
 impl View for Sinks {
     const PAGE: &str = "/sinks";
 
-    async fn ask(console: &Console, _: &Fields) -> Result<Self, Problem> {
+    async fn load(console: &Console, _: &Fields) -> Result<Self, AdminError> {
         Ok(Self(console.status().await?))
     }
 
-    fn refresh(&self) -> Option<u32> {
+    fn refresh_secs(&self) -> Option<u32> {
         Some(5)
     }
 
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         json!(self.0.sinks)
     }
 
-    fn draw(&self, visitor: &Visitor) -> Markup {
-        let mut by_name: BTreeMap<&str, Vec<&Sink>> = BTreeMap::new();
+    fn render(&self, session: &Session) -> Markup {
+        let mut by_name: BTreeMap<&str, Vec<&SinkStatus>> = BTreeMap::new();
         for sink in &self.0.sinks {
             by_name.entry(&sink.sink).or_default().push(sink);
         }
         html! {
             @if by_name.is_empty() {
-                (nothing("No sink is registered yet. A replica registers its sinks when it starts."))
+                (empty_state("No sink is registered yet. A replica registers its sinks when it starts."))
             }
             @for (name, sinks) in by_name {
                 section.card id={ "sink-" (name) } {
                     h2 { (name) }
                     @match &sinks[0].paused {
-                        Some(pause) => (paused(name, pause, visitor)),
-                        None => (running(name, visitor)),
+                        Some(pause) => (resume_form(name, pause, session)),
+                        None => (pause_form(name, session)),
                     }
                     (table(&COLUMNS, sinks.into_iter().map(cells)))
                 }
@@ -57,27 +57,27 @@ impl View for Sinks {
     }
 }
 
-fn paused(name: &str, pause: &Pause, visitor: &Visitor) -> Markup {
+fn resume_form(name: &str, pause: &Pause, session: &Session) -> Markup {
     html! {
-        p { "Paused " (ago(pause.since)) ": " (pause.reason) }
-        @if let Some(seconds) = pause.advice_seconds {
+        p { "Paused " (relative_time(pause.since)) ": " (pause.reason) }
+        @if let Some(seconds) = pause.retry_after_seconds {
             p { "Its destination asked to be left alone for " (seconds) " s." }
         }
-        @if visitor.may_act {
+        @if session.can_write {
             form action="/review" {
-                (hidden([("what", "resume"), ("sink", name), ("circuit", &pause.circuit)]))
+                (hidden_inputs([("what", "resume"), ("sink", name), ("circuit", &pause.circuit)]))
                 button { "Resume …" }
             }
         }
     }
 }
 
-fn running(name: &str, visitor: &Visitor) -> Markup {
+fn pause_form(name: &str, session: &Session) -> Markup {
     html! {
-        @if visitor.may_act && name != AMQP {
+        @if session.can_write && name != AMQP {
             form.line method="post" action="/act" {
-                (visitor.proof())
-                (hidden([("what", "pause"), ("sink", name)]))
+                (session.csrf_input())
+                (hidden_inputs([("what", "pause"), ("sink", name)]))
                 label { "Pause it, because" input name="reason" placeholder="the shop moves" size="30" required; }
                 button { "Pause" }
             }
@@ -98,51 +98,51 @@ pub(super) const COLUMNS: [&str; 9] = [
 ];
 
 /// What one sink is owed by one collection, under [`COLUMNS`].
-pub(super) fn cells(sink: &Sink) -> Vec<Markup> {
-    let rows = |state: &str| {
+pub(super) fn cells(sink: &SinkStatus) -> Vec<Markup> {
+    let rows_url = |state: &str| {
         let fields = [
             ("sink", sink.sink.as_str()),
             ("collection", &sink.collection),
             ("state", state),
         ];
-        address("/rows", fields)
+        url("/rows", fields)
     };
     vec![
         html! { a href={ "/sinks#sink-" (sink.sink) } { (sink.sink) } },
         html! { (sink.collection) },
         html! { (sink.labels.join(", ")) },
-        state(sink),
-        html! { a href=(rows("waiting")) { (count(sink.owed, sink.owed_more)) } },
+        state_badge(sink),
+        html! { a href=(rows_url("waiting")) { (format_count(sink.outstanding, sink.outstanding_more)) } },
         html! {
-            @match &sink.pins {
-                Some(oldest) => a href=(address("/row", [("id", oldest.row.as_str())])) { (span(oldest.age.max(0))) },
+            @match &sink.oldest {
+                Some(oldest) => a href=(url("/row", [("id", oldest.row.as_str())])) { (format_millis(oldest.age.max(0))) },
                 None => "-",
             }
         },
-        html! { a href=(rows("failing")) { (count(sink.again_later, sink.again_later_more)) } },
-        html! { a href=(rows("dead")) { (count(sink.dead, sink.dead_more)) } },
-        why(sink),
+        html! { a href=(rows_url("failing")) { (format_count(sink.retrying, sink.retrying_more)) } },
+        html! { a href=(rows_url("dead")) { (format_count(sink.dead, sink.dead_more)) } },
+        render_reasons(sink),
     ]
 }
 
-fn state(sink: &Sink) -> Markup {
-    let takes_nothing = sink.troubles.iter().any(|trouble| !trouble.is_partial());
-    match (&sink.paused, sink.served) {
+fn state_badge(sink: &SinkStatus) -> Markup {
+    let is_down = sink.issues.iter().any(|issue| !issue.is_partial());
+    match (&sink.paused, sink.is_served) {
         (Some(_), _) => badge("warn", "paused"),
         (None, false) => badge("bad", "nobody serves it"),
-        (None, true) if !sink.unserved.is_empty() => badge("warn", "served in part"),
-        (None, true) if takes_nothing => badge("bad", "takes nothing"),
+        (None, true) if !sink.orphaned.is_empty() => badge("warn", "served in part"),
+        (None, true) if is_down => badge("bad", "takes nothing"),
         (None, true) if sink.dead > 0 => badge("bad", "has dead letters"),
-        (None, true) if sink.again_later > 0 => badge("warn", "tries again"),
-        (None, true) if !sink.troubles.is_empty() => badge("warn", "works in part"),
+        (None, true) if sink.retrying > 0 => badge("warn", "tries again"),
+        (None, true) if !sink.issues.is_empty() => badge("warn", "works in part"),
         (None, true) => badge("good", "works"),
     }
 }
 
-fn why(sink: &Sink) -> Markup {
+fn render_reasons(sink: &SinkStatus) -> Markup {
     html! {
         @for (reason, since) in sink.reasons() {
-            p { (reason) @if let Some(since) = since { ", since " (ago(since)) } }
+            p { (reason) @if let Some(since) = since { ", since " (relative_time(since)) } }
         }
     }
 }

@@ -18,15 +18,15 @@ use axum::{
 use maud::{DOCTYPE, Markup, html};
 use serde_json::{Value, json};
 
-use super::{Console, auth::Visitor, form::Fields};
+use super::{Console, auth::Session, form::Fields};
 use crate::{
-    admin::{Date, Problem, span},
+    admin::{AdminError, Date, format_millis},
     error::Error,
-    model::row::now,
+    model::row::now_millis,
 };
 
 /// Nothing but what this program itself sends; no frames, and no scripts or styles within a page.
-const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
+const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// The pages by their addresses, as they are named at the top of each.
@@ -44,10 +44,10 @@ pub(super) trait View: Sized + Send {
     /// The page that it belongs to.
     const PAGE: &str;
 
-    fn ask(
+    fn load(
         console: &Console,
         fields: &Fields,
-    ) -> impl Future<Output = Result<Self, Problem>> + Send;
+    ) -> impl Future<Output = Result<Self, AdminError>> + Send;
 
     /// The name of its page, unless it has one of its own.
     fn title(&self) -> String {
@@ -55,42 +55,42 @@ pub(super) trait View: Sized + Send {
         page.map_or_else(String::new, |(_, name)| (*name).to_owned())
     }
 
-    fn draw(&self, visitor: &Visitor) -> Markup;
+    fn render(&self, session: &Session) -> Markup;
 
-    fn json(&self) -> Value;
+    fn to_json(&self) -> Value;
 
     /// After how many seconds the page is to be drawn again; none: it stays as it is.
-    fn refresh(&self) -> Option<u32> {
+    fn refresh_secs(&self) -> Option<u32> {
         None
     }
 }
 
 /// A view at two addresses.
-pub(super) fn shown<V: View + 'static>(path: &str, api: &str) -> Router<Arc<Console>> {
-    let json = async |State(console): State<Arc<Console>>, _: Visitor, fields: Fields| {
-        let view = V::ask(&console, &fields).await;
-        let view = view.map_err(|problem| Refusal::from(problem).in_json())?;
-        Ok::<_, Response>(answer(&view.json()))
+pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Arc<Console>> {
+    let json = async |State(console): State<Arc<Console>>, _: Session, fields: Fields| {
+        let view = V::load(&console, &fields).await;
+        let view = view.map_err(|error| HttpError::from(error).into_json())?;
+        Ok::<_, Response>(json_response(&view.to_json()))
     };
     Router::new()
-        .route(path, get(page::<V>))
+        .route(path, get(page_handler::<V>))
         .route(api, get(json))
 }
 
 /// The page of a view. A form posts what may not fit into an address: proxies refuse addresses of more than 8 KB.
-pub(super) async fn page<V: View>(
+pub(super) async fn page_handler<V: View>(
     State(console): State<Arc<Console>>,
-    visitor: Visitor,
+    session: Session,
     fields: Fields,
-) -> Result<Response, Refusal> {
-    let view = V::ask(&console, &fields).await?;
+) -> Result<Response, HttpError> {
+    let view = V::load(&console, &fields).await?;
     let body = html! {
-        div data-refresh=[view.refresh()] { (view.draw(&visitor)) }
+        div data-refresh=[view.refresh_secs()] { (view.render(&session)) }
     };
-    Ok(draw(Some(&visitor), V::PAGE, &view.title(), &body))
+    Ok(layout(Some(&session), V::PAGE, &view.title(), &body))
 }
 
-pub(super) fn answer(value: &Value) -> Response {
+pub(super) fn json_response(value: &Value) -> Response {
     let headers = [
         (CONTENT_TYPE, "application/json"),
         (CACHE_CONTROL, "no-store"),
@@ -99,7 +99,12 @@ pub(super) fn answer(value: &Value) -> Response {
 }
 
 /// A whole page. Without a visitor, nobody knows yet who that is.
-pub(super) fn draw(visitor: Option<&Visitor>, at: &str, title: &str, body: &Markup) -> Response {
+pub(super) fn layout(
+    session: Option<&Session>,
+    current_path: &str,
+    title: &str,
+    body: &Markup,
+) -> Response {
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -115,16 +120,16 @@ pub(super) fn draw(visitor: Option<&Visitor>, at: &str, title: &str, body: &Mark
                 a.skip href="#main" { "Skip to the content" }
                 header {
                     a.brand href="/" { "toa-outbox" }
-                    @if let Some(visitor) = visitor {
+                    @if let Some(session) = session {
                         nav aria-label="Pages" {
                             @for (path, name) in PAGES {
-                                a href=(path) aria-current=[(path == at).then_some("page")] { (name) }
+                                a href=(path) aria-current=[(path == current_path).then_some("page")] { (name) }
                             }
                         }
                         form.find action="/row" role="search" {
                             input type="search" name="id" placeholder="Row id" aria-label="Find a row by its id" required;
                         }
-                        (who(visitor))
+                        (user_menu(session))
                     }
                 }
                 main id="main" {
@@ -136,18 +141,18 @@ pub(super) fn draw(visitor: Option<&Visitor>, at: &str, title: &str, body: &Mark
     };
     let headers = [
         (CACHE_CONTROL, "no-store"),
-        (CONTENT_SECURITY_POLICY, POLICY),
+        (CONTENT_SECURITY_POLICY, CSP),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "same-origin"),
     ];
     (headers, Html(page.into_string())).into_response()
 }
 
-fn who(visitor: &Visitor) -> Markup {
+fn user_menu(session: &Session) -> Markup {
     html! {
-        @match &visitor.name {
+        @match &session.name {
             Some(name) => form.who method="post" action="/logout" {
-                span title=(if visitor.may_act { "may act" } else { "may only look" }) { (name) }
+                span title=(if session.can_write { "may act" } else { "may only look" }) { (name) }
                 button.quiet { "Sign out" }
             },
             None => a.who href="/login" { "Sign in to act" },
@@ -156,12 +161,12 @@ fn who(visitor: &Visitor) -> Markup {
 }
 
 /// Why something that was asked for is not shown, or was not done.
-pub(super) struct Refusal {
+pub(super) struct HttpError {
     status: StatusCode,
     reason: String,
 }
 
-impl Refusal {
+impl HttpError {
     pub(super) fn new(status: StatusCode, reason: impl Into<String>) -> Self {
         Self {
             status,
@@ -170,23 +175,27 @@ impl Refusal {
     }
 
     /// For a program that asks.
-    pub(super) fn in_json(self) -> Response {
-        (self.status, answer(&json!({ "problem": self.reason }))).into_response()
+    pub(super) fn into_json(self) -> Response {
+        (
+            self.status,
+            json_response(&json!({ "problem": self.reason })),
+        )
+            .into_response()
     }
 }
 
-impl From<Problem> for Refusal {
-    fn from(problem: Problem) -> Self {
-        let status = match &problem {
-            Problem::Error(Error::Setting { .. }) => StatusCode::BAD_REQUEST,
-            Problem::Error(_) => StatusCode::BAD_GATEWAY,
-            Problem::Because(_) => StatusCode::CONFLICT,
+impl From<AdminError> for HttpError {
+    fn from(error: AdminError) -> Self {
+        let status = match &error {
+            AdminError::Outbox(Error::Setting { .. }) => StatusCode::BAD_REQUEST,
+            AdminError::Outbox(_) => StatusCode::BAD_GATEWAY,
+            AdminError::Failed(_) => StatusCode::CONFLICT,
         };
-        Self::new(status, problem.to_string())
+        Self::new(status, error.to_string())
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let body = html! {
             p.problem role="alert" { (self.reason) }
@@ -198,7 +207,7 @@ impl IntoResponse for Refusal {
             StatusCode::FORBIDDEN => "You may not do this",
             _ => "This cannot be done",
         };
-        (self.status, draw(None, "", title, &body)).into_response()
+        (self.status, layout(None, "", title, &body)).into_response()
     }
 }
 
@@ -223,25 +232,25 @@ pub(super) fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<Markup>
 }
 
 /// A number as people read it, and whether there are more.
-pub(super) fn count(number: u64, more: bool) -> String {
+pub(super) fn format_count(number: u64, truncated: bool) -> String {
     let digits = number.to_string();
     let groups = digits.as_bytes().rchunks(3).rev();
     let groups: Vec<_> = groups.map(String::from_utf8_lossy).collect();
-    let more = if more { "+" } else { "" };
-    format!("{}{more}", groups.join("\u{202f}"))
+    let suffix = if truncated { "+" } else { "" };
+    format!("{}{suffix}", groups.join("\u{202f}"))
 }
 
 /// A moment by how long ago it was, or is to come, with the exact time for who asks.
-pub(super) fn ago(date: Date) -> Markup {
-    let millis = now() - date.0;
+pub(super) fn relative_time(date: Date) -> Markup {
+    let millis = now_millis() - date.0;
     html! {
         time datetime=(date) title=(date) {
-            @if millis >= 0 { (span(millis)) " ago" } @else { "in " (span(-millis)) }
+            @if millis >= 0 { (format_millis(millis)) " ago" } @else { "in " (format_millis(-millis)) }
         }
     }
 }
 
-pub(super) fn attempts(number: u32) -> String {
+pub(super) fn format_attempts(number: u32) -> String {
     match number {
         1 => "1 attempt".into(),
         number => format!("{number} attempts"),
@@ -249,12 +258,12 @@ pub(super) fn attempts(number: u32) -> String {
 }
 
 /// A word in a colour that means something.
-pub(super) fn badge(kind: &str, word: &str) -> Markup {
-    html! { span class={ "badge " (kind) } { (word) } }
+pub(super) fn badge(kind: &str, text: &str) -> Markup {
+    html! { span class={ "badge " (kind) } { (text) } }
 }
 
 /// What is shown where there is nothing.
-pub(super) fn nothing(text: &str) -> Markup {
+pub(super) fn empty_state(text: &str) -> Markup {
     html! { p.nothing { (text) } }
 }
 
@@ -263,9 +272,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_grouped() {
-        assert_eq!(count(7, false), "7");
-        assert_eq!(count(10_000, true), "10\u{202f}000+");
-        assert_eq!(count(1_234_567, false), "1\u{202f}234\u{202f}567");
+    fn counts_use_thousands_separators() {
+        assert_eq!(format_count(7, false), "7");
+        assert_eq!(format_count(10_000, true), "10\u{202f}000+");
+        assert_eq!(format_count(1_234_567, false), "1\u{202f}234\u{202f}567");
     }
 }

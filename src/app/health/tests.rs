@@ -6,39 +6,39 @@ use tokio::{
 use std::net::SocketAddr;
 
 use super::*;
-use crate::{sink::amqp::Trouble, telemetry::metrics::prometheus::recorder};
+use crate::{sink::amqp::ExchangeIssue, telemetry::metrics::prometheus::recorder};
 
 /// A broker that takes messages.
-fn up() -> Broker {
+fn broker_up() -> ConnectionState {
     let since = Instant::now();
-    Broker::Up { since }
+    ConnectionState::Connected { since }
 }
 
 /// A server, and what it knows.
-struct Stage {
+struct TestServer {
     address: SocketAddr,
     health: Health,
-    broker: watch::Sender<Broker>,
-    exchanges: watch::Sender<Troubles>,
+    broker: watch::Sender<ConnectionState>,
+    exchanges: watch::Sender<ExchangeIssues>,
     stop: CancellationToken,
-    served: tokio::task::JoinHandle<()>,
+    task: tokio::task::JoinHandle<()>,
 }
 
-impl Stage {
+impl TestServer {
     async fn start() -> Self {
-        let away = Broker::Away {
+        let down = ConnectionState::Disconnected {
             since: Instant::now(),
             reason: "not connected yet".into(),
         };
-        let (broker, seen) = watch::channel(away);
-        let (exchanges, troubles) = watch::channel(Troubles::default());
-        let health = Health::new(Some((seen, troubles)));
+        let (broker, broker_rx) = watch::channel(down);
+        let (exchanges, issues) = watch::channel(ExchangeIssues::default());
+        let health = Health::new(Some((broker_rx, issues)));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let recorder = recorder().unwrap();
         metrics::with_local_recorder(&recorder, || crate::telemetry::metrics::members("tea", 3));
         let stop = CancellationToken::new();
-        let served = serve(
+        let task = serve(
             listener,
             health.clone(),
             recorder.handle(),
@@ -51,152 +51,161 @@ impl Stage {
             broker,
             exchanges,
             stop,
-            served: tokio::spawn(served),
+            task: tokio::spawn(task),
         }
     }
 
     /// All is well with both servers.
-    async fn well() -> Self {
-        let stage = Self::start().await;
-        stage.broker.send_replace(up());
-        stage.health.mongodb(Ok(()));
-        stage
+    async fn healthy() -> Self {
+        let server = Self::start().await;
+        server.broker.send_replace(broker_up());
+        server.health.set_mongodb(Ok(()));
+        server
     }
 
     async fn get(&self, path: &str) -> (u16, String) {
-        self.ask(&format!("GET {path} HTTP/1.1\r\n")).await
+        self.request(&format!("GET {path} HTTP/1.1\r\n")).await
     }
 
     /// The status and everything that came.
-    async fn ask(&self, begin: &str) -> (u16, String) {
+    async fn request(&self, head: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
-        let request = format!("{begin}Host: here\r\nConnection: close\r\n\r\n");
+        let request = format!("{head}Host: here\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        let status = answer.split(' ').nth(1).unwrap().parse().unwrap();
-        (status, answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        let status = response.split(' ').nth(1).unwrap().parse().unwrap();
+        (status, response)
     }
 }
 
 #[tokio::test]
-async fn it_is_alive_and_not_ready_before_anything_is_known() {
-    let stage = Stage::start().await;
-    assert_eq!(stage.get("/livez").await.0, 200);
-    let (status, answer) = stage.get("/readyz").await;
+async fn live_but_not_ready_at_startup() {
+    let server = TestServer::start().await;
+    assert_eq!(server.get("/livez").await.0, 200);
+    let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 503);
     assert!(
-        answer.contains("broker: NOT OK: away for 0 s: not connected yet\n"),
-        "{answer}"
+        response.contains("broker: NOT OK: away for 0 s: not connected yet\n"),
+        "{response}"
     );
     assert!(
-        answer.contains("mongodb: NOT OK: silent for 0 s: not asked yet\n"),
-        "{answer}"
+        response.contains("mongodb: NOT OK: silent for 0 s: not asked yet\n"),
+        "{response}"
     );
 }
 
 #[tokio::test]
-async fn it_is_ready_when_both_take_what_is_sent_whatever_it_owns() {
-    let stage = Stage::well().await;
-    stage.health.lanes(Err("a spare"));
-    let (status, answer) = stage.get("/readyz").await;
+async fn ready_without_owning_lanes() {
+    let server = TestServer::healthy().await;
+    server.health.set_lanes(Err("a spare"));
+    let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 200);
     assert!(
-        answer.contains("\r\n\r\nbroker: ok: connected\nmongodb: ok: answers\n"),
-        "{answer}"
+        response.contains("\r\n\r\nbroker: ok: connected\nmongodb: ok: answers\n"),
+        "{response}"
     );
-    assert!(answer.ends_with("lanes: ok: none: a spare\n"), "{answer}");
     assert!(
-        answer.contains("no-store") && answer.contains("text/plain"),
-        "{answer}"
+        response.ends_with("lanes: ok: none: a spare\n"),
+        "{response}"
+    );
+    assert!(
+        response.contains("no-store") && response.contains("text/plain"),
+        "{response}"
     );
 }
 
 #[tokio::test]
-async fn it_is_not_ready_while_the_broker_or_mongodb_takes_nothing_or_it_drains() {
-    let stage = Stage::well().await;
-    let away = Broker::Away {
+async fn not_ready_during_outage_or_drain() {
+    let server = TestServer::healthy().await;
+    let down = ConnectionState::Disconnected {
         since: Instant::now() - Duration::from_secs(70),
         reason: "refused".into(),
     };
-    let blocked = Broker::Blocked {
+    let blocked = ConnectionState::Blocked {
         reason: "low on memory".into(),
     };
-    for (broker, says) in [
-        (away, "away for 70 s: refused"),
+    for (broker, expected) in [
+        (down, "away for 70 s: refused"),
         (blocked, "blocked: low on memory"),
     ] {
-        stage.broker.send_replace(broker);
-        let (status, answer) = stage.get("/readyz").await;
-        assert!(status == 503 && answer.contains(says), "{answer}");
+        server.broker.send_replace(broker);
+        let (status, response) = server.get("/readyz").await;
+        assert!(status == 503 && response.contains(expected), "{response}");
     }
-    stage.broker.send_replace(up());
-    stage.health.mongodb(Err("no primary".into()));
-    let (status, answer) = stage.get("/readyz").await;
-    assert!(status == 503 && answer.contains("no primary"), "{answer}");
-    stage.health.mongodb(Ok(()));
-    assert_eq!(stage.get("/readyz").await.0, 200);
-    stage.health.draining();
-    let (status, answer) = stage.get("/readyz").await;
-    assert!(status == 503 && answer.contains("draining"), "{answer}");
-    assert_eq!(stage.get("/livez").await.0, 200);
+    server.broker.send_replace(broker_up());
+    server.health.set_mongodb(Err("no primary".into()));
+    let (status, response) = server.get("/readyz").await;
+    assert!(
+        status == 503 && response.contains("no primary"),
+        "{response}"
+    );
+    server.health.set_mongodb(Ok(()));
+    assert_eq!(server.get("/readyz").await.0, 200);
+    server.health.set_draining();
+    let (status, response) = server.get("/readyz").await;
+    assert!(status == 503 && response.contains("draining"), "{response}");
+    assert_eq!(server.get("/livez").await.0, 200);
 }
 
 /// An exchange is mended at the broker, and the others work.
 #[tokio::test]
-async fn an_exchange_that_keeps_or_drops_its_messages_is_named_and_leaves_it_ready() {
-    let stage = Stage::well().await;
-    assert!(!stage.get("/readyz").await.1.contains("exchanges"));
-    let trouble = |reason: &str, keeps| Trouble {
+async fn exchange_issue_warns_but_stays_ready() {
+    let server = TestServer::healthy().await;
+    assert!(!server.get("/readyz").await.1.contains("exchanges"));
+    let issue = |reason: &str, retained| ExchangeIssue {
         since: Instant::now() - Duration::from_secs(70),
         reason: reason.into(),
-        keeps,
+        retains: retained,
     };
-    stage.exchanges.send_replace(Troubles::from([
-        ("tea.cups".into(), trouble("it has no queue", false)),
-        ("tea.pots".into(), trouble("a queue refused it", true)),
+    server.exchanges.send_replace(ExchangeIssues::from([
+        ("tea.cups".into(), issue("it has no queue", false)),
+        ("tea.pots".into(), issue("a queue refused it", true)),
     ]));
-    let (status, answer) = stage.get("/readyz").await;
-    let says = "exchanges: warning: tea.cups for 70 s: it has no queue, its messages are dropped; tea.pots for 70 s: a queue refused it";
-    assert!(status == 200 && answer.contains(says), "{answer}");
+    let (status, response) = server.get("/readyz").await;
+    let expected = "exchanges: warning: tea.cups for 70 s: it has no queue, its messages are dropped; tea.pots for 70 s: a queue refused it";
+    assert!(status == 200 && response.contains(expected), "{response}");
 }
 
 #[tokio::test]
-async fn a_collection_that_cannot_be_followed_is_named_and_leaves_it_ready_if_another_is() {
-    let stage = Stage::well().await;
+async fn ready_while_any_outbox_is_attached() {
+    let server = TestServer::healthy().await;
     let problems = ["tea_cups_outbox is not followed: no right".to_owned()];
-    for (followed, status, says) in [
+    for (followed, status, expected) in [
         (0, 503, "collections: NOT OK: tea_cups_outbox"),
         (1, 200, "collections: warning: tea_cups_outbox"),
     ] {
-        stage.health.collections(followed, &problems);
-        let (answered, answer) = stage.get("/readyz").await;
-        assert!(answered == status && answer.contains(says), "{answer}");
+        server.health.set_collections(followed, &problems);
+        let (actual, response) = server.get("/readyz").await;
+        assert!(
+            actual == status && response.contains(expected),
+            "{response}"
+        );
     }
-    stage.health.collections(2, &[]);
-    assert!(!stage.get("/readyz").await.1.contains("collections"));
+    server.health.set_collections(2, &[]);
+    assert!(!server.get("/readyz").await.1.contains("collections"));
 }
 
 #[tokio::test]
-async fn it_is_not_alive_when_a_loop_died_which_is_named() {
-    let stage = Stage::well().await;
-    stage.health.died("the pump");
-    stage.health.died("the marker");
-    let (status, answer) = stage.get("/livez").await;
+async fn liveness_fails_and_names_dead_task() {
+    let server = TestServer::healthy().await;
+    server.health.set_dead_task("the pump");
+    server.health.set_dead_task("the marker");
+    let (status, response) = server.get("/livez").await;
     assert!(
-        status == 500 && answer.contains("the pump died"),
-        "{answer}"
+        status == 500 && response.contains("the pump died"),
+        "{response}"
     );
 }
 
 #[tokio::test]
-async fn checks_are_json_for_whoever_accepts_it() {
-    let stage = Stage::well().await;
-    stage.health.lanes(Ok(64));
-    let (_, answer) = stage
-        .ask("GET /readyz HTTP/1.1\r\nAccept: application/json\r\n")
+async fn checks_are_json_when_accepted() {
+    let server = TestServer::healthy().await;
+    server.health.set_lanes(Ok(64));
+    let (_, response) = server
+        .request("GET /readyz HTTP/1.1\r\nAccept: application/json\r\n")
         .await;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.contains("content-type: application/json"), "{head}");
     let body: serde_json::Value = serde_json::from_str(body).unwrap();
     assert_eq!(body["ok"], true);
@@ -205,30 +214,30 @@ async fn checks_are_json_for_whoever_accepts_it() {
 }
 
 #[tokio::test]
-async fn metrics_are_text_and_anything_else_is_not_found() {
-    let stage = Stage::well().await;
-    let (status, answer) = stage.get("/metrics").await;
+async fn serves_metrics_and_rejects_unknown_routes() {
+    let server = TestServer::healthy().await;
+    let (status, response) = server.get("/metrics").await;
     assert!(
-        status == 200 && answer.contains("version=0.0.4"),
-        "{answer}"
+        status == 200 && response.contains("version=0.0.4"),
+        "{response}"
     );
     assert!(
-        answer.contains("toa_outbox_members{group=\"tea\"} 3\n"),
-        "{answer}"
+        response.contains("toa_outbox_members{group=\"tea\"} 3\n"),
+        "{response}"
     );
-    let (status, answer) = stage.get("/metrics/more").await;
-    assert!(status == 404 && answer.contains("/readyz"), "{answer}");
-    assert_eq!(stage.ask("POST /livez HTTP/1.1\r\n").await.0, 405);
+    let (status, response) = server.get("/metrics/more").await;
+    assert!(status == 404 && response.contains("/readyz"), "{response}");
+    assert_eq!(server.request("POST /livez HTTP/1.1\r\n").await.0, 405);
 }
 
 /// Neither a connection that is kept nor one that never finishes asking holds it up.
 #[tokio::test]
-async fn it_stops_when_it_is_told_to() {
-    let stage = Stage::well().await;
-    let mut half = TcpStream::connect(stage.address).await.unwrap();
-    half.write_all(b"GET /livez HTT").await.unwrap();
-    assert_eq!(stage.get("/livez").await.0, 200);
-    stage.stop.cancel();
-    let served = tokio::time::timeout(Duration::from_secs(10), stage.served).await;
-    served.unwrap().unwrap();
+async fn shutdown_is_not_blocked_by_open_connections() {
+    let server = TestServer::healthy().await;
+    let mut partial = TcpStream::connect(server.address).await.unwrap();
+    partial.write_all(b"GET /livez HTT").await.unwrap();
+    assert_eq!(server.get("/livez").await.0, 200);
+    server.stop.cancel();
+    let result = tokio::time::timeout(Duration::from_secs(10), server.task).await;
+    result.unwrap().unwrap();
 }

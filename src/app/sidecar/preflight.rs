@@ -7,26 +7,26 @@ use crate::{
     model::settings::Settings,
     store::{
         access,
-        change_stream::{Collections, Feed},
+        change_stream::{Collections, InsertStream},
         server::Hello,
     },
 };
 
 /// Fails if the sidecar could not run against `database`.
 pub(super) async fn check(database: &Database, settings: &Settings) -> Result<()> {
-    if !Hello::ask(database).await?.is_transactional() {
-        let why = "has no transactions and no change streams";
-        return Err(Error::standalone(database, why));
+    if !Hello::fetch(database).await?.supports_transactions() {
+        let reason = "has no transactions and no change streams";
+        return Err(Error::standalone(database, reason));
     }
     access::check_shared(database).await?;
     if settings.defer {
         return Ok(());
     }
-    match Feed::open(database, &Collections::All, &[]).await {
-        Err(error) if error.has_code(UNAUTHORIZED) => Err(Error::Unfit {
+    match InsertStream::open(database, &Collections::All, &[]).await {
+        Err(error) if error.has_code(UNAUTHORIZED) => Err(Error::Unsupported {
             database: database.name().to_owned(),
             problem: format!("{error}, or set TOA_OUTBOX_DEFER=1 to rely on polling"),
         }),
-        opened => opened.map(drop),
+        result => result.map(drop),
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     error::{Error, Result},
-    model::{backlog_limit::Ceiling, lock::locked},
+    model::{backlog_limit::BacklogLimit, lock::lock},
     store::Store,
 };
 
@@ -27,20 +27,20 @@ const SLOW_COUNT_FACTOR: u32 = 10;
 
 /// Rejects writes while the estimated backlog is at its limit.
 pub(super) struct BacklogLimiter {
-    limit: Ceiling,
+    limit: BacklogLimit,
     store: Store,
     estimate: Mutex<BacklogEstimate>,
     /// Held while counting, so that concurrent writers share one query.
-    counting: tokio::sync::Mutex<()>,
+    count_lock: tokio::sync::Mutex<()>,
 }
 
 impl BacklogLimiter {
-    pub(super) fn new(limit: Ceiling, store: Store) -> Self {
+    pub(super) fn new(limit: BacklogLimit, store: Store) -> Self {
         Self {
             limit,
             store,
-            estimate: Mutex::new(BacklogEstimate::new(limit.most())),
-            counting: tokio::sync::Mutex::default(),
+            estimate: Mutex::new(BacklogEstimate::new(limit.value())),
+            count_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -51,23 +51,23 @@ impl BacklogLimiter {
     /// Returns [`Error::Ceiling`] if the row would exceed the limit.
     pub(super) async fn admit(&self, size: usize) -> Result<()> {
         let weight = self.limit.weight(size);
-        let is_stale = || locked(&self.estimate).is_stale(weight, Instant::now());
+        let is_stale = || lock(&self.estimate).is_stale(weight, Instant::now());
         if is_stale() {
             // A row that fits the old estimate need not wait for another writer's count.
-            let fits = locked(&self.estimate).fits(weight);
+            let fits = lock(&self.estimate).fits(weight);
             let guard = if fits {
-                self.counting.try_lock().ok()
+                self.count_lock.try_lock().ok()
             } else {
-                Some(self.counting.lock().await)
+                Some(self.count_lock.lock().await)
             };
             if guard.is_some() && is_stale() {
                 self.recount().await;
             }
         }
-        let mut estimate = locked(&self.estimate);
+        let mut estimate = lock(&self.estimate);
         if !estimate.fits(weight) {
-            return Err(Error::Ceiling {
-                limit: self.limit.in_words(),
+            return Err(Error::BacklogFull {
+                limit: self.limit.describe(),
             });
         }
         estimate.written += weight;
@@ -76,17 +76,18 @@ impl BacklogLimiter {
 
     /// Adds a row of `size` bytes to the estimate without checking the limit.
     pub(super) fn record(&self, size: usize) {
-        locked(&self.estimate).written += self.limit.weight(size);
+        lock(&self.estimate).written += self.limit.weight(size);
     }
 
     async fn recount(&self) {
         let started = Instant::now();
-        let written_before = locked(&self.estimate).written;
-        let backlog = match tokio::time::timeout(COUNT_TIMEOUT, self.store.held(self.limit)).await {
-            Ok(result) => result.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("timed out after {COUNT_TIMEOUT:?}")),
-        };
-        let previous = locked(&self.estimate).last.replace(Count {
+        let written_before = lock(&self.estimate).written;
+        let backlog =
+            match tokio::time::timeout(COUNT_TIMEOUT, self.store.backlog_size(self.limit)).await {
+                Ok(result) => result.map_err(|error| error.to_string()),
+                Err(_) => Err(format!("timed out after {COUNT_TIMEOUT:?}")),
+            };
+        let previous = lock(&self.estimate).last_count.replace(Count {
             backlog: backlog.as_ref().ok().copied(),
             written_before,
             finished: Instant::now(),
@@ -112,7 +113,7 @@ struct BacklogEstimate {
     limit: u64,
     /// Total written by this process, including rolled-back rows.
     written: u64,
-    last: Option<Count>,
+    last_count: Option<Count>,
 }
 
 struct Count {
@@ -129,13 +130,13 @@ impl BacklogEstimate {
         Self {
             limit,
             written: 0,
-            last: None,
+            last_count: None,
         }
     }
 
     /// Nothing fits before the first count, and everything fits after a failed one.
     fn fits(&self, weight: u64) -> bool {
-        self.last.as_ref().is_some_and(|count| {
+        self.last_count.as_ref().is_some_and(|count| {
             let added = self.written - count.written_before + weight;
             count
                 .backlog
@@ -149,7 +150,7 @@ impl BacklogEstimate {
         } else {
             COUNT_INTERVAL_WHEN_FULL
         };
-        self.last.as_ref().is_none_or(|count| {
+        self.last_count.as_ref().is_none_or(|count| {
             now >= count.finished + interval.max(count.duration * SLOW_COUNT_FACTOR)
         })
     }
@@ -160,7 +161,11 @@ mod tests {
     use super::*;
 
     /// An estimate with a limit of 10, counted after this process had written 100.
-    fn counted(backlog: Option<u64>, finished: Instant, duration: Duration) -> BacklogEstimate {
+    fn estimate_with(
+        backlog: Option<u64>,
+        finished: Instant,
+        duration: Duration,
+    ) -> BacklogEstimate {
         let count = Count {
             backlog,
             written_before: 100,
@@ -170,7 +175,7 @@ mod tests {
         BacklogEstimate {
             limit: 10,
             written: 100,
-            last: Some(count),
+            last_count: Some(count),
         }
     }
 
@@ -182,7 +187,7 @@ mod tests {
 
     #[test]
     fn own_writes_are_added_to_the_count() {
-        let mut estimate = counted(Some(8), Instant::now(), Duration::ZERO);
+        let mut estimate = estimate_with(Some(8), Instant::now(), Duration::ZERO);
         assert!(estimate.fits(2) && !estimate.fits(3));
         estimate.written += 1;
         assert!(estimate.fits(1) && !estimate.fits(2));
@@ -191,7 +196,7 @@ mod tests {
     #[test]
     fn recounts_sooner_at_the_limit() {
         let now = Instant::now();
-        let estimate = counted(Some(9), now, Duration::ZERO);
+        let estimate = estimate_with(Some(9), now, Duration::ZERO);
         assert!(!estimate.is_stale(2, now));
         assert!(estimate.is_stale(2, now + COUNT_INTERVAL_WHEN_FULL));
         assert!(!estimate.is_stale(1, now + COUNT_INTERVAL_WHEN_FULL));
@@ -201,7 +206,7 @@ mod tests {
     #[test]
     fn slow_counts_run_less_often() {
         let (now, second) = (Instant::now(), Duration::from_secs(1));
-        let estimate = counted(Some(10), now, second);
+        let estimate = estimate_with(Some(10), now, second);
         assert!(!estimate.is_stale(1, now + second * 9));
         assert!(estimate.is_stale(1, now + second * 10));
     }
@@ -209,7 +214,7 @@ mod tests {
     #[test]
     fn failed_count_rejects_nothing_and_is_retried() {
         let now = Instant::now();
-        let estimate = counted(None, now, Duration::ZERO);
+        let estimate = estimate_with(None, now, Duration::ZERO);
         assert!(estimate.fits(11) && !estimate.is_stale(1, now));
         assert!(estimate.is_stale(1, now + COUNT_INTERVAL));
     }

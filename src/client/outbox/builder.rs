@@ -15,7 +15,7 @@ use tokio::sync::{OnceCell, watch};
 
 use super::{
     Inner, Mode, Outbox, Transaction, backlog::BacklogLimiter, commit::transient_label,
-    subscription::Hub,
+    subscription::SubscriptionHub,
 };
 #[cfg(feature = "amqp")]
 use crate::sink::amqp::Amqp;
@@ -23,28 +23,28 @@ use crate::{
     client::inbox::Inbox,
     error::{BoxError, Error, Result},
     model::{
-        retry::{Policy, SinkOptions},
+        retry::{RetryPolicy, SinkOptions},
         settings::Settings,
-        sink::{AMQP, Kind},
+        sink::{AMQP, SinkKind},
     },
     relay::{
         Relay,
         lease::Membership,
-        registry::{RegistryCache, enrol},
+        registry::{RegistryCache, register_outbox},
         worker::Workers,
     },
     routing::{component::Component, message::Message, routes::Routes},
-    sink::{Consumer, Erased, Handler, Sink, Unreachable, unusable_name},
+    sink::{Consumer, DynSink, Handler, Sink, Unavailable, name_error},
     store::{
         Store,
-        access::{self, Write},
+        access::{self, WriteKind},
         registry::Registry,
         server::Hello,
     },
 };
 
 /// After how many attempts a handler is given up on a message.
-const HANDLER_ATTEMPTS: u32 = 10;
+const MAX_HANDLER_ATTEMPTS: u32 = 10;
 
 /// What an outbox is made of; see [`Outbox::builder`]. Once it is open, its sinks are what they are.
 pub struct Builder {
@@ -53,15 +53,15 @@ pub struct Builder {
     settings: Settings,
     #[cfg(feature = "amqp")]
     amqp: Option<Amqp>,
-    sinks: Vec<OwnSink>,
-    handlers: Vec<OwnHandler>,
+    sinks: Vec<SinkSpec>,
+    handlers: Vec<HandlerSpec>,
     /// Tells each handler that handles a message once what it writes with, when the outbox is open. The outbox has the handler, so the
     /// handler must not have the outbox.
-    opened: watch::Sender<Option<(Weak<Inner>, Inbox)>>,
+    context: watch::Sender<Option<(Weak<Inner>, Inbox)>>,
 }
 
 /// A handler in the service, not started yet.
-struct OwnHandler {
+struct HandlerSpec {
     /// That of its sink.
     name: Arc<str>,
     pattern: String,
@@ -69,10 +69,10 @@ struct OwnHandler {
 }
 
 /// A sink of the application's own, not started yet.
-struct OwnSink {
+struct SinkSpec {
     name: Arc<str>,
     patterns: Vec<String>,
-    sink: Arc<dyn Erased>,
+    sink: Arc<dyn DynSink>,
     options: SinkOptions,
 }
 
@@ -86,7 +86,7 @@ impl Builder {
             amqp: None,
             sinks: Vec::new(),
             handlers: Vec::new(),
-            opened: watch::Sender::new(None),
+            context: watch::Sender::new(None),
         }
     }
 
@@ -124,7 +124,7 @@ impl Builder {
         sink: impl Sink,
         options: SinkOptions,
     ) -> Self {
-        self.sinks.push(OwnSink {
+        self.sinks.push(SinkSpec {
             name: name.into().into(),
             patterns: patterns.into_iter().map(Into::into).collect(),
             sink: Arc::new(sink),
@@ -170,7 +170,7 @@ impl Builder {
     {
         let name: String = name.into();
         let handler: Handler = Box::new(move |message| handler(message).boxed());
-        self.handlers.push(OwnHandler {
+        self.handlers.push(HandlerSpec {
             name: name.into(),
             pattern: pattern.into(),
             handler,
@@ -211,34 +211,37 @@ impl Builder {
         + Sync
         + 'static,
     ) -> Self {
-        let (name, handler, opened) = (name.into(), Arc::new(handler), self.opened.subscribe());
+        let (name, handler, context) = (name.into(), Arc::new(handler), self.context.subscribe());
         let consumer = name.clone();
         self.consume(name, pattern, move |message| {
             let (consumer, handler) = (consumer.clone(), handler.clone());
-            let mut opened = opened.clone();
+            let mut context = context.clone();
             async move {
-                let opened = opened.wait_for(Option::is_some).await;
-                let opened = opened.ok().and_then(|opened| opened.clone());
-                let opened = opened.and_then(|(outbox, inbox)| Some((outbox.upgrade()?, inbox)));
-                let Some((inner, inbox)) = opened else {
-                    return Err(Unreachable::new("the outbox is closed").into());
+                let context = context.wait_for(Option::is_some).await;
+                let context = context.ok().and_then(|context| context.clone());
+                let context = context.and_then(|(outbox, inbox)| Some((outbox.upgrade()?, inbox)));
+                let Some((inner, inbox)) = context else {
+                    return Err(Unavailable::new("the outbox is closed").into());
                 };
                 let has_run = Arc::new(AtomicBool::new(false));
-                let (notes, runs) = (inbox.clone(), has_run.clone());
-                let handled = async move |tx: &mut Transaction| -> Result<(), BoxError> {
-                    if !notes.first(tx.session(), &consumer, &message).await? {
+                let (tx_inbox, ran) = (inbox.clone(), has_run.clone());
+                let body = async move |tx: &mut Transaction| -> Result<(), BoxError> {
+                    if !tx_inbox
+                        .mark_handled(tx.session(), &consumer, &message)
+                        .await?
+                    {
                         return Ok(());
                     }
-                    runs.store(true, Relaxed);
-                    tx.makes_room = true;
+                    ran.store(true, Relaxed);
+                    tx.bypass_limit = true;
                     handler(tx, message.clone()).await
                 };
-                let Err(error) = Outbox { inner }.transaction(handled).await else {
+                let Err(error) = Outbox { inner }.transaction(body).await else {
                     return Ok(());
                 };
-                match is_of_message(&error, has_run.load(Relaxed), &inbox).await {
+                match is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
                     true => Err(error),
-                    false => Err(Unreachable::new(error.to_string()).into()),
+                    false => Err(Unavailable::new(error.to_string()).into()),
                 }
             }
         })
@@ -254,39 +257,39 @@ impl Builder {
     /// [`Error::Store`] if MongoDB cannot be reached or refuses, for example because the user lacks
     /// a privilege.
     pub async fn open(mut self) -> Result<Outbox> {
-        self.settings.check("builder")?;
-        self.gather()?;
-        let routes = self.routes()?;
-        let is_transactional = Hello::ask(&self.database).await?.is_transactional();
+        self.settings.validate("builder")?;
+        self.group_handlers()?;
+        let routes = self.build_routes()?;
+        let is_transactional = Hello::fetch(&self.database).await?.supports_transactions();
         // Only handlers that handle a message once wait to be told.
-        let inbox = match self.opened.receiver_count() {
+        let inbox = match self.context.receiver_count() {
             0 => None,
             _ => Some(Inbox::open(&self.database).await?),
         };
         let (routes, mode) = match is_transactional {
-            true => self.relayed(routes).await?,
-            false => self.inline(routes)?,
+            true => self.start_relay(routes).await?,
+            false => self.start_inline(routes)?,
         };
-        Ok(self.outbox(routes, is_transactional, mode, inbox))
+        Ok(self.build(routes, is_transactional, mode, inbox))
     }
 
     /// The handlers of one name become one sink.
-    fn gather(&mut self) -> Result<()> {
+    fn group_handlers(&mut self) -> Result<()> {
         let component = &self.component;
         let mut consumers: Vec<(Arc<str>, Consumer)> = Vec::new();
-        for handled in self.handlers.drain(..) {
-            let OwnHandler {
+        for spec in self.handlers.drain(..) {
+            let HandlerSpec {
                 name,
                 pattern,
                 handler,
-            } = handled;
+            } = spec;
             let labels = |pattern: &String| -> Vec<Arc<str>> {
-                let routes = component.routes_to(&name, std::slice::from_ref(pattern));
+                let routes = component.sink_routes(&name, std::slice::from_ref(pattern));
                 routes.into_iter().map(|route| route.id.label).collect()
             };
-            let own = labels(&pattern);
-            let place = consumers.iter().position(|(known, _)| *known == name);
-            let place = place.unwrap_or_else(|| {
+            let new_labels = labels(&pattern);
+            let index = consumers.iter().position(|(other, _)| *other == name);
+            let index = index.unwrap_or_else(|| {
                 let consumer = Consumer {
                     handlers: Vec::new(),
                     timeout: self.settings.sink_timeout,
@@ -294,13 +297,15 @@ impl Builder {
                 consumers.push((name.clone(), consumer));
                 consumers.len() - 1
             });
-            let handlers = &mut consumers[place].1.handlers;
-            let handles = |(before, _): &&(String, Handler)| {
-                labels(before).iter().any(|label| own.contains(label))
+            let handlers = &mut consumers[index].1.handlers;
+            let overlaps = |(existing, _): &&(String, Handler)| {
+                labels(existing)
+                    .iter()
+                    .any(|label| new_labels.contains(label))
             };
-            if let Some((before, _)) = handlers.iter().find(handles) {
+            if let Some((existing, _)) = handlers.iter().find(overlaps) {
                 let expected = format!(
-                    "expected a pattern of other labels than {before:?}, which has a handler under this name"
+                    "expected a pattern of other labels than {existing:?}, which has a handler under this name"
                 );
                 let setting = format!("consumer {name:?}");
                 return Err(Error::setting(setting, "builder", pattern, expected));
@@ -309,13 +314,13 @@ impl Builder {
         }
         for (name, consumer) in consumers {
             let patterns = consumer.handlers.iter().map(|(pattern, _)| pattern);
-            self.sinks.push(OwnSink {
+            self.sinks.push(SinkSpec {
                 name,
                 patterns: patterns.cloned().collect(),
                 sink: Arc::new(consumer),
                 options: SinkOptions {
-                    policy: Policy::backoff().attempts(HANDLER_ATTEMPTS),
-                    kind: Kind::Consumer,
+                    retry: RetryPolicy::backoff().max_attempts(MAX_HANDLER_ATTEMPTS),
+                    kind: SinkKind::Consumer,
                     // A second more than its handlers have, so that it can say which one was too late.
                     timeout: Some(
                         self.settings
@@ -330,31 +335,31 @@ impl Builder {
     }
 
     fn store(&self) -> Store {
-        Store::new(&self.database, &self.component.rows())
+        Store::new(&self.database, &self.component.outbox_collection())
     }
 
     /// To the broker first, if there is one, then to each sink.
-    fn routes(&self) -> Result<Routes> {
-        self.check()?;
+    fn build_routes(&self) -> Result<Routes> {
+        self.validate()?;
         let has_broker = !self.settings.amqp.is_empty();
         #[cfg(feature = "amqp")]
         let has_broker = has_broker || self.amqp.is_some();
         let consumed = match has_broker || self.sinks.is_empty() {
-            true => self.settings.events.get(&self.component.variable()),
+            true => self.settings.events.get(&self.component.events_env_var()),
             false => Some(&Vec::new()),
         };
-        let mut routes = self.component.routes(consumed.map(Vec::as_slice))?;
+        let mut routes = self.component.broker_routes(consumed.map(Vec::as_slice))?;
         for sink in &self.sinks {
-            let own = self.component.routes_to(&sink.name, &sink.patterns);
-            routes.all.extend(own);
+            let sink_routes = self.component.sink_routes(&sink.name, &sink.patterns);
+            routes.list.extend(sink_routes);
         }
-        routes.bounded(self.component.id())
+        routes.check_limit(self.component.id())
     }
 
-    fn check(&self) -> Result<()> {
+    fn validate(&self) -> Result<()> {
         let mut names = HashSet::new();
-        for OwnSink { name, patterns, .. } in &self.sinks {
-            let problem = match unusable_name(name) {
+        for SinkSpec { name, patterns, .. } in &self.sinks {
+            let problem = match name_error(name) {
                 Some(problem) => Some(problem),
                 None if !names.insert(name) => Some("there is another of that name"),
                 None if patterns.is_empty() => Some("expected at least one pattern of labels"),
@@ -364,7 +369,7 @@ impl Builder {
                 return Err(Error::setting("sink", "builder", &**name, problem));
             }
             for pattern in patterns {
-                if let Some(problem) = self.component.problem(pattern) {
+                if let Some(problem) = self.component.pattern_error(pattern) {
                     let setting = format!("sink {name:?}, patterns");
                     return Err(Error::setting(setting, "builder", pattern, problem));
                 }
@@ -374,13 +379,13 @@ impl Builder {
     }
 
     /// One for each sink that is owed something.
-    fn workers(&mut self, routes: &Routes) -> Result<Workers> {
+    fn build_workers(&mut self, routes: &Routes) -> Result<Workers> {
         let mut workers = Workers::default();
-        if !routes.to(AMQP).is_empty() {
+        if !routes.for_sink(AMQP).is_empty() {
             #[cfg(feature = "amqp")]
             match &self.amqp {
-                Some(amqp) => workers.broker(amqp),
-                None => workers.broker(&Amqp::start(&self.settings)?),
+                Some(amqp) => workers.add_broker(amqp),
+                None => workers.add_broker(&Amqp::start(&self.settings)?),
             }
             #[cfg(not(feature = "amqp"))]
             return Err(Error::setting(
@@ -390,20 +395,20 @@ impl Builder {
                 "messages to RabbitMQ need the feature `amqp` of this crate; add it, or name other sinks and no broker",
             ));
         }
-        for own in self.sinks.drain(..) {
-            workers.own(&own.name, own.sink, own.options, &self.settings);
+        for spec in self.sinks.drain(..) {
+            workers.add_sink(&spec.name, spec.sink, spec.options, &self.settings);
         }
         Ok(workers)
     }
 
     /// Registers the routes and starts the relay. Where a pattern was made wider, the routes that it had before are served too.
-    async fn relayed(&mut self, mut routes: Routes) -> Result<(Arc<Routes>, Mode)> {
+    async fn start_relay(&mut self, mut routes: Routes) -> Result<(Arc<Routes>, Mode)> {
         let store = self.store();
         let registry = Registry::new(&self.database);
-        access::check(&self.database, store.collection(), Write::Upsert).await?;
+        access::check(&self.database, store.collection(), WriteKind::Upsert).await?;
         access::check_shared(&self.database).await?;
-        let known = registry.look().await?;
-        let is_consumed = !routes.all.is_empty() || known.is_consumed(store.collection());
+        let snapshot = registry.load().await?;
+        let is_consumed = !routes.list.is_empty() || snapshot.has_sinks(store.collection());
         if !is_consumed {
             tracing::info!(
                 component = self.component.id(),
@@ -413,16 +418,16 @@ impl Builder {
         }
         // Whoever delivers the rows sees to their collection.
         if self.settings.auto_migrate && is_consumed {
-            store.ensure(self.settings.retention).await?;
+            store.ensure_schema(self.settings.retention).await?;
         }
-        let workers = self.workers(&routes)?;
-        enrol(
+        let workers = self.build_workers(&routes)?;
+        register_outbox(
             &registry,
-            &known,
+            &snapshot,
             &HashMap::new(),
             &store,
             &mut routes,
-            &workers.all,
+            &workers.workers,
             &self.settings,
         )
         .await?;
@@ -435,44 +440,52 @@ impl Builder {
                 "TOA_OUTBOX_DEFER: nothing is sent as it is committed; rows are looked for once an interval"
             );
         }
-        let membership = match routes.all.is_empty() {
+        let membership = match routes.list.is_empty() {
             // A member without routes would only make the other replicas share the lanes anew.
             true => Membership::none(),
-            false => {
-                Membership::of_component(&self.settings, &self.database, &self.component.rows())
-            }
+            false => Membership::for_outbox(
+                &self.settings,
+                &self.database,
+                &self.component.outbox_collection(),
+            ),
         };
-        let has_own = workers.all.iter().any(|sink| sink.own.is_some());
+        let has_driver = workers.workers.iter().any(|sink| sink.driver.is_some());
         let relay = Relay::start(&self.settings, membership, workers, cache);
-        relay.register();
-        if has_own {
-            relay.watch(false);
+        relay.start_registry();
+        if has_driver {
+            relay.start_gauges(false);
         }
-        let mut delivered = relay.take_up(vec![(store, routes.clone())]).await;
+        let mut collections = relay.attach(vec![(store, routes.clone())]).await;
         // One component, one collection.
-        let mode = Mode::Rows(Box::new(relay), delivered.swap_remove(0));
+        let mode = Mode::Relayed(Box::new(relay), collections.swap_remove(0));
         Ok((routes, mode))
     }
 
-    fn inline(&mut self, routes: Routes) -> Result<(Arc<Routes>, Mode)> {
+    fn start_inline(&mut self, routes: Routes) -> Result<(Arc<Routes>, Mode)> {
         let mut sinks = self.sinks.iter();
-        if let Some(own) = sinks.find(|own| own.options.order.is_some()) {
-            let why = format!(
+        if let Some(spec) = sinks.find(|spec| spec.options.order.is_some()) {
+            let reason = format!(
                 "has no change stream, which sink {:?} needs for its order",
-                own.name
+                spec.name
             );
-            return Err(Error::standalone(&self.database, &why));
+            return Err(Error::standalone(&self.database, &reason));
         }
         tracing::warn!(
             component = self.component.id(),
             "a standalone server has no transactions: events are published by the operation itself \
              and are lost if it dies in between; run MongoDB as a replica set, one member is enough"
         );
-        let (workers, _running) = self.workers(&routes)?.run();
-        Ok((Arc::new(routes), Mode::Inline { workers, _running }))
+        let (workers, _shutdown_guard) = self.build_workers(&routes)?.detach();
+        Ok((
+            Arc::new(routes),
+            Mode::Inline {
+                workers,
+                _shutdown_guard,
+            },
+        ))
     }
 
-    fn outbox(
+    fn build(
         self,
         routes: Arc<Routes>,
         is_transactional: bool,
@@ -482,8 +495,10 @@ impl Builder {
         let limit = self.settings.backlog_limit;
         let inner = Inner {
             limiter: limit.map(|limit| BacklogLimiter::new(limit, self.store())),
-            entities: self.database.collection(&self.component.entities()),
-            entities_ensured: OnceCell::new(),
+            entities: self
+                .database
+                .collection(&self.component.entity_collection()),
+            entities_created: OnceCell::new(),
             store: self.store(),
             component: self.component,
             database: self.database,
@@ -491,23 +506,23 @@ impl Builder {
             settings: self.settings,
             is_transactional,
             mode,
-            hub: Hub::default(),
+            subscriptions: SubscriptionHub::default(),
         };
         let inner = Arc::new(inner);
         if let Some(inbox) = inbox {
             let outbox = Arc::downgrade(&inner);
-            self.opened.send_replace(Some((outbox, inbox)));
+            self.context.send_replace(Some((outbox, inbox)));
         }
         Outbox { inner }
     }
 }
 
 /// Whether another message may fare better, where one could not be handled.
-async fn is_of_message(error: &BoxError, has_run: bool, inbox: &Inbox) -> bool {
+async fn is_handler_error(error: &BoxError, has_run: bool, inbox: &Inbox) -> bool {
     // If the transaction did commit, the inbox has its note, and the handler is not called again.
     if matches!(error.downcast_ref(), Some(Error::OutcomeUnknown { .. })) {
         return false;
     }
     // MongoDB ends each transaction of a handler that hides an error of the driver, or that changes a record outside the transaction too.
-    transient_label(error.as_ref()) != Some(true) || has_run && inbox.answers().await
+    transient_label(error.as_ref()) != Some(true) || has_run && inbox.is_reachable().await
 }

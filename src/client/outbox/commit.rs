@@ -30,25 +30,25 @@ use crate::{
 };
 
 /// How often a body is run again although its error does not tell why the server ended the transaction.
-const UNEXPLAINED: u32 = 5;
+const MAX_UNKNOWN_RETRIES: u32 = 5;
 
 /// A session for transactions. If its owner is dropped in a transaction, the [guard](TransactionGuard) still has the session, and ends that.
 pub(crate) type Session = OwnedMutexGuard<ClientSession>;
 
 /// Starts a session. `collection` is named in errors.
-pub(crate) async fn session(client: &Client, collection: &str) -> Result<Session> {
-    let started = client.start_session().await;
-    let session = started.map_err(|error| Error::store("starting a session", collection, error))?;
+pub(crate) async fn start_session(client: &Client, collection: &str) -> Result<Session> {
+    let result = client.start_session().await;
+    let session = result.map_err(|error| Error::store("starting a session", collection, error))?;
     // Nobody else has it yet.
     Ok(Arc::new(Mutex::new(session)).lock_owned().await)
 }
 
 /// What the body of a transaction works with.
-pub(crate) trait InTransaction {
+pub(crate) trait TransactionContext {
     fn session(&mut self) -> &mut Session;
 
     /// The body runs, for the first time or again.
-    fn begins(&mut self) {}
+    fn reset(&mut self) {}
 }
 
 /// Runs `body` until it has succeeded and is committed, by a majority, or the time is over. `collection` is named in errors.
@@ -56,33 +56,34 @@ pub(crate) trait InTransaction {
 /// # Errors
 ///
 /// What the body returned, and what keeps the transaction from being started or committed.
-pub(crate) async fn commit<C, T, E, F, M>(
+pub(crate) async fn run_transaction<C, T, E, F, M>(
     collection: &str,
-    patience: Duration,
+    timeout: Duration,
     context: &mut C,
     body: &mut F,
 ) -> Result<T, E>
 where
-    C: InTransaction,
+    C: TransactionContext,
     F: AsyncFnMut(&mut C) -> Result<T, E>,
     E: From<Error> + AsStdError<M>,
 {
-    let mut attempts = Attempts::within(patience);
-    let mut unexplained = 0;
+    let mut backoff = RetryBackoff::new(timeout);
+    let mut unknown_errors = 0;
     let mut guard = TransactionGuard {
         session: OwnedMutexGuard::mutex(context.session()).clone(),
         collection: collection.to_owned(),
-        patience,
-        is_over: false,
+        timeout,
+        is_finished: false,
     };
-    let ended = loop {
-        context.begins();
-        if let Err(error) = start(collection, patience, context.session()).await {
+    let result = loop {
+        context.reset();
+        if let Err(error) = begin(collection, timeout, context.session()).await {
             break Err(error.into());
         }
         let (error, is_transient) = match AssertUnwindSafe(body(context)).catch_unwind().await {
             Ok(Ok(value)) => {
-                match end(collection, patience, context.session(), &mut attempts).await {
+                match commit_with_retry(collection, timeout, context.session(), &mut backoff).await
+                {
                     Ok(()) => break Ok(value),
                     Err(error) => {
                         let is_transient = error.is_transient();
@@ -97,8 +98,9 @@ where
                         is_transient
                     }
                     None => {
-                        unexplained += 1;
-                        abort_or_ended(context.session()).await && unexplained <= UNEXPLAINED
+                        unknown_errors += 1;
+                        abort_and_check(context.session()).await
+                            && unknown_errors <= MAX_UNKNOWN_RETRIES
                     }
                 };
                 (error, is_transient)
@@ -108,31 +110,31 @@ where
                 std::panic::resume_unwind(panic);
             }
         };
-        if !is_transient || !attempts.again().await {
+        if !is_transient || !backoff.wait().await {
             break Err(error);
         }
     };
-    guard.is_over = true;
-    ended
+    guard.is_finished = true;
+    result
 }
 
 /// Ends the transaction if this is dropped before the transaction is over, as when a web service drops the request of a client that has gone.
 struct TransactionGuard {
     session: Arc<Mutex<ClientSession>>,
     collection: String,
-    patience: Duration,
-    is_over: bool,
+    timeout: Duration,
+    is_finished: bool,
 }
 
 impl Drop for TransactionGuard {
     fn drop(&mut self) {
         // Without a runtime, nobody can ask the server to end it. The server does so by itself after a minute.
-        if !self.is_over
+        if !self.is_finished
             && let Ok(runtime) = Handle::try_current()
         {
             let (session, collection) =
                 (self.session.clone(), std::mem::take(&mut self.collection));
-            runtime.spawn(give_up(session, collection, self.patience));
+            runtime.spawn(abort_dropped(session, collection, self.timeout));
         }
     }
 }
@@ -141,7 +143,7 @@ impl Drop for TransactionGuard {
 ///
 /// The driver aborts it only if the server has answered its first operation. If that operation was still on its way, the server carries it out all
 /// the same, and keeps its locks for a minute. So the session begins another transaction, for which the server ends the one before.
-async fn give_up(session: Arc<Mutex<ClientSession>>, collection: String, patience: Duration) {
+async fn abort_dropped(session: Arc<Mutex<ClientSession>>, collection: String, timeout: Duration) {
     // Its owner is dropped after the guard, and has the session until then.
     let mut session = session.lock().await;
     // This fails if the commit was on its way, or if there is no transaction.
@@ -155,33 +157,33 @@ async fn give_up(session: Arc<Mutex<ClientSession>>, collection: String, patienc
         .client()
         .database(database)
         .collection::<Document>(name);
-    if start(&collection, patience, &mut session).await.is_ok() {
+    if begin(&collection, timeout, &mut session).await.is_ok() {
         // For the server, a transaction begins with its first operation, whatever comes of that.
-        let begun = rows.find_one(doc! { "_id": null });
-        let _ = begun.session(&mut *session).await;
+        let query = rows.find_one(doc! { "_id": null });
+        let _ = query.session(&mut *session).await;
         abort(&mut session).await;
     }
 }
 
-async fn start(collection: &str, patience: Duration, session: &mut ClientSession) -> Result<()> {
+async fn begin(collection: &str, timeout: Duration, session: &mut ClientSession) -> Result<()> {
     let mut majority = WriteConcern::majority();
     // Without a limit, the server answers a commit only once a majority has it, however long that is away.
-    majority.w_timeout = Some(patience);
-    let started = session
+    majority.w_timeout = Some(timeout);
+    let action = session
         .start_transaction()
         // A transaction reads from the primary only, whatever the connection string says.
         .selection_criteria(primary())
         .write_concern(majority);
-    let failed = |error| Error::store("starting a transaction", collection, error);
-    started.await.map_err(failed)
+    let store_error = |error| Error::store("starting a transaction", collection, error);
+    action.await.map_err(store_error)
 }
 
 /// Commits, and repeats the commit while its outcome is unknown.
-async fn end(
+async fn commit_with_retry(
     collection: &str,
-    patience: Duration,
+    timeout: Duration,
     session: &mut ClientSession,
-    attempts: &mut Attempts,
+    backoff: &mut RetryBackoff,
 ) -> Result<()> {
     loop {
         let Err(error) = session.commit_transaction().await else {
@@ -190,10 +192,10 @@ async fn end(
         if !error.contains_label(UNKNOWN_TRANSACTION_COMMIT_RESULT) {
             return Err(Error::store("committing a transaction", collection, error));
         }
-        if !attempts.again().await {
+        if !backoff.wait().await {
             return Err(Error::OutcomeUnknown {
                 collection: collection.to_owned(),
-                seconds: patience.as_secs(),
+                seconds: timeout.as_secs(),
                 source: Box::new(error),
             });
         }
@@ -209,13 +211,13 @@ async fn abort(session: &mut ClientSession) {
 }
 
 /// Aborts, and says whether the server had ended the transaction already, as it does when one of its commands fails.
-async fn abort_or_ended(session: &mut ClientSession) -> bool {
+async fn abort_and_check(session: &mut ClientSession) -> bool {
     // The driver's own method keeps the answer to itself.
     let admin = session.client().database("admin");
     let command = admin.run_command(doc! { "abortTransaction": 1 });
-    let aborted = command.session(&mut *session).await;
+    let result = command.session(&mut *session).await;
     abort(session).await;
-    aborted.is_err_and(|error| error.contains_label(TRANSIENT_TRANSACTION_ERROR))
+    result.is_err_and(|error| error.contains_label(TRANSIENT_TRANSACTION_ERROR))
 }
 
 /// Returns whether the driver error behind `error` is labelled `TransientTransactionError`, or
@@ -223,7 +225,7 @@ async fn abort_or_ended(session: &mut ClientSession) -> bool {
 pub(super) fn transient_label(error: &(dyn StdError + 'static)) -> Option<bool> {
     if let Some(error) = error.downcast_ref::<Error>() {
         return Some(match error {
-            Error::Refused(reason) => transient_label(reason.as_ref()).unwrap_or(false),
+            Error::Aborted(reason) => transient_label(reason.as_ref()).unwrap_or(false),
             _ => error.is_transient(),
         });
     }
@@ -236,14 +238,14 @@ pub(super) fn transient_label(error: &(dyn StdError + 'static)) -> Option<bool> 
 }
 
 /// Attempts with growing pauses within a deadline.
-struct Attempts {
-    until: Instant,
-    waits: backon::ExponentialBackoff,
+struct RetryBackoff {
+    deadline: Instant,
+    delays: backon::ExponentialBackoff,
 }
 
-impl Attempts {
-    fn within(deadline: Duration) -> Self {
-        let waits = ExponentialBuilder::default()
+impl RetryBackoff {
+    fn new(timeout: Duration) -> Self {
+        let delays = ExponentialBuilder::default()
             .with_min_delay(Duration::from_millis(5))
             .with_max_delay(Duration::from_millis(500))
             .with_factor(1.5)
@@ -251,18 +253,18 @@ impl Attempts {
             .with_jitter()
             .build();
         Self {
-            until: Instant::now() + deadline,
-            waits,
+            deadline: Instant::now() + timeout,
+            delays,
         }
     }
 
     /// Waits for the next attempt; false if the deadline has passed.
-    async fn again(&mut self) -> bool {
-        let wait = self.waits.next().unwrap_or_default();
-        if Instant::now() + wait >= self.until {
+    async fn wait(&mut self) -> bool {
+        let delay = self.delays.next().unwrap_or_default();
+        if Instant::now() + delay >= self.deadline {
             return false;
         }
-        tokio::time::sleep(wait).await;
+        tokio::time::sleep(delay).await;
         true
     }
 }

@@ -13,13 +13,13 @@ use crate::{
 };
 
 /// How often a change is attempted on a state that others keep changing.
-const ATTEMPTS: u32 = 32;
+const MAX_ATTEMPTS: u32 = 32;
 
 /// The version an entity is created with; each change adds one.
-const FIRST_VERSION: i64 = 1;
+const INITIAL_VERSION: i64 = 1;
 
-const VERSION: &str = "_version";
-const DELETED: &str = "_deleted";
+const VERSION_FIELD: &str = "_version";
+const DELETED_FIELD: &str = "_deleted";
 
 impl Outbox {
     /// Inserts an entity and emits its event. `_version` is set to 1, and `_id` to a new ObjectId where
@@ -38,14 +38,16 @@ impl Outbox {
             .unwrap_or_else(|| ObjectId::new().into());
         let mut entity = doc! { "_id": id };
         entity.extend(state);
-        entity.insert(VERSION, FIRST_VERSION);
+        entity.insert(VERSION_FIELD, INITIAL_VERSION);
         let change = Change {
             input: input.into(),
             ..Change::created(entity.clone())
         };
         if self.inner.settings.auto_migrate {
-            let ensured = &self.inner.entities_ensured;
-            ensured.get_or_init(|| self.ensure_entities()).await;
+            let created = &self.inner.entities_created;
+            created
+                .get_or_init(|| self.create_entity_collection())
+                .await;
         }
         self.save(change).await?;
         Ok(entity)
@@ -55,7 +57,7 @@ impl Outbox {
     ///
     /// Otherwise every concurrent first insert creates its own copy, and all but one conflict at
     /// commit. On a busy server, that can take longer than the transaction timeout.
-    async fn ensure_entities(&self) {
+    async fn create_entity_collection(&self) {
         let inner = &self.inner;
         let create = inner.database.create_collection(inner.entities.name());
         // The commit that follows waits for a majority.
@@ -80,19 +82,19 @@ impl Outbox {
         &self,
         id: impl Into<Bson>,
         input: impl Into<Bson>,
-        mut change: F,
+        mut update: F,
     ) -> Result<Document>
     where
         F: FnMut(&mut Document, &mut Document) -> Result<()>,
     {
         let (id, input) = (id.into(), input.into());
-        for attempt in 0..ATTEMPTS {
-            let found = self.find(doc! { "_id": id.clone() }).await?;
-            let origin = found.ok_or_else(|| self.missing(&id))?;
+        for attempt in 0..MAX_ATTEMPTS {
+            let entity = self.find(doc! { "_id": id.clone() }).await?;
+            let origin = entity.ok_or_else(|| self.not_found(&id))?;
             let (mut state, mut trailers) = (origin.clone(), Document::new());
-            change(&mut state, &mut trailers)?;
+            update(&mut state, &mut trailers)?;
             state.insert("_id", id.clone());
-            state.insert(VERSION, version(&origin) + 1);
+            state.insert(VERSION_FIELD, version(&origin) + 1);
             let change = Change {
                 input: input.clone(),
                 trailers: trailers.into(),
@@ -101,7 +103,7 @@ impl Outbox {
             if self.save(change).await? {
                 return Ok(state);
             }
-            tokio::time::sleep(pause(attempt)).await;
+            tokio::time::sleep(retry_delay(attempt)).await;
         }
         Err(self.conflict(&id))
     }
@@ -109,15 +111,15 @@ impl Outbox {
     /// Writes the entity and emits. One that was there is replaced only if it is still at the version that the change starts from; whether
     /// it was.
     async fn save(&self, change: Change) -> Result<bool> {
-        let before = change.origin.as_ref().map(at_version);
-        let document = self.encoded("the state", &change.state)?;
-        let attached = doc! { "input": &change.input, "trailers": &change.trailers };
-        self.encoded("the event", &attached)?;
+        let filter = change.origin.as_ref().map(version_filter);
+        let document = self.encode_document("the state", &change.state)?;
+        let metadata = doc! { "input": &change.input, "trailers": &change.trailers };
+        self.encode_document("the event", &metadata)?;
         self.transaction(async move |tx| {
             let entities = tx.entities().clone_with_type::<RawDocumentBuf>();
-            if let Some(before) = &before {
-                let replaced = entities.replace_one(before.clone(), &document);
-                if replaced.session(tx.session()).await?.matched_count == 0 {
+            if let Some(filter) = &filter {
+                let replace = entities.replace_one(filter.clone(), &document);
+                if replace.session(tx.session()).await?.matched_count == 0 {
                     return Ok(false);
                 }
             } else {
@@ -148,32 +150,32 @@ impl Outbox {
             .entry("$inc")
             .or_insert_with(|| Document::new().into())
         {
-            Bson::Document(increments) => increments.insert(VERSION, 1_i64),
+            Bson::Document(increments) => increments.insert(VERSION_FIELD, 1_i64),
             other => {
                 let reason = format!("expected a document, found {other}");
-                return Err(self.unencodable("the update's $inc", reason));
+                return Err(self.encode_error("the update's $inc", reason));
             }
         };
-        self.encoded("the update", &update)?;
-        self.encoded("the event", &doc! { "input": &input })?;
-        for attempt in 0..ATTEMPTS {
-            let assigned = self
-                .swap_in(filter.clone(), update.clone(), input.clone())
+        self.encode_document("the update", &update)?;
+        self.encode_document("the event", &doc! { "input": &input })?;
+        for attempt in 0..MAX_ATTEMPTS {
+            let result = self
+                .try_assign(filter.clone(), update.clone(), input.clone())
                 .await?;
-            if let Some(state) = assigned {
+            if let Some(state) = result {
                 return Ok(state);
             }
             if self.find(filter.clone()).await?.is_none() {
-                return Err(self.missing(&filter.into()));
+                return Err(self.not_found(&filter.into()));
             }
-            tokio::time::sleep(pause(attempt)).await;
+            tokio::time::sleep(retry_delay(attempt)).await;
         }
         Err(self.conflict(&filter.into()))
     }
 
     /// Updates the entity at the version it was read at, so that what was read is what the write replaced, and emits. None if there is no such
     /// entity, or it changed in between.
-    async fn swap_in(
+    async fn try_assign(
         &self,
         filter: Document,
         update: Document,
@@ -181,18 +183,18 @@ impl Outbox {
     ) -> Result<Option<Document>> {
         self.transaction(async move |tx| {
             let entities = tx.entities();
-            let found = entities.find_one(filter.clone()).session(tx.session());
-            let Some(origin) = found.await? else {
+            let query = entities.find_one(filter.clone()).session(tx.session());
+            let Some(origin) = query.await? else {
                 return Ok(None);
             };
             // `$` in the update stands for the element that the filter finds, so the filter is needed here as well.
-            let mut same = filter.clone();
-            same.extend(at_version(&origin));
-            let updated = entities
-                .find_one_and_update(same, update.clone())
+            let mut versioned = filter.clone();
+            versioned.extend(version_filter(&origin));
+            let action = entities
+                .find_one_and_update(versioned, update.clone())
                 .return_document(ReturnDocument::After)
                 .session(tx.session());
-            let Some(state) = updated.await? else {
+            let Some(state) = action.await? else {
                 return Ok(None);
             };
             let change = Change {
@@ -212,18 +214,18 @@ impl Outbox {
     ///
     /// As [`assign`](Self::assign); an entity that is deleted already is [`Error::NotFound`].
     pub async fn terminate(&self, id: impl Into<Bson>, input: impl Into<Bson>) -> Result<Document> {
-        let filter = doc! { "_id": id.into(), DELETED: { "$in": [null, false] } };
-        let update = doc! { "$set": { DELETED: DateTime::now() } };
+        let filter = doc! { "_id": id.into(), DELETED_FIELD: { "$in": [null, false] } };
+        let update = doc! { "$set": { DELETED_FIELD: DateTime::now() } };
         self.assign(filter, update, input).await
     }
 
     /// Reads from the primary, whatever the connection string prefers: a secondary may not have yet what was just written.
     async fn find(&self, filter: Document) -> Result<Option<Document>> {
-        let found = self.inner.entities.find_one(filter);
-        Ok(found.selection_criteria(primary()).await?)
+        let query = self.inner.entities.find_one(filter);
+        Ok(query.selection_criteria(primary()).await?)
     }
 
-    fn missing(&self, entity: &Bson) -> Error {
+    fn not_found(&self, entity: &Bson) -> Error {
         Error::NotFound {
             entity: entity.to_string(),
             component: self.inner.component.id(),
@@ -234,24 +236,28 @@ impl Outbox {
         Error::Conflict {
             entity: entity.to_string(),
             component: self.inner.component.id(),
-            attempts: ATTEMPTS,
+            attempts: MAX_ATTEMPTS,
         }
     }
 
     /// What is about to be written, refused before there is a transaction if BSON cannot hold it.
-    fn encoded(&self, what: &'static str, document: &Document) -> Result<RawDocumentBuf> {
-        RawDocumentBuf::try_from(document).map_err(|error| self.unencodable(what, error))
+    fn encode_document(
+        &self,
+        subject: &'static str,
+        document: &Document,
+    ) -> Result<RawDocumentBuf> {
+        RawDocumentBuf::try_from(document).map_err(|error| self.encode_error(subject, error))
     }
 }
 
 /// The filter of an entity as it is in `state`; one that never had a version matches as well.
-fn at_version(state: &Document) -> Document {
-    let version = state.get(VERSION).cloned().unwrap_or(Bson::Null);
-    doc! { "_id": state.get("_id").cloned().unwrap_or(Bson::Null), VERSION: version }
+fn version_filter(state: &Document) -> Document {
+    let version = state.get(VERSION_FIELD).cloned().unwrap_or(Bson::Null);
+    doc! { "_id": state.get("_id").cloned().unwrap_or(Bson::Null), VERSION_FIELD: version }
 }
 
 fn version(state: &Document) -> i64 {
-    match state.get(VERSION) {
+    match state.get(VERSION_FIELD) {
         Some(Bson::Int32(version)) => (*version).into(),
         Some(Bson::Int64(version)) => *version,
         Some(Bson::Double(version)) => *version as i64,
@@ -259,7 +265,7 @@ fn version(state: &Document) -> i64 {
     }
 }
 
-fn pause(attempt: u32) -> Duration {
-    let most = Duration::from_millis(2 << attempt.min(6));
-    most.mul_f64(rand::random::<f64>())
+fn retry_delay(attempt: u32) -> Duration {
+    let max = Duration::from_millis(2 << attempt.min(6));
+    max.mul_f64(rand::random::<f64>())
 }

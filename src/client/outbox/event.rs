@@ -6,13 +6,13 @@ use bson::{Bson, Document};
 use mongodb::ClientSession;
 use serde::Serialize;
 
-use super::{Outbox, Written};
+use super::{Outbox, StagedRow};
 use crate::{
     error::{Error, Result},
     model::{
         canonical,
         clock::millis,
-        row::{Change, Content, Named, RowId, now, unusable_name},
+        row::{Change, EventData, NamedEvent, RowId, event_name_error, now_millis},
     },
     store::decode,
 };
@@ -35,7 +35,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Event {
     /// What it says, or why that cannot be written.
-    pub(super) content: Result<Content, String>,
+    pub(super) content: Result<EventData, String>,
     /// The id that was chosen for its row.
     pub(super) id: Option<RowId>,
     not_before: Option<SystemTime>,
@@ -43,7 +43,7 @@ pub struct Event {
 
 impl From<Change> for Event {
     fn from(change: Change) -> Self {
-        Self::of(Ok(change.into()))
+        Self::from_content(Ok(change.into()))
     }
 }
 
@@ -53,15 +53,17 @@ impl Event {
     /// In types of your own, use [`bson::Uuid`]: the driver stores a `uuid::Uuid` as binary data, and the event has it as text. Set `_id`
     /// before you insert the entity, or the event has none.
     pub fn created(state: impl Serialize) -> Self {
-        Self::of(document("the state", state).map(|state| Change::created(state).into()))
+        Self::from_content(
+            to_document("the state", state).map(|state| Change::created(state).into()),
+        )
     }
 
     /// A change of an entity from `origin` to `state`. What [`created`](Self::created) says of ids is true of both.
     pub fn changed(origin: impl Serialize, state: impl Serialize) -> Self {
-        let origin = document("the origin", origin);
-        let state = document("the state", state);
-        let both = origin.and_then(|origin| Ok(Change::changed(origin, state?).into()));
-        Self::of(both)
+        let origin = to_document("the origin", origin);
+        let state = to_document("the state", state);
+        let content = origin.and_then(|origin| Ok(Change::changed(origin, state?).into()));
+        Self::from_content(content)
     }
 
     /// A message as it is. It needs no label: its name stands where the messages of changes have theirs, so that `placed` of the component
@@ -69,15 +71,15 @@ impl Event {
     /// blanks, stars and slashes.
     pub fn named(name: impl Into<String>, payload: impl Serialize) -> Self {
         let name = name.into();
-        if let Some(problem) = unusable_name(&name) {
-            return Self::of(Err(format!(
+        if let Some(problem) = event_name_error(&name) {
+            return Self::from_content(Err(format!(
                 "the name of a message cannot be {name:?}: {problem}"
             )));
         }
         let payload = bson::serialize_to_bson(&payload);
         let payload = payload.map_err(|error| format!("the payload of {name}: {error}"));
-        Self::of(payload.map(|payload| {
-            Content::Named(Named {
+        Self::from_content(payload.map(|payload| {
+            EventData::Named(NamedEvent {
                 name,
                 payload,
                 key: Bson::Null,
@@ -86,7 +88,7 @@ impl Event {
         }))
     }
 
-    fn of(content: Result<Content, String>) -> Self {
+    fn from_content(content: Result<EventData, String>) -> Self {
         Self {
             content,
             id: None,
@@ -96,7 +98,7 @@ impl Event {
 
     /// Which entity a message by name is about. Of a change, that is the `_id` of its state anyway.
     pub fn key(mut self, key: impl Into<Bson>) -> Self {
-        if let Ok(Content::Named(named)) = &mut self.content {
+        if let Ok(EventData::Named(named)) = &mut self.content {
             named.key = key.into();
         }
         self
@@ -104,7 +106,7 @@ impl Event {
 
     /// With the input of the operation that made the change, for the labels to look at. A message by name has none.
     pub fn input(mut self, input: impl Into<Bson>) -> Self {
-        if let Ok(Content::Change(change)) = &mut self.content {
+        if let Ok(EventData::Change(change)) = &mut self.content {
             change.input = input.into();
         }
         self
@@ -112,7 +114,7 @@ impl Event {
 
     /// With what the operation attached to the change, for the labels to look at. A message by name has none.
     pub fn trailers(mut self, trailers: impl Into<Bson>) -> Self {
-        if let Ok(Content::Change(change)) = &mut self.content {
+        if let Ok(EventData::Change(change)) = &mut self.content {
             change.trailers = trailers.into();
         }
         self
@@ -149,40 +151,41 @@ impl Event {
     }
 
     /// When it is due, in milliseconds since the epoch, where that is still to come.
-    pub(super) fn later(&self) -> Option<i64> {
-        let since = self
+    pub(super) fn delayed_until(&self) -> Option<i64> {
+        let since_epoch = self
             .not_before?
             .duration_since(SystemTime::UNIX_EPOCH)
             .ok()?;
         // A later time than that does not come.
-        let due = millis(since);
-        (due > now()).then_some(due)
+        let due_at = millis(since_epoch);
+        (due_at > now_millis()).then_some(due_at)
     }
 }
 
-fn document(what: &str, value: impl Serialize) -> Result<Document, String> {
-    bson::serialize_to_document(&value).map_err(|error| format!("{what} is no document: {error}"))
+fn to_document(subject: &str, value: impl Serialize) -> Result<Document, String> {
+    bson::serialize_to_document(&value)
+        .map_err(|error| format!("{subject} is no document: {error}"))
 }
 
 impl Outbox {
     /// What is there already of a row whose id the caller has chosen. Looked for first, since inserting it a second time
     /// would abort the caller's transaction.
-    pub(super) async fn repeated(
+    pub(super) async fn find_duplicate(
         &self,
         session: &mut ClientSession,
         id: &RowId,
-        event: &Content,
-    ) -> Result<Option<Written>> {
+        event: &EventData,
+    ) -> Result<Option<StagedRow>> {
         let store = &self.inner.store;
-        let Some(stored) = store.stored(session, id).await? else {
+        let Some(stored) = store.find_by_id(session, id).await? else {
             return Ok(None);
         };
         match decode(&stored) {
             // The call that wrote it sees to its publication.
-            Ok(row) if is_same(&row.event, event) => Ok(Some(Written {
+            Ok(row) if is_same_event(&row.event, event) => Ok(Some(StagedRow {
                 row,
-                is_ours: false,
-                held: None,
+                publish_now: false,
+                guard: None,
             })),
             _ => Err(Error::IdTaken {
                 id: id.to_string(),
@@ -193,10 +196,10 @@ impl Outbox {
 }
 
 /// Whatever the order of fields, in which writers differ. A number of another type is another value.
-fn is_same(one: &Content, other: &Content) -> bool {
-    let bytes = canonical::without_headers;
+fn is_same_event(a: &EventData, b: &EventData) -> bool {
+    let encode = canonical::encode_without_headers;
     // What BSON cannot hold is not stored.
-    matches!((bytes(one), bytes(other)), (Ok(one), Ok(other)) if one == other)
+    matches!((encode(a), encode(b)), (Ok(a), Ok(b)) if a == b)
 }
 
 #[cfg(test)]
@@ -208,48 +211,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_time_to_come_delays() {
+    fn only_future_not_before_delays() {
         let event = || Event::created(doc! {});
         let (minute, time) = (Duration::from_secs(60), SystemTime::now());
-        assert_eq!(event().later(), None);
-        assert_eq!(event().not_before(time - minute).later(), None);
+        assert_eq!(event().delayed_until(), None);
+        assert_eq!(event().not_before(time - minute).delayed_until(), None);
         assert_eq!(
-            event().not_before(SystemTime::UNIX_EPOCH - minute).later(),
+            event()
+                .not_before(SystemTime::UNIX_EPOCH - minute)
+                .delayed_until(),
             None
         );
-        let later = event().not_before(time + minute).later().unwrap();
-        assert!((59_000..=60_000).contains(&(later - now())), "{later}");
+        let due_at = event().not_before(time + minute).delayed_until().unwrap();
+        assert!(
+            (59_000..=60_000).contains(&(due_at - now_millis())),
+            "{due_at}"
+        );
     }
 
     #[test]
-    fn a_document_stays_as_it_is() {
-        let bytes = Binary {
+    fn document_keeps_bson_types() {
+        let binary = Binary {
             subtype: BinarySubtype::Generic,
             bytes: vec![0, 255],
         };
-        let all = doc! {
-            "id": ObjectId::new(), "uuid": bson::Uuid::new(), "bytes": bytes, "at": DateTime::now(), "int": 1, "long": 1_i64,
+        let document = doc! {
+            "id": ObjectId::new(), "uuid": bson::Uuid::new(), "bytes": binary, "at": DateTime::now(), "int": 1, "long": 1_i64,
             "double": 0.5, "price": "9.99".parse::<Decimal128>().unwrap(), "stamp": Timestamp { time: 7, increment: 8 },
             "null": null, "list": [1, "a", { "deep": true }],
         };
-        let Ok(Content::Change(change)) = Event::created(&all).content else {
+        let Ok(EventData::Change(change)) = Event::created(&document).content else {
             panic!("it is a change");
         };
-        assert_eq!(change.state, all);
-        let Ok(Content::Named(named)) = Event::named("placed", &all).content else {
+        assert_eq!(change.state, document);
+        let Ok(EventData::Named(named)) = Event::named("placed", &document).content else {
             panic!("it is a message by name");
         };
-        assert_eq!(named.payload, all.into());
+        assert_eq!(named.payload, document.into());
     }
 
     #[test]
-    fn what_cannot_be_written_says_why() {
-        for (event, says) in [
+    fn invalid_event_reports_reason() {
+        for (event, expected) in [
             (Event::created(7), "the state is no document"),
             (Event::named("order placed", 7), "it has a blank"),
         ] {
-            let problem = event.header("a", 1).content.unwrap_err();
-            assert!(problem.contains(says), "{problem}");
+            let error = event.header("a", 1).content.unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -15,14 +15,14 @@ use tokio::sync::broadcast::{self, error::RecvError};
 use super::Inner;
 use crate::{
     error::{Error, Result},
-    model::{clock::Term, lock::locked},
+    model::{clock::LeaseDeadline, lock::lock},
     relay::Relay,
     routing::{label::pattern, message::Message, routes::Routes},
     store::{
         Store,
-        change_stream::{Feed, Inserted, fence_of},
+        change_stream::{InsertEvent, InsertStream, operation_time_for},
     },
-    telemetry::log::Reports,
+    telemetry::log::LogThrottle,
 };
 
 /// Events buffered per subscriber.
@@ -32,27 +32,27 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// A stream of committed messages, created by [`Outbox::subscribe`](crate::Outbox::subscribe).
 pub struct Subscription {
-    events: broadcast::Receiver<Heard>,
+    events: broadcast::Receiver<SubscriptionEvent>,
 }
 
 /// An event received from a [`Subscription`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub enum Heard {
+pub enum SubscriptionEvent {
     /// A message of a committed row.
     Message(Arc<Message>),
     /// The subscriber fell more than 1024 events behind, and this many of the oldest were dropped.
-    Missed(u64),
+    Lagged(u64),
     /// The change stream was reopened after an error. An unknown number of messages was skipped.
     Gap,
 }
 
 impl Subscription {
     /// Returns the next event in commit order, or `None` once the outbox has stopped. Cancel safe.
-    pub async fn next(&mut self) -> Option<Heard> {
+    pub async fn next(&mut self) -> Option<SubscriptionEvent> {
         match self.events.recv().await {
             Ok(event) => Some(event),
-            Err(RecvError::Lagged(count)) => Some(Heard::Missed(count)),
+            Err(RecvError::Lagged(count)) => Some(SubscriptionEvent::Lagged(count)),
             Err(RecvError::Closed) => None,
         }
     }
@@ -63,15 +63,15 @@ struct Subscriber {
     pattern: String,
     /// Rows committed up to this cluster time are skipped.
     since: Timestamp,
-    sender: broadcast::Sender<Heard>,
+    sender: broadcast::Sender<SubscriptionEvent>,
 }
 
 impl Subscriber {
-    fn matches(&self, name: &str, committed: Option<Timestamp>) -> bool {
-        committed.is_none_or(|at| at > self.since) && pattern::fits(&self.pattern, name)
+    fn matches(&self, name: &str, commit_time: Option<Timestamp>) -> bool {
+        commit_time.is_none_or(|at| at > self.since) && pattern::matches(&self.pattern, name)
     }
 
-    fn send(&self, event: Heard) {
+    fn send(&self, event: SubscriptionEvent) {
         // Fails only if the subscription was dropped.
         let _ = self.sender.send(event);
     }
@@ -79,11 +79,11 @@ impl Subscriber {
 
 /// A weak handle to the running [`Broadcaster`], so that subscriptions end when its task does.
 #[derive(Default)]
-pub(super) struct Hub(tokio::sync::Mutex<Weak<Broadcaster>>);
+pub(super) struct SubscriptionHub(tokio::sync::Mutex<Weak<Broadcaster>>);
 
-impl Hub {
+impl SubscriptionHub {
     /// Subscribes to rows committed from now on, opening the change stream if necessary.
-    pub(super) async fn join(
+    pub(super) async fn subscribe(
         &self,
         outbox: &Inner,
         pattern: &str,
@@ -92,25 +92,25 @@ impl Hub {
         let (sender, events) = broadcast::channel(CAPACITY);
         let subscriber = Subscriber {
             pattern: pattern.to_owned(),
-            since: fence_of(&outbox.store).await?,
+            since: operation_time_for(&outbox.store).await?,
             sender,
         };
-        let mut running = self.0.lock().await;
-        if let Some(broadcaster) = running.upgrade() {
-            let mut subscribers = locked(&broadcaster.subscribers);
+        let mut current = self.0.lock().await;
+        if let Some(broadcaster) = current.upgrade() {
+            let mut subscribers = lock(&broadcaster.subscribers);
             if !subscribers.is_empty() {
                 subscribers.push(subscriber);
                 return Ok(Subscription { events });
             }
         }
-        let feed = Feed::of_one(&outbox.store).await?;
+        let stream = InsertStream::open_outbox(&outbox.store).await?;
         let broadcaster = Arc::new(Broadcaster {
             store: outbox.store.clone(),
             routes: outbox.routes.clone(),
             subscribers: Mutex::new(vec![subscriber]),
         });
-        *running = Arc::downgrade(&broadcaster);
-        relay.run_beside(broadcaster.run(feed));
+        *current = Arc::downgrade(&broadcaster);
+        relay.spawn_cancellable(broadcaster.run(stream));
         Ok(Subscription { events })
     }
 }
@@ -124,14 +124,14 @@ struct Broadcaster {
 }
 
 impl Broadcaster {
-    async fn run(self: Arc<Self>, mut feed: Feed) {
-        let mut log = Reports::default();
+    async fn run(self: Arc<Self>, mut stream: InsertStream) {
+        let mut log = LogThrottle::default();
         while self.has_subscribers() {
-            match feed.next().await {
+            match stream.next().await {
                 Ok(Some(inserted)) => self.broadcast(&inserted),
                 Ok(None) => {}
                 Err(error) => match self.reopen(error, &mut log).await {
-                    Some(reopened) => feed = reopened,
+                    Some(reopened) => stream = reopened,
                     None => return,
                 },
             }
@@ -140,58 +140,58 @@ impl Broadcaster {
 
     /// Removes dropped subscriptions and returns `true` if any remain.
     fn has_subscribers(&self) -> bool {
-        let mut subscribers = locked(&self.subscribers);
+        let mut subscribers = lock(&self.subscribers);
         subscribers.retain(|subscriber| subscriber.sender.receiver_count() > 0);
         !subscribers.is_empty()
     }
 
     /// Skips rows and labels that fail to decode or render. The relay reports those.
-    fn broadcast(&self, inserted: &Inserted) {
+    fn broadcast(&self, inserted: &InsertEvent) {
         let Some(Ok((row, remaining))) = inserted.row().map(|raw| self.store.decode(raw)) else {
             return;
         };
         let row = Arc::new(row);
-        let subscribers = locked(&self.subscribers);
+        let subscribers = lock(&self.subscribers);
         // A label that is routed to several sinks is broadcast once.
         let mut seen = HashSet::new();
         for route in self
             .routes
-            .all
+            .list
             .iter()
-            .filter(|route| remaining.has(&route.id))
+            .filter(|route| remaining.contains(&route.id))
         {
-            let Some(name) = route.name_of(&row.event) else {
+            let Some(name) = route.event_name(&row.event) else {
                 continue;
             };
             let full_name = format!("{}.{name}", self.routes.component());
             let mut matching = subscribers
                 .iter()
-                .filter(|subscriber| subscriber.matches(&full_name, inserted.at()))
+                .filter(|subscriber| subscriber.matches(&full_name, inserted.cluster_time()))
                 .peekable();
             if matching.peek().is_some()
                 && seen.insert(name)
-                && let Ok(Some(message)) = route.render(&row, false, &Term::Endless)
+                && let Ok(Some(message)) = route.render(&row, false, &LeaseDeadline::Never)
             {
-                let event = Heard::Message(Arc::new(message));
+                let event = SubscriptionEvent::Message(Arc::new(message));
                 matching.for_each(|subscriber| subscriber.send(event.clone()));
             }
         }
     }
 
     /// Reopens the change stream and reports the gap. Returns `None` if no subscribers remain.
-    async fn reopen(&self, mut error: Error, log: &mut Reports) -> Option<Feed> {
+    async fn reopen(&self, mut error: Error, log: &mut LogThrottle) -> Option<InsertStream> {
         while self.has_subscribers() {
             let collection = self.store.collection();
-            log.alike(&error.to_string(), |times| {
-                tracing::warn!(%error, collection, times, "subscription change stream failed, reconnecting");
+            log.log_similar(&error.to_string(), |count| {
+                tracing::warn!(%error, collection, count, "subscription change stream failed, reconnecting");
             });
             tokio::time::sleep(RECONNECT_DELAY).await;
-            match Feed::of_one(&self.store).await {
-                Ok(feed) => {
-                    for subscriber in locked(&self.subscribers).iter() {
-                        subscriber.send(Heard::Gap);
+            match InsertStream::open_outbox(&self.store).await {
+                Ok(stream) => {
+                    for subscriber in lock(&self.subscribers).iter() {
+                        subscriber.send(SubscriptionEvent::Gap);
                     }
-                    return Some(feed);
+                    return Some(stream);
                 }
                 Err(next) => error = next,
             }

@@ -7,8 +7,8 @@ use futures::future::join_all;
 use mongodb::{ClientSession, Collection, Database};
 
 use super::{
-    Event, Mode, Outbox, Written,
-    commit::{InTransaction, Session, commit, session},
+    Event, Mode, Outbox, StagedRow,
+    commit::{Session, TransactionContext, run_transaction, start_session},
 };
 use crate::{
     error::{AsStdError, Error, Result},
@@ -21,15 +21,15 @@ pub struct Transaction {
     outbox: Outbox,
     session: Session,
     /// The ids of the rows, the same every time the body is repeated.
-    ids: Vec<RowId>,
+    row_ids: Vec<RowId>,
     /// How many rows this run of the body has emitted.
     emitted: usize,
     /// Whether it finishes a message of another row. The ceiling refuses none of its events, or that row would never leave.
-    pub(super) makes_room: bool,
+    pub(super) bypass_limit: bool,
     /// With the outbox that publishes each.
-    written: Vec<(Outbox, Written)>,
+    staged: Vec<(Outbox, StagedRow)>,
     /// What is published inline, where no rows are kept.
-    inline: Vec<(Outbox, Row)>,
+    inline_rows: Vec<(Outbox, Row)>,
 }
 
 impl Transaction {
@@ -69,39 +69,39 @@ impl Transaction {
         let event = event.into();
         let index = self.emitted;
         self.emitted += 1;
-        if self.ids.len() == index {
-            self.ids.push(RowId::new());
+        if self.row_ids.len() == index {
+            self.row_ids.push(RowId::new());
         }
         match outbox.inner.mode {
-            Mode::Rows(..) => {
-                let id = self.ids[index].clone();
-                let written = outbox.write(&mut self.session, event, id, self.makes_room);
-                let written = written.await?;
-                self.written
-                    .extend(written.map(|written| (outbox.clone(), written)));
+            Mode::Relayed(..) => {
+                let id = self.row_ids[index].clone();
+                let staged = outbox.write_row(&mut self.session, event, id, self.bypass_limit);
+                let staged = staged.await?;
+                self.staged
+                    .extend(staged.map(|staged| (outbox.clone(), staged)));
             }
-            Mode::Inline { .. } if event.later().is_some() => {
-                let why = "keeps no row that could be published later";
-                return Err(Error::standalone(&outbox.inner.database, why));
+            Mode::Inline { .. } if event.delayed_until().is_some() => {
+                let reason = "keeps no row that could be published later";
+                return Err(Error::standalone(&outbox.inner.database, reason));
             }
             Mode::Inline { .. } => {
                 let id = event.id.unwrap_or_else(RowId::new);
-                let row = outbox.row(outbox.redacted(event.content)?, id, None);
-                self.inline.push((outbox.clone(), row));
+                let row = outbox.build_row(outbox.prepare_content(event.content)?, id, None);
+                self.inline_rows.push((outbox.clone(), row));
             }
         }
         Ok(())
     }
 }
 
-impl InTransaction for Transaction {
+impl TransactionContext for Transaction {
     fn session(&mut self) -> &mut Session {
         &mut self.session
     }
 
     /// What an earlier run wrote is gone, and is held no longer.
-    fn begins(&mut self) {
-        self.written.clear();
+    fn reset(&mut self) {
+        self.staged.clear();
         self.emitted = 0;
     }
 }
@@ -155,42 +155,42 @@ impl Outbox {
         let collection = self.inner.store.name();
         let mut tx = Transaction {
             outbox: self.clone(),
-            session: session(self.inner.database.client(), &collection).await?,
-            ids: Vec::new(),
+            session: start_session(self.inner.database.client(), &collection).await?,
+            row_ids: Vec::new(),
             emitted: 0,
-            makes_room: false,
-            written: Vec::new(),
-            inline: Vec::new(),
+            bypass_limit: false,
+            staged: Vec::new(),
+            inline_rows: Vec::new(),
         };
-        let patience = self.inner.settings.transaction_timeout;
+        let timeout = self.inner.settings.transaction_timeout;
         if self.inner.is_transactional {
-            let value = commit(&collection, patience, &mut tx, &mut body).await?;
-            for (outbox, written) in tx.written {
-                outbox.publish(written);
+            let value = run_transaction(&collection, timeout, &mut tx, &mut body).await?;
+            for (outbox, staged) in tx.staged {
+                outbox.publish(staged);
             }
             return Ok(value);
         }
         let value = body(&mut tx).await?;
-        publish_inline(tx.inline, patience).await?;
+        publish_inline(tx.inline_rows, timeout).await?;
         Ok(value)
     }
 }
 
 /// Publishes these rows and waits until the sinks have all of their messages. One that fails keeps
 /// none of the others back; the first failure is told.
-async fn publish_inline(rows: Vec<(Outbox, Row)>, patience: Duration) -> Result<()> {
-    let until = tokio::time::Instant::now() + patience;
-    let delivered = rows.into_iter().map(|(outbox, row)| async move {
+async fn publish_inline(rows: Vec<(Outbox, Row)>, timeout: Duration) -> Result<()> {
+    let deadline = tokio::time::Instant::now() + timeout;
+    let sends = rows.into_iter().map(|(outbox, row)| async move {
         let Mode::Inline { workers, .. } = &outbox.inner.mode else {
             return Ok(());
         };
-        standalone::deliver(workers, &outbox.inner.routes, &Arc::new(row), until)
+        standalone::deliver(workers, &outbox.inner.routes, &Arc::new(row), deadline)
             .await
             .map_err(|reason| Error::NotPublished {
                 component: outbox.inner.component.id(),
-                seconds: patience.as_secs(),
+                seconds: timeout.as_secs(),
                 reason,
             })
     });
-    join_all(delivered).await.into_iter().collect()
+    join_all(sends).await.into_iter().collect()
 }

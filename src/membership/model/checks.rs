@@ -3,23 +3,23 @@
 //! `SOAK=1` goes further, to two million states a run, and belongs in a release build.
 
 use super::super::Request;
-use super::explore::{Found, Limits, explore};
+use super::explore::{Limits, Report, explore};
 use super::instance::{routes, timing};
-use super::store::Variant;
-use super::world::{BEAT, Rules, Trouble, UNIT, World};
+use super::store::Mutation;
+use super::world::{Fault, HEARTBEAT_TICKS, Rules, TICK, World};
 
-use Trouble::{
-    AnswerFailed, AnswerLate, AnswerStale, Crash, Double, Down, DrainLate, Drop, HoldBack, Leave,
-    Pause, Restore, Withdraw,
+use Fault::{
+    Crash, Delay, Down, Drop, Duplicate, FailedReply, LateReply, Leave, Pause, Restore, SlowDrain,
+    StaleReply, Withdraw,
 };
 
-const ALL: &[Trouble] = &[
-    HoldBack,
-    Double,
-    AnswerLate,
-    AnswerFailed,
-    AnswerStale,
-    DrainLate,
+const ALL_FAULTS: &[Fault] = &[
+    Delay,
+    Duplicate,
+    LateReply,
+    FailedReply,
+    StaleReply,
+    SlowDrain,
     Pause,
     Crash,
     Leave,
@@ -28,88 +28,93 @@ const ALL: &[Trouble] = &[
 ];
 
 /// Beats until every lane has an owner, from any state, once nothing goes wrong any more.
-const RECOVERY: u32 = 8;
+const MAX_RECOVERY: u32 = 8;
 
 #[derive(Clone, Copy)]
-pub struct Run {
-    pub variant: Variant,
-    pub seats: usize,
+pub struct Scenario {
+    pub variant: Mutation,
+    pub nodes: usize,
     /// How many of them are settled members at the beginning; whoever is not may start at any moment, and whoever
     /// crashed may start once more.
-    pub settled: u8,
-    pub troubles: u8,
-    pub beats: u32,
-    pub menu: &'static [Trouble],
+    pub members: u8,
+    pub max_faults: u8,
+    pub heartbeats: u32,
+    pub faults: &'static [Fault],
     pub hints: bool,
     pub any_dump: bool,
     /// Requests of which a copy is still on its way at the beginning.
-    pub copies: fn(&Request) -> bool,
-    pub states: usize,
-    pub sample: u64,
+    pub duplicate: fn(&Request) -> bool,
+    pub max_states: usize,
+    pub sample_every: u64,
 }
 
-impl Run {
-    pub fn of(
-        seats: usize,
-        settled: u8,
-        troubles: u8,
-        beats: u32,
-        menu: &'static [Trouble],
-    ) -> Run {
-        Run {
-            variant: Variant::Sound,
-            seats,
-            settled,
-            troubles,
-            beats,
-            menu,
+impl Scenario {
+    pub fn new(
+        nodes: usize,
+        members: u8,
+        max_faults: u8,
+        heartbeats: u32,
+        faults: &'static [Fault],
+    ) -> Scenario {
+        Scenario {
+            variant: Mutation::Correct,
+            nodes,
+            members,
+            max_faults,
+            heartbeats,
+            faults,
             hints: false,
             any_dump: false,
-            copies: |_| false,
-            states: soak(6_000_000, 2_000_000),
-            sample: 50,
+            duplicate: |_| false,
+            max_states: soak(6_000_000, 2_000_000),
+            sample_every: 50,
         }
     }
 
-    pub fn explore(&self) -> Found {
-        let all: &[&str] = if self.menu.contains(&Withdraw) {
+    pub fn explore(&self) -> Report {
+        let names: &[&str] = if self.faults.contains(&Withdraw) {
             &["amqp/created", "amqp/updated"]
         } else {
             &["amqp/created"]
         };
         let mut rules = Rules {
             variant: self.variant,
-            timing: timing(UNIT * BEAT, self.variant),
-            routes: routes(all),
-            fewer: routes(&all[..1]),
+            timing: timing(TICK * HEARTBEAT_TICKS, self.variant),
+            routes: routes(names),
+            reduced_routes: routes(&names[..1]),
             until: 0,
             hints: self.hints,
             any_dump: self.any_dump,
-            menu: self.menu,
+            faults: self.faults,
         };
-        let mut world = World::new(self.seats, 2, self.troubles);
-        if self.settled > 0 {
-            world = world.settled(self.settled, &rules, self.copies);
+        let mut world = World::new(self.nodes, 2, self.max_faults);
+        if self.members > 0 {
+            world = world.stabilize(self.members, &rules, self.duplicate);
         }
-        rules.until = world.now + self.beats * BEAT;
+        rules.until = world.now + self.heartbeats * HEARTBEAT_TICKS;
         let limits = Limits {
-            states: self.states,
-            sample: self.sample,
-            bound: RECOVERY * BEAT,
+            max_states: self.max_states,
+            sample_every: self.sample_every,
+            max_recovery: MAX_RECOVERY * HEARTBEAT_TICKS,
         };
         explore(world, &rules, &limits)
     }
 
-    fn holds(&self, name: &str) {
-        let found = self.explore();
-        let recovery = found.recovery.map(|most| f64::from(most) / f64::from(BEAT));
+    fn verify(&self, name: &str) {
+        let report = self.explore();
+        let recovery = report
+            .recovery
+            .map(|steps| f64::from(steps) / f64::from(HEARTBEAT_TICKS));
         println!(
             "{name}: {} states, depth {}, {:.1?}, all {}; slowest recovery {recovery:?} beats of {} tried",
-            found.states, found.depth, found.took, found.complete, found.sampled
+            report.states, report.depth, report.elapsed, report.complete, report.sampled
         );
-        assert_eq!(found.broken, None, "two owners");
-        assert_eq!(found.stuck, None, "no owner in time");
-        assert!(found.complete || soak(false, true), "the run was cut short");
+        assert_eq!(report.violation, None, "two owners");
+        assert_eq!(report.stuck, None, "no owner in time");
+        assert!(
+            report.complete || soak(false, true),
+            "the run was cut short"
+        );
     }
 }
 
@@ -122,71 +127,71 @@ fn soak<T>(short: T, long: T) -> T {
 }
 
 #[test]
-fn one_replica_from_nothing() {
-    Run::of(1, 0, 2, soak(5, 10), ALL).holds("one replica from nothing");
+fn one_instance_cold_start() {
+    Scenario::new(1, 0, 2, soak(5, 10), ALL_FAULTS).verify("one replica from nothing");
 }
 
 #[test]
-fn two_replicas_from_nothing() {
-    Run::of(2, 0, soak(0, 1), soak(8, 6), ALL).holds("two replicas from nothing");
+fn two_instances_cold_start() {
+    Scenario::new(2, 0, soak(0, 1), soak(8, 6), ALL_FAULTS).verify("two replicas from nothing");
 }
 
 #[test]
-fn two_settled_replicas() {
-    Run::of(2, 2, 2, soak(3, 5), ALL).holds("two settled replicas, two troubles");
+fn two_members_two_faults() {
+    Scenario::new(2, 2, 2, soak(3, 5), ALL_FAULTS).verify("two settled replicas, two troubles");
 }
 
 #[test]
-fn two_settled_replicas_for_longer() {
-    Run::of(2, 2, 1, soak(7, 12), ALL).holds("two settled replicas, one trouble");
+fn two_members_long_run() {
+    Scenario::new(2, 2, 1, soak(7, 12), ALL_FAULTS).verify("two settled replicas, one trouble");
 }
 
 #[test]
-fn a_join() {
-    Run::of(2, 1, soak(1, 2), soak(5, 4), ALL).holds("a second replica joins");
+fn second_instance_joins() {
+    Scenario::new(2, 1, soak(1, 2), soak(5, 4), ALL_FAULTS).verify("a second replica joins");
 }
 
 #[test]
-fn three_settled_replicas() {
-    Run::of(3, 3, 1, soak(3, 5), ALL).holds("three settled replicas");
+fn three_members_one_fault() {
+    Scenario::new(3, 3, 1, soak(3, 5), ALL_FAULTS).verify("three settled replicas");
 }
 
 #[test]
-fn a_third_joins() {
-    Run::of(3, 2, soak(0, 1), soak(6, 3), ALL).holds("a third replica joins");
+fn third_instance_joins() {
+    Scenario::new(3, 2, soak(0, 1), soak(6, 3), ALL_FAULTS).verify("a third replica joins");
 }
 
 #[test]
-fn hints() {
-    let run = Run {
+fn change_notifications() {
+    let scenario = Scenario {
         hints: true,
-        ..Run::of(2, 2, 1, soak(3, 6), ALL)
+        ..Scenario::new(2, 2, 1, soak(3, 6), ALL_FAULTS)
     };
-    run.holds("two settled replicas with hints");
+    scenario.verify("two settled replicas with hints");
 }
 
 #[test]
 fn routes_change() {
-    Run::of(2, 2, 2, soak(4, 8), &[Withdraw, HoldBack, Crash])
-        .holds("two replicas, routes withdrawn");
+    Scenario::new(2, 2, 2, soak(4, 8), &[Withdraw, Delay, Crash])
+        .verify("two replicas, routes withdrawn");
 }
 
 #[test]
-fn an_older_document() {
-    Run::of(2, 2, 2, soak(3, 6), &[Pause, Restore]).holds("two replicas, an older document");
+fn restored_backup() {
+    Scenario::new(2, 2, 2, soak(3, 6), &[Pause, Restore]).verify("two replicas, an older document");
 }
 
 #[test]
-fn an_older_document_after_a_join() {
-    Run::of(2, 1, soak(1, 2), soak(4, 5), &[Pause, Restore, AnswerLate])
-        .holds("a join, an older document");
+fn restored_backup_after_join() {
+    Scenario::new(2, 1, soak(1, 2), soak(4, 5), &[Pause, Restore, LateReply])
+        .verify("a join, an older document");
 }
 
 #[test]
-fn nonces() {
-    let run = Run {
-        copies: |sent| matches!(sent, Request::Create(_) | Request::Ack { .. }),
-        ..Run::of(3, 2, 1, soak(2, 4), &[Drop])
+fn replayed_acks_after_drop() {
+    let scenario = Scenario {
+        duplicate: |request| matches!(request, Request::Create(_) | Request::Ack { .. }),
+        ..Scenario::new(3, 2, 1, soak(2, 4), &[Drop])
     };
-    run.holds("copies of old acks, and a drop");
+    scenario.verify("copies of old acks, and a drop");
 }

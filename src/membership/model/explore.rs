@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use super::world::{Action, Rules, World};
 
-pub struct Found {
+pub struct Report {
     pub states: usize,
     pub depth: usize,
-    pub took: Duration,
+    pub elapsed: Duration,
     /// Everything within the rules was seen.
     pub complete: bool,
     /// The shortest way to two owners.
-    pub broken: Option<Vec<Action>>,
+    pub violation: Option<Vec<Action>>,
     /// The most half beats any sampled state needed until every lane was owned; none when one was not in the bound.
     pub recovery: Option<u32>,
     /// The way to a state that did not recover.
@@ -22,94 +22,94 @@ pub struct Found {
 }
 
 pub struct Limits {
-    pub states: usize,
+    pub max_states: usize,
     /// Check the recovery of one state in so many; 0: of none.
-    pub sample: u64,
-    pub bound: u32,
+    pub sample_every: u64,
+    pub max_recovery: u32,
 }
 
-pub fn explore(start: World, rules: &Rules, limits: &Limits) -> Found {
-    let begun = Instant::now();
-    let mut seen: HashSet<u64, BuildHasherDefault<Pass>> = HashSet::default();
-    let mut way: Vec<(u32, Action)> = vec![(0, Action::Advance)];
+pub fn explore(start: World, rules: &Rules, limits: &Limits) -> Report {
+    let started = Instant::now();
+    let mut visited: HashSet<u64, BuildHasherDefault<IdentityHasher>> = HashSet::default();
+    let mut parents: Vec<(u32, Action)> = vec![(0, Action::Advance)];
     let mut level = vec![(start.clone(), 0u32)];
-    seen.insert(print(&start));
-    let mut found = Found {
+    visited.insert(fingerprint(&start));
+    let mut report = Report {
         states: 1,
         depth: 0,
-        took: Duration::ZERO,
+        elapsed: Duration::ZERO,
         complete: true,
-        broken: None,
+        violation: None,
         recovery: Some(0),
         stuck: None,
         sampled: 0,
     };
     let mut actions = Vec::new();
-    while !level.is_empty() && found.broken.is_none() && found.stuck.is_none() {
-        found.depth += 1;
+    while !level.is_empty() && report.violation.is_none() && report.stuck.is_none() {
+        report.depth += 1;
         let mut next = Vec::new();
         'level: for (world, node) in &level {
             world.actions(rules, &mut actions);
             for action in &actions {
-                let mut after = world.clone();
-                after.act(*action, rules);
-                let mark = print(&after);
-                if !seen.insert(mark) {
+                let mut successor = world.clone();
+                successor.act(*action, rules);
+                let hash = fingerprint(&successor);
+                if !visited.insert(hash) {
                     continue;
                 }
-                way.push((*node, *action));
-                let here = u32::try_from(way.len() - 1).unwrap_or(u32::MAX);
-                if after.broken() {
-                    found.broken = Some(trace(&way, here));
+                parents.push((*node, *action));
+                let index = u32::try_from(parents.len() - 1).unwrap_or(u32::MAX);
+                if successor.has_overlap() {
+                    report.violation = Some(trace(&parents, index));
                     break 'level;
                 }
-                if limits.sample > 0 && mark.is_multiple_of(limits.sample) {
-                    found.sampled += 1;
-                    match after.recovers(rules, limits.bound) {
-                        Some(spent) => found.recovery = found.recovery.map(|most| most.max(spent)),
+                if limits.sample_every > 0 && hash.is_multiple_of(limits.sample_every) {
+                    report.sampled += 1;
+                    match successor.recovery_time(rules, limits.max_recovery) {
+                        Some(steps) => report.recovery = report.recovery.map(|max| max.max(steps)),
                         None => {
-                            found.recovery = None;
-                            found.stuck = Some(trace(&way, here));
+                            report.recovery = None;
+                            report.stuck = Some(trace(&parents, index));
                             break 'level;
                         }
                     }
                 }
-                next.push((after, here));
-                if seen.len() >= limits.states {
-                    found.complete = false;
+                next.push((successor, index));
+                if visited.len() >= limits.max_states {
+                    report.complete = false;
                     break 'level;
                 }
             }
         }
-        level = if found.complete { next } else { Vec::new() };
+        level = if report.complete { next } else { Vec::new() };
     }
-    found.states = seen.len();
-    found.took = begun.elapsed();
-    found
+    report.states = visited.len();
+    report.elapsed = started.elapsed();
+    report
 }
 
-fn trace(way: &[(u32, Action)], mut node: u32) -> Vec<Action> {
+fn trace(parents: &[(u32, Action)], mut node: u32) -> Vec<Action> {
     let mut actions = Vec::new();
     while node != 0 {
-        let (before, action) = way[node as usize];
+        let (parent, action) = parents[node as usize];
         actions.push(action);
-        node = before;
+        node = parent;
     }
     actions.reverse();
     actions
 }
 
-fn print(world: &World) -> u64 {
-    let mut mix = Mix(0x9e37_79b9_7f4a_7c15);
-    world.hash(&mut mix);
-    mix.finish()
+fn fingerprint(world: &World) -> u64 {
+    let mut hasher = FastHasher(0x9e37_79b9_7f4a_7c15);
+    world.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// A quick hash; a million states in 64 bits do not meet.
-struct Mix(u64);
+struct FastHasher(u64);
 
-impl Mix {
-    fn eat(&mut self, word: u64) {
+impl FastHasher {
+    fn mix(&mut self, word: u64) {
         self.0 = (self.0 ^ word)
             .wrapping_mul(0xd6e8_feb8_6659_fd93)
             .rotate_left(29);
@@ -117,7 +117,7 @@ impl Mix {
     }
 }
 
-impl Hasher for Mix {
+impl Hasher for FastHasher {
     fn finish(&self) -> u64 {
         let mut word = self.0;
         word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -129,32 +129,32 @@ impl Hasher for Mix {
         for chunk in bytes.chunks(8) {
             let mut word = [0; 8];
             word[..chunk.len()].copy_from_slice(chunk);
-            self.eat(u64::from_le_bytes(word));
+            self.mix(u64::from_le_bytes(word));
         }
     }
 
     fn write_u8(&mut self, word: u8) {
-        self.eat(word.into());
+        self.mix(word.into());
     }
 
     fn write_u32(&mut self, word: u32) {
-        self.eat(word.into());
+        self.mix(word.into());
     }
 
     fn write_u64(&mut self, word: u64) {
-        self.eat(word);
+        self.mix(word);
     }
 
     fn write_usize(&mut self, word: usize) {
-        self.eat(word as u64);
+        self.mix(word as u64);
     }
 }
 
 /// The set holds prints: they are hashed already.
 #[derive(Default)]
-struct Pass(u64);
+struct IdentityHasher(u64);
 
-impl Hasher for Pass {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }

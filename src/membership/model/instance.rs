@@ -2,135 +2,145 @@
 
 use std::time::Duration;
 
-use crate::model::clock::Moment;
+use crate::model::clock::BootInstant;
 
-use super::super::{Input, Outcome, Output, Protocol, Route, Routes, Timing};
-use super::store::{Letter, Variant, distort, misread};
+use super::super::{Input, Output, Protocol, Response, Route, Routes, Timing};
+use super::store::{Envelope, Mutation, mutate_request, mutate_response};
 use crate::model::lane::LANES;
 
 /// Lanes as bits, per route.
 pub type Lanes = Vec<(Route, u128)>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Replica {
-    pub machine: Protocol,
+pub struct Instance {
+    pub protocol: Protocol,
     /// Everything handed out and not let go since the host last stood down.
-    holds: Lanes,
+    held_lanes: Lanes,
     /// An order to stand down that the host has not carried out yet.
     pub draining: Option<u64>,
-    variant: Variant,
+    mutation: Mutation,
 }
 
-pub struct Sent {
-    pub number: u64,
-    pub letter: Letter,
+pub struct SentRequest {
+    pub request_id: u64,
+    pub envelope: Envelope,
 }
 
-impl Replica {
+impl Instance {
     pub fn new(
         process: &str,
         routes: Routes,
         timing: Timing,
-        now: Moment,
-        variant: Variant,
-    ) -> Replica {
-        let machine = Protocol::new(process, routes, timing, now);
-        Replica {
-            machine,
-            holds: Vec::new(),
+        now: BootInstant,
+        mutation: Mutation,
+    ) -> Instance {
+        let protocol = Protocol::new(process, routes, timing, now);
+        Instance {
+            protocol,
+            held_lanes: Vec::new(),
             draining: None,
-            variant,
+            mutation,
         }
     }
 
     /// One step, and what the host does at once about it; what is to be sent is returned.
-    pub fn step(&mut self, now: Moment, input: Input) -> Option<Sent> {
+    pub fn step(&mut self, now: BootInstant, input: Input) -> Option<SentRequest> {
         let mut sent = None;
-        let mut inputs = vec![self.bend(input)];
-        if self.variant.forgets() {
+        let mut inputs = vec![self.mutate_input(input)];
+        if self.mutation.ignores_expiry() {
             inputs.push(Input::Tick);
         }
         while let Some(input) = inputs.pop() {
-            let outputs = self.machine.step(now, input);
+            let outputs = self.protocol.step(now, input);
             for output in outputs {
                 match output {
-                    Output::Send { number, request } => {
+                    Output::Send {
+                        request_id,
+                        request,
+                    } => {
                         assert!(sent.is_none(), "two requests in one step");
-                        let absolute = self.me().map_or(1, |me| me.beat + 1);
-                        let letter = Letter {
-                            request: distort(request, self.variant),
-                            absolute,
-                            routes: self.machine.routes.clone(),
+                        let next_heartbeat =
+                            self.own_entry().map_or(1, |member| member.heartbeat + 1);
+                        let envelope = Envelope {
+                            request: mutate_request(request, self.mutation),
+                            next_heartbeat,
+                            routes: self.protocol.routes.clone(),
                         };
-                        sent = Some(Sent { number, letter });
+                        sent = Some(SentRequest {
+                            request_id,
+                            envelope,
+                        });
                     }
-                    Output::StandDown { order } if self.variant == Variant::DrainedTooEarly => {
-                        inputs.push(Input::Drained { order });
+                    Output::Drain { revocation } if self.mutation == Mutation::DrainedTooEarly => {
+                        inputs.push(Input::Drained { revocation });
                     }
-                    Output::StandDown { order } => self.draining = Some(order),
-                    Output::Cut { order } => {
-                        self.let_go();
-                        inputs.push(Input::Drained { order });
+                    Output::Drain { revocation } => self.draining = Some(revocation),
+                    Output::Abort { revocation } => {
+                        self.release();
+                        inputs.push(Input::Drained { revocation });
                     }
                     Output::Assigned(_) => {}
                 }
             }
-            self.bend_state();
+            self.mutate_state();
         }
         self.work(now);
         sent
     }
 
-    fn me(&self) -> Option<&super::super::Member> {
-        let super::super::Place::Member(member) = &self.machine.place else {
+    fn own_entry(&self) -> Option<&super::super::Member> {
+        let super::super::State::Member(member) = &self.protocol.state else {
             return None;
         };
-        self.machine.known()?.member(&member.id)
+        self.protocol.group()?.member(&member.id)
     }
 
-    fn bend(&self, input: Input) -> Input {
+    fn mutate_input(&self, input: Input) -> Input {
         match input {
-            Input::Reply { number, outcome } => Input::Reply {
-                number,
-                outcome: misread(outcome, self.me(), self.variant),
+            Input::Reply {
+                request_id,
+                response,
+            } => Input::Reply {
+                request_id,
+                response: mutate_response(response, self.own_entry(), self.mutation),
             },
             other => other,
         }
     }
 
-    fn bend_state(&mut self) {
-        if let super::super::Place::Member(member) = &mut self.machine.place {
-            member.lapsed &= !self.variant.forgets();
+    fn mutate_state(&mut self) {
+        if let super::super::State::Member(member) = &mut self.protocol.state {
+            member.lease_expired &= !self.mutation.ignores_expiry();
         }
     }
 
-    pub fn drain(&mut self, now: Moment) -> Option<Sent> {
-        let order = self.draining?;
-        self.let_go();
-        self.step(now, Input::Drained { order })
+    pub fn drain(&mut self, now: BootInstant) -> Option<SentRequest> {
+        let revocation = self.draining?;
+        self.release();
+        self.step(now, Input::Drained { revocation })
     }
 
-    fn let_go(&mut self) {
-        self.holds.clear();
+    fn release(&mut self) {
+        self.held_lanes.clear();
         self.draining = None;
     }
 
     /// The host hands over something in every lane it owns, at every chance it gets.
-    fn work(&mut self, now: Moment) {
+    fn work(&mut self, now: BootInstant) {
         for (route, lanes) in self.owned(now) {
-            match self.holds.iter_mut().find(|(held, _)| *held == route) {
+            match self.held_lanes.iter_mut().find(|(held, _)| *held == route) {
                 Some((_, held)) => *held |= lanes,
-                None => self.holds.push((route, lanes)),
+                None => self.held_lanes.push((route, lanes)),
             }
         }
     }
 
     /// What it may start at this moment.
-    pub fn owned(&self, now: Moment) -> Lanes {
-        let Ok(own) = self.machine.assignment() else {
+    pub fn owned(&self, now: BootInstant) -> Lanes {
+        let Ok(ownership) = self.protocol.assignment() else {
             return Vec::new();
         };
-        if now >= own.until && self.variant != Variant::FlagNotDeadline {
+        if now >= ownership.until && self.mutation != Mutation::IgnoreDeadline {
             return Vec::new();
         }
         let lanes = |slot: crate::model::lane::Slot| {
@@ -138,51 +148,70 @@ impl Replica {
                 .filter(|lane| slot.owns(*lane))
                 .fold(0, |lanes, lane| lanes | 1u128 << lane)
         };
-        own.slots
+        ownership
+            .slots
             .iter()
             .map(|(route, slot)| (route.clone(), lanes(*slot)))
             .collect()
     }
 
     /// What it may have in flight at this moment: let go, or cut by the clock, whichever came first.
-    pub fn held(&self, now: Moment) -> Lanes {
-        let flag = self.variant == Variant::FlagNotDeadline && self.machine.assignment().is_ok();
-        if flag || self.machine.cut_at().is_some_and(|cut| now < cut) {
-            self.holds.clone()
+    pub fn held(&self, now: BootInstant) -> Lanes {
+        let ignores_deadline =
+            self.mutation == Mutation::IgnoreDeadline && self.protocol.assignment().is_ok();
+        if ignores_deadline
+            || self
+                .protocol
+                .abort_at()
+                .is_some_and(|deadline| now < deadline)
+        {
+            self.held_lanes.clone()
         } else {
             Vec::new()
         }
     }
 
-    pub fn leaving(&self) -> bool {
-        self.machine.leaving
+    pub fn is_leaving(&self) -> bool {
+        self.protocol.leaving
     }
 
-    pub fn reply(&mut self, now: Moment, number: u64, outcome: Outcome) -> Option<Sent> {
-        self.step(now, Input::Reply { number, outcome })
+    pub fn reply(
+        &mut self,
+        now: BootInstant,
+        request_id: u64,
+        response: Response,
+    ) -> Option<SentRequest> {
+        self.step(
+            now,
+            Input::Reply {
+                request_id,
+                response,
+            },
+        )
     }
 }
 
 /// The same lane of one route in two hands.
-pub fn overlap<'a>(hands: impl Iterator<Item = Lanes> + 'a) -> Option<Route> {
-    let mut all: Lanes = Vec::new();
-    for (route, lanes) in hands.flatten() {
-        match all.iter_mut().find(|(other, _)| *other == route) {
+pub fn find_overlap<'a>(holdings: impl Iterator<Item = Lanes> + 'a) -> Option<Route> {
+    let mut merged: Lanes = Vec::new();
+    for (route, lanes) in holdings.flatten() {
+        match merged.iter_mut().find(|(other, _)| *other == route) {
             Some((_, taken)) if *taken & lanes != 0 => return Some(route),
             Some((_, taken)) => *taken |= lanes,
-            None => all.push((route, lanes)),
+            None => merged.push((route, lanes)),
         }
     }
     None
 }
 
 /// Every lane of every route in somebody's hand.
-pub fn covered<'a>(routes: &Routes, hands: impl Iterator<Item = Lanes> + 'a) -> bool {
-    let all: Vec<(Route, u128)> = hands.flatten().collect();
+pub fn covers_all<'a>(routes: &Routes, holdings: impl Iterator<Item = Lanes> + 'a) -> bool {
+    let merged: Vec<(Route, u128)> = holdings.flatten().collect();
     routes.iter().all(|route| {
-        all.iter()
+        merged
+            .iter()
             .filter(|(other, _)| other == route)
-            .fold(0, |lanes, (_, more)| lanes | more)
+            .fold(0, |lanes, (_, owned)| lanes | owned)
             == u128::MAX
     })
 }
@@ -191,11 +220,11 @@ pub fn routes(names: &[&str]) -> Routes {
     Routes::new(names.iter().map(|name| Route::from(*name)).collect())
 }
 
-pub fn timing(beat: Duration, variant: Variant) -> Timing {
-    let timing = Timing::new(beat);
-    match variant {
-        Variant::LeaseIsStop => Timing {
-            lease: timing.stop,
+pub fn timing(heartbeat: Duration, mutation: Mutation) -> Timing {
+    let timing = Timing::new(heartbeat);
+    match mutation {
+        Mutation::ShortLease => Timing {
+            lease: timing.stop_after,
             ..timing
         },
         _ => timing,

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::clock::Moment;
+use crate::model::clock::BootInstant;
 
-use super::super::{Assignment, Document, Input, Outcome, Reason, Route, Routes, Timing};
-use super::instance::{Replica, Sent, covered, overlap, routes};
-use super::store::{Letter, Variant, apply, apply_stale, has_survivor};
+use super::super::{Assignment, GroupState, IdleReason, Input, Response, Route, Routes, Timing};
+use super::instance::{Instance, SentRequest, covers_all, find_overlap, routes};
+use super::store::{Envelope, Mutation, apply, apply_stale, has_survivor};
 
-pub const BEAT: Duration = Duration::from_secs(2);
+pub const HEARTBEAT: Duration = Duration::from_secs(2);
 
 /// What befalls the group; the index picks a seat, whatever sits there.
 #[derive(Clone, Copy, Debug)]
@@ -27,100 +27,100 @@ pub enum Event {
     Dump,
     Restore,
     /// Serves the routes of this bit set from now on.
-    Serve(usize, u8),
+    SetRoutes(usize, u8),
     /// Its clock jumped.
-    Doubt(usize),
+    ClockJump(usize),
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct FaultRates {
     /// Of a thousand messages: lost, doubled, slow (up to three seconds), answered with an error although applied,
     /// applied by a primary that loses it again.
     pub lost: u64,
-    pub doubled: u64,
+    pub duplicated: u64,
     pub slow: u64,
-    pub denied: u64,
+    pub failed: u64,
     pub stale: u64,
 }
 
-pub const FAIR: Weather = Weather {
+pub const NO_FAULTS: FaultRates = FaultRates {
     lost: 0,
-    doubled: 0,
+    duplicated: 0,
     slow: 0,
-    denied: 0,
+    failed: 0,
     stale: 0,
 };
 
 /// Who sits or sat in a seat: its replica after so many starts.
 #[derive(Clone, Copy)]
 struct Process {
-    seat: usize,
-    start: u32,
+    node: usize,
+    generation: u32,
 }
 
 /// What happens some time later. Requests and their replies go by their number, drains by that of the order.
-enum Due {
-    Wake(Process, Moment),
-    Request(Process, u64, Box<Letter>),
-    Reply(Process, u64, Box<Outcome>),
+enum Scheduled {
+    Wake(Process, BootInstant),
+    Request(Process, u64, Box<Envelope>),
+    Reply(Process, u64, Box<Response>),
     Drain(Process, u64),
-    Hint,
+    Changed,
 }
 
-struct Seat {
-    replica: Option<Replica>,
-    start: u32,
+struct Node {
+    instance: Option<Instance>,
+    generation: u32,
     /// This clock: `offset + rate * now`.
     offset: Duration,
     rate: f64,
-    paused: Duration,
-    isolated: Duration,
-    ordered: u64,
+    paused_until: Duration,
+    isolated_until: Duration,
+    last_revocation: u64,
     writes: usize,
 }
 
 pub struct Sim {
     pub now: Duration,
-    variant: Variant,
-    weather: Weather,
-    chance: Chance,
-    doc: Option<Document>,
-    dump: Option<(Duration, Option<Document>)>,
-    down: Duration,
-    seats: Vec<Seat>,
+    variant: Mutation,
+    faults: FaultRates,
+    rng: Rng,
+    doc: Option<GroupState>,
+    dump: Option<(Duration, Option<GroupState>)>,
+    down_until: Duration,
+    nodes: Vec<Node>,
     /// By when it happens; at one time, in the order in which it was put there.
-    queue: BTreeMap<(Duration, u64), Due>,
-    serial: u64,
+    queue: BTreeMap<(Duration, u64), Scheduled>,
+    sequence: u64,
     /// The longest a host takes to stand down.
-    pub drain: u64,
+    pub max_drain_ms: u64,
     pub events: usize,
 }
 
 impl Sim {
-    pub fn new(seats: usize, seed: u64, weather: Weather, variant: Variant) -> Sim {
-        let mut chance = Chance(seed | 1);
-        let seats = (0..seats).map(|_| Seat {
-            replica: None,
-            start: 0,
-            offset: Duration::from_millis(chance.below(1_000_000)),
-            rate: 0.97 + chance.below(60) as f64 / 1000.0,
-            paused: Duration::ZERO,
-            isolated: Duration::ZERO,
-            ordered: 0,
+    pub fn new(nodes: usize, seed: u64, faults: FaultRates, variant: Mutation) -> Sim {
+        let mut rng = Rng(seed | 1);
+        let nodes = (0..nodes).map(|_| Node {
+            instance: None,
+            generation: 0,
+            offset: Duration::from_millis(rng.below(1_000_000)),
+            rate: 0.97 + rng.below(60) as f64 / 1000.0,
+            paused_until: Duration::ZERO,
+            isolated_until: Duration::ZERO,
+            last_revocation: 0,
             writes: 0,
         });
         Sim {
-            seats: seats.collect(),
-            chance,
+            nodes: nodes.collect(),
+            rng,
             now: Duration::ZERO,
             variant,
-            weather,
+            faults,
             doc: None,
             dump: None,
-            down: Duration::ZERO,
+            down_until: Duration::ZERO,
             queue: BTreeMap::new(),
-            serial: 0,
-            drain: 10_000,
+            sequence: 0,
+            max_drain_ms: 10_000,
             events: 0,
         }
     }
@@ -130,10 +130,10 @@ impl Sim {
         while let Some(next) = self.queue.first_entry()
             && next.key().0 <= until
         {
-            let ((at, _), due) = next.remove_entry();
+            let ((at, _), event) = next.remove_entry();
             self.now = at;
             self.events += 1;
-            self.happen(due);
+            self.dispatch(event);
             self.check()?;
         }
         self.now = until;
@@ -141,11 +141,11 @@ impl Sim {
     }
 
     pub fn check(&self) -> Result<(), String> {
-        let hands = self
-            .seats
+        let holdings = self
+            .nodes
             .iter()
-            .filter_map(|seat| Some(seat.replica.as_ref()?.held(self.clock(seat))));
-        match overlap(hands) {
+            .filter_map(|node| Some(node.instance.as_ref()?.held(self.clock(node))));
+        match find_overlap(holdings) {
             None => Ok(()),
             Some(route) => Err(format!(
                 "two owners of {route} at {:?}: {:#?}",
@@ -154,20 +154,24 @@ impl Sim {
         }
     }
 
-    pub fn befall(&mut self, event: Event) {
-        let count = self.seats.len();
+    pub fn inject(&mut self, event: Event) {
+        let count = self.nodes.len();
         match event {
             Event::Start(i) => self.start(i % count),
-            Event::Crash(i) => self.seats[i % count].replica = None,
-            Event::Leave(i) => self.tell(i % count, Input::Leave),
-            Event::Pause(i, length) => self.seats[i % count].paused = self.now + length,
-            Event::Isolate(i, length) => self.seats[i % count].isolated = self.now + length,
-            Event::Down(length) => self.down = self.now + length,
+            Event::Crash(i) => self.nodes[i % count].instance = None,
+            Event::Leave(i) => self.send_input(i % count, Input::Leave),
+            Event::Pause(i, duration) => self.nodes[i % count].paused_until = self.now + duration,
+            Event::Isolate(i, duration) => {
+                self.nodes[i % count].isolated_until = self.now + duration
+            }
+            Event::Down(duration) => self.down_until = self.now + duration,
             Event::Drop => self.doc = None,
             Event::Dump => self.dump = Some((self.now, self.doc.clone())),
             Event::Restore => self.restore(),
-            Event::Serve(i, bits) => self.tell(i % count, Input::Serve(some(bits))),
-            Event::Doubt(i) => self.tell(i % count, Input::Doubt),
+            Event::SetRoutes(i, bits) => {
+                self.send_input(i % count, Input::SetRoutes(routes_from_bits(bits)))
+            }
+            Event::ClockJump(i) => self.send_input(i % count, Input::ClockJump),
         }
     }
 
@@ -176,184 +180,215 @@ impl Sim {
         let Some((at, Some(dump))) = &self.dump else {
             return;
         };
-        let old = self.now > *at + Timing::new(BEAT).lease * 11 / 10;
-        if old && has_survivor(Some(dump), self.doc.as_ref()) {
+        let is_old = self.now > *at + Timing::new(HEARTBEAT).lease * 11 / 10;
+        if is_old && has_survivor(Some(dump), self.doc.as_ref()) {
             self.doc = Some(dump.clone());
         }
     }
 
     fn start(&mut self, i: usize) {
-        if self.seats[i].replica.is_some() {
+        if self.nodes[i].instance.is_some() {
             return;
         }
-        let at = self.clock(&self.seats[i]);
-        let seat = &mut self.seats[i];
-        seat.start += 1;
-        seat.paused = self.now;
-        seat.ordered = 0;
-        let name = format!("{i}-{}", seat.start);
-        let timing = super::instance::timing(BEAT, self.variant);
-        seat.replica = Some(Replica::new(&name, some(3), timing, at, self.variant));
-        self.tell(i, Input::Tick);
+        let at = self.clock(&self.nodes[i]);
+        let node = &mut self.nodes[i];
+        node.generation += 1;
+        node.paused_until = self.now;
+        node.last_revocation = 0;
+        let name = format!("{i}-{}", node.generation);
+        let timing = super::instance::timing(HEARTBEAT, self.variant);
+        node.instance = Some(Instance::new(
+            &name,
+            routes_from_bits(3),
+            timing,
+            at,
+            self.variant,
+        ));
+        self.send_input(i, Input::Tick);
     }
 
     /// An input to a process that may be asleep: then it has to be lost, which only ever happens to events here.
-    fn tell(&mut self, i: usize, input: Input) {
-        if self.seats[i].paused <= self.now {
-            self.step(i, |replica, at| replica.step(at, input));
+    fn send_input(&mut self, i: usize, input: Input) {
+        if self.nodes[i].paused_until <= self.now {
+            self.step(i, |instance, at| instance.step(at, input));
         }
     }
 
-    fn clock(&self, seat: &Seat) -> Moment {
-        Moment(seat.offset + self.now.mul_f64(seat.rate))
+    fn clock(&self, node: &Node) -> BootInstant {
+        BootInstant(node.offset + self.now.mul_f64(node.rate))
     }
 
-    fn step(&mut self, i: usize, step: impl FnOnce(&mut Replica, Moment) -> Option<Sent>) {
-        let at = self.clock(&self.seats[i]);
-        let seat = &mut self.seats[i];
-        let Some(replica) = &mut seat.replica else {
+    fn step(
+        &mut self,
+        i: usize,
+        step: impl FnOnce(&mut Instance, BootInstant) -> Option<SentRequest>,
+    ) {
+        let at = self.clock(&self.nodes[i]);
+        let node = &mut self.nodes[i];
+        let Some(instance) = &mut node.instance else {
             return;
         };
-        let sent = step(replica, at);
-        let next = replica.machine.next();
+        let sent = step(instance, at);
+        let next = instance.protocol.next_tick();
         let process = Process {
-            seat: i,
-            start: seat.start,
+            node: i,
+            generation: node.generation,
         };
-        let length = next
-            .since(at)
+        let duration = next
+            .duration_since(at)
             .max(Duration::from_millis(1))
-            .div_f64(seat.rate);
-        let drain = replica.draining.filter(|order| *order > seat.ordered);
-        seat.ordered = drain.unwrap_or(seat.ordered);
-        if replica.machine.gone() {
-            seat.replica = None;
+            .div_f64(node.rate);
+        let drain = instance
+            .draining
+            .filter(|revocation| *revocation > node.last_revocation);
+        node.last_revocation = drain.unwrap_or(node.last_revocation);
+        if instance.protocol.has_left() {
+            node.instance = None;
         }
-        self.put(length, Due::Wake(process, next));
-        if let Some(order) = drain {
-            let length = self.chance.skewed(self.drain);
-            self.put(length, Due::Drain(process, order));
+        self.schedule(duration, Scheduled::Wake(process, next));
+        if let Some(revocation) = drain {
+            let duration = self.rng.skewed(self.max_drain_ms);
+            self.schedule(duration, Scheduled::Drain(process, revocation));
         }
-        if let Some(Sent { number, letter }) = sent {
-            self.send(process, number, letter);
+        if let Some(SentRequest {
+            request_id,
+            envelope,
+        }) = sent
+        {
+            self.send(process, request_id, envelope);
         }
     }
 
-    fn send(&mut self, process: Process, number: u64, letter: Letter) {
-        self.seats[process.seat].writes += 1;
-        let letter = Box::new(letter);
-        if self.chance.hits(self.weather.doubled) {
-            let length = self.chance.skewed(20_000);
-            self.put(length, Due::Request(process, number, letter.clone()));
+    fn send(&mut self, process: Process, request_id: u64, envelope: Envelope) {
+        self.nodes[process.node].writes += 1;
+        let envelope = Box::new(envelope);
+        if self.rng.hits(self.faults.duplicated) {
+            let duration = self.rng.skewed(20_000);
+            self.schedule(
+                duration,
+                Scheduled::Request(process, request_id, envelope.clone()),
+            );
         }
-        if !self.chance.hits(self.weather.lost) && self.seats[process.seat].isolated <= self.now {
-            let length = self.delay();
-            self.put(length, Due::Request(process, number, letter));
+        if !self.rng.hits(self.faults.lost) && self.nodes[process.node].isolated_until <= self.now {
+            let duration = self.delay();
+            self.schedule(duration, Scheduled::Request(process, request_id, envelope));
         }
     }
 
     fn delay(&mut self) -> Duration {
-        if self.chance.hits(self.weather.slow) {
-            self.chance.skewed(20_000)
+        if self.rng.hits(self.faults.slow) {
+            self.rng.skewed(20_000)
         } else {
-            Duration::from_micros(200 + self.chance.below(4_000))
+            Duration::from_micros(200 + self.rng.below(4_000))
         }
     }
 
-    fn put(&mut self, length: Duration, due: Due) {
-        self.serial += 1;
-        self.queue.insert((self.now + length, self.serial), due);
+    fn schedule(&mut self, duration: Duration, event: Scheduled) {
+        self.sequence += 1;
+        self.queue
+            .insert((self.now + duration, self.sequence), event);
     }
 
-    fn happen(&mut self, due: Due) {
-        if let Due::Wake(process, _) | Due::Reply(process, ..) | Due::Drain(process, _) = &due {
-            let seat = &self.seats[process.seat];
-            if seat.replica.is_none() || seat.start != process.start {
+    fn dispatch(&mut self, event: Scheduled) {
+        if let Scheduled::Wake(process, _)
+        | Scheduled::Reply(process, ..)
+        | Scheduled::Drain(process, _) = &event
+        {
+            let node = &self.nodes[process.node];
+            if node.instance.is_none() || node.generation != process.generation {
                 return;
             }
-            if seat.paused > self.now {
-                self.put(seat.paused - self.now, due);
+            if node.paused_until > self.now {
+                self.schedule(node.paused_until - self.now, event);
                 return;
             }
         }
-        match due {
-            Due::Wake(Process { seat, .. }, at) => {
+        match event {
+            Scheduled::Wake(Process { node, .. }, at) => {
                 // Only the last wake a replica asked for counts.
-                if self.seats[seat]
-                    .replica
+                if self.nodes[node]
+                    .instance
                     .as_ref()
-                    .is_some_and(|replica| replica.machine.next() <= at)
+                    .is_some_and(|instance| instance.protocol.next_tick() <= at)
                 {
-                    self.step(seat, |replica, now| replica.step(now, Input::Tick));
+                    self.step(node, |instance, now| instance.step(now, Input::Tick));
                 }
             }
-            Due::Request(process, number, letter) => self.arrive(process, number, &letter),
-            Due::Reply(process, number, outcome) => {
-                self.step(process.seat, |replica, now| {
-                    replica.reply(now, number, *outcome)
+            Scheduled::Request(process, request_id, envelope) => {
+                self.handle_request(process, request_id, &envelope)
+            }
+            Scheduled::Reply(process, request_id, response) => {
+                self.step(process.node, |instance, now| {
+                    instance.reply(now, request_id, *response)
                 });
             }
-            Due::Drain(process, order) => self.step(process.seat, |replica, now| {
-                if replica.draining == Some(order) {
-                    replica.drain(now)
+            Scheduled::Drain(process, revocation) => self.step(process.node, |instance, now| {
+                if instance.draining == Some(revocation) {
+                    instance.drain(now)
                 } else {
                     None
                 }
             }),
-            Due::Hint => {
-                for i in 0..self.seats.len() {
-                    if self.seats[i].isolated <= self.now {
-                        self.tell(i, Input::Hint);
+            Scheduled::Changed => {
+                for i in 0..self.nodes.len() {
+                    if self.nodes[i].isolated_until <= self.now {
+                        self.send_input(i, Input::Changed);
                     }
                 }
             }
         }
     }
 
-    fn arrive(&mut self, process: Process, number: u64, letter: &Letter) {
-        let outcome = if self.down > self.now {
-            Outcome::Failed
-        } else if self.chance.hits(self.weather.stale) {
-            apply_stale(&self.doc, letter, self.variant)
+    fn handle_request(&mut self, process: Process, request_id: u64, envelope: &Envelope) {
+        let response = if self.down_until > self.now {
+            Response::Failed
+        } else if self.rng.hits(self.faults.stale) {
+            apply_stale(&self.doc, envelope, self.variant)
         } else {
-            let before = self.doc.as_ref().map(super::world::news);
-            let outcome = apply(&mut self.doc, letter, self.variant);
-            if before != self.doc.as_ref().map(super::world::news) {
-                let length = self.delay();
-                self.put(length, Due::Hint);
+            let before = self.doc.as_ref().map(super::world::change_key);
+            let response = apply(&mut self.doc, envelope, self.variant);
+            if before != self.doc.as_ref().map(super::world::change_key) {
+                let duration = self.delay();
+                self.schedule(duration, Scheduled::Changed);
             }
-            if self.chance.hits(self.weather.denied) {
-                Outcome::Failed
+            if self.rng.hits(self.faults.failed) {
+                Response::Failed
             } else {
-                outcome
+                response
             }
         };
-        if !self.chance.hits(self.weather.lost) && self.seats[process.seat].isolated <= self.now {
-            let length = self.delay();
-            self.put(length, Due::Reply(process, number, Box::new(outcome)));
+        if !self.rng.hits(self.faults.lost) && self.nodes[process.node].isolated_until <= self.now {
+            let duration = self.delay();
+            self.schedule(
+                duration,
+                Scheduled::Reply(process, request_id, Box::new(response)),
+            );
         }
     }
 
     /// From here on nothing goes wrong: beats until every lane of every route that is served has an owner.
-    pub fn recover(&mut self, beats: u32) -> Result<f64, String> {
-        self.weather = FAIR;
-        self.down = self.now;
-        self.seats
+    pub fn recover(&mut self, heartbeats: u32) -> Result<f64, String> {
+        self.faults = NO_FAULTS;
+        self.down_until = self.now;
+        self.nodes
             .iter_mut()
-            .for_each(|seat| seat.isolated = self.now);
-        self.seats
+            .for_each(|node| node.isolated_until = self.now);
+        self.nodes
             .iter_mut()
-            .for_each(|seat| seat.paused = seat.paused.min(self.now + BEAT));
-        for tenth in 0..beats * 10 {
-            if self.whole() {
+            .for_each(|node| node.paused_until = node.paused_until.min(self.now + HEARTBEAT));
+        for tenth in 0..heartbeats * 10 {
+            if self.is_covered() {
                 return Ok(f64::from(tenth) / 10.0);
             }
-            self.run(self.now + BEAT / 10)?;
+            self.run(self.now + HEARTBEAT / 10)?;
         }
-        Err(format!("not whole after {beats} beats: {:#?}", self.doc))
+        Err(format!(
+            "not whole after {heartbeats} beats: {:#?}",
+            self.doc
+        ))
     }
 
-    pub fn members(&self) -> Vec<super::super::Name> {
+    pub fn members(&self) -> Vec<super::super::UniqueId> {
         self.doc
             .iter()
             .flat_map(|document| &document.members)
@@ -361,44 +396,44 @@ impl Sim {
             .collect()
     }
 
-    fn live(&self) -> impl Iterator<Item = (&Seat, &Replica)> {
-        self.seats
+    fn live(&self) -> impl Iterator<Item = (&Node, &Instance)> {
+        self.nodes
             .iter()
-            .filter_map(|seat| Some((seat, seat.replica.as_ref()?)))
+            .filter_map(|node| Some((node, node.instance.as_ref()?)))
     }
 
-    pub fn whole(&self) -> bool {
+    pub fn is_covered(&self) -> bool {
         let served: BTreeSet<Route> = self
             .live()
-            .filter(|(_, replica)| !replica.leaving())
-            .flat_map(|(_, replica)| replica.machine.routes.iter().cloned())
+            .filter(|(_, instance)| !instance.is_leaving())
+            .flat_map(|(_, instance)| instance.protocol.routes.iter().cloned())
             .collect();
-        covered(
+        covers_all(
             &Routes::new(served),
             self.live()
-                .map(|(seat, replica)| replica.owned(self.clock(seat))),
+                .map(|(node, instance)| instance.owned(self.clock(node))),
         )
     }
 
     /// Owners, spares, and requests sent so far.
-    pub fn count(&self) -> (usize, usize, usize) {
-        let told = |wanted: fn(&Assignment) -> bool| {
+    pub fn stats(&self) -> (usize, usize, usize) {
+        let count_where = |predicate: fn(&Assignment) -> bool| {
             self.live()
-                .filter(|(_, replica)| wanted(replica.machine.assignment()))
+                .filter(|(_, instance)| predicate(instance.protocol.assignment()))
                 .count()
         };
         (
-            told(Assignment::is_ok),
-            told(|assignment| *assignment == Err(Reason::Spare)),
-            self.seats.iter().map(|seat| seat.writes).sum(),
+            count_where(Assignment::is_ok),
+            count_where(|assignment| *assignment == Err(IdleReason::Spare)),
+            self.nodes.iter().map(|node| node.writes).sum(),
         )
     }
 
     /// The most and the least lanes of a route that an owner has.
-    pub fn shares(&self) -> (u32, u32) {
-        let lanes = |(seat, replica): (&Seat, &Replica)| {
-            replica
-                .owned(self.clock(seat))
+    pub fn share_range(&self) -> (u32, u32) {
+        let lanes = |(node, instance): (&Node, &Instance)| {
+            instance
+                .owned(self.clock(node))
                 .iter()
                 .map(|(_, lanes)| lanes.count_ones())
                 .max()
@@ -411,7 +446,7 @@ impl Sim {
     }
 }
 
-fn some(bits: u8) -> Routes {
+fn routes_from_bits(bits: u8) -> Routes {
     let names = ["amqp/created", "amqp/updated"];
     routes(
         &names
@@ -424,9 +459,9 @@ fn some(bits: u8) -> Routes {
 }
 
 /// Chance that a seed repeats.
-struct Chance(u64);
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -438,13 +473,13 @@ impl Chance {
         self.next() % bound
     }
 
-    fn hits(&mut self, of_a_thousand: u64) -> bool {
-        self.below(1000) < of_a_thousand
+    fn hits(&mut self, per_mille: u64) -> bool {
+        self.below(1000) < per_mille
     }
 
     /// Mostly short, at times up to `most` milliseconds.
-    fn skewed(&mut self, most: u64) -> Duration {
+    fn skewed(&mut self, max_ms: u64) -> Duration {
         let fraction = self.below(1000) as f64 / 1000.0;
-        Duration::from_secs_f64(fraction.powi(4) * most as f64 / 1000.0)
+        Duration::from_secs_f64(fraction.powi(4) * max_ms as f64 / 1000.0)
     }
 }

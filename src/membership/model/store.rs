@@ -2,93 +2,102 @@
 
 use std::time::Duration;
 
-use super::super::{Document, Epoch, Member, Name, Outcome, Request, Routes};
+use super::super::{Epoch, GroupState, Member, Request, Response, Routes, UniqueId};
 
 /// What is broken, on purpose. Each has an execution with two owners, and a test that finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Variant {
-    Sound,
+pub enum Mutation {
+    Correct,
     /// A reply passes for one in which every member has seen the epoch.
-    NoWaitForSeen,
+    NoWaitForAcks,
     /// An eviction does not look at the beat, and a lapse is forgotten: renewing after one covers for the beat.
-    EvictAnyBeat,
+    EvictUnconditionally,
     /// An ack sets whatever epoch the document has.
     AckCurrent,
     /// A beat that finds no member puts one there.
-    BeatUpserts,
+    HeartbeatUpserts,
     /// What a primary shows before a majority has it passes for written.
     Unacknowledged,
     /// A beat writes the value it counted to itself.
-    AbsoluteBeat,
+    AbsoluteHeartbeat,
     /// A creation sets `seen`.
-    CreatorSees,
+    CreatorAcks,
     /// A creator does not wait.
-    CreatorHurries,
+    CreatorSkipsWait,
     /// The host asks what it was last told and not what time it is.
-    FlagNotDeadline,
+    IgnoreDeadline,
     /// Epochs are numbers only.
     NoNonce,
     /// The epoch one lapsed in is taken up again, however long ago.
-    LapseForgotten,
+    IgnoreExpiry,
     /// The own beat may go back.
-    BeatMayGoBack,
+    HeartbeatRegresses,
     /// The host says "drained" and is not.
     DrainedTooEarly,
     /// Others evict at the moment in which the owner stops, and not a beat later.
-    LeaseIsStop,
+    ShortLease,
 }
 
-impl Variant {
-    pub fn forgets(self) -> bool {
-        matches!(self, Variant::LapseForgotten | Variant::EvictAnyBeat)
+impl Mutation {
+    pub fn ignores_expiry(self) -> bool {
+        matches!(
+            self,
+            Mutation::IgnoreExpiry | Mutation::EvictUnconditionally
+        )
     }
 }
 
 /// A request on its way.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Letter {
+pub struct Envelope {
     pub request: Request,
     /// For `AbsoluteBeat`: what the sender believes its next beat to be.
-    pub absolute: u64,
+    pub next_heartbeat: u64,
     pub routes: Routes,
 }
 
-pub fn apply(slot: &mut Option<Document>, letter: &Letter, variant: Variant) -> Outcome {
-    match &letter.request {
-        Request::Look => slot.clone().map_or(Outcome::Missing, Outcome::Shown),
-        Request::Create(_) if slot.is_some() => Outcome::Unmatched,
+pub fn apply(stored: &mut Option<GroupState>, envelope: &Envelope, mutation: Mutation) -> Response {
+    match &envelope.request {
+        Request::Read => stored.clone().map_or(Response::Missing, Response::Found),
+        Request::Create(_) if stored.is_some() => Response::Unmatched,
         Request::Create(document) => {
             let mut document = document.clone();
-            if variant == Variant::CreatorSees {
-                let seen = Some(document.epoch.clone());
-                document.members[0].seen = seen;
+            if mutation == Mutation::CreatorAcks {
+                let acked_epoch = Some(document.epoch.clone());
+                document.members[0].acked_epoch = acked_epoch;
             }
-            Outcome::Written(slot.insert(document).clone())
+            Response::Written(stored.insert(document).clone())
         }
-        Request::Beat { id } if variant == Variant::BeatUpserts => upsert(slot, id, &letter.routes),
+        Request::Heartbeat { id } if mutation == Mutation::HeartbeatUpserts => {
+            upsert(stored, id, &envelope.routes)
+        }
         other => {
-            let Some(document) = slot else {
-                return Outcome::Unmatched;
+            let Some(document) = stored else {
+                return Response::Unmatched;
             };
-            match write(document, other, letter.absolute, variant) {
-                Some(()) => Outcome::Written(document.clone()),
-                None => Outcome::Unmatched,
+            match write(document, other, envelope.next_heartbeat, mutation) {
+                Some(()) => Response::Written(document.clone()),
+                None => Response::Unmatched,
             }
         }
     }
 }
 
 /// What a primary answers that has lost its majority: it applies the request, shows that, and loses it again.
-pub fn apply_stale(slot: &Option<Document>, letter: &Letter, variant: Variant) -> Outcome {
-    let shown = apply(&mut slot.clone(), letter, variant);
-    match variant {
-        Variant::Unacknowledged => shown,
-        _ => Outcome::Failed,
+pub fn apply_stale(
+    stored: &Option<GroupState>,
+    envelope: &Envelope,
+    mutation: Mutation,
+) -> Response {
+    let response = apply(&mut stored.clone(), envelope, mutation);
+    match mutation {
+        Mutation::Unacknowledged => response,
+        _ => Response::Failed,
     }
 }
 
 /// Whether somebody who is in the dump still is in the document. Where one of the two is missing, nobody is missed.
-pub fn has_survivor(dump: Option<&Document>, document: Option<&Document>) -> bool {
+pub fn has_survivor(dump: Option<&GroupState>, document: Option<&GroupState>) -> bool {
     let (Some(dump), Some(document)) = (dump, document) else {
         return true;
     };
@@ -96,68 +105,68 @@ pub fn has_survivor(dump: Option<&Document>, document: Option<&Document>) -> boo
     members.any(|member| document.member(&member.id).is_some())
 }
 
-fn upsert(slot: &mut Option<Document>, id: &Name, routes: &Routes) -> Outcome {
+fn upsert(stored: &mut Option<GroupState>, id: &UniqueId, routes: &Routes) -> Response {
     let epoch = Epoch {
         number: 1,
         nonce: id.clone(),
     };
-    let document = slot.get_or_insert_with(|| Document {
+    let document = stored.get_or_insert_with(|| GroupState {
         epoch,
         members: Vec::new(),
     });
     if document.member(id).is_none() {
-        let seen = Some(document.epoch.clone());
+        let acked_epoch = Some(document.epoch.clone());
         document.members.push(Member {
             id: id.clone(),
-            beat: 0,
-            seen,
+            heartbeat: 0,
+            acked_epoch,
             routes: routes.clone(),
             lease: Duration::ZERO,
         });
     }
     if let Some(member) = find(document, id) {
-        member.beat += 1;
+        member.heartbeat += 1;
     }
-    Outcome::Written(document.clone())
+    Response::Written(document.clone())
 }
 
-fn find<'a>(document: &'a mut Document, id: &Name) -> Option<&'a mut Member> {
+fn find<'a>(document: &'a mut GroupState, id: &UniqueId) -> Option<&'a mut Member> {
     document.members.iter_mut().find(|member| member.id == *id)
 }
 
 fn write(
-    document: &mut Document,
+    document: &mut GroupState,
     request: &Request,
-    absolute: u64,
-    variant: Variant,
+    next_heartbeat: u64,
+    mutation: Mutation,
 ) -> Option<()> {
     match request {
-        Request::Look | Request::Create(_) => return None,
+        Request::Read | Request::Create(_) => return None,
         Request::Join { member, nonce } => {
             if document.member(&member.id).is_some() {
                 return None;
             }
-            document.epoch = document.epoch.after(nonce.clone());
-            let seen = Some(document.epoch.clone());
+            document.epoch = document.epoch.successor(nonce.clone());
+            let acked_epoch = Some(document.epoch.clone());
             document.members.push(Member {
-                seen,
+                acked_epoch,
                 ..member.clone()
             });
         }
-        Request::Beat { id } => {
+        Request::Heartbeat { id } => {
             let member = find(document, id)?;
-            member.beat = if variant == Variant::AbsoluteBeat {
-                absolute
+            member.heartbeat = if mutation == Mutation::AbsoluteHeartbeat {
+                next_heartbeat
             } else {
-                member.beat + 1
+                member.heartbeat + 1
             };
         }
         Request::Ack { id, epoch } => {
             let current = document.epoch.clone();
-            if current != *epoch && variant != Variant::AckCurrent {
+            if current != *epoch && mutation != Mutation::AckCurrent {
                 return None;
             }
-            find(document, id)?.seen = Some(current);
+            find(document, id)?.acked_epoch = Some(current);
         }
         Request::Renew {
             id,
@@ -169,16 +178,16 @@ fn write(
                 return None;
             }
             find(document, id)?.routes = routes.clone();
-            document.epoch = document.epoch.after(nonce.clone());
+            document.epoch = document.epoch.successor(nonce.clone());
         }
         Request::Evict {
             id,
-            beat,
+            heartbeat,
             epoch,
             nonce,
         } => {
             let victim = find(document, id)?;
-            if (victim.beat != *beat && variant != Variant::EvictAnyBeat)
+            if (victim.heartbeat != *heartbeat && mutation != Mutation::EvictUnconditionally)
                 || document.epoch != *epoch
             {
                 return None;
@@ -193,15 +202,15 @@ fn write(
     Some(())
 }
 
-fn remove(document: &mut Document, id: &Name, nonce: &Name) {
+fn remove(document: &mut GroupState, id: &UniqueId, nonce: &UniqueId) {
     document.members.retain(|member| member.id != *id);
-    document.epoch = document.epoch.after(nonce.clone());
+    document.epoch = document.epoch.successor(nonce.clone());
 }
 
 /// What a broken replica makes of its own request before it leaves.
-pub fn distort(mut request: Request, variant: Variant) -> Request {
-    if variant == Variant::NoNonce
-        && let Request::Create(Document {
+pub fn mutate_request(mut request: Request, mutation: Mutation) -> Request {
+    if mutation == Mutation::NoNonce
+        && let Request::Create(GroupState {
             epoch: Epoch { nonce, .. },
             ..
         })
@@ -216,25 +225,25 @@ pub fn distort(mut request: Request, variant: Variant) -> Request {
 }
 
 /// What a broken replica reads into a reply.
-pub fn misread(outcome: Outcome, me: Option<&Member>, variant: Variant) -> Outcome {
-    let Outcome::Written(mut document) = outcome else {
-        return outcome;
+pub fn mutate_response(response: Response, me: Option<&Member>, mutation: Mutation) -> Response {
+    let Response::Written(mut document) = response else {
+        return response;
     };
     let epoch = document.epoch.clone();
     for member in &mut document.members {
-        match variant {
-            Variant::NoWaitForSeen => member.seen = Some(epoch.clone()),
-            Variant::CreatorHurries if member.seen.is_none() => {
-                member.seen = Some(Epoch {
+        match mutation {
+            Mutation::NoWaitForAcks => member.acked_epoch = Some(epoch.clone()),
+            Mutation::CreatorSkipsWait if member.acked_epoch.is_none() => {
+                member.acked_epoch = Some(Epoch {
                     number: 0,
                     nonce: "hurry".into(),
                 });
             }
-            Variant::BeatMayGoBack if me.is_some_and(|me| me.id == member.id) => {
-                member.beat = member.beat.max(me.map_or(0, |me| me.beat + 1));
+            Mutation::HeartbeatRegresses if me.is_some_and(|me| me.id == member.id) => {
+                member.heartbeat = member.heartbeat.max(me.map_or(0, |me| me.heartbeat + 1));
             }
             _ => {}
         }
     }
-    Outcome::Written(document)
+    Response::Written(document)
 }

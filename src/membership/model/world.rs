@@ -7,50 +7,50 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::model::clock::Moment;
+use crate::model::clock::BootInstant;
 
-use super::super::{Document, Input, Outcome, Request, Routes, Timing};
-use super::instance::{Lanes, Replica, Sent, covered, overlap};
-use super::store::{Letter, Variant, apply, apply_stale, has_survivor};
+use super::super::{GroupState, Input, Request, Response, Routes, Timing};
+use super::instance::{Instance, Lanes, SentRequest, covers_all, find_overlap};
+use super::store::{Envelope, Mutation, apply, apply_stale, has_survivor};
 
-pub const UNIT: Duration = Duration::from_secs(1);
-pub const BEAT: u32 = 2;
+pub const TICK: Duration = Duration::from_secs(1);
+pub const HEARTBEAT_TICKS: u32 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct World {
     pub now: u32,
-    pub troubles: u8,
-    pub doc: Option<Document>,
+    pub fault_budget: u8,
+    pub doc: Option<GroupState>,
     down: bool,
-    dump: Option<(u32, Option<Document>)>,
-    pub seats: Vec<Seat>,
-    mail: Vec<Mail>,
+    dump: Option<(u32, Option<GroupState>)>,
+    pub nodes: Vec<Node>,
+    messages: Vec<Message>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Seat {
-    pub replica: Option<Rc<Replica>>,
+pub struct Node {
+    pub instance: Option<Rc<Instance>>,
     /// How many processes have sat here, and how many still may.
     starts: u8,
-    may_start: u8,
+    starts_left: u8,
     paused: bool,
-    lazy: bool,
-    hinted: bool,
+    slow_drain: bool,
+    notified: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Mail {
-    seat: u8,
+struct Message {
+    node: u8,
     process: u8,
-    number: u64,
-    held_back: bool,
-    what: What,
+    request_id: u64,
+    delayed: bool,
+    payload: Payload,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum What {
-    Request(Letter),
-    Reply(Outcome),
+enum Payload {
+    Request(Envelope),
+    Reply(Response),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,39 +59,39 @@ pub enum Action {
     /// The request is applied and answered; a reply held back arrives.
     Deliver(u8),
     Drain(u8),
-    Hint(u8),
+    Notify(u8),
     Resume(u8),
     Elect,
     Advance,
     Dump,
     /// With the index of the request or of the seat that it befalls; 0 for those that befall the store.
-    Trouble(Trouble, u8),
+    Fault(Fault, u8),
 }
 
 /// What a run may meet.
 #[derive(Clone, Debug)]
 pub struct Rules {
-    pub variant: Variant,
+    pub variant: Mutation,
     pub timing: Timing,
     pub routes: Routes,
     /// What `Withdraw` leaves of the routes.
-    pub fewer: Routes,
+    pub reduced_routes: Routes,
     pub until: u32,
     pub hints: bool,
     /// Also restore a dump of whose members none is left in the document. Not covered by the protocol.
     pub any_dump: bool,
     /// Which troubles there are.
-    pub menu: &'static [Trouble],
+    pub faults: &'static [Fault],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
-    HoldBack,
-    Double,
-    AnswerLate,
-    AnswerFailed,
-    AnswerStale,
-    DrainLate,
+pub enum Fault {
+    Delay,
+    Duplicate,
+    LateReply,
+    FailedReply,
+    StaleReply,
+    SlowDrain,
     Pause,
     Crash,
     Leave,
@@ -102,130 +102,130 @@ pub enum Trouble {
 }
 
 impl World {
-    pub fn new(seats: usize, starts: u8, troubles: u8) -> World {
-        let seat = Seat {
-            replica: None,
+    pub fn new(nodes: usize, starts: u8, fault_budget: u8) -> World {
+        let node = Node {
+            instance: None,
             starts: 0,
-            may_start: starts,
+            starts_left: starts,
             paused: false,
-            lazy: false,
-            hinted: false,
+            slow_drain: false,
+            notified: false,
         };
         World {
             now: 0,
-            troubles,
+            fault_budget,
             doc: None,
             down: false,
             dump: None,
-            seats: vec![seat; seats],
-            mail: Vec::new(),
+            nodes: vec![node; nodes],
+            messages: Vec::new(),
         }
     }
 
-    pub fn moment(&self) -> Moment {
-        Moment(UNIT * self.now)
+    pub fn moment(&self) -> BootInstant {
+        BootInstant(TICK * self.now)
     }
 
-    fn index(&self) -> impl Iterator<Item = u8> + use<> {
-        0..u8::try_from(self.seats.len()).unwrap_or(u8::MAX)
+    fn node_ids(&self) -> impl Iterator<Item = u8> + use<> {
+        0..u8::try_from(self.nodes.len()).unwrap_or(u8::MAX)
     }
 
     /// A request not yet applied, or a reply whose reader can read.
-    fn deliverable(&self, mail: &Mail) -> bool {
-        let seat = &self.seats[usize::from(mail.seat)];
-        match mail.what {
-            What::Request(_) => true,
-            What::Reply(_) => !seat.paused && seat.replica.is_some(),
+    fn can_deliver(&self, message: &Message) -> bool {
+        let node = &self.nodes[usize::from(message.node)];
+        match message.payload {
+            Payload::Request(_) => true,
+            Payload::Reply(_) => !node.paused && node.instance.is_some(),
         }
     }
 
-    fn drainable(&self, seat: u8) -> bool {
-        let seat = &self.seats[usize::from(seat)];
-        !seat.paused
-            && seat
-                .replica
+    fn can_drain(&self, node: u8) -> bool {
+        let node = &self.nodes[usize::from(node)];
+        !node.paused
+            && node
+                .instance
                 .as_ref()
-                .is_some_and(|replica| replica.draining.is_some())
+                .is_some_and(|instance| instance.draining.is_some())
     }
 
-    pub fn actions(&self, rules: &Rules, into: &mut Vec<Action>) {
-        into.clear();
-        self.free(rules, into);
-        if self.troubles > 0 {
-            self.costly(rules, into);
+    pub fn actions(&self, rules: &Rules, actions: &mut Vec<Action>) {
+        actions.clear();
+        self.normal_actions(rules, actions);
+        if self.fault_budget > 0 {
+            self.fault_actions(rules, actions);
         }
     }
 
-    fn free(&self, rules: &Rules, into: &mut Vec<Action>) {
+    fn normal_actions(&self, rules: &Rules, actions: &mut Vec<Action>) {
         let mut idle = true;
-        for (i, mail) in self.mail.iter().enumerate() {
-            if self.deliverable(mail) {
-                into.push(Action::Deliver(small(i)));
-                idle &= mail.held_back;
+        for (i, message) in self.messages.iter().enumerate() {
+            if self.can_deliver(message) {
+                actions.push(Action::Deliver(to_u8(i)));
+                idle &= message.delayed;
             }
         }
-        for i in self.index() {
-            let seat = &self.seats[usize::from(i)];
-            if seat.replica.is_none() && seat.may_start > 0 {
-                into.push(Action::Start(i));
+        for i in self.node_ids() {
+            let node = &self.nodes[usize::from(i)];
+            if node.instance.is_none() && node.starts_left > 0 {
+                actions.push(Action::Start(i));
             }
-            if self.drainable(i) {
-                into.push(Action::Drain(i));
-                idle &= seat.lazy;
+            if self.can_drain(i) {
+                actions.push(Action::Drain(i));
+                idle &= node.slow_drain;
             }
-            if seat.hinted && !seat.paused && seat.replica.is_some() {
-                into.push(Action::Hint(i));
+            if node.notified && !node.paused && node.instance.is_some() {
+                actions.push(Action::Notify(i));
             }
-            if seat.paused {
-                into.push(Action::Resume(i));
+            if node.paused {
+                actions.push(Action::Resume(i));
             }
         }
         if self.down {
-            into.push(Action::Elect);
+            actions.push(Action::Elect);
         }
         if idle && self.now < rules.until {
-            into.push(Action::Advance);
+            actions.push(Action::Advance);
         }
     }
 
-    fn costly(&self, rules: &Rules, into: &mut Vec<Action>) {
-        let mut may = |trouble: Trouble, i: u8, is_possible: bool| {
-            if is_possible && rules.menu.contains(&trouble) {
-                into.push(Action::Trouble(trouble, i));
+    fn fault_actions(&self, rules: &Rules, actions: &mut Vec<Action>) {
+        let mut offer = |fault: Fault, i: u8, is_possible: bool| {
+            if is_possible && rules.faults.contains(&fault) {
+                actions.push(Action::Fault(fault, i));
             }
         };
-        for (i, mail) in self.mail.iter().enumerate() {
-            let is_new = !mail.held_back && matches!(mail.what, What::Request(_));
-            may(Trouble::HoldBack, small(i), is_new);
-            may(Trouble::Double, small(i), is_new);
-            may(Trouble::AnswerLate, small(i), is_new);
-            may(Trouble::AnswerFailed, small(i), is_new);
-            may(Trouble::AnswerStale, small(i), is_new);
+        for (i, message) in self.messages.iter().enumerate() {
+            let is_new = !message.delayed && matches!(message.payload, Payload::Request(_));
+            offer(Fault::Delay, to_u8(i), is_new);
+            offer(Fault::Duplicate, to_u8(i), is_new);
+            offer(Fault::LateReply, to_u8(i), is_new);
+            offer(Fault::FailedReply, to_u8(i), is_new);
+            offer(Fault::StaleReply, to_u8(i), is_new);
         }
-        for i in self.index() {
-            let seat = &self.seats[usize::from(i)];
-            let Some(replica) = &seat.replica else {
+        for i in self.node_ids() {
+            let node = &self.nodes[usize::from(i)];
+            let Some(instance) = &node.instance else {
                 continue;
             };
-            may(
-                Trouble::DrainLate,
+            offer(
+                Fault::SlowDrain,
                 i,
-                !seat.lazy && replica.draining.is_some(),
+                !node.slow_drain && instance.draining.is_some(),
             );
-            may(Trouble::Pause, i, !seat.paused);
-            may(Trouble::Crash, i, true);
-            may(Trouble::Leave, i, !replica.leaving());
-            may(Trouble::Withdraw, i, true);
+            offer(Fault::Pause, i, !node.paused);
+            offer(Fault::Crash, i, true);
+            offer(Fault::Leave, i, !instance.is_leaving());
+            offer(Fault::Withdraw, i, true);
         }
-        may(Trouble::Down, 0, !self.down);
-        may(Trouble::Drop, 0, self.doc.is_some());
+        offer(Fault::Down, 0, !self.down);
+        offer(Fault::Drop, 0, self.doc.is_some());
         match &self.dump {
             Some((at, dump)) => {
-                let is_old = self.now >= at + 3 * BEAT;
+                let is_old = self.now >= at + 3 * HEARTBEAT_TICKS;
                 let is_covered = rules.any_dump || has_survivor(dump.as_ref(), self.doc.as_ref());
-                may(Trouble::Restore, 0, is_old && is_covered);
+                offer(Fault::Restore, 0, is_old && is_covered);
             }
-            None if rules.menu.contains(&Trouble::Restore) => into.push(Action::Dump),
+            None if rules.faults.contains(&Fault::Restore) => actions.push(Action::Dump),
             None => {}
         }
     }
@@ -235,75 +235,77 @@ impl World {
             Action::Start(i) => self.start(i, rules),
             Action::Deliver(i) => self.deliver(i, rules),
             Action::Drain(i) => {
-                self.seats[usize::from(i)].lazy = false;
-                self.with(i, |replica, now| replica.drain(now));
+                self.nodes[usize::from(i)].slow_drain = false;
+                self.step_node(i, |instance, now| instance.drain(now));
             }
-            Action::Hint(i) => {
-                self.seats[usize::from(i)].hinted = false;
-                self.with(i, |replica, now| replica.step(now, Input::Hint));
+            Action::Notify(i) => {
+                self.nodes[usize::from(i)].notified = false;
+                self.step_node(i, |instance, now| instance.step(now, Input::Changed));
             }
             Action::Resume(i) => {
-                self.seats[usize::from(i)].paused = false;
-                self.with(i, |replica, now| replica.step(now, Input::Tick));
+                self.nodes[usize::from(i)].paused = false;
+                self.step_node(i, |instance, now| instance.step(now, Input::Tick));
             }
             Action::Elect => self.down = false,
             Action::Advance => self.advance(),
             Action::Dump => self.dump = Some((self.now, self.doc.clone())),
-            Action::Trouble(trouble, i) => {
-                self.troubles -= 1;
-                self.befall(trouble, i, rules);
+            Action::Fault(fault, i) => {
+                self.fault_budget -= 1;
+                self.inject(fault, i, rules);
             }
         }
-        self.mail.sort_by_key(|mail| {
+        self.messages.sort_by_key(|message| {
             (
-                mail.seat,
-                mail.process,
-                mail.number,
-                mail.held_back,
-                matches!(mail.what, What::Request(_)),
+                message.node,
+                message.process,
+                message.request_id,
+                message.delayed,
+                matches!(message.payload, Payload::Request(_)),
             )
         });
     }
 
-    fn befall(&mut self, trouble: Trouble, i: u8, rules: &Rules) {
-        match trouble {
-            Trouble::HoldBack => self.mail[usize::from(i)].held_back = true,
-            Trouble::Double => {
-                let mut copy = self.mail[usize::from(i)].clone();
-                copy.held_back = true;
-                self.mail.push(copy);
+    fn inject(&mut self, fault: Fault, i: u8, rules: &Rules) {
+        match fault {
+            Fault::Delay => self.messages[usize::from(i)].delayed = true,
+            Fault::Duplicate => {
+                let mut copy = self.messages[usize::from(i)].clone();
+                copy.delayed = true;
+                self.messages.push(copy);
             }
-            Trouble::AnswerLate => {
-                let mail = self.mail.remove(usize::from(i));
-                if let Some(outcome) = self.apply(&mail, rules) {
-                    self.mail.push(Mail {
-                        held_back: true,
-                        what: What::Reply(outcome),
-                        ..mail
+            Fault::LateReply => {
+                let message = self.messages.remove(usize::from(i));
+                if let Some(response) = self.apply(&message, rules) {
+                    self.messages.push(Message {
+                        delayed: true,
+                        payload: Payload::Reply(response),
+                        ..message
                     });
                 }
             }
-            Trouble::AnswerFailed => {
-                let mail = self.mail.remove(usize::from(i));
-                if self.apply(&mail, rules).is_some() {
-                    self.mail.push(Mail {
-                        what: What::Reply(Outcome::Failed),
-                        ..mail
+            Fault::FailedReply => {
+                let message = self.messages.remove(usize::from(i));
+                if self.apply(&message, rules).is_some() {
+                    self.messages.push(Message {
+                        payload: Payload::Reply(Response::Failed),
+                        ..message
                     });
                 }
             }
-            Trouble::AnswerStale => self.answer_stale(i, rules),
-            Trouble::DrainLate => self.seats[usize::from(i)].lazy = true,
-            Trouble::Pause => self.seats[usize::from(i)].paused = true,
-            Trouble::Crash => self.crash(i),
-            Trouble::Leave => self.with(i, |replica, now| replica.step(now, Input::Leave)),
-            Trouble::Withdraw => {
-                let fewer = rules.fewer.clone();
-                self.with(i, |replica, now| replica.step(now, Input::Serve(fewer)));
+            Fault::StaleReply => self.reply_stale(i, rules),
+            Fault::SlowDrain => self.nodes[usize::from(i)].slow_drain = true,
+            Fault::Pause => self.nodes[usize::from(i)].paused = true,
+            Fault::Crash => self.crash(i),
+            Fault::Leave => self.step_node(i, |instance, now| instance.step(now, Input::Leave)),
+            Fault::Withdraw => {
+                let reduced_routes = rules.reduced_routes.clone();
+                self.step_node(i, |instance, now| {
+                    instance.step(now, Input::SetRoutes(reduced_routes))
+                });
             }
-            Trouble::Down => self.down = true,
-            Trouble::Drop => self.doc = None,
-            Trouble::Restore => {
+            Fault::Down => self.down = true,
+            Fault::Drop => self.doc = None,
+            Fault::Restore => {
                 if let Some((_, document)) = self.dump.take() {
                     self.doc = document;
                 }
@@ -313,153 +315,165 @@ impl World {
 
     fn start(&mut self, i: u8, rules: &Rules) {
         let now = self.moment();
-        let seat = &mut self.seats[usize::from(i)];
-        seat.starts += 1;
-        seat.may_start -= 1;
-        let name = format!("{}{}", char::from(b'a' + i), seat.starts);
-        seat.replica = Some(Rc::new(Replica::new(
+        let node = &mut self.nodes[usize::from(i)];
+        node.starts += 1;
+        node.starts_left -= 1;
+        let name = format!("{}{}", char::from(b'a' + i), node.starts);
+        node.instance = Some(Rc::new(Instance::new(
             &name,
             rules.routes.clone(),
             rules.timing,
             now,
             rules.variant,
         )));
-        self.with(i, |replica, now| replica.step(now, Input::Tick));
+        self.step_node(i, |instance, now| instance.step(now, Input::Tick));
     }
 
     fn crash(&mut self, i: u8) {
-        let seat = &mut self.seats[usize::from(i)];
-        *seat = Seat {
-            replica: None,
+        let node = &mut self.nodes[usize::from(i)];
+        *node = Node {
+            instance: None,
             paused: false,
-            lazy: false,
-            hinted: false,
-            ..seat.clone()
+            slow_drain: false,
+            notified: false,
+            ..node.clone()
         };
-        self.mail
-            .retain(|mail| mail.seat != i || matches!(mail.what, What::Request(_)));
+        self.messages
+            .retain(|message| message.node != i || matches!(message.payload, Payload::Request(_)));
     }
 
     fn deliver(&mut self, i: u8, rules: &Rules) {
-        let mail = self.mail.remove(usize::from(i));
-        let outcome = match &mail.what {
-            What::Request(_) => self.apply(&mail, rules),
-            What::Reply(outcome) => Some(outcome.clone()),
+        let message = self.messages.remove(usize::from(i));
+        let response = match &message.payload {
+            Payload::Request(_) => self.apply(&message, rules),
+            Payload::Reply(response) => Some(response.clone()),
         };
-        let seat = &self.seats[usize::from(mail.seat)];
-        let Some(outcome) = outcome else { return };
-        if seat.paused {
-            self.mail.push(Mail {
-                what: What::Reply(outcome),
-                ..mail
+        let node = &self.nodes[usize::from(message.node)];
+        let Some(response) = response else { return };
+        if node.paused {
+            self.messages.push(Message {
+                payload: Payload::Reply(response),
+                ..message
             });
         } else {
-            self.with(mail.seat, |replica, now| {
-                replica.reply(now, mail.number, outcome)
+            self.step_node(message.node, |instance, now| {
+                instance.reply(now, message.request_id, response)
             });
         }
     }
 
     /// Nothing when nobody is left to read the answer.
-    fn apply(&mut self, mail: &Mail, rules: &Rules) -> Option<Outcome> {
-        let What::Request(letter) = &mail.what else {
+    fn apply(&mut self, message: &Message, rules: &Rules) -> Option<Response> {
+        let Payload::Request(envelope) = &message.payload else {
             return None;
         };
-        let outcome = if self.down {
-            Outcome::Failed
+        let response = if self.down {
+            Response::Failed
         } else {
-            let before = self.doc.as_ref().map(news);
-            let outcome = apply(&mut self.doc, letter, rules.variant);
-            if rules.hints && before != self.doc.as_ref().map(news) {
-                self.seats
+            let before = self.doc.as_ref().map(change_key);
+            let response = apply(&mut self.doc, envelope, rules.variant);
+            if rules.hints && before != self.doc.as_ref().map(change_key) {
+                self.nodes
                     .iter_mut()
-                    .for_each(|seat| seat.hinted = seat.replica.is_some());
+                    .for_each(|node| node.notified = node.instance.is_some());
             }
-            outcome
+            response
         };
-        let seat = &self.seats[usize::from(mail.seat)];
-        (seat.replica.is_some() && seat.starts == mail.process).then_some(outcome)
+        let node = &self.nodes[usize::from(message.node)];
+        (node.instance.is_some() && node.starts == message.process).then_some(response)
     }
 
-    fn answer_stale(&mut self, i: u8, rules: &Rules) {
-        let mail = self.mail.remove(usize::from(i));
-        let What::Request(letter) = &mail.what else {
+    fn reply_stale(&mut self, i: u8, rules: &Rules) {
+        let message = self.messages.remove(usize::from(i));
+        let Payload::Request(envelope) = &message.payload else {
             return;
         };
-        let outcome = apply_stale(&self.doc, letter, rules.variant);
-        let seat = &self.seats[usize::from(mail.seat)];
-        if seat.replica.is_some() && seat.starts == mail.process && !seat.paused {
-            self.with(mail.seat, |replica, now| {
-                replica.reply(now, mail.number, outcome)
+        let response = apply_stale(&self.doc, envelope, rules.variant);
+        let node = &self.nodes[usize::from(message.node)];
+        if node.instance.is_some() && node.starts == message.process && !node.paused {
+            self.step_node(message.node, |instance, now| {
+                instance.reply(now, message.request_id, response)
             });
         }
     }
 
     fn advance(&mut self) {
         self.now += 1;
-        for i in self.index() {
-            let seat = &mut self.seats[usize::from(i)];
-            seat.hinted = false;
-            if !seat.paused && seat.replica.is_some() {
-                self.with(i, |replica, now| replica.step(now, Input::Tick));
+        for i in self.node_ids() {
+            let node = &mut self.nodes[usize::from(i)];
+            node.notified = false;
+            if !node.paused && node.instance.is_some() {
+                self.step_node(i, |instance, now| instance.step(now, Input::Tick));
             }
         }
     }
 
-    fn with(&mut self, i: u8, step: impl FnOnce(&mut Replica, Moment) -> Option<Sent>) {
+    fn step_node(
+        &mut self,
+        i: u8,
+        step: impl FnOnce(&mut Instance, BootInstant) -> Option<SentRequest>,
+    ) {
         let now = self.moment();
-        let seat = &mut self.seats[usize::from(i)];
-        let Some(replica) = seat.replica.as_mut() else {
+        let node = &mut self.nodes[usize::from(i)];
+        let Some(instance) = node.instance.as_mut() else {
             return;
         };
-        let replica = Rc::make_mut(replica);
-        let sent = step(replica, now);
-        if replica.machine.gone() {
-            seat.replica = None;
+        let instance = Rc::make_mut(instance);
+        let sent = step(instance, now);
+        if instance.protocol.has_left() {
+            node.instance = None;
         }
-        if let Some(Sent { number, letter }) = sent {
-            let what = What::Request(letter);
-            self.mail.push(Mail {
-                seat: i,
-                process: seat.starts,
-                number,
-                held_back: false,
-                what,
+        if let Some(SentRequest {
+            request_id,
+            envelope,
+        }) = sent
+        {
+            let payload = Payload::Request(envelope);
+            self.messages.push(Message {
+                node: i,
+                process: node.starts,
+                request_id,
+                delayed: false,
+                payload,
             });
         }
     }
 
     // ---- the laws
 
-    fn replicas(&self) -> impl Iterator<Item = &Replica> {
-        self.seats.iter().filter_map(|seat| seat.replica.as_deref())
+    fn instances(&self) -> impl Iterator<Item = &Instance> {
+        self.nodes
+            .iter()
+            .filter_map(|node| node.instance.as_deref())
     }
 
     pub fn held(&self) -> impl Iterator<Item = Lanes> {
-        self.replicas().map(|replica| replica.held(self.moment()))
+        self.instances()
+            .map(|instance| instance.held(self.moment()))
     }
 
     /// A lane in two hands, in flight or to be started.
-    pub fn broken(&self) -> bool {
-        overlap(self.held()).is_some()
+    pub fn has_overlap(&self) -> bool {
+        find_overlap(self.held()).is_some()
     }
 
     /// Every lane is owned by somebody.
-    pub fn whole(&self, routes: &Routes) -> bool {
-        covered(
+    pub fn is_covered(&self, routes: &Routes) -> bool {
+        covers_all(
             routes,
-            self.replicas().map(|replica| replica.owned(self.moment())),
+            self.instances()
+                .map(|instance| instance.owned(self.moment())),
         )
     }
 
     /// From here on nothing goes wrong any more: after how many half beats is every lane owned? None when not within
     /// `bound`, or when nobody is left to own any.
-    pub fn recovers(&self, rules: &Rules, bound: u32) -> Option<u32> {
+    pub fn recovery_time(&self, rules: &Rules, max_ticks: u32) -> Option<u32> {
         let mut world = self.clone();
-        world.troubles = 0;
+        world.fault_budget = 0;
         world.down = false;
-        for i in world.index() {
-            if world.seats[usize::from(i)].paused {
+        for i in world.node_ids() {
+            if world.nodes[usize::from(i)].paused {
                 world.act(Action::Resume(i), rules);
             }
         }
@@ -468,18 +482,18 @@ impl World {
             ..rules.clone()
         };
         world
-            .mail
+            .messages
             .iter_mut()
-            .for_each(|mail| mail.held_back = false);
-        for spent in 0..=bound {
-            while let Some(next) = world.prompt() {
+            .for_each(|message| message.delayed = false);
+        for ticks in 0..=max_ticks {
+            while let Some(next) = world.next_action() {
                 world.act(next, &rules);
             }
-            if world.broken() {
+            if world.has_overlap() {
                 return None;
             }
-            if world.whole(&rules.fewer) || world.replicas().next().is_none() {
-                return Some(spent);
+            if world.is_covered(&rules.reduced_routes) || world.instances().next().is_none() {
+                return Some(ticks);
             }
             world.act(Action::Advance, &rules);
         }
@@ -488,63 +502,69 @@ impl World {
 
     /// Lets everything go well until every lane is owned and nothing is on its way: a state to start from. Of the
     /// requests that `double` picks a copy stays behind.
-    pub fn settled(mut self, seats: u8, rules: &Rules, double: fn(&Request) -> bool) -> World {
-        let troubles = std::mem::replace(&mut self.troubles, u8::MAX);
+    pub fn stabilize(mut self, count: u8, rules: &Rules, duplicate: fn(&Request) -> bool) -> World {
+        let fault_budget = std::mem::replace(&mut self.fault_budget, u8::MAX);
         let rules = Rules {
             until: u32::MAX,
             ..rules.clone()
         };
-        for i in 0..seats {
+        for i in 0..count {
             self.act(Action::Start(i), &rules);
         }
         for _ in 0..200 {
-            match self.prompt() {
-                Some(Action::Deliver(i)) if self.picked(i, double) => {
-                    self.act(Action::Trouble(Trouble::Double, i), &rules);
-                    let prompt = self.prompt().unwrap_or(Action::Advance);
-                    self.act(prompt, &rules);
+            match self.next_action() {
+                Some(Action::Deliver(i)) if self.should_duplicate(i, duplicate) => {
+                    self.act(Action::Fault(Fault::Duplicate, i), &rules);
+                    let next = self.next_action().unwrap_or(Action::Advance);
+                    self.act(next, &rules);
                 }
                 Some(next) => self.act(next, &rules),
-                None if self.whole(&rules.routes) => break,
+                None if self.is_covered(&rules.routes) => break,
                 None => self.act(Action::Advance, &rules),
             }
         }
         assert!(
-            self.whole(&rules.routes),
+            self.is_covered(&rules.routes),
             "a fault-free group does not settle: {self:#?}"
         );
-        self.troubles = troubles;
+        self.fault_budget = fault_budget;
         self
     }
 
-    fn picked(&self, i: u8, double: fn(&Request) -> bool) -> bool {
-        matches!(&self.mail[usize::from(i)].what, What::Request(letter) if double(&letter.request))
+    fn should_duplicate(&self, i: u8, duplicate: fn(&Request) -> bool) -> bool {
+        matches!(&self.messages[usize::from(i)].payload, Payload::Request(envelope) if duplicate(&envelope.request))
     }
 
     /// What happens at once when nothing goes wrong.
-    fn prompt(&self) -> Option<Action> {
-        let ready = |mail: &Mail| !mail.held_back && self.deliverable(mail);
-        let mail = self
-            .mail
+    fn next_action(&self) -> Option<Action> {
+        let ready = |message: &Message| !message.delayed && self.can_deliver(message);
+        let message = self
+            .messages
             .iter()
             .position(ready)
-            .map(|i| Action::Deliver(small(i)));
-        mail.or_else(|| self.index().find(|i| self.drainable(*i)).map(Action::Drain))
+            .map(|i| Action::Deliver(to_u8(i)));
+        message.or_else(|| {
+            self.node_ids()
+                .find(|i| self.can_drain(*i))
+                .map(Action::Drain)
+        })
     }
 }
 
 /// What a look at the document calls news: not a beat.
-pub fn news(document: &Document) -> (super::super::Epoch, Vec<Option<super::super::Epoch>>) {
+pub fn change_key(
+    document: &GroupState,
+) -> (super::super::Epoch, Vec<Option<super::super::Epoch>>) {
     (
         document.epoch.clone(),
         document
             .members
             .iter()
-            .map(|member| member.seen.clone())
+            .map(|member| member.acked_epoch.clone())
             .collect(),
     )
 }
 
-fn small(i: usize) -> u8 {
+fn to_u8(i: usize) -> u8 {
     u8::try_from(i).unwrap_or(u8::MAX)
 }

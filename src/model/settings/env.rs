@@ -37,7 +37,7 @@ pub(crate) const KEYS: [&str; 23] = [
 ];
 
 /// Returns the name of the variable that sets `key`.
-pub(crate) fn variable(key: &str) -> String {
+pub(crate) fn var_name(key: &str) -> String {
     match key {
         "heartbeat" => "TOA_ATOMICITY_INTERVAL".to_owned(),
         key => format!("{PREFIX}{}", key.to_uppercase()),
@@ -45,17 +45,17 @@ pub(crate) fn variable(key: &str) -> String {
 }
 
 /// Returns the key that the variable `name` sets.
-pub(crate) fn key(name: &str) -> Option<&'static str> {
-    KEYS.into_iter().find(|key| variable(key) == name)
+pub(crate) fn key_for_var(name: &str) -> Option<&'static str> {
+    KEYS.into_iter().find(|key| var_name(key) == name)
 }
 
 /// Collects the settings in `vars`. An unknown `TOA_OUTBOX_*` variable is an error.
-pub(crate) fn layer(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<Layer> {
+pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<Layer> {
     let (mut layer, mut events) = (Layer::default(), Map::new());
     for (name, value) in vars {
         let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
         let value = value.trim();
-        if let Some(key) = key(&name) {
+        if let Some(key) = key_for_var(&name) {
             // Toa defines these variables as bare numbers.
             let unit = match (key, value.parse::<u64>()) {
                 ("interval" | "heartbeat", Ok(_)) => "ms",
@@ -64,7 +64,7 @@ pub(crate) fn layer(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<
             };
             layer.insert(key, format!("{value}{unit}"), &name, "environment");
         } else if name.starts_with(PREFIX) {
-            let problem = unknown_name(&name, &KEYS.map(variable));
+            let problem = unknown_name(&name, &KEYS.map(var_name));
             return Err(Error::setting(name, "environment", "…", problem));
         } else if name.starts_with("TOA_EVENTS_") {
             let labels: Vec<_> = value.split_whitespace().map(str::to_owned).collect();

@@ -5,7 +5,7 @@ use std::{borrow::Borrow, collections::HashMap, fs};
 use config::{ConfigError, Map, Value};
 use serde::de::DeserializeOwned;
 
-use super::masked;
+use super::mask_uris;
 use crate::error::{Error, Result};
 
 /// The values from one source, or from several merged sources.
@@ -96,7 +96,7 @@ impl Layer {
     /// Builds an error for the setting at `path`, named as the user wrote it.
     pub(crate) fn error(&self, path: &str, value: &str, problem: impl Into<String>) -> Error {
         let name = self.origins.get(path).map_or(path, |origin| &origin.name);
-        Error::setting(name, self.location(path), masked(value), problem)
+        Error::setting(name, self.location(path), mask_uris(value), problem)
     }
 
     /// Adds the origin to a validation error about a key or variable of `table`.
@@ -110,7 +110,7 @@ impl Layer {
         else {
             return error;
         };
-        let key = super::env::key(name).unwrap_or(name);
+        let key = super::env::key_for_var(name).unwrap_or(name);
         self.error(&join(table, key), value, expected)
     }
 }

@@ -2,7 +2,7 @@
 
 /// The parameters whose values are shown. Of all others, those that hold passwords and tokens among
 /// them, only the names are.
-const HARMLESS: [&str; 12] = [
+const SAFE_PARAMS: [&str; 12] = [
     "appName",
     "authMechanism",
     "authSource",
@@ -18,7 +18,7 @@ const HARMLESS: [&str; 12] = [
 ];
 
 /// `text` with every URI in it bereft of credentials: `mongodb://…@host/tea?replicaSet=rs0`.
-pub(crate) fn masked(text: &str) -> String {
+pub(crate) fn mask_uris(text: &str) -> String {
     let mut uris: Vec<String> = Vec::new();
     for word in text.split(' ') {
         match uris.last_mut() {
@@ -27,11 +27,11 @@ pub(crate) fn masked(text: &str) -> String {
             _ => uris.push(word.to_owned()),
         }
     }
-    let masked: Vec<String> = uris.iter().map(|uri| masked_one(uri)).collect();
+    let masked: Vec<String> = uris.iter().map(|uri| mask_uri(uri)).collect();
     masked.join(" ")
 }
 
-fn masked_one(text: &str) -> String {
+fn mask_uri(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else {
         return text.to_owned();
     };
@@ -41,29 +41,33 @@ fn masked_one(text: &str) -> String {
         None => ("", rest),
     };
     let (host, query) = match rest.split_once('?') {
-        Some((host, query)) => (host, format!("?{}", masked_query(query))),
+        Some((host, query)) => (host, format!("?{}", mask_query(query))),
         None => (rest, String::new()),
     };
     format!("{scheme}://{credentials}{host}{query}")
 }
 
-fn masked_query(query: &str) -> String {
-    let is_harmless = |name: &str| HARMLESS.iter().any(|one| one.eq_ignore_ascii_case(name));
-    let parameter = |text: &str| match text.split_once('=') {
-        Some((name, _)) if !is_harmless(name) => format!("{name}=…"),
+fn mask_query(query: &str) -> String {
+    let is_safe = |name: &str| {
+        SAFE_PARAMS
+            .iter()
+            .any(|safe| safe.eq_ignore_ascii_case(name))
+    };
+    let mask_param = |text: &str| match text.split_once('=') {
+        Some((name, _)) if !is_safe(name) => format!("{name}=…"),
         _ => text.to_owned(),
     };
-    let parameters: Vec<String> = query.split('&').map(parameter).collect();
+    let parameters: Vec<String> = query.split('&').map(mask_param).collect();
     parameters.join("&")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::masked;
+    use super::mask_uris;
 
     #[test]
-    fn credentials_are_never_shown_and_hosts_are() {
-        for (text, shown) in [
+    fn masks_credentials_but_not_hosts() {
+        for (text, expected) in [
             ("mongodb://db/tea", "mongodb://db/tea"),
             (
                 "mongodb://me:hunter2@db,b:2/tea?replicaSet=rs0",
@@ -79,7 +83,7 @@ mod tests {
             ("mongodb://me:hun ter2@db", "mongodb://…@db"),
             ("5000 ms", "5000 ms"),
         ] {
-            assert_eq!(masked(text), shown);
+            assert_eq!(mask_uris(text), expected);
         }
     }
 }

@@ -19,184 +19,200 @@ fn row(name: &str) -> Row {
     }
 }
 
-fn both() -> RouteSet {
+fn both_routes() -> RouteSet {
     RouteSet::from_iter([FIRST, SECOND])
 }
 
-fn one(route: usize, attempts: u32) -> Attempts {
-    let mut one = Attempts::default();
+fn single(route: usize, attempts: u32) -> Attempts {
+    let mut result = Attempts::default();
     let attempt = Attempt {
         replays: 0,
         attempts,
     };
-    one.add(route, attempt);
-    one
+    result.add(route, attempt);
+    result
 }
 
 /// Takes whatever is free of these, as somebody whose read has just begun.
-fn take(rows: &Arc<InFlight>, name: &str, wanted: &Attempts) -> RouteSet {
-    let read = rows.read();
-    rows.take(&id(name), wanted, BroughtBy::Read(&read), true, |free| free)
+fn claim(in_flight: &Arc<InFlight>, name: &str, attempts: &Attempts) -> RouteSet {
+    let read = in_flight.begin_read();
+    in_flight.claim(&id(name), attempts, Source::Pump(&read), true, |free| free)
 }
 
-fn written(rows: &InFlight, name: &str, made: &Attempts) {
+fn complete(in_flight: &InFlight, name: &str, attempts: &Attempts) {
     let row = id(name);
-    rows.answered(&row, made.routes, RouteSet::default());
-    rows.written([(&row, made.routes, made)].into_iter(), &HashSet::new());
-}
-
-#[test]
-fn a_route_is_taken_once_whoever_brings_it() {
-    let rows = InFlight::new(10);
-    let all = Attempts::first(both());
-    assert_eq!(take(&rows, "a", &all), both());
-    assert!(take(&rows, "a", &all).is_empty());
-    let first = one(FIRST, 0);
-    assert!(!rows.answered(&id("a"), first.routes, RouteSet::default()));
-    assert!(take(&rows, "a", &all).is_empty(), "it is not written yet");
-    let second = one(SECOND, 0).routes;
-    assert!(rows.answered(&id("a"), second, second), "the last worker");
-    assert_eq!(take(&rows, "a", &all), second, "it was left");
-}
-
-#[test]
-fn what_was_read_before_it_was_written_is_not_taken_again() {
-    let rows = InFlight::new(10);
-    let first = one(FIRST, 0);
-    let early = rows.read();
-    take(&rows, "a", &first);
-    written(&rows, "a", &first);
-    let stale = |by| rows.take(&id("a"), &first, by, true, |free| free);
-    assert!(stale(BroughtBy::Read(&early)).is_empty());
-    // Another attempt of the same route is not the one that was written.
-    let again = one(FIRST, 1);
-    assert_eq!(
-        rows.take(&id("a"), &again, BroughtBy::Read(&early), true, |free| free),
-        again.routes
+    in_flight.mark_sent(&row, attempts.routes, RouteSet::default());
+    in_flight.mark_written(
+        [(&row, attempts.routes, attempts)].into_iter(),
+        &HashSet::new(),
     );
-    rows.answered(&id("a"), again.routes, again.routes);
-    drop(early);
+}
+
+#[test]
+fn route_is_claimed_only_once() {
+    let in_flight = InFlight::new(10);
+    let attempts = Attempts::first(both_routes());
+    assert_eq!(claim(&in_flight, "a", &attempts), both_routes());
+    assert!(claim(&in_flight, "a", &attempts).is_empty());
+    let first = single(FIRST, 0);
+    assert!(!in_flight.mark_sent(&id("a"), first.routes, RouteSet::default()));
     assert!(
-        locked(&rows.state).rows.is_empty(),
+        claim(&in_flight, "a", &attempts).is_empty(),
+        "it is not written yet"
+    );
+    let second = single(SECOND, 0).routes;
+    assert!(
+        in_flight.mark_sent(&id("a"), second, second),
+        "the last worker"
+    );
+    assert_eq!(claim(&in_flight, "a", &attempts), second, "it was left");
+}
+
+#[test]
+fn stale_read_cannot_reclaim_written_row() {
+    let in_flight = InFlight::new(10);
+    let first = single(FIRST, 0);
+    let early_read = in_flight.begin_read();
+    claim(&in_flight, "a", &first);
+    complete(&in_flight, "a", &first);
+    let claim_from = |source| in_flight.claim(&id("a"), &first, source, true, |free| free);
+    assert!(claim_from(Source::Pump(&early_read)).is_empty());
+    // Another attempt of the same route is not the one that was written.
+    let retry = single(FIRST, 1);
+    assert_eq!(
+        in_flight.claim(&id("a"), &retry, Source::Pump(&early_read), true, |free| {
+            free
+        }),
+        retry.routes
+    );
+    in_flight.mark_sent(&id("a"), retry.routes, retry.routes);
+    drop(early_read);
+    assert!(
+        lock(&in_flight.state).rows.is_empty(),
         "nobody can bring it any more"
     );
 }
 
 #[test]
-fn a_reader_that_is_too_slow_is_refused_and_nothing_is_kept_for_it() {
-    let rows = InFlight::new(10);
-    let (slow, first) = (rows.read(), one(FIRST, 0));
+fn slow_read_is_invalidated() {
+    let in_flight = InFlight::new(10);
+    let (slow_read, first) = (in_flight.begin_read(), single(FIRST, 0));
     for name in 0..11 {
-        take(&rows, &name.to_string(), &first);
-        written(&rows, &name.to_string(), &first);
+        claim(&in_flight, &name.to_string(), &first);
+        complete(&in_flight, &name.to_string(), &first);
     }
-    assert!(!slow.is_valid() && locked(&rows.state).rows.is_empty());
-    let stale = rows.take(&id("0"), &first, BroughtBy::Read(&slow), true, |free| free);
-    assert!(stale.is_empty());
-    assert!(rows.read().is_valid());
+    assert!(!slow_read.is_valid() && lock(&in_flight.state).rows.is_empty());
+    let claimed = in_flight.claim(&id("0"), &first, Source::Pump(&slow_read), true, |free| {
+        free
+    });
+    assert!(claimed.is_empty());
+    assert!(in_flight.begin_read().is_valid());
 }
 
 #[test]
-fn the_tail_does_not_bring_what_was_swept_until_it_has_passed_it() {
-    let rows = InFlight::new(10);
-    let first = one(FIRST, 0);
-    let tailed = |name: &str| rows.take(&id(name), &first, BroughtBy::Tail, true, |free| free);
-    assert!(tailed("a").is_empty(), "there is none");
-    rows.tail_opens();
-    take(&rows, "a", &first);
-    written(&rows, "a", &first);
-    take(&rows, "b", &first);
-    written(&rows, "b", &first);
-    assert!(tailed("a").is_empty());
-    assert!(rows.fence());
-    rows.passed();
-    assert!(locked(&rows.state).rows.is_empty());
-    assert_eq!(tailed("c"), first.routes);
-    written(&rows, "c", &first);
+fn listener_skips_polled_rows_until_fence() {
+    let in_flight = InFlight::new(10);
+    let first = single(FIRST, 0);
+    let claim_streamed =
+        |name: &str| in_flight.claim(&id(name), &first, Source::Listener, true, |free| free);
+    assert!(claim_streamed("a").is_empty(), "there is none");
+    in_flight.open_listener();
+    claim(&in_flight, "a", &first);
+    complete(&in_flight, "a", &first);
+    claim(&in_flight, "b", &first);
+    complete(&in_flight, "b", &first);
+    assert!(claim_streamed("a").is_empty());
+    assert!(in_flight.set_fence());
+    in_flight.clear_fence();
+    assert!(lock(&in_flight.state).rows.is_empty());
+    assert_eq!(claim_streamed("c"), first.routes);
+    complete(&in_flight, "c", &first);
     assert!(
-        locked(&rows.state).rows.is_empty(),
+        lock(&in_flight.state).rows.is_empty(),
         "it does not bring a row twice"
     );
 }
 
 #[test]
-fn a_tail_that_falls_behind_is_refused_until_it_has_passed_a_fence() {
-    let rows = InFlight::new(10);
-    let first = one(FIRST, 0);
-    rows.tail_opens();
+fn lagging_listener_is_refused_until_next_fence() {
+    let in_flight = InFlight::new(10);
+    let first = single(FIRST, 0);
+    in_flight.open_listener();
     for name in 0..11 {
-        take(&rows, &name.to_string(), &first);
-        written(&rows, &name.to_string(), &first);
+        claim(&in_flight, &name.to_string(), &first);
+        complete(&in_flight, &name.to_string(), &first);
     }
-    let tailed = || rows.take(&id("0"), &first, BroughtBy::Tail, true, |free| free);
-    assert!(locked(&rows.state).rows.is_empty() && tailed().is_empty());
-    rows.passed();
-    assert!(tailed().is_empty(), "that fence stood before");
-    assert!(rows.fence());
-    rows.passed();
-    assert_eq!(tailed(), first.routes);
+    let claim_streamed = || in_flight.claim(&id("0"), &first, Source::Listener, true, |free| free);
+    assert!(lock(&in_flight.state).rows.is_empty() && claim_streamed().is_empty());
+    in_flight.clear_fence();
+    assert!(claim_streamed().is_empty(), "that fence stood before");
+    assert!(in_flight.set_fence());
+    in_flight.clear_fence();
+    assert_eq!(claim_streamed(), first.routes);
 }
 
 #[test]
-fn neither_the_tail_nor_a_read_waits_for_what_the_other_has_brought() {
-    let rows = InFlight::new(2);
-    let (first, none) = (one(FIRST, 0), RouteSet::default());
-    let tail_has_room = || rows.has_room();
-    let read_has_room = || rows.room().now_or_never().is_some();
-    rows.tail_opens();
+fn listener_and_pump_have_separate_capacity() {
+    let in_flight = InFlight::new(2);
+    let (first, none) = (single(FIRST, 0), RouteSet::default());
+    let listener_ready = || in_flight.has_capacity();
+    let pump_ready = || in_flight.wait_capacity().now_or_never().is_some();
+    in_flight.open_listener();
     for name in ["a", "b"] {
-        rows.take(&id(name), &first, BroughtBy::Tail, true, |free| free);
-        rows.answered(&id(name), first.routes, none);
+        in_flight.claim(&id(name), &first, Source::Listener, true, |free| free);
+        in_flight.mark_sent(&id(name), first.routes, none);
     }
-    assert!(!tail_has_room() && read_has_room());
+    assert!(!listener_ready() && pump_ready());
     for name in ["c", "d"] {
-        take(&rows, name, &first);
-        rows.answered(&id(name), first.routes, none);
+        claim(&in_flight, name, &first);
+        in_flight.mark_sent(&id(name), first.routes, none);
     }
-    assert!(!tail_has_room() && !read_has_room());
-    written(&rows, "a", &first);
-    assert!(tail_has_room() && !read_has_room());
-    written(&rows, "c", &first);
-    assert!(read_has_room());
+    assert!(!listener_ready() && !pump_ready());
+    complete(&in_flight, "a", &first);
+    assert!(listener_ready() && !pump_ready());
+    complete(&in_flight, "c", &first);
+    assert!(pump_ready());
 }
 
 #[test]
-fn a_row_that_is_being_written_is_nobodys() {
-    let rows = InFlight::new(10);
-    let held = rows.hold(&row("a")).unwrap();
-    assert!(rows.hold(&row("a")).is_none());
-    let first = one(FIRST, 0);
-    assert!(take(&rows, "a", &first).is_empty());
-    drop(held);
-    assert!(locked(&rows.state).rows.is_empty());
-    assert_eq!(take(&rows, "a", &first), first.routes);
+fn uncommitted_row_cannot_be_claimed() {
+    let in_flight = InFlight::new(10);
+    let guard = in_flight.hold(&row("a")).unwrap();
+    assert!(in_flight.hold(&row("a")).is_none());
+    let first = single(FIRST, 0);
+    assert!(claim(&in_flight, "a", &first).is_empty());
+    drop(guard);
+    assert!(lock(&in_flight.state).rows.is_empty());
+    assert_eq!(claim(&in_flight, "a", &first), first.routes);
 }
 
 #[test]
-fn what_is_in_flight_by_the_right_to_a_lane_is_counted_apart() {
-    let rows = InFlight::new(10);
-    let first = one(FIRST, 0);
-    take(&rows, "a", &first);
-    rows.take(&id("b"), &first, BroughtBy::Writer, false, |free| free);
+fn leased_rows_are_counted_separately() {
+    let in_flight = InFlight::new(10);
+    let first = single(FIRST, 0);
+    claim(&in_flight, "a", &first);
+    in_flight.claim(&id("b"), &first, Source::Commit, false, |free| free);
     let Counts {
-        sent, sent_by_lane, ..
-    } = rows.counts();
-    assert_eq!((sent, sent_by_lane), (2, 1));
-    rows.answered(&id("a"), first.routes, RouteSet::default());
-    let Counts {
-        sent,
-        unwritten,
-        unwritten_by_lane,
+        sending,
+        sending_leased,
         ..
-    } = rows.counts();
-    assert_eq!((sent, unwritten, unwritten_by_lane), (1, 1, 1));
-    rows.written(
+    } = in_flight.counts();
+    assert_eq!((sending, sending_leased), (2, 1));
+    in_flight.mark_sent(&id("a"), first.routes, RouteSet::default());
+    let Counts {
+        sending,
+        unwritten,
+        unwritten_leased,
+        ..
+    } = in_flight.counts();
+    assert_eq!((sending, unwritten, unwritten_leased), (1, 1, 1));
+    in_flight.mark_written(
         [(&id("a"), first.routes, &first)].into_iter(),
         &HashSet::new(),
     );
-    rows.answered(&id("b"), first.routes, first.routes);
+    in_flight.mark_sent(&id("b"), first.routes, first.routes);
     assert_eq!(
-        rows.counts(),
+        in_flight.counts(),
         Counts {
             written: 1,
             ..Counts::default()
@@ -206,17 +222,17 @@ fn what_is_in_flight_by_the_right_to_a_lane_is_counted_apart() {
 
 #[test]
 fn flush_waits_only_for_rows_claimed_before_it() {
-    let rows = InFlight::new(10);
-    let first = one(FIRST, 0);
-    let _uncommitted = rows.hold(&row("held")).unwrap();
-    take(&rows, "a", &first);
-    let mut flush = std::pin::pin!(rows.flush());
+    let in_flight = InFlight::new(10);
+    let first = single(FIRST, 0);
+    let _uncommitted = in_flight.hold(&row("held")).unwrap();
+    claim(&in_flight, "a", &first);
+    let mut flush = std::pin::pin!(in_flight.flush());
     assert!(flush.as_mut().now_or_never().is_none());
 
-    take(&rows, "later", &first);
-    rows.answered(&id("a"), first.routes, RouteSet::default());
+    claim(&in_flight, "later", &first);
+    in_flight.mark_sent(&id("a"), first.routes, RouteSet::default());
     assert!(flush.as_mut().now_or_never().is_none(), "not written yet");
 
-    written(&rows, "a", &first);
+    complete(&in_flight, "a", &first);
     assert!(flush.now_or_never().is_some());
 }

@@ -27,35 +27,35 @@ use mongodb::{
 use tokio::{sync::mpsc, time::sleep};
 use tokio_util::sync::DropGuard;
 
-use super::Holder;
-use crate::store::members::claims::{ClaimOwner, Claims, SHARE};
+use super::LaneSubscriber;
+use crate::store::members::claims::{ClaimOwner, Claims, STATIC_SLOT_HINT};
 use crate::{
     error::Error,
     model::{
-        clock::{Moment, Reading, SharedTerm, millis},
-        lock::locked,
+        clock::{BootInstant, ClockSample, SharedDeadline, millis},
+        lock::lock,
     },
     routing::routes::RouteSet,
-    telemetry::log::{Reports, TaskErrors},
+    telemetry::log::{LogThrottle, TaskErrors},
 };
 
 /// How long one of them may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many collections are asked for at once.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// Beats after which a replica asks again for routes that others have.
-const ASK: u32 = 5;
+const RETRY_HEARTBEATS: u32 = 5;
 
 /// Beats after which it renews its claims.
-const RENEW: u32 = 30;
+const RENEW_HEARTBEATS: u32 = 30;
 
 /// Beats after which it lets go of routes whose claims it could not renew.
-const LET_GO: u32 = 75;
+const RELEASE_HEARTBEATS: u32 = 75;
 
 /// Beats after which a claim ends that was not renewed.
-const CLAIM: u32 = 90;
+const EXPIRY_HEARTBEATS: u32 = 90;
 
 impl ClaimOwner {
     /// Returns the group of the service that writes `collection` and relays it itself.
@@ -66,226 +66,254 @@ impl ClaimOwner {
 }
 
 /// The routes of this replica, and which of them its group may deliver.
-pub(super) struct Bindings {
-    claimant: Arc<Claimant>,
-    coming: mpsc::UnboundedReceiver<Coming>,
+pub(super) struct RouteClaims {
+    client: Arc<ClaimClient>,
+    requests: mpsc::UnboundedReceiver<ClaimRequest>,
     renewals: Vec<Renewal>,
-    asking: Option<BoxFuture<'static, Vec<Asked>>>,
+    in_flight: Option<BoxFuture<'static, Vec<ClaimResult>>>,
 }
 
 /// Collections that are to be delivered from here, and what is dropped once their routes were asked for.
-pub(super) type Coming = (Vec<Arc<Holder>>, DropGuard);
+pub(super) type ClaimRequest = (Vec<Arc<LaneSubscriber>>, DropGuard);
 
 /// The routes of a collection that this replica's group may deliver from now on.
 #[derive(Clone)]
 pub(super) struct Grant {
-    pub(super) holder: Arc<Holder>,
+    pub(super) subscriber: Arc<LaneSubscriber>,
     pub(super) routes: RouteSet,
     /// Ends when the replica has to let go of them because the claims were not renewed.
-    pub(super) term: Arc<SharedTerm>,
+    pub(super) deadline: Arc<SharedDeadline>,
 }
 
 /// A grant, and when its claims are to be renewed.
 struct Renewal {
     grant: Grant,
     /// When the replica asks again.
-    next: Moment,
+    renew_at: BootInstant,
 }
 
 /// A collection whose routes were asked for, and what the server said.
-struct Asked {
-    holder: Arc<Holder>,
-    at: Moment,
+struct ClaimResult {
+    subscriber: Arc<LaneSubscriber>,
+    sent_at: BootInstant,
     /// None where the server did not say.
     routes: Option<RouteSet>,
 }
 
-impl Bindings {
+impl RouteClaims {
     /// Routes are claimed on behalf of `me`.
     pub(super) fn new(
-        slots: Collection<Document>,
-        me: ClaimOwner,
-        beat: Duration,
-        coming: mpsc::UnboundedReceiver<Coming>,
+        collection: Collection<Document>,
+        owner: ClaimOwner,
+        heartbeat: Duration,
+        requests: mpsc::UnboundedReceiver<ClaimRequest>,
         errors: TaskErrors,
     ) -> Self {
         Self {
-            claimant: Arc::new(Claimant {
-                slots,
-                me,
-                beat,
-                reports: Mutex::default(),
+            client: Arc::new(ClaimClient {
+                collection,
+                owner,
+                heartbeat,
+                log_throttle: Mutex::default(),
                 errors,
             }),
-            coming,
+            requests,
             renewals: Vec::new(),
-            asking: None,
+            in_flight: None,
         }
     }
 
     /// The grants that have changed; none where an empty list of collections came. Cancel safe.
     pub(super) async fn next(&mut self) -> Vec<Grant> {
         // Timers stand still while a machine is suspended, and the clock does not.
-        let beat = self.claimant.beat;
+        let heartbeat = self.client.heartbeat;
         loop {
-            let ended = self.end();
-            if !ended.is_empty() {
-                return ended;
+            let expired = self.expire();
+            if !expired.is_empty() {
+                return expired;
             }
-            if let Some(asking) = &mut self.asking {
-                let answers = tokio::select! {
-                    answers = asking => answers,
-                    () = sleep(beat) => continue,
+            if let Some(future) = &mut self.in_flight {
+                let results = tokio::select! {
+                    results = future => results,
+                    () = sleep(heartbeat) => continue,
                 };
-                self.asking = None;
-                let none_came = answers.is_empty();
-                let changed: Vec<Grant> = answers
+                self.in_flight = None;
+                let is_empty = results.is_empty();
+                let changed: Vec<Grant> = results
                     .into_iter()
-                    .filter_map(|answer| self.take(answer))
+                    .filter_map(|result| self.apply(result))
                     .collect();
-                if none_came || !changed.is_empty() {
+                if is_empty || !changed.is_empty() {
                     return changed;
                 }
                 continue;
             }
-            let now = Moment::now();
-            let waits = self.renewals.iter().map(|renewal| renewal.next.since(now));
-            let wait = waits.fold(beat, Duration::min);
+            let now = BootInstant::now();
+            let delays = self
+                .renewals
+                .iter()
+                .map(|renewal| renewal.renew_at.duration_since(now));
+            let delay = delays.fold(heartbeat, Duration::min);
             tokio::select! {
                 biased;
-                Some((holders, asked)) = self.coming.recv() => self.ask(holders, Some(asked)),
-                () = sleep(wait) => {
-                    let now = Moment::now();
-                    let due = self.renewals.iter().filter(|renewal| renewal.next <= now);
-                    let due: Vec<_> = due.map(|renewal| renewal.grant.holder.clone()).collect();
+                Some((subscribers, guard)) = self.requests.recv() => self.start_claims(subscribers, Some(guard)),
+                () = sleep(delay) => {
+                    let now = BootInstant::now();
+                    let due = self.renewals.iter().filter(|renewal| renewal.renew_at <= now);
+                    let due: Vec<_> = due.map(|renewal| renewal.grant.subscriber.clone()).collect();
                     if !due.is_empty() {
-                        self.ask(due, None);
+                        self.start_claims(due, None);
                     }
                 }
             }
         }
     }
 
-    fn ask(&mut self, holders: Vec<Arc<Holder>>, asked: Option<DropGuard>) {
-        let claimant = self.claimant.clone();
-        let asking = async move {
-            let answers = holders.into_iter().map(|holder| {
-                let claimant = claimant.clone();
+    fn start_claims(&mut self, subscribers: Vec<Arc<LaneSubscriber>>, guard: Option<DropGuard>) {
+        let client = self.client.clone();
+        let future = async move {
+            let results = subscribers.into_iter().map(|subscriber| {
+                let client = client.clone();
                 async move {
-                    let at = Moment::now();
-                    let routes = claimant.bind(&holder).await;
-                    Asked { holder, at, routes }
+                    let sent_at = BootInstant::now();
+                    let routes = client.acquire(&subscriber).await;
+                    ClaimResult {
+                        subscriber,
+                        sent_at,
+                        routes,
+                    }
                 }
             });
-            let answers = stream::iter(answers).buffered(AT_ONCE).collect().await;
-            drop(asked);
-            answers
+            let results = stream::iter(results).buffered(CONCURRENCY).collect().await;
+            drop(guard);
+            results
         };
-        self.asking = Some(asking.boxed());
+        self.in_flight = Some(future.boxed());
     }
 
     /// Takes note of what the server said, and returns the grant if that has changed it.
-    fn take(&mut self, asked: Asked) -> Option<Grant> {
-        let Asked { holder, at, routes } = asked;
-        let mut known = self.renewals.iter();
-        let known = known.position(|renewal| Arc::ptr_eq(&renewal.grant.holder, &holder));
+    fn apply(&mut self, result: ClaimResult) -> Option<Grant> {
+        let ClaimResult {
+            subscriber,
+            sent_at,
+            routes,
+        } = result;
+        let mut renewals = self.renewals.iter();
+        let existing =
+            renewals.position(|renewal| Arc::ptr_eq(&renewal.grant.subscriber, &subscriber));
         // A replica that serves nothing is a member all the same.
-        let is_empty_and_new = known.is_none() && holder.routes.is_empty();
-        let index = known.unwrap_or_else(|| {
+        let is_empty_and_new = existing.is_none() && subscriber.routes.is_empty();
+        let index = existing.unwrap_or_else(|| {
             let grant = Grant {
-                holder,
+                subscriber,
                 routes: RouteSet::default(),
                 // The wall clock has no say.
-                term: SharedTerm::new(Duration::MAX),
+                deadline: SharedDeadline::new(Duration::MAX),
             };
-            self.renewals.push(Renewal { grant, next: at });
+            self.renewals.push(Renewal {
+                grant,
+                renew_at: sent_at,
+            });
             self.renewals.len() - 1
         });
-        let (renewal, beat) = (&mut self.renewals[index], self.claimant.beat);
-        let until = at + beat * LET_GO;
+        let (renewal, heartbeat) = (&mut self.renewals[index], self.client.heartbeat);
+        let expires_at = sent_at + heartbeat * RELEASE_HEARTBEATS;
         // An answer that came after a long suspension says what was true before it.
-        let Some(routes) = routes.filter(|_| Moment::now() < until) else {
-            renewal.next = Moment::now() + beat;
+        let Some(routes) = routes.filter(|_| BootInstant::now() < expires_at) else {
+            renewal.renew_at = BootInstant::now() + heartbeat;
             return None;
         };
-        let has_all = routes == renewal.grant.holder.all();
-        renewal.grant.term.extend(until, Reading::take());
-        renewal.next = at + beat * if has_all { RENEW } else { ASK };
-        let before = std::mem::replace(&mut renewal.grant.routes, routes);
-        (is_empty_and_new || before != routes).then(|| renewal.grant.clone())
+        let has_all = routes == renewal.grant.subscriber.all_routes();
+        renewal
+            .grant
+            .deadline
+            .extend(expires_at, ClockSample::now());
+        renewal.renew_at = sent_at
+            + heartbeat
+                * if has_all {
+                    RENEW_HEARTBEATS
+                } else {
+                    RETRY_HEARTBEATS
+                };
+        let previous = std::mem::replace(&mut renewal.grant.routes, routes);
+        (is_empty_and_new || previous != routes).then(|| renewal.grant.clone())
     }
 
     /// Lets go of the routes whose claims were not renewed for too long.
-    fn end(&mut self) -> Vec<Grant> {
-        let now = Reading::take();
-        let mut ended = Vec::new();
+    fn expire(&mut self) -> Vec<Grant> {
+        let now = ClockSample::now();
+        let mut expired = Vec::new();
         for Renewal { grant, .. } in &mut self.renewals {
-            if !grant.routes.is_empty() && !grant.term.holds(now) {
+            if !grant.routes.is_empty() && !grant.deadline.is_valid(now) {
                 grant.routes = RouteSet::default();
-                ended.push(grant.clone());
+                expired.push(grant.clone());
             }
         }
-        ended
+        expired
     }
 }
 
 /// Asks MongoDB for routes, in the name of this replica.
-struct Claimant {
-    slots: Collection<Document>,
-    me: ClaimOwner,
-    beat: Duration,
-    reports: Mutex<Reports>,
+struct ClaimClient {
+    collection: Collection<Document>,
+    owner: ClaimOwner,
+    heartbeat: Duration,
+    log_throttle: Mutex<LogThrottle>,
     errors: TaskErrors,
 }
 
-impl Claimant {
+impl ClaimClient {
     /// The routes that are ours, claiming those that nobody has; none where the server does not say. What keeps us from the others is reported.
-    async fn bind(&self, holder: &Holder) -> Option<RouteSet> {
-        if holder.routes.is_empty() {
+    async fn acquire(&self, subscriber: &LaneSubscriber) -> Option<RouteSet> {
+        if subscriber.routes.is_empty() {
             // A replica that delivers nothing must not keep the collection from others.
             return Some(RouteSet::default());
         }
-        let slots = self.slots.namespace().to_string();
-        let claims = self.claim(holder).await;
-        let claims = claims.map_err(|error| Error::store("claiming routes", slots, error));
-        let task = format!("claim {}", holder.collection);
+        let namespace = self.collection.namespace().to_string();
+        let claims = self.claim(subscriber).await;
+        let claims = claims.map_err(|error| Error::store("claiming routes", namespace, error));
+        let task = format!("claim {}", subscriber.collection);
         self.errors.set(&task, claims.as_ref().err());
-        let claims = claims
-            .map_err(|error| self.report(&error.to_string()))
-            .ok()?;
-        let (mut granted, mut others) = (RouteSet::default(), BTreeSet::new());
-        for route in 0..holder.routes.len() {
-            match claims.has(&holder.claimed(route)) {
-                Some(by) if *by == self.me => granted.insert(route),
-                by => {
-                    others.insert(by.map_or("someone unknown".into(), ClaimOwner::to_string));
+        let claims = claims.map_err(|error| self.warn(&error.to_string())).ok()?;
+        let (mut granted, mut other_owners) = (RouteSet::default(), BTreeSet::new());
+        for route in 0..subscriber.routes.len() {
+            match claims.owner_by_name(&subscriber.claim_name(route)) {
+                Some(owner) if *owner == self.owner => granted.insert(route),
+                owner => {
+                    other_owners
+                        .insert(owner.map_or("someone unknown".into(), ClaimOwner::to_string));
                 }
             }
         }
-        if granted != holder.all() {
-            self.stands_by(holder, granted, others);
+        if granted != subscriber.all_routes() {
+            self.log_standby(subscriber, granted, other_owners);
         }
         Some(granted)
     }
 
     /// Says which routes others deliver.
-    fn stands_by(&self, holder: &Holder, granted: RouteSet, others: BTreeSet<String>) {
-        let (me, collection) = (&self.me, &holder.collection);
-        let others: Vec<String> = others.into_iter().collect();
-        let others = others.join(" and ");
-        let after = (self.beat * CLAIM).as_secs();
+    fn log_standby(
+        &self,
+        subscriber: &LaneSubscriber,
+        granted: RouteSet,
+        other_owners: BTreeSet<String>,
+    ) {
+        let (owner, collection) = (&self.owner, &subscriber.collection);
+        let other_owners: Vec<String> = other_owners.into_iter().collect();
+        let other_owners = other_owners.join(" and ");
+        let expiry_secs = (self.heartbeat * EXPIRY_HEARTBEATS).as_secs();
         match granted.is_empty() {
-            true => self.report(&format!(
-                "rows of {collection} are delivered by {others}, this replica is set to {me} and stands by until they have been gone for {after} s; \
-                 if all are to share the rows, {SHARE}",
+            true => self.warn(&format!(
+                "rows of {collection} are delivered by {other_owners}, this replica is set to {owner} and stands by until they have been gone for {expiry_secs} s; \
+                 if all are to share the rows, {STATIC_SLOT_HINT}",
             )),
             false => {
-                let left = holder.all().without(granted).iter();
-                let left: Vec<String> = left.map(|route| holder.name(route)).collect();
-                self.report(&format!(
-                    "rows of {collection} are delivered by others ({others}) to {}, and by this replica for its other labels and sinks; it takes \
-                     over when the others have been gone for {after} s",
-                    left.join(", "),
+                let denied = subscriber.all_routes().difference(granted).iter();
+                let denied: Vec<String> = denied.map(|route| subscriber.route_name(route)).collect();
+                self.warn(&format!(
+                    "rows of {collection} are delivered by others ({other_owners}) to {}, and by this replica for its other labels and sinks; it takes \
+                     over when the others have been gone for {expiry_secs} s",
+                    denied.join(", "),
                 ));
             }
         }
@@ -293,54 +321,55 @@ impl Claimant {
 
     /// Renews the claims to the routes, claims those that are free or whose claim has ended, and says who has which. Other claims stay, also if they
     /// have ended: they say who delivered a route last.
-    async fn claim(&self, holder: &Holder) -> mongodb::error::Result<Claims> {
-        let id = doc! { "_id": { "collection": &holder.collection } };
-        let routes = 0..holder.routes.len();
-        let wanted: BTreeSet<String> = routes.map(|route| holder.claimed(route)).collect();
-        let wanted = doc! { "$literal": wanted.into_iter().collect::<Vec<_>>() };
-        let me = doc! { "$literal": bson::serialize_to_bson(&self.me)? };
-        let until = doc! { "$add": ["$$NOW", millis(self.beat * CLAIM)] };
-        let is_ours = doc! { "$eq": ["$$this.by", &me] };
+    async fn claim(&self, subscriber: &LaneSubscriber) -> mongodb::error::Result<Claims> {
+        let id = doc! { "_id": { "collection": &subscriber.collection } };
+        let routes = 0..subscriber.routes.len();
+        let names: BTreeSet<String> = routes.map(|route| subscriber.claim_name(route)).collect();
+        let names = doc! { "$literal": names.into_iter().collect::<Vec<_>>() };
+        let owner = doc! { "$literal": bson::serialize_to_bson(&self.owner)? };
+        let expires_at = doc! { "$add": ["$$NOW", millis(self.heartbeat * EXPIRY_HEARTBEATS)] };
+        let is_ours = doc! { "$eq": ["$$this.by", &owner] };
         let is_free_or_ours = doc! { "$and": [
-            { "$in": ["$$this.route", &wanted] },
+            { "$in": ["$$this.route", &names] },
             { "$or": [&is_ours, { "$lte": ["$$this.until", "$$NOW"] }] },
         ] };
         // Another member of the group may have longer beats, and renews less often.
-        let longest = doc! { "$max": ["$$this.until", &until] };
+        let later_expiry = doc! { "$max": ["$$this.until", &expires_at] };
         // Only a sidecar has several collections, which a prefix tells apart.
-        let service = holder.prefix.is_empty();
+        let service = subscriber.prefix.is_empty();
         // A service and sidecars may share static slots. What the first of them said stays.
-        let of_first = doc! { "$cond": [is_ours, "$$this.service", service] };
-        let taken = doc! { "by": &me, "service": of_first, "until": longest };
-        let taken = doc! { "$mergeObjects": ["$$this", taken] };
-        let taken = doc! { "$map": {
+        let service_flag = doc! { "$cond": [is_ours, "$$this.service", service] };
+        let renewed = doc! { "by": &owner, "service": service_flag, "until": later_expiry };
+        let renewed = doc! { "$mergeObjects": ["$$this", renewed] };
+        let renewed = doc! { "$map": {
             "input": { "$ifNull": ["$claims", []] }, "as": "this",
-            "in": { "$cond": [is_free_or_ours, taken, "$$this"] },
+            "in": { "$cond": [is_free_or_ours, renewed, "$$this"] },
         } };
         let is_new = doc! { "$not": [{ "$in": ["$$this", "$claims.route"] }] };
-        let new = doc! { "$filter": { "input": wanted, "as": "this", "cond": is_new } };
-        let claim = doc! { "route": "$$this", "by": me, "service": service, "until": until };
-        let new = doc! { "$map": { "input": new, "as": "this", "in": claim } };
+        let added = doc! { "$filter": { "input": names, "as": "this", "cond": is_new } };
+        let claim =
+            doc! { "route": "$$this", "by": owner, "service": service, "until": expires_at };
+        let added = doc! { "$map": { "input": added, "as": "this", "in": claim } };
         let update = vec![
-            doc! { "$set": { "claims": taken } },
-            doc! { "$set": { "claims": { "$concatArrays": ["$claims", new] } } },
+            doc! { "$set": { "claims": renewed } },
+            doc! { "$set": { "claims": { "$concatArrays": ["$claims", added] } } },
         ];
-        let asked = self
-            .slots
+        let request = self
+            .collection
             .find_one_and_update(id, update)
             .upsert(true)
             .return_document(ReturnDocument::After)
             .write_concern(WriteConcern::majority())
             .into_future();
         // The driver has no limit of its own, and all that come later wait for this answer.
-        let found = tokio::time::timeout(PATIENCE, asked).await;
-        let silent = || mongodb::error::Error::custom("no answer within 10 s".to_owned());
-        let found = found.unwrap_or_else(|_| Err(silent()))?;
-        Ok(Claims::of(&found.unwrap_or_default()))
+        let response = tokio::time::timeout(CLAIM_TIMEOUT, request).await;
+        let timeout_error = || mongodb::error::Error::custom("no answer within 10 s".to_owned());
+        let response = response.unwrap_or_else(|_| Err(timeout_error()))?;
+        Ok(Claims::from_document(&response.unwrap_or_default()))
     }
 
-    fn report(&self, problem: &str) {
-        let mut reports = locked(&self.reports);
-        reports.alike(problem, |times| tracing::warn!(times, "{problem}"));
+    fn warn(&self, message: &str) {
+        let mut log_throttle = lock(&self.log_throttle);
+        log_throttle.log_similar(message, |count| tracing::warn!(count, "{message}"));
     }
 }

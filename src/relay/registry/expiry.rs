@@ -9,42 +9,54 @@ use tokio::time::Instant;
 
 use crate::{
     model::route::RouteId,
-    store::registry::{Known, Served},
+    store::registry::{Registration, RegistrySnapshot},
 };
 
 /// The routes that this replica has heard nothing of for so long that whoever serves them should have said so again.
 #[derive(Default)]
-pub(super) struct Silence {
+pub(super) struct ExpiryTracker {
     /// When this replica read the registry last.
-    looked: Option<Instant>,
+    observed_at: Option<Instant>,
     /// When this replica first saw that a route is overdue, by the collection and the route.
-    since: HashMap<(String, RouteId), Instant>,
+    overdue_since: HashMap<(String, RouteId), Instant>,
 }
 
-impl Silence {
+impl ExpiryTracker {
     /// Takes note of what is registered now.
-    pub(super) fn look(&mut self, known: &Known, now: Instant) {
-        let before = std::mem::take(&mut self.since);
-        let away = self.looked.map_or(Duration::MAX, |looked| now - looked);
-        for sink in &known.sinks {
-            for served in sink.routes.iter().filter(|served| served.is_to_renew()) {
-                let route = (sink.collection.clone(), served.route.clone());
+    pub(super) fn observe(&mut self, snapshot: &RegistrySnapshot, now: Instant) {
+        let previous = std::mem::take(&mut self.overdue_since);
+        let gap = self
+            .observed_at
+            .map_or(Duration::MAX, |observed_at| now - observed_at);
+        for sink in &snapshot.sinks {
+            for registration in sink
+                .routes
+                .iter()
+                .filter(|registration| registration.needs_renewal())
+            {
+                let key = (sink.collection.clone(), registration.route.clone());
                 // The registry could not be read for `away`. Where that was long, those who serve the route could not speak either, and the count
                 // begins anew.
-                let since = before.get(&route).filter(|_| away < served.grace / 2);
+                let since = previous.get(&key).filter(|_| gap < registration.grace / 2);
                 let since = since.copied().unwrap_or(now);
-                self.since.insert(route, since);
+                self.overdue_since.insert(key, since);
             }
         }
-        self.looked = Some(now);
+        self.observed_at = Some(now);
     }
 
     /// Whether a route of `collection` may be given up: its grace is over, and this replica has listened for long enough since to hear of anybody who
     /// serves it.
-    pub(super) fn is_final(&self, collection: &str, served: &Served, now: Instant) -> bool {
-        let route = (collection.to_owned(), served.route.clone());
-        let silent = self.since.get(&route).map(|since| now - *since);
-        served.is_over() && silent.is_some_and(|silent| silent >= served.renewal())
+    pub(super) fn is_expired(
+        &self,
+        collection: &str,
+        registration: &Registration,
+        now: Instant,
+    ) -> bool {
+        let key = (collection.to_owned(), registration.route.clone());
+        let overdue = self.overdue_since.get(&key).map(|since| now - *since);
+        registration.is_expired()
+            && overdue.is_some_and(|overdue| overdue >= registration.renew_interval())
     }
 }
 
@@ -53,60 +65,63 @@ mod tests {
     use bson::DateTime;
 
     use super::*;
-    use crate::{model::sink::Kind, store::registry::Sink};
+    use crate::{model::sink::SinkKind, store::registry::SinkRecord};
 
     const MINUTE: Duration = Duration::from_secs(60);
 
     /// A route that somebody served so many minutes ago, with a grace of fifteen.
-    fn served(ago: u32) -> Served {
-        Served {
+    fn registration(minutes_ago: u32) -> Registration {
+        Registration {
             route: RouteId::new("billing", "created"),
-            ago: MINUTE * ago,
+            age: MINUTE * minutes_ago,
             grace: MINUTE * 15,
             since: DateTime::MIN,
         }
     }
 
-    fn known(ago: u32) -> Known {
-        let sink = Sink {
+    fn snapshot(minutes_ago: u32) -> RegistrySnapshot {
+        let sink = SinkRecord {
             collection: "pots".into(),
             sink: "billing".into(),
-            kind: Kind::Consumer,
+            kind: SinkKind::Consumer,
             mode: "lanes".into(),
-            routes: vec![served(ago)],
-            leaving: Vec::new(),
+            routes: vec![registration(minutes_ago)],
+            removed: Vec::new(),
             since: DateTime::MIN,
         };
-        Known {
+        RegistrySnapshot {
             sinks: vec![sink],
-            ..Known::default()
+            ..RegistrySnapshot::default()
         }
     }
 
     #[test]
-    fn who_is_gone_is_given_up_after_the_grace() {
-        let (mut silence, start) = (Silence::default(), Instant::now());
+    fn route_expires_after_grace_period() {
+        let (mut tracker, start) = (ExpiryTracker::default(), Instant::now());
         for minute in 0..=16 {
             let now = start + MINUTE * minute;
-            silence.look(&known(minute), now);
-            let is_final = silence.is_final("pots", &served(minute), now);
-            assert_eq!(is_final, minute > 15, "{minute}");
+            tracker.observe(&snapshot(minute), now);
+            let is_expired = tracker.is_expired("pots", &registration(minute), now);
+            assert_eq!(is_expired, minute > 15, "{minute}");
         }
     }
 
     #[test]
-    fn after_an_outage_who_serves_has_the_time_to_say_so() {
-        let (mut silence, start) = (Silence::default(), Instant::now());
-        silence.look(&known(6), start);
+    fn outage_delays_expiry() {
+        let (mut tracker, start) = (ExpiryTracker::default(), Instant::now());
+        tracker.observe(&snapshot(6), start);
         // MongoDB was away for twenty minutes; and a replica that has just begun knows as little.
-        for (minute, is_over) in [(20, false), (24, false), (25, true)] {
+        for (minute, expected) in [(20, false), (24, false), (25, true)] {
             let now = start + MINUTE * minute;
-            silence.look(&known(minute + 6), now);
-            let is_final = silence.is_final("pots", &served(minute + 6), now);
-            assert_eq!(is_final, is_over, "{minute}");
+            tracker.observe(&snapshot(minute + 6), now);
+            let is_expired = tracker.is_expired("pots", &registration(minute + 6), now);
+            assert_eq!(is_expired, expected, "{minute}");
         }
         let now = start + MINUTE * 26;
-        silence.look(&known(0), now);
-        assert!(!silence.is_final("pots", &served(60), now), "it is served");
+        tracker.observe(&snapshot(0), now);
+        assert!(
+            !tracker.is_expired("pots", &registration(60), now),
+            "it is served"
+        );
     }
 }

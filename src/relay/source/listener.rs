@@ -21,192 +21,195 @@ use tokio::{
     time::Instant,
 };
 
-use super::super::{Dispatchers, dispatcher::Dispatcher, in_flight::BroughtBy};
-use super::is_past;
+use super::super::{Dispatchers, dispatcher::Dispatcher, in_flight::Source};
+use super::has_passed;
 use crate::{
     error::Result,
-    model::lock::locked,
+    model::lock::lock,
     relay::lease::Lanes,
-    store::change_stream::{Collections, Feed, Inserted, fence},
+    store::change_stream::{Collections, InsertEvent, InsertStream, operation_time},
     telemetry::{
-        log::Reports,
+        log::LogThrottle,
         metrics::{self, Counter},
     },
 };
 
 /// The least time from one opening to the next.
-const PACE: Duration = Duration::from_secs(1);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A tail that lags by less keeps up.
-const LAG: Duration = Duration::from_secs(1);
+const LAG_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The least time from one fence to the next.
-const BETWEEN_FENCES: Duration = Duration::from_millis(100);
+const FENCE_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) struct Tail {
+pub(crate) struct ChangeListener {
     pub(crate) database: Database,
     pub(crate) dispatchers: Dispatchers,
     /// Told when lanes come or go.
     pub(crate) assigned: watch::Receiver<()>,
     /// Told when a row comes of a collection that is not known.
-    pub(crate) unknown: Arc<Notify>,
+    pub(crate) discovery: Arc<Notify>,
     /// Whether every outbox collection is followed, known or not.
-    pub(crate) all: bool,
-    pub(crate) reports: Reports,
+    pub(crate) all_outboxes: bool,
+    pub(crate) log_throttle: LogThrottle,
 }
 
-impl Tail {
+impl ChangeListener {
     /// Ends only by being dropped.
     pub(crate) async fn run(mut self) {
         loop {
-            self.once().await;
+            self.run_once().await;
         }
     }
 
     /// The life of one stream.
-    async fn once(&mut self) {
+    async fn run_once(&mut self) {
         self.assigned.mark_unchanged();
         let lanes = self.lanes();
         if lanes.is_empty() {
             // Nobody tells of lanes whose term had run out and was extended after all.
-            if let Ok(Err(_)) = tokio::time::timeout(PACE, self.assigned.changed()).await {
+            if let Ok(Err(_)) = tokio::time::timeout(REOPEN_INTERVAL, self.assigned.changed()).await
+            {
                 // The sender lives as long as the membership is kept; without it nothing is ever owned again.
                 std::future::pending::<()>().await;
             }
             return;
         }
-        let again = Instant::now() + PACE;
+        let reopen_at = Instant::now() + REOPEN_INTERVAL;
         // Before the stream is opened: what is written from here on it may bring.
-        self.dispatchers.tailed(true);
-        let open = Tailed(self.dispatchers.clone());
-        let ended = self.follow(&lanes).await;
-        drop(open);
-        if let Err(error) = ended {
-            self.reports.alike(&error.to_string(), |times| {
+        self.dispatchers.set_listening(true);
+        let guard = ListenGuard(self.dispatchers.clone());
+        let result = self.listen(&lanes).await;
+        drop(guard);
+        if let Err(error) = result {
+            self.log_throttle.log_similar(&error.to_string(), |count| {
                 tracing::warn!(
                     %error,
-                    times,
+                    count,
                     "the change stream ended and is opened anew; rows that it has not brought are swept"
                 );
             });
-            metrics::tail_reopened();
-            tokio::time::sleep_until(again).await;
+            metrics::record_reopen();
+            tokio::time::sleep_until(reopen_at).await;
         }
     }
 
     /// The lanes that any collection has.
     fn lanes(&self) -> Vec<u8> {
-        let dispatchers = self.dispatchers.all().into_iter();
+        let dispatchers = self.dispatchers.list().into_iter();
         let lanes = dispatchers.flat_map(|dispatcher| dispatcher.lanes.lanes().list());
         Vec::from_iter(lanes.collect::<BTreeSet<u8>>())
     }
 
     /// Until the lanes are others than when it began, or an error.
-    async fn follow(&mut self, lanes: &[u8]) -> Result<()> {
-        let followed = self.dispatchers.all().into_iter().map(|dispatcher| {
-            let followed = Followed {
+    async fn listen(&mut self, lanes: &[u8]) -> Result<()> {
+        let outboxes = self.dispatchers.list().into_iter().map(|dispatcher| {
+            let outbox = WatchedOutbox {
                 lanes: dispatcher.lanes.lanes(),
-                tailed: metrics::tailed(dispatcher.routes.component()),
+                streamed: metrics::streamed_counter(dispatcher.routes.component()),
                 dispatcher: dispatcher.clone(),
             };
-            (dispatcher.store.collection().to_owned(), followed)
+            (dispatcher.store.collection().to_owned(), outbox)
         });
-        let followed: HashMap<_, _> = followed.collect();
-        let collections = match self.all {
+        let outboxes: HashMap<_, _> = outboxes.collect();
+        let collections = match self.all_outboxes {
             true => Collections::All,
-            false => Collections::These(followed.keys().cloned().collect()),
+            false => Collections::Only(outboxes.keys().cloned().collect()),
         };
-        let mut feed = Feed::open(&self.database, &collections, lanes).await?;
+        let mut stream = InsertStream::open(&self.database, &collections, lanes).await?;
         tracing::debug!(lanes = lanes.len(), "the change stream is open");
         // Sweeps find all that was committed before.
-        self.dispatchers.tail.catches_up();
-        self.nudge();
-        let mut fences = Fences::default();
+        self.dispatchers.progress.mark_caught_up();
+        self.wake_pumps();
+        let mut fences = FenceTracker::default();
         loop {
-            fences.set(&self.database, &self.dispatchers).await?;
-            let begun = Instant::now();
-            let fed = tokio::select! {
+            fences.refresh(&self.database, &self.dispatchers).await?;
+            let started = Instant::now();
+            let event = tokio::select! {
                 biased;
                 // Without a sender nothing is owned.
                 _ = self.assigned.changed() => return Ok(()),
-                fed = feed.next() => fed?,
+                event = stream.next() => event?,
             };
-            match fed.as_ref().and_then(Inserted::at) {
-                Some(committed) => self.dispatchers.tail.reads(Some(committed)),
-                None if self.dispatchers.tail.catches_up() => self.nudge(),
+            match event.as_ref().and_then(InsertEvent::cluster_time) {
+                Some(commit_time) => self.dispatchers.progress.set_position(Some(commit_time)),
+                None if self.dispatchers.progress.mark_caught_up() => self.wake_pumps(),
                 None => {}
             }
-            if fences.meet(fed.as_ref(), feed.at()) {
-                for dispatcher in self.dispatchers.all() {
-                    dispatcher.in_flight.passed();
+            if fences.clear_if_passed(event.as_ref(), stream.cluster_time()) {
+                for dispatcher in self.dispatchers.list() {
+                    dispatcher.in_flight.clear_fence();
                 }
             }
-            if let Some(inserted) = &fed
+            if let Some(inserted) = &event
                 && let Some(collection) = inserted.collection()
             {
-                match followed.get(collection) {
-                    Some(followed) => followed.take(inserted).await,
-                    None => self.unknown.notify_one(),
+                match outboxes.get(collection) {
+                    Some(outbox) => outbox.dispatch(inserted).await,
+                    None => self.discovery.notify_one(),
                 }
-                self.dispatchers.tail.spends(collection, begun.elapsed());
+                self.dispatchers
+                    .progress
+                    .record_time(collection, started.elapsed());
             }
         }
     }
 
     /// Has the sweeps of all collections begin at once.
-    fn nudge(&self) {
-        for dispatcher in self.dispatchers.all() {
-            dispatcher.timer.now();
+    fn wake_pumps(&self) {
+        for dispatcher in self.dispatchers.list() {
+            dispatcher.timer.wake();
         }
     }
 }
 
 /// While it exists, what the tail may still bring is remembered. The tail may be dropped on the way, too.
-struct Tailed(Dispatchers);
+struct ListenGuard(Dispatchers);
 
-impl Drop for Tailed {
+impl Drop for ListenGuard {
     fn drop(&mut self) {
-        self.0.tailed(false);
-        self.0.tail.reads(None);
+        self.0.set_listening(false);
+        self.0.progress.set_position(None);
     }
 }
 
 /// How far the tail has come, so that sweeps leave to it what it will bring soon.
 #[derive(Default)]
-pub(in super::super) struct TailPlace(Mutex<Progress>);
+pub(in super::super) struct StreamProgress(Mutex<ProgressState>);
 
 /// What the tail has brought last, and which collection keeps it busy.
 #[derive(Default)]
-struct Progress {
+struct ProgressState {
     /// The place of the last row in the order of all commits, and when the tail came there; none: the tail has brought all there is, or there
     /// is no tail.
-    committed: Option<(Timestamp, Instant)>,
+    last_commit: Option<(Timestamp, Instant)>,
     /// The collection that takes most of the tail's time, and by how much more than the others, up to [`LAG`].
     busiest: (String, Duration),
     /// Whether a sweep has left rows to the tail since the tail had last brought all.
-    is_relied_on: bool,
+    has_deferred: bool,
 }
 
-impl TailPlace {
-    fn reads(&self, committed: Option<Timestamp>) {
-        locked(&self.0).committed = committed.map(|committed| (committed, Instant::now()));
+impl StreamProgress {
+    fn set_position(&self, commit_time: Option<Timestamp>) {
+        lock(&self.0).last_commit = commit_time.map(|commit_time| (commit_time, Instant::now()));
     }
 
     /// The tail has brought all there is. Returns whether sweeps have left rows to it: those that it could not hand over wait for a sweep.
-    fn catches_up(&self) -> bool {
-        self.reads(None);
-        std::mem::take(&mut locked(&self.0).is_relied_on)
+    fn mark_caught_up(&self) -> bool {
+        self.set_position(None);
+        std::mem::take(&mut lock(&self.0).has_deferred)
     }
 
     /// The tail took so long to read a row of a collection and to hand it over.
-    fn spends(&self, collection: &str, time: Duration) {
-        let (busiest, more) = &mut locked(&self.0).busiest;
+    fn record_time(&self, collection: &str, elapsed: Duration) {
+        let (busiest, lead) = &mut lock(&self.0).busiest;
         if busiest == collection {
-            *more = LAG.min(*more + time);
-        } else if let Some(left) = more.checked_sub(time) {
-            *more = left;
+            *lead = LAG_THRESHOLD.min(*lead + elapsed);
+        } else if let Some(remaining) = lead.checked_sub(elapsed) {
+            *lead = remaining;
         } else {
-            (*busiest, *more) = (collection.to_owned(), LAG.min(time - *more));
+            (*busiest, *lead) = (collection.to_owned(), LAG_THRESHOLD.min(elapsed - *lead));
         }
     }
 
@@ -214,90 +217,97 @@ impl TailPlace {
     ///
     /// A tail that lags will bring what comes after that, so a sweep that took it too would only have the server read it twice. But one that
     /// lags for an interval may stand still, or be busy with another collection, and nobody else is to wait with that one.
-    pub(super) fn sweep_until(
+    pub(super) fn poll_cutoff(
         &self,
         collection: &str,
         now: i64,
         interval: Duration,
     ) -> Option<i64> {
-        let mut progress = locked(&self.0);
-        let (committed, since) = progress.committed?;
+        let mut progress = lock(&self.0);
+        let (commit_time, updated_at) = progress.last_commit?;
         // To the end of that second: what the tail has passed and could not hand over, a sweep alone finds again.
-        let until = (i64::from(committed.time) + 1) * 1000;
-        let lag = Duration::from_millis(u64::try_from(now - until).ok()?);
-        let moves = since.elapsed() < LAG;
-        let will_bring = lag < interval || moves && progress.busiest.0 == collection;
-        let is_left = lag >= LAG && will_bring;
-        progress.is_relied_on |= is_left;
-        is_left.then_some(until)
+        let cutoff = (i64::from(commit_time.time) + 1) * 1000;
+        let lag = Duration::from_millis(u64::try_from(now - cutoff).ok()?);
+        let is_advancing = updated_at.elapsed() < LAG_THRESHOLD;
+        let will_deliver = lag < interval || is_advancing && progress.busiest.0 == collection;
+        let is_deferred = lag >= LAG_THRESHOLD && will_deliver;
+        progress.has_deferred |= is_deferred;
+        is_deferred.then_some(cutoff)
     }
 }
 
 /// A collection, as it was when the stream was opened.
-struct Followed {
+struct WatchedOutbox {
     dispatcher: Arc<Dispatcher>,
     /// What was owned then. A row leaves by this right or not at all: in between, others may have published it.
     lanes: Lanes,
-    tailed: Counter,
+    streamed: Counter,
 }
 
-impl Followed {
+impl WatchedOutbox {
     /// Hands over a row if it is due, and ours. What cannot go now is left to a sweep.
-    async fn take(&self, inserted: &Inserted) {
+    async fn dispatch(&self, inserted: &InsertEvent) {
         let dispatcher = &self.dispatcher;
-        let Some((row, owes)) = inserted.row().and_then(|raw| dispatcher.read(raw)) else {
+        let Some((row, remaining)) = inserted.row().and_then(|raw| dispatcher.decode(raw)) else {
             return;
         };
         // Clocks of writers differ a little.
-        if let Ok(wait @ 1..) = u64::try_from(row.pending.saturating_sub(dispatcher.registry.now()))
+        if let Ok(delay @ 1..) =
+            u64::try_from(row.pending.saturating_sub(dispatcher.registry.now()))
         {
-            return dispatcher.timer.after(Duration::from_millis(wait));
+            return dispatcher.timer.wake_after(Duration::from_millis(delay));
         }
         let Some(lease) = self.lanes.lease(row.lane) else {
             return;
         };
-        if !dispatcher.room_soon().await {
-            return dispatcher.timer.after(LAG);
+        if !dispatcher.has_capacity_soon().await {
+            return dispatcher.timer.wake_after(LAG_THRESHOLD);
         }
-        let wanted = dispatcher.due(&row, &owes);
-        dispatcher.offer(&row, &wanted, &lease, BroughtBy::Tail);
-        self.tailed.increment(1);
+        let attempts = dispatcher.due_attempts(&row, &remaining);
+        dispatcher.dispatch(&row, &attempts, &lease, Source::Listener);
+        self.streamed.increment(1);
     }
 }
 
 /// Where what is in flight was parted last, for as long as the tail has not passed it.
 #[derive(Default)]
-struct Fences {
-    standing: Option<Timestamp>,
+struct FenceTracker {
+    active: Option<Timestamp>,
     /// When it was last looked whether there is reason for one.
-    looked: Option<Instant>,
+    checked_at: Option<Instant>,
 }
 
-impl Fences {
+impl FenceTracker {
     /// Sets one where something is written and none stands. It is not looked for with every row: that takes the lock of
     /// each collection. Those that were taken up after the stream was opened are fenced too, for what they sweep.
-    async fn set(&mut self, database: &Database, dispatchers: &Dispatchers) -> Result<()> {
-        let is_soon = self
-            .looked
-            .is_some_and(|looked| looked.elapsed() < BETWEEN_FENCES);
-        if self.standing.is_some() || is_soon {
+    async fn refresh(&mut self, database: &Database, dispatchers: &Dispatchers) -> Result<()> {
+        let is_recent = self
+            .checked_at
+            .is_some_and(|checked_at| checked_at.elapsed() < FENCE_INTERVAL);
+        if self.active.is_some() || is_recent {
             return Ok(());
         }
-        self.looked = Some(Instant::now());
-        let mut any = false;
-        for dispatcher in dispatchers.all() {
-            any |= dispatcher.in_flight.fence();
+        self.checked_at = Some(Instant::now());
+        let mut needs_fence = false;
+        for dispatcher in dispatchers.list() {
+            needs_fence |= dispatcher.in_flight.set_fence();
         }
-        if any {
+        if needs_fence {
             // Asked after they were parted, so that it comes after all of the one side.
-            self.standing = Some(fence(database).await?);
+            self.active = Some(operation_time(database).await?);
         }
         Ok(())
     }
 
     /// Takes the fence down once the tail [has passed](is_past) it; whether it has.
-    fn meet(&mut self, fed: Option<&Inserted>, read: Option<Timestamp>) -> bool {
-        let passed = self.standing.take_if(|point| is_past(*point, fed, read));
+    fn clear_if_passed(
+        &mut self,
+        event: Option<&InsertEvent>,
+        position: Option<Timestamp>,
+    ) -> bool {
+        let passed = self
+            .active
+            .take_if(|fence| has_passed(*fence, event, position));
         passed.is_some()
     }
 }
@@ -308,79 +318,79 @@ mod tests {
 
     /// Where the server is busy, or a shard is quiet, the stream may bring nothing and be behind.
     #[test]
-    fn a_fence_stands_until_the_stream_has_read_up_to_it() {
+    fn fence_stays_until_stream_reaches_it() {
         let at = |time| Timestamp { time, increment: 1 };
-        let mut fences = Fences {
-            standing: Some(at(7)),
-            looked: None,
+        let mut fences = FenceTracker {
+            active: Some(at(7)),
+            checked_at: None,
         };
-        fences.meet(None, Some(at(6)));
-        assert_eq!(fences.standing, Some(at(7)));
-        fences.meet(None, Some(at(7)));
-        assert_eq!(fences.standing, None);
+        fences.clear_if_passed(None, Some(at(6)));
+        assert_eq!(fences.active, Some(at(7)));
+        fences.clear_if_passed(None, Some(at(7)));
+        assert_eq!(fences.active, None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_owns_nothing_looks_again_without_being_told() {
+    async fn listener_without_lanes_rechecks_periodically() {
         // Nobody has to be there: it asks the server nothing.
         let client = mongodb::Client::with_uri_str("mongodb://localhost").await;
-        let (_told, assigned) = watch::channel(());
-        let mut tail = Tail {
+        let (_sender, assigned) = watch::channel(());
+        let mut listener = ChangeListener {
             database: client.unwrap().database("tea"),
             dispatchers: Dispatchers::default(),
             assigned,
-            unknown: Arc::default(),
-            all: true,
-            reports: Reports::default(),
+            discovery: Arc::default(),
+            all_outboxes: true,
+            log_throttle: LogThrottle::default(),
         };
-        let looked = tokio::time::timeout(PACE * 2, tail.once()).await;
-        assert!(looked.is_ok());
+        let result = tokio::time::timeout(REOPEN_INTERVAL * 2, listener.run_once()).await;
+        assert!(result.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn sweeps_leave_nothing_to_a_tail_that_has_ended() {
+    async fn pump_has_no_cutoff_after_listener_stops() {
         let dispatchers = Dispatchers::default();
-        let open = Tailed(dispatchers.clone());
-        dispatchers.tail.reads(Some(Timestamp {
+        let guard = ListenGuard(dispatchers.clone());
+        dispatchers.progress.set_position(Some(Timestamp {
             time: 100,
             increment: 7,
         }));
-        let until = || {
+        let cutoff = || {
             let interval = Duration::from_secs(5);
-            dispatchers.tail.sweep_until("pots", 103_000, interval)
+            dispatchers.progress.poll_cutoff("pots", 103_000, interval)
         };
-        assert_eq!(until(), Some(101_000));
-        drop(open);
-        assert_eq!(until(), None);
+        assert_eq!(cutoff(), Some(101_000));
+        drop(guard);
+        assert_eq!(cutoff(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn sweeps_leave_to_a_tail_that_lags_what_it_will_bring_soon() {
-        let (place, interval) = (TailPlace::default(), Duration::from_secs(5));
-        let until = |now| place.sweep_until("pots", now, interval);
-        let committed = Some(Timestamp {
+    async fn pump_defers_recent_rows_to_lagging_listener() {
+        let (progress, interval) = (StreamProgress::default(), Duration::from_secs(5));
+        let cutoff = |now| progress.poll_cutoff("pots", now, interval);
+        let commit_time = Some(Timestamp {
             time: 100,
             increment: 7,
         });
-        assert_eq!(until(103_000), None, "there is no tail");
-        place.reads(committed);
-        assert_eq!(until(100_500), None, "it keeps up");
-        assert_eq!(until(101_900), None, "it keeps up");
-        assert_eq!(until(103_000), Some(101_000));
+        assert_eq!(cutoff(103_000), None, "there is no tail");
+        progress.set_position(commit_time);
+        assert_eq!(cutoff(100_500), None, "it keeps up");
+        assert_eq!(cutoff(101_900), None, "it keeps up");
+        assert_eq!(cutoff(103_000), Some(101_000));
         for _ in 0..10 {
-            place.spends("pots", Duration::from_millis(20));
-            place.spends("cups", Duration::from_millis(10));
+            progress.record_time("pots", Duration::from_millis(20));
+            progress.record_time("cups", Duration::from_millis(10));
         }
-        assert_eq!(until(109_000), Some(101_000), "it is busy with this one");
-        place.spends("cups", Duration::from_secs(1));
-        assert_eq!(until(103_000), Some(101_000));
-        assert_eq!(until(109_000), None, "it is busy with another");
-        place.spends("pots", 2 * LAG);
-        assert_eq!(until(109_000), Some(101_000));
-        tokio::time::advance(LAG).await;
-        assert_eq!(until(109_000), None, "it stands still");
-        assert!(place.catches_up(), "sweeps have left rows to it");
-        assert_eq!(until(103_000), None, "it has brought all there is");
-        assert!(!place.catches_up());
+        assert_eq!(cutoff(109_000), Some(101_000), "it is busy with this one");
+        progress.record_time("cups", Duration::from_secs(1));
+        assert_eq!(cutoff(103_000), Some(101_000));
+        assert_eq!(cutoff(109_000), None, "it is busy with another");
+        progress.record_time("pots", 2 * LAG_THRESHOLD);
+        assert_eq!(cutoff(109_000), Some(101_000));
+        tokio::time::advance(LAG_THRESHOLD).await;
+        assert_eq!(cutoff(109_000), None, "it stands still");
+        assert!(progress.mark_caught_up(), "sweeps have left rows to it");
+        assert_eq!(cutoff(103_000), None, "it has brought all there is");
+        assert!(!progress.mark_caught_up());
     }
 }

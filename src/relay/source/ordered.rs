@@ -38,64 +38,64 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::super::{
-    completer::{Answered, Subject},
+    completer::{Completion, EventKey},
     dispatcher::Dispatcher,
     in_flight::Attempts,
-    worker::Recipient,
+    worker::SinkHandle,
 };
 use crate::{
     error::Error,
     model::{
-        clock::{Term, at},
-        retry::{Order, Policy},
-        row::{RowId, now},
+        clock::{LeaseDeadline, sleep_until_opt},
+        retry::{OrderOptions, RetryPolicy},
+        row::{RowId, now_millis},
     },
     routing::{
         message::Message,
         routes::{RouteSet, Routes},
     },
-    sink::{Answer, Batched, Fault, LEAST_REST, LONGEST_REST, Verdict},
+    sink::{BatchError, MAX_RETRY_AFTER, MIN_BACKOFF, Outcome, SendResult, SinkDriver},
     store::{
-        Attempt, Fate, change_stream,
-        cursors::{Cursor, Cursors, Phase},
+        Attempt, DeliveryUpdate, change_stream,
+        cursors::{Cursor, CursorStore, Phase},
         documents, retry_delays,
     },
-    telemetry::{log::Reports, metrics},
+    telemetry::{log::LogThrottle, metrics},
 };
-use bisection::{Ask, Bisection, Outcome, Then};
+use bisection::{Action, BatchPlan, BatchStatus, Bisection};
 
 /// How long after something failed it is tried again.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How often an owner looks whether its lease has ended: nobody tells where the clock ends it.
-const LOOK: Duration = Duration::from_millis(250);
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often the cursor is saved while nothing is committed, so that the history it needs is not lost.
-const SILENCE: Duration = Duration::from_secs(60);
+const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An ordered sink of one collection.
 #[derive(Clone)]
-pub(in super::super) struct Stream {
+pub(in super::super) struct OrderedStream {
     dispatcher: Arc<Dispatcher>,
-    sink: Arc<Recipient>,
-    batched: Batched,
-    order: Order,
-    cursors: Cursors,
+    sink: Arc<SinkHandle>,
+    driver: SinkDriver,
+    order: OrderOptions,
+    cursors: CursorStore,
 }
 
 /// Why a replica delivers no more for now.
 #[derive(Debug)]
-enum Ended {
+enum StopReason {
     /// It is to stop, or its lease has ended.
-    Over,
+    Cancelled,
     /// Another has taken over the cursor.
-    Overtaken,
+    Superseded,
     /// The stream does not go on from where it was.
-    Lost(String),
+    HistoryLost(String),
     Failed(Error),
 }
 
-impl From<Error> for Ended {
+impl From<Error> for StopReason {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
@@ -110,71 +110,71 @@ struct Item {
     /// Where the stream goes on after it; none in a backlog.
     token: Option<Bson>,
     /// The messages that the sink does not have yet, and the routes that each is for.
-    left: Vec<(RouteSet, Message)>,
+    unsent: Vec<(RouteSet, Message)>,
     /// What the sink, or who made the messages, said of the other routes.
-    answers: Vec<(usize, Attempt, Answer)>,
+    results: Vec<(usize, Attempt, SendResult)>,
     /// Why it can neither be delivered nor given up.
     blocked: Option<String>,
     /// How many of the messages that are left have failed together, and why.
-    failed: (usize, String),
+    last_failure: (usize, String),
     /// When it was made, in milliseconds since the epoch.
-    made: Option<i64>,
+    created_at: Option<i64>,
     /// What its event is; none where that could not be read.
-    event: Option<Subject>,
+    event: Option<EventKey>,
     /// Until when it is new; none: it is not, or was tried.
-    new_until: Option<Instant>,
+    live_until: Option<Instant>,
     /// Rows that the stream has passed by now, and that may owe something still.
-    passed: Vec<RowId>,
+    passed_rows: Vec<RowId>,
 }
 
-impl Stream {
+impl OrderedStream {
     /// None for a sink to which no order is kept.
     pub(in super::super) fn new(
         dispatcher: &Arc<Dispatcher>,
-        sink: &Arc<Recipient>,
+        sink: &Arc<SinkHandle>,
     ) -> Option<Self> {
         Some(Self {
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
-            batched: sink.worker.own.clone()?,
+            driver: sink.worker.driver.clone()?,
             order: sink.worker.options.order?,
-            cursors: Cursors::new(&dispatcher.store, &sink.worker.name),
+            cursors: CursorStore::new(&dispatcher.store, &sink.worker.name),
         })
     }
 
     /// Delivers whenever this replica is the owner.
     pub(in super::super) async fn run(self, stop: CancellationToken) {
-        let mut lanes = self.dispatcher.lanes.only(self.sink.routes);
-        let mut reports = Reports::default();
+        let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
+        let mut log_throttle = LogThrottle::default();
         // Not only the owner does this: until it is agreed who that is, the server may reap much of what the outbox holds.
-        let pinning = self.cursors.pin(self.routes());
-        if let Some(Err(error)) = stop.run_until_cancelled(pinning).await {
-            self.report(&Ended::Failed(error), &mut reports);
+        let snapshot = self.cursors.snapshot(self.routes());
+        if let Some(Err(error)) = stop.run_until_cancelled(snapshot).await {
+            self.log_stop(&StopReason::Failed(error), &mut log_throttle);
         }
         while !stop.is_cancelled() {
             match lanes.lanes().lease(0) {
                 Some(lease) => {
                     let owner = Owner {
                         stream: &self,
-                        term: lease.term,
+                        deadline: lease.deadline,
                         stop: &stop,
                     };
-                    if let Err(ended) = owner.own(&mut reports).await {
-                        self.report(&ended, &mut reports);
+                    if let Err(reason) = owner.run(&mut log_throttle).await {
+                        self.log_stop(&reason, &mut log_throttle);
                     }
                 }
-                None => self.behind(None),
+                None => self.record_lag(None),
             }
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = lanes.changed() => {}
-                () = sleep(AGAIN) => {}
+                () = sleep(RETRY_DELAY) => {}
             }
         }
     }
 
-    fn policy(&self) -> &Policy {
-        &self.sink.worker.options.policy
+    fn policy(&self) -> &RetryPolicy {
+        &self.sink.worker.options.retry
     }
 
     fn routes(&self) -> &Routes {
@@ -182,26 +182,26 @@ impl Stream {
     }
 
     /// The row that is next was made then; none: the sink has all.
-    fn behind(&self, made: Option<i64>) {
-        let age = made.map_or(0, |made| now() - made);
+    fn record_lag(&self, created_at: Option<i64>) {
+        let age = created_at.map_or(0, |created_at| now_millis() - created_at);
         let age = Duration::from_millis(age.try_into().unwrap_or(0));
-        metrics::behind(self.routes().component(), self.batched.name(), age);
+        metrics::set_cursor_lag(self.routes().component(), self.driver.name(), age);
     }
 
-    fn report(&self, ended: &Ended, reports: &mut Reports) {
-        let problem = match ended {
-            Ended::Over => return,
-            Ended::Overtaken => "another replica has taken over its cursor".to_owned(),
-            Ended::Lost(reason) => reason.clone(),
-            Ended::Failed(error) => error.to_string(),
+    fn log_stop(&self, stop_reason: &StopReason, log_throttle: &mut LogThrottle) {
+        let message = match stop_reason {
+            StopReason::Cancelled => return,
+            StopReason::Superseded => "another replica has taken over its cursor".to_owned(),
+            StopReason::HistoryLost(reason) => reason.clone(),
+            StopReason::Failed(error) => error.to_string(),
         };
-        let (collection, sink) = (self.dispatcher.store.name(), self.batched.name());
-        reports.alike(&problem, |times| {
+        let (collection, sink) = (self.dispatcher.store.name(), self.driver.name());
+        log_throttle.log_similar(&message, |count| {
             tracing::warn!(
                 collection,
                 sink,
-                times,
-                "{problem}; the ordered sink goes on from where it was saved last"
+                count,
+                "{message}; the ordered sink goes on from where it was saved last"
             );
         });
     }
@@ -209,206 +209,223 @@ impl Stream {
 
 /// A replica that delivers to the sink, for as long as its lease lasts.
 struct Owner<'a> {
-    stream: &'a Stream,
-    term: Term,
+    stream: &'a OrderedStream,
+    deadline: LeaseDeadline,
     stop: &'a CancellationToken,
 }
 
 impl Owner<'_> {
-    async fn own(&self, reports: &mut Reports) -> Result<(), Ended> {
+    async fn run(&self, log_throttle: &mut LogThrottle) -> Result<(), StopReason> {
         let mut cursor = self.take_over().await?;
-        while cursor.phase == Phase::Pin {
+        while cursor.phase == Phase::Snapshot {
             // It may take long, and by then the cursor may be another's.
-            let pinning = self.stream.cursors.pin(self.stream.routes());
-            let pinned = self.stop.run_until_cancelled(pinning).await;
-            pinned.ok_or(Ended::Over)??;
-            self.holds()?;
+            let snapshot = self.stream.cursors.snapshot(self.stream.routes());
+            let result = self.stop.run_until_cancelled(snapshot).await;
+            result.ok_or(StopReason::Cancelled)??;
+            self.check_lease()?;
             cursor = self.take_over().await?;
         }
         loop {
-            match Delivery::new(self, &mut cursor, reports).run().await {
-                Err(Ended::Lost(reason)) => self.restart(&mut cursor, &reason).await?,
-                ended => return ended,
+            match DeliveryLoop::new(self, &mut cursor, log_throttle)
+                .run()
+                .await
+            {
+                Err(StopReason::HistoryLost(reason)) => self.restart(&mut cursor, &reason).await?,
+                result => return result,
             }
         }
     }
 
-    async fn take_over(&self) -> Result<Cursor, Ended> {
+    async fn take_over(&self) -> Result<Cursor, StopReason> {
         loop {
-            if let Some(cursor) = self.stream.cursors.take_over().await? {
-                self.stream.batched.takes_over();
+            if let Some(cursor) = self.stream.cursors.acquire().await? {
+                self.stream.driver.on_takeover();
                 tracing::info!(
                     collection = self.stream.dispatcher.store.name(),
-                    sink = self.stream.batched.name(),
+                    sink = self.stream.driver.name(),
                     phase = ?cursor.phase,
                     "an ordered sink is given its rows by this replica"
                 );
                 return Ok(cursor);
             }
             // Someone has deleted it. To begin anew is a repetition, and anything less might be a loss.
-            let start = change_stream::fence_of(&self.stream.dispatcher.store).await?;
-            self.stream.cursors.begin(start, false).await?;
+            let start = change_stream::operation_time_for(&self.stream.dispatcher.store).await?;
+            self.stream.cursors.create(start, false).await?;
         }
     }
 
     /// Goes on with what is still owed, by id, and then with what is committed from now on.
-    async fn restart(&self, cursor: &mut Cursor, reason: &str) -> Result<(), Ended> {
+    async fn restart(&self, cursor: &mut Cursor, reason: &str) -> Result<(), StopReason> {
         tracing::error!(
             collection = self.stream.dispatcher.store.name(),
-            sink = self.stream.batched.name(),
+            sink = self.stream.driver.name(),
             reason,
             "the change stream does not go on from where this ordered sink was, its history is lost; the sink is given what it is \
              still owed in the order of ids, which is not that of the commits, and then what is committed from now on"
         );
         let cursors = &self.stream.cursors;
-        let start = change_stream::fence_of(&self.stream.dispatcher.store).await?;
+        let start = change_stream::operation_time_for(&self.stream.dispatcher.store).await?;
         // Acknowledged by a majority, so that what was committed before the start can be read from here on.
-        is_ours(cursors.restart(cursor, start, None).await?)?;
-        let upper = cursors.upper().await?;
-        is_ours(cursors.restart(cursor, start, upper).await?)
+        check_saved(cursors.restart(cursor, start, None).await?)?;
+        let upper = cursors.max_id().await?;
+        check_saved(cursors.restart(cursor, start, upper).await?)
     }
 
-    fn holds(&self) -> Result<(), Ended> {
-        match self.term.holds() && !self.stop.is_cancelled() {
+    fn check_lease(&self) -> Result<(), StopReason> {
+        match self.deadline.is_valid() && !self.stop.is_cancelled() {
             true => Ok(()),
-            false => Err(Ended::Over),
+            false => Err(StopReason::Cancelled),
         }
     }
 
     /// Waits for something, and tells meanwhile how old the row is that is next.
-    async fn wait<T>(&self, next: Option<i64>, until: impl Future<Output = T>) -> Result<T, Ended> {
-        tokio::pin!(until);
+    async fn wait<T>(
+        &self,
+        created_at: Option<i64>,
+        future: impl Future<Output = T>,
+    ) -> Result<T, StopReason> {
+        tokio::pin!(future);
         loop {
-            self.stream.behind(next);
-            self.holds()?;
+            self.stream.record_lag(created_at);
+            self.check_lease()?;
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => {}
-                ready = &mut until => return Ok(ready),
-                () = sleep(LOOK) => {}
+                output = &mut future => return Ok(output),
+                () = sleep(LEASE_CHECK_INTERVAL) => {}
             }
         }
     }
 
     /// Has the settler write this, and waits until it has.
-    async fn write(&self, answered: Vec<Answered>) -> Result<(), Ended> {
-        let written = answered.into_iter().map(|mut answered| {
-            let (waits, written) = oneshot::channel();
-            answered.waits = Some(waits);
+    async fn complete(&self, completions: Vec<Completion>) -> Result<(), StopReason> {
+        let acks = completions.into_iter().map(|mut completion| {
+            let (ack, receiver) = oneshot::channel();
+            completion.ack = Some(ack);
             // The settler outlives who tells it.
-            let _ = self.stream.sink.answers.send(answered);
-            written
+            let _ = self.stream.sink.completions.send(completion);
+            receiver
         });
-        let written = try_join_all(written).await;
-        written.map(drop).map_err(|_| Ended::Over)
+        let result = try_join_all(acks).await;
+        result.map(drop).map_err(|_| StopReason::Cancelled)
     }
 
     /// Takes care of those of these rows, all of which the stream has passed, that still owe something to the sink.
-    async fn settle_passed(&self, rows: &[RowId], phase: Phase) -> Result<(), Ended> {
-        let own = self.stream.sink.routes;
-        let (cursors, routes) = (&self.stream.cursors, self.stream.routes().ids(own));
-        let left = cursors.still_owing(rows, &routes).await?;
-        let left = left.iter().map(|(row, is_readable)| {
-            let fate = match phase {
+    async fn complete_passed(&self, rows: &[RowId], phase: Phase) -> Result<(), StopReason> {
+        let sink_routes = self.stream.sink.routes;
+        let (cursors, routes) = (&self.stream.cursors, self.stream.routes().ids(sink_routes));
+        let outstanding = cursors.filter_outstanding(rows, &routes).await?;
+        let completions = outstanding.iter().map(|(row, is_readable)| {
+            let update = match phase {
                 // The sink begins now, and the row was committed before.
-                Phase::Skip if *is_readable => Fate::Done,
+                Phase::Skip if *is_readable => DeliveryUpdate::Delivered,
                 // A sweep finds the row, since it is due at once. One that cannot be read has to be mended first.
-                _ => Fate::Postponed {
+                _ => DeliveryUpdate::Postponed {
                     attempt: Attempt::default(),
-                    after: Duration::ZERO,
+                    delay: Duration::ZERO,
                     error: "it could not be delivered when the change stream brought it".into(),
                 },
             };
-            let mut answered = Answered::new(row, Attempts::first(own));
-            own.iter()
-                .for_each(|route| answered.add(route, Some(fate.clone())));
-            answered
+            let mut completion = Completion::new(row, Attempts::first(sink_routes));
+            sink_routes
+                .iter()
+                .for_each(|route| completion.record(route, Some(update.clone())));
+            completion
         });
-        self.write(left.collect()).await
+        self.complete(completions.collect()).await
     }
 }
 
 /// Whether the cursor was still this owner's when it was saved.
-fn is_ours(saved: bool) -> Result<(), Ended> {
+fn check_saved(saved: bool) -> Result<(), StopReason> {
     match saved {
         true => Ok(()),
-        false => Err(Ended::Overtaken),
+        false => Err(StopReason::Superseded),
     }
 }
 
 /// Delivers what is read, batch after batch.
-struct Delivery<'a> {
+struct DeliveryLoop<'a> {
     owner: &'a Owner<'a>,
     cursor: &'a mut Cursor,
-    reports: &'a mut Reports,
+    log_throttle: &'a mut LogThrottle,
     /// Read ahead, by a task of its own.
     items: mpsc::Receiver<Item>,
-    reading: JoinSet<Result<(), Ended>>,
+    reader_task: JoinSet<Result<(), StopReason>>,
     queue: VecDeque<Item>,
     bisection: Bisection,
     /// When the next batch goes, full or not.
-    next: Option<Instant>,
-    saved: Instant,
+    flush_at: Option<Instant>,
+    saved_at: Instant,
 }
 
-impl<'a> Delivery<'a> {
-    fn new(owner: &'a Owner<'a>, cursor: &'a mut Cursor, reports: &'a mut Reports) -> Self {
+impl<'a> DeliveryLoop<'a> {
+    fn new(
+        owner: &'a Owner<'a>,
+        cursor: &'a mut Cursor,
+        log_throttle: &'a mut LogThrottle,
+    ) -> Self {
         let stream = owner.stream;
-        let (sender, items) = mpsc::channel(stream.order.batch);
-        let (reader, term) = (stream.clone(), owner.term.clone());
-        let mut reading = JoinSet::new();
-        reading.spawn(reader.read(cursor.clone(), term, sender));
+        let (sender, items) = mpsc::channel(stream.order.batch_size);
+        let (reader, deadline) = (stream.clone(), owner.deadline.clone());
+        let mut reader_task = JoinSet::new();
+        reader_task.spawn(reader.read(cursor.clone(), deadline, sender));
         Self {
             owner,
             cursor,
-            reports,
+            log_throttle,
             items,
-            reading,
+            reader_task,
             queue: VecDeque::new(),
             bisection: Bisection::new(stream.order, stream.policy().clone()),
-            next: None,
-            saved: Instant::now(),
+            flush_at: None,
+            saved_at: Instant::now(),
         }
     }
 
     /// Delivers until something ends it.
-    async fn run(mut self) -> Result<(), Ended> {
+    async fn run(mut self) -> Result<(), StopReason> {
         loop {
             self.fill().await?;
-            match self.queue.front().and_then(|first| first.blocked.clone()) {
-                Some(reason) => self.look_again(&reason).await?,
-                None => self.once().await?,
+            match self.queue.front().and_then(|head| head.blocked.clone()) {
+                Some(reason) => self.reload_blocked(&reason).await?,
+                None => self.send_next().await?,
             }
         }
     }
 
     /// Takes in what is read by now. Waits where there is nothing, or a batch has time to become full.
-    async fn fill(&mut self) -> Result<(), Ended> {
-        let batch = self.owner.stream.order.batch;
+    async fn fill(&mut self) -> Result<(), StopReason> {
+        let batch_size = self.owner.stream.order.batch_size;
         loop {
             // One more than goes at once, to tell who is to blame.
-            while self.queue.len() <= batch
+            while self.queue.len() <= batch_size
                 && let Ok(item) = self.items.try_recv()
             {
                 self.push(item);
             }
-            let is_time = self.next.is_none_or(|next| next <= Instant::now());
-            if self.queue.len() >= batch || is_time && !self.queue.is_empty() {
+            let is_due = self
+                .flush_at
+                .is_none_or(|flush_at| flush_at <= Instant::now());
+            if self.queue.len() >= batch_size || is_due && !self.queue.is_empty() {
                 return Ok(());
             }
-            let (made, next) = (self.made(), self.next.filter(|_| !self.queue.is_empty()));
-            let read = async {
+            let (created_at, flush_at) = (
+                self.head_created_at(),
+                self.flush_at.filter(|_| !self.queue.is_empty()),
+            );
+            let recv = async {
                 tokio::select! {
                     item = self.items.recv() => Some(item),
-                    () = at(next) => None,
+                    () = sleep_until_opt(flush_at) => None,
                 }
             };
-            match self.owner.wait(made, read).await? {
+            match self.owner.wait(created_at, recv).await? {
                 None => {}
                 Some(Some(item)) => self.push(item),
                 // What was read before the end is finished first.
                 Some(None) if !self.queue.is_empty() => return Ok(()),
-                Some(None) => return Err(self.ended().await),
+                Some(None) => return Err(self.stop_reason().await),
             }
         }
     }
@@ -421,97 +438,108 @@ impl<'a> Delivery<'a> {
     }
 
     /// Why nothing more is read.
-    async fn ended(&mut self) -> Ended {
-        match self.reading.join_next().await {
-            Some(Ok(Err(ended))) => ended,
-            Some(Err(died)) => std::panic::resume_unwind(died.into_panic()),
+    async fn stop_reason(&mut self) -> StopReason {
+        match self.reader_task.join_next().await {
+            Some(Ok(Err(reason))) => reason,
+            Some(Err(error)) => std::panic::resume_unwind(error.into_panic()),
             // The reader ends without an error only when nobody takes what it reads.
-            Some(Ok(Ok(()))) | None => Ended::Over,
+            Some(Ok(Ok(()))) | None => StopReason::Cancelled,
         }
     }
 
     /// Delivers what is next, and does what follows from how it went.
-    async fn once(&mut self) -> Result<(), Ended> {
+    async fn send_next(&mut self) -> Result<(), StopReason> {
         let stream = self.owner.stream;
-        let asked = self.asked();
-        if asked.is_empty() {
+        let range = self.next_range();
+        if range.is_empty() {
             // The rows behind the first have nothing for the sink. They make room for one that has.
-            if self.queue.get(1).is_some_and(Item::is_settled) {
-                return self.settle(1).await;
+            if self.queue.get(1).is_some_and(Item::is_complete) {
+                return self.complete_from(1).await;
             }
             // No other row will come.
             if self.items.is_closed() && self.items.is_empty() {
-                return Err(self.ended().await);
+                return Err(self.stop_reason().await);
             }
         }
-        let (rows, messages) = self.together(asked.clone());
+        let (rows, messages) = self.build_batch(range.clone());
         // Counted before the lease is looked at: whoever ends that sees what is on its way.
-        let sending = stream.dispatcher.in_flight.in_order(rows.len());
-        let (began, cuts) = (Instant::now(), stream.batched.cuts());
-        self.owner.holds()?;
-        let verdicts = match messages.is_empty() {
+        let guard = stream.dispatcher.in_flight.track_ordered(rows.len());
+        let (started, generation) = (Instant::now(), stream.driver.abort_epoch());
+        self.owner.check_lease()?;
+        let outcomes = match messages.is_empty() {
             true => Vec::new(),
-            false => match stream.batched.deliver_all(&messages, cuts).await {
-                Ok(verdicts) => verdicts,
-                Err(Fault::Cut) => return Err(Ended::Over),
-                Err(Fault::Later(then)) => {
-                    drop(sending);
-                    return self.room(then).await;
+            false => match stream.driver.send_batch(&messages, generation).await {
+                Ok(outcomes) => outcomes,
+                Err(BatchError::Aborted) => return Err(StopReason::Cancelled),
+                Err(BatchError::RateLimited(ready_at)) => {
+                    drop(guard);
+                    return self.wait_rate_limit(ready_at).await;
                 }
-                Err(Fault::Paused) => {
-                    drop(sending);
+                Err(BatchError::Paused) => {
+                    drop(guard);
                     // Rows before the first that has something for the sink do not wait with it.
-                    self.settle(0).await?;
-                    return self.owner.wait(self.made(), stream.batched.runs()).await;
+                    self.complete_from(0).await?;
+                    return self
+                        .owner
+                        .wait(self.head_created_at(), stream.driver.resumed())
+                        .await;
                 }
                 // Of several rows perhaps one alone is to blame, and has to be found before it is given up.
-                Err(Fault::Rejected(reason))
-                    if rows.len() == 1 || messages.len() == 1 || !stream.policy().gives_up() =>
+                Err(BatchError::Rejected(reason))
+                    if rows.len() == 1
+                        || messages.len() == 1
+                        || !stream.policy().dead_letters() =>
                 {
-                    vec![Verdict::Rejected(reason); messages.len()]
+                    vec![Outcome::Reject(reason); messages.len()]
                 }
-                Err(Fault::Rejected(reason) | Fault::Failed(reason)) => {
-                    vec![Verdict::Failed(reason); messages.len()]
+                Err(BatchError::Rejected(reason) | BatchError::Failed(reason)) => {
+                    vec![Outcome::Retry(reason); messages.len()]
                 }
-                Err(Fault::Unreachable(reason)) => {
-                    let after = None;
-                    vec![Verdict::Busy { reason, after }; messages.len()]
+                Err(BatchError::Unavailable(reason)) => {
+                    let retry_after = None;
+                    vec![
+                        Outcome::Throttled {
+                            reason,
+                            retry_after
+                        };
+                        messages.len()
+                    ]
                 }
             },
         };
-        let (outcome, reason) = match rows.is_empty() {
+        let (status, reason) = match rows.is_empty() {
             true => (
-                Outcome::None,
+                BatchStatus::NoProbe,
                 "it failed, and there is no other row yet to tell whether it is to blame".into(),
             ),
-            false => self.take(rows.clone(), verdicts),
+            false => self.apply_outcomes(rows.clone(), outcomes),
         };
-        let before = self.failures(0);
-        let then = self.bisection.told(outcome, rows.len(), before);
+        let prior_failures = self.failures(0);
+        let action = self.bisection.record(status, rows.len(), prior_failures);
         if self.bisection.is_down() {
-            stream.batched.is_down();
+            stream.driver.on_outage();
         }
-        if let Then::GiveUp(attempts) = then {
-            self.give_up(attempts);
+        if let Action::DeadLetter(attempts) = action {
+            self.dead_letter_head(attempts);
         }
-        self.settle(0).await?;
+        self.complete_from(0).await?;
         // After one that was cut there is more.
-        self.next = (rows.len() == asked.len()).then_some(began + stream.order.every);
-        match then {
+        self.flush_at = (rows.len() == range.len()).then_some(started + stream.order.interval);
+        match action {
             // Of a pause the log says enough.
-            Then::Wait(wait, failures) if !wait.is_zero() || failures > before => {
-                self.held_up(failures, &reason).await?;
-                drop(sending);
+            Action::Wait(delay, failures) if !delay.is_zero() || failures > prior_failures => {
+                self.report_blocked(failures, &reason).await?;
+                drop(guard);
                 match rows.is_empty() {
-                    true => self.another(Instant::now() + wait).await,
-                    false => self.owner.wait(self.made(), sleep(wait)).await,
+                    true => self.wait_for_probe(Instant::now() + delay).await,
+                    false => self.owner.wait(self.head_created_at(), sleep(delay)).await,
                 }
             }
-            Then::Wait(..) => Ok(()),
-            Then::Go | Then::GiveUp(_) => {
+            Action::Wait(..) => Ok(()),
+            Action::Continue | Action::DeadLetter(_) => {
                 // If something is left of the first row, its failures are counted anew, unless others are tried to see whether it is to blame.
-                if !self.bisection.doubts() {
-                    self.cursor.failed = None;
+                if !self.bisection.is_probing() {
+                    self.cursor.failure = None;
                 }
                 Ok(())
             }
@@ -520,26 +548,26 @@ impl<'a> Delivery<'a> {
 
     /// Waits for another row, which can show whether the first one is to blame, but not beyond `again`. Either way, the first one is tried next: it
     /// failed some time ago, and the destination may work again.
-    async fn another(&mut self, again: Instant) -> Result<(), Ended> {
-        let batch = self.owner.stream.order.batch;
+    async fn wait_for_probe(&mut self, retry_at: Instant) -> Result<(), StopReason> {
+        let batch_size = self.owner.stream.order.batch_size;
         loop {
-            let has_room = self.queue.len() <= batch;
-            let made = self.made();
-            let read = async {
+            let has_capacity = self.queue.len() <= batch_size;
+            let created_at = self.head_created_at();
+            let recv = async {
                 tokio::select! {
-                    item = self.items.recv(), if has_room => Some(item),
-                    () = sleep_until(again) => None,
+                    item = self.items.recv(), if has_capacity => Some(item),
+                    () = sleep_until(retry_at) => None,
                 }
             };
-            match self.owner.wait(made, read).await? {
+            match self.owner.wait(created_at, recv).await? {
                 None => return Ok(()),
-                Some(None) => return Err(self.ended().await),
+                Some(None) => return Err(self.stop_reason().await),
                 Some(Some(item)) => self.push(item),
             }
-            if !self.next().is_empty() {
+            if !self.probe_range().is_empty() {
                 return Ok(());
             }
-            self.settle(1).await?;
+            self.complete_from(1).await?;
         }
     }
 
@@ -550,26 +578,29 @@ impl<'a> Delivery<'a> {
     }
 
     /// Which rows are to be delivered; none where there is no next.
-    fn asked(&self) -> Range<usize> {
-        match self.bisection.ask(self.failures(0)) {
-            Ask::First(size) => 0..self.free().take(size).count(),
-            Ask::Next => self.next(),
+    fn next_range(&self) -> Range<usize> {
+        match self.bisection.plan(self.failures(0)) {
+            BatchPlan::Head(size) => 0..self.unblocked().take(size).count(),
+            BatchPlan::Probe => self.probe_range(),
         }
     }
 
     /// The next row after the first that has something for the sink; none where there is none.
-    fn next(&self) -> Range<usize> {
-        let next = self.free().skip(1).position(|item| !item.left.is_empty());
-        next.map_or(0..0, |index| index + 1..index + 2)
+    fn probe_range(&self) -> Range<usize> {
+        let position = self
+            .unblocked()
+            .skip(1)
+            .position(|item| !item.unsent.is_empty());
+        position.map_or(0..0, |index| index + 1..index + 2)
     }
 
     /// The rows before the first whose messages cannot be made.
-    fn free(&self) -> impl Iterator<Item = &Item> {
+    fn unblocked(&self) -> impl Iterator<Item = &Item> {
         self.queue.iter().take_while(|item| item.blocked.is_none())
     }
 
     /// As many of these rows as the sink is given together, and their messages.
-    fn together(&self, rows: Range<usize>) -> (Range<usize>, Vec<Message>) {
+    fn build_batch(&self, rows: Range<usize>) -> (Range<usize>, Vec<Message>) {
         let attempt = self.failures(rows.start) + 1;
         let now = Instant::now();
         let items = || self.queue.range(rows.clone());
@@ -579,135 +610,153 @@ impl<'a> Delivery<'a> {
         if messages.is_empty() {
             return (rows, messages);
         }
-        let fits = self.owner.stream.batched.fitting(&messages);
-        let (count, size) = whole(items().map(|item| item.left.len()), fits);
+        let max_messages = self.owner.stream.driver.batch_len(&messages);
+        let (count, size) = fit_rows(items().map(|item| item.unsent.len()), max_messages);
         messages.truncate(size);
         (rows.start..rows.start + count, messages)
     }
 
     /// Takes in what the sink said of the messages of these rows, in their order. What it has is not delivered again, whatever becomes of
     /// the rest. How it went with what is left, and why.
-    fn take(&mut self, rows: Range<usize>, verdicts: Vec<Verdict>) -> (Outcome, String) {
+    fn apply_outcomes(
+        &mut self,
+        rows: Range<usize>,
+        outcomes: Vec<Outcome>,
+    ) -> (BatchStatus, String) {
         let stream = self.owner.stream;
         let attempt = Attempt {
             replays: 0,
             attempts: self.failures(rows.start),
         };
-        let (is_alone, tried) = (rows.len() == 1, verdicts.len());
-        let is_taken =
-            |verdict: &Verdict| matches!(verdict, Verdict::Accepted | Verdict::Duplicate);
-        let has_taken = verdicts.iter().any(is_taken);
-        let (mut worst, mut why) = (Outcome::Accepted, String::new());
-        let mut verdicts = verdicts.into_iter();
+        let (is_single, sent) = (rows.len() == 1, outcomes.len());
+        let is_delivered =
+            |outcome: &Outcome| matches!(outcome, Outcome::Delivered | Outcome::Duplicate);
+        let any_delivered = outcomes.iter().any(is_delivered);
+        let (mut worst, mut reason) = (BatchStatus::Delivered, String::new());
+        let mut outcomes = outcomes.into_iter();
         for item in self.queue.range_mut(rows) {
-            for (routes, message) in std::mem::take(&mut item.left) {
+            for (routes, message) in std::mem::take(&mut item.unsent) {
                 // There is none of what did not go with the others.
-                let (Some(verdict), Some(row)) = (verdicts.next(), &item.row) else {
-                    item.left.push((routes, message));
+                let (Some(outcome), Some(row)) = (outcomes.next(), &item.row) else {
+                    item.unsent.push((routes, message));
                     continue;
                 };
-                let (outcome, answer) = read_verdict(verdict);
+                let (status, result) = classify(outcome);
                 for route in routes.iter() {
-                    stream.sink.count(row, route, attempt, &answer);
+                    stream.sink.record_metrics(row, route, attempt, &result);
                 }
-                let is_dead = outcome == Outcome::Rejected && stream.policy().gives_up();
-                let tells = !is_dead || is_alone && !has_taken;
-                if tells && outcome > worst {
-                    (worst, why) = (outcome, answer.reason().to_owned());
+                let is_dead = status == BatchStatus::Rejected && stream.policy().dead_letters();
+                let is_relevant = !is_dead || is_single && !any_delivered;
+                if is_relevant && status > worst {
+                    (worst, reason) = (status, result.reason().to_owned());
                 }
-                match outcome == Outcome::Accepted || is_dead {
-                    true => item.answered_for(routes, attempt, &answer),
-                    false => item.left.push((routes, message)),
+                match status == BatchStatus::Delivered || is_dead {
+                    true => item.record(routes, attempt, &result),
+                    false => item.unsent.push((routes, message)),
                 }
             }
-            if worst != Outcome::Accepted {
-                (item.new_until, item.failed) = (None, (tried, why.clone()));
+            if worst != BatchStatus::Delivered {
+                (item.live_until, item.last_failure) = (None, (sent, reason.clone()));
             }
         }
         match worst {
             // Those that were accepted show that the destination works. Nothing goes past the first that was not.
-            Outcome::Failed | Outcome::Rejected if !is_alone && has_taken => {
-                (Outcome::Stopped, why)
+            BatchStatus::Failed | BatchStatus::Rejected if !is_single && any_delivered => {
+                (BatchStatus::Partial, reason)
             }
-            _ => (worst, why),
+            _ => (worst, reason),
         }
     }
 
     /// Gives up what failed of the first row.
-    fn give_up(&mut self, attempts: u32) {
-        if let Some(first) = self.queue.front_mut() {
-            let (tried, reason) = first.failed.clone();
+    fn dead_letter_head(&mut self, attempts: u32) {
+        if let Some(head) = self.queue.front_mut() {
+            let (count, reason) = head.last_failure.clone();
             let attempt = Attempt {
                 replays: 0,
                 attempts: attempts.saturating_sub(1),
             };
-            let tried: Vec<_> = first.left.drain(..tried.min(first.left.len())).collect();
-            for (routes, _) in tried {
-                first.answered_for(routes, attempt, &Answer::Failed(reason.clone()));
+            let failed: Vec<_> = head.unsent.drain(..count.min(head.unsent.len())).collect();
+            for (routes, _) in failed {
+                head.record(routes, attempt, &SendResult::Retry(reason.clone()));
             }
         }
     }
 
     /// Has it written what became of the rows from this place in the queue on, as far as all of them is settled. If they are the first, the
     /// cursor moves past them.
-    async fn settle(&mut self, from: usize) -> Result<(), Ended> {
+    async fn complete_from(&mut self, start: usize) -> Result<(), StopReason> {
         let stream = self.owner.stream;
-        let rest = self.queue.range(from..);
-        let count = rest.take_while(|item| item.is_settled()).count();
-        let mut settled: Vec<Item> = self.queue.drain(from..from + count).collect();
-        let answered = settled.iter().filter_map(|item| item.answered(stream));
-        self.owner.write(answered.collect()).await?;
-        for item in &mut settled {
+        let items = self.queue.range(start..);
+        let count = items.take_while(|item| item.is_complete()).count();
+        let mut completed: Vec<Item> = self.queue.drain(start..start + count).collect();
+        let completions = completed
+            .iter()
+            .filter_map(|item| item.to_completion(stream));
+        self.owner.complete(completions.collect()).await?;
+        for item in &mut completed {
             // A row that still waits here is delivered from here.
-            item.passed
-                .retain(|row| self.queue.iter().all(|left| left.row.as_ref() != Some(row)));
-            if !item.passed.is_empty() {
-                self.owner.settle_passed(&item.passed, item.phase).await?;
+            item.passed_rows.retain(|row| {
+                self.queue
+                    .iter()
+                    .all(|queued| queued.row.as_ref() != Some(row))
+            });
+            if !item.passed_rows.is_empty() {
+                self.owner
+                    .complete_passed(&item.passed_rows, item.phase)
+                    .await?;
             }
         }
-        let Some(last) = settled.last().filter(|_| from == 0) else {
+        let Some(last) = completed.last().filter(|_| start == 0) else {
             return Ok(());
         };
         let is_next_phase = self.cursor.phase != last.phase;
         self.cursor.phase = last.phase;
-        let row = settled.iter().rev().find_map(|item| item.row.as_ref());
-        let token = settled.iter().rev().find_map(|item| item.token.as_ref());
-        if row.is_some() || is_next_phase || token.is_some() && self.saved.elapsed() >= SILENCE {
+        let row = completed.iter().rev().find_map(|item| item.row.as_ref());
+        let token = completed.iter().rev().find_map(|item| item.token.as_ref());
+        if row.is_some()
+            || is_next_phase
+            || token.is_some() && self.saved_at.elapsed() >= IDLE_SAVE_INTERVAL
+        {
             self.save(row, token).await?;
         }
         Ok(())
     }
 
-    async fn save(&mut self, row: Option<&RowId>, token: Option<&Bson>) -> Result<(), Ended> {
-        self.saved = Instant::now();
-        let (cursors, mut waits) = (&self.owner.stream.cursors, retry_delays());
+    async fn save(&mut self, row: Option<&RowId>, token: Option<&Bson>) -> Result<(), StopReason> {
+        self.saved_at = Instant::now();
+        let (cursors, mut backoff) = (&self.owner.stream.cursors, retry_delays());
         loop {
             match cursors.save(self.cursor, row, token).await {
-                Ok(saved) => return is_ours(saved),
+                Ok(saved) => return check_saved(saved),
                 Err(error) => {
                     tracing::warn!(%error, "the cursor of an ordered sink could not be saved, which is repeated")
                 }
             }
-            self.owner.holds()?;
-            sleep(waits.next().unwrap_or_default()).await;
+            self.owner.check_lease()?;
+            sleep(backoff.next().unwrap_or_default()).await;
         }
     }
 
     /// The first row can neither be delivered nor given up. Waits a while, and looks whether somebody has mended or deleted it.
-    async fn look_again(&mut self, reason: &str) -> Result<(), Ended> {
-        self.held_up(0, reason).await?;
-        self.owner.wait(self.made(), sleep(AGAIN)).await?;
+    async fn reload_blocked(&mut self, reason: &str) -> Result<(), StopReason> {
+        self.report_blocked(0, reason).await?;
+        self.owner
+            .wait(self.head_created_at(), sleep(RETRY_DELAY))
+            .await?;
         let stream = self.owner.stream;
-        if let Some(first) = self.queue.front_mut()
-            && let Some(row) = first.row.take()
+        if let Some(head) = self.queue.front_mut()
+            && let Some(row) = head.row.take()
         {
             let store = &stream.dispatcher.store;
-            let mut found = store.unpublished(std::slice::from_ref(&row), 1).await?;
-            let found = store.next(&mut found).await?;
-            let raw = found.as_ref().and_then(|found| documents(found).next());
-            let (phase, token) = (first.phase, first.token.take());
-            *first = match raw {
-                Some(raw) => stream.item(phase, raw, token, &self.owner.term),
+            let mut batches = store
+                .find_unpublished(std::slice::from_ref(&row), 1)
+                .await?;
+            let batch = store.next_batch(&mut batches).await?;
+            let raw = batch.as_ref().and_then(|batch| documents(batch).next());
+            let (phase, token) = (head.phase, head.token.take());
+            *head = match raw {
+                Some(raw) => stream.build_item(phase, raw, token, &self.owner.deadline),
                 None => Item::new(phase, Some(row), token),
             };
         }
@@ -715,57 +764,72 @@ impl<'a> Delivery<'a> {
     }
 
     /// Tells why what is next is not taken: the log, and with the cursor whoever asks.
-    async fn held_up(&mut self, failures: u32, reason: &str) -> Result<(), Ended> {
+    async fn report_blocked(&mut self, failures: u32, reason: &str) -> Result<(), StopReason> {
         let stream = self.owner.stream;
-        let Some(row) = self.queue.front().and_then(|first| first.row.as_ref()) else {
+        let Some(row) = self.queue.front().and_then(|head| head.row.as_ref()) else {
             return Ok(());
         };
-        self.reports.first(&format!("{row} {failures}: {reason}"), |_| {
+        self.log_throttle.log(&format!("{row} {failures}: {reason}"), |_| {
             tracing::warn!(
                 collection = stream.dispatcher.store.name(),
-                sink = stream.batched.name(),
+                sink = stream.driver.name(),
                 %row,
                 failures,
                 reason,
                 "an ordered sink did not take what is next, and those behind it wait; it stays in the outbox"
             );
         });
-        let saved = stream.cursors.failed(self.cursor, row, failures, reason);
-        is_ours(saved.await?)
+        let save = stream
+            .cursors
+            .record_failure(self.cursor, row, failures, reason);
+        check_saved(save.await?)
     }
 
     /// Waits until there is room for what is next.
-    async fn room(&mut self, then: Instant) -> Result<(), Ended> {
-        if then > Instant::now() {
-            let sink = self.owner.stream.batched.name();
-            self.reports.first("held back", |times| {
+    async fn wait_rate_limit(&mut self, ready_at: Instant) -> Result<(), StopReason> {
+        if ready_at > Instant::now() {
+            let sink = self.owner.stream.driver.name();
+            self.log_throttle.log("held back", |count| {
                 tracing::info!(
                     sink,
-                    times,
+                    count,
                     "an ordered sink waits for room: after an outage its safety lets no more of the backlog go in a minute"
                 );
             });
         }
-        self.owner.wait(self.made(), sleep_until(then)).await
+        self.owner
+            .wait(self.head_created_at(), sleep_until(ready_at))
+            .await
     }
 
     /// When the row was made that is next.
-    fn made(&self) -> Option<i64> {
-        self.queue.front()?.made
+    fn head_created_at(&self) -> Option<i64> {
+        self.queue.front()?.created_at
     }
 }
 
 /// What a verdict says of a message, and of the destination.
-fn read_verdict(verdict: Verdict) -> (Outcome, Answer) {
-    match verdict {
-        Verdict::Accepted | Verdict::Duplicate => (Outcome::Accepted, Answer::Accepted),
-        Verdict::Rejected(reason) => (Outcome::Rejected, Answer::Rejected(reason)),
-        Verdict::Failed(reason) => (Outcome::Failed, Answer::Failed(reason)),
-        Verdict::Busy { reason, after } => {
-            let asked = |after: Duration| Outcome::Asked(after.clamp(LEAST_REST, LONGEST_REST));
-            (after.map_or(Outcome::Away, asked), Answer::busy(reason))
+fn classify(outcome: Outcome) -> (BatchStatus, SendResult) {
+    match outcome {
+        Outcome::Delivered | Outcome::Duplicate => (BatchStatus::Delivered, SendResult::Delivered),
+        Outcome::Reject(reason) => (BatchStatus::Rejected, SendResult::Reject(reason)),
+        Outcome::Retry(reason) => (BatchStatus::Failed, SendResult::Retry(reason)),
+        Outcome::Throttled {
+            reason,
+            retry_after,
+        } => {
+            let throttled = |retry_after: Duration| {
+                BatchStatus::Throttled(retry_after.clamp(MIN_BACKOFF, MAX_RETRY_AFTER))
+            };
+            (
+                retry_after.map_or(BatchStatus::Unavailable, throttled),
+                SendResult::unavailable(reason),
+            )
         }
-        Verdict::Paused { reason, .. } => (Outcome::Asked(Duration::ZERO), Answer::busy(reason)),
+        Outcome::Pause { reason, .. } => (
+            BatchStatus::Throttled(Duration::ZERO),
+            SendResult::unavailable(reason),
+        ),
     }
 }
 
@@ -773,34 +837,34 @@ impl Item {
     fn new(phase: Phase, row: Option<RowId>, token: Option<Bson>) -> Self {
         Self {
             phase,
-            made: row.as_ref().and_then(RowId::time),
+            created_at: row.as_ref().and_then(RowId::timestamp_millis),
             row,
             token,
-            left: Vec::new(),
-            answers: Vec::new(),
+            unsent: Vec::new(),
+            results: Vec::new(),
             blocked: None,
-            failed: (0, String::new()),
+            last_failure: (0, String::new()),
             event: None,
-            new_until: None,
-            passed: Vec::new(),
+            live_until: None,
+            passed_rows: Vec::new(),
         }
     }
 
     /// Notes what the sink said of a message.
-    fn answered_for(&mut self, routes: RouteSet, attempt: Attempt, answer: &Answer) {
-        let answers = routes.iter().map(|route| (route, attempt, answer.clone()));
-        self.answers.extend(answers);
+    fn record(&mut self, routes: RouteSet, attempt: Attempt, result: &SendResult) {
+        let results = routes.iter().map(|route| (route, attempt, result.clone()));
+        self.results.extend(results);
     }
 
-    fn is_settled(&self) -> bool {
-        self.left.is_empty() && self.blocked.is_none()
+    fn is_complete(&self) -> bool {
+        self.unsent.is_empty() && self.blocked.is_none()
     }
 
     /// What is left of it, for this attempt.
     fn messages(&self, attempt: u32, now: Instant) -> impl Iterator<Item = Message> {
         // An earlier owner may have tried it.
-        let is_live = attempt == 1 && self.new_until.is_some_and(|until| now < until);
-        self.left.iter().map(move |(_, message)| Message {
+        let is_live = attempt == 1 && self.live_until.is_some_and(|until| now < until);
+        self.unsent.iter().map(move |(_, message)| Message {
             attempt,
             is_live,
             ..message.clone()
@@ -808,28 +872,28 @@ impl Item {
     }
 
     /// What is written of its row, if anything is.
-    fn answered(&self, stream: &Stream) -> Option<Answered> {
-        let row = self.row.as_ref().filter(|_| !self.answers.is_empty())?;
-        let mut answered = Answered::new(row, Attempts::default());
-        answered.outcome.event = self.event.clone();
-        for (route, attempt, answer) in &self.answers {
-            answered.attempts.add(*route, *attempt);
-            let fate = stream.sink.conclude(row, *route, *attempt, answer.clone());
-            answered.add(*route, fate);
+    fn to_completion(&self, stream: &OrderedStream) -> Option<Completion> {
+        let row = self.row.as_ref().filter(|_| !self.results.is_empty())?;
+        let mut completion = Completion::new(row, Attempts::default());
+        completion.outcome.event = self.event.clone();
+        for (route, attempt, result) in &self.results {
+            completion.attempts.add(*route, *attempt);
+            let update = stream.sink.resolve(row, *route, *attempt, result.clone());
+            completion.record(*route, update);
         }
-        Some(answered)
+        Some(completion)
     }
 }
 
 /// How many of these rows go together, by how many messages they have, and how many messages that is, where so many fit: whole rows, or of
 /// one that is too much by itself a part.
-fn whole(rows: impl Iterator<Item = usize>, fits: usize) -> (usize, usize) {
+fn fit_rows(row_sizes: impl Iterator<Item = usize>, max_messages: usize) -> (usize, usize) {
     let (mut count, mut messages) = (0, 0);
-    for more in rows {
-        match messages + more > fits {
-            true if messages == 0 => return (count + 1, fits),
+    for row_size in row_sizes {
+        match messages + row_size > max_messages {
+            true if messages == 0 => return (count + 1, max_messages),
             true => break,
-            false => (count, messages) = (count + 1, messages + more),
+            false => (count, messages) = (count + 1, messages + row_size),
         }
     }
     (count, messages)
@@ -840,8 +904,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_go_as_a_whole_and_one_that_is_too_much_in_parts() {
-        for (rows, fits, expected) in [
+    fn batches_split_only_oversized_rows() {
+        for (rows, max_messages, expected) in [
             (&[2, 2, 2][..], 6, (3, 6)),
             (&[2, 2, 2], 5, (2, 4)),
             (&[2, 2, 2], 2, (1, 2)),
@@ -853,9 +917,9 @@ mod tests {
             (&[0, 0], 0, (2, 0)),
         ] {
             assert_eq!(
-                whole(rows.iter().copied(), fits),
+                fit_rows(rows.iter().copied(), max_messages),
                 expected,
-                "{rows:?} {fits}"
+                "{rows:?} {max_messages}"
             );
         }
     }

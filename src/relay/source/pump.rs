@@ -18,82 +18,89 @@ use tokio::sync::{Mutex, watch};
 
 use super::super::{
     dispatcher::{Dispatcher, routes_to},
-    in_flight::BroughtBy,
-    worker::{Recipient, Worker},
+    in_flight::Source,
+    worker::{SinkHandle, Worker},
 };
 use crate::{
     error::Result,
-    model::clock::{at, every},
+    model::clock::{sleep_until_opt, ticker},
     relay::lease::Lanes,
     routing::routes::RouteSet,
-    sink::Open,
-    store::{Batches, documents},
+    sink::Availability,
+    store::{BatchCursor, documents},
     telemetry::log::TaskErrors,
 };
 
 /// The least time from one sweep to the next that nobody asked for.
-const PACE: Duration = Duration::from_millis(50);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One of the sweeps of a collection.
-pub(in super::super) struct Sweep {
+pub(in super::super) struct Pump {
     pub(in super::super) dispatcher: Arc<Dispatcher>,
     /// The sink for which it finds rows that owe it something, once some of their routes are done or have failed. None: it finds the rows that
     /// owe everything.
     pub(in super::super) sink: Option<Arc<str>>,
-    pub(in super::super) batch: u32,
+    pub(in super::super) batch_size: u32,
     /// Where the last one was cut short, so that no lane starves.
-    pub(in super::super) first: u8,
+    pub(in super::super) start_lane: u8,
 }
 
 /// Sweeps whenever there may be something to find: each interval, and sooner where something has happened. Sweeps never overlap. Ends only by
 /// being dropped.
-pub(in super::super) async fn run(sweep: Arc<Mutex<Sweep>>, errors: TaskErrors) {
+pub(in super::super) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
     let (dispatcher, workers): (_, Vec<Arc<Worker>>) = {
-        let sweep = sweep.lock().await;
-        let workers = sweep.served().map(|sink| sink.worker.clone());
-        (sweep.dispatcher.clone(), workers.collect())
+        let pump = pump.lock().await;
+        let workers = pump.sinks().map(|sink| sink.worker.clone());
+        (pump.dispatcher.clone(), workers.collect())
     };
-    let mut open: Vec<_> = workers.iter().map(|sink| sink.open.clone()).collect();
-    let mut tick = every(dispatcher.interval);
+    let mut availability: Vec<_> = workers
+        .iter()
+        .map(|worker| worker.availability.clone())
+        .collect();
+    let mut tick = ticker(dispatcher.interval);
     let mut lanes = dispatcher.lanes.clone();
-    let (mut asked, mut due) = (
-        dispatcher.timer.asked.subscribe(),
-        dispatcher.timer.due.subscribe(),
+    let (mut wakeups, mut scheduled) = (
+        dispatcher.timer.wakeups.subscribe(),
+        dispatcher.timer.scheduled.subscribe(),
     );
-    let mut swept = tokio::time::Instant::now();
+    let mut polled_at = tokio::time::Instant::now();
     loop {
-        let next = due.borrow_and_update().filter(|&due| due > swept);
+        let wake_at = scheduled
+            .borrow_and_update()
+            .filter(|&due_at| due_at > polled_at);
         tokio::select! {
             _ = tick.tick() => {}
-            _ = asked.changed() => {}
+            _ = wakeups.changed() => {}
             () = lanes.changed() => {
-                let own = workers.iter().filter_map(|sink| sink.own.as_ref());
-                own.for_each(|own| own.takes_over());
+                let drivers = workers.iter().filter_map(|worker| worker.driver.as_ref());
+                drivers.for_each(|driver| driver.on_takeover());
             }
-            () = opened(&mut open) => {}
-            () = at(next) => {}
-            _ = due.changed() => continue,
+            () = any_available(&mut availability) => {}
+            () = sleep_until_opt(wake_at) => {}
+            _ = scheduled.changed() => continue,
         }
         // Whatever has happened by now, this sweep sees.
-        swept = tokio::time::Instant::now();
-        asked.mark_unchanged();
-        lanes.seen();
-        open.iter_mut().for_each(watch::Receiver::mark_unchanged);
-        sweep.lock().await.poll(&errors).await;
-        tokio::time::sleep_until(swept + PACE).await;
+        polled_at = tokio::time::Instant::now();
+        wakeups.mark_unchanged();
+        lanes.mark_unchanged();
+        availability
+            .iter_mut()
+            .for_each(watch::Receiver::mark_unchanged);
+        pump.lock().await.poll(&errors).await;
+        tokio::time::sleep_until(polled_at + MIN_POLL_INTERVAL).await;
     }
 }
 
-impl Sweep {
+impl Pump {
     /// Polls once, and sets or clears this pump's entry in `errors`.
     async fn poll(&mut self, errors: &TaskErrors) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let task = format!("poll {} {:?}", self.dispatcher.store.name(), self.sink);
-        match self.once().await {
+        match self.run_once().await {
             Ok(rows) => {
                 errors.set(&task, None);
                 if rows > 0 {
-                    tracing::debug!(rows, sink = self.sink.as_deref(), took = ?begun.elapsed(), "swept");
+                    tracing::debug!(rows, sink = self.sink.as_deref(), took = ?started.elapsed(), "swept");
                 }
             }
             Err(error) => {
@@ -103,43 +110,45 @@ impl Sweep {
         }
     }
 
-    fn served(&self) -> impl Iterator<Item = &Arc<Recipient>> {
-        let is_it = |name: &Arc<str>| self.sink.as_ref().is_none_or(|sink| sink == name);
+    fn sinks(&self) -> impl Iterator<Item = &Arc<SinkHandle>> {
+        let is_selected = |name: &Arc<str>| self.sink.as_ref().is_none_or(|sink| sink == name);
         self.dispatcher
             .sinks
             .iter()
-            .filter(move |sink| is_it(&sink.worker.name))
+            .filter(move |sink| is_selected(&sink.worker.name))
     }
 
     fn routes(&self) -> RouteSet {
-        routes_to(self.served())
+        routes_to(self.sinks())
     }
 
     /// Dispatches every due row in the owned lanes and returns the number of rows.
     ///
     /// Starts at the lane where the previous poll was interrupted.
-    pub(in super::super) async fn once(&mut self) -> Result<u64> {
-        let _timed = self.served().next().map(|sink| sink.meters.cycle());
-        let lanes = self.dispatcher.lanes.only(self.routes()).lanes();
-        let list = lanes.list();
-        self.served().for_each(|sink| sink.meters.lanes(list.len()));
-        if list.is_empty() {
-            self.served()
-                .for_each(|sink| sink.meters.unassigned.increment(1));
+    pub(in super::super) async fn run_once(&mut self) -> Result<u64> {
+        let _timer = self.sinks().next().map(|sink| sink.metrics.time_poll());
+        let lanes = self.dispatcher.lanes.restrict(self.routes()).lanes();
+        let owned = lanes.list();
+        self.sinks()
+            .for_each(|sink| sink.metrics.set_lanes(owned.len()));
+        if owned.is_empty() {
+            self.sinks()
+                .for_each(|sink| sink.metrics.unassigned.increment(1));
             return Ok(0);
         }
-        let first = mem::take(&mut self.first);
-        let (before, from): (Vec<u8>, Vec<u8>) = list.into_iter().partition(|&lane| lane < first);
+        let start_lane = mem::take(&mut self.start_lane);
+        let (wrapped, leading): (Vec<u8>, Vec<u8>) =
+            owned.into_iter().partition(|&lane| lane < start_lane);
         let mut rows = 0;
-        for some in [from, before] {
-            let is_open = self.served().any(|sink| sink.worker.takes(false));
-            if some.is_empty() || !is_open {
+        for segment in [leading, wrapped] {
+            let is_available = self.sinks().any(|sink| sink.worker.is_available(false));
+            if segment.is_empty() || !is_available {
                 continue;
             }
-            let (swept, cut) = self.dispatch(&some, &lanes).await?;
-            rows += swept;
-            if let Some(lane) = cut {
-                self.first = lane;
+            let (count, stopped_at) = self.dispatch(&segment, &lanes).await?;
+            rows += count;
+            if let Some(lane) = stopped_at {
+                self.start_lane = lane;
                 break;
             }
         }
@@ -155,49 +164,50 @@ impl Sweep {
         let in_flight = &dispatcher.in_flight;
         // Announced before the first batch is asked for. The documents of a batch may be as they were when the batch
         // before it was read: they count as brought by the `earlier` read.
-        let (mut earlier, mut latest) = (in_flight.read(), in_flight.read());
-        let mut batches = self.due(lanes).await?;
-        while let Some(batch) = dispatcher.store.next(&mut batches).await? {
+        let (mut previous_read, mut current_read) =
+            (in_flight.begin_read(), in_flight.begin_read());
+        let mut batches = self.query_due(lanes).await?;
+        while let Some(batch) = dispatcher.store.next_batch(&mut batches).await? {
             for raw in documents(&batch) {
-                let Some((row, owes)) = dispatcher.read(raw) else {
+                let Some((row, remaining)) = dispatcher.decode(raw) else {
                     continue;
                 };
                 let lease = leases.lease(row.lane);
-                let has_room = dispatcher.room(self.routes()).await;
-                let is_valid = earlier.is_valid();
-                let Some(lease) = lease.filter(|_| has_room && is_valid) else {
+                let has_capacity = dispatcher.wait_capacity(self.routes()).await;
+                let is_valid = previous_read.is_valid();
+                let Some(lease) = lease.filter(|_| has_capacity && is_valid) else {
                     // The read began too long ago. The rows are read again at once, and not after the interval.
                     if !is_valid {
-                        dispatcher.timer.now();
+                        dispatcher.timer.wake();
                     }
                     return Ok((rows, Some(row.lane)));
                 };
-                let wanted = dispatcher.due(&row, &owes);
-                dispatcher.offer(&row, &wanted, &lease, BroughtBy::Read(&earlier));
+                let attempts = dispatcher.due_attempts(&row, &remaining);
+                dispatcher.dispatch(&row, &attempts, &lease, Source::Pump(&previous_read));
                 rows += 1;
             }
-            earlier = mem::replace(&mut latest, in_flight.read());
+            previous_read = mem::replace(&mut current_read, in_flight.begin_read());
         }
         Ok((rows, None))
     }
 
     /// Asks for the rows in these lanes that are due.
-    async fn due(&self, lanes: &[u8]) -> Result<Batches> {
+    async fn query_due(&self, lanes: &[u8]) -> Result<BatchCursor> {
         let dispatcher = &self.dispatcher;
         let (store, now) = (&dispatcher.store, dispatcher.registry.now());
         match &self.sink {
             None => {
-                let (tail, interval) = (&dispatcher.tail, dispatcher.interval);
-                let until = tail.sweep_until(store.collection(), now, interval);
-                store.due(lanes, until, self.batch).await
+                let (progress, interval) = (&dispatcher.progress, dispatcher.interval);
+                let cutoff = progress.poll_cutoff(store.collection(), now, interval);
+                store.find_due(lanes, cutoff, self.batch_size).await
             }
             Some(sink) => {
-                let owned = dispatcher.lanes.lanes().routes_of(lanes);
-                let served = dispatcher.routes.ids(self.routes().intersection(owned));
-                let labels: Vec<&str> = served.iter().map(|route| &*route.label).collect();
+                let owned = dispatcher.lanes.lanes().routes_for(lanes);
+                let route_ids = dispatcher.routes.ids(self.routes().intersection(owned));
+                let labels: Vec<&str> = route_ids.iter().map(|route| &*route.label).collect();
                 let is_ordered = dispatcher.is_ordered();
                 store
-                    .due_to(sink, &labels, is_ordered, now, lanes, self.batch)
+                    .find_due_for_sink(sink, &labels, is_ordered, now, lanes, self.batch_size)
                     .await
             }
         }
@@ -205,14 +215,16 @@ impl Sweep {
 }
 
 /// Resolves when the sink of one of them takes everything again. Cancel safe.
-async fn opened(open: &mut [watch::Receiver<Open>]) {
-    while !open.is_empty() {
-        let changed = open.iter_mut().map(|open| Box::pin(open.changed()));
-        let (changed, which, _) = select_all(changed).await;
-        if changed.is_err() {
+async fn any_available(availability: &mut [watch::Receiver<Availability>]) {
+    while !availability.is_empty() {
+        let changes = availability
+            .iter_mut()
+            .map(|receiver| Box::pin(receiver.changed()));
+        let (result, index, _) = select_all(changes).await;
+        if result.is_err() {
             break;
         }
-        if *open[which].borrow_and_update() == Open::All {
+        if *availability[index].borrow_and_update() == Availability::Open {
             return;
         }
     }

@@ -88,8 +88,8 @@ impl Address {
     }
 
     /// Dropped by a queue in which it has waited for so long, in whole milliseconds.
-    pub fn expires_after(mut self, wait: Duration) -> Self {
-        self.expiration = Some(wait);
+    pub fn expires_after(mut self, ttl: Duration) -> Self {
+        self.expiration = Some(ttl);
         self
     }
 }

@@ -53,26 +53,26 @@ use bson::Bson;
 
 pub(crate) use self::template::Template;
 use self::{
-    expression::{constant, evaluate, parse},
-    payload::fill,
+    expression::{eval_constant, evaluate, parse},
+    payload::eval_payload,
 };
-use super::{Condition, Payload};
-use crate::model::row::Content;
+use super::{ConditionFn, PayloadFn};
+use crate::model::row::EventData;
 
 /// A condition: true or false for every change.
 ///
 /// # Errors
 ///
 /// What is wrong with the text, as a phrase.
-pub(crate) fn condition(text: &str) -> Result<Arc<Condition>, String> {
+pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> {
     let expression = parse(text)?;
-    if let Some(value) = constant(&expression)? {
-        truth(&value)?;
+    if let Some(value) = eval_constant(&expression)? {
+        as_bool(&value)?;
     }
-    Ok(Arc::new(move |event: &Content| {
+    Ok(Arc::new(move |event: &EventData| {
         let value = evaluate(&expression, event);
-        let holds = value.and_then(|value| truth(&value));
-        Ok(holds.map_err(|problem| format!("when: {problem}"))?)
+        let result = value.and_then(|value| as_bool(&value));
+        Ok(result.map_err(|error| format!("when: {error}"))?)
     }))
 }
 
@@ -81,16 +81,16 @@ pub(crate) fn condition(text: &str) -> Result<Arc<Condition>, String> {
 /// # Errors
 ///
 /// What is wrong with the text, as a phrase.
-pub(crate) fn payload(text: &str) -> Result<Arc<Payload>, String> {
+pub(crate) fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
     let expression = parse(text)?;
-    constant(&expression)?;
-    Ok(Arc::new(move |event: &Content| {
-        let payload = fill(&expression, event).map(Some);
-        Ok(payload.map_err(|problem| format!("payload: {problem}"))?)
+    eval_constant(&expression)?;
+    Ok(Arc::new(move |event: &EventData| {
+        let payload = eval_payload(&expression, event).map(Some);
+        Ok(payload.map_err(|error| format!("payload: {error}"))?)
     }))
 }
 
-fn truth(value: &Bson) -> Result<bool, String> {
+fn as_bool(value: &Bson) -> Result<bool, String> {
     match value {
         Bson::Boolean(value) => Ok(*value),
         other => Err(format!(

@@ -69,9 +69,9 @@ impl Encoding {
     pub(crate) fn encode(self, payload: &Bson) -> Result<Vec<u8>, BoxError> {
         match (self, payload) {
             (_, Bson::Document(document)) => self.encode_document(document),
-            (Self::Json, value) => Ok(serde_json::to_vec(&Plain(value))?),
-            (Self::MessagePack, value) => Ok(rmp_serde::to_vec(&Plain(value))?),
-            (Self::RelaxedJson | Self::CanonicalJson, value) => self.extended(value.clone()),
+            (Self::Json, value) => Ok(serde_json::to_vec(&PlainValue(value))?),
+            (Self::MessagePack, value) => Ok(rmp_serde::to_vec(&PlainValue(value))?),
+            (Self::RelaxedJson | Self::CanonicalJson, value) => self.encode_extended(value.clone()),
             (Self::Bson, _) => {
                 Err("BSON can carry a document only: change payload or encoding".into())
             }
@@ -83,12 +83,14 @@ impl Encoding {
             Self::Json => Ok(serde_json::to_vec(&PlainDocument(document))?),
             Self::MessagePack => Ok(rmp_serde::to_vec(&PlainDocument(document))?),
             Self::Bson => Ok(document.to_vec()?),
-            Self::RelaxedJson | Self::CanonicalJson => self.extended(document.clone().into()),
+            Self::RelaxedJson | Self::CanonicalJson => {
+                self.encode_extended(document.clone().into())
+            }
         }
     }
 
     /// As Extended JSON, canonical or relaxed.
-    fn extended(self, value: Bson) -> Result<Vec<u8>, BoxError> {
+    fn encode_extended(self, value: Bson) -> Result<Vec<u8>, BoxError> {
         let json = match self {
             Self::CanonicalJson => value.into_canonical_extjson(),
             _ => value.into_relaxed_extjson(),
@@ -100,7 +102,7 @@ impl Encoding {
 /// Formats a value for a header or routing key: a string unquoted, anything else as JSON.
 ///
 /// JSON has no non-finite numbers, so they become `NaN`, `Infinity` and `-Infinity`.
-pub(crate) fn text(value: &Bson) -> Result<String, BoxError> {
+pub(crate) fn to_text(value: &Bson) -> Result<String, BoxError> {
     match value {
         Bson::String(text) => return Ok(text.clone()),
         Bson::Double(number) if number.is_nan() => return Ok("NaN".into()),
@@ -108,75 +110,81 @@ pub(crate) fn text(value: &Bson) -> Result<String, BoxError> {
         Bson::Double(f64::NEG_INFINITY) => return Ok("-Infinity".into()),
         _ => {}
     }
-    Ok(match serde_json::to_value(Plain(value))? {
+    Ok(match serde_json::to_value(PlainValue(value))? {
         serde_json::Value::String(text) => text,
         other => other.to_string(),
     })
 }
 
 /// A value for consumers that know nothing of BSON. JSON is human-readable to serde, MessagePack is not.
-struct Plain<'a>(&'a Bson);
+struct PlainValue<'a>(&'a Bson);
 
 struct PlainDocument<'a>(&'a Document);
 
 impl Serialize for PlainDocument<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut map = to.serialize_map(Some(self.0.len()))?;
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(Some(self.0.len()))?;
         for (key, value) in self.0 {
-            map.serialize_entry(key, &Plain(value))?;
+            map.serialize_entry(key, &PlainValue(value))?;
         }
         map.end()
     }
 }
 
-impl Serialize for Plain<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+impl Serialize for PlainValue<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
-            Bson::Document(document) => PlainDocument(document).serialize(to),
-            Bson::Array(values) => to.collect_seq(values.iter().map(Plain)),
+            Bson::Document(document) => PlainDocument(document).serialize(serializer),
+            Bson::Array(values) => serializer.collect_seq(values.iter().map(PlainValue)),
             Bson::String(text) | Bson::Symbol(text) | Bson::JavaScriptCode(text) => {
-                to.serialize_str(text)
+                serializer.serialize_str(text)
             }
-            Bson::JavaScriptCodeWithScope(code) => to.serialize_str(&code.code),
-            Bson::Boolean(value) => to.serialize_bool(*value),
-            Bson::Int32(value) => to.serialize_i32(*value),
-            Bson::Int64(value) => to.serialize_i64(*value),
+            Bson::JavaScriptCodeWithScope(code) => serializer.serialize_str(&code.code),
+            Bson::Boolean(value) => serializer.serialize_bool(*value),
+            Bson::Int32(value) => serializer.serialize_i32(*value),
+            Bson::Int64(value) => serializer.serialize_i64(*value),
             // JavaScript has one type of numbers, and stores large whole ones as doubles.
             Bson::Double(value)
-                if to.is_human_readable() && value.fract() == 0.0 && value.abs() < EXACT =>
+                if serializer.is_human_readable()
+                    && value.fract() == 0.0
+                    && value.abs() < MAX_SAFE_INTEGER =>
             {
-                to.serialize_i64(*value as i64)
+                serializer.serialize_i64(*value as i64)
             }
-            Bson::Double(value) if value.is_finite() => to.serialize_f64(*value),
-            Bson::ObjectId(id) => to.collect_str(id),
+            Bson::Double(value) if value.is_finite() => serializer.serialize_f64(*value),
+            Bson::ObjectId(id) => serializer.collect_str(id),
             Bson::DateTime(date) => match date.try_to_rfc3339_string() {
-                Ok(text) if TOLD.contains(&date.timestamp_millis()) => to.serialize_str(&text),
-                _ => to.serialize_i64(date.timestamp_millis()),
+                Ok(text) if RFC3339_RANGE.contains(&date.timestamp_millis()) => {
+                    serializer.serialize_str(&text)
+                }
+                _ => serializer.serialize_i64(date.timestamp_millis()),
             },
-            Bson::Decimal128(value) => to.collect_str(value),
+            Bson::Decimal128(value) => serializer.collect_str(value),
             Bson::Binary(binary) => match (binary.subtype, binary.to_uuid()) {
-                (BinarySubtype::Uuid, Ok(uuid)) => to.collect_str(&uuid),
-                _ if to.is_human_readable() => to.serialize_str(&BASE64.encode(&binary.bytes)),
-                _ => to.serialize_bytes(&binary.bytes),
+                (BinarySubtype::Uuid, Ok(uuid)) => serializer.collect_str(&uuid),
+                _ if serializer.is_human_readable() => {
+                    serializer.serialize_str(&BASE64.encode(&binary.bytes))
+                }
+                _ => serializer.serialize_bytes(&binary.bytes),
             },
-            Bson::Timestamp(stamp) => to.collect_map([("t", stamp.time), ("i", stamp.increment)]),
+            Bson::Timestamp(ts) => serializer.collect_map([("t", ts.time), ("i", ts.increment)]),
             Bson::RegularExpression(regex) => {
-                to.collect_str(&format_args!("/{}/{}", regex.pattern, regex.options))
+                serializer.collect_str(&format_args!("/{}/{}", regex.pattern, regex.options))
             }
-            Bson::MinKey => to.serialize_str("MinKey"),
-            Bson::MaxKey => to.serialize_str("MaxKey"),
+            Bson::MinKey => serializer.serialize_str("MinKey"),
+            Bson::MaxKey => serializer.serialize_str("MaxKey"),
             Bson::Double(_) | Bson::Null | Bson::Undefined | Bson::DbPointer(_) => {
-                to.serialize_unit()
+                serializer.serialize_unit()
             }
         }
     }
 }
 
 /// Below this, a double has every whole number.
-const EXACT: f64 = 9_007_199_254_740_992.0;
+const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_992.0;
 
 /// The years 0 to 9999, which is what RFC 3339 can tell; in milliseconds since the epoch.
-const TOLD: RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
+const RFC3339_RANGE: RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
 
 #[cfg(test)]
 mod tests {
@@ -201,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_json_is_what_a_consumer_without_bson_expects() {
+    fn json_renders_bson_types_plainly() {
         let body = Encoding::Json.encode_document(&sample()).unwrap();
         let expected = r#"{"id":"010101010101010101010101","uuid":"02020202-0202-0202-0202-020202020202","bytes":"AP8=","at":"2023-11-14T22:13:20.123Z","far":9223372036854775807,"big":9223372036854775807,"half":0.5,"whole":3000000000,"nan":null,"price":"9.99","stamp":{"t":7,"i":8},"list":[1,"two",null,{"deep":true}]}"#;
         assert_eq!(String::from_utf8(body).unwrap(), expected);
@@ -217,21 +225,21 @@ mod tests {
     }
 
     #[test]
-    fn message_pack_reads_back() {
+    fn message_pack_round_trips() {
         let body = Encoding::MessagePack.encode_document(&sample()).unwrap();
         let value: serde_json::Value = rmp_serde::from_slice(&body).unwrap_or_default();
         // Bytes are the one thing JSON's model cannot take from MessagePack.
         assert!(value.is_null());
-        let mut rest = sample();
-        rest.remove("bytes");
-        let body = Encoding::MessagePack.encode_document(&rest).unwrap();
+        let mut document = sample();
+        document.remove("bytes");
+        let body = Encoding::MessagePack.encode_document(&document).unwrap();
         let value: serde_json::Value = rmp_serde::from_slice(&body).unwrap();
         assert_eq!(value["big"], i64::MAX);
         assert_eq!(value["list"][3]["deep"], true);
     }
 
     #[test]
-    fn bson_carries_documents_and_nothing_else() {
+    fn bson_encodes_only_documents() {
         let body = Encoding::Bson.encode(&sample().into()).unwrap();
         assert_eq!(
             Document::from_reader(&body[..]).unwrap().len(),
@@ -241,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_may_be_any_value() {
+    fn json_encodes_scalar_payloads() {
         let values = [(Bson::Null, "null"), (7.into(), "7"), ("x".into(), "\"x\"")];
         for (value, text) in values {
             assert_eq!(Encoding::Json.encode(&value).unwrap(), text.as_bytes());

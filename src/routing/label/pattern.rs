@@ -3,32 +3,32 @@
 use wildmatch::WildMatchPattern;
 
 /// Returns `true` if `name` matches `pattern`, in which `*` matches any sequence of characters.
-pub(crate) fn fits(pattern: &str, name: &str) -> bool {
+pub(crate) fn matches(pattern: &str, name: &str) -> bool {
     // wildmatch requires a single-character wildcard. A Unicode noncharacter keeps `?` literal.
     WildMatchPattern::<'*', { char::MAX }>::new(pattern).matches(name)
 }
 
 /// Which names fit a pattern that begin in a certain way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reach<'p> {
+pub(crate) enum Coverage<'p> {
     None,
     /// This rest alone.
-    One(&'p str),
-    Some,
+    Exact(&'p str),
+    Partial,
     /// Whatever comes after it.
     All,
 }
 
 /// Which names fit `pattern` that begin with `start` and go on.
-pub(crate) fn reach<'p>(pattern: &'p str, start: &str) -> Reach<'p> {
+pub(crate) fn coverage<'p>(pattern: &'p str, prefix: &str) -> Coverage<'p> {
     if !pattern.contains('*') {
-        let rest = pattern.strip_prefix(start).filter(|rest| !rest.is_empty());
-        return rest.map_or(Reach::None, Reach::One);
+        let rest = pattern.strip_prefix(prefix).filter(|rest| !rest.is_empty());
+        return rest.map_or(Coverage::None, Coverage::Exact);
     }
-    match strip_prefix(pattern, start).as_slice() {
-        [] => Reach::None,
-        [rest] if rest.chars().all(|c| c == '*') => Reach::All,
-        _ => Reach::Some,
+    match strip_prefix(pattern, prefix).as_slice() {
+        [] => Coverage::None,
+        [rest] if rest.chars().all(|c| c == '*') => Coverage::All,
+        _ => Coverage::Partial,
     }
 }
 
@@ -38,33 +38,33 @@ pub(crate) fn reach<'p>(pattern: &'p str, start: &str) -> Reach<'p> {
 /// be several, because a `*` may end inside the prefix or after it: stripping `shop.orders.` from
 /// `*.placed` leaves `placed` and `*.placed`.
 pub(crate) fn strip_prefix<'p>(pattern: &'p str, prefix: &str) -> Vec<&'p str> {
-    let mut suffixes = past_star(pattern);
+    let mut suffixes = expand_star(pattern);
     for c in prefix.chars() {
         let advance = |rest: &&'p str| match rest.strip_prefix('*') {
             Some(_) => vec![*rest],
-            None => rest.strip_prefix(c).map(past_star).unwrap_or_default(),
+            None => rest.strip_prefix(c).map(expand_star).unwrap_or_default(),
         };
         suffixes = suffixes
             .iter()
             .flat_map(advance)
-            .flat_map(past_star)
+            .flat_map(expand_star)
             .collect();
         suffixes.sort_unstable_by_key(|rest| rest.len());
         suffixes.dedup();
     }
     // Each pattern costs a route, so drop those that another one covers.
-    let mut widest: Vec<&str> = Vec::new();
+    let mut minimal: Vec<&str> = Vec::new();
     for suffix in suffixes {
-        if !suffix.is_empty() && !widest.iter().any(|other| fits(other, suffix)) {
-            widest.retain(|other| !fits(suffix, other));
-            widest.push(suffix);
+        if !suffix.is_empty() && !minimal.iter().any(|other| matches(other, suffix)) {
+            minimal.retain(|other| !matches(suffix, other));
+            minimal.push(suffix);
         }
     }
-    widest
+    minimal
 }
 
 /// A pattern as it is, and without the stars that it begins with: they may stand for nothing.
-fn past_star(pattern: &str) -> Vec<&str> {
+fn expand_star(pattern: &str) -> Vec<&str> {
     let rest = pattern.trim_start_matches('*');
     match rest.len() == pattern.len() {
         true => vec![pattern],
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_stands_for_anything() {
+    fn star_matches_any_sequence() {
         for (pattern, name) in [
             ("tea.pots.created", "tea.pots.created"),
             ("tea.pots.*", "tea.pots.created"),
@@ -90,12 +90,12 @@ mod tests {
             ("t*s.*ed", "tea.pots.created"),
             ("*ü*", "tea.grün"),
         ] {
-            assert!(fits(pattern, name), "{pattern} {name}");
+            assert!(matches(pattern, name), "{pattern} {name}");
         }
     }
 
     #[test]
-    fn and_everything_else_for_itself() {
+    fn other_characters_match_literally() {
         for (pattern, name) in [
             ("tea.pots.created", "tea.pots.creates"),
             ("tea.pots.*", "tea_cups.created"),
@@ -107,28 +107,28 @@ mod tests {
             ("*ab*bc", "abc"),
             ("", "tea.pots.created"),
         ] {
-            assert!(!fits(pattern, name), "{pattern} {name}");
+            assert!(!matches(pattern, name), "{pattern} {name}");
         }
     }
 
     #[test]
-    fn a_pattern_reaches_what_may_come_after_a_component() {
+    fn coverage_of_names_under_prefix() {
         for (pattern, expected) in [
-            ("*", Reach::All),
-            ("tea.pots.*", Reach::All),
-            ("tea.*", Reach::All),
-            ("*pots.**", Reach::All),
-            ("*.deleted", Reach::Some),
-            ("tea.pots.a*", Reach::Some),
-            ("t*ed", Reach::Some),
-            ("tea.pots.created", Reach::One("created")),
-            ("tea.pots.order.placed", Reach::One("order.placed")),
-            ("tea.pots.", Reach::None),
-            ("tea.cups.*", Reach::None),
-            ("tea.cups.created", Reach::None),
-            ("", Reach::None),
+            ("*", Coverage::All),
+            ("tea.pots.*", Coverage::All),
+            ("tea.*", Coverage::All),
+            ("*pots.**", Coverage::All),
+            ("*.deleted", Coverage::Partial),
+            ("tea.pots.a*", Coverage::Partial),
+            ("t*ed", Coverage::Partial),
+            ("tea.pots.created", Coverage::Exact("created")),
+            ("tea.pots.order.placed", Coverage::Exact("order.placed")),
+            ("tea.pots.", Coverage::None),
+            ("tea.cups.*", Coverage::None),
+            ("tea.cups.created", Coverage::None),
+            ("", Coverage::None),
         ] {
-            assert_eq!(reach(pattern, "tea.pots."), expected, "{pattern}");
+            assert_eq!(coverage(pattern, "tea.pots."), expected, "{pattern}");
         }
     }
 
@@ -140,33 +140,33 @@ mod tests {
             pattern in "[ab.*]{0,6}", prefix in "[ab.]{0,4}", name in "[ab.]{1,4}",
         ) {
             let stripped = strip_prefix(&pattern, &prefix);
-            let is_match = stripped.iter().any(|rest| fits(rest, &name));
-            prop_assert_eq!(is_match, fits(&pattern, &(prefix + &name)));
+            let is_match = stripped.iter().any(|rest| matches(rest, &name));
+            prop_assert_eq!(is_match, matches(&pattern, &(prefix + &name)));
         }
 
         #[test]
-        fn what_fits_is_reached(
-            pattern in "[ab.*]{0,6}", start in "[ab.]{0,4}", rest in "[ab.]{1,4}",
+        fn coverage_includes_every_match(
+            pattern in "[ab.*]{0,6}", prefix in "[ab.]{0,4}", rest in "[ab.]{1,4}",
         ) {
-            let whole = start.clone() + &rest;
-            let reached = match reach(&pattern, &start) {
-                Reach::None => false,
-                Reach::One(one) => one == rest,
-                Reach::Some => true,
-                Reach::All => {
-                    prop_assert!(fits(&pattern, &whole));
+            let name = prefix.clone() + &rest;
+            let is_covered = match coverage(&pattern, &prefix) {
+                Coverage::None => false,
+                Coverage::Exact(exact) => exact == rest,
+                Coverage::Partial => true,
+                Coverage::All => {
+                    prop_assert!(matches(&pattern, &name));
                     true
                 }
             };
-            prop_assert!(reached || !fits(&pattern, &whole));
+            prop_assert!(is_covered || !matches(&pattern, &name));
         }
 
         #[test]
-        fn whatever_is_left_out_of_a_name_a_star_stands_for(
-            kept in prop::collection::vec("[a-c.]{0,3}", 1..4),
-            left_out in "[a-c.]{0,3}",
+        fn star_matches_any_infix(
+            parts in prop::collection::vec("[a-c.]{0,3}", 1..4),
+            infix in "[a-c.]{0,3}",
         ) {
-            prop_assert!(fits(&kept.join("*"), &kept.join(&left_out)));
+            prop_assert!(matches(&parts.join("*"), &parts.join(&infix)));
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::envelope::Identity;
+use super::envelope::MessageKey;
 
 pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
@@ -47,7 +47,7 @@ impl Backoff {
 
     /// Returns `true` if the current period exempts this message. The rotation keeps messages that
     /// always fail from starving the rest, however many there are and whichever is polled first.
-    pub(super) fn exempts(&self, message: &Identity) -> bool {
+    pub(super) fn exempts(&self, message: &MessageKey) -> bool {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(message);
         hash % ROTATION == self.periods % ROTATION
     }

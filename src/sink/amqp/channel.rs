@@ -15,23 +15,23 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::envelope::Envelope;
-use crate::model::lock::locked;
+use crate::model::lock::lock;
 
 /// The least time between two openings: a channel the broker keeps closing is not a loop.
-const PACE: Duration = Duration::from_secs(1);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct ChannelSlot {
     current: Mutex<Option<Arc<ConfirmChannel>>>,
     /// When it was last opened; held while it is opened.
-    opened: tokio::sync::Mutex<Option<Instant>>,
+    opened_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
 /// A channel in confirm mode.
 pub(super) struct ConfirmChannel {
     pub(super) channel: Channel,
     /// Held while a publication is polled; see [`ConfirmChannel::publish`].
-    order: Mutex<()>,
+    publish_lock: Mutex<()>,
     /// Cancelled when nothing on it will be answered any more.
     pub(super) retired: CancellationToken,
 }
@@ -58,7 +58,7 @@ impl ConfirmChannel {
         );
         let mut publication = pin!(publication);
         let published = poll_fn(|cx| {
-            let _one = locked(&self.order);
+            let _guard = lock(&self.publish_lock);
             publication.as_mut().poll(cx)
         });
         published.await?.await
@@ -70,48 +70,52 @@ impl ChannelSlot {
     pub(super) async fn open(
         &self,
         connection: &Connection,
-        dead: &CancellationToken,
+        aborted: &CancellationToken,
     ) -> Result<Arc<ConfirmChannel>, lapin::Error> {
-        if let Some(open) = self.usable() {
-            return Ok(open);
+        if let Some(confirm_channel) = self.connected() {
+            return Ok(confirm_channel);
         }
-        let mut opened = self.opened.lock().await;
-        if let Some(open) = self.usable() {
-            return Ok(open);
+        let mut opened_at = self.opened_at.lock().await;
+        if let Some(confirm_channel) = self.connected() {
+            return Ok(confirm_channel);
         }
-        if let Some(last) = *opened {
-            tokio::time::sleep_until(last + PACE).await;
+        if let Some(last) = *opened_at {
+            tokio::time::sleep_until(last + REOPEN_INTERVAL).await;
         }
         let channel = connection.create_channel().await?;
         channel
             .confirm_select(ConfirmSelectOptions::default())
             .await?;
-        let open = Arc::new(ConfirmChannel {
+        let confirm_channel = Arc::new(ConfirmChannel {
             channel,
-            order: Mutex::default(),
-            retired: dead.child_token(),
+            publish_lock: Mutex::default(),
+            retired: aborted.child_token(),
         });
-        *locked(&self.current) = Some(open.clone());
-        *opened = Some(Instant::now());
-        Ok(open)
+        *lock(&self.current) = Some(confirm_channel.clone());
+        *opened_at = Some(Instant::now());
+        Ok(confirm_channel)
     }
 
     /// Gives up an opening on which an answer stays away: everything on it counts as not sent.
-    pub(super) fn retire(&self, open: &Arc<ConfirmChannel>) {
-        locked(&self.current).take_if(|now| Arc::ptr_eq(now, open));
-        open.retired.cancel();
+    pub(super) fn retire(&self, confirm_channel: &Arc<ConfirmChannel>) {
+        lock(&self.current).take_if(|current| Arc::ptr_eq(current, confirm_channel));
+        confirm_channel.retired.cancel();
     }
 
     /// The same of whatever is open.
     pub(super) fn close(&self) {
-        if let Some(open) = locked(&self.current).take() {
-            open.retired.cancel();
+        if let Some(confirm_channel) = lock(&self.current).take() {
+            confirm_channel.retired.cancel();
         }
     }
 
-    fn usable(&self) -> Option<Arc<ConfirmChannel>> {
-        let current = locked(&self.current);
-        let open = current.as_ref()?;
-        open.channel.status().connected().then(|| open.clone())
+    fn connected(&self) -> Option<Arc<ConfirmChannel>> {
+        let current = lock(&self.current);
+        let confirm_channel = current.as_ref()?;
+        confirm_channel
+            .channel
+            .status()
+            .connected()
+            .then(|| confirm_channel.clone())
     }
 }

@@ -20,7 +20,7 @@ use tracing::Dispatch;
 use super::tls::{self, Certificates};
 use crate::{
     error::{Error, Result},
-    model::{lock::locked, settings::Settings},
+    model::{lock::lock, settings::Settings},
     sink::connect::connect_any,
 };
 
@@ -28,17 +28,17 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a connection that is being closed in good order may take to say so.
-const FAREWELL: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The heartbeat where the URI names none, in seconds: a half-open link is noticed within twice that.
-const HEARTBEAT: u16 = 10;
+const HEARTBEAT_SECS: u16 = 10;
 
 /// The largest frame where the URI names none, in bytes: what RabbitMQ has by default. The client sets aside 64 times as much as is agreed on, and a
 /// broker may have no limit.
-const FRAME: u32 = 131_072;
+const DEFAULT_FRAME_MAX: u32 = 131_072;
 
 /// The least that a RabbitMQ asks for; before 4.1 it was half as much.
-const LEAST_FRAME: u32 = 8192;
+const MIN_FRAME_MAX: u32 = 8192;
 
 /// A broker to connect to.
 pub(crate) struct Node {
@@ -49,27 +49,31 @@ pub(crate) struct Node {
 
 impl Node {
     /// Those of the settings. Refuses what cannot be used, before anything is connected.
-    pub(crate) fn list(settings: &Settings) -> Result<Vec<Self>> {
+    pub(crate) fn from_settings(settings: &Settings) -> Result<Vec<Self>> {
         let uris = &settings.amqp;
-        let refuse = |origin: &'static str, value: &str, expected: &str| {
+        let invalid = |origin: &'static str, value: &str, expected: &str| {
             Error::setting("TOA_OUTBOX_AMQP", origin, value, expected)
         };
         if uris.is_empty() {
             let expected =
                 "set it to at least one URI such as amqp://user:password@host:port/vhost";
-            return Err(refuse("not set", "", expected));
+            return Err(invalid("not set", "", expected));
         }
-        let read = |(index, uri): (usize, &String)| {
+        let parse_uri = |(index, uri): (usize, &String)| {
             parse(uri).map_err(|problem| {
                 let number = index + 1;
                 let expected = format!(
                     "expected amqp://user:password@host:port/vhost or amqps://…, URI {number} of {}: {problem}",
                     uris.len()
                 );
-                refuse("settings", "…", &expected)
+                invalid("settings", "…", &expected)
             })
         };
-        let uris: Vec<AMQPUri> = uris.iter().enumerate().map(read).collect::<Result<_>>()?;
+        let uris: Vec<AMQPUri> = uris
+            .iter()
+            .enumerate()
+            .map(parse_uri)
+            .collect::<Result<_>>()?;
         let certificates = Certificates::new(settings, uris.iter().any(is_secure))?;
         let certificates = Arc::new(certificates);
         let node = |uri: AMQPUri| Self {
@@ -96,7 +100,7 @@ fn parse(uri: &str) -> Result<AMQPUri, &'static str> {
     if rest.contains('@') {
         return Err("special characters in user and password have to be percent-encoded");
     }
-    let ipv6 = ipv6(authority);
+    let ipv6 = ipv6_host(authority);
     // What the parser says may repeat the URI, and with it the password.
     let mut uri: AMQPUri = uri.parse().map_err(
         |_| "it cannot be read; percent-encode what is special in user, password and vhost",
@@ -105,15 +109,15 @@ fn parse(uri: &str) -> Result<AMQPUri, &'static str> {
     if let Some(address) = ipv6 {
         uri.authority.host = address.to_owned();
     }
-    uri.query.heartbeat.get_or_insert(HEARTBEAT);
+    uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
     // Zero is no limit.
     let frame = uri.query.frame_max.filter(|&bytes| bytes > 0);
-    uri.query.frame_max = frame.or(Some(FRAME));
+    uri.query.frame_max = frame.or(Some(DEFAULT_FRAME_MAX));
     Ok(uri)
 }
 
 /// The IPv6 address of the host, without its brackets; none if the host is given in another way.
-fn ipv6(authority: &str) -> Option<&str> {
+fn ipv6_host(authority: &str) -> Option<&str> {
     let (_, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (address, _) = host.strip_prefix('[')?.split_once(']')?;
     Some(address)
@@ -134,30 +138,32 @@ fn address(uri: &AMQPUri) -> String {
 }
 
 /// Why there is no connection, and what to do about it.
-fn fault(error: &lapin::Error, node: &Node) -> String {
-    let foreign = || {
+fn describe_error(error: &lapin::Error, node: &Node) -> String {
+    let wrong_protocol = || {
         format!(
             "what answers speaks neither AMQP nor, if the scheme is amqps, TLS: {error}; check the port in TOA_OUTBOX_AMQP: \
              amqp has 5672 and amqps 5671 by default"
         )
     };
-    let remedy = match error.kind() {
-        ErrorKind::ParsingError(_) => return foreign(),
-        ErrorKind::IOError(cause) => match tls::fault(cause) {
-            Some(fault) => return format!("TLS: {fault}"),
-            None if cause.kind() == io::ErrorKind::InvalidData => return foreign(),
+    let hint = match error.kind() {
+        ErrorKind::ParsingError(_) => return wrong_protocol(),
+        ErrorKind::IOError(cause) => match tls::describe_error(cause) {
+            Some(reason) => return format!("TLS: {reason}"),
+            None if cause.kind() == io::ErrorKind::InvalidData => return wrong_protocol(),
             // A broker ends the connection without a word where it cannot agree on the size of a frame.
-            None if node.uri.query.frame_max < Some(LEAST_FRAME) && is_end(cause.kind()) => {
+            None if node.uri.query.frame_max < Some(MIN_FRAME_MAX)
+                && is_disconnect(cause.kind()) =>
+            {
                 "a broker does so that refuses the frame_max in TOA_OUTBOX_AMQP: RabbitMQ takes no less than 8192, leave it out"
             }
             // In TLS 1.3 a client is refused after it has begun to write: what the broker says of it may be lost in a reset.
-            None if is_secure(&node.uri) && is_end(cause.kind()) => {
+            None if is_secure(&node.uri) && is_disconnect(cause.kind()) => {
                 "a broker does so too that does not accept what this client shows, see TOA_OUTBOX_AMQP_CERT and \
                  TOA_OUTBOX_AMQP_KEY"
             }
             None => "check host and port in TOA_OUTBOX_AMQP, and that the broker runs",
         },
-        ErrorKind::ProtocolError(answer) => match answer.kind() {
+        ErrorKind::ProtocolError(reply) => match reply.kind() {
             AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) => {
                 "check user and password in TOA_OUTBOX_AMQP"
             }
@@ -168,11 +174,11 @@ fn fault(error: &lapin::Error, node: &Node) -> String {
         },
         _ => return error.to_string(),
     };
-    format!("{error}; {remedy}")
+    format!("{error}; {hint}")
 }
 
 /// Whether the other side ended the connection.
-fn is_end(kind: io::ErrorKind) -> bool {
+fn is_disconnect(kind: io::ErrorKind) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     matches!(
         kind,
@@ -185,7 +191,7 @@ fn is_end(kind: io::ErrorKind) -> bool {
 /// Futures dropped in the client may still be written to the socket later, minutes later on a blocked
 /// connection. So the link keeps a second handle of the socket: once that is shut down, nothing can
 /// leave. Dropping the link cuts it.
-pub(crate) struct Link {
+pub(crate) struct BrokerConnection {
     connection: Connection,
     pub(super) socket: Arc<Socket>,
     /// The URI without credentials.
@@ -196,22 +202,22 @@ pub(crate) struct Link {
 #[derive(Default)]
 pub(super) struct Socket(Mutex<Option<TcpStream>>);
 
-impl Link {
+impl BrokerConnection {
     /// Connects to a node, or says why that fails and what to do about it.
     pub(super) async fn open(node: &Node) -> Result<Self, String> {
         // Dropped on the way, it cuts what is half open.
         let socket = Arc::<Socket>::default();
-        let tls = is_secure(&node.uri).then(|| node.certificates.read());
+        let tls = is_secure(&node.uri).then(|| node.certificates.load());
         // They were in order at the start.
         let tls = tls.transpose().map_err(|error| error.to_string())?;
-        let opened = connection(node.uri.clone(), tls, Arc::downgrade(&socket));
-        match tokio::time::timeout(CONNECT_TIMEOUT, opened).await {
+        let connecting = connect(node.uri.clone(), tls, Arc::downgrade(&socket));
+        match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(connection)) => Ok(Self {
                 connection,
                 socket,
                 address: node.address(),
             }),
-            Ok(Err(error)) => Err(fault(&error, node)),
+            Ok(Err(error)) => Err(describe_error(&error, node)),
             Err(_) => Err(format!(
                 "no answer within {} s: check the port in TOA_OUTBOX_AMQP: it has to speak AMQP and, if the scheme is amqps, TLS",
                 CONNECT_TIMEOUT.as_secs()
@@ -225,23 +231,23 @@ impl Link {
 
     /// Ends the connection in good order.
     pub(crate) async fn close(&self) {
-        let closed = self.connection.close(200, "bye".into());
+        let close = self.connection.close(200, "bye".into());
         // Past the time, or with an error, it is cut all the same.
-        let _ = tokio::time::timeout(FAREWELL, closed).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
     }
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        self.cut();
+        self.abort();
     }
 }
 
 impl Socket {
     /// The system lets go of what it still holds, whoever else has the socket: nothing of it is sent, only
     /// a reset.
-    pub(super) fn cut(&self) {
-        let socket = locked(&self.0).take();
+    pub(super) fn abort(&self) {
+        let socket = lock(&self.0).take();
         if let Some(socket) = socket {
             // Errors say that it is cut already. Where a connection cannot be dissolved, it is ended in good
             // order, and the reset comes once the client has let go of it.
@@ -252,7 +258,7 @@ impl Socket {
     }
 }
 
-async fn connection(
+async fn connect(
     uri: AMQPUri,
     tls: Option<Arc<ClientConfig>>,
     socket: Weak<Socket>,
@@ -264,14 +270,14 @@ async fn connection(
         uri,
         runtime,
         async move |uri: AMQPUri, runtime| {
-            hush();
+            silence_lapin_logs();
             let host = uri.authority.host.clone();
             let addresses = lookup_host((&*host, uri.authority.port)).await?.collect();
             let connect = |address: SocketAddr| AsyncTcpStream::connect(&runtime, address);
             let plain = connect_any(addresses, CONNECT_TIMEOUT, connect).await?;
             if let (AsyncTcpStream::Plain(stream), Some(socket)) = (&plain, socket.upgrade()) {
-                let second = stream.get_ref().as_fd().try_clone_to_owned()?;
-                *locked(&socket.0) = Some(TcpStream::from(second));
+                let duplicate = stream.get_ref().as_fd().try_clone_to_owned()?;
+                *lock(&socket.0) = Some(TcpStream::from(duplicate));
             }
             match &tls {
                 None => Ok(plain),
@@ -285,12 +291,12 @@ async fn connection(
 
 /// Keeps what the client's own thread tells out of every log: frame by frame, the password among them, and each message that is
 /// returned with its body. What matters of it we say ourselves.
-fn hush() {
+fn silence_lapin_logs() {
     // It connects in the thread in which it goes on to read and write. Any other is the application's.
     if std::thread::current().name() == Some("lapin-io-loop") {
-        let silence = tracing::dispatcher::set_default(&Dispatch::none());
+        let guard = tracing::dispatcher::set_default(&Dispatch::none());
         // For as long as the thread lives.
-        std::mem::forget(silence);
+        std::mem::forget(guard);
     }
 }
 
@@ -299,15 +305,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_holds_no_credentials() {
+    fn address_omits_credentials() {
         let uri = parse("amqps://me:secret@host:5671/v").unwrap();
         assert_eq!(address(&uri), "amqps://host:5671/v");
-        assert_eq!(uri.query.heartbeat, Some(HEARTBEAT));
+        assert_eq!(uri.query.heartbeat, Some(HEARTBEAT_SECS));
     }
 
     /// The client would ask the system for 137 GB, and the process would be aborted.
     #[test]
-    fn a_broker_without_a_limit_for_frames_does_not_get_all_memory() {
+    fn frame_max_is_always_bounded() {
         let frame = |uri: &str| parse(uri).unwrap().query.frame_max;
         assert_eq!(frame("amqp://host"), Some(131_072));
         assert_eq!(frame("amqp://host/v?frame_max=0"), Some(131_072));
@@ -315,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_address_is_connected_to_and_not_localhost() {
+    fn ipv6_host_is_preserved() {
         for text in [
             "amqp://me:secret@[fd00::5]:5673/v",
             "amqp://[fd00::5]:5673/v",
@@ -328,29 +334,29 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_uri_is_refused_without_being_repeated() {
-        let refused = |uris: &[&str]| {
+    fn invalid_uri_error_omits_credentials() {
+        let assert_invalid = |uris: &[&str]| {
             let settings = Settings {
                 amqp: uris.iter().map(|&uri| uri.into()).collect(),
                 ..Settings::default()
             };
-            let error = Node::list(&settings).err().unwrap().to_string();
+            let error = Node::from_settings(&settings).err().unwrap().to_string();
             assert!(
                 error.contains("TOA_OUTBOX_AMQP") && !error.contains("secret"),
                 "{error}"
             );
         };
-        refused(&[]);
-        refused(&["http://me:secret@host"]);
-        refused(&["amqp://me:secret@host:port"]);
-        refused(&["amqp://host", "me:secret@host"]);
-        refused(&["amqp://me:123/secret@host"]);
-        refused(&["amqp://me:#secret@host"]);
-        refused(&["amqp://me:12?secret@host/v"]);
+        assert_invalid(&[]);
+        assert_invalid(&["http://me:secret@host"]);
+        assert_invalid(&["amqp://me:secret@host:port"]);
+        assert_invalid(&["amqp://host", "me:secret@host"]);
+        assert_invalid(&["amqp://me:123/secret@host"]);
+        assert_invalid(&["amqp://me:#secret@host"]);
+        assert_invalid(&["amqp://me:12?secret@host/v"]);
     }
 
     #[test]
-    fn what_is_special_may_stand_in_all_parts_percent_encoded() {
+    fn percent_encoded_parts_are_decoded() {
         let uri = parse("amqp://m%40e:%23se%2Fcret@host/a%40b").unwrap();
         let user = &uri.authority.userinfo;
         assert_eq!((&*user.username, &*user.password), ("m@e", "#se/cret"));

@@ -7,9 +7,9 @@ use lapin::{
 };
 
 use crate::{
-    model::clock::Term,
+    model::clock::LeaseDeadline,
     routing::{
-        label::{address::ExchangeType, text},
+        label::{address::ExchangeType, to_text},
         message::Message,
     },
 };
@@ -28,15 +28,15 @@ pub(super) struct Envelope {
     pub(super) attempt: u32,
     pub(super) body: Vec<u8>,
     /// Within which it may be given to a channel.
-    pub(super) term: Term,
-    pub(super) identity: Identity,
+    pub(super) deadline: LeaseDeadline,
+    pub(super) identity: MessageKey,
 }
 
 /// Row and label of a message. It is recognised by them if the broker returns it, and suspected by them if the broker cannot take it.
-pub(super) type Identity = (String, String);
+pub(super) type MessageKey = (String, String);
 
 /// RabbitMQ takes these headers for lists of more routing keys, and closes the channel for any other value.
-const ROUTING: [&str; 2] = ["CC", "BCC"];
+const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
 
 /// RabbitMQ decodes headers with this prefix as binary AMQP 1.0 sections when it writes to a stream,
 /// and closes the connection if that fails.
@@ -48,63 +48,63 @@ const STREAM_FILTER: &str = "x-stream-filter-value";
 const MAX_STREAM_FILTER_BYTES: usize = 4096;
 
 /// The longest time after which RabbitMQ lets a message expire, in milliseconds.
-const LONGEST_EXPIRATION: u128 = u32::MAX as u128;
+const MAX_EXPIRATION_MS: u128 = u32::MAX as u128;
 
 /// What is left of a frame for everything but a message's headers: four short strings and a few numbers.
-const REST_OF_FRAME: usize = 2048;
+const FRAME_OVERHEAD: usize = 2048;
 
 impl Envelope {
     /// Fails where a name is longer than the protocol's short strings, or the headers do not fit the one
     /// frame they have to, of at most `frame` bytes: that is the row's problem. The broker would answer
     /// the latter by closing the connection.
-    pub(super) fn new(message: Message, frame: usize) -> Result<Self, String> {
-        let route = &message.route;
-        let short = |what: &str, text: &str| {
+    pub(super) fn new(message: Message, frame_max: usize) -> Result<Self, String> {
+        let route = &message.message_type;
+        let short = |field: &str, text: &str| {
             ShortString::try_new(text).map_err(|_| {
                 format!(
-                    "{what} is {} bytes long, AMQP carries at most 255; shorten it, or delete the row",
+                    "{field} is {} bytes long, AMQP carries at most 255; shorten it, or delete the row",
                     text.len()
                 )
             })
         };
         let (mut headers, mut size) = (FieldTable::default(), 0);
-        let all = message.amqp_headers().map_err(|error| error.to_string())?;
-        let all = all.iter().filter(|(name, _)| {
-            !ROUTING.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
+        let entries = message.amqp_headers().map_err(|error| error.to_string())?;
+        let entries = entries.iter().filter(|(name, _)| {
+            !ROUTING_HEADERS.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
         });
-        for (name, value) in all {
-            if let Some((value, length)) = header(name, value)? {
+        for (name, value) in entries {
+            if let Some((value, length)) = encode_header(name, value)? {
                 // A type and a length besides.
                 size += name.len() + length + 6;
                 headers.insert(short("a header's name", name)?, value);
             }
         }
-        let most = frame - REST_OF_FRAME;
-        if size > most {
+        let max_size = frame_max - FRAME_OVERHEAD;
+        if size > max_size {
             return Err(format!(
-                "its headers have {size} bytes, at most {most} fit a frame of this connection"
+                "its headers have {size} bytes, at most {max_size} fit a frame of this connection"
             ));
         }
         let mut properties = BasicProperties::default()
-            .with_message_id(short("the row's id", &message.id)?)
+            .with_message_id(short("the row's id", &message.row_id)?)
             .with_type(short("the label", &route.label)?)
             .with_app_id(short("the component", &route.component)?)
             .with_content_type(route.encoding.content_type().into())
             .with_delivery_mode(2)
             .with_headers(headers);
-        if let Some(time) = message.time() {
+        if let Some(time) = message.timestamp() {
             properties = properties.with_timestamp(time);
         }
         let address = message.address.map(|address| *address).unwrap_or_default();
         if let Some(priority) = address.priority {
             properties = properties.with_priority(priority);
         }
-        if let Some(wait) = address.expiration {
-            let millis = wait.as_millis();
-            if millis > LONGEST_EXPIRATION {
+        if let Some(expiration) = address.expiration {
+            let millis = expiration.as_millis();
+            if millis > MAX_EXPIRATION_MS {
                 return Err(format!(
                     "it expires after {} days, RabbitMQ takes at most 49; shorten it, and replay the row",
-                    wait.as_secs() / 86_400
+                    expiration.as_secs() / 86_400
                 ));
             }
             properties = properties.with_expiration(short("the expiration", &millis.to_string())?);
@@ -117,17 +117,17 @@ impl Envelope {
             is_mandatory: route.mandatory,
             is_live: message.is_live,
             attempt: message.attempt,
-            identity: (message.id, route.label.clone()),
+            identity: (message.row_id, route.label.clone()),
             body: message.body,
-            term: message.term,
+            deadline: message.deadline,
         })
     }
 }
 
 /// A header as AMQP has it, and the bytes of its value; none for a null. What AMQP has no type for goes as its JSON.
-fn header(name: &str, value: &Bson) -> Result<Option<(AMQPValue, usize)>, String> {
+fn encode_header(name: &str, value: &Bson) -> Result<Option<(AMQPValue, usize)>, String> {
     let as_text = || {
-        let text = text(value).map_err(|error| format!("a header: {error}"))?;
+        let text = to_text(value).map_err(|error| format!("a header: {error}"))?;
         let length = text.len();
         if name == STREAM_FILTER && (length > MAX_STREAM_FILTER_BYTES || text.contains('\0')) {
             return Err(format!(

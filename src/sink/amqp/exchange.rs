@@ -25,14 +25,14 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 use super::{
     backoff::{Backoff, MAX_BACKOFF, Probe},
-    envelope::{Envelope, Identity},
+    envelope::{Envelope, MessageKey},
     monitor::ConnectionMonitor,
 };
 use crate::{
-    model::lock::locked,
+    model::lock::lock,
     routing::label::address::ExchangeType,
-    sink::Answer,
-    telemetry::{log::Reports, metrics},
+    sink::SendResult,
+    telemetry::{log::LogThrottle, metrics},
 };
 
 /// Maximum unconfirmed messages per exchange. RabbitMQ gives a channel credit for 400 messages and
@@ -60,7 +60,7 @@ const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 pub(super) const CONFIRM_TIMED_OUT: &str = "publisher confirm timed out";
 
 /// Returns what an operator should do about the broker's `error` for an exchange declaration.
-pub(crate) fn wanted(exchange_type: ExchangeType, error: &str) -> String {
+pub(crate) fn declare_hint(exchange_type: ExchangeType, error: &str) -> String {
     // "inequivalent arg 'type' for exchange 'shop' in vhost '/': received 'fanout' but current is 'topic'"
     let actual = error.split_once("arg 'type'").and_then(|(_, rest)| {
         let (_, current) = rest.split_once("current is '")?;
@@ -98,15 +98,15 @@ pub(crate) async fn declare(
 }
 
 /// Current health issues by exchange name.
-pub(crate) type Troubles = BTreeMap<String, Trouble>;
+pub(crate) type ExchangeIssues = BTreeMap<String, ExchangeIssue>;
 
 /// A health issue of one exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Trouble {
+pub(crate) struct ExchangeIssue {
     pub(crate) since: Instant,
     pub(crate) reason: String,
     /// `true` if the affected messages stay in the outbox, `false` if the broker drops them.
-    pub(crate) keeps: bool,
+    pub(crate) retains: bool,
 }
 
 /// Every exchange the sink has published to.
@@ -114,16 +114,16 @@ pub(super) struct Exchanges {
     by_name: Mutex<HashMap<String, Arc<Exchange>>>,
     max_in_flight: usize,
     interval: Duration,
-    pub(super) issues: watch::Sender<Troubles>,
+    pub(super) issues: watch::Sender<ExchangeIssues>,
 }
 
 impl Exchanges {
     /// Takes the sink's in-flight limit and the poll interval.
-    pub(super) fn new(inflight: u32, interval: Duration) -> Self {
+    pub(super) fn new(max_in_flight: u32, interval: Duration) -> Self {
         Self {
             by_name: Mutex::default(),
             // One exchange must not hold all of the sink's permits.
-            max_in_flight: (inflight as usize / 2).clamp(1, MAX_IN_FLIGHT),
+            max_in_flight: (max_in_flight as usize / 2).clamp(1, MAX_IN_FLIGHT),
             interval,
             issues: watch::Sender::default(),
         }
@@ -143,7 +143,7 @@ impl Exchanges {
                 issues: self.issues.clone(),
             })
         };
-        let mut by_name = locked(&self.by_name);
+        let mut by_name = lock(&self.by_name);
         by_name.entry(name.to_owned()).or_insert_with(new).clone()
     }
 }
@@ -154,7 +154,7 @@ pub(super) struct Exchange {
     max_in_flight: usize,
     interval: Duration,
     state: Mutex<State>,
-    issues: watch::Sender<Troubles>,
+    issues: watch::Sender<ExchangeIssues>,
 }
 
 #[derive(Default)]
@@ -166,14 +166,14 @@ struct State {
     timeouts: u32,
     last_timeout: Option<Instant>,
     /// Messages that were unconfirmed when a channel closed, and when that last happened.
-    channel_suspects: HashMap<Identity, Instant>,
+    channel_suspects: HashMap<MessageKey, Instant>,
     /// Messages that were unconfirmed at the last connection error.
-    connection_suspects: HashSet<Identity>,
+    connection_suspects: HashSet<MessageKey>,
     last_connection_error: Option<Instant>,
-    issue: Option<Trouble>,
+    issue: Option<ExchangeIssue>,
     /// Acks do not clear `issue` before this time.
     keep_issue_until: Option<Instant>,
-    log_throttle: Reports,
+    log_throttle: LogThrottle,
 }
 
 /// How a message may be published right now.
@@ -182,7 +182,7 @@ pub(super) enum PublishMode {
     Shared,
     /// Alone on a channel, because it may close the channel.
     Isolated,
-    Blocked(Answer),
+    Blocked(SendResult),
 }
 
 impl Exchange {
@@ -193,9 +193,9 @@ impl Exchange {
         &self,
         envelope: &Envelope,
         monitor: &ConnectionMonitor,
-    ) -> Result<(SemaphorePermit<'_>, Option<Probe>), Answer> {
+    ) -> Result<(SemaphorePermit<'_>, Option<Probe>), SendResult> {
         // The wait is short because the message holds a sink permit that other exchanges need.
-        let slow = || Answer::resting(self.interval, "the exchange is slow or unresponsive");
+        let slow = || SendResult::throttled(self.interval, "the exchange is slow or unresponsive");
         let permit = match self.permits.try_acquire() {
             Ok(permit) => permit,
             Err(_) if self.is_stalled(ACQUIRE_TIMEOUT, monitor) => return Err(slow()),
@@ -204,7 +204,7 @@ impl Exchange {
                 () = monitor.timeout(ACQUIRE_TIMEOUT) => return Err(slow()),
             },
         };
-        let (mut state, now) = (locked(&self.state), Instant::now());
+        let (mut state, now) = (lock(&self.state), Instant::now());
         let in_flight = self.max_in_flight - self.permits.available_permits();
         if in_flight == 1 || state.last_progress.is_none() {
             state.last_progress = Some(now);
@@ -218,7 +218,7 @@ impl Exchange {
     }
 
     pub(super) fn publish_mode(&self, envelope: &Envelope) -> PublishMode {
-        let state = locked(&self.state);
+        let state = lock(&self.state);
         match state.backoff.blocked_until(Instant::now()) {
             Some(until) => PublishMode::Blocked(self.retry_at(&state, until)),
             None if state.channel_suspects.contains_key(&envelope.identity) => {
@@ -231,19 +231,19 @@ impl Exchange {
     /// Returns `true` while the exchange has to take turns after a connection error. This expires,
     /// since another instance may have delivered the suspects.
     pub(super) fn needs_turn(&self) -> bool {
-        let state = locked(&self.state);
+        let state = lock(&self.state);
         let is_recent = |error: Instant| error.elapsed() < FAILURE_TTL;
         !state.connection_suspects.is_empty() && state.last_connection_error.is_some_and(is_recent)
     }
 
     /// Stops taking turns, so that an unresponsive exchange does not hold up the others.
     pub(super) fn end_turns(&self) {
-        locked(&self.state).connection_suspects.clear();
+        lock(&self.state).connection_suspects.clear();
     }
 
     /// Returns `true` if messages are in flight and none was confirmed for `duration`.
     pub(super) fn is_stalled(&self, duration: Duration, monitor: &ConnectionMonitor) -> bool {
-        let last_progress = locked(&self.state).last_progress;
+        let last_progress = lock(&self.state).last_progress;
         !self.is_idle() && last_progress.is_some_and(|since| monitor.elapsed(since) >= duration)
     }
 
@@ -253,7 +253,7 @@ impl Exchange {
 
     /// Returns `base`, doubled for each consecutive timeout.
     pub(super) fn confirm_timeout(&self, base: Duration) -> Duration {
-        base * (1 << locked(&self.state).timeouts.min(MAX_TIMEOUT_DOUBLINGS))
+        base * (1 << lock(&self.state).timeouts.min(MAX_TIMEOUT_DOUBLINGS))
     }
 
     /// Records that a message reached its queues.
@@ -263,7 +263,7 @@ impl Exchange {
             state.backoff.on_ack(now) && state.keep_issue_until.is_none_or(|until| until <= now);
         if is_healthy && state.issue.is_some() {
             self.set_issue(&mut state, None);
-            state.log_throttle.first("recovered", |times| {
+            state.log_throttle.log("recovered", |times| {
                 tracing::info!(exchange = self.name, times, "exchange recovered");
             });
         }
@@ -286,7 +286,7 @@ impl Exchange {
     }
 
     /// Backs off after the broker refused a message, and returns when to retry that message.
-    pub(super) fn on_refusal(&self, envelope: &Envelope, reason: &str) -> Answer {
+    pub(super) fn on_refusal(&self, envelope: &Envelope, reason: &str) -> SendResult {
         let mut state = self.on_confirm(envelope);
         let until = state.backoff.on_failure(Instant::now());
         self.report(&mut state, reason, true);
@@ -296,7 +296,7 @@ impl Exchange {
 
     /// Backs off after a confirm timeout. Messages that were in flight together count once.
     pub(super) fn on_timeout(&self, sent_at: Instant) {
-        let (mut state, now) = (locked(&self.state), Instant::now());
+        let (mut state, now) = (lock(&self.state), Instant::now());
         if state.last_timeout.is_none_or(|last| last < sent_at) {
             state.timeouts = state.timeouts.saturating_add(1);
             state.last_timeout = Some(now);
@@ -307,7 +307,7 @@ impl Exchange {
 
     /// Records that the broker closed a channel while this message was unconfirmed.
     pub(super) fn on_channel_error(&self, envelope: &Envelope) {
-        let suspects = &mut locked(&self.state).channel_suspects;
+        let suspects = &mut lock(&self.state).channel_suspects;
         if suspects.len() >= MAX_SUSPECTS {
             // Some were delivered by another instance or deleted, and will not be seen again.
             suspects.retain(|_, since| since.elapsed() < SUSPECT_TTL);
@@ -325,7 +325,7 @@ impl Exchange {
         connected_at: Instant,
         reason: &str,
     ) {
-        let (mut state, now) = (locked(&self.state), Instant::now());
+        let (mut state, now) = (lock(&self.state), Instant::now());
         let previous = state.last_connection_error.replace(now);
         if let Some(previous) = previous.filter(|previous| *previous < connected_at) {
             state.connection_suspects.clear();
@@ -339,14 +339,14 @@ impl Exchange {
 
     /// Holds back all messages, live ones included, for `duration`.
     pub(super) fn block(&self, reason: &str, duration: Duration) {
-        let mut state = locked(&self.state);
+        let mut state = lock(&self.state);
         state.backoff.block(Instant::now() + duration);
         self.report(&mut state, reason, true);
     }
 
     /// Records an ack or nack, either of which clears the message of suspicion.
     fn on_confirm(&self, envelope: &Envelope) -> MutexGuard<'_, State> {
-        let mut state = locked(&self.state);
+        let mut state = lock(&self.state);
         state.last_progress = Some(Instant::now());
         state.timeouts = 0;
         state.channel_suspects.remove(&envelope.identity);
@@ -358,31 +358,34 @@ impl Exchange {
     }
 
     /// Rounds the delay up to half intervals, so that many rows can share one update.
-    fn retry_at(&self, state: &State, until: Instant) -> Answer {
+    fn retry_at(&self, state: &State, until: Instant) -> SendResult {
         let step = self.interval / 2;
         let delay = until.saturating_duration_since(Instant::now());
         let steps = delay.div_duration_f64(step).ceil().max(1.0);
         let issue = state.issue.as_ref();
         let reason = issue.map_or("the exchange is backing off", |issue| &issue.reason);
-        Answer::resting(step.mul_f64(steps), reason)
+        SendResult::throttled(step.mul_f64(steps), reason)
     }
 
     /// Sets and logs the health issue, unless it is unchanged.
-    fn report(&self, state: &mut State, reason: &str, keeps: bool) {
+    fn report(&self, state: &mut State, reason: &str, retains: bool) {
         state.keep_issue_until = None;
-        let previous = state.issue.as_ref().filter(|issue| issue.keeps == keeps);
+        let previous = state
+            .issue
+            .as_ref()
+            .filter(|issue| issue.retains == retains);
         if previous.is_some_and(|issue| issue.reason == reason) {
             return;
         }
-        let issue = Trouble {
+        let issue = ExchangeIssue {
             since: previous.map_or_else(Instant::now, |issue| issue.since),
             reason: reason.to_owned(),
-            keeps,
+            retains,
         };
         self.set_issue(state, Some(issue));
         let exchange = &*self.name;
-        state.log_throttle.first(reason, |times| {
-            if keeps {
+        state.log_throttle.log(reason, |times| {
+            if retains {
                 tracing::warn!(exchange, reason, times, "publish failed, retrying later");
             } else {
                 tracing::warn!(
@@ -395,11 +398,11 @@ impl Exchange {
         });
     }
 
-    fn set_issue(&self, state: &mut State, issue: Option<Trouble>) {
+    fn set_issue(&self, state: &mut State, issue: Option<ExchangeIssue>) {
         let previous = std::mem::replace(&mut state.issue, issue.clone());
         for (issue, change) in [(&previous, -1), (&issue, 1)] {
             if let Some(issue) = issue {
-                metrics::exchange(&self.name, issue.keeps, change);
+                metrics::exchange(&self.name, issue.retains, change);
             }
         }
         self.issues.send_modify(|issues| match issue {
@@ -426,16 +429,16 @@ mod tests {
 
     fn connected() -> ConnectionMonitor {
         let monitor = ConnectionMonitor::new();
-        monitor.up();
+        monitor.on_connected();
         monitor
     }
 
     #[test]
     fn type_mismatch_suggests_the_actual_type() {
         let error = "PRECONDITION_FAILED - inequivalent arg 'type' for exchange 'shop' in vhost '/': received 'fanout' but current is 'topic'";
-        let hint = wanted(ExchangeType::Fanout, error);
+        let hint = declare_hint(ExchangeType::Fanout, error);
         assert!(hint.contains("write exchange_type = \"topic\""), "{hint}");
-        assert!(wanted(ExchangeType::Fanout, "ACCESS_REFUSED").contains("this user may"));
+        assert!(declare_hint(ExchangeType::Fanout, "ACCESS_REFUSED").contains("this user may"));
     }
 
     #[tokio::test(start_paused = true)]
@@ -508,7 +511,7 @@ mod tests {
         assert!(exchange.acquire(&message, &monitor).await.is_ok());
         exchange.on_ack(&message);
         assert!(exchange.issues.borrow().contains_key("shop"));
-        locked(&exchange.state).keep_issue_until = Some(Instant::now());
+        lock(&exchange.state).keep_issue_until = Some(Instant::now());
         exchange.on_ack(&message);
         assert!(exchange.issues.borrow().is_empty());
     }
@@ -517,13 +520,16 @@ mod tests {
     async fn refused_message_is_retried_after_those_held_back() {
         let (exchange, monitor) = (exchange(), connected());
         let refused = exchange.on_refusal(&envelope("refused"), "nack");
-        assert_eq!(refused, Answer::resting(INTERVAL / 2 + INTERVAL, "nack"));
+        assert_eq!(
+            refused,
+            SendResult::throttled(INTERVAL / 2 + INTERVAL, "nack")
+        );
         let mut held = 0;
         for row in 0..100 {
             let mut retry = envelope(&row.to_string());
             retry.is_live = false;
-            if let Err(answer) = exchange.acquire(&retry, &monitor).await {
-                assert_eq!(answer, Answer::resting(INTERVAL / 2, "nack"));
+            if let Err(result) = exchange.acquire(&retry, &monitor).await {
+                assert_eq!(result, SendResult::throttled(INTERVAL / 2, "nack"));
                 held += 1;
             }
         }

@@ -22,25 +22,25 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::{
     channel::ChannelSlot,
-    envelope::{Envelope, Identity},
-    session::{Channels, Outcome, Session},
+    envelope::{Envelope, MessageKey},
+    session::{Channels, PublishResult, Session},
 };
-use crate::model::lock::locked;
+use crate::model::lock::lock;
 
 /// A round is judged when no confirm has come for twice this time. Twice, since a process that was frozen finds the first over when it goes on, but has
 /// not seen yet what came meanwhile.
-const QUIET: Duration = Duration::from_millis(1500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The messages of one exchange, and the channel they go on.
 #[derive(Default)]
 pub(super) struct MandatoryBatcher {
     /// The messages of the next round, and who waits for what becomes of them.
-    waiting: Mutex<Vec<Waiting>>,
+    pending: Mutex<Vec<PendingPublish>>,
     /// The channel of the next round. Held while a round is on it.
     slot: Arc<tokio::sync::Mutex<ChannelSlot>>,
 }
 
-type Waiting = (Arc<Envelope>, oneshot::Sender<Outcome>);
+type PendingPublish = (Arc<Envelope>, oneshot::Sender<PublishResult>);
 
 impl MandatoryBatcher {
     /// Publishes with the next round.
@@ -49,20 +49,20 @@ impl MandatoryBatcher {
         session: &Arc<Session>,
         channels: &Arc<Channels>,
         envelope: &Arc<Envelope>,
-    ) -> Outcome {
-        let (answer, mut outcome) = oneshot::channel();
-        locked(&self.waiting).push((envelope.clone(), answer));
+    ) -> PublishResult {
+        let (reply, mut outcome) = oneshot::channel();
+        lock(&self.pending).push((envelope.clone(), reply));
         tokio::select! {
             biased;
-            outcome = &mut outcome => return outcome.unwrap_or(Outcome::Interrupted),
+            outcome = &mut outcome => return outcome.unwrap_or(PublishResult::Interrupted),
             slot = self.slot.clone().lock_owned() => {
-                let round = std::mem::take(&mut *locked(&self.waiting));
+                let batch = std::mem::take(&mut *lock(&self.pending));
                 // It goes on if this message is given up.
-                tokio::spawn(see_to(round, slot, session.clone(), channels.clone()));
+                tokio::spawn(publish_batch(batch, slot, session.clone(), channels.clone()));
             }
         }
         // It is in this round, or in one before.
-        outcome.await.unwrap_or(Outcome::Interrupted)
+        outcome.await.unwrap_or(PublishResult::Interrupted)
     }
 
     /// Gives up the channel, if no round is on it.
@@ -74,72 +74,73 @@ impl MandatoryBatcher {
 }
 
 /// Publishes a round, and answers for its messages.
-async fn see_to(
-    round: Vec<Waiting>,
-    mut next: OwnedMutexGuard<ChannelSlot>,
+async fn publish_batch(
+    batch: Vec<PendingPublish>,
+    mut slot_guard: OwnedMutexGuard<ChannelSlot>,
     session: Arc<Session>,
     channels: Arc<Channels>,
 ) {
-    let slot = std::mem::take(&mut *next);
-    let mut next = Some(next);
-    let publish = async |(envelope, answer): Waiting| {
+    let slot = std::mem::take(&mut *slot_guard);
+    let mut slot_guard = Some(slot_guard);
+    let publish = async |(envelope, reply): PendingPublish| {
         let outcome = session.publish(&channels, &slot, &envelope).await;
-        (envelope, answer, outcome)
+        (envelope, reply, outcome)
     };
-    let mut open: FuturesUnordered<_> = round.into_iter().map(publish).collect();
-    let quiet = async || {
+    let mut in_flight: FuturesUnordered<_> = batch.into_iter().map(publish).collect();
+    let idle = async || {
         for _ in 0..2 {
-            session.sink.monitor.timeout(QUIET).await;
+            session.sink.monitor.timeout(IDLE_TIMEOUT).await;
         }
     };
     // Kept for the whole round: a return may come with another message's confirm, seconds before its own.
-    let mut all_returned = HashSet::new();
-    while !open.is_empty() {
-        let mut known = Vec::new();
-        while let Some(one) = tokio::select! {
+    let mut returned = HashSet::new();
+    while !in_flight.is_empty() {
+        let mut completed = Vec::new();
+        while let Some(entry) = tokio::select! {
             biased;
-            one = open.next() => one,
-            () = quiet() => None,
+            entry = in_flight.next() => entry,
+            () = idle() => None,
         } {
-            all_returned.extend(returned(&one.2));
-            known.push(one);
+            returned.extend(returned_key(&entry.2));
+            completed.push(entry);
         }
-        if !open.is_empty() {
+        if !in_flight.is_empty() {
             // The next round begins, on a new channel.
-            drop(next.take());
+            drop(slot_guard.take());
         }
-        let is_whole = known.iter().all(|one| leaves_nothing_open(&one.2));
-        for (envelope, answer, outcome) in known {
-            let is_returned = all_returned.contains(&envelope.identity);
+        let all_resolved = completed.iter().all(|entry| is_resolved(&entry.2));
+        for (envelope, reply, outcome) in completed {
+            let is_returned = returned.contains(&envelope.identity);
             // Nobody waits any more where the answer is refused.
-            let _ = answer.send(judged(outcome, is_returned, is_whole));
+            let _ = reply.send(final_result(outcome, is_returned, all_resolved));
         }
     }
-    drop(open);
-    if let Some(mut next) = next {
-        *next = slot;
+    drop(in_flight);
+    if let Some(mut slot_guard) = slot_guard {
+        *slot_guard = slot;
     }
 }
 
 /// Its confirm has come, or there will be none because it was never sent.
-fn leaves_nothing_open(outcome: &Outcome) -> bool {
+fn is_resolved(outcome: &PublishResult) -> bool {
     matches!(
         outcome,
-        Outcome::Acked(_) | Outcome::Nacked(_) | Outcome::LeaseExpired
+        PublishResult::Acked(_) | PublishResult::Nacked(_) | PublishResult::LeaseExpired
     )
 }
 
-fn judged(outcome: Outcome, is_returned: bool, is_whole: bool) -> Outcome {
+fn final_result(outcome: PublishResult, is_returned: bool, all_resolved: bool) -> PublishResult {
     match outcome {
-        Outcome::Acked(_) if is_returned => Outcome::Returned,
-        Outcome::Acked(_) if !is_whole => Outcome::Interrupted,
+        PublishResult::Acked(_) if is_returned => PublishResult::Returned,
+        PublishResult::Acked(_) if !all_resolved => PublishResult::Interrupted,
         other => other,
     }
 }
 
 /// The message that a confirm brought back, which need not be its own, but was published to the same exchange.
-fn returned(outcome: &Outcome) -> Option<Identity> {
-    let (Outcome::Acked(Some(message)) | Outcome::Nacked(Some(message))) = outcome else {
+fn returned_key(outcome: &PublishResult) -> Option<MessageKey> {
+    let (PublishResult::Acked(Some(message)) | PublishResult::Nacked(Some(message))) = outcome
+    else {
         return None;
     };
     let properties = &message.delivery.properties;
@@ -152,19 +153,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ack_counts_only_where_no_message_was_given_up_without_its_confirm() {
-        let acked = || Outcome::Acked(None);
-        assert!(matches!(judged(acked(), false, true), Outcome::Acked(_)));
-        assert!(matches!(judged(acked(), true, true), Outcome::Returned));
-        assert!(matches!(judged(acked(), true, false), Outcome::Returned));
+    fn ack_counts_only_if_all_confirms_arrived() {
+        let acked = || PublishResult::Acked(None);
         assert!(matches!(
-            judged(acked(), false, false),
-            Outcome::Interrupted
+            final_result(acked(), false, true),
+            PublishResult::Acked(_)
         ));
-        let nothing_open = [acked(), Outcome::Nacked(None), Outcome::LeaseExpired];
-        assert!(nothing_open.iter().all(leaves_nothing_open));
-        let silent = Outcome::Unavailable("timed out".into());
-        let open = [silent, Outcome::Interrupted, Outcome::NotSent];
-        assert!(!open.iter().any(leaves_nothing_open));
+        assert!(matches!(
+            final_result(acked(), true, true),
+            PublishResult::Returned
+        ));
+        assert!(matches!(
+            final_result(acked(), true, false),
+            PublishResult::Returned
+        ));
+        assert!(matches!(
+            final_result(acked(), false, false),
+            PublishResult::Interrupted
+        ));
+        let resolved = [
+            acked(),
+            PublishResult::Nacked(None),
+            PublishResult::LeaseExpired,
+        ];
+        assert!(resolved.iter().all(is_resolved));
+        let timed_out = PublishResult::Unavailable("timed out".into());
+        let unresolved = [
+            timed_out,
+            PublishResult::Interrupted,
+            PublishResult::NotSent,
+        ];
+        assert!(!unresolved.iter().any(is_resolved));
     }
 }

@@ -4,23 +4,23 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use crate::telemetry::metrics::LinkMeters;
+use crate::telemetry::metrics::ConnectionMetrics;
 
 /// How long a connection may take before it is worth a word.
-const CONNECTING: Duration = Duration::from_secs(2);
+const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
 /// How the connection to the broker is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Broker {
+pub(crate) enum ConnectionState {
     /// It takes messages.
-    Up { since: Instant },
+    Connected { since: Instant },
     /// It is there and takes none for the moment; what is in flight waits.
     Blocked {
         /// What the broker said.
         reason: String,
     },
     /// There is none.
-    Away {
+    Disconnected {
         since: Instant,
         /// Why the last one ended, or why the last attempt failed. Without credentials.
         reason: String,
@@ -28,83 +28,87 @@ pub(crate) enum Broker {
 }
 
 pub(super) struct ConnectionMonitor {
-    pub(super) state: watch::Sender<Broker>,
-    pub(super) meters: LinkMeters,
+    pub(super) state: watch::Sender<ConnectionState>,
+    pub(super) metrics: ConnectionMetrics,
 }
 
 impl ConnectionMonitor {
     pub(super) fn new() -> Self {
-        let away = Broker::Away {
+        let initial = ConnectionState::Disconnected {
             since: Instant::now(),
             reason: "not connected yet".into(),
         };
-        let meters = LinkMeters::new();
+        let metrics = ConnectionMetrics::new();
         // So that they are there before the first connection is.
-        meters.link(0, 0);
+        metrics.adjust(0, 0);
         Self {
-            state: watch::Sender::new(away),
-            meters,
+            state: watch::Sender::new(initial),
+            metrics,
         }
     }
 
     /// Why no message can be sent, if that is so for longer than it takes to connect.
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(super) fn health_issue(&self) -> Option<String> {
         match &*self.state.borrow() {
-            Broker::Up { .. } => None,
-            Broker::Blocked { reason } => Some(format!("RabbitMQ blocks publications: {reason}")),
-            Broker::Away { since, reason } => (since.elapsed() > CONNECTING)
+            ConnectionState::Connected { .. } => None,
+            ConnectionState::Blocked { reason } => {
+                Some(format!("RabbitMQ blocks publications: {reason}"))
+            }
+            ConnectionState::Disconnected { since, reason } => (since.elapsed() > CONNECT_GRACE)
                 .then(|| format!("there is no connection to RabbitMQ: {reason}")),
         }
     }
 
-    pub(super) fn up(&self) {
+    pub(super) fn on_connected(&self) {
         let since = Instant::now();
-        self.show(Broker::Up { since });
+        self.set_state(ConnectionState::Connected { since });
     }
 
-    pub(super) fn blocked(&self, reason: &str) {
+    pub(super) fn on_blocked(&self, reason: &str) {
         let reason = reason.to_owned();
-        self.show(Broker::Blocked { reason });
+        self.set_state(ConnectionState::Blocked { reason });
     }
 
     /// Away since the first time it is said in a row.
-    pub(super) fn away(&self, reason: String) {
+    pub(super) fn on_disconnected(&self, reason: String) {
         let since = match &*self.state.borrow() {
-            Broker::Away { since, .. } => *since,
-            Broker::Up { .. } | Broker::Blocked { .. } => Instant::now(),
+            ConnectionState::Disconnected { since, .. } => *since,
+            ConnectionState::Connected { .. } | ConnectionState::Blocked { .. } => Instant::now(),
         };
-        self.show(Broker::Away { since, reason });
+        self.set_state(ConnectionState::Disconnected { since, reason });
     }
 
-    fn show(&self, after: Broker) {
+    fn set_state(&self, next: ConnectionState) {
         // How many connections there are, and how many are blocked.
-        let counts = |broker: &Broker| match broker {
-            Broker::Up { .. } => (1, 0),
-            Broker::Blocked { .. } => (1, 1),
-            Broker::Away { .. } => (0, 0),
+        let counts = |state: &ConnectionState| match state {
+            ConnectionState::Connected { .. } => (1, 0),
+            ConnectionState::Blocked { .. } => (1, 1),
+            ConnectionState::Disconnected { .. } => (0, 0),
         };
-        let (up, blocked) = counts(&after);
-        let (was_up, was_blocked) = counts(&self.state.send_replace(after));
-        self.meters.link(up - was_up, blocked - was_blocked);
+        let (up, blocked) = counts(&next);
+        let (was_up, was_blocked) = counts(&self.state.send_replace(next));
+        self.metrics.adjust(up - was_up, blocked - was_blocked);
     }
 
     /// For how long an answer to what was asked then has stayed away. No time passes while the broker takes nothing that is written.
-    pub(super) fn elapsed(&self, asked: Instant) -> Duration {
+    pub(super) fn elapsed(&self, start: Instant) -> Duration {
         match &*self.state.borrow() {
-            Broker::Up { since } => {
+            ConnectionState::Connected { since } => {
                 let now = tokio::time::Instant::now().into_std();
-                now.saturating_duration_since(asked.max(*since))
+                now.saturating_duration_since(start.max(*since))
             }
-            Broker::Blocked { .. } | Broker::Away { .. } => Duration::ZERO,
+            ConnectionState::Blocked { .. } | ConnectionState::Disconnected { .. } => {
+                Duration::ZERO
+            }
         }
     }
 
     /// Resolves once an answer to what is asked now has stayed away for so long. Cancel safe.
     pub(super) async fn timeout(&self, duration: Duration) {
-        let (asked, mut left) = (Instant::now(), duration);
-        while !left.is_zero() {
-            tokio::time::sleep(left).await;
-            left = duration.saturating_sub(self.elapsed(asked));
+        let (start, mut remaining) = (Instant::now(), duration);
+        while !remaining.is_zero() {
+            tokio::time::sleep(remaining).await;
+            remaining = duration.saturating_sub(self.elapsed(start));
         }
     }
 }
@@ -114,22 +118,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_stays_away_is_away_since_it_went() {
+    fn repeated_disconnect_keeps_first_timestamp() {
         let monitor = ConnectionMonitor::new();
         let state = monitor.state.subscribe();
-        monitor.up();
-        assert!(matches!(*state.borrow(), Broker::Up { .. }));
-        monitor.blocked("low on memory");
-        monitor.away("it was killed".into());
-        let gone = match &*state.borrow() {
-            Broker::Away { since, reason } if reason == "it was killed" => *since,
+        monitor.on_connected();
+        assert!(matches!(*state.borrow(), ConnectionState::Connected { .. }));
+        monitor.on_blocked("low on memory");
+        monitor.on_disconnected("it was killed".into());
+        let first_since = match &*state.borrow() {
+            ConnectionState::Disconnected { since, reason } if reason == "it was killed" => *since,
             other => panic!("{other:?}"),
         };
-        monitor.away("refused".into());
-        let still = Broker::Away {
-            since: gone,
+        monitor.on_disconnected("refused".into());
+        let expected = ConnectionState::Disconnected {
+            since: first_since,
             reason: "refused".into(),
         };
-        assert_eq!(*state.borrow(), still);
+        assert_eq!(*state.borrow(), expected);
     }
 }

@@ -22,15 +22,15 @@ use super::{
     Shared,
     backoff::MAX_BACKOFF,
     channel::{ChannelSlot, ConfirmChannel},
-    connection::Link,
+    connection::BrokerConnection,
     envelope::Envelope,
-    exchange::{CONFIRM_TIMED_OUT, Exchange, PublishMode, declare, wanted},
+    exchange::{CONFIRM_TIMED_OUT, Exchange, PublishMode, declare, declare_hint},
     mandatory::MandatoryBatcher,
 };
 use crate::{
-    model::lock::locked,
+    model::lock::lock,
     routing::{label::address::ExchangeType, message::Message},
-    sink::Answer,
+    sink::SendResult,
 };
 
 /// How often one delivery is published while other messages keep closing its channel.
@@ -53,7 +53,7 @@ const CONNECTION_LOST: &str = "connection lost before the publisher confirm";
 
 pub(super) struct Session {
     pub(super) sink: Arc<Shared>,
-    link: Link,
+    broker: BrokerConnection,
     connected_at: Instant,
     /// Set when the broker closes the connection because of a message.
     has_failed: AtomicBool,
@@ -77,7 +77,7 @@ pub(super) struct Channels {
 }
 
 /// The result of one publish.
-pub(super) enum Outcome {
+pub(super) enum PublishResult {
     /// lapin attaches a return to the next confirm, so it may belong to another message.
     Acked(Option<BasicReturnMessage>),
     Nacked(Option<BasicReturnMessage>),
@@ -96,10 +96,10 @@ pub(super) enum Outcome {
 }
 
 impl Session {
-    pub(super) fn new(link: Link, sink: Arc<Shared>) -> Self {
+    pub(super) fn new(broker: BrokerConnection, sink: Arc<Shared>) -> Self {
         Self {
             sink,
-            link,
+            broker,
             connected_at: Instant::now(),
             has_failed: AtomicBool::new(false),
             aborted: CancellationToken::new(),
@@ -110,8 +110,8 @@ impl Session {
 
     /// Runs until the connection ends, and returns the reason.
     pub(super) async fn run(&self, stop: &CancellationToken) -> String {
-        let mut events = pin!(self.link.connection().events_listener());
-        if self.link.connection().status().blocked() {
+        let mut events = pin!(self.broker.connection().events_listener());
+        if self.broker.connection().status().blocked() {
             self.on_blocked("already blocked when connecting");
         }
         // lapin does not emit an event for every way a connection can end.
@@ -120,7 +120,7 @@ impl Session {
         loop {
             tokio::select! {
                 () = stop.cancelled() => {
-                    self.link.close().await;
+                    self.broker.close().await;
                     return "shutting down".into();
                 }
                 () = self.aborted.cancelled() => return "aborted".into(),
@@ -128,9 +128,9 @@ impl Session {
                 event = events.next() => match event {
                     Some(Event::ConnectionBlocked(reason)) => self.on_blocked(&reason),
                     Some(Event::ConnectionUnblocked) => {
-                        let address = &self.link.address;
+                        let address = &self.broker.address;
                         tracing::info!(address, "broker unblocked the connection");
-                        self.sink.monitor.up();
+                        self.sink.monitor.on_connected();
                     }
                     Some(Event::Error(error)) if !self.is_open() => return error.to_string(),
                     Some(_) => {}
@@ -152,41 +152,46 @@ impl Session {
         let mut delay = STALL_TIMEOUT;
         loop {
             tokio::time::sleep(delay).await;
-            if !locked(&self.channels).values().any(is_stalled) {
+            if !lock(&self.channels).values().any(is_stalled) {
                 delay = STALL_TIMEOUT;
                 continue;
             }
             tokio::select! {
                 // Any response will do. Dropping the channel closes it.
-                _ = self.link.connection().create_channel() => delay = (delay * 2).min(MAX_BACKOFF),
+                _ = self.broker.connection().create_channel() => delay = (delay * 2).min(MAX_BACKOFF),
                 () = monitor.timeout(OPEN_CHANNEL_TIMEOUT) => return,
             }
         }
     }
 
     fn is_open(&self) -> bool {
-        self.link.connection().status().connected()
+        self.broker.connection().status().connected()
     }
 
     /// Drops the connection. Unconfirmed messages stay outstanding, and buffered ones are not sent.
     pub(super) fn abort(&self) {
-        self.link.socket.cut();
+        self.broker.socket.abort();
         self.aborted.cancel();
     }
 
     fn on_blocked(&self, reason: &str) {
-        let address = &self.link.address;
+        let address = &self.broker.address;
         tracing::warn!(address, reason, "broker blocked the connection");
-        self.sink.monitor.blocked(reason);
+        self.sink.monitor.on_blocked(reason);
     }
 
     /// Publishes a message once its exchange admits it, and waits for the outcome.
-    pub(super) async fn deliver(self: &Arc<Self>, message: Message) -> Answer {
+    pub(super) async fn deliver(self: &Arc<Self>, message: Message) -> SendResult {
         // 4096 is the protocol's minimum frame size.
-        let frame_max = self.link.connection().configuration().frame_max().max(4096);
+        let frame_max = self
+            .broker
+            .connection()
+            .configuration()
+            .frame_max()
+            .max(4096);
         let envelope = match Envelope::new(message, frame_max as usize) {
             Ok(envelope) => Arc::new(envelope),
-            Err(reason) => return Answer::Rejected(reason),
+            Err(reason) => return SendResult::Reject(reason),
         };
         let channels = self.channels(envelope.exchange.as_str());
         let (exchange, monitor) = (&channels.exchange, &self.sink.monitor);
@@ -198,18 +203,18 @@ impl Session {
         if exchange.needs_turn() {
             let _turn = tokio::select! {
                 turn = self.turn.lock() => turn,
-                () = self.aborted.cancelled() => return Answer::busy(CONNECTION_LOST),
+                () = self.aborted.cancelled() => return SendResult::unavailable(CONNECTION_LOST),
                 () = monitor.timeout(TURN_TIMEOUT) => {
                     return self.retry_later("sending one at a time after a connection error");
                 }
             };
             // The previous turn may have failed the connection, or cleared the last suspect.
             if self.has_failed.load(Relaxed) || !self.is_open() {
-                return Answer::busy(CONNECTION_LOST);
+                return SendResult::unavailable(CONNECTION_LOST);
             }
             if exchange.needs_turn() {
                 tokio::select! {
-                    answer = &mut send => return answer,
+                    result = &mut send => return result,
                     () = monitor.timeout(TURN_TIMEOUT) => exchange.end_turns(),
                 }
             }
@@ -218,7 +223,11 @@ impl Session {
     }
 
     /// Publishes a message, and republishes it if its channel closes.
-    async fn send(self: &Arc<Self>, channels: &Arc<Channels>, envelope: &Arc<Envelope>) -> Answer {
+    async fn send(
+        self: &Arc<Self>,
+        channels: &Arc<Channels>,
+        envelope: &Arc<Envelope>,
+    ) -> SendResult {
         let exchange = &channels.exchange;
         for _ in 0..MAX_PUBLISHES {
             let outcome = match exchange.publish_mode(envelope) {
@@ -230,8 +239,8 @@ impl Session {
                 PublishMode::Shared => self.publish(channels, &channels.main, envelope).await,
             };
             match outcome {
-                Outcome::ChannelClosed(_) => exchange.on_channel_error(envelope),
-                Outcome::NotSent => {}
+                PublishResult::ChannelClosed(_) => exchange.on_channel_error(envelope),
+                PublishResult::NotSent => {}
                 outcome => return self.record(exchange, envelope, outcome),
             }
         }
@@ -239,7 +248,7 @@ impl Session {
     }
 
     /// Publishes a suspect alone on a channel, so any error or return is its own.
-    async fn send_isolated(&self, channels: &Channels, envelope: &Envelope) -> Answer {
+    async fn send_isolated(&self, channels: &Channels, envelope: &Envelope) -> SendResult {
         let _guard = tokio::select! {
             biased;
             guard = channels.isolated_lock.lock() => guard,
@@ -255,50 +264,55 @@ impl Session {
             return retry;
         }
         match self.publish(channels, &channels.isolated, envelope).await {
-            Outcome::ChannelClosed(reason) => {
+            PublishResult::ChannelClosed(reason) => {
                 exchange.on_channel_error(envelope);
-                Answer::Rejected(reason)
+                SendResult::Reject(reason)
             }
-            Outcome::Acked(Some(_)) if envelope.is_mandatory => {
-                self.record(exchange, envelope, Outcome::Returned)
+            PublishResult::Acked(Some(_)) if envelope.is_mandatory => {
+                self.record(exchange, envelope, PublishResult::Returned)
             }
             outcome => self.record(exchange, envelope, outcome),
         }
     }
 
     /// Updates the exchange's state with an outcome, and converts it for the relay.
-    fn record(&self, exchange: &Exchange, envelope: &Envelope, outcome: Outcome) -> Answer {
+    fn record(
+        &self,
+        exchange: &Exchange,
+        envelope: &Envelope,
+        outcome: PublishResult,
+    ) -> SendResult {
         match outcome {
-            Outcome::Acked(Some(_)) if !envelope.is_mandatory => {
+            PublishResult::Acked(Some(_)) if !envelope.is_mandatory => {
                 exchange.on_return(envelope);
-                Answer::Accepted
+                SendResult::Delivered
             }
             // For a mandatory message, an attached return belongs to another one in its batch.
-            Outcome::Acked(_) => {
+            PublishResult::Acked(_) => {
                 exchange.on_ack(envelope);
-                Answer::Accepted
+                SendResult::Delivered
             }
-            Outcome::Nacked(_) => exchange.on_refusal(envelope, "a queue refused it (nack)"),
+            PublishResult::Nacked(_) => exchange.on_refusal(envelope, "a queue refused it (nack)"),
             // A fanout that returns one message returns all of them.
-            Outcome::Returned if envelope.exchange_type == ExchangeType::Fanout => {
+            PublishResult::Returned if envelope.exchange_type == ExchangeType::Fanout => {
                 exchange.on_refusal(envelope, "it has no queue (returned)")
             }
-            Outcome::Returned => {
+            PublishResult::Returned => {
                 exchange.on_return(envelope);
                 let reason = "no queue is bound for its routing key or headers (returned)";
-                Answer::resting(MAX_BACKOFF.max(self.sink.interval), reason)
+                SendResult::throttled(MAX_BACKOFF.max(self.sink.interval), reason)
             }
-            Outcome::ChannelClosed(reason) | Outcome::Unavailable(reason) => {
+            PublishResult::ChannelClosed(reason) | PublishResult::Unavailable(reason) => {
                 self.retry_later(reason)
             }
-            Outcome::NotSent => Answer::busy("the channel was closed"),
-            Outcome::Interrupted => Answer::busy(CONNECTION_LOST),
-            Outcome::LeaseExpired => Answer::busy("the lease on its lane expired"),
+            PublishResult::NotSent => SendResult::unavailable("the channel was closed"),
+            PublishResult::Interrupted => SendResult::unavailable(CONNECTION_LOST),
+            PublishResult::LeaseExpired => SendResult::unavailable("the lease on its lane expired"),
         }
     }
 
-    fn retry_later(&self, reason: impl Into<String>) -> Answer {
-        Answer::resting(self.sink.interval, reason)
+    fn retry_later(&self, reason: impl Into<String>) -> SendResult {
+        SendResult::throttled(self.sink.interval, reason)
     }
 
     /// Publishes a message on the channel in `slot` and waits for its confirm.
@@ -307,14 +321,14 @@ impl Session {
         channels: &Channels,
         slot: &ChannelSlot,
         envelope: &Envelope,
-    ) -> Outcome {
+    ) -> PublishResult {
         let exchange = &channels.exchange;
         let channel = tokio::select! {
-            opened = slot.open(self.link.connection(), &self.aborted) => match opened {
+            opened = slot.open(self.broker.connection(), &self.aborted) => match opened {
                 Ok(channel) => channel,
                 Err(error) => return self.classify(exchange, envelope, &error),
             },
-            () = self.aborted.cancelled() => return Outcome::Interrupted,
+            () = self.aborted.cancelled() => return PublishResult::Interrupted,
         };
         let declare = || self.declare(exchange, &channel, envelope);
         if let Err(outcome) = channels.declared.get_or_try_init(declare).await {
@@ -324,10 +338,10 @@ impl Session {
         match exchange.publish_mode(envelope) {
             PublishMode::Shared => {}
             PublishMode::Isolated if std::ptr::eq(slot, &channels.isolated) => {}
-            _ => return Outcome::NotSent,
+            _ => return PublishResult::NotSent,
         }
-        if !envelope.term.holds() {
-            return Outcome::LeaseExpired;
+        if !envelope.deadline.is_valid() {
+            return PublishResult::LeaseExpired;
         }
         let timeout = exchange.confirm_timeout(self.sink.confirm_timeout);
         let sent_at = Instant::now();
@@ -335,25 +349,25 @@ impl Session {
             // Prefer the broker's reason for closing the connection to the bare cancellation.
             biased;
             confirm = channel.publish(envelope) => match confirm {
-                Ok(Confirmation::Nack(returned)) => Outcome::Nacked(returned),
+                Ok(Confirmation::Nack(returned)) => PublishResult::Nacked(returned),
                 Ok(Confirmation::Ack(returned)) => {
-                    self.sink.monitor.meters.publish.record(sent_at.elapsed());
-                    Outcome::Acked(returned)
+                    self.sink.monitor.metrics.publish_latency.record(sent_at.elapsed());
+                    PublishResult::Acked(returned)
                 }
                 // Does not happen, as every channel is in confirm mode.
-                Ok(Confirmation::NotRequested) => Outcome::Unavailable(CONFIRM_TIMED_OUT.into()),
+                Ok(Confirmation::NotRequested) => PublishResult::Unavailable(CONFIRM_TIMED_OUT.into()),
                 Err(error) => self.classify(exchange, envelope, &error),
             },
-            () = channel.retired.cancelled() => Outcome::Interrupted,
+            () = channel.retired.cancelled() => PublishResult::Interrupted,
             () = self.sink.monitor.timeout(timeout) => {
                 tracing::warn!(
-                    address = self.link.address,
+                    address = self.broker.address,
                     exchange = exchange.name,
                     "{CONFIRM_TIMED_OUT}, reopening the channel"
                 );
                 exchange.on_timeout(sent_at);
                 slot.retire(&channel);
-                Outcome::Unavailable(CONFIRM_TIMED_OUT.into())
+                PublishResult::Unavailable(CONFIRM_TIMED_OUT.into())
             }
         }
     }
@@ -364,10 +378,10 @@ impl Session {
         exchange: &Exchange,
         channel: &ConfirmChannel,
         envelope: &Envelope,
-    ) -> Result<(), Outcome> {
+    ) -> Result<(), PublishResult> {
         // The declaration may have just failed for another message.
         if let PublishMode::Blocked(_) = exchange.publish_mode(envelope) {
-            return Err(Outcome::NotSent);
+            return Err(PublishResult::NotSent);
         }
         let (name, kind) = (envelope.exchange.clone(), envelope.exchange_type);
         let reason = tokio::select! {
@@ -377,7 +391,7 @@ impl Session {
                 Err(error) if error.to_string().contains(&format!("exchange type '{kind}'")) => {
                     let reason = format!("unknown exchange type {kind}: enable its broker plugin");
                     exchange.block(&reason, UNKNOWN_TYPE_BACKOFF);
-                    return Err(Outcome::Interrupted);
+                    return Err(PublishResult::Interrupted);
                 }
                 // The channel or connection closed for a reason unrelated to the declaration.
                 Err(error)
@@ -389,48 +403,56 @@ impl Session {
                 }
                 Err(error) => describe_declare_error(&error, kind),
             },
-            () = self.aborted.cancelled() => return Err(Outcome::Interrupted),
+            () = self.aborted.cancelled() => return Err(PublishResult::Interrupted),
             () = self.sink.monitor.timeout(self.sink.confirm_timeout) => {
                 "timed out declaring the exchange".into()
             }
         };
         exchange.block(&reason, self.sink.interval / 2);
-        Err(Outcome::Unavailable(reason))
+        Err(PublishResult::Unavailable(reason))
     }
 
     /// Maps a lapin error to the outcome of a message that was on the channel or waiting for it.
-    fn classify(&self, exchange: &Exchange, envelope: &Envelope, error: &lapin::Error) -> Outcome {
+    fn classify(
+        &self,
+        exchange: &Exchange,
+        envelope: &Envelope,
+        error: &lapin::Error,
+    ) -> PublishResult {
         use AMQPHardError::{INTERNALERROR, NOTALLOWED, RESOURCEERROR};
         let reason = match error.kind() {
             ErrorKind::ProtocolError(error) => {
                 let text = error.get_message().as_str();
                 match error.kind() {
                     AMQPErrorKind::Soft(_) if is_exchange_error(text) => text,
-                    AMQPErrorKind::Soft(_) => return Outcome::ChannelClosed(text.into()),
+                    AMQPErrorKind::Soft(_) => return PublishResult::ChannelClosed(text.into()),
                     // Caused by a request on this connection, for example a publish to a lost
                     // stream or opening more channels than the user is allowed.
                     AMQPErrorKind::Hard(INTERNALERROR | NOTALLOWED | RESOURCEERROR) => {
                         self.has_failed.store(true, Relaxed);
                         exchange.on_connection_error(envelope, self.connected_at, text);
-                        return Outcome::Interrupted;
+                        return PublishResult::Interrupted;
                     }
-                    AMQPErrorKind::Hard(_) => return Outcome::Interrupted,
+                    AMQPErrorKind::Hard(_) => return PublishResult::Interrupted,
                 }
             }
             ErrorKind::ChannelsLimitReached => {
                 self.close_idle_channels();
                 "reached the broker's channel limit for the connection"
             }
-            ErrorKind::InvalidChannelState(..) if self.is_open() => return Outcome::NotSent,
-            _ => return Outcome::Interrupted,
+            ErrorKind::InvalidChannelState(..) if self.is_open() => return PublishResult::NotSent,
+            _ => return PublishResult::Interrupted,
         };
         exchange.block(reason, self.sink.interval / 2);
-        Outcome::Unavailable(reason.into())
+        PublishResult::Unavailable(reason.into())
     }
 
     fn close_idle_channels(&self) {
-        let all = locked(&self.channels);
-        for channels in all.values().filter(|channels| channels.exchange.is_idle()) {
+        let by_exchange = lock(&self.channels);
+        for channels in by_exchange
+            .values()
+            .filter(|channels| channels.exchange.is_idle())
+        {
             channels.main.close();
             channels.mandatory.close();
             channels.isolated.close();
@@ -438,8 +460,8 @@ impl Session {
     }
 
     fn channels(&self, exchange: &str) -> Arc<Channels> {
-        let mut all = locked(&self.channels);
-        if let Some(channels) = all.get(exchange) {
+        let mut by_exchange = lock(&self.channels);
+        if let Some(channels) = by_exchange.get(exchange) {
             return channels.clone();
         }
         let channels = Arc::new(Channels {
@@ -450,7 +472,7 @@ impl Session {
             isolated: ChannelSlot::default(),
             isolated_lock: tokio::sync::Mutex::default(),
         });
-        all.insert(exchange.to_owned(), channels.clone());
+        by_exchange.insert(exchange.to_owned(), channels.clone());
         channels
     }
 }
@@ -466,7 +488,7 @@ fn describe_declare_error(error: &lapin::Error, kind: ExchangeType) -> String {
     match error.kind() {
         ErrorKind::ProtocolError(error) => {
             let text = error.get_message().as_str();
-            format!("{}; broker error: {text}", wanted(kind, text))
+            format!("{}; broker error: {text}", declare_hint(kind, text))
         }
         _ => format!("failed to declare the exchange: {error}"),
     }

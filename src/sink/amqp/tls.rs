@@ -11,57 +11,58 @@ use rustls::{AlertDescription as Alert, CertificateError, ClientConfig};
 use crate::{
     error::Result,
     model::settings::Settings,
-    sink::tls::{Pem, believing},
+    sink::tls::{PemFile, config_builder},
 };
 
-const CA: &str = "TOA_OUTBOX_AMQP_CA";
+const CA_VAR: &str = "TOA_OUTBOX_AMQP_CA";
 
 /// The files of the settings.
 pub(super) struct Certificates {
     /// Who signs the broker's; none: whom the system believes.
-    ca: Option<Pem>,
+    ca: Option<PemFile>,
     /// What is shown to the broker, and its private key.
-    own: Option<(Pem, Pem)>,
+    client_auth: Option<(PemFile, PemFile)>,
 }
 
 impl Certificates {
     /// Refuses what cannot be used, and certificates for a connection that would not be secured by them.
     pub(super) fn new(settings: &Settings, is_secure: bool) -> Result<Self> {
-        let pem = |name, path: &Option<PathBuf>| Some(Pem::new(name, "settings", path.clone()?));
-        let ca = pem(CA, &settings.amqp_ca);
+        let pem =
+            |name, path: &Option<PathBuf>| Some(PemFile::new(name, "settings", path.clone()?));
+        let ca = pem(CA_VAR, &settings.amqp_ca);
         let cert = pem("TOA_OUTBOX_AMQP_CERT", &settings.amqp_cert);
         let key = pem("TOA_OUTBOX_AMQP_KEY", &settings.amqp_key);
         if let Some(file) = [&ca, &cert, &key].into_iter().flatten().next()
             && !is_secure
         {
-            return Err(file.refuse("no URI of TOA_OUTBOX_AMQP begins with amqps://"));
+            return Err(file.invalid("no URI of TOA_OUTBOX_AMQP begins with amqps://"));
         }
-        let own = match (cert, key) {
+        let client_auth = match (cert, key) {
             (Some(cert), Some(key)) => Some((cert, key)),
             (None, None) => None,
             (Some(cert), None) => {
-                return Err(cert.refuse("set TOA_OUTBOX_AMQP_KEY too, to its private key"));
+                return Err(cert.invalid("set TOA_OUTBOX_AMQP_KEY too, to its private key"));
             }
             (None, Some(key)) => {
-                return Err(key.refuse("set TOA_OUTBOX_AMQP_CERT too, to its certificate"));
+                return Err(key.invalid("set TOA_OUTBOX_AMQP_CERT too, to its certificate"));
             }
         };
-        let certificates = Self { ca, own };
+        let certificates = Self { ca, client_auth };
         if is_secure {
-            certificates.read()?;
+            certificates.load()?;
         }
         Ok(certificates)
     }
 
     /// As the files are now.
-    pub(super) fn read(&self) -> Result<Arc<ClientConfig>> {
-        let believing = believing(CA, self.ca.as_ref())?;
-        let config = match &self.own {
-            None => believing.with_no_client_auth(),
-            Some((cert, key)) => believing
+    pub(super) fn load(&self) -> Result<Arc<ClientConfig>> {
+        let builder = config_builder(CA_VAR, self.ca.as_ref())?;
+        let config = match &self.client_auth {
+            None => builder.with_no_client_auth(),
+            Some((cert, key)) => builder
                 .with_client_auth_cert(cert.certificates()?, key.key()?)
                 .map_err(|error| {
-                    key.refuse(format!(
+                    key.invalid(format!(
                         "expected the private key, the one of TOA_OUTBOX_AMQP_CERT: {error}"
                     ))
                 })?,
@@ -72,7 +73,7 @@ impl Certificates {
 
 /// What the two sides do not accept of each other, and what to do about it. None if the error is another's, or if what answers does not speak TLS at
 /// all.
-pub(super) fn fault(error: &io::Error) -> Option<String> {
+pub(super) fn describe_error(error: &io::Error) -> Option<String> {
     let error: &rustls::Error = error.get_ref()?.downcast_ref()?;
     Some(match error {
         rustls::Error::InvalidMessage(_) => return None,
@@ -93,7 +94,7 @@ pub(super) fn fault(error: &io::Error) -> Option<String> {
             }
             _ => format!("{error}; mend the broker's certificate"),
         },
-        rustls::Error::AlertReceived(alert) if is_about_the_client(*alert) => format!(
+        rustls::Error::AlertReceived(alert) if is_client_cert_alert(*alert) => format!(
             "{error}: the broker does not accept what this client shows; see TOA_OUTBOX_AMQP_CERT and TOA_OUTBOX_AMQP_KEY"
         ),
         _ => error.to_string(),
@@ -101,7 +102,7 @@ pub(super) fn fault(error: &io::Error) -> Option<String> {
 }
 
 /// Whether a broker says this of what a client shows, or of what it does not show.
-fn is_about_the_client(alert: Alert) -> bool {
+fn is_client_cert_alert(alert: Alert) -> bool {
     matches!(
         alert,
         Alert::CertificateRequired
@@ -126,9 +127,9 @@ mod tests {
 
     use super::*;
 
-    struct Folder(tempfile::TempDir);
+    struct TestDir(tempfile::TempDir);
 
-    impl Folder {
+    impl TestDir {
         fn new() -> Self {
             Self(tempfile::tempdir().unwrap())
         }
@@ -140,19 +141,19 @@ mod tests {
         }
     }
 
-    fn pair() -> (String, KeyPair) {
+    fn self_signed() -> (String, KeyPair) {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(["localhost".into()]).unwrap();
         (params.self_signed(&key).unwrap().pem(), key)
     }
 
-    fn refusal(settings: &Settings) -> String {
+    fn error_text(settings: &Settings) -> String {
         Certificates::new(settings, true).err().unwrap().to_string()
     }
 
     #[test]
-    fn a_certificate_and_its_key_are_taken_in_each_form_a_key_is_written_in() {
-        let (folder, (cert, key)) = (Folder::new(), pair());
+    fn accepts_pkcs8_and_sec1_keys() {
+        let (dir, (cert, key)) = (TestDir::new(), self_signed());
         let der = key.serialize_der();
         // PKCS#8 wraps the SEC1 form of a P-256 key, which comes last and has 109 bytes without its curve.
         let sec1 = STANDARD.encode(&der[der.len() - 109..]);
@@ -160,31 +161,31 @@ mod tests {
             format!("-----BEGIN EC PRIVATE KEY-----\n{sec1}\n-----END EC PRIVATE KEY-----\n");
         for key in [key.serialize_pem(), sec1] {
             let settings = Settings {
-                amqp_ca: folder.file("ca", &cert),
-                amqp_cert: folder.file("cert", &cert),
-                amqp_key: folder.file("key", key),
+                amqp_ca: dir.file("ca", &cert),
+                amqp_cert: dir.file("cert", &cert),
+                amqp_key: dir.file("key", key),
                 ..Settings::default()
             };
-            let read = Certificates::new(&settings, true).unwrap().read().unwrap();
-            assert!(read.client_auth_cert_resolver.has_certs());
+            let config = Certificates::new(&settings, true).unwrap().load().unwrap();
+            assert!(config.client_auth_cert_resolver.has_certs());
         }
     }
 
     #[test]
-    fn what_cannot_be_used_is_named_with_the_reason_and_without_what_is_in_it() {
-        let (folder, (cert, key), (_, other)) = (Folder::new(), pair(), pair());
+    fn invalid_file_error_names_setting_without_contents() {
+        let (dir, (cert, key), (_, other)) = (TestDir::new(), self_signed(), self_signed());
         let (cert_file, key_file) = (
-            folder.file("cert", &cert),
-            folder.file("key", key.serialize_pem()),
+            dir.file("cert", &cert),
+            dir.file("key", key.serialize_pem()),
         );
-        let empty = folder.file("empty", "");
-        let torn = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n";
+        let empty = dir.file("empty", "");
+        let truncated = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n";
         let secret = "-----BEGIN PRIVATE KEY-----\nhunter2!\n-----END PRIVATE KEY-----\n";
         let ca = |amqp_ca| Settings {
             amqp_ca,
             ..Settings::default()
         };
-        let own = |amqp_cert, amqp_key| Settings {
+        let client_auth = |amqp_cert, amqp_key| Settings {
             amqp_cert,
             amqp_key,
             ..Settings::default()
@@ -194,32 +195,40 @@ mod tests {
             (ca(Some("/".into())), "_CA", "directory"),
             (ca(empty.clone()), "_CA", "there is none in it"),
             (ca(key_file.clone()), "_CA", "there is none in it"),
-            (ca(folder.file("torn", torn)), "_CA", "BadEncoding"),
+            (ca(dir.file("torn", truncated)), "_CA", "BadEncoding"),
             (
-                own(cert_file.clone(), None),
+                client_auth(cert_file.clone(), None),
                 "_CERT",
                 "set TOA_OUTBOX_AMQP_KEY",
             ),
             (
-                own(None, key_file.clone()),
+                client_auth(None, key_file.clone()),
                 "_KEY",
                 "set TOA_OUTBOX_AMQP_CERT",
             ),
-            (own(empty.clone(), key_file), "_CERT", "there is none in it"),
-            (own(cert_file.clone(), empty), "_KEY", "there is none in it"),
             (
-                own(cert_file.clone(), folder.file("secret", secret)),
+                client_auth(empty.clone(), key_file),
+                "_CERT",
+                "there is none in it",
+            ),
+            (
+                client_auth(cert_file.clone(), empty),
+                "_KEY",
+                "there is none in it",
+            ),
+            (
+                client_auth(cert_file.clone(), dir.file("secret", secret)),
                 "_KEY",
                 "damaged",
             ),
             (
-                own(cert_file, folder.file("other", other.serialize_pem())),
+                client_auth(cert_file, dir.file("other", other.serialize_pem())),
                 "_KEY",
                 "KeyMismatch",
             ),
         ];
         for (settings, name, reason) in cases {
-            let text = refusal(&settings);
+            let text = error_text(&settings);
             println!("{text}");
             assert!(text.contains(&format!("AMQP{name} ")), "{text}");
             assert!(text.contains(reason) && !text.contains("hunter2"), "{text}");
@@ -227,29 +236,29 @@ mod tests {
     }
 
     #[test]
-    fn certificates_that_would_secure_nothing_are_refused() {
+    fn certificates_require_amqps() {
         let settings = Settings {
             amqp_ca: Some("ca.pem".into()),
             ..Settings::default()
         };
-        let refused = Certificates::new(&settings, false).err().unwrap();
-        assert!(refused.to_string().contains("amqps://"), "{refused}");
+        let error = Certificates::new(&settings, false).err().unwrap();
+        assert!(error.to_string().contains("amqps://"), "{error}");
     }
 
     #[test]
-    fn a_renewed_file_is_read_anew() {
-        let (folder, (cert, key)) = (Folder::new(), pair());
+    fn renewed_files_are_reloaded() {
+        let (dir, (cert, key)) = (TestDir::new(), self_signed());
         let settings = Settings {
-            amqp_ca: folder.file("ca", &cert),
-            amqp_cert: folder.file("cert", &cert),
-            amqp_key: folder.file("key", key.serialize_pem()),
+            amqp_ca: dir.file("ca", &cert),
+            amqp_cert: dir.file("cert", &cert),
+            amqp_key: dir.file("key", key.serialize_pem()),
             ..Settings::default()
         };
         let certificates = Certificates::new(&settings, true).unwrap();
-        let (_, other) = pair();
-        folder.file("key", other.serialize_pem());
-        assert!(certificates.read().is_err(), "half of it was renewed");
-        folder.file("key", key.serialize_pem());
-        assert!(certificates.read().is_ok());
+        let (_, other) = self_signed();
+        dir.file("key", other.serialize_pem());
+        assert!(certificates.load().is_err(), "half of it was renewed");
+        dir.file("key", key.serialize_pem());
+        assert!(certificates.load().is_ok());
     }
 }

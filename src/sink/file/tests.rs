@@ -7,10 +7,10 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     routing::label::Encoding,
-    sink::fixtures::{message, message_of},
+    sink::fixtures::{encoded_message, message},
 };
 
-fn numbered(numbers: std::ops::Range<usize>) -> Vec<Message> {
+fn messages(numbers: std::ops::Range<usize>) -> Vec<Message> {
     numbers
         .map(|number| message(&number.to_string(), "{}"))
         .collect()
@@ -34,19 +34,19 @@ fn rows(path: &Path) -> Vec<String> {
 }
 
 async fn append(sink: &JsonLines, batch: &[Message]) {
-    let verdicts = sink.deliver(batch).await.unwrap();
-    assert_eq!(verdicts, vec![Verdict::Accepted; batch.len()]);
+    let outcomes = sink.send(batch).await.unwrap();
+    assert_eq!(outcomes, vec![Outcome::Delivered; batch.len()]);
 }
 
 #[tokio::test]
-async fn a_message_is_a_line_of_json() {
+async fn writes_one_json_line_per_message() {
     let dir = TempDir::new().unwrap();
     let sink = JsonLines::open(path(&dir)).await.unwrap();
     let state = Encoding::Json
         .encode(&doc! { "_id": 7, "says": "two\nlines" }.into())
         .unwrap();
-    let plain = message_of("one", &state, Encoding::Json);
-    let packed = message_of("two", &[0xff, 0x00], Encoding::MessagePack);
+    let plain = encoded_message("one", &state, Encoding::Json);
+    let packed = encoded_message("two", &[0xff, 0x00], Encoding::MessagePack);
     append(&sink, &[plain, packed]).await;
     let text = fs::read_to_string(path(&dir)).unwrap();
     let lines: Vec<&str> = text.lines().collect();
@@ -60,137 +60,134 @@ async fn a_message_is_a_line_of_json() {
 }
 
 #[tokio::test]
-async fn wherever_a_crash_cut_it_there_are_whole_lines_only() {
+async fn partial_line_is_truncated_on_open() {
     let dir = TempDir::new().unwrap();
     let sink = JsonLines::open(path(&dir)).await.unwrap();
-    append(&sink, &numbered(0..3)).await;
+    append(&sink, &messages(0..3)).await;
     drop(sink);
-    let whole = fs::read(path(&dir)).unwrap();
-    for length in 0..=whole.len() {
-        fs::write(path(&dir), &whole[..length]).unwrap();
+    let contents = fs::read(path(&dir)).unwrap();
+    for length in 0..=contents.len() {
+        fs::write(path(&dir), &contents[..length]).unwrap();
         let sink = JsonLines::open(path(&dir)).await.unwrap();
-        append(&sink, &numbered(3..4)).await;
-        let kept = whole[..length]
+        append(&sink, &messages(3..4)).await;
+        let complete = contents[..length]
             .iter()
             .filter(|&&byte| byte == b'\n')
             .count();
-        let mut expected: Vec<String> = (0..kept).map(|number| number.to_string()).collect();
+        let mut expected: Vec<String> = (0..complete).map(|number| number.to_string()).collect();
         expected.push("3".into());
         assert_eq!(rows(&path(&dir)), expected, "cut at {length}");
     }
 }
 
 #[tokio::test]
-async fn a_piece_that_is_longer_than_what_is_read_at_once_is_cut_off() {
+async fn partial_line_longer_than_chunk_is_truncated() {
     let dir = TempDir::new().unwrap();
-    let piece = vec![b'x'; 3 * CHUNK as usize + 1];
+    let partial = vec![b'x'; 3 * CHUNK_SIZE as usize + 1];
     fs::write(
         path(&dir),
-        [b"{\"row\":\"0\"}\n".as_slice(), &piece].concat(),
+        [b"{\"row\":\"0\"}\n".as_slice(), &partial].concat(),
     )
     .unwrap();
     let sink = JsonLines::open(path(&dir)).await.unwrap();
-    append(&sink, &numbered(1..2)).await;
+    append(&sink, &messages(1..2)).await;
     assert_eq!(rows(&path(&dir)), ["0", "1"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_that_another_has_is_refused_by_name_after_a_while() {
+async fn locked_file_fails_after_timeout() {
     let dir = TempDir::new().unwrap();
     let first = JsonLines::open(path(&dir)).await.unwrap();
-    let began = Instant::now();
-    let refusal = JsonLines::open(path(&dir)).await.err().unwrap().to_string();
-    assert!(began.elapsed() >= PATIENCE);
+    let start = Instant::now();
+    let error = JsonLines::open(path(&dir)).await.err().unwrap().to_string();
+    assert!(start.elapsed() >= LOCK_TIMEOUT);
     assert!(
-        refusal.contains("events.jsonl") && refusal.contains("another process has it"),
-        "{refusal}"
+        error.contains("events.jsonl") && error.contains("another process has it"),
+        "{error}"
     );
     drop(first);
     assert!(JsonLines::open(path(&dir)).await.is_ok());
 }
 
 #[tokio::test]
-async fn a_full_file_makes_place_for_another_and_the_oldest_goes() {
+async fn rotation_drops_the_oldest_file() {
     let dir = TempDir::new().unwrap();
-    let sink = JsonLines::open(path(&dir)).await.unwrap().rotated(300, 2);
+    let sink = JsonLines::open(path(&dir)).await.unwrap().rotate(300, 2);
     for number in 0..8 {
-        append(&sink, &numbered(number..number + 1)).await;
+        append(&sink, &messages(number..number + 1)).await;
     }
-    let file = |suffix: &str| rows(&beside(&path(&dir), suffix));
+    let file = |suffix: &str| rows(&with_suffix(&path(&dir), suffix));
     // Two lines fit in 300 bytes.
     assert_eq!(rows(&path(&dir)), ["6", "7"]);
     assert_eq!(
         (file("1"), file("2")),
         (vec!["4".into(), "5".into()], vec!["2".into(), "3".into()])
     );
-    assert!(!beside(&path(&dir), "3").exists());
+    assert!(!with_suffix(&path(&dir), "3").exists());
     drop(sink);
-    let sink = JsonLines::open(path(&dir)).await.unwrap().rotated(300, 2);
-    append(&sink, &numbered(8..9)).await;
+    let sink = JsonLines::open(path(&dir)).await.unwrap().rotate(300, 2);
+    append(&sink, &messages(8..9)).await;
     assert_eq!(file("1"), ["6", "7"], "how long it is was not forgotten");
 }
 
 /// As where it was renamed, and there was no place for a new one.
 #[tokio::test]
-async fn a_full_file_that_someone_took_away_makes_place_and_the_old_ones_stay() {
+async fn deleted_file_is_recreated_without_rotating() {
     let dir = TempDir::new().unwrap();
-    let sink = JsonLines::open(path(&dir)).await.unwrap().rotated(300, 2);
+    let sink = JsonLines::open(path(&dir)).await.unwrap().rotate(300, 2);
     for number in 0..4 {
-        append(&sink, &numbered(number..number + 1)).await;
+        append(&sink, &messages(number..number + 1)).await;
     }
     fs::remove_file(path(&dir)).unwrap();
-    append(&sink, &numbered(4..5)).await;
+    append(&sink, &messages(4..5)).await;
     assert_eq!(rows(&path(&dir)), ["4"]);
-    assert_eq!(rows(&beside(&path(&dir), "1")), ["0", "1"]);
-    assert!(!beside(&path(&dir), "2").exists());
+    assert_eq!(rows(&with_suffix(&path(&dir), "1")), ["0", "1"]);
+    assert!(!with_suffix(&path(&dir), "2").exists());
 }
 
 #[tokio::test]
-async fn a_piece_that_cannot_be_cut_off_at_once_is_before_anything_else_is_written() {
+async fn torn_write_is_repaired_before_next_append() {
     let dir = TempDir::new().unwrap();
     let sink = JsonLines::open(path(&dir)).await.unwrap();
-    append(&sink, &numbered(0..1)).await;
-    let sick = File::open(path(&dir)).unwrap();
-    let well = std::mem::replace(&mut sink.appending.lock().await.file, sick);
-    assert!(sink.deliver(&numbered(1..2)).await.is_err());
-    (&well).write_all(b"{\"row\":").unwrap();
-    assert!(sink.deliver(&numbered(1..2)).await.is_err());
-    sink.appending.lock().await.file = well;
-    append(&sink, &numbered(1..2)).await;
+    append(&sink, &messages(0..1)).await;
+    let read_only = File::open(path(&dir)).unwrap();
+    let writable = std::mem::replace(&mut sink.writer.lock().await.file, read_only);
+    assert!(sink.send(&messages(1..2)).await.is_err());
+    (&writable).write_all(b"{\"row\":").unwrap();
+    assert!(sink.send(&messages(1..2)).await.is_err());
+    sink.writer.lock().await.file = writable;
+    append(&sink, &messages(1..2)).await;
     assert_eq!(rows(&path(&dir)), ["0", "1"]);
 }
 
 #[tokio::test]
-async fn a_disk_that_is_full_takes_nothing() {
+async fn full_disk_fails_the_batch() {
     let dir = TempDir::new().unwrap();
     std::os::unix::fs::symlink("/dev/full", path(&dir)).unwrap();
     let sink = JsonLines::open(path(&dir)).await.unwrap();
-    let refusal = sink.deliver(&numbered(0..1)).await.unwrap_err();
-    assert!(refusal.to_string().contains("No space left"), "{refusal}");
+    let error = sink.send(&messages(0..1)).await.unwrap_err();
+    assert!(error.to_string().contains("No space left"), "{error}");
 }
 
 /// The write before was given up, and goes on.
 #[tokio::test]
-async fn while_the_disk_hangs_nothing_waits_to_be_written() {
+async fn hung_write_makes_sink_unavailable() {
     let dir = TempDir::new().unwrap();
     let sink = JsonLines::open(path(&dir)).await.unwrap();
-    let hangs = sink.appending.lock().await;
-    let refusal = sink.deliver(&numbered(0..1)).await.unwrap_err();
-    assert!(refusal.is::<Unreachable>(), "{refusal}");
-    drop(hangs);
-    append(&sink, &numbered(0..1)).await;
+    let guard = sink.writer.lock().await;
+    let error = sink.send(&messages(0..1)).await.unwrap_err();
+    assert!(error.is::<Unavailable>(), "{error}");
+    drop(guard);
+    append(&sink, &messages(0..1)).await;
     assert_eq!(rows(&path(&dir)), ["0"]);
 }
 
 #[tokio::test]
-async fn a_directory_that_is_not_there_is_told() {
+async fn missing_directory_error_names_the_path() {
     let dir = TempDir::new().unwrap();
-    let refusal = JsonLines::open(dir.path().join("none/events.jsonl"))
+    let error = JsonLines::open(dir.path().join("none/events.jsonl"))
         .await
         .err()
         .unwrap();
-    assert!(
-        refusal.to_string().contains("none/events.jsonl"),
-        "{refusal}"
-    );
+    assert!(error.to_string().contains("none/events.jsonl"), "{error}");
 }

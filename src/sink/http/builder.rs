@@ -2,10 +2,13 @@
 
 use std::{fmt, fs, path::PathBuf, sync::Mutex, time::Duration};
 
-use super::{Http, TIMEOUT, body::Form, endpoint::Endpoint, refused, signature::Key};
+use super::{
+    Http, REQUEST_TIMEOUT, body::BodyFormat, endpoint::Endpoint, invalid_setting,
+    signature::SigningKey,
+};
 use crate::{
     error::Result,
-    sink::tls::{Pem, believing},
+    sink::tls::{PemFile, config_builder},
 };
 
 /// What an HTTP sink is made of; see [`Http::builder`].
@@ -15,7 +18,7 @@ pub struct HttpBuilder {
     secret: Option<Secret>,
     ca: Option<PathBuf>,
     timeout: Duration,
-    form: Form,
+    format: BodyFormat,
 }
 
 enum Secret {
@@ -29,8 +32,8 @@ impl HttpBuilder {
             url,
             secret: None,
             ca: None,
-            timeout: TIMEOUT,
-            form: Form::default(),
+            timeout: REQUEST_TIMEOUT,
+            format: BodyFormat::default(),
         }
     }
 
@@ -64,13 +67,13 @@ impl HttpBuilder {
 
     /// Sends each message in a request of its own.
     pub fn single(mut self) -> Self {
-        self.form.is_single = true;
+        self.format.is_single = true;
         self
     }
 
     /// Sends CloudEvents 1.0 in JSON: an array of them, or with [`single`](Self::single) one in structured mode.
     pub fn cloud_events(mut self) -> Self {
-        self.form.is_cloud = true;
+        self.format.is_cloud_events = true;
         self
     }
 
@@ -81,45 +84,45 @@ impl HttpBuilder {
     /// [`Error::Setting`](crate::Error::Setting) for what is missing or cannot be used, of which no secret and no path of
     /// the URL is shown.
     pub fn build(self) -> Result<Http> {
-        let endpoint = Endpoint::of(&self.url)?;
+        let endpoint = Endpoint::parse(&self.url)?;
         let key = self.key()?;
-        if self.timeout.is_zero() || self.timeout > TIMEOUT {
+        if self.timeout.is_zero() || self.timeout > REQUEST_TIMEOUT {
             let value = format!("{:?}", self.timeout);
-            let expected = format!("expected more than zero, and at most {TIMEOUT:?}");
-            return Err(refused("timeout", &value, &expected));
+            let expected = format!("expected more than zero, and at most {REQUEST_TIMEOUT:?}");
+            return Err(invalid_setting("timeout", &value, &expected));
         }
-        let ca = self.ca.map(|path| Pem::new("ca", "http sink", path));
+        let ca = self.ca.map(|path| PemFile::new("ca", "http sink", path));
         if endpoint.is_secure {
-            believing("ca", ca.as_ref())?;
+            config_builder("ca", ca.as_ref())?;
         } else if let Some(ca) = &ca {
-            return Err(ca.refuse("the URL does not begin with https://"));
+            return Err(ca.invalid("the URL does not begin with https://"));
         }
         Ok(Http {
             endpoint,
             key,
             ca,
             timeout: self.timeout,
-            form: self.form,
+            format: self.format,
             idle: Mutex::default(),
         })
     }
 
-    fn key(&self) -> Result<Key> {
+    fn key(&self) -> Result<SigningKey> {
         match &self.secret {
-            None => Err(refused(
+            None => Err(invalid_setting(
                 "secret",
                 "",
                 "expected a secret, or a file of one by secret_file: requests are signed with it",
             )),
-            Some(Secret::Text(secret)) => Key::of("secret", secret),
+            Some(Secret::Text(secret)) => SigningKey::parse("secret", secret),
             Some(Secret::File(path)) => {
                 let text = fs::read_to_string(path).map_err(|error| {
                     let expected =
                         format!("the file cannot be read: {error}; check its path and permissions");
-                    refused("secret_file", &path.display().to_string(), &expected)
+                    invalid_setting("secret_file", &path.display().to_string(), &expected)
                 })?;
                 let line = text.strip_suffix('\n').unwrap_or(&text);
-                Key::of("secret_file", line.strip_suffix('\r').unwrap_or(line))
+                SigningKey::parse("secret_file", line.strip_suffix('\r').unwrap_or(line))
             }
         }
     }
@@ -131,7 +134,7 @@ impl fmt::Debug for HttpBuilder {
         f.debug_struct("HttpBuilder")
             .field("ca", &self.ca)
             .field("timeout", &self.timeout)
-            .field("form", &self.form)
+            .field("form", &self.format)
             .finish_non_exhaustive()
     }
 }
@@ -143,11 +146,11 @@ mod tests {
     const URL: &str = "https://a/hunter2?t=hunter2";
 
     #[test]
-    fn url_and_secret_are_required_and_shown_nowhere() {
+    fn invalid_settings_fail_without_leaking_secrets() {
         let builder = || Http::builder(URL).secret("hunter2");
         println!("{:?} {:?}", builder(), builder().build().unwrap());
-        let shown = format!("{:?} {:?}", builder(), builder().build().unwrap());
-        assert!(!shown.contains("hunter2"), "{shown}");
+        let output = format!("{:?} {:?}", builder(), builder().build().unwrap());
+        assert!(!output.contains("hunter2"), "{output}");
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str, text: &str| {
             let path = dir.path().join(name);
@@ -192,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_break_at_the_end_of_a_file_is_not_of_the_secret() {
+    fn secret_file_trailing_newline_is_stripped() {
         let dir = tempfile::tempdir().unwrap();
         let sign = |http: Http| http.key.sign("a", 1, b"x");
         let expected = sign(Http::builder(URL).secret("hunter2 ").build().unwrap());

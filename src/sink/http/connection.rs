@@ -29,10 +29,10 @@ use super::endpoint::Endpoint;
 use crate::sink::connect::connect_any;
 
 /// How much of an answer's body is read. A body that is longer has no meaning.
-const MOST: usize = 64 * 1024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// How much of an answer's head is read; one that is longer is no answer.
-const HEAD: usize = 64 * 1024;
+const MAX_HEAD_BYTES: usize = 64 * 1024;
 
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
@@ -41,21 +41,21 @@ pub(super) struct Connection {
     sender: SendRequest<Full<Bytes>>,
     driver: http1::Connection<TokioIo<Box<dyn Duplex>>, Full<Bytes>>,
     /// Whether there was an answer on it before, so that the other side may end it for having been idle.
-    pub(super) has_answered: bool,
+    pub(super) is_reused: bool,
 }
 
 /// What was answered, with no body if there was too much of it.
-pub(super) type Answer = Response<Option<Bytes>>;
+pub(super) type BufferedResponse = Response<Option<Bytes>>;
 
 impl Connection {
     pub(super) async fn open(
         endpoint: &Endpoint,
         tls: Option<Arc<ClientConfig>>,
-        time: Duration,
+        timeout: Duration,
     ) -> io::Result<Self> {
         let host = endpoint.host();
         let addresses = lookup_host((host, endpoint.port())).await?.collect();
-        let stream = connect_any(addresses, time, TcpStream::connect).await?;
+        let stream = connect_any(addresses, timeout, TcpStream::connect).await?;
         stream.set_nodelay(true)?;
         let stream: Box<dyn Duplex> = match tls {
             Some(config) => {
@@ -66,14 +66,14 @@ impl Connection {
             None => Box::new(stream),
         };
         let (sender, driver) = http1::Builder::new()
-            .max_buf_size(HEAD)
+            .max_buf_size(MAX_HEAD_BYTES)
             .handshake(TokioIo::new(stream))
             .await
             .map_err(io::Error::other)?;
         Ok(Self {
             sender,
             driver,
-            has_answered: false,
+            is_reused: false,
         })
     }
 
@@ -89,23 +89,23 @@ impl Connection {
 
     /// Sends a request and awaits the answer to it, for as long as it takes. After an error, and after an answer that was
     /// too long, the connection is of no use any more.
-    pub(super) async fn exchange(
+    pub(super) async fn round_trip(
         &mut self,
         request: Request<Full<Bytes>>,
-    ) -> hyper::Result<Answer> {
-        let answering = async {
+    ) -> hyper::Result<BufferedResponse> {
+        let request_future = async {
             let response = self.sender.send_request(request).await?;
-            read(response).await
+            read_response(response).await
         };
-        tokio::pin!(answering);
-        let answer = tokio::select! {
+        tokio::pin!(request_future);
+        let result = tokio::select! {
             biased;
-            answer = &mut answering => answer,
+            result = &mut request_future => result,
             // What came until then is still there to be read.
-            _ = &mut self.driver => answering.await,
+            _ = &mut self.driver => request_future.await,
         };
-        self.has_answered |= answer.is_ok();
-        answer
+        self.is_reused |= result.is_ok();
+        result
     }
 }
 
@@ -117,9 +117,9 @@ impl<T: AsyncRead + Unpin> AsyncRead for LenientTls<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        to: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match Pin::new(&mut self.0).poll_read(context, to) {
+        match Pin::new(&mut self.0).poll_read(context, buf) {
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Poll::Ready(Ok(()))
             }
@@ -128,9 +128,9 @@ impl<T: AsyncRead + Unpin> AsyncRead for LenientTls<T> {
     }
 }
 
-async fn read(response: Response<Incoming>) -> hyper::Result<Answer> {
+async fn read_response(response: Response<Incoming>) -> hyper::Result<BufferedResponse> {
     let (head, body) = response.into_parts();
-    let body = match Limited::new(body, MOST).collect().await {
+    let body = match Limited::new(body, MAX_RESPONSE_BYTES).collect().await {
         Ok(body) => Some(body.to_bytes()),
         Err(error) => match error.downcast::<hyper::Error>() {
             Ok(error) => return Err(*error),
@@ -142,7 +142,7 @@ async fn read(response: Response<Incoming>) -> hyper::Result<Answer> {
 }
 
 /// Why there is no answer, in our own words.
-pub(super) fn fault(error: &hyper::Error) -> &'static str {
+pub(super) fn describe_error(error: &hyper::Error) -> &'static str {
     match error {
         error if error.is_incomplete_message() => "the connection ended before the answer did",
         error if error.is_parse() => "what the destination answered is no HTTP/1.1",

@@ -5,7 +5,7 @@ use hyper::{
     http::uri::{Authority, PathAndQuery, Scheme},
 };
 
-use super::refused;
+use super::invalid_setting;
 use crate::error::Result;
 
 /// A URL taken apart. Its path and query are shown to nobody: many destinations keep a token there.
@@ -16,29 +16,29 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(super) fn of(url: &str) -> Result<Self> {
+    pub(super) fn parse(url: &str) -> Result<Self> {
         let expected =
             "expected http:// or https://, a host, and perhaps a port, a path and a query";
         // No part of what cannot be read: any may be a secret.
-        let refuse = |expected: &str| refused("url", "…", expected);
+        let invalid = |expected: &str| invalid_setting("url", "…", expected);
         let parts = url
             .parse::<Uri>()
-            .map_err(|_| refuse(expected))?
+            .map_err(|_| invalid(expected))?
             .into_parts();
         let (Some(scheme), Some(authority), Some(path)) =
             (parts.scheme, parts.authority, parts.path_and_query)
         else {
-            return Err(refuse(expected));
+            return Err(invalid(expected));
         };
         if authority.as_str().contains('@') {
-            return Err(refuse(
+            return Err(invalid(
                 "expected no user and no password in it; requests are signed by the secret",
             ));
         }
         let is_secure = scheme == Scheme::HTTPS;
         let is_http = is_secure || scheme == Scheme::HTTP;
         if !is_http || authority.host().is_empty() || authority.port_u16() == Some(0) {
-            return Err(refuse(expected));
+            return Err(invalid(expected));
         }
         Ok(Self {
             is_secure,
@@ -56,8 +56,8 @@ impl Endpoint {
     }
 
     pub(super) fn port(&self) -> u16 {
-        let usual = if self.is_secure { 443 } else { 80 };
-        self.authority.port_u16().unwrap_or(usual)
+        let default = if self.is_secure { 443 } else { 80 };
+        self.authority.port_u16().unwrap_or(default)
     }
 
     /// What is asked for of the host.
@@ -77,7 +77,7 @@ mod tests {
     use super::Endpoint;
 
     #[test]
-    fn a_url_is_taken_apart() {
+    fn url_is_parsed() {
         for (url, host, port, target, address) in [
             ("http://a", "a", 80, "/", "http://a"),
             ("https://a.b/in?t=x", "a.b", 443, "/in?t=x", "https://a.b"),
@@ -90,7 +90,7 @@ mod tests {
             ),
             ("HTTP://a:8080?x", "a", 8080, "/?x", "http://a:8080"),
         ] {
-            let endpoint = Endpoint::of(url).unwrap();
+            let endpoint = Endpoint::parse(url).unwrap();
             assert_eq!((endpoint.host(), endpoint.port()), (host, port), "{url}");
             assert_eq!(endpoint.target().to_string(), target, "{url}");
             assert_eq!(endpoint.address(), address, "{url}");
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_url_is_refused_and_not_repeated() {
+    fn invalid_url_error_omits_the_url() {
         for url in [
             "",
             "hunter2",
@@ -109,7 +109,7 @@ mod tests {
             "https://me:hunter2@a/",
             "https://a b/hunter2",
         ] {
-            let text = Endpoint::of(url).err().unwrap().to_string();
+            let text = Endpoint::parse(url).err().unwrap().to_string();
             assert!(
                 text.starts_with("url ") && !text.contains("hunter2"),
                 "{text}"

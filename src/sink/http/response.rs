@@ -11,57 +11,59 @@ use hyper::header::RETRY_AFTER;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::connection::Answer;
-use crate::{model::pause::is_usable, sink::Verdict};
+use super::connection::BufferedResponse;
+use crate::{model::pause::is_valid_circuit, sink::Outcome};
 
 /// What becomes of each message of a request, in the order of their `ids`.
 ///
 /// # Errors
 ///
 /// Why the request failed, where nobody knows whether one message is to blame.
-pub(super) fn verdicts(
-    answer: &Answer,
+pub(super) fn classify(
+    response: &BufferedResponse,
     ids: &[String],
     now: SystemTime,
-) -> Result<Vec<Verdict>, String> {
-    let body = answer.body().as_deref().unwrap_or_default();
-    let by_status = by_status(answer, now);
-    let mut said = match said(body, ids) {
-        Some(said) => said,
+) -> Result<Vec<Outcome>, String> {
+    let body = response.body().as_deref().unwrap_or_default();
+    let fallback = status_outcome(response, now);
+    let mut by_id = match parse_dispositions(body, ids) {
+        Some(by_id) => by_id,
         // It may have said that it did not take them.
-        None if by_status == Ok(Verdict::Accepted) => return Err(UNCLEAR.into()),
+        None if fallback == Ok(Outcome::Delivered) => return Err(INVALID_DISPOSITION.into()),
         None => HashMap::new(),
     };
-    if said.is_empty() {
-        return Ok(vec![by_status?; ids.len()]);
+    if by_id.is_empty() {
+        return Ok(vec![fallback?; ids.len()]);
     }
-    let by_status = by_status.unwrap_or_else(Verdict::Failed);
-    let each = ids.iter().map(|id| said.remove(id));
-    Ok(each.map(|own| own.unwrap_or(by_status.clone())).collect())
+    let fallback = fallback.unwrap_or_else(Outcome::Retry);
+    let entries = ids.iter().map(|id| by_id.remove(id));
+    Ok(entries
+        .map(|outcome| outcome.unwrap_or(fallback.clone()))
+        .collect())
 }
 
 /// Why a request failed that the destination answered with a 2xx.
-const UNCLEAR: &str = "the disposition in the destination's answer cannot be understood: its word, an id or retry_after is wrong";
+const INVALID_DISPOSITION: &str = "the disposition in the destination's answer cannot be understood: its word, an id or retry_after is wrong";
 
 /// What becomes of the message of this id.
 #[derive(Deserialize)]
 struct NamedDisposition {
     id: String,
     #[serde(flatten)]
-    said: Disposition,
+    disposition: Disposition,
 }
 
 /// What becomes of a message. Whatever else stands there has no meaning.
 #[derive(Deserialize)]
 struct Disposition {
-    disposition: Word,
+    disposition: DispositionKind,
     retry_after: Option<u64>,
     circuit: Option<String>,
 }
 
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Word {
+enum DispositionKind {
     Accepted,
     Duplicate,
     Rejected,
@@ -70,85 +72,87 @@ enum Word {
 }
 
 /// What the body says of messages, by their ids: of all that were sent, of some, or of none. None if it has a disposition that cannot be understood.
-fn said(body: &[u8], ids: &[String]) -> Option<HashMap<String, Verdict>> {
+fn parse_dispositions(body: &[u8], ids: &[String]) -> Option<HashMap<String, Outcome>> {
     let Ok(mut body) = serde_json::from_slice::<Map<String, Value>>(body) else {
         return Some(HashMap::new());
     };
-    if let Some(each) = body.remove("dispositions") {
-        let each: Vec<NamedDisposition> = serde_json::from_value(each).ok()?;
-        let count = each.len();
-        let sent = each.into_iter().filter(|one| ids.contains(&one.id));
-        let said: HashMap<_, _> = sent.map(|one| (one.id, one.said.verdict())).collect();
+    if let Some(entries) = body.remove("dispositions") {
+        let entries: Vec<NamedDisposition> = serde_json::from_value(entries).ok()?;
+        let count = entries.len();
+        let sent = entries.into_iter().filter(|entry| ids.contains(&entry.id));
+        let by_id: HashMap<_, _> = sent
+            .map(|entry| (entry.id, entry.disposition.into_outcome()))
+            .collect();
         // It names none twice, and none that was not sent.
-        return (said.len() == count).then_some(said);
+        return (by_id.len() == count).then_some(by_id);
     }
     if !body.contains_key("disposition") {
         return Some(HashMap::new());
     }
-    let all: Disposition = serde_json::from_value(body.into()).ok()?;
-    let verdict = all.verdict();
-    Some(ids.iter().map(|id| (id.clone(), verdict.clone())).collect())
+    let disposition: Disposition = serde_json::from_value(body.into()).ok()?;
+    let outcome = disposition.into_outcome();
+    Some(ids.iter().map(|id| (id.clone(), outcome.clone())).collect())
 }
 
 impl Disposition {
-    fn verdict(self) -> Verdict {
-        let after = self.retry_after.filter(|&seconds| seconds > 0);
-        let after = after.map(Duration::from_secs);
-        let reason = |word: &str| format!("the destination answered that it is {word}");
+    fn into_outcome(self) -> Outcome {
+        let delay = self.retry_after.filter(|&seconds| seconds > 0);
+        let delay = delay.map(Duration::from_secs);
+        let reason = |kind: &str| format!("the destination answered that it is {kind}");
         match self.disposition {
-            Word::Accepted => Verdict::Accepted,
-            Word::Duplicate => Verdict::Duplicate,
-            Word::Rejected => Verdict::Rejected(reason("rejected")),
-            Word::Retry if after.is_none() => Verdict::Failed(reason("to be sent again")),
-            Word::Retry => Verdict::Busy {
-                reason: reason("to be sent again") + long_rest(after),
-                after,
+            DispositionKind::Accepted => Outcome::Delivered,
+            DispositionKind::Duplicate => Outcome::Duplicate,
+            DispositionKind::Rejected => Outcome::Reject(reason("rejected")),
+            DispositionKind::Retry if delay.is_none() => Outcome::Retry(reason("to be sent again")),
+            DispositionKind::Retry => Outcome::Throttled {
+                reason: reason("to be sent again") + long_delay_hint(delay),
+                retry_after: delay,
             },
-            Word::Paused => Verdict::Paused {
+            DispositionKind::Paused => Outcome::Pause {
                 reason: reason("to be paused"),
-                circuit: self.circuit.filter(|id| is_usable(id)),
-                after,
+                circuit: self.circuit.filter(|id| is_valid_circuit(id)),
+                retry_after: delay,
             },
         }
     }
 }
 
 /// What the status says of every message alike.
-fn by_status(answer: &Answer, now: SystemTime) -> Result<Verdict, String> {
-    let status = answer.status().as_u16();
-    let retry_after = answer.headers().get(RETRY_AFTER);
-    let after = retry_after.and_then(|text| wait(text.to_str().ok()?, now));
-    let reason = format!("the destination answered {status}{}", remedy(status));
+fn status_outcome(response: &BufferedResponse, now: SystemTime) -> Result<Outcome, String> {
+    let status = response.status().as_u16();
+    let retry_after = response.headers().get(RETRY_AFTER);
+    let delay = retry_after.and_then(|text| parse_retry_after(text.to_str().ok()?, now));
+    let reason = format!("the destination answered {status}{}", status_hint(status));
     match status {
-        200..=299 => Ok(Verdict::Accepted),
-        410 => Ok(Verdict::Paused {
+        200..=299 => Ok(Outcome::Delivered),
+        410 => Ok(Outcome::Pause {
             reason,
             circuit: None,
-            after,
+            retry_after: delay,
         }),
         // No message is to blame, whatever it says of the time.
-        429 | 503 => Ok(Verdict::Busy {
-            reason: reason + long_rest(after),
-            after,
+        429 | 503 => Ok(Outcome::Throttled {
+            reason: reason + long_delay_hint(delay),
+            retry_after: delay,
         }),
         // A redirect as well: whoever is told of another place may decide whether to go there, we do not.
-        ..=399 | 401 | 403 | 404 | 407 | 408 | 425 => Ok(Verdict::Busy {
+        ..=399 | 401 | 403 | 404 | 407 | 408 | 425 => Ok(Outcome::Throttled {
             reason,
-            after: None,
+            retry_after: None,
         }),
-        400..=499 => Ok(Verdict::Rejected(reason)),
+        400..=499 => Ok(Outcome::Reject(reason)),
         500.. => Err(reason),
     }
 }
 
 /// From how long a rest on, whoever has repaired the destination would wonder why no messages come.
-const LONG: Duration = Duration::from_secs(60);
+const LONG_DELAY: Duration = Duration::from_secs(60);
 
 /// The reason ends with this if the destination has asked for a long rest. The time is not in it: with another text each second, the same trouble
 /// would look like a new one.
-fn long_rest(after: Option<Duration>) -> &'static str {
-    match after {
-        Some(after) if after >= LONG => {
+fn long_delay_hint(delay: Option<Duration>) -> &'static str {
+    match delay {
+        Some(delay) if delay >= LONG_DELAY => {
             ", and wants nothing for a while; restart the replica to try at once"
         }
         _ => "",
@@ -156,7 +160,7 @@ fn long_rest(after: Option<Duration>) -> &'static str {
 }
 
 /// What an operator may do about it.
-fn remedy(status: u16) -> &'static str {
+fn status_hint(status: u16) -> &'static str {
     match status {
         300..=399 => {
             ", which is not followed; set the URL to where it leads, if that is to be trusted"
@@ -172,15 +176,15 @@ fn remedy(status: u16) -> &'static str {
 }
 
 /// How long `Retry-After` says to wait: a positive whole number of seconds, or a date to come.
-fn wait(text: &str, now: SystemTime) -> Option<Duration> {
-    let wait = match text.bytes().all(|byte| byte.is_ascii_digit()) {
+fn parse_retry_after(text: &str, now: SystemTime) -> Option<Duration> {
+    let delay = match text.bytes().all(|byte| byte.is_ascii_digit()) {
         true => Duration::from_secs(text.parse().ok()?),
         false => httpdate::parse_http_date(text)
             .ok()?
             .duration_since(now)
             .ok()?,
     };
-    (!wait.is_zero()).then_some(wait)
+    (!delay.is_zero()).then_some(delay)
 }
 
 #[cfg(test)]
@@ -195,31 +199,31 @@ mod tests {
     }
 
     /// What becomes of two messages, the same of both.
-    fn verdict(status: u16, retry_after: Option<&str>, body: &str) -> Result<Verdict, String> {
-        let answer = Response::builder().status(status);
-        let answer = match retry_after {
-            Some(text) => answer.header(RETRY_AFTER, text),
-            None => answer,
+    fn outcome_for(status: u16, retry_after: Option<&str>, body: &str) -> Result<Outcome, String> {
+        let response = Response::builder().status(status);
+        let response = match retry_after {
+            Some(text) => response.header(RETRY_AFTER, text),
+            None => response,
         };
-        let answer = answer.body(Some(body.to_owned().into())).unwrap();
-        let verdicts = verdicts(&answer, &["a.x".into(), "b.x".into()], now())?;
-        assert!(verdicts.len() == 2 && verdicts[0] == verdicts[1]);
-        Ok(verdicts[0].clone())
+        let response = response.body(Some(body.to_owned().into())).unwrap();
+        let outcomes = classify(&response, &["a.x".into(), "b.x".into()], now())?;
+        assert!(outcomes.len() == 2 && outcomes[0] == outcomes[1]);
+        Ok(outcomes[0].clone())
     }
 
-    fn word(verdict: &Result<Verdict, String>) -> &'static str {
-        match verdict {
-            Ok(Verdict::Accepted) => "accepted",
-            Ok(Verdict::Rejected(_)) => "rejected",
-            Ok(Verdict::Busy { .. }) => "busy",
-            Ok(Verdict::Paused { .. }) => "paused",
-            Ok(Verdict::Duplicate) => "duplicate",
-            Ok(Verdict::Failed(_)) | Err(_) => "failed",
+    fn kind(outcome: &Result<Outcome, String>) -> &'static str {
+        match outcome {
+            Ok(Outcome::Delivered) => "accepted",
+            Ok(Outcome::Reject(_)) => "rejected",
+            Ok(Outcome::Throttled { .. }) => "busy",
+            Ok(Outcome::Pause { .. }) => "paused",
+            Ok(Outcome::Duplicate) => "duplicate",
+            Ok(Outcome::Retry(_)) | Err(_) => "failed",
         }
     }
 
     #[test]
-    fn every_status_has_its_meaning() {
+    fn every_status_is_classified() {
         for status in 100..=999 {
             let expected = match status {
                 200..=299 => "accepted",
@@ -229,23 +233,23 @@ mod tests {
                 400..=499 => "rejected",
                 _ => "failed",
             };
-            let verdict = verdict(status, None, "hunter2");
-            assert_eq!(word(&verdict), expected, "{status}");
+            let outcome = outcome_for(status, None, "hunter2");
+            assert_eq!(kind(&outcome), expected, "{status}");
         }
     }
 
     #[test]
-    fn a_disposition_goes_before_the_status() {
+    fn disposition_overrides_status() {
         for status in [200, 302, 409, 410, 500, 503] {
-            let verdict = verdict(status, Some("7"), r#"{"disposition":"accepted"}"#);
-            assert_eq!(word(&verdict), "accepted", "{status}");
+            let outcome = outcome_for(status, Some("7"), r#"{"disposition":"accepted"}"#);
+            assert_eq!(kind(&outcome), "accepted", "{status}");
         }
-        let ignored = verdict(409, None, r#"{"disposition":"maybe"}"#);
-        assert_eq!(word(&ignored), "rejected");
+        let ignored = outcome_for(409, None, r#"{"disposition":"maybe"}"#);
+        assert_eq!(kind(&ignored), "rejected");
     }
 
     #[test]
-    fn how_long_to_wait_is_a_number_of_seconds_or_a_date() {
+    fn retry_after_parses_seconds_and_dates() {
         for (text, seconds) in [
             ("30", Some(30)),
             ("007", Some(7)),
@@ -263,124 +267,134 @@ mod tests {
             ("Sun, 06 Nov 1994 08:49:37 GMT", None),
             ("Sun, 06 Nov 1994 08:48:37 GMT", None),
         ] {
-            let wait = wait(text, now()).map(|wait| wait.as_secs());
-            assert_eq!(wait, seconds, "{text}");
+            let delay = parse_retry_after(text, now()).map(|delay| delay.as_secs());
+            assert_eq!(delay, seconds, "{text}");
         }
     }
 
     #[test]
-    fn waits_are_read_where_they_have_a_meaning() {
-        let after = |status, retry_after| match verdict(status, Some(retry_after), "") {
-            Ok(Verdict::Busy { after, .. } | Verdict::Paused { after, .. }) => after,
+    fn retry_after_applies_to_410_429_503() {
+        let delay_for = |status, retry_after| match outcome_for(status, Some(retry_after), "") {
+            Ok(
+                Outcome::Throttled {
+                    retry_after: delay, ..
+                }
+                | Outcome::Pause {
+                    retry_after: delay, ..
+                },
+            ) => delay,
             other => panic!("{status}: {other:?}"),
         };
         let seconds = Some(Duration::from_secs(30));
         for (status, expected) in [(429, seconds), (503, seconds), (410, seconds), (404, None)] {
-            assert_eq!(after(status, "30"), expected, "{status}");
+            assert_eq!(delay_for(status, "30"), expected, "{status}");
         }
         for status in [429, 503, 410, 401] {
-            assert_eq!(after(status, "soon"), None, "{status}");
+            assert_eq!(delay_for(status, "soon"), None, "{status}");
         }
     }
 
     #[test]
-    fn a_reason_says_that_the_destination_wants_a_long_rest() {
-        let said = r#"{"disposition":"retry","retry_after":3600}"#;
-        for verdict in [verdict(503, Some("3600"), ""), verdict(200, None, said)] {
-            let Ok(Verdict::Busy { reason, .. }) = verdict else {
-                panic!("{verdict:?}")
+    fn reason_mentions_long_retry_after() {
+        let body = r#"{"disposition":"retry","retry_after":3600}"#;
+        for outcome in [
+            outcome_for(503, Some("3600"), ""),
+            outcome_for(200, None, body),
+        ] {
+            let Ok(Outcome::Throttled { reason, .. }) = outcome else {
+                panic!("{outcome:?}")
             };
             assert!(reason.contains("wants nothing for a while"), "{reason}");
         }
         for short in [None, Some("5")] {
-            let unsaid = format!("{:?}", verdict(503, short, ""));
-            assert!(!unsaid.contains("wants nothing"), "{unsaid}");
+            let output = format!("{:?}", outcome_for(503, short, ""));
+            assert!(!output.contains("wants nothing"), "{output}");
         }
     }
 
     #[test]
-    fn what_the_destination_writes_is_in_no_reason() {
+    fn reason_omits_response_content() {
         for status in 100..=999 {
-            let said = format!("{:?}", verdict(status, Some("hunter2"), "hunter2"));
-            assert!(!said.contains("hunter2"), "{said}");
+            let output = format!("{:?}", outcome_for(status, Some("hunter2"), "hunter2"));
+            assert!(!output.contains("hunter2"), "{output}");
         }
     }
 
-    fn of(body: &str) -> Result<Vec<Verdict>, String> {
-        let answer = Response::new(Some(body.to_owned().into()));
-        verdicts(&answer, &["a.x".into(), "b.x".into()], now())
+    fn classify_body(body: &str) -> Result<Vec<Outcome>, String> {
+        let response = Response::new(Some(body.to_owned().into()));
+        classify(&response, &["a.x".into(), "b.x".into()], now())
     }
 
     #[test]
-    fn one_word_is_for_all_of_it() {
-        for (word, verdict) in [
-            ("accepted", Verdict::Accepted),
-            ("duplicate", Verdict::Duplicate),
+    fn single_disposition_applies_to_whole_batch() {
+        for (kind, outcome) in [
+            ("accepted", Outcome::Delivered),
+            ("duplicate", Outcome::Duplicate),
         ] {
-            let verdicts = of(&format!(r#"{{"disposition":"{word}"}}"#));
-            assert_eq!(verdicts, Ok(vec![verdict; 2]));
+            let outcomes = classify_body(&format!(r#"{{"disposition":"{kind}"}}"#));
+            assert_eq!(outcomes, Ok(vec![outcome; 2]));
         }
-        let rejected = of(r#"{"disposition":"rejected"}"#).unwrap();
+        let rejected = classify_body(r#"{"disposition":"rejected"}"#).unwrap();
         assert!(matches!(
             rejected[..],
-            [Verdict::Rejected(_), Verdict::Rejected(_)]
+            [Outcome::Reject(_), Outcome::Reject(_)]
         ));
-        let retry = of(r#"{"disposition":"retry","retry_after":30}"#).unwrap();
+        let retry = classify_body(r#"{"disposition":"retry","retry_after":30}"#).unwrap();
         assert!(
-            matches!(retry[0], Verdict::Busy { after: Some(after), .. } if after.as_secs() == 30)
+            matches!(retry[0], Outcome::Throttled { retry_after: Some(delay), .. } if delay.as_secs() == 30)
         );
         assert_eq!(retry[0], retry[1]);
-        for at_any_time in ["", r#","retry_after":0"#, r#","retry_after":null"#] {
-            let failed = of(&format!(r#"{{"disposition":"retry"{at_any_time}}}"#)).unwrap();
-            assert!(matches!(
-                failed[..],
-                [Verdict::Failed(_), Verdict::Failed(_)]
-            ));
+        for no_delay in ["", r#","retry_after":0"#, r#","retry_after":null"#] {
+            let failed = classify_body(&format!(r#"{{"disposition":"retry"{no_delay}}}"#)).unwrap();
+            assert!(matches!(failed[..], [Outcome::Retry(_), Outcome::Retry(_)]));
         }
     }
 
     #[test]
-    fn a_circuit_that_cannot_be_one_is_left_out() {
+    fn invalid_circuit_is_ignored() {
         let long = "x".repeat(129);
-        for (circuit, is_taken) in [
+        for (circuit, is_valid) in [
             ("db-1_A", true),
             ("", false),
             ("a b", false),
             (&*long, false),
         ] {
             let body = format!(r#"{{"disposition":"paused","circuit":"{circuit}"}}"#);
-            let verdicts = of(&body).unwrap();
-            let Verdict::Paused {
-                circuit: taken,
-                after,
+            let outcomes = classify_body(&body).unwrap();
+            let Outcome::Pause {
+                circuit: parsed,
+                retry_after: delay,
                 ..
-            } = &verdicts[0]
+            } = &outcomes[0]
             else {
                 panic!("{body}")
             };
-            assert_eq!(taken.as_deref(), is_taken.then_some(circuit));
-            assert_eq!(*after, None);
+            assert_eq!(parsed.as_deref(), is_valid.then_some(circuit));
+            assert_eq!(*delay, None);
         }
     }
 
     #[test]
-    fn each_message_has_its_own_in_any_order_and_the_status_counts_for_the_others() {
+    fn unlisted_messages_fall_back_to_status() {
         let body = r#"{"dispositions":[{"id":"b.x","disposition":"duplicate"},{"id":"a.x","disposition":"accepted"}]}"#;
-        assert_eq!(of(body), Ok(vec![Verdict::Accepted, Verdict::Duplicate]));
-        let one = r#"{"dispositions":[{"id":"b.x","disposition":"retry"}]}"#;
-        let is_as_said = |verdicts: Result<Vec<Verdict>, String>| match &verdicts.unwrap()[..] {
-            [by_status, Verdict::Failed(_)] => by_status.clone(),
+        assert_eq!(
+            classify_body(body),
+            Ok(vec![Outcome::Delivered, Outcome::Duplicate])
+        );
+        let partial = r#"{"dispositions":[{"id":"b.x","disposition":"retry"}]}"#;
+        let first_outcome = |outcomes: Result<Vec<Outcome>, String>| match &outcomes.unwrap()[..] {
+            [fallback, Outcome::Retry(_)] => fallback.clone(),
             other => panic!("{other:?}"),
         };
-        assert_eq!(is_as_said(of(one)), Verdict::Accepted);
-        let answer = Response::builder().status(500);
-        let answer = answer.body(Some(one.into())).unwrap();
-        let failed = is_as_said(verdicts(&answer, &["a.x".into(), "b.x".into()], now()));
-        assert!(matches!(failed, Verdict::Failed(reason) if reason.contains("500")));
+        assert_eq!(first_outcome(classify_body(partial)), Outcome::Delivered);
+        let response = Response::builder().status(500);
+        let response = response.body(Some(partial.into())).unwrap();
+        let failed = first_outcome(classify(&response, &["a.x".into(), "b.x".into()], now()));
+        assert!(matches!(failed, Outcome::Retry(reason) if reason.contains("500")));
     }
 
     #[test]
-    fn what_is_no_disposition_says_nothing_and_what_else_a_disposition_has_neither() {
+    fn unrelated_body_content_is_ignored() {
         for body in [
             "",
             "ok",
@@ -393,12 +407,16 @@ mod tests {
             r#"{"disposition":"accepted","more":1,"id":7,"retry_after":1,"circuit":"a"}"#,
             r#"{"dispositions":[{"id":"a.x","disposition":"accepted","more":1}],"more":1}"#,
         ] {
-            assert_eq!(of(body), Ok(vec![Verdict::Accepted; 2]), "{body}");
+            assert_eq!(
+                classify_body(body),
+                Ok(vec![Outcome::Delivered; 2]),
+                "{body}"
+            );
         }
     }
 
     #[test]
-    fn a_disposition_that_cannot_be_understood_accepts_nothing() {
+    fn invalid_disposition_fails_the_batch() {
         for body in [
             r#"{"disposition":"ACCEPTED"}"#,
             r#"{"disposition":null}"#,
@@ -411,7 +429,11 @@ mod tests {
             r#"{"dispositions":[{"id":"a.x","disposition":"accepted"},{"id":"a.x","disposition":"retry"}]}"#,
             r#"{"dispositions":[{"id":"a","disposition":"retry"}]}"#,
         ] {
-            assert_eq!(of(body), Err(UNCLEAR.into()), "{body}");
+            assert_eq!(
+                classify_body(body),
+                Err(INVALID_DISPOSITION.into()),
+                "{body}"
+            );
         }
     }
 }

@@ -5,47 +5,47 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use ring::hmac;
 
-use super::refused;
+use super::invalid_setting;
 use crate::{
     error::Result,
     model::canonical::digest,
-    routing::{cloud_event::id, message::Message},
+    routing::{cloud_event::message_id, message::Message},
 };
 
 /// What a secret begins with that is written in base64.
-const ENCODED: &str = "whsec_";
+const BASE64_PREFIX: &str = "whsec_";
 
 /// Signs requests. It has no `Debug`: nobody is to see it.
-pub(super) struct Key(hmac::Key);
+pub(super) struct SigningKey(hmac::Key);
 
-impl Key {
+impl SigningKey {
     /// `name` is the setting the secret came from.
-    pub(super) fn of(name: &'static str, secret: &str) -> Result<Self> {
-        let refuse = |expected| refused(name, "…", expected);
-        let bytes = match secret.strip_prefix(ENCODED) {
+    pub(super) fn parse(name: &'static str, secret: &str) -> Result<Self> {
+        let invalid = |expected| invalid_setting(name, "…", expected);
+        let bytes = match secret.strip_prefix(BASE64_PREFIX) {
             Some(text) => STANDARD.decode(text).map_err(|_| {
-                refuse("expected base64 after whsec_; a secret that is no base64 goes without")
+                invalid("expected base64 after whsec_; a secret that is no base64 goes without")
             })?,
             None => secret.as_bytes().to_vec(),
         };
         match bytes.is_empty() {
-            true => Err(refuse("expected a secret that is not empty")),
+            true => Err(invalid("expected a secret that is not empty")),
             false => Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &bytes))),
         }
     }
 
     /// The value of `webhook-signature`.
     pub(super) fn sign(&self, id: &str, timestamp: u64, body: &[u8]) -> String {
-        let mut signing = hmac::Context::with_key(&self.0);
-        signing.update(format!("{id}.{timestamp}.").as_bytes());
-        signing.update(body);
-        format!("v1,{}", STANDARD.encode(signing.sign()))
+        let mut context = hmac::Context::with_key(&self.0);
+        context.update(format!("{id}.{timestamp}.").as_bytes());
+        context.update(body);
+        format!("v1,{}", STANDARD.encode(context.sign()))
     }
 }
 
 /// The identity of a batch: the same whenever the same messages are in it, in any order.
 pub(super) fn batch_id(batch: &[Message]) -> String {
-    let mut ids: Vec<String> = batch.iter().map(id).collect();
+    let mut ids: Vec<String> = batch.iter().map(message_id).collect();
     ids.sort_unstable();
     format!("batch_{}", hex::encode(digest(ids.join("\n").as_bytes())))
 }
@@ -56,8 +56,8 @@ mod tests {
     use crate::sink::fixtures::message;
 
     #[test]
-    fn signatures_are_those_of_the_specification() {
-        let key = Key::of("secret", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
+    fn signature_matches_the_spec() {
+        let key = SigningKey::parse("secret", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
         let (id, body) = ("msg_p5jXN8AQM9LWM0D4loKWxJek", br#"{"test": 2432232314}"#);
         let signature = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
         assert_eq!(key.sign(id, 1_614_265_330, body), signature);
@@ -65,17 +65,20 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_without_a_prefix_is_taken_as_it_is() {
-        let raw = Key::of("secret", "hunter2").unwrap();
+    fn unprefixed_secret_is_used_verbatim() {
+        let raw = SigningKey::parse("secret", "hunter2").unwrap();
         let encoded = format!("whsec_{}", STANDARD.encode("hunter2"));
-        let encoded = Key::of("secret", &encoded).unwrap();
+        let encoded = SigningKey::parse("secret", &encoded).unwrap();
         assert_eq!(raw.sign("a", 1, b"x"), encoded.sign("a", 1, b"x"));
     }
 
     #[test]
-    fn a_secret_that_is_none_is_refused_and_not_repeated() {
+    fn invalid_secret_error_omits_the_secret() {
         for secret in ["", "whsec_", "whsec_hunter2!"] {
-            let text = Key::of("secret", secret).err().unwrap().to_string();
+            let text = SigningKey::parse("secret", secret)
+                .err()
+                .unwrap()
+                .to_string();
             assert!(
                 text.starts_with("secret ") && !text.contains("hunter2"),
                 "{text}"
@@ -84,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_known_by_what_is_in_it_and_nothing_else() {
+    fn batch_id_depends_only_on_message_ids() {
         let (a, b) = (message("a", "{}"), message("b", "[]"));
         let both = batch_id(&[a.clone(), b.clone()]);
         assert_eq!(both, batch_id(&[b.clone(), a.clone()]));

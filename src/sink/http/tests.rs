@@ -9,17 +9,17 @@ use tokio::time::Instant;
 use super::*;
 use crate::{
     routing::label::Encoding,
-    sink::fixtures::{message, message_of},
-    support::{Asked, Hook, Reply as Says},
+    sink::fixtures::{encoded_message, message},
+    support::{Reply as Says, Request, WebhookServer},
 };
 
 const SECRET: &str = "whsec_aHVudGVyMg==";
 
 /// Long enough on a busy machine, short enough to be waited for.
-const SHORT: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-fn http(hook: &Hook) -> HttpBuilder {
-    Http::builder(hook.url("/in?t=1")).secret(SECRET)
+fn builder(server: &WebhookServer) -> HttpBuilder {
+    Http::builder(server.url("/in?t=1")).secret(SECRET)
 }
 
 fn messages(count: usize) -> Vec<Message> {
@@ -28,89 +28,95 @@ fn messages(count: usize) -> Vec<Message> {
         .collect()
 }
 
-async fn deliver(http: &Http, batch: &[Message]) -> Result<Vec<Verdict>, String> {
-    let delivered = http.deliver(batch).await;
-    delivered.map_err(|error| match error.is::<Unreachable>() {
+async fn send(http: &Http, batch: &[Message]) -> Result<Vec<Outcome>, String> {
+    let result = http.send(batch).await;
+    result.map_err(|error| match error.is::<Unavailable>() {
         true => format!("unreachable: {error}"),
         false => error.to_string(),
     })
 }
 
 /// What the server's answer to one message means.
-async fn verdict(says: Says) -> Verdict {
-    let hook = Hook::start().await;
-    hook.answers(move |_| says.clone());
-    let http = http(&hook).timeout(SHORT).build().unwrap();
-    match deliver(&http, &messages(1)).await {
-        Ok(mut verdicts) => verdicts.remove(0),
+async fn outcome_for(reply: Says) -> Outcome {
+    let server = WebhookServer::start().await;
+    server.respond_with(move |_| reply.clone());
+    let http = builder(&server).timeout(SHORT_TIMEOUT).build().unwrap();
+    match send(&http, &messages(1)).await {
+        Ok(mut outcomes) => outcomes.remove(0),
         // As whoever delivers takes it of a message alone.
-        Err(reason) => Verdict::Failed(reason),
+        Err(reason) => Outcome::Retry(reason),
     }
 }
 
-fn seconds(verdict: &Verdict) -> Option<u64> {
-    match verdict {
-        Verdict::Busy { after, .. } | Verdict::Paused { after, .. } => {
-            after.map(|after| after.as_secs())
+fn retry_after_secs(outcome: &Outcome) -> Option<u64> {
+    match outcome {
+        Outcome::Throttled {
+            retry_after: delay, ..
         }
+        | Outcome::Pause {
+            retry_after: delay, ..
+        } => delay.map(|delay| delay.as_secs()),
         other => panic!("{other:?}"),
     }
 }
 
-fn rows(asked: &Asked) -> Vec<String> {
-    let objects: Vec<Value> = serde_json::from_slice(&asked.body).unwrap();
+fn rows(request: &Request) -> Vec<String> {
+    let objects: Vec<Value> = serde_json::from_slice(&request.body).unwrap();
     let row = |object: &Value| object["row"].as_str().unwrap().to_owned();
     objects.iter().map(row).collect()
 }
 
 #[tokio::test]
-async fn a_batch_is_one_signed_request_and_the_next_goes_on_the_same_connection() {
-    let hook = Hook::start().await;
-    let http = http(&hook).build().unwrap();
+async fn batches_are_signed_and_reuse_the_connection() {
+    let server = WebhookServer::start().await;
+    let http = builder(&server).build().unwrap();
     let mut batch = messages(3);
     batch[1].attempt = 4;
     for _ in 0..2 {
-        assert_eq!(deliver(&http, &batch).await, Ok(vec![Verdict::Accepted; 3]));
+        assert_eq!(send(&http, &batch).await, Ok(vec![Outcome::Delivered; 3]));
     }
-    assert_eq!((hook.answered(204).len(), hook.connections()), (2, 1));
-    let asked = &hook.asked()[0];
-    assert_eq!(asked.line, "POST /in?t=1 HTTP/1.1");
-    assert_eq!(rows(asked), ["0", "1", "2"]);
-    let key = Key::of("secret", SECRET).unwrap();
-    let timestamp = asked.header("webhook-timestamp").parse().unwrap();
-    let signature = key.sign(asked.header("webhook-id"), timestamp, &asked.body);
+    assert_eq!(
+        (server.requests_with_status(204).len(), server.connections()),
+        (2, 1)
+    );
+    let request = &server.requests()[0];
+    assert_eq!(request.request_line, "POST /in?t=1 HTTP/1.1");
+    assert_eq!(rows(request), ["0", "1", "2"]);
+    let key = SigningKey::parse("secret", SECRET).unwrap();
+    let timestamp = request.header("webhook-timestamp").parse().unwrap();
+    let signature = key.sign(request.header("webhook-id"), timestamp, &request.body);
     for (name, value) in [
         ("webhook-signature", &*signature),
         ("webhook-id", &batch_id(&batch)),
         ("content-type", "application/json"),
         ("toa-delivery", "live"),
         ("toa-attempt", "4"),
-        ("host", hook.url("").strip_prefix("http://").unwrap()),
+        ("host", server.url("").strip_prefix("http://").unwrap()),
     ] {
-        assert_eq!(asked.header(name), value, "{name}");
+        assert_eq!(request.header(name), value, "{name}");
     }
     let sent = UNIX_EPOCH + Duration::from_secs(timestamp);
     assert!(sent.elapsed().unwrap() < Duration::from_secs(60));
 }
 
 #[tokio::test]
-async fn a_single_message_goes_as_it_is_under_its_own_id() {
-    let hook = Hook::start().await;
-    let http = http(&hook).single().build().unwrap();
+async fn single_message_uses_raw_body_and_own_id() {
+    let server = WebhookServer::start().await;
+    let http = builder(&server).single().build().unwrap();
     let mut batch = vec![
-        message_of("a", &[0, 255], Encoding::Bson),
+        encoded_message("a", &[0, 255], Encoding::Bson),
         message("b", "7"),
     ];
     batch[1].is_replay = true;
-    assert_eq!(http.at_once(&batch), 1);
+    assert_eq!(http.batch_len(&batch), 1);
     for message in batch.chunks(1) {
-        assert_eq!(deliver(&http, message).await, Ok(vec![Verdict::Accepted]));
+        assert_eq!(send(&http, message).await, Ok(vec![Outcome::Delivered]));
     }
-    let [first, second] = &hook.asked()[..] else {
+    let [first, second] = &server.requests()[..] else {
         panic!("two requests")
     };
     assert_eq!((&*first.body, &*second.body), (&[0, 255][..], &b"7"[..]));
-    for (asked, name, value) in [
+    for (request, name, value) in [
         (first, "webhook-id", "a.created"),
         (first, "content-type", "application/bson"),
         (first, "toa-delivery", "live"),
@@ -119,30 +125,33 @@ async fn a_single_message_goes_as_it_is_under_its_own_id() {
         (second, "webhook-id", "b.created"),
         (second, "toa-delivery", "replay"),
     ] {
-        assert_eq!(asked.header(name), value, "{name}");
+        assert_eq!(request.header(name), value, "{name}");
     }
 }
 
 #[tokio::test]
-async fn every_answer_has_its_verdict() {
-    let soon = |seconds| {
-        let then = SystemTime::now() + Duration::from_secs(seconds);
-        httpdate::fmt_http_date(then)
+async fn responses_map_to_outcomes() {
+    let date_in = |seconds| {
+        let time = SystemTime::now() + Duration::from_secs(seconds);
+        httpdate::fmt_http_date(time)
     };
-    let late = Says::Late(SHORT / 3, Box::new(Says::status(200)));
-    assert_eq!(verdict(late).await, Verdict::Accepted);
-    let asked = verdict(Says::with(429, "retry-after", "30")).await;
-    assert_eq!(seconds(&asked), Some(30));
-    let asked = verdict(Says::with(503, "Retry-After", soon(100))).await;
-    assert!((90..=100).contains(&seconds(&asked).unwrap()), "{asked:?}");
+    let late = Says::Delayed(SHORT_TIMEOUT / 3, Box::new(Says::status(200)));
+    assert_eq!(outcome_for(late).await, Outcome::Delivered);
+    let outcome = outcome_for(Says::with_header(429, "retry-after", "30")).await;
+    assert_eq!(retry_after_secs(&outcome), Some(30));
+    let outcome = outcome_for(Says::with_header(503, "Retry-After", date_in(100))).await;
+    assert!(
+        (90..=100).contains(&retry_after_secs(&outcome).unwrap()),
+        "{outcome:?}"
+    );
     for (status, value) in [(429, "0"), (429, "-1"), (503, "soon")] {
-        let asked = verdict(Says::with(status, "retry-after", value)).await;
-        assert_eq!(seconds(&asked), None, "{status} {value}");
+        let outcome = outcome_for(Says::with_header(status, "retry-after", value)).await;
+        assert_eq!(retry_after_secs(&outcome), None, "{status} {value}");
     }
     for status in [409, 413, 400, 422] {
-        let asked = verdict(Says::body(status, "hunter2")).await;
-        let Verdict::Rejected(reason) = asked else {
-            panic!("{status}: {asked:?}")
+        let outcome = outcome_for(Says::body(status, "hunter2")).await;
+        let Outcome::Reject(reason) = outcome else {
+            panic!("{status}: {outcome:?}")
         };
         assert!(
             reason.contains(&status.to_string()) && !reason.contains("hunter2"),
@@ -150,16 +159,16 @@ async fn every_answer_has_its_verdict() {
         );
     }
     for status in [401, 403, 404] {
-        let asked = verdict(Says::status(status)).await;
-        assert_eq!(seconds(&asked), None, "{status}");
+        let outcome = outcome_for(Says::status(status)).await;
+        assert_eq!(retry_after_secs(&outcome), None, "{status}");
     }
-    let asked = verdict(Says::status(500)).await;
-    assert!(matches!(asked, Verdict::Failed(_)), "{asked:?}");
+    let outcome = outcome_for(Says::status(500)).await;
+    assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
 }
 
 #[tokio::test]
-async fn what_is_gone_is_paused_by_its_circuit_or_without_one() {
-    for (body, expected, wait) in [
+async fn status_410_pauses_with_optional_circuit() {
+    for (body, expected, delay) in [
         ("hunter2", None, None),
         (
             r#"{"disposition":"paused","circuit":"db-1","retry_after":9}"#,
@@ -172,9 +181,9 @@ async fn what_is_gone_is_paused_by_its_circuit_or_without_one() {
             None,
         ),
     ] {
-        let paused = verdict(Says::body(410, body)).await;
-        assert_eq!(seconds(&paused), wait);
-        let Verdict::Paused {
+        let paused = outcome_for(Says::body(410, body)).await;
+        assert_eq!(retry_after_secs(&paused), delay);
+        let Outcome::Pause {
             circuit, reason, ..
         } = paused
         else {
@@ -186,162 +195,163 @@ async fn what_is_gone_is_paused_by_its_circuit_or_without_one() {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_not_whole_is_a_failure() {
-    for (says, reason) in [
-        (Says::Half(200), "before the answer was whole"),
-        (Says::HangUp, "the connection ended before"),
+async fn incomplete_response_is_a_failure() {
+    for (reply, reason) in [
+        (Says::Truncated(200), "before the answer was whole"),
+        (Says::Close, "the connection ended before"),
         (Says::Reset, "the connection"),
-        (Says::Nonsense, "no HTTP"),
-        (Says::Silence, "within 300ms"),
+        (Says::Garbage, "no HTTP"),
+        (Says::Hang, "within 300ms"),
         (Says::Trickle, "within 300ms"),
     ] {
-        let failed = verdict(says.clone()).await;
-        let Verdict::Failed(said) = &failed else {
-            panic!("{says:?}: {failed:?}")
+        let failed = outcome_for(reply.clone()).await;
+        let Outcome::Retry(actual) = &failed else {
+            panic!("{reply:?}: {failed:?}")
         };
-        assert!(said.contains(reason), "{says:?}: {said}");
+        assert!(actual.contains(reason), "{reply:?}: {actual}");
     }
 }
 
 #[tokio::test]
-async fn an_answer_without_end_is_read_up_to_a_bound_and_counts_by_its_status() {
-    let began = Instant::now();
-    assert_eq!(verdict(Says::Endless(200)).await, Verdict::Accepted);
+async fn endless_response_is_classified_by_status() {
+    let start = Instant::now();
+    assert_eq!(outcome_for(Says::Endless(200)).await, Outcome::Delivered);
     assert!(matches!(
-        verdict(Says::Endless(400)).await,
-        Verdict::Rejected(_)
+        outcome_for(Says::Endless(400)).await,
+        Outcome::Reject(_)
     ));
-    assert!(began.elapsed() < SHORT, "nobody waited for the end");
+    assert!(start.elapsed() < SHORT_TIMEOUT, "nobody waited for the end");
 }
 
 #[tokio::test]
-async fn a_disposition_that_is_longer_than_what_is_read_says_nothing() {
+async fn oversized_disposition_is_ignored() {
     let long = format!(r#"{}{{"disposition":"retry"}}"#, " ".repeat(64 * 1024));
-    assert_eq!(verdict(Says::body(200, long)).await, Verdict::Accepted);
+    assert_eq!(outcome_for(Says::body(200, long)).await, Outcome::Delivered);
     let padded = format!(r#"{}{{"disposition":"rejected"}}"#, " ".repeat(60 * 1024));
     assert!(matches!(
-        verdict(Says::body(200, padded)).await,
-        Verdict::Rejected(_)
+        outcome_for(Says::body(200, padded)).await,
+        Outcome::Reject(_)
     ));
 }
 
 #[tokio::test]
-async fn a_redirect_is_followed_to_nowhere() {
-    let (hook, other) = (Hook::start().await, Hook::start().await);
+async fn redirects_are_not_followed() {
+    let (server, other) = (WebhookServer::start().await, WebhookServer::start().await);
     for status in [301, 302, 303, 307, 308] {
-        for to in [hook.url("/other"), other.url("/in"), "/other".into()] {
-            hook.answers(move |_| Says::with(status, "location", to.clone()));
-            let verdicts = deliver(&http(&hook).build().unwrap(), &messages(1)).await;
-            assert!(matches!(verdicts.unwrap()[..], [Verdict::Busy { .. }]));
+        for location in [server.url("/other"), other.url("/in"), "/other".into()] {
+            server.respond_with(move |_| Says::with_header(status, "location", location.clone()));
+            let outcomes = send(&builder(&server).build().unwrap(), &messages(1)).await;
+            assert!(matches!(outcomes.unwrap()[..], [Outcome::Throttled { .. }]));
         }
     }
     assert_eq!(other.connections(), 0);
     assert!(
-        hook.asked()
+        server
+            .requests()
             .iter()
-            .all(|asked| asked.line.contains("/in?t=1"))
+            .all(|request| request.request_line.contains("/in?t=1"))
     );
 }
 
 #[tokio::test]
-async fn who_cannot_be_connected_to_is_unreachable_and_not_told_of_the_path() {
-    let hook = Hook::start().await;
+async fn connect_failure_is_unavailable_and_omits_path() {
+    let server = WebhookServer::start().await;
     let http_to = |url: String| {
         Http::builder(url)
             .secret(SECRET)
-            .timeout(SHORT)
+            .timeout(SHORT_TIMEOUT)
             .build()
             .unwrap()
     };
-    let secure = hook.url("/hunter2").replace("http:", "https:");
+    let secure = server.url("/hunter2").replace("http:", "https:");
     // It speaks no TLS.
-    let text = deliver(&http_to(secure), &messages(2)).await.unwrap_err();
+    let text = send(&http_to(secure), &messages(2)).await.unwrap_err();
     assert!(
         text.starts_with("unreachable: ") && !text.contains("hunter2"),
         "{text}"
     );
-    let http = http_to(hook.url("/hunter2"));
-    deliver(&http, &messages(2)).await.unwrap();
-    hook.leave().await;
-    let text = deliver(&http, &messages(2)).await.unwrap_err();
+    let http = http_to(server.url("/hunter2"));
+    send(&http, &messages(2)).await.unwrap();
+    server.stop().await;
+    let text = send(&http, &messages(2)).await.unwrap_err();
     assert!(
         text.starts_with("unreachable: ") && text.contains("refused"),
         "{text}"
     );
     let nowhere = http_to("http://nobody.invalid/hunter2".into());
-    let unknown = deliver(&nowhere, &messages(1)).await.unwrap_err();
+    let unknown = send(&nowhere, &messages(1)).await.unwrap_err();
     assert!(
         unknown.starts_with("unreachable: ") && !unknown.contains("hunter2"),
         "{unknown}"
     );
-    hook.come_back().await;
+    server.restart().await;
     assert_eq!(
-        deliver(&http, &messages(2)).await,
-        Ok(vec![Verdict::Accepted; 2])
+        send(&http, &messages(2)).await,
+        Ok(vec![Outcome::Delivered; 2])
     );
 }
 
 #[tokio::test]
-async fn a_connection_that_was_closed_meanwhile_costs_no_failure() {
-    let hook = Hook::start().await;
-    let http = http(&hook).build().unwrap();
+async fn closed_idle_connection_is_replaced() {
+    let server = WebhookServer::start().await;
+    let http = builder(&server).build().unwrap();
     for round in 1..=20 {
-        deliver(&http, &messages(1)).await.unwrap();
+        send(&http, &messages(1)).await.unwrap();
         // Ends the connections.
-        hook.leave().await;
-        hook.come_back().await;
-        assert_eq!(hook.connections(), round);
+        server.stop().await;
+        server.restart().await;
+        assert_eq!(server.connections(), round);
     }
-    assert_eq!(hook.asked().len(), 20);
+    assert_eq!(server.requests().len(), 20);
 }
 
 /// A firewall has forgotten the connection, and drops what is sent on it.
 #[tokio::test]
-async fn a_connection_that_was_idle_for_long_is_not_used_again() {
-    let hook = Hook::start().await;
-    hook.answers(|asked| match asked.earlier {
+async fn long_idle_connection_is_not_reused() {
+    let server = WebhookServer::start().await;
+    server.respond_with(|request| match request.index {
         0 => Says::status(204),
-        _ => Says::Silence,
+        _ => Says::Hang,
     });
-    let http = http(&hook).timeout(SHORT).build().unwrap();
-    deliver(&http, &messages(1)).await.unwrap();
+    let http = builder(&server).timeout(SHORT_TIMEOUT).build().unwrap();
+    send(&http, &messages(1)).await.unwrap();
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(240)).await;
     tokio::time::resume();
-    let delivered = deliver(&http, &messages(1)).await;
-    assert_eq!(delivered, Ok(vec![Verdict::Accepted]));
-    assert_eq!(hook.connections(), 2);
+    let result = send(&http, &messages(1)).await;
+    assert_eq!(result, Ok(vec![Outcome::Delivered]));
+    assert_eq!(server.connections(), 2);
 }
 
 #[tokio::test]
-async fn a_batch_that_fails_or_is_rejected_is_left_to_be_halved() {
-    let hook = Hook::start().await;
-    let http = http(&hook).timeout(SHORT).build().unwrap();
-    for says in [Says::status(500), Says::Reset, Says::Silence] {
-        hook.answers(move |_| says.clone());
-        deliver(&http, &messages(2)).await.unwrap_err();
+async fn failed_batch_is_left_for_bisection() {
+    let server = WebhookServer::start().await;
+    let http = builder(&server).timeout(SHORT_TIMEOUT).build().unwrap();
+    for reply in [Says::status(500), Says::Reset, Says::Hang] {
+        server.respond_with(move |_| reply.clone());
+        send(&http, &messages(2)).await.unwrap_err();
     }
-    hook.answers(|_| Says::status(400));
-    let rejected = deliver(&http, &messages(2)).await.unwrap();
+    server.respond_with(|_| Says::status(400));
+    let rejected = send(&http, &messages(2)).await.unwrap();
     assert!(matches!(
         rejected[..],
-        [Verdict::Rejected(_), Verdict::Rejected(_)]
+        [Outcome::Reject(_), Outcome::Reject(_)]
     ));
     // These speak of the destination: halves would fare no better.
     for status in [401, 429, 503, 302] {
-        hook.answers(move |_| Says::status(status));
-        let verdicts = deliver(&http, &messages(2)).await.unwrap();
+        server.respond_with(move |_| Says::status(status));
+        let outcomes = send(&http, &messages(2)).await.unwrap();
         assert!(matches!(
-            verdicts[..],
-            [Verdict::Busy { .. }, Verdict::Busy { .. }]
+            outcomes[..],
+            [Outcome::Throttled { .. }, Outcome::Throttled { .. }]
         ));
     }
 }
 
 #[tokio::test]
-async fn one_delivery_is_one_request_and_a_message_that_is_too_much_for_one_does_not_go() {
-    let hook = Hook::start().await;
-    let sink = http(&hook).build().unwrap();
+async fn oversized_message_is_rejected_without_sending() {
+    let server = WebhookServer::start().await;
+    let sink = builder(&server).build().unwrap();
     let large = |row: &str, kib: usize| message(row, &format!("\"{}\"", "x".repeat(kib * 1024)));
     let batch = [
         large("a", 600),
@@ -350,61 +360,65 @@ async fn one_delivery_is_one_request_and_a_message_that_is_too_much_for_one_does
         large("d", 600),
         message("e", "1"),
     ];
-    deliver(&sink, &batch).await.unwrap_err();
-    assert_eq!(hook.connections(), 0);
-    let mut verdicts = Vec::new();
-    while verdicts.len() < batch.len() {
-        let rest = &batch[verdicts.len()..];
-        let part = &rest[..sink.at_once(rest)];
-        verdicts.extend(deliver(&sink, part).await.unwrap());
+    send(&sink, &batch).await.unwrap_err();
+    assert_eq!(server.connections(), 0);
+    let mut outcomes = Vec::new();
+    while outcomes.len() < batch.len() {
+        let rest = &batch[outcomes.len()..];
+        let part = &rest[..sink.batch_len(rest)];
+        outcomes.extend(send(&sink, part).await.unwrap());
     }
     let [
-        Verdict::Accepted,
-        Verdict::Accepted,
-        Verdict::Rejected(reason),
-        Verdict::Accepted,
-        Verdict::Accepted,
-    ] = &verdicts[..]
+        Outcome::Delivered,
+        Outcome::Delivered,
+        Outcome::Reject(reason),
+        Outcome::Delivered,
+        Outcome::Delivered,
+    ] = &outcomes[..]
     else {
-        panic!("{verdicts:?}")
+        panic!("{outcomes:?}")
     };
     assert!(reason.starts_with("413, not sent"), "{reason}");
-    let asked = hook.asked();
+    let requests = server.requests();
     assert_eq!(
-        asked.iter().map(rows).collect::<Vec<_>>(),
+        requests.iter().map(rows).collect::<Vec<_>>(),
         [vec!["a", "b"], vec!["d", "e"]]
     );
-    assert!(asked.iter().all(|asked| asked.body.len() <= MOST));
-    let single = http(&hook).single().build().unwrap();
-    let verdicts = deliver(&single, &batch[2..3]).await.unwrap();
-    assert!(matches!(verdicts[..], [Verdict::Rejected(_)]));
-    assert_eq!(hook.asked().len(), 2);
+    assert!(
+        requests
+            .iter()
+            .all(|request| request.body.len() <= MAX_BODY_BYTES)
+    );
+    let single = builder(&server).single().build().unwrap();
+    let outcomes = send(&single, &batch[2..3]).await.unwrap();
+    assert!(matches!(outcomes[..], [Outcome::Reject(_)]));
+    assert_eq!(server.requests().len(), 2);
 }
 
 #[tokio::test]
-async fn nothing_leaves_any_more_when_a_delivery_was_dropped() {
-    let hook = Hook::start().await;
-    hook.answers(|_| Says::Silence);
-    let http = http(&hook).build().unwrap();
+async fn dropped_send_closes_the_connection() {
+    let server = WebhookServer::start().await;
+    server.respond_with(|_| Says::Hang);
+    let http = builder(&server).build().unwrap();
     let batch = messages(1);
-    let dropped = tokio::time::timeout(SHORT, http.deliver(&batch)).await;
+    let dropped = tokio::time::timeout(SHORT_TIMEOUT, http.send(&batch)).await;
     assert!(dropped.is_err());
-    hook.answers(|_| Says::status(200));
-    deliver(&http, &messages(1)).await.unwrap();
-    assert_eq!((hook.asked().len(), hook.connections()), (2, 2));
+    server.respond_with(|_| Says::status(200));
+    send(&http, &messages(1)).await.unwrap();
+    assert_eq!((server.requests().len(), server.connections()), (2, 2));
 }
 
 #[tokio::test]
-async fn the_secret_is_in_no_request() {
-    let hook = Hook::start().await;
-    deliver(&http(&hook).build().unwrap(), &messages(2))
+async fn requests_omit_the_secret() {
+    let server = WebhookServer::start().await;
+    send(&builder(&server).build().unwrap(), &messages(2))
         .await
         .unwrap();
-    let shown = format!("{:?} {}", hook.asked(), hook.asked()[0].text());
+    let output = format!("{:?} {}", server.requests(), server.requests()[0].text());
     let encoded = SECRET.strip_prefix("whsec_").unwrap();
     let secret = String::from_utf8(STANDARD.decode(encoded).unwrap()).unwrap();
     assert!(
-        !shown.contains(&secret) && !shown.contains(encoded),
-        "{shown}"
+        !output.contains(&secret) && !output.contains(encoded),
+        "{output}"
     );
 }

@@ -5,25 +5,25 @@ use std::collections::BTreeSet;
 use bson::{Document, RawDocument, doc};
 use serde::{Serialize, Serializer};
 
-use super::super::{Store, backlog::Kept, codec, within};
+use super::super::{Store, backlog::RowFilter, codec, timed};
 use crate::{error::Result, model::row::Date};
 
 /// The most reasons that are told apart in one collection.
-const MOST_REASONS: i64 = 100;
+const MAX_REASONS: i64 = 100;
 
 /// Deliveries to one sink that failed alike, or wait for the same reason.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Reason {
+pub(crate) struct FailureStats {
     pub(crate) sink: String,
     #[serde(rename = "reason")]
     pub(crate) error: String,
     /// Whether they were given up; otherwise they are still owed.
-    #[serde(rename = "state", serialize_with = "state")]
+    #[serde(rename = "state", serialize_with = "serialize_state")]
     pub(crate) is_dead: bool,
     pub(crate) deliveries: u64,
     /// Whether a message was tried and failed. Otherwise the destination only asked to wait.
     #[serde(skip)]
-    pub(crate) was_tried: bool,
+    pub(crate) was_attempted: bool,
     pub(crate) labels: BTreeSet<String>,
     /// When the first of them was given up, or since when the sink takes nothing.
     pub(crate) since: Option<Date>,
@@ -33,67 +33,69 @@ pub(crate) struct Reason {
     pub(crate) row: Option<String>,
 }
 
-fn state<S: Serializer>(is_dead: &bool, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(if *is_dead { "dead" } else { "outstanding" })
+fn serialize_state<S: Serializer>(is_dead: &bool, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(if *is_dead { "dead" } else { "outstanding" })
 }
 
 impl Store {
     /// Why deliveries of the first `most` rows failed that have failed ones, or were given up.
-    pub(crate) async fn reasons(&self, most: u64) -> Result<Vec<Reason>> {
-        let asked = async {
-            let mut reasons = Vec::new();
-            for (kept, field) in [(Kept::DeadAtAll, "dead"), (Kept::Partly, "owed")] {
-                let found = self.ask(kept, &stages(field, most), None).await?;
-                let found = found
+    pub(crate) async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
+        let query = async {
+            let mut failures = Vec::new();
+            for (kind, field) in [(RowFilter::AnyDead, "dead"), (RowFilter::Partial, "owed")] {
+                let groups = self
+                    .run_pipeline(kind, &pipeline(field, max_rows), None)
+                    .await?;
+                let groups = groups
                     .iter()
-                    .filter_map(|one| Reason::of(one, field == "dead"));
-                reasons.extend(found);
+                    .filter_map(|group| FailureStats::from_raw(group, field == "dead"));
+                failures.extend(groups);
             }
-            Ok(reasons)
+            Ok(failures)
         };
-        within(&self.rows, "looking for what failed", asked).await
+        timed(&self.rows, "looking for what failed", query).await
     }
 }
 
 /// Those of the first `most` rows that are listed in `field` and have failed, by sink and reason, the largest group first.
-fn stages(field: &str, most: u64) -> Vec<Document> {
-    let of = |name: &str| format!("${field}.{name}");
+fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
+    let path = |name: &str| format!("${field}.{name}");
     vec![
-        doc! { "$limit": i64::try_from(most).unwrap_or(i64::MAX) },
+        doc! { "$limit": i64::try_from(max_rows).unwrap_or(i64::MAX) },
         doc! { "$project": { field: 1 } },
         doc! { "$unwind": format!("${field}") },
         doc! { "$match": { format!("{field}.error"): { "$exists": true } } },
         doc! { "$group": {
-            "_id": { "sink": of("sink"), "error": of("error") },
+            "_id": { "sink": path("sink"), "error": path("error") },
             "deliveries": { "$sum": 1_i64 },
-            "attempts": { "$max": of("attempts") },
-            "labels": { "$addToSet": of("label") },
-            "first": { "$min": of("at") },
-            "last": { "$max": of("at") },
+            "attempts": { "$max": path("attempts") },
+            "labels": { "$addToSet": path("label") },
+            "first": { "$min": path("at") },
+            "last": { "$max": path("at") },
             "row": { "$first": "$_id" },
         } },
         doc! { "$sort": { "deliveries": -1 } },
-        doc! { "$limit": MOST_REASONS },
+        doc! { "$limit": MAX_REASONS },
     ]
 }
 
-impl Reason {
-    fn of(group: &RawDocument, is_dead: bool) -> Option<Self> {
-        let by = group.get_document("_id").ok()?;
+impl FailureStats {
+    fn from_raw(group: &RawDocument, is_dead: bool) -> Option<Self> {
+        let key = group.get_document("_id").ok()?;
         let labels = group.get_array("labels").ok()?.into_iter();
-        let at = |field| group.get_datetime(field).ok().map(Date::from);
+        let get_date = |field| group.get_datetime(field).ok().map(Date::from);
         Some(Self {
-            sink: by.get_str("sink").ok()?.to_owned(),
-            error: by.get_str("error").ok()?.to_owned(),
+            sink: key.get_str("sink").ok()?.to_owned(),
+            error: key.get_str("error").ok()?.to_owned(),
             is_dead,
-            deliveries: codec::whole(group, "deliveries")?.unsigned_abs(),
-            was_tried: codec::whole(group, "attempts").is_some_and(|attempts| attempts > 0),
+            deliveries: codec::get_i64(group, "deliveries")?.unsigned_abs(),
+            was_attempted: codec::get_i64(group, "attempts").is_some_and(|attempts| attempts > 0),
             labels: labels
                 .filter_map(|label| Some(label.ok()?.as_str()?.to_owned()))
                 .collect(),
-            since: at("first"),
-            last: at("last"),
-            row: Some(codec::shown(group.get("row").ok()??)),
+            since: get_date("first"),
+            last: get_date("last"),
+            row: Some(codec::display_value(group.get("row").ok()??)),
         })
     }
 }

@@ -4,41 +4,44 @@ use bson::{DateTime, Document, RawDocument, RawDocumentBuf, doc};
 use mongodb::options::Hint;
 
 use super::super::{
-    BAD_HINT, Store, all, codec,
+    BAD_HINT, Store, codec, fetch_all,
     migrate::{INDEX_NOT_FOUND, TTL_INDEX},
 };
 use crate::error::Result;
 
 /// How many of them are looked at.
-const MOST: usize = 500;
+const MAX_ROWS: usize = 500;
 
 /// The first of the rows that were done within some time.
 #[derive(Debug, Default)]
-pub(crate) struct Done {
+pub(crate) struct PublishHistory {
     /// When each was, in milliseconds since the epoch, and how long that took; none if its id does not tell when it was written.
     pub(crate) rows: Vec<(i64, Option<i64>)>,
     /// Whether there were more.
-    pub(crate) more: bool,
+    pub(crate) has_more: bool,
 }
 
 impl Store {
     /// The rows that were done from one moment until another, as far as they are kept. None where no index tells.
-    pub(crate) async fn done_within(&self, from: i64, until: i64) -> Result<Done> {
+    pub(crate) async fn published_between(&self, from: i64, until: i64) -> Result<PublishHistory> {
         let [from, until] = [from, until].map(DateTime::from_millis);
         let range = doc! { "$gte": from, "$lt": until };
-        let found = self.find_published(range, 1, MOST as i64 + 1).await?;
-        let more = found.len() > MOST;
-        let rows = found.iter().take(MOST).filter_map(|row| done(row));
-        Ok(Done {
+        let rows = self.find_published(range, 1, MAX_ROWS as i64 + 1).await?;
+        let has_more = rows.len() > MAX_ROWS;
+        let rows = rows
+            .iter()
+            .take(MAX_ROWS)
+            .filter_map(|row| publish_timing(row));
+        Ok(PublishHistory {
             rows: rows.collect(),
-            more,
+            has_more,
         })
     }
 
     /// When a row was last done for good, because every sink that it was owed to has it. None where no index tells.
-    pub(crate) async fn done_last(&self) -> Result<Option<DateTime>> {
-        let found = self.find_published(doc! { "$exists": true }, -1, 1).await?;
-        Ok(found
+    pub(crate) async fn last_published_at(&self) -> Result<Option<DateTime>> {
+        let rows = self.find_published(doc! { "$exists": true }, -1, 1).await?;
+        Ok(rows
             .first()
             .and_then(|row| row.get_datetime("publishedAt").ok()))
     }
@@ -53,25 +56,28 @@ impl Store {
     ) -> Result<Vec<RawDocumentBuf>> {
         let keys = doc! { "publishedAt": 1 };
         for hint in [Hint::Name(TTL_INDEX.into()), Hint::Keys(keys.clone())] {
-            let found = self
+            let query = self
                 .rows
                 .find(doc! { "published": true, "publishedAt": &range })
                 .sort(doc! { "publishedAt": direction })
                 .projection(keys.clone())
                 .hint(hint)
                 .limit(limit);
-            match all(&self.rows, "listing published rows", found).await {
+            match fetch_all(&self.rows, "listing published rows", query).await {
                 // The hint matches no index, or several.
                 Err(error) if error.has_code(BAD_HINT) || error.has_code(INDEX_NOT_FOUND) => {}
-                found => return found,
+                result => return result,
             }
         }
         Ok(Vec::new())
     }
 }
 
-fn done(row: &RawDocument) -> Option<(i64, Option<i64>)> {
-    let at = row.get_datetime("publishedAt").ok()?.timestamp_millis();
-    let written = codec::row_id_in(row).and_then(|id| id.time());
-    Some((at, written.map(|written| (at - written).max(0))))
+fn publish_timing(row: &RawDocument) -> Option<(i64, Option<i64>)> {
+    let published_at = row.get_datetime("publishedAt").ok()?.timestamp_millis();
+    let created_at = codec::read_row_id(row).and_then(|id| id.timestamp_millis());
+    Some((
+        published_at,
+        created_at.map(|created_at| (published_at - created_at).max(0)),
+    ))
 }

@@ -5,13 +5,13 @@ use bson::{Bson, RawBsonRef, RawDocument};
 use super::super::codec;
 
 /// The `_id` as an operator can type it; see [`ids`].
-pub(super) fn id(raw: &RawDocument) -> String {
+pub(super) fn display_id(raw: &RawDocument) -> String {
     let id = raw.get("_id").ok().flatten();
-    codec::shown(id.unwrap_or(RawBsonRef::Null))
+    codec::display_value(id.unwrap_or(RawBsonRef::Null))
 }
 
 /// Every `_id` that may be meant by a text.
-pub(crate) fn ids(text: &str) -> Vec<Bson> {
+pub(crate) fn id_candidates(text: &str) -> Vec<Bson> {
     let mut ids = vec![Bson::from(text)];
     if let Ok(uuid) = uuid::Uuid::try_parse(text) {
         ids.push(bson::Uuid::from_bytes(*uuid.as_bytes()).into());
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn the_id_that_is_shown_is_the_id_that_is_found() {
+    fn displayed_id_round_trips() {
         let uuid = bson::Uuid::new();
         for id in [
             Bson::from(uuid),
@@ -51,16 +51,16 @@ mod tests {
             Bson::Int64(7),
             Bson::from(bson::DateTime::from_millis(1_700_000_000_000)),
         ] {
-            let shown = super::id(&raw(doc! { "_id": id.clone() }));
-            assert!(ids(&shown).contains(&id), "{id:?}: {shown}");
+            let text = super::display_id(&raw(doc! { "_id": id.clone() }));
+            assert!(id_candidates(&text).contains(&id), "{id:?}: {text}");
         }
     }
 
     #[test]
-    fn a_uuid_is_found_with_and_without_hyphens() {
+    fn uuid_matches_with_or_without_hyphens() {
         let uuid = bson::Uuid::new();
         let simple = uuid.to_string().replace('-', "");
-        assert!(ids(&simple).contains(&uuid.into()));
-        assert!(ids(&uuid.to_string()).contains(&simple.into()));
+        assert!(id_candidates(&simple).contains(&uuid.into()));
+        assert!(id_candidates(&uuid.to_string()).contains(&simple.into()));
     }
 }

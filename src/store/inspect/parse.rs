@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bson::{DateTime, Document};
 
-use crate::model::row::now;
+use crate::model::row::now_millis;
 
 /// Parses a duration such as `500ms`, `90s` or `1h 30m`.
-pub(crate) fn span(text: &str) -> Result<Duration, String> {
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).ok();
     duration
         .filter(|duration| i64::try_from(duration.as_millis()).is_ok())
@@ -15,10 +15,10 @@ pub(crate) fn span(text: &str) -> Result<Duration, String> {
 }
 
 /// A moment: as RFC 3339 has it, or a span before now.
-pub(crate) fn moment(text: &str) -> Result<DateTime, String> {
-    if let Ok(span) = span(text) {
-        let ago = i64::try_from(span.as_millis()).unwrap_or(i64::MAX);
-        return Ok(DateTime::from_millis(now().saturating_sub(ago)));
+pub(crate) fn timestamp(text: &str) -> Result<DateTime, String> {
+    if let Ok(age) = duration(text) {
+        let millis = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
+        return Ok(DateTime::from_millis(now_millis().saturating_sub(millis)));
     }
     DateTime::parse_rfc3339_str(text).map_err(|_| {
         format!("expected a time such as 2026-01-31T09:00:00Z, or how long ago it is, such as 2h, not {text:?}")
@@ -47,9 +47,9 @@ mod tests {
     use bson::doc;
 
     #[test]
-    fn spans_are_read() {
+    fn parses_durations() {
         for (text, seconds) in [("90s", 90), ("5m", 300), ("2h", 7200), ("1d", 86_400)] {
-            assert_eq!(span(text), Ok(Duration::from_secs(seconds)));
+            assert_eq!(duration(text), Ok(Duration::from_secs(seconds)));
         }
         for text in [
             "",
@@ -59,18 +59,21 @@ mod tests {
             "99999999999999999999d",
             "9999999999999999d",
         ] {
-            assert!(span(text).unwrap_err().contains("such as 5m"), "{text}");
+            assert!(duration(text).unwrap_err().contains("such as 5m"), "{text}");
         }
     }
 
     #[test]
-    fn moments_are_times_or_spans_before_now() {
+    fn parses_absolute_and_relative_times() {
         let time = "2026-01-31T09:00:00Z";
-        assert_eq!(moment(time).unwrap().try_to_rfc3339_string().unwrap(), time);
-        let hour_ago = moment("1h").unwrap().timestamp_millis();
-        let hour = now() - hour_ago;
-        assert!((3_600_000..3_660_000).contains(&hour), "{hour}");
-        assert!(moment("yesterday").unwrap_err().contains("such as 2h"));
+        assert_eq!(
+            timestamp(time).unwrap().try_to_rfc3339_string().unwrap(),
+            time
+        );
+        let hour_ago = timestamp("1h").unwrap().timestamp_millis();
+        let elapsed = now_millis() - hour_ago;
+        assert!((3_600_000..3_660_000).contains(&elapsed), "{elapsed}");
+        assert!(timestamp("yesterday").unwrap_err().contains("such as 2h"));
     }
 
     #[test]

@@ -8,22 +8,22 @@ use futures::{Stream, StreamExt, TryStreamExt, future::ready, stream::BoxStream}
 use mongodb::options::AggregateOptions;
 use serde::Serialize;
 
-use super::{Glance, ids, without_content};
+use super::{RowSummary, id_candidates, summary_projection};
 use crate::{
     error::Result,
     model::{lane::LANES, route::RouteId, row::EventKind},
     store::{
-        Dead, Store,
-        backlog::Kept,
+        DeadDelivery, Store,
+        backlog::RowFilter,
         codec,
         inspect::parse,
         migrate::{ID_INDEX, TTL_INDEX},
-        within,
+        timed,
     },
 };
 
 /// The number of rows that a [bounded](Filter::is_bounded) query examines per index.
-pub(crate) const WINDOW: usize = 10_000;
+pub(crate) const SCAN_WINDOW: usize = 10_000;
 
 /// The server-side time limit of a bounded query.
 const BOUNDED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,10 +67,10 @@ pub(crate) struct Filter {
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
     /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such as 2h)
-    #[arg(long, value_name = "TIME", value_parser = parse::moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse::timestamp)]
     pub(crate) since: Option<DateTime>,
     /// Only rows that became due, dead or delivered before this time
-    #[arg(long, visible_alias = "older-than", value_name = "TIME", value_parser = parse::moment)]
+    #[arg(long, visible_alias = "older-than", value_name = "TIME", value_parser = parse::timestamp)]
     pub(crate) until: Option<DateTime>,
     /// Only rows in this lane
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..128))]
@@ -94,11 +94,11 @@ pub(crate) struct Filter {
 
 /// A row that matched a [`Filter`].
 #[derive(Serialize)]
-pub(crate) struct Found {
+pub(crate) struct RowMatch {
     pub(crate) component: String,
     pub(crate) collection: String,
     #[serde(flatten)]
-    pub(crate) row: Glance,
+    pub(crate) row: RowSummary,
     /// Why the row is unreadable. Checked only for named ids and [`StateFilter::Unreadable`].
     pub(crate) problem: Option<String>,
     pub(crate) bytes: u64,
@@ -114,7 +114,7 @@ struct Scan {
     base: Document,
     index: Option<&'static str>,
     /// The remaining conditions, including the time range.
-    rest: Document,
+    residual: Document,
     time_field: &'static str,
     /// Whether the index returns rows in `time_field` order.
     is_sorted: bool,
@@ -143,11 +143,14 @@ impl Filter {
     }
 
     /// Returns the selected dead letters of a row.
-    pub(crate) fn dead<'a>(&'a self, found: &'a Found) -> impl Iterator<Item = &'a Dead> {
-        found.row.dead.iter().filter(move |dead| {
+    pub(crate) fn dead_deliveries<'a>(
+        &'a self,
+        matched: &'a RowMatch,
+    ) -> impl Iterator<Item = &'a DeadDelivery> {
+        matched.row.dead.iter().filter(move |dead| {
             let at = DateTime::from_millis(dead.at.0);
             let is_listed = |(collection, id, route): &(String, String, RouteId)| {
-                (collection, id, route) == (&found.collection, &found.row.id, &dead.route)
+                (collection, id, route) == (&matched.collection, &matched.row.id, &dead.route)
             };
             self.matches(&dead.route, Some(&dead.error))
                 && self.since.is_none_or(|since| at >= since)
@@ -157,7 +160,7 @@ impl Filter {
     }
 
     /// Returns the key by which the scans of a query are merged, lowest first.
-    pub(crate) fn sort_key(&self, row: &Glance) -> Option<i64> {
+    pub(crate) fn sort_key(&self, row: &RowSummary) -> Option<i64> {
         let sign = if self.newest { -1 } else { 1 };
         if self.state() == StateFilter::Dead {
             return row.dead.iter().map(|dead| dead.at.0 * sign).min();
@@ -166,7 +169,7 @@ impl Filter {
     }
 
     /// Returns the time range as a condition on `field`, or an empty document if there is none.
-    fn range(&self, field: &str) -> Document {
+    fn time_range(&self, field: &str) -> Document {
         let bounds = [("$gte", self.since), ("$lt", self.until)].into_iter();
         let bounds = bounds.filter_map(|(operator, time)| {
             let time = match field {
@@ -200,33 +203,44 @@ impl Filter {
         } else if state == StateFilter::Retrying {
             entry.insert("error", doc! { "$exists": true });
         }
-        let has = |field: &str, entry: &Document| {
+        let elem_match = |field: &str, entry: &Document| {
             if entry.is_empty() {
                 return Document::new();
             }
             doc! { field: { "$elemMatch": entry } }
         };
-        let scan = |base, index, time_field, is_sorted, rest: Document| Scan {
-            rest: doc! { "$and": [rest, self.range(time_field)] },
+        let scan = |base, index, time_field, is_sorted, residual: Document| Scan {
+            residual: doc! { "$and": [residual, self.time_range(time_field)] },
             base,
             index,
             time_field,
             is_sorted,
         };
-        let by_pending =
-            |kept: Kept<'_>, rest| scan(kept.filter(), Some(kept.index()), "pending", false, rest);
+        let by_pending = |kind: RowFilter<'_>, residual| {
+            scan(
+                kind.filter(),
+                Some(kind.index()),
+                "pending",
+                false,
+                residual,
+            )
+        };
 
         // Listing every lane lets the server merge the index ranges in `pending` order.
-        let mut new = Kept::Whole.filter();
+        let mut new = RowFilter::New.filter();
         new.insert("lane", doc! { "$in": Vec::from_iter(0..i32::from(LANES)) });
-        let new = scan(new, Some(Kept::Whole.index()), "pending", true, doc! {});
+        let new = scan(new, Some(RowFilter::New.index()), "pending", true, doc! {});
         let delivered = doc! { "published": true, "publishedAt": { "$gte": DateTime::MIN } };
         let delivered = scan(delivered, Some(TTL_INDEX), "publishedAt", true, doc! {});
-        let partial = self.sink.as_deref().map_or(Kept::Partly, Kept::OwedTo);
-        let partial = by_pending(partial, has("owed", &entry));
+        let partial = self
+            .sink
+            .as_deref()
+            .map_or(RowFilter::Partial, RowFilter::OutstandingFor);
+        let partial = by_pending(partial, elem_match("owed", &entry));
         let is_implied = feeds_sink && self.reason.is_none();
-        let unfinished =
-            |rest: Document| [Kept::Partly, Kept::Dead].map(|kept| by_pending(kept, rest.clone()));
+        let unfinished = |residual: Document| {
+            [RowFilter::Partial, RowFilter::Dead].map(|kind| by_pending(kind, residual.clone()))
+        };
 
         let mut scans = Vec::new();
         match state {
@@ -236,11 +250,11 @@ impl Filter {
             }
             StateFilter::Retrying => scans.push(partial),
             StateFilter::Dead => {
-                entry.extend(self.range("at"));
+                entry.extend(self.time_range("at"));
                 scans.push(Scan {
-                    base: doc! { "$and": [Kept::DeadAtAll.filter(), has("dead", &entry)] },
-                    index: Some(Kept::DeadAtAll.index()),
-                    rest: doc! {},
+                    base: doc! { "$and": [RowFilter::AnyDead.filter(), elem_match("dead", &entry)] },
+                    index: Some(RowFilter::AnyDead.index()),
+                    residual: doc! {},
                     time_field: "dead.at",
                     is_sorted: false,
                 });
@@ -249,7 +263,7 @@ impl Filter {
                 scans.push(delivered);
                 if self.sink.is_some() {
                     scans.extend(unfinished(
-                        doc! { "$nor": [has("owed", &entry), has("dead", &entry)] },
+                        doc! { "$nor": [elem_match("owed", &entry), elem_match("dead", &entry)] },
                     ));
                 }
             }
@@ -260,11 +274,11 @@ impl Filter {
             }
             StateFilter::All => {
                 scans.extend(unfinished(
-                    doc! { "$or": [has("owed", &entry), has("dead", &entry)] },
+                    doc! { "$or": [elem_match("owed", &entry), elem_match("dead", &entry)] },
                 ));
             }
             StateFilter::Unreadable => {
-                let suspects = store.suspects(true).into_iter();
+                let suspects = store.suspect_filters(true).into_iter();
                 scans.extend(
                     suspects.map(|(base, index)| scan(base, index, "pending", false, doc! {})),
                 );
@@ -276,17 +290,17 @@ impl Filter {
         // Named rows take one lookup by `_id`. Without further conditions it also finds rows that
         // are too malformed for any scan.
         let is_any = state == StateFilter::All && self.since.or(self.until).is_none();
-        let ids: Vec<Bson> = self.ids.iter().flat_map(|id| ids(id)).collect();
-        let any = scans
+        let ids: Vec<Bson> = self.ids.iter().flat_map(|id| id_candidates(id)).collect();
+        let branches = scans
             .iter()
-            .map(|scan| doc! { "$and": [&scan.base, &scan.rest] });
+            .map(|scan| doc! { "$and": [&scan.base, &scan.residual] });
         vec![Scan {
             base: doc! { "_id": { "$in": ids } },
             index: Some(ID_INDEX),
-            rest: if is_any && is_implied {
+            residual: if is_any && is_implied {
                 doc! {}
             } else {
-                doc! { "$or": Vec::from_iter(any) }
+                doc! { "$or": Vec::from_iter(branches) }
             },
             time_field: scans[0].time_field,
             is_sorted: false,
@@ -294,7 +308,7 @@ impl Filter {
     }
 
     /// Returns `true` if rows are read with their events, so that they can be validated.
-    fn validates(&self) -> bool {
+    fn needs_validation(&self) -> bool {
         self.state() == StateFilter::Unreadable || !self.ids.is_empty()
     }
 
@@ -303,12 +317,14 @@ impl Filter {
         let is_exact = self.state() != StateFilter::Unreadable;
         let direction = if self.newest { -1 } else { 1 };
         let sort = is_exact.then(|| doc! { "$sort": { scan.time_field: direction } });
-        let window = self.is_bounded.then(|| doc! { "$limit": WINDOW as i64 });
+        let window = self
+            .is_bounded
+            .then(|| doc! { "$limit": SCAN_WINDOW as i64 });
         let mut stages = vec![doc! { "$match": scan.base }];
-        if !scan.is_sorted && scan.index != Some(Kept::DeadAtAll.index()) {
+        if !scan.is_sorted && scan.index != Some(RowFilter::AnyDead.index()) {
             stages.extend(window.clone());
         }
-        stages.push(doc! { "$match": scan.rest });
+        stages.push(doc! { "$match": scan.residual });
         stages.extend(
             self.lane
                 .map(|lane| doc! { "$match": { "lane": i32::from(lane) } }),
@@ -322,7 +338,8 @@ impl Filter {
             "_bytes": { "$bsonSize": "$$ROOT" },
             "_hasState": { "$eq": [{ "$type": "$event.state" }, "object"] },
         } });
-        stages.extend((!self.validates()).then(|| doc! { "$project": without_content() }));
+        stages
+            .extend((!self.needs_validation()).then(|| doc! { "$project": summary_projection() }));
         stages.extend(sort.filter(|_| !scan.is_sorted));
         let limit = self.max_rows().filter(|_| is_exact);
         stages.extend(limit.map(|limit| doc! { "$limit": i64::from(limit) }));
@@ -337,23 +354,23 @@ impl Store {
         component: &str,
         filter: &Filter,
         feeds_sink: bool,
-    ) -> Result<Vec<BoxStream<'_, Result<Found>>>> {
+    ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
         let options = AggregateOptions::builder()
             .allow_disk_use(true)
             .batch_size(BATCH_SIZE)
             .max_time(filter.is_bounded.then_some(BOUNDED_TIMEOUT))
             .build();
-        let (validates, state) = (filter.validates(), filter.state());
+        let (needs_validation, state) = (filter.needs_validation(), filter.state());
         let mut streams = Vec::new();
         for scan in filter.scans(self, feeds_sink) {
             let (index, stages) = (scan.index.unwrap_or(ID_INDEX), filter.pipeline(scan));
             let cursor = self.aggregate(&stages, index, options.clone());
-            let cursor = within(&self.rows, "querying rows", cursor).await?;
+            let cursor = timed(&self.rows, "querying rows", cursor).await?;
             let component = component.to_owned();
-            let rows = self.read(cursor).try_filter_map(move |raw| {
-                let found = self.found(&component, &raw, validates);
-                let is_match = state != StateFilter::Unreadable || found.problem.is_some();
-                ready(Ok(is_match.then_some(found)))
+            let rows = self.stream_rows(cursor).try_filter_map(move |raw| {
+                let matched = self.to_match(&component, &raw, needs_validation);
+                let is_match = state != StateFilter::Unreadable || matched.problem.is_some();
+                ready(Ok(is_match.then_some(matched)))
             });
             streams.push(rows.boxed());
         }
@@ -361,25 +378,25 @@ impl Store {
     }
 
     /// Turns a cursor into a stream with a timeout on each read.
-    fn read(
+    fn stream_rows(
         &self,
         cursor: mongodb::Cursor<bson::RawDocumentBuf>,
     ) -> impl Stream<Item = Result<bson::RawDocumentBuf>> + use<'_> {
         futures::stream::try_unfold(cursor, move |mut cursor| async move {
-            let next = within(&self.rows, "reading rows", cursor.try_next()).await?;
+            let next = timed(&self.rows, "reading rows", cursor.try_next()).await?;
             Ok(next.map(|row| (row, cursor)))
         })
     }
 
-    fn found(&self, component: &str, raw: &RawDocument, validates: bool) -> Found {
-        let row = Glance::of(raw);
+    fn to_match(&self, component: &str, raw: &RawDocument, needs_validation: bool) -> RowMatch {
+        let row = RowSummary::from_raw(raw);
         let is_named = row.name.is_some() && !raw.get_bool("_hasState").unwrap_or(false);
-        Found {
+        RowMatch {
             component: component.to_owned(),
             collection: self.collection().to_owned(),
-            problem: validates.then(|| self.problem(raw)).flatten(),
-            bytes: codec::whole(raw, "_bytes").unwrap_or(0).unsigned_abs(),
-            stored_id: codec::id_in(raw).unwrap_or(Bson::Null),
+            problem: needs_validation.then(|| self.diagnose(raw)).flatten(),
+            bytes: codec::get_i64(raw, "_bytes").unwrap_or(0).unsigned_abs(),
+            stored_id: codec::raw_id(raw).unwrap_or(Bson::Null),
             kind: if is_named {
                 EventKind::Named
             } else {

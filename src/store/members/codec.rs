@@ -15,7 +15,9 @@ use std::{collections::BTreeSet, time::Duration};
 use bson::{Bson, DateTime, Document, doc};
 
 use crate::error::DUPLICATE_KEY;
-use crate::membership::{self, Epoch, Member, Name, Outcome, PROTOCOL, Request, Routes};
+use crate::membership::{
+    self, Epoch, Member, PROTOCOL_VERSION, Request, Response, Routes, UniqueId,
+};
 use crate::model::clock::millis;
 
 /// The command of a request.
@@ -28,7 +30,7 @@ pub(crate) fn command(
     let timeout = millis(timeout);
     // What a change looks for, beside the group and its protocol, and what it does.
     let (filter, update): (_, Bson) = match request {
-        Request::Look => {
+        Request::Read => {
             return doc! {
                 "find": collection,
                 "filter": { "_id": group },
@@ -39,7 +41,7 @@ pub(crate) fn command(
             };
         }
         Request::Create(document) => {
-            return write(creation(collection, group, document), timeout);
+            return majority_write(create_command(collection, group, document), timeout);
         }
         Request::Join { member, nonce } => {
             let id = &*member.id;
@@ -48,7 +50,7 @@ pub(crate) fn command(
                 "id": { "$literal": id },
                 "beat": 0_i64,
                 "seen": "$epoch",
-                "routes": { "$literal": list(&member.routes) },
+                "routes": { "$literal": encode_routes(&member.routes) },
                 "lease": millis(member.lease),
                 "at": "$$NOW",
             };
@@ -59,13 +61,16 @@ pub(crate) fn command(
             ];
             (doc! { "members.id": { "$ne": id } }, stages.into())
         }
-        Request::Beat { id } => {
-            let beat = doc! { "$inc": { "members.$.beat": 1_i64 }, "$currentDate": { "members.$.at": true } };
-            (doc! { "members.id": &**id }, beat.into())
+        Request::Heartbeat { id } => {
+            let update = doc! { "$inc": { "members.$.beat": 1_i64 }, "$currentDate": { "members.$.at": true } };
+            (doc! { "members.id": &**id }, update.into())
         }
         Request::Ack { id, epoch } => {
-            let seen = doc! { "$set": { "members.$.seen": spelled(epoch) } };
-            (at(epoch, doc! { "members.id": &**id }), seen.into())
+            let update = doc! { "$set": { "members.$.seen": encode_epoch(epoch) } };
+            (
+                with_epoch(epoch, doc! { "members.id": &**id }),
+                update.into(),
+            )
         }
         Request::Renew {
             id,
@@ -73,37 +78,41 @@ pub(crate) fn command(
             routes,
             nonce,
         } => {
-            let renewed = doc! { "$set": {
-                "epoch": spelled(&epoch.after(nonce.clone())),
-                "members.$.routes": list(routes),
+            let update = doc! { "$set": {
+                "epoch": encode_epoch(&epoch.successor(nonce.clone())),
+                "members.$.routes": encode_routes(routes),
             } };
-            (at(epoch, doc! { "members.id": &**id }), renewed.into())
+            (
+                with_epoch(epoch, doc! { "members.id": &**id }),
+                update.into(),
+            )
         }
         Request::Evict {
             id,
-            beat,
+            heartbeat,
             epoch,
             nonce,
         } => {
-            let still = doc! { "members": { "$elemMatch": { "id": &**id, "beat": long(*beat) } } };
-            let gone = doc! {
+            let filter =
+                doc! { "members": { "$elemMatch": { "id": &**id, "beat": to_i64(*heartbeat) } } };
+            let update = doc! {
                 "$pull": { "members": { "id": &**id } },
-                "$set": { "epoch": spelled(&epoch.after(nonce.clone())) },
+                "$set": { "epoch": encode_epoch(&epoch.successor(nonce.clone())) },
             };
-            (at(epoch, still), gone.into())
+            (with_epoch(epoch, filter), update.into())
         }
         Request::Leave { id, nonce } => {
-            let gone = doc! {
+            let update = doc! {
                 "$pull": { "members": { "id": &**id } },
                 "$inc": { "epoch.number": 1_i64 },
                 "$set": { "epoch.nonce": &**nonce },
             };
-            (doc! { "members.id": &**id }, gone.into())
+            (doc! { "members.id": &**id }, update.into())
         }
     };
-    let mut query = doc! { "_id": group, "protocol": PROTOCOL };
+    let mut query = doc! { "_id": group, "protocol": PROTOCOL_VERSION };
     query.extend(filter);
-    write(
+    majority_write(
         doc! { "findAndModify": collection, "query": query, "update": update, "new": true },
         timeout,
     )
@@ -111,25 +120,25 @@ pub(crate) fn command(
 
 /// Makes the document of a group. It is an update, since an insert cannot ask the server for its time. A group that exists has a protocol: the
 /// update does not match it, and fails as an insert would.
-fn creation(collection: &str, group: &str, document: &membership::Document) -> Document {
-    let mut document = document.to_spelling();
-    let timed = doc! { "$map": {
+fn create_command(collection: &str, group: &str, document: &membership::GroupState) -> Document {
+    let mut document = document.encode();
+    let members = doc! { "$map": {
         "input": { "$literal": document.remove("members") },
         "in": { "$mergeObjects": ["$$this", { "at": "$$NOW" }] },
     } };
     let stages = vec![
-        doc! { "$set": { "protocol": PROTOCOL, "epoch": { "$literal": document.remove("epoch") } } },
-        doc! { "$set": { "members": timed } },
+        doc! { "$set": { "protocol": PROTOCOL_VERSION, "epoch": { "$literal": document.remove("epoch") } } },
+        doc! { "$set": { "members": members } },
     ];
-    let missing = doc! { "_id": group, "protocol": { "$exists": false } };
+    let filter = doc! { "_id": group, "protocol": { "$exists": false } };
     doc! {
         "update": collection,
-        "updates": [{ "q": missing, "u": stages, "upsert": true }],
+        "updates": [{ "q": filter, "u": stages, "upsert": true }],
     }
 }
 
 /// A command that counts once a majority has it. The server gives up first, so that it is known that the write was done.
-fn write(mut command: Document, timeout: i64) -> Document {
+fn majority_write(mut command: Document, timeout: i64) -> Document {
     command.extend(doc! {
         "maxTimeMS": timeout,
         "writeConcern": { "w": "majority", "wtimeout": timeout * 2 / 3 },
@@ -137,14 +146,14 @@ fn write(mut command: Document, timeout: i64) -> Document {
     command
 }
 
-fn at(epoch: &Epoch, mut filter: Document) -> Document {
-    filter.extend(doc! { "epoch.number": long(epoch.number), "epoch.nonce": &*epoch.nonce });
+fn with_epoch(epoch: &Epoch, mut filter: Document) -> Document {
+    filter.extend(doc! { "epoch.number": to_i64(epoch.number), "epoch.nonce": &*epoch.nonce });
     filter
 }
 
 /// Why a request has no reply that counts.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NoReply {
+pub(crate) enum RequestError {
     /// The server did it, and no majority has said so.
     #[error("not acknowledged by a majority: {0}")]
     Unacknowledged(Document),
@@ -152,140 +161,154 @@ pub(crate) enum NoReply {
     Failed(String),
     /// This member is silent for a while.
     #[error("not sent")]
-    Unsent,
+    NotSent,
 }
 
 /// What the server's reply to `request` means.
-pub(crate) fn outcome(request: &Request, reply: &Document) -> Result<Outcome, NoReply> {
+pub(crate) fn parse_response(
+    request: &Request,
+    reply: &Document,
+) -> Result<Response, RequestError> {
     match reply.get_document("writeConcernError") {
-        Ok(error) => Err(NoReply::Unacknowledged(error.clone())),
-        Err(_) => understood(request, reply).map_err(NoReply::Failed),
+        Ok(error) => Err(RequestError::Unacknowledged(error.clone())),
+        Err(_) => parse_reply(request, reply).map_err(RequestError::Failed),
     }
 }
 
-fn understood(request: &Request, reply: &Document) -> Result<Outcome, String> {
+fn parse_reply(request: &Request, reply: &Document) -> Result<Response, String> {
     match request {
-        Request::Look => {
-            let cursor = reply.get_document("cursor").map_err(unexpected)?;
-            let found = cursor.get_array("firstBatch").map_err(unexpected)?;
-            let Some(document) = found.first() else {
-                return Ok(Outcome::Missing);
+        Request::Read => {
+            let cursor = reply.get_document("cursor").map_err(decode_error)?;
+            let batch = cursor.get_array("firstBatch").map_err(decode_error)?;
+            let Some(document) = batch.first() else {
+                return Ok(Response::Missing);
             };
             let document = document.as_document().ok_or("a document that is none")?;
-            match protocol(document)? {
-                version if version == u64::from(PROTOCOL) => Ok(Outcome::Shown(read(document)?)),
-                version => Ok(Outcome::Foreign(u32::try_from(version).unwrap_or(u32::MAX))),
+            match protocol_version(document)? {
+                version if version == u64::from(PROTOCOL_VERSION) => {
+                    Ok(Response::Found(decode(document)?))
+                }
+                version => Ok(Response::Incompatible(
+                    u32::try_from(version).unwrap_or(u32::MAX),
+                )),
             }
         }
         Request::Create(document) => {
             let errors = reply.get_array("writeErrors").ok();
             match errors.and_then(|errors| errors.first()?.as_document()) {
-                None => Ok(Outcome::Written(document.clone())),
+                None => Ok(Response::Written(document.clone())),
                 Some(error) if matches!(error.get_i32("code"), Ok(DUPLICATE_KEY)) => {
-                    Ok(Outcome::Unmatched)
+                    Ok(Response::Unmatched)
                 }
                 Some(error) => Err(format!("refused: {error}")),
             }
         }
         // All others change a document that is there.
         _ => match reply.get("value") {
-            Some(Bson::Document(document)) => Ok(Outcome::Written(read(document)?)),
-            _ => Ok(Outcome::Unmatched),
+            Some(Bson::Document(document)) => Ok(Response::Written(decode(document)?)),
+            _ => Ok(Response::Unmatched),
         },
     }
 }
 
-impl membership::Document {
-    fn to_spelling(&self) -> Document {
+impl membership::GroupState {
+    fn encode(&self) -> Document {
         let members = self.members.iter().map(|member| {
-            let mut spelling = doc! { "id": &*member.id, "beat": long(member.beat) };
-            if let Some(seen) = &member.seen {
-                spelling.insert("seen", spelled(seen));
+            let mut document = doc! { "id": &*member.id, "beat": to_i64(member.heartbeat) };
+            if let Some(acked) = &member.acked_epoch {
+                document.insert("seen", encode_epoch(acked));
             }
-            spelling.insert("routes", list(&member.routes));
-            spelling.insert("lease", millis(member.lease));
-            spelling
+            document.insert("routes", encode_routes(&member.routes));
+            document.insert("lease", millis(member.lease));
+            document
         });
-        doc! { "protocol": PROTOCOL, "epoch": spelled(&self.epoch), "members": members.collect::<Vec<_>>() }
+        doc! { "protocol": PROTOCOL_VERSION, "epoch": encode_epoch(&self.epoch), "members": members.collect::<Vec<_>>() }
     }
 }
 
-pub(crate) fn read(document: &Document) -> Result<membership::Document, String> {
-    let members = document.get_array("members").map_err(unexpected)?;
+pub(crate) fn decode(document: &Document) -> Result<membership::GroupState, String> {
+    let members = document.get_array("members").map_err(decode_error)?;
     // Every group has a version.
-    protocol(document)?;
-    Ok(membership::Document {
-        epoch: epoch(document.get_document("epoch").map_err(unexpected)?)?,
-        members: members.iter().map(member).collect::<Result<_, _>>()?,
+    protocol_version(document)?;
+    Ok(membership::GroupState {
+        epoch: parse_epoch(document.get_document("epoch").map_err(decode_error)?)?,
+        members: members.iter().map(parse_member).collect::<Result<_, _>>()?,
     })
 }
 
 /// The ids of the members that have given a sign of life within their lease, by the server's clock. One whose time was removed by hand
 /// counts as alive.
-pub(crate) fn alive(group: &Document, now: DateTime) -> BTreeSet<String> {
+pub(crate) fn live_members(group: &Document, now: DateTime) -> BTreeSet<String> {
     let members = group.get_array("members").into_iter().flatten();
-    let alive = |member: &Bson| {
+    let live_id = |member: &Bson| {
         let member = member.as_document()?;
-        let lease = Duration::from_millis(number(member, "lease").unwrap_or(0));
-        let at = member.get_datetime("at");
-        let is_alive = at.map_or(true, |at| now.saturating_duration_since(*at) < lease);
+        let lease = Duration::from_millis(get_u64(member, "lease").unwrap_or(0));
+        let heartbeat_at = member.get_datetime("at");
+        let is_alive = heartbeat_at.map_or(true, |heartbeat_at| {
+            now.saturating_duration_since(*heartbeat_at) < lease
+        });
         let id = member.get_str("id").ok()?;
         is_alive.then(|| id.to_owned())
     };
-    members.filter_map(alive).collect()
+    members.filter_map(live_id).collect()
 }
 
-fn member(member: &Bson) -> Result<Member, String> {
-    let member = member.as_document().ok_or("a member that is no document")?;
-    let routes = member.get_array("routes").map_err(unexpected)?.iter();
-    let seen = match member.get("seen") {
+fn parse_member(parse_member: &Bson) -> Result<Member, String> {
+    let member = parse_member
+        .as_document()
+        .ok_or("a member that is no document")?;
+    let routes = member.get_array("routes").map_err(decode_error)?.iter();
+    let acked = match member.get("seen") {
         None | Some(Bson::Null) => None,
-        Some(Bson::Document(seen)) => Some(epoch(seen)?),
+        Some(Bson::Document(acked)) => Some(parse_epoch(acked)?),
         Some(_) => return Err("seen is no document".into()),
     };
     Ok(Member {
-        id: name(member, "id")?,
-        beat: number(member, "beat")?,
-        seen,
+        id: get_name(member, "id")?,
+        heartbeat: get_u64(member, "beat")?,
+        acked_epoch: acked,
         routes: routes
             .map(|route| Ok(route.as_str().ok_or("a route that is no string")?.into()))
             .collect::<Result<_, String>>()
             .map(std::sync::Arc::new)?,
-        lease: Duration::from_millis(number(member, "lease")?),
+        lease: Duration::from_millis(get_u64(member, "lease")?),
     })
 }
 
-fn epoch(epoch: &Document) -> Result<Epoch, String> {
+fn parse_epoch(parse_epoch: &Document) -> Result<Epoch, String> {
     Ok(Epoch {
-        number: number(epoch, "number")?,
-        nonce: name(epoch, "nonce")?,
+        number: get_u64(parse_epoch, "number")?,
+        nonce: get_name(parse_epoch, "nonce")?,
     })
 }
 
-fn spelled(epoch: &Epoch) -> Document {
-    doc! { "number": long(epoch.number), "nonce": &*epoch.nonce }
+fn encode_epoch(epoch: &Epoch) -> Document {
+    doc! { "number": to_i64(epoch.number), "nonce": &*epoch.nonce }
 }
 
-fn list(routes: &Routes) -> Vec<&str> {
+fn encode_routes(routes: &Routes) -> Vec<&str> {
     routes.iter().map(|route| &**route).collect()
 }
 
 /// Counters do not come near the limit.
-fn long(number: u64) -> i64 {
+fn to_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-fn name(document: &Document, field: &str) -> Result<Name, String> {
-    document.get_str(field).map(Into::into).map_err(unexpected)
+fn get_name(document: &Document, field: &str) -> Result<UniqueId, String> {
+    document
+        .get_str(field)
+        .map(Into::into)
+        .map_err(decode_error)
 }
 
 /// The version of the text that a group keeps to.
-pub(crate) fn protocol(group: &Document) -> Result<u64, String> {
-    number(group, "protocol")
+pub(crate) fn protocol_version(group: &Document) -> Result<u64, String> {
+    get_u64(group, "protocol")
 }
 
 /// A number of any type: someone may have edited the document by hand.
-fn number(document: &Document, field: &str) -> Result<u64, String> {
+fn get_u64(document: &Document, field: &str) -> Result<u64, String> {
     let number = match document.get(field) {
         Some(Bson::Int32(number)) => i64::from(*number),
         Some(Bson::Int64(number)) => *number,
@@ -295,7 +318,7 @@ fn number(document: &Document, field: &str) -> Result<u64, String> {
     u64::try_from(number).map_err(|_| format!("{field} is negative"))
 }
 
-fn unexpected(error: bson::error::Error) -> String {
+fn decode_error(error: bson::error::Error) -> String {
     format!("not a document of this group: {error}")
 }
 
@@ -316,20 +339,20 @@ mod tests {
         }
     }
 
-    fn group() -> membership::Document {
-        membership::Document {
+    fn group() -> membership::GroupState {
+        membership::GroupState {
             members: vec![
                 Member {
                     id: "a.1".into(),
-                    beat: 5,
-                    seen: Some(epoch(2)),
+                    heartbeat: 5,
+                    acked_epoch: Some(epoch(2)),
                     routes: routes(),
                     lease: 3 * SECOND,
                 },
                 Member {
                     id: "b.1".into(),
-                    beat: 0,
-                    seen: None,
+                    heartbeat: 0,
+                    acked_epoch: None,
                     routes: Routes::default(),
                     lease: SECOND,
                 },
@@ -343,8 +366,8 @@ mod tests {
     }
 
     /// The filter, beside group and protocol, and the update of a change.
-    fn update(change: &Request) -> (Document, Bson) {
-        let mut command = command("outbox_slots", "g", change, SECOND);
+    fn write_parts(request: &Request) -> (Document, Bson) {
+        let mut command = command("outbox_slots", "g", request, SECOND);
         let mut filter = command.get_document("query").unwrap().clone();
         filter.remove("_id");
         filter.remove("protocol");
@@ -352,20 +375,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_what_is_read() {
-        assert_eq!(read(&group().to_spelling()).unwrap(), group());
+    fn group_round_trips() {
+        assert_eq!(decode(&group().encode()).unwrap(), group());
     }
 
     #[test]
-    fn every_write_names_the_group_its_protocol_and_a_majority_and_none_upserts() {
-        let (id, nonce): (Name, Name) = ("a.1".into(), "x.2".into());
+    fn writes_are_scoped_majority_and_never_upsert() {
+        let (id, nonce): (UniqueId, UniqueId) = ("a.1".into(), "x.2".into());
         let epoch = epoch(2);
         let writes = [
             Request::Join {
                 member: member(),
                 nonce: nonce.clone(),
             },
-            Request::Beat { id: id.clone() },
+            Request::Heartbeat { id: id.clone() },
             Request::Ack {
                 id: id.clone(),
                 epoch: epoch.clone(),
@@ -378,7 +401,7 @@ mod tests {
             },
             Request::Evict {
                 id: id.clone(),
-                beat: 5,
+                heartbeat: 5,
                 epoch,
                 nonce: nonce.clone(),
             },
@@ -399,57 +422,63 @@ mod tests {
 
     /// Every part of a filter keeps some other write, or an old copy of this one, from doing harm.
     #[test]
-    fn each_change_is_bound_to_what_it_was_decided_on() {
-        let (id, nonce): (Name, Name) = ("a.1".into(), "x.2".into());
-        let (of, next) = (epoch(2), doc! { "number": 3_i64, "nonce": "x.2" });
-        let at = doc! { "epoch.number": 2_i64, "epoch.nonce": "x.1" };
-        let with = |member: Document| {
+    fn writes_filter_on_their_preconditions() {
+        let (id, nonce): (UniqueId, UniqueId) = ("a.1".into(), "x.2".into());
+        let (current, next) = (epoch(2), doc! { "number": 3_i64, "nonce": "x.2" });
+        let epoch_filter = doc! { "epoch.number": 2_i64, "epoch.nonce": "x.1" };
+        let filter_with = |member: Document| {
             let mut filter = member;
-            filter.extend(at.clone());
+            filter.extend(epoch_filter.clone());
             filter
         };
-        let mine = doc! { "members.id": "a.1" };
-        let named = ["amqp/$a", "amqp/b"];
+        let by_id = doc! { "members.id": "a.1" };
+        let route_names = ["amqp/$a", "amqp/b"];
 
         let ack = Request::Ack {
             id: id.clone(),
-            epoch: of.clone(),
+            epoch: current.clone(),
         };
-        let seen = doc! { "members.$.seen": { "number": 2_i64, "nonce": "x.1" } };
+        let fields = doc! { "members.$.seen": { "number": 2_i64, "nonce": "x.1" } };
         assert_eq!(
-            update(&ack),
-            (with(mine.clone()), doc! { "$set": seen }.into())
+            write_parts(&ack),
+            (filter_with(by_id.clone()), doc! { "$set": fields }.into())
         );
 
         let renew = Request::Renew {
             id: id.clone(),
-            epoch: of.clone(),
+            epoch: current.clone(),
             routes: routes(),
             nonce: nonce.clone(),
         };
-        let renewed = doc! { "$set": { "epoch": next.clone(), "members.$.routes": named } };
-        assert_eq!(update(&renew), (with(mine.clone()), renewed.into()));
+        let update = doc! { "$set": { "epoch": next.clone(), "members.$.routes": route_names } };
+        assert_eq!(
+            write_parts(&renew),
+            (filter_with(by_id.clone()), update.into())
+        );
 
         let evict = Request::Evict {
             id: id.clone(),
-            beat: 5,
-            epoch: of,
+            heartbeat: 5,
+            epoch: current,
             nonce: nonce.clone(),
         };
-        let still = doc! { "members": { "$elemMatch": { "id": "a.1", "beat": 5_i64 } } };
-        let gone = doc! { "$pull": { "members": { "id": "a.1" } }, "$set": { "epoch": next } };
-        assert_eq!(update(&evict), (with(still), gone.into()));
+        let filter = doc! { "members": { "$elemMatch": { "id": "a.1", "beat": 5_i64 } } };
+        let update = doc! { "$pull": { "members": { "id": "a.1" } }, "$set": { "epoch": next } };
+        assert_eq!(write_parts(&evict), (filter_with(filter), update.into()));
 
-        let beat =
+        let heartbeat =
             doc! { "$inc": { "members.$.beat": 1_i64 }, "$currentDate": { "members.$.at": true } };
-        assert_eq!(update(&Request::Beat { id }), (mine, beat.into()));
+        assert_eq!(
+            write_parts(&Request::Heartbeat { id }),
+            (by_id, heartbeat.into())
+        );
 
-        let (filter, stages) = update(&Request::Join {
+        let (filter, stages) = write_parts(&Request::Join {
             member: member(),
             nonce,
         });
         assert_eq!(filter, doc! { "members.id": { "$ne": "a.1" } });
-        let literal = format!("{:?}", doc! { "$literal": named });
+        let literal = format!("{:?}", doc! { "$literal": route_names });
         assert!(
             format!("{stages:?}").contains(&literal),
             "a $ in a name is a letter: {stages:?}"
@@ -457,46 +486,52 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_majority_acknowledged_is_a_reply() {
-        let beat = Request::Beat { id: "a.1".into() };
-        let mut reply = doc! { "ok": 1, "value": group().to_spelling() };
-        let written = outcome(&beat, &reply).unwrap();
-        assert_eq!(written, Outcome::Written(group()));
+    fn write_concern_error_fails_request() {
+        let heartbeat = Request::Heartbeat { id: "a.1".into() };
+        let mut reply = doc! { "ok": 1, "value": group().encode() };
+        let written = parse_response(&heartbeat, &reply).unwrap();
+        assert_eq!(written, Response::Written(group()));
         reply.insert("writeConcernError", doc! { "code": 64 });
         assert!(matches!(
-            outcome(&beat, &reply),
-            Err(NoReply::Unacknowledged(_))
+            parse_response(&heartbeat, &reply),
+            Err(RequestError::Unacknowledged(_))
         ));
-        let none = doc! { "ok": 1, "value": null };
-        assert_eq!(outcome(&beat, &none).unwrap(), Outcome::Unmatched);
-        let foreign = doc! { "ok": 1, "value": { "protocol": 1, "epoch": 5 } };
-        assert!(matches!(outcome(&beat, &foreign), Err(NoReply::Failed(_))));
+        let unmatched = doc! { "ok": 1, "value": null };
+        assert_eq!(
+            parse_response(&heartbeat, &unmatched).unwrap(),
+            Response::Unmatched
+        );
+        let invalid = doc! { "ok": 1, "value": { "protocol": 1, "epoch": 5 } };
+        assert!(matches!(
+            parse_response(&heartbeat, &invalid),
+            Err(RequestError::Failed(_))
+        ));
     }
 
     #[test]
-    fn a_look_says_what_is_there() {
-        let look = |batch: Vec<Document>| {
+    fn read_reports_group_state() {
+        let read = |batch: Vec<Document>| {
             let reply = doc! { "cursor": { "firstBatch": batch } };
-            outcome(&Request::Look, &reply).unwrap()
+            parse_response(&Request::Read, &reply).unwrap()
         };
-        assert_eq!(look(vec![]), Outcome::Missing);
-        assert_eq!(look(vec![group().to_spelling()]), Outcome::Shown(group()));
+        assert_eq!(read(vec![]), Response::Missing);
+        assert_eq!(read(vec![group().encode()]), Response::Found(group()));
         assert_eq!(
-            look(vec![doc! { "protocol": 2, "epoch": "?" }]),
-            Outcome::Foreign(2)
+            read(vec![doc! { "protocol": 2, "epoch": "?" }]),
+            Response::Incompatible(2)
         );
     }
 
     #[test]
-    fn a_group_that_is_there_already_is_not_made_again() {
+    fn duplicate_create_is_unmatched() {
         let create = Request::Create(group());
         let refused = |code: i32| doc! { "n": 0, "writeErrors": [{ "code": code }] };
         assert_eq!(
-            outcome(&create, &refused(DUPLICATE_KEY)).unwrap(),
-            Outcome::Unmatched
+            parse_response(&create, &refused(DUPLICATE_KEY)).unwrap(),
+            Response::Unmatched
         );
-        assert!(outcome(&create, &refused(13)).is_err());
-        let made = outcome(&create, &doc! { "n": 1 }).unwrap();
-        assert_eq!(made, Outcome::Written(group()));
+        assert!(parse_response(&create, &refused(13)).is_err());
+        let created = parse_response(&create, &doc! { "n": 1 }).unwrap();
+        assert_eq!(created, Response::Written(group()));
     }
 }

@@ -12,85 +12,90 @@ use futures::{Stream, stream};
 use mongodb::Collection;
 
 use super::codec;
-use crate::{membership::PROTOCOL, store::primary, telemetry::log::Reports};
+use crate::{membership::PROTOCOL_VERSION, store::primary, telemetry::log::LogThrottle};
 
 /// Looks within a beat, while all members agree.
-const SETTLED: u32 = 4;
+const STABLE_POLLS: u32 = 4;
 
 /// While they do not: what one does the others wait for.
-const UNSETTLED: u32 = 40;
+const REBALANCE_POLLS: u32 = 40;
 
 /// Yields with the first look, and whenever the document has changed since the last by more than a beat, which alone is no
 /// news.
-pub(crate) fn follow(
-    slots: Collection<Document>,
+pub(crate) fn watch(
+    collection: Collection<Document>,
     group: String,
-    beat: Duration,
+    heartbeat: Duration,
 ) -> impl Stream<Item = ()> {
-    let hints = Hints {
-        slots,
+    let watcher = GroupWatcher {
+        collection,
         group,
-        beat,
+        heartbeat,
         last: None,
-        wait: Duration::ZERO,
-        reports: Reports::default(),
+        delay: Duration::ZERO,
+        log_throttle: LogThrottle::default(),
     };
-    stream::unfold(hints, |mut hints| async move {
-        hints.next().await;
-        Some(((), hints))
+    stream::unfold(watcher, |mut watcher| async move {
+        watcher.changed().await;
+        Some(((), watcher))
     })
 }
 
-struct Hints {
-    slots: Collection<Document>,
+struct GroupWatcher {
+    collection: Collection<Document>,
     group: String,
-    beat: Duration,
+    heartbeat: Duration,
     /// What was seen last; the inner one is none while there is no such document.
     last: Option<Option<Document>>,
     /// Until the next look.
-    wait: Duration,
-    reports: Reports,
+    delay: Duration,
+    log_throttle: LogThrottle,
 }
 
-impl Hints {
-    async fn next(&mut self) {
+impl GroupWatcher {
+    async fn changed(&mut self) {
         loop {
-            tokio::time::sleep(self.wait).await;
+            tokio::time::sleep(self.delay).await;
             // Long enough for a server that is slow; it gives up first.
-            let looked = tokio::time::timeout(self.beat * 2, self.look()).await;
-            match looked {
-                Ok(Ok(seen)) => {
-                    let is_settled = seen.as_ref().is_none_or(is_settled);
-                    self.wait = self.beat / if is_settled { SETTLED } else { UNSETTLED };
-                    if self.last.as_ref() != Some(&seen) {
-                        self.last = Some(seen);
+            let result = tokio::time::timeout(self.heartbeat * 2, self.load()).await;
+            match result {
+                Ok(Ok(document)) => {
+                    let is_stable = document.as_ref().is_none_or(is_stable);
+                    self.delay = self.heartbeat
+                        / if is_stable {
+                            STABLE_POLLS
+                        } else {
+                            REBALANCE_POLLS
+                        };
+                    if self.last.as_ref() != Some(&document) {
+                        self.last = Some(document);
                         return;
                     }
                 }
-                Ok(Err(error)) => self.report(&error.kind.to_string()),
-                Err(_) => self.report("no answer in time"),
+                Ok(Err(error)) => self.log_failure(&error.kind.to_string()),
+                Err(_) => self.log_failure("no answer in time"),
             }
         }
     }
 
-    async fn look(&self) -> mongodb::error::Result<Option<Document>> {
-        self.slots
+    async fn load(&self) -> mongodb::error::Result<Option<Document>> {
+        self.collection
             .find_one(doc! { "_id": &self.group })
             .projection(doc! { "members.beat": 0 })
-            .max_time(self.beat)
+            .max_time(self.heartbeat)
             .selection_criteria(primary())
             .await
     }
 
     /// The server quotes the command, which is another each time.
-    fn report(&mut self, reason: &str) {
-        self.wait = self.beat;
+    fn log_failure(&mut self, reason: &str) {
+        self.delay = self.heartbeat;
         let group = &self.group;
-        self.reports.first("look", |times| {
+        self.log_throttle.log("look", |count| {
             tracing::debug!(
                 group,
                 reason,
-                times,
+                count,
                 "cannot look at the group; its changes are seen with the next beat"
             );
         });
@@ -99,8 +104,8 @@ impl Hints {
 
 /// Whether nothing is to be waited for: every member has seen the epoch, or the group is of another protocol. Only the pace
 /// depends on it.
-fn is_settled(group: &Document) -> bool {
-    if codec::protocol(group) != Ok(PROTOCOL.into()) {
+fn is_stable(group: &Document) -> bool {
+    if codec::protocol_version(group) != Ok(PROTOCOL_VERSION.into()) {
         return true;
     }
     let epoch = group.get("epoch");
@@ -116,17 +121,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_settled_once_all_have_seen_its_epoch() {
-        let group = |seen: [i64; 2]| {
-            let members = seen.map(|number| doc! { "seen": { "number": number } });
-            doc! { "protocol": PROTOCOL, "epoch": { "number": 7_i64 }, "members": members.to_vec() }
+    fn group_is_stable_once_all_ack_epoch() {
+        let group = |acked: [i64; 2]| {
+            let members = acked.map(|number| doc! { "seen": { "number": number } });
+            doc! { "protocol": PROTOCOL_VERSION, "epoch": { "number": 7_i64 }, "members": members.to_vec() }
         };
-        assert!(is_settled(&group([7, 7])));
-        assert!(!is_settled(&group([7, 6])));
+        assert!(is_stable(&group([7, 7])));
+        assert!(!is_stable(&group([7, 6])));
         let mut created = group([7, 7]);
         created.insert("members", vec![doc! { "id": "without seen" }]);
-        assert!(!is_settled(&created));
-        created.insert("protocol", PROTOCOL + 1);
-        assert!(is_settled(&created), "of another protocol");
+        assert!(!is_stable(&created));
+        created.insert("protocol", PROTOCOL_VERSION + 1);
+        assert!(is_stable(&created), "of another protocol");
     }
 }

@@ -8,77 +8,88 @@ use std::time::Duration;
 
 use bson::{DateTime, Document, doc};
 
-use super::{KNOWN_TO_ALL, Known, Registry, Served, Sink, id, millis, upsert, word};
-use crate::{error::Result, model::clock::Moment};
+use super::{
+    PROPAGATION_DELAY, Registration, Registry, RegistrySnapshot, SinkRecord, id, kind_name, millis,
+    upsert,
+};
+use crate::{error::Result, model::clock::BootInstant};
 
 /// The members of a replica set have clocks of their own. By so much, a route may seem to have been served earlier than was read before.
-const CLOCKS: Duration = Duration::from_secs(10);
+const MAX_SKEW: Duration = Duration::from_secs(10);
 
-impl Known {
+impl RegistrySnapshot {
     /// The sinks that were registered `before`, with those of their routes that are missing now though nobody has removed them.
-    pub(crate) fn lost(&self, before: &Self) -> Vec<Sink> {
-        let is_recent = Moment::now().since(before.asked) < KNOWN_TO_ALL;
-        if !is_recent && !self.is_older(before) {
+    pub(crate) fn missing_since(&self, previous: &Self) -> Vec<SinkRecord> {
+        let is_recent =
+            BootInstant::now().duration_since(previous.requested_at) < PROPAGATION_DELAY;
+        if !is_recent && !self.is_rolled_back(previous) {
             return Vec::new();
         }
-        let missing = |sink: &Sink| {
-            let is_here = |served: &Served| {
-                let mut same = self.of(&sink.collection);
-                same.any(|known| known.all().any(|route| *route == served.route))
+        let missing = |sink: &SinkRecord| {
+            let is_present = |entry: &Registration| {
+                let mut sinks = self.sinks_for(&sink.collection);
+                sinks.any(|record| record.all_routes().any(|route| *route == entry.route))
             };
-            let routes = sink.routes.iter().filter(|served| !is_here(served));
-            let routes: Vec<Served> = routes.cloned().collect();
-            (!routes.is_empty()).then(|| Sink {
+            let routes = sink.routes.iter().filter(|entry| !is_present(entry));
+            let routes: Vec<Registration> = routes.cloned().collect();
+            (!routes.is_empty()).then(|| SinkRecord {
                 routes,
                 ..sink.clone()
             })
         };
-        before.sinks.iter().filter_map(missing).collect()
+        previous.sinks.iter().filter_map(missing).collect()
     }
 
     /// Whether the registry has gone back since `before`: it is empty, or names an earlier time at which a route was served.
-    fn is_older(&self, before: &Self) -> bool {
-        let went_back = |sink: &Sink| {
-            sink.routes.iter().any(|was| {
-                let is = self.served(&sink.collection, &was.route);
-                is.is_some_and(|is| self.at(is) + millis(CLOCKS) < before.at(was))
+    fn is_rolled_back(&self, previous: &Self) -> bool {
+        let regressed = |sink: &SinkRecord| {
+            sink.routes.iter().any(|old| {
+                let new = self.registration(&sink.collection, &old.route);
+                new.is_some_and(|new| {
+                    self.renewed_at(new) + millis(MAX_SKEW) < previous.renewed_at(old)
+                })
             })
         };
-        self.sinks.is_empty() || before.sinks.iter().any(went_back)
+        self.sinks.is_empty() || previous.sinks.iter().any(regressed)
     }
 
     /// When somebody last said that a route is served, in milliseconds since the epoch.
-    fn at(&self, served: &Served) -> i64 {
-        self.read.saturating_sub(millis(served.ago))
+    fn renewed_at(&self, entry: &Registration) -> i64 {
+        self.read_at.saturating_sub(millis(entry.age))
     }
 }
 
 impl Registry {
     /// Registers these routes of a sink as they were `known`, beside what is registered of it now. Majority; safe to repeat.
-    pub(crate) async fn put_back(&self, known: &Known, lost: &Sink) -> Result<()> {
-        let route = |served: &Served| {
+    pub(crate) async fn restore(
+        &self,
+        snapshot: &RegistrySnapshot,
+        sink: &SinkRecord,
+    ) -> Result<()> {
+        let encode = |entry: &Registration| {
             doc! {
-                "route": served.route.to_string(),
-                "at": DateTime::from_millis(known.at(served)),
-                "grace": millis(served.grace),
-                "since": served.since,
+                "route": entry.route.to_string(),
+                "at": DateTime::from_millis(snapshot.renewed_at(entry)),
+                "grace": millis(entry.grace),
+                "since": entry.since,
             }
         };
-        let routes: Vec<Document> = lost.routes.iter().map(route).collect();
-        let or_none = |field: &str| doc! { "$ifNull": [field, []] };
-        let here = doc! { "$concatArrays": [or_none("$routes.route"), or_none("$leaving.route")] };
-        let is_missing = doc! { "$not": [{ "$in": ["$$this.route", here] }] };
+        let routes: Vec<Document> = sink.routes.iter().map(encode).collect();
+        let or_empty = |field: &str| doc! { "$ifNull": [field, []] };
+        let existing =
+            doc! { "$concatArrays": [or_empty("$routes.route"), or_empty("$leaving.route")] };
+        let is_missing = doc! { "$not": [{ "$in": ["$$this.route", existing] }] };
         let missing = doc! { "$filter": { "input": { "$literal": routes }, "cond": is_missing } };
         let update = vec![doc! { "$set": {
-            "kind": { "$ifNull": ["$kind", word(lost.kind)] },
-            "mode": { "$ifNull": ["$mode", &lost.mode] },
-            "since": { "$ifNull": ["$since", lost.since] },
-            "routes": { "$concatArrays": [or_none("$routes"), missing] },
-            "leaving": or_none("$leaving"),
+            "kind": { "$ifNull": ["$kind", kind_name(sink.kind)] },
+            "mode": { "$ifNull": ["$mode", &sink.mode] },
+            "since": { "$ifNull": ["$since", sink.since] },
+            "routes": { "$concatArrays": [or_empty("$routes"), missing] },
+            "leaving": or_empty("$leaving"),
         } }];
-        let id = id(&lost.collection, &lost.sink);
-        let put = upsert(&self.sinks, "putting back a sink", id, update).await;
-        put.map(drop)
+        let id = id(&sink.collection, &sink.sink);
+        let result = upsert(&self.sinks, "putting back a sink", id, update).await;
+        result.map(drop)
     }
 }
 
@@ -86,66 +97,70 @@ impl Registry {
 mod tests {
     use super::*;
     use crate::{
-        model::{route::RouteId, sink::Kind},
-        store::registry::Leaving,
+        model::{route::RouteId, sink::SinkKind},
+        store::registry::RemovedRegistration,
     };
 
     const MINUTE: Duration = Duration::from_secs(60);
 
     /// A registry that was read so long `ago`. Each sink had been served so many minutes before that.
-    fn known(sinks: &[(&str, u32)], ago: Duration) -> Known {
-        let sink = |(name, served): &(&str, u32)| Sink {
+    fn snapshot(sinks: &[(&str, u32)], age: Duration) -> RegistrySnapshot {
+        let sink = |(name, minutes): &(&str, u32)| SinkRecord {
             collection: "pots".into(),
             sink: (*name).into(),
-            kind: Kind::Sink,
+            kind: SinkKind::Sink,
             mode: "lanes".into(),
-            routes: vec![Served {
+            routes: vec![Registration {
                 route: RouteId::new(name, "created"),
-                ago: MINUTE * *served,
+                age: MINUTE * *minutes,
                 grace: MINUTE * 15,
                 since: DateTime::MIN,
             }],
-            leaving: Vec::new(),
+            removed: Vec::new(),
             since: DateTime::MIN,
         };
-        let asked = Moment(Moment::now().0.saturating_sub(ago));
-        Known {
+        let requested_at = BootInstant(BootInstant::now().0.saturating_sub(age));
+        RegistrySnapshot {
             sinks: sinks.iter().map(sink).collect(),
-            read: 1_000_000_000 - millis(ago),
-            asked,
-            ..Known::default()
+            read_at: 1_000_000_000 - millis(age),
+            requested_at,
+            ..RegistrySnapshot::default()
         }
     }
 
-    fn lost(now: &Known, before: &Known) -> Vec<String> {
-        now.lost(before).into_iter().map(|sink| sink.sink).collect()
+    fn missing(current: &RegistrySnapshot, previous: &RegistrySnapshot) -> Vec<String> {
+        current
+            .missing_since(previous)
+            .into_iter()
+            .map(|sink| sink.sink)
+            .collect()
     }
 
     #[test]
-    fn what_vanishes_at_once_was_not_removed() {
-        let before = known(&[("billing", 1), ("search", 1)], Duration::from_secs(4));
-        let mut now = known(&[("billing", 1)], Duration::ZERO);
-        assert_eq!(lost(&now, &before), ["search"]);
-        assert_eq!(lost(&before, &before), [""; 0]);
+    fn route_missing_without_tombstone_is_restored() {
+        let previous = snapshot(&[("billing", 1), ("search", 1)], Duration::from_secs(4));
+        let mut current = snapshot(&[("billing", 1)], Duration::ZERO);
+        assert_eq!(missing(&current, &previous), ["search"]);
+        assert_eq!(missing(&previous, &previous), [""; 0]);
 
-        let mut leaving = before.sinks[1].clone();
-        leaving.leaving = vec![Leaving {
-            route: leaving.routes.remove(0).route,
-            ago: Duration::ZERO,
-            is_removed: true,
+        let mut removed = previous.sinks[1].clone();
+        removed.removed = vec![RemovedRegistration {
+            route: removed.routes.remove(0).route,
+            age: Duration::ZERO,
+            by_operator: true,
         }];
-        now.sinks.push(leaving);
-        assert_eq!(lost(&now, &before), [""; 0], "somebody removes it");
+        current.sinks.push(removed);
+        assert_eq!(missing(&current, &previous), [""; 0], "somebody removes it");
     }
 
     #[test]
-    fn who_has_not_looked_for_long_trusts_what_is_newer_alone() {
-        let before = known(&[("billing", 1), ("search", 1)], MINUTE * 10);
-        let removed = known(&[("billing", 2)], Duration::ZERO);
-        assert_eq!(lost(&removed, &before), [""; 0]);
-        let restored = known(&[("billing", 30)], Duration::ZERO);
-        assert_eq!(lost(&restored, &before), ["search"]);
-        let deleted = known(&[], Duration::ZERO);
-        assert_eq!(lost(&deleted, &before), ["billing", "search"]);
+    fn stale_snapshot_restores_only_after_rollback() {
+        let previous = snapshot(&[("billing", 1), ("search", 1)], MINUTE * 10);
+        let removed = snapshot(&[("billing", 2)], Duration::ZERO);
+        assert_eq!(missing(&removed, &previous), [""; 0]);
+        let restored = snapshot(&[("billing", 30)], Duration::ZERO);
+        assert_eq!(missing(&restored, &previous), ["search"]);
+        let deleted = snapshot(&[], Duration::ZERO);
+        assert_eq!(missing(&deleted, &previous), ["billing", "search"]);
     }
 }

@@ -4,9 +4,9 @@ use metrics::{describe_counter, describe_gauge, describe_histogram};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusRecorder};
 
 use super::{
-    AVOIDED, BLOCKED, COMMIT_TO_CONFIRM, CONNECTED, CYCLE, DIED, FAILED, IN_FLIGHT, LANES,
-    MALFORMED, MARKED, MEMBERS, OLDEST, PUBLISH, PUBLISHED, REOPENED, RETRIED, TAILED, UNASSIGNED,
-    UNFOLLOWED, UNPUBLISHED,
+    BLOCKED, COMMIT_TO_CONFIRM, CONNECTED, DEAD_LETTERED, DEDUPLICATED, FAILED, IN_FLIGHT, LANES,
+    MALFORMED, MARKED, MEMBERS, OLDEST, POLL_DURATION, PUBLISH_LATENCY, PUBLISHED, REOPENED,
+    RETRIED, STREAMED, UNASSIGNED, UNFOLLOWED, UNPUBLISHED,
 };
 
 /// From the fastest confirm to a backlog of an hour.
@@ -18,7 +18,7 @@ const BUCKETS: [f64; 16] = [
 /// Counts until it is read; whoever installs it sees to its upkeep, which [`serve`](crate::app::health::serve) does.
 pub(crate) fn recorder() -> Result<PrometheusRecorder, BuildError> {
     let mut builder = PrometheusBuilder::new();
-    for name in [CYCLE, PUBLISH, COMMIT_TO_CONFIRM] {
+    for name in [POLL_DURATION, PUBLISH_LATENCY, COMMIT_TO_CONFIRM] {
         builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), &BUCKETS)?;
     }
     Ok(builder.build_recorder())
@@ -40,15 +40,15 @@ pub(crate) fn describe() {
         "Messages that were not sent and are tried again, by kind of failure"
     );
     describe_counter!(
-        AVOIDED,
+        DEDUPLICATED,
         "Rows left alone because this process was at them already"
     );
     describe_counter!(MARKED, "Rows marked published");
     describe_counter!(MALFORMED, "Readings of rows that nobody can publish");
     describe_gauge!(IN_FLIGHT, "Rows on their way to the broker");
-    describe_histogram!(CYCLE, "How long a search for rows that wait took");
+    describe_histogram!(POLL_DURATION, "How long a search for rows that wait took");
     describe_histogram!(
-        PUBLISH,
+        PUBLISH_LATENCY,
         "From handing a message to the broker to its confirm"
     );
     describe_histogram!(
@@ -61,15 +61,18 @@ pub(crate) fn describe() {
     );
     describe_counter!(RETRIED, "Attempts at messages that failed for themselves");
     describe_counter!(
-        DIED,
+        DEAD_LETTERED,
         "Messages that were given up, and are kept as dead deliveries"
     );
     describe_gauge!(LANES, "Lanes this replica owns, of 128");
-    describe_gauge!(super::BEHIND, "Age of the row that an ordered sink is at");
+    describe_gauge!(
+        super::CURSOR_LAG,
+        "Age of the row that an ordered sink is at"
+    );
     describe_gauge!(UNFOLLOWED, "Outbox collections that cannot be followed");
     describe_gauge!(MEMBERS, "Members of the group that shares the lanes");
     describe_counter!(
-        TAILED,
+        STREAMED,
         "Rows that were taken from the change stream as they were committed"
     );
     describe_counter!(REOPENED, "Times the change stream was opened again");
@@ -83,50 +86,52 @@ mod tests {
 
     use super::*;
     use crate::telemetry::metrics::{
-        BacklogMeters, Failure, KINDS, LinkMeters, Meters, members, tail_reopened, tailed,
-        unfollowed,
+        BacklogMetrics, ConnectionMetrics, FailureKind, KINDS, SinkMetrics, members, record_reopen,
+        set_unfollowed, streamed_counter,
     };
 
     /// All of them, each used once.
-    fn rendered() -> String {
+    fn render_all() -> String {
         let recorder = recorder().unwrap();
         metrics::with_local_recorder(&recorder, || {
             describe();
-            let meters = Meters::new(
+            let sink = SinkMetrics::new(
                 "tea.pots",
                 "amqp",
                 ["created", "boiled"].map(Some).into_iter(),
             );
-            let backlog = BacklogMeters::new("tea.pots");
+            let backlog = BacklogMetrics::new("tea.pots");
             backlog.unpublished.set(3);
             backlog.oldest.set(Duration::from_millis(1500));
-            meters.published(1, Some(40));
-            meters.published(0, Some(-7));
-            meters.failed(1, Failure::Refused);
-            meters.avoided.increment(1);
-            meters.marked(2);
-            meters.malformed.increment(1);
-            let _flying = meters.flying();
-            drop((meters.flying(), meters.cycle()));
-            meters.unassigned.increment(1);
-            meters.lanes(128);
-            meters.retried.increment(1);
-            meters.died.increment(1);
-            tailed("tea.pots").increment(1);
-            tail_reopened();
+            sink.record_published(1, Some(40));
+            sink.record_published(0, Some(-7));
+            sink.record_failed(1, FailureKind::Refused);
+            sink.deduplicated.increment(1);
+            sink.record_marked(2);
+            sink.malformed.increment(1);
+            let _guard = sink.track_in_flight();
+            drop((sink.track_in_flight(), sink.time_poll()));
+            sink.unassigned.increment(1);
+            sink.set_lanes(128);
+            sink.retried.increment(1);
+            sink.dead_lettered.increment(1);
+            streamed_counter("tea.pots").increment(1);
+            record_reopen();
             members("tea", 2);
-            unfollowed(1);
-            let link = LinkMeters::new();
-            link.link(1, 1);
-            link.link(0, -1);
-            link.publish.record(Duration::from_micros(1500));
+            set_unfollowed(1);
+            let connection = ConnectionMetrics::new();
+            connection.adjust(1, 1);
+            connection.adjust(0, -1);
+            connection
+                .publish_latency
+                .record(Duration::from_micros(1500));
             recorder.handle().render()
         })
     }
 
     #[test]
-    fn each_is_counted_under_its_name_and_labels() {
-        let text = rendered();
+    fn metrics_have_expected_names_and_labels() {
+        let text = render_all();
         for line in [
             "toa_outbox_unpublished_rows{component=\"tea.pots\"} 3",
             "toa_outbox_oldest_unpublished_seconds{component=\"tea.pots\"} 1.5",
@@ -147,24 +152,27 @@ mod tests {
             "toa_outbox_blocked 0",
             "toa_outbox_publish_latency_seconds_bucket{le=\"0.0025\"} 1",
         ] {
-            assert!(text.lines().any(|had| had == line), "{line} in {text}");
+            assert!(
+                text.lines().any(|actual| actual == line),
+                "{line} in {text}"
+            );
         }
     }
 
     /// A failure is the index of its own counter.
     #[test]
-    fn kinds_are_in_the_order_of_their_numbers() {
+    fn kinds_match_discriminant_order() {
         for (index, (failure, _)) in KINDS.into_iter().enumerate() {
             assert_eq!(failure as usize, index);
         }
     }
 
     #[test]
-    fn each_is_described_and_in_the_table_of_the_documentation() {
-        let text = rendered();
+    fn every_metric_is_described_and_documented() {
+        let text = render_all();
         let page = include_str!("../../../docs/operating.md");
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-        let mut names = 0;
+        let mut count = 0;
         for (name, kind) in types.filter_map(|line| line.split_once(' ')) {
             assert!(text.contains(&format!("# HELP {name} ")), "{name}");
             let mut table = page.lines().filter(|line| line.starts_with('|'));
@@ -173,8 +181,8 @@ mod tests {
                 row.is_some_and(|row| row.contains(kind)),
                 "{name} in docs/operating.md"
             );
-            names += 1;
+            count += 1;
         }
-        assert_eq!(names, 21);
+        assert_eq!(count, 21);
     }
 }

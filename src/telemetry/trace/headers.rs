@@ -11,7 +11,7 @@ use opentelemetry_sdk::propagation::{BaggagePropagator, TraceContextPropagator};
 use tracing::Instrument;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-const PARENT: &str = "traceparent";
+const TRACEPARENT: &str = "traceparent";
 
 struct Headers<T>(T);
 
@@ -35,8 +35,8 @@ impl Extractor for Headers<&Document> {
 
 /// Adds the current trace to the headers of an event: that of the current span of `tracing`, or of OpenTelemetry itself. Headers that the service
 /// has chosen stay.
-pub(crate) fn stamp(headers: &mut Document) {
-    if headers.contains_key(PARENT) {
+pub(crate) fn inject(headers: &mut Document) {
+    if headers.contains_key(TRACEPARENT) {
         return;
     }
     let span = tracing::Span::current().context();
@@ -44,20 +44,20 @@ pub(crate) fn stamp(headers: &mut Document) {
         true => span,
         false => Context::current(),
     };
-    let mut current = Document::new();
-    TraceContextPropagator::new().inject_context(&context, &mut Headers(&mut current));
-    BaggagePropagator::new().inject_context(&context, &mut Headers(&mut current));
-    for (name, value) in current {
+    let mut carrier = Document::new();
+    TraceContextPropagator::new().inject_context(&context, &mut Headers(&mut carrier));
+    BaggagePropagator::new().inject_context(&context, &mut Headers(&mut carrier));
+    for (name, value) in carrier {
         headers.entry(name).or_insert(value);
     }
 }
 
 /// Runs a handler as a part of the trace of its message.
-pub(crate) fn follow<F: Future>(
+pub(crate) fn in_trace<F: Future>(
     headers: &Document,
     label: &str,
     row: &str,
-    handling: F,
+    future: F,
 ) -> impl Future<Output = F::Output> {
     let headers = Headers(headers);
     let parent = TraceContextPropagator::new().extract(&headers);
@@ -65,5 +65,5 @@ pub(crate) fn follow<F: Future>(
     let span = tracing::info_span!("handle", otel.kind = "consumer", label, row);
     // Fails where the service does not export the spans of `tracing`. The context is there all the same.
     let _ = span.set_parent(parent.clone());
-    handling.instrument(span).with_context(parent)
+    future.instrument(span).with_context(parent)
 }

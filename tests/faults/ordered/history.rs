@@ -3,114 +3,115 @@
 use bson::doc;
 use toa_outbox::{Label, SinkOptions};
 
-use super::{Log, SINK, cursor, open, rig, wait_for_stream, write};
+use super::{RecordingSink, SINK, cursor, fixture, open, wait_for_stream, write_rows};
 use crate::{
-    rig::{PATIENCE, Rig, soak},
+    fixture::{Fixture, TIMEOUT, is_soak},
     support::{ReplicaSet, eventually, state},
 };
 
 /// What is still owed comes by id, then what is committed from then on.
-async fn lost(token: impl Fn(&str) -> String) {
-    let rig = rig().await;
-    let log = Log::default();
-    let pots = open(&rig, &log, SinkOptions::ordered()).await;
-    wait_for_stream(&rig).await;
-    write(&pots, 10).await;
-    log.has(10).await;
-    rig.settled().await;
-    pots.shutdown().await;
-    rig.seed(300, |_, _| {}).await;
-    state::displace(&rig.rows(), SINK, token).await;
-    let pots = open(&rig, &log, SinkOptions::ordered()).await;
-    log.has(310).await;
-    write(&pots, 20).await;
-    log.has(330).await;
-    rig.settled().await;
+async fn assert_recovers(rewrite: impl Fn(&str) -> String) {
+    let fixture = fixture().await;
+    let sink = RecordingSink::default();
+    let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
+    wait_for_stream(&fixture).await;
+    write_rows(&outbox, 10).await;
+    sink.wait_for(10).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+    fixture.seed(300, |_, _| {}).await;
+    state::rewrite_token(&fixture.rows(), SINK, rewrite).await;
+    let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
+    sink.wait_for(310).await;
+    write_rows(&outbox, 20).await;
+    sink.wait_for(330).await;
+    fixture.drained().await;
     assert_eq!(
-        log.rows().len(),
+        sink.rows().len(),
         330,
         "none was committed meanwhile, so each comes once"
     );
-    pots.shutdown().await;
+    outbox.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_place_older_than_the_history_falls_back_on_what_is_owed() {
+async fn expired_resume_token_falls_back_to_backlog() {
     // Its seconds are in the first digits.
-    lost(|token| format!("8200000001{}", &token[10..])).await;
+    assert_recovers(|token| format!("8200000001{}", &token[10..])).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_place_that_is_none_falls_back_on_what_is_owed() {
-    lost(|_| "nonsense".into()).await;
+async fn invalid_resume_token_falls_back_to_backlog() {
+    assert_recovers(|_| "nonsense".into()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collection_that_is_dropped_and_made_again_is_followed() {
-    let rig = rig().await;
-    let log = Log::default();
-    let pots = open(&rig, &log, SinkOptions::ordered()).await;
-    write(&pots, 10).await;
-    log.has(10).await;
-    rig.settled().await;
-    rig.rows().drop().await.unwrap();
-    rig.database
-        .create_collection(rig.rows().name())
+async fn stream_follows_recreated_collection() {
+    let fixture = fixture().await;
+    let sink = RecordingSink::default();
+    let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
+    write_rows(&outbox, 10).await;
+    sink.wait_for(10).await;
+    fixture.drained().await;
+    fixture.rows().drop().await.unwrap();
+    fixture
+        .database
+        .create_collection(fixture.rows().name())
         .await
         .unwrap();
-    write(&pots, 10).await;
-    log.has(20).await;
-    rig.settled().await;
-    pots.shutdown().await;
+    write_rows(&outbox, 10).await;
+    sink.wait_for(20).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
 }
 
 /// As in an election: the server does not know the stream any more, and there is nobody to open it anew.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_breaks_and_cannot_be_opened_for_a_while_goes_on_where_it_was() {
+async fn stream_resumes_after_repeated_open_failures() {
     let set = ReplicaSet::start(1).await;
     let amqp = crate::support::servers().await.rabbit.uri();
-    let mut rig = Rig::new(&set.uri(), &amqp).await;
-    rig.settings.amqp.clear();
-    rig.component = rig.bare().labels([Label::sync()]);
-    let log = Log::default();
-    let pots = open(&rig, &log, SinkOptions::ordered()).await;
-    wait_for_stream(&rig).await;
-    write(&pots, 10).await;
-    log.has(10).await;
-    rig.settled().await;
-    let owner = async || cursor(&rig).await.unwrap();
-    let before = owner().await.epoch;
-    let unknown = doc! { "failCommands": ["getMore", "aggregate"], "errorCode": 43 };
-    set.fail_command(doc! { "mode": "alwaysOn", "data": unknown })
+    let mut fixture = Fixture::new(&set.uri(), &amqp).await;
+    fixture.settings.amqp.clear();
+    fixture.component = fixture.bare_component().labels([Label::sync()]);
+    let sink = RecordingSink::default();
+    let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
+    wait_for_stream(&fixture).await;
+    write_rows(&outbox, 10).await;
+    sink.wait_for(10).await;
+    fixture.drained().await;
+    let load_cursor = async || cursor(&fixture).await.unwrap();
+    let before = load_cursor().await.epoch;
+    let fail_point = doc! { "failCommands": ["getMore", "aggregate"], "errorCode": 43 };
+    set.fail_command(doc! { "mode": "alwaysOn", "data": fail_point })
         .await;
-    eventually(PATIENCE, "the owner begins anew", async || {
-        owner().await.epoch > before
+    eventually(TIMEOUT, "the owner begins anew", async || {
+        load_cursor().await.epoch > before
     })
     .await;
-    assert!(owner().await.is_streaming, "its history is not lost");
-    set.fail_off().await;
-    write(&pots, 10).await;
-    log.has(20).await;
-    rig.settled().await;
-    pots.shutdown().await;
+    assert!(load_cursor().await.is_streaming, "its history is not lost");
+    set.clear_fail_point().await;
+    write_rows(&outbox, 10).await;
+    sink.wait_for(20).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cursor_of_a_silent_stream_is_saved_every_minute() {
-    if !soak() {
+async fn idle_stream_saves_cursor_every_minute() {
+    if !is_soak() {
         return;
     }
-    let rig = rig().await;
-    let log = Log::default();
-    let pots = open(&rig, &log, SinkOptions::ordered()).await;
-    write(&pots, 1).await;
-    log.has(1).await;
-    rig.settled().await;
-    let token = async || cursor(&rig).await.unwrap().token;
-    let before = eventually(PATIENCE, "it is saved", async || token().await).await;
-    eventually(PATIENCE * 3, "it is saved again", async || {
+    let fixture = fixture().await;
+    let sink = RecordingSink::default();
+    let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
+    write_rows(&outbox, 1).await;
+    sink.wait_for(1).await;
+    fixture.drained().await;
+    let token = async || cursor(&fixture).await.unwrap().token;
+    let before = eventually(TIMEOUT, "it is saved", async || token().await).await;
+    eventually(TIMEOUT * 3, "it is saved again", async || {
         token().await.is_some_and(|token| token != before)
     })
     .await;
-    pots.shutdown().await;
+    outbox.shutdown().await;
 }

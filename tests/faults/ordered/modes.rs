@@ -4,65 +4,68 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use toa_outbox::SinkOptions;
 
-use super::{Log, dead, open, rig, try_open, write};
+use super::{RecordingSink, dead_letters, fixture, open, try_open, write_rows};
 use crate::{
-    rig::{PATIENCE, Rig},
+    fixture::{Fixture, TIMEOUT},
     support::{Mongo, eventually},
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sink_of_the_other_mode_and_a_server_alone_are_refused() {
-    let rig = rig().await;
-    let log = Log::default();
-    let pots = open(&rig, &log, SinkOptions::ordered()).await;
-    pots.shutdown().await;
-    let Err(error) = try_open(&rig, &log, SinkOptions::new()).await else {
+async fn mode_change_and_standalone_server_are_rejected() {
+    let fixture = fixture().await;
+    let sink = RecordingSink::default();
+    let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
+    outbox.shutdown().await;
+    let Err(error) = try_open(&fixture, &sink, SinkOptions::new()).await else {
         panic!("taken for what it was not");
     };
     assert!(
         error.to_string().contains("order of the commits"),
         "{error}"
     );
-    let alone = Mongo::standalone().await;
+    let standalone = Mongo::standalone().await;
     let amqp = crate::support::servers().await.rabbit.uri();
-    let mut rig = Rig::new(&alone.uri(), &amqp).await;
-    rig.settings.amqp.clear();
-    let Err(error) = try_open(&rig, &log, SinkOptions::ordered()).await else {
+    let mut fixture = Fixture::new(&standalone.uri(), &amqp).await;
+    fixture.settings.amqp.clear();
+    let Err(error) = try_open(&fixture, &sink, SinkOptions::commit_order()).await else {
         panic!("opened without a change stream");
     };
-    assert!(matches!(error, toa_outbox::Error::Unfit { .. }), "{error}");
+    assert!(
+        matches!(error, toa_outbox::Error::Unsupported { .. }),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_audit_has_the_whole_event_and_gives_nothing_up() {
-    let rig = rig().await;
-    let log = Log::default();
-    log.0.is_down.store(true, Relaxed);
-    let pots = open(&rig, &log, SinkOptions::audit()).await;
-    write(&pots, 1).await;
-    let tried = |more: usize| {
-        let log = log.clone();
-        let before = log.0.calls.load(Relaxed);
+async fn audit_gets_full_events_and_never_dead_letters() {
+    let fixture = fixture().await;
+    let sink = RecordingSink::default();
+    sink.0.is_down.store(true, Relaxed);
+    let outbox = open(&fixture, &sink, SinkOptions::audit()).await;
+    write_rows(&outbox, 1).await;
+    let wait_calls = |count: usize| {
+        let sink = sink.clone();
+        let before = sink.0.calls.load(Relaxed);
         async move {
-            eventually(PATIENCE, "it is tried", async || {
-                log.0.calls.load(Relaxed) >= before + more
+            eventually(TIMEOUT, "it is tried", async || {
+                sink.0.calls.load(Relaxed) >= before + count
             })
             .await;
         }
     };
-    tried(2).await;
-    rig.seed(1_200, |_, _| {}).await;
-    tried(1).await;
-    log.0.is_down.store(false, Relaxed);
-    log.has(1_201).await;
-    rig.settled().await;
-    let taken = log.0.taken.borrow().clone();
-    assert_eq!(taken.len(), 1_201);
-    for taken in &taken {
-        let event: serde_json::Value = serde_json::from_slice(&taken.body).unwrap();
+    wait_calls(2).await;
+    fixture.seed(1_200, |_, _| {}).await;
+    wait_calls(1).await;
+    sink.0.is_down.store(false, Relaxed);
+    sink.wait_for(1_201).await;
+    fixture.drained().await;
+    let records = sink.0.records.borrow().clone();
+    assert_eq!(records.len(), 1_201);
+    for record in &records {
+        let event: serde_json::Value = serde_json::from_slice(&record.body).unwrap();
         let keys: Vec<&String> = event.as_object().unwrap().keys().collect();
         assert_eq!(keys, ["input", "origin", "state", "trailers"]);
     }
-    assert!(dead(&rig).await.is_empty());
-    pots.shutdown().await;
+    assert!(dead_letters(&fixture).await.is_empty());
+    outbox.shutdown().await;
 }

@@ -8,90 +8,94 @@ use futures::{
 };
 use mongodb::Collection;
 
-use super::log::Says;
-use crate::store::members::codec::{self, NoReply};
+use super::log::MembershipLog;
+use crate::store::members::codec::{self, RequestError};
 use crate::{
-    membership::{Outcome, Request, Timing},
-    model::clock::Moment,
+    membership::{Request, Response, Timing},
+    model::clock::BootInstant,
 };
 
-pub(super) struct Asking {
-    slots: Collection<Document>,
+pub(super) struct RequestRunner {
+    collection: Collection<Document>,
     group: String,
     timing: Timing,
     /// Those that the protocol waits for no longer end soon after.
-    flights: FuturesUnordered<BoxFuture<'static, Answer>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, FinishedRequest>>,
     /// When the last reply came that counts.
-    pub(super) answered: Moment,
+    pub(super) last_reply: BootInstant,
     /// Before this, nothing is sent.
-    silent: Moment,
+    muted_until: BootInstant,
 }
 
 /// What came of a request.
-struct Answer {
-    number: u64,
+struct FinishedRequest {
+    id: u64,
     request: Request,
-    outcome: Result<Outcome, NoReply>,
+    outcome: Result<Response, RequestError>,
 }
 
-impl Asking {
-    pub(super) fn new(slots: Collection<Document>, group: &str, timing: Timing) -> Self {
-        let now = Moment::now();
+impl RequestRunner {
+    pub(super) fn new(collection: Collection<Document>, group: &str, timing: Timing) -> Self {
+        let now = BootInstant::now();
         Self {
-            slots,
+            collection,
             group: group.to_owned(),
             timing,
-            flights: FuturesUnordered::new(),
-            answered: now,
-            silent: now,
+            in_flight: FuturesUnordered::new(),
+            last_reply: now,
+            muted_until: now,
         }
     }
 
-    pub(super) fn send(&mut self, number: u64, request: Request) {
-        if Moment::now() < self.silent {
-            let lost = Answer {
-                number,
+    pub(super) fn send(&mut self, id: u64, request: Request) {
+        if BootInstant::now() < self.muted_until {
+            let unsent = FinishedRequest {
+                id,
                 request,
-                outcome: Err(NoReply::Unsent),
+                outcome: Err(RequestError::NotSent),
             };
-            return self.flights.push(ready(lost).boxed());
+            return self.in_flight.push(ready(unsent).boxed());
         }
         let timeout = self.timing.timeout;
-        let command = codec::command(self.slots.name(), &self.group, &request, timeout);
-        let slots = self.slots.clone();
-        let asked = async move {
-            let database = slots.client().database(&slots.namespace().db);
-            let answer = tokio::time::timeout(timeout, database.run_command(command)).await;
-            let outcome = match answer {
-                Ok(Ok(reply)) => codec::outcome(&request, &reply),
-                Ok(Err(error)) => Err(NoReply::Failed(error.kind.to_string())),
-                Err(_) => Err(NoReply::Failed(format!("no answer within {timeout:?}"))),
+        let command = codec::command(self.collection.name(), &self.group, &request, timeout);
+        let collection = self.collection.clone();
+        let future = async move {
+            let database = collection.client().database(&collection.namespace().db);
+            let result = tokio::time::timeout(timeout, database.run_command(command)).await;
+            let outcome = match result {
+                Ok(Ok(reply)) => codec::parse_response(&request, &reply),
+                Ok(Err(error)) => Err(RequestError::Failed(error.kind.to_string())),
+                Err(_) => Err(RequestError::Failed(format!(
+                    "no answer within {timeout:?}"
+                ))),
             };
-            Answer {
-                number,
+            FinishedRequest {
+                id,
                 request,
                 outcome,
             }
         };
-        self.flights.push(asked.boxed());
+        self.in_flight.push(future.boxed());
     }
 
     /// What came of a request; none while none is on its way. Cancel safe.
     ///
     /// Whoever writes and gets no acknowledgement for it is alive in the eyes of the others and owns nothing: nobody
     /// would have its lanes. After a lease of that it falls silent, for long enough to be evicted.
-    pub(super) async fn next(&mut self, says: &mut Says) -> Option<(u64, Outcome)> {
-        let answer = self.flights.next().await?;
-        says.asked(&answer.request, &answer.outcome);
-        let now = Moment::now();
-        match &answer.outcome {
-            Ok(_) => self.answered = now,
-            Err(NoReply::Unacknowledged(_)) if now.since(self.answered) > self.timing.lease => {
-                self.silent = now + self.timing.lease + self.timing.beat;
-                says.falls_silent();
+    pub(super) async fn next(&mut self, log: &mut MembershipLog) -> Option<(u64, Response)> {
+        let finished = self.in_flight.next().await?;
+        log.on_response(&finished.request, &finished.outcome);
+        let now = BootInstant::now();
+        match &finished.outcome {
+            Ok(_) => self.last_reply = now,
+            Err(RequestError::Unacknowledged(_))
+                if now.duration_since(self.last_reply) > self.timing.lease =>
+            {
+                self.muted_until = now + self.timing.lease + self.timing.heartbeat;
+                log.on_muted();
             }
             Err(_) => {}
         }
-        Some((answer.number, answer.outcome.unwrap_or(Outcome::Failed)))
+        Some((finished.id, finished.outcome.unwrap_or(Response::Failed)))
     }
 }

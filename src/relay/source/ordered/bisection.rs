@@ -15,90 +15,90 @@
 
 use std::time::Duration;
 
-use crate::model::retry::{Next, Order, Policy};
+use crate::model::retry::{OrderOptions, RetryDecision, RetryPolicy};
 
 /// How often in a row something has to fail before the destination is thought to be down, where no other row tells.
-const DOUBTS: u32 = 2;
+const OUTAGE_THRESHOLD: u32 = 2;
 
 pub(super) struct Bisection {
-    order: Order,
-    policy: Policy,
+    order: OrderOptions,
+    policy: RetryPolicy,
     /// How many rows are given at a time.
-    size: usize,
+    batch_size: usize,
     /// How often in a row the destination was not there.
-    absences: u32,
+    outage_streak: u32,
     /// How often in a row it asked to be left alone.
-    refusals: u32,
+    throttle_streak: u32,
     is_down: bool,
     /// How often the first row has failed alone, if the next one is to show whether the first is to blame.
-    doubted: Option<u32>,
+    head_failures: Option<u32>,
 }
 
 /// What is to be delivered.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum BatchPlan {
     /// Up to so many rows, from the first on.
-    First(usize),
+    Head(usize),
     /// The next after the first that has something to deliver, alone.
-    Next,
+    Probe,
 }
 
 /// How it went. The greater says more of what is to be done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Outcome {
+pub(super) enum BatchStatus {
     /// Nothing of it is left to be delivered.
-    Accepted,
+    Delivered,
     /// There was no next row.
-    None,
+    NoProbe,
     /// The destination will never take it; of a batch, perhaps because of one row.
     Rejected,
     Failed,
     /// Some rows were accepted, and the first that was not has failed beside them.
-    Stopped,
+    Partial,
     /// The destination was not there.
-    Away,
+    Unavailable,
     /// It wants to be left alone for so long.
-    Asked(Duration),
+    Throttled(Duration),
 }
 
 /// What is to be done about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Then {
-    Go,
+pub(super) enum Action {
+    Continue,
     /// For so long; and how often the first row has failed alone by now, or where nothing is halved, how often it has failed at all.
     Wait(Duration, u32),
     /// The first row is given up after so many attempts.
-    GiveUp(u32),
+    DeadLetter(u32),
 }
 
 impl Bisection {
-    pub(super) fn new(order: Order, policy: Policy) -> Self {
+    pub(super) fn new(order: OrderOptions, policy: RetryPolicy) -> Self {
         // Where something may be given up, it has to be found.
-        let halves = order.halves || policy.gives_up();
+        let bisect = order.bisect || policy.dead_letters();
         Self {
-            size: order.batch,
-            order: Order { halves, ..order },
+            batch_size: order.batch_size,
+            order: OrderOptions { bisect, ..order },
             policy,
-            absences: 0,
-            refusals: 0,
+            outage_streak: 0,
+            throttle_streak: 0,
             is_down: false,
-            doubted: None,
+            head_failures: None,
         }
     }
 
     /// Which rows the sink is given next, if the first one has failed alone as often as `failures` says.
-    pub(super) fn ask(&self, failures: u32) -> Ask {
-        match self.doubted {
-            Some(_) => Ask::Next,
+    pub(super) fn plan(&self, failures: u32) -> BatchPlan {
+        match self.head_failures {
+            Some(_) => BatchPlan::Probe,
             // A row that has failed alone is tried alone until the sink accepts it or it is given up.
-            None if failures > 0 && self.order.halves => Ask::First(1),
-            None => Ask::First(self.size),
+            None if failures > 0 && self.order.bisect => BatchPlan::Head(1),
+            None => BatchPlan::Head(self.batch_size),
         }
     }
 
     /// Whether another row is tried next, to see whether the first is to blame.
-    pub(super) fn doubts(&self) -> bool {
-        self.doubted.is_some()
+    pub(super) fn is_probing(&self) -> bool {
+        self.head_failures.is_some()
     }
 
     /// Whether the destination is down, as far as the last outcome tells.
@@ -107,72 +107,77 @@ impl Bisection {
     }
 
     /// What is done next, after the `outcome` of a delivery of so many `rows`. The first of them had failed alone as often as `failures` says.
-    pub(super) fn told(&mut self, outcome: Outcome, rows: usize, failures: u32) -> Then {
-        if outcome != Outcome::Away {
-            self.absences = 0;
+    pub(super) fn record(&mut self, status: BatchStatus, rows: usize, failures: u32) -> Action {
+        if status != BatchStatus::Unavailable {
+            self.outage_streak = 0;
         }
-        self.refusals = match outcome {
-            Outcome::Asked(_) => self.refusals.saturating_add(1),
+        self.throttle_streak = match status {
+            BatchStatus::Throttled(_) => self.throttle_streak.saturating_add(1),
             _ => 0,
         };
-        self.is_down = outcome == Outcome::Away || self.refusals >= DOUBTS;
-        let doubted = self.doubted.take();
-        match (outcome, doubted) {
-            (Outcome::Away, _) => {
-                self.absences = self.absences.saturating_add(1);
-                let wait = self.policy.wait(self.absences);
-                Then::Wait(wait, doubted.unwrap_or(failures))
+        self.is_down =
+            status == BatchStatus::Unavailable || self.throttle_streak >= OUTAGE_THRESHOLD;
+        let head_failures = self.head_failures.take();
+        match (status, head_failures) {
+            (BatchStatus::Unavailable, _) => {
+                self.outage_streak = self.outage_streak.saturating_add(1);
+                let delay = self.policy.delay(self.outage_streak);
+                Action::Wait(delay, head_failures.unwrap_or(failures))
             }
-            (Outcome::Asked(wait), _) => Then::Wait(wait, doubted.unwrap_or(failures)),
-            (_, Some(failures)) => self.next(outcome, failures),
-            (_, None) => self.first(outcome, rows, failures),
+            (BatchStatus::Throttled(delay), _) => {
+                Action::Wait(delay, head_failures.unwrap_or(failures))
+            }
+            (_, Some(failures)) => self.on_probe(status, failures),
+            (_, None) => self.on_batch(status, rows, failures),
         }
     }
 
-    fn first(&mut self, outcome: Outcome, rows: usize, failures: u32) -> Then {
-        match outcome {
-            Outcome::Stopped if self.order.halves => self.size = 1,
-            Outcome::Failed | Outcome::Rejected if rows > 1 && self.order.halves => {
-                self.size = rows / 2
+    fn on_batch(&mut self, status: BatchStatus, rows: usize, failures: u32) -> Action {
+        match status {
+            BatchStatus::Partial if self.order.bisect => self.batch_size = 1,
+            BatchStatus::Failed | BatchStatus::Rejected if rows > 1 && self.order.bisect => {
+                self.batch_size = rows / 2
             }
             // What is rejected alone is given up by then.
-            Outcome::Failed | Outcome::Stopped => return self.failed(outcome, failures + 1),
-            Outcome::Rejected if !self.policy.gives_up() => {
-                return self.failed(outcome, failures + 1);
+            BatchStatus::Failed | BatchStatus::Partial => {
+                return self.on_failure(status, failures + 1);
             }
-            _ => self.size = self.size.saturating_mul(2).min(self.order.batch),
+            BatchStatus::Rejected if !self.policy.dead_letters() => {
+                return self.on_failure(status, failures + 1);
+            }
+            _ => self.batch_size = self.batch_size.saturating_mul(2).min(self.order.batch_size),
         }
-        Then::Go
+        Action::Continue
     }
 
     /// The first row has failed alone so often by now, or the batch has where nothing is halved.
-    fn failed(&mut self, outcome: Outcome, failures: u32) -> Then {
-        let nobody_tells = outcome == Outcome::Failed && !self.policy.gives_up();
-        self.is_down |= nobody_tells && failures >= DOUBTS;
-        let next = match outcome {
-            Outcome::Rejected => self.policy.after_rejection(failures),
+    fn on_failure(&mut self, status: BatchStatus, failures: u32) -> Action {
+        let cannot_probe = status == BatchStatus::Failed && !self.policy.dead_letters();
+        self.is_down |= cannot_probe && failures >= OUTAGE_THRESHOLD;
+        let decision = match status {
+            BatchStatus::Rejected => self.policy.after_rejection(failures),
             _ => self.policy.after_failure(failures),
         };
-        match next {
-            Next::Again(wait) => Then::Wait(wait, failures),
-            Next::Dead => {
-                self.doubted = Some(failures);
-                Then::Go
+        match decision {
+            RetryDecision::Retry(delay) => Action::Wait(delay, failures),
+            RetryDecision::Dead => {
+                self.head_failures = Some(failures);
+                Action::Continue
             }
         }
     }
 
-    fn next(&mut self, outcome: Outcome, failures: u32) -> Then {
-        match outcome {
-            Outcome::Accepted => Then::GiveUp(failures),
+    fn on_probe(&mut self, status: BatchStatus, failures: u32) -> Action {
+        match status {
+            BatchStatus::Delivered => Action::DeadLetter(failures),
             // For itself, so it says nothing of the first; another may.
-            Outcome::Rejected => {
-                self.doubted = Some(failures);
-                Then::Go
+            BatchStatus::Rejected => {
+                self.head_failures = Some(failures);
+                Action::Continue
             }
             _ => {
-                self.is_down = outcome == Outcome::Failed;
-                Then::Wait(self.policy.wait(failures), failures)
+                self.is_down = status == BatchStatus::Failed;
+                Action::Wait(self.policy.delay(failures), failures)
             }
         }
     }

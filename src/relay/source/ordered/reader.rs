@@ -11,49 +11,54 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use bson::{Bson, RawDocument, Timestamp};
 use tokio::{sync::mpsc, time::Instant};
 
-use super::{Ended, Item, Stream};
+use super::{Item, OrderedStream, StopReason};
 use crate::{
     error::Error,
-    model::{clock::Term, row::RowId},
-    relay::{completer::Subject, source::is_past, worker::add_message},
-    sink::Answer,
+    model::{clock::LeaseDeadline, row::RowId},
+    relay::{completer::EventKey, source::has_passed, worker::add_message},
+    sink::SendResult,
     store::{
         Attempt,
-        change_stream::{self, Feed},
+        change_stream::{self, InsertStream},
         cursors::{Cursor, Phase},
         row_id,
     },
-    telemetry::metrics::Failure,
+    telemetry::metrics::FailureKind,
 };
 
 /// How long after its commit a row is new. As long as the window of what is not: who takes over from an owner that died gives what came
 /// meanwhile without a limit, and it is no more than was written in a minute.
-const NEW: Duration = Duration::from_secs(60);
+const LIVE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The clocks of services and MongoDB may differ by so many milliseconds before a row is given to the sink twice.
-const SKEW: i64 = 60_000;
+const MAX_SKEW_MS: i64 = 60_000;
 
 /// The most rows that are remembered because the stream may bring them again.
-const MOST_GIVEN: usize = 100_000;
+const MAX_DEDUP_ROWS: usize = 100_000;
 
-impl Stream {
+impl OrderedStream {
     /// Reads the backlog, if the cursor is there, and then the stream, until nobody wants more.
     pub(super) async fn read(
         self,
         mut cursor: Cursor,
-        term: Term,
+        deadline: LeaseDeadline,
         items: mpsc::Sender<Item>,
-    ) -> Result<(), Ended> {
-        let (mut given, began) = (Given::default(), i64::from(cursor.start.time) * 1000);
+    ) -> Result<(), StopReason> {
+        let (mut dedup, start_ms) = (
+            SnapshotDedup::default(),
+            i64::from(cursor.start.time) * 1000,
+        );
         if cursor.phase == Phase::Backlog {
-            let batch = u32::try_from(self.order.batch).unwrap_or(u32::MAX);
-            let mut rows = self.cursors.backlog(&cursor, batch).await?;
+            let batch_size = u32::try_from(self.order.batch_size).unwrap_or(u32::MAX);
+            let mut rows = self.cursors.read_backlog(&cursor, batch_size).await?;
             while self.cursors.advance(&mut rows).await? {
-                let item = self.item(Phase::Backlog, rows.current(), None, &term);
+                let item = self.build_item(Phase::Backlog, rows.current(), None, &deadline);
                 if let Some(row) = &item.row
-                    && item.made.is_none_or(|made| made > began - SKEW)
+                    && item
+                        .created_at
+                        .is_none_or(|created_at| created_at > start_ms - MAX_SKEW_MS)
                 {
-                    given.add(row);
+                    dedup.add(row);
                 }
                 if items.send(item).await.is_err() {
                     return Ok(());
@@ -61,60 +66,67 @@ impl Stream {
             }
             cursor.phase = Phase::Stream;
         }
-        self.read_stream(cursor, given, &term, &items).await
+        self.read_stream(cursor, dedup, &deadline, &items).await
     }
 
     /// Passes over what is `given` already.
     async fn read_stream(
         &self,
         mut cursor: Cursor,
-        mut given: Given,
-        term: &Term,
+        mut dedup: SnapshotDedup,
+        deadline: &LeaseDeadline,
         items: &mpsc::Sender<Item>,
-    ) -> Result<(), Ended> {
-        let after = cursor.token.as_ref().map(change_stream::place).transpose();
-        let after = after.map_err(Ended::Lost)?;
+    ) -> Result<(), StopReason> {
+        let resume_token = cursor
+            .token
+            .as_ref()
+            .map(change_stream::parse_token)
+            .transpose();
+        let resume_token = resume_token.map_err(StopReason::HistoryLost)?;
         let store = &self.dispatcher.store;
-        let lost = |error: Error, is_over| match is_over || error.is_lost_history() {
-            true => Ended::Lost(error.to_string()),
-            false => Ended::Failed(error),
+        let classify = |error: Error, is_closed| match is_closed || error.is_history_lost() {
+            true => StopReason::HistoryLost(error.to_string()),
+            false => StopReason::Failed(error),
         };
-        let mut feed = Feed::of_one_from(store, cursor.start, after)
+        let mut stream = InsertStream::resume_outbox(store, cursor.start, resume_token)
             .await
-            .map_err(|error| lost(error, false))?;
-        let own = self.routes().ids(self.sink.routes);
-        let (mut owing, mut look) = (self.cursors.owing(&own), Instant::now());
+            .map_err(|error| classify(error, false))?;
+        let route_ids = self.routes().ids(self.sink.routes);
+        let (mut scan, mut next_scan) = (self.cursors.scan_outstanding(&route_ids), Instant::now());
         // What owed something when the point was asked for that the stream is to pass.
-        let mut owed: Option<(Vec<RowId>, Timestamp)> = None;
+        let mut fenced: Option<(Vec<RowId>, Timestamp)> = None;
         loop {
-            if owed.is_none() && look <= Instant::now() {
-                match owing.next_rows().await {
-                    Ok(Some(rows)) => owed = Some((rows, change_stream::fence_of(store).await?)),
-                    ended => {
-                        match ended {
+            if fenced.is_none() && next_scan <= Instant::now() {
+                match scan.next_row_ids().await {
+                    Ok(Some(rows)) => {
+                        fenced = Some((rows, change_stream::operation_time_for(store).await?))
+                    }
+                    result => {
+                        match result {
                             // Rows that were there before owe nothing more to a sink that begins now.
                             Ok(_) => cursor.phase = Phase::Stream,
                             Err(error) => {
                                 tracing::debug!(%error, "what an ordered sink is owed is looked for anew");
                             }
                         }
-                        (owing, look) = (
-                            self.cursors.owing(&own),
+                        (scan, next_scan) = (
+                            self.cursors.scan_outstanding(&route_ids),
                             Instant::now() + self.dispatcher.interval,
                         );
                     }
                 }
             }
-            let inserted = match feed.next().await {
+            let inserted = match stream.next().await {
                 Ok(inserted) => inserted,
                 // The collection was dropped, or renamed.
-                Err(error) => return Err(lost(error, feed.is_over)),
+                Err(error) => return Err(classify(error, stream.is_closed)),
             };
-            let read = feed.at();
-            let reached = owed.take_if(|(_, point)| is_past(*point, inserted.as_ref(), read));
-            if let Some((passed, _)) = reached {
+            let position = stream.cluster_time();
+            let reached =
+                fenced.take_if(|(_, fence)| has_passed(*fence, inserted.as_ref(), position));
+            if let Some((passed_rows, _)) = reached {
                 let item = Item {
-                    passed,
+                    passed_rows,
                     ..Item::new(cursor.phase, None, None)
                 };
                 if items.send(item).await.is_err() {
@@ -125,15 +137,17 @@ impl Stream {
                 Some(inserted) => {
                     let Some(row) = inserted.row() else { continue };
                     let now = self.dispatcher.registry.now();
-                    match row_id(row).is_some_and(|id| given.passes(&id)) {
-                        true => Item::new(cursor.phase, None, inserted.token()),
+                    match row_id(row).is_some_and(|id| dedup.is_duplicate(&id)) {
+                        true => Item::new(cursor.phase, None, inserted.resume_token()),
                         false => Item {
-                            new_until: inserted.at().and_then(|at| new_until(now, at)),
-                            ..self.item(cursor.phase, row, inserted.token(), term)
+                            live_until: inserted
+                                .cluster_time()
+                                .and_then(|commit_time| live_until(now, commit_time)),
+                            ..self.build_item(cursor.phase, row, inserted.resume_token(), deadline)
                         },
                     }
                 }
-                None => Item::new(cursor.phase, None, feed.token()),
+                None => Item::new(cursor.phase, None, stream.resume_token()),
             };
             if items.send(item).await.is_err() {
                 return Ok(());
@@ -142,20 +156,20 @@ impl Stream {
     }
 
     /// What a row has for the sink.
-    pub(super) fn item(
+    pub(super) fn build_item(
         &self,
         phase: Phase,
         raw: &RawDocument,
         token: Option<Bson>,
-        term: &Term,
+        deadline: &LeaseDeadline,
     ) -> Item {
         let mut item = Item::new(phase, row_id(raw), token);
-        let (meters, gives_up) = (&self.sink.meters, self.policy().gives_up());
-        let (row, owes) = match self.dispatcher.store.decode(raw) {
-            Ok(read) => read,
+        let (meters, dead_letters) = (&self.sink.metrics, self.policy().dead_letters());
+        let (row, remaining) = match self.dispatcher.store.decode(raw) {
+            Ok(decoded) => decoded,
             // It goes on without the row, which is found when it is mended; what has no id of ours never can be.
-            Err(malformed) if gives_up || item.row.is_none() || malformed.is_toa_managed => {
-                self.dispatcher.unreadable(&malformed);
+            Err(malformed) if dead_letters || item.row.is_none() || malformed.is_toa_managed => {
+                self.dispatcher.report_malformed(&malformed);
                 return item;
             }
             Err(malformed) => {
@@ -164,30 +178,32 @@ impl Stream {
                 return item;
             }
         };
-        let event = Subject::of(&row.event);
-        (item.made, item.event) = (Some(row.made()), Some(event));
-        let (row, is_whole) = (Arc::new(row), self.order.is_whole);
+        let event = EventKey::new(&row.event);
+        (item.created_at, item.event) = (Some(row.created_at()), Some(event));
+        let (row, full_row) = (Arc::new(row), self.order.full_event);
         let position: Option<Arc<str>> = item.token.as_ref().and_then(position).map(Arc::from);
         // What it owes at a time of its own a sweep delivers.
-        let owed = self.dispatcher.owed(&row, &owes, |due| due.is_none());
-        let concerned = self.routes().concerning(&row.event);
-        let own = self.sink.routes.intersection(concerned);
-        for index in owed.routes.intersection(own).iter() {
-            let Some(route) = self.routes().all.get(index) else {
+        let outstanding = self
+            .dispatcher
+            .outstanding(&row, &remaining, |due_at| due_at.is_none());
+        let matching = self.routes().candidates(&row.event);
+        let sink_routes = self.sink.routes.intersection(matching);
+        for index in outstanding.routes.intersection(sink_routes).iter() {
+            let Some(route) = self.routes().list.get(index) else {
                 continue;
             };
-            let first = |answer: Answer| (index, Attempt::default(), answer);
-            match route.render(&row, is_whole, term) {
-                Ok(None) => item.answers.push(first(Answer::Accepted)),
+            let first_result = |result: SendResult| (index, Attempt::default(), result);
+            match route.render(&row, full_row, deadline) {
+                Ok(None) => item.results.push(first_result(SendResult::Delivered)),
                 Ok(Some(mut message)) => {
                     message.position = position.clone();
-                    add_message(&mut item.left, index, message);
+                    add_message(&mut item.unsent, index, message);
                 }
-                Err(unrendered) => {
-                    meters.failed(index, Failure::Unrendered);
-                    let reason = format!("label {}: {unrendered}", route.id.label);
-                    match gives_up {
-                        true => item.answers.push(first(Answer::Rejected(reason))),
+                Err(error) => {
+                    meters.record_failed(index, FailureKind::Render);
+                    let reason = format!("label {}: {error}", route.id.label);
+                    match dead_letters {
+                        true => item.results.push(first_result(SendResult::Reject(reason))),
                         false => item.blocked = Some(reason),
                     }
                 }
@@ -200,29 +216,29 @@ impl Stream {
 /// Rows that the sink was given from the backlog, each with its place there. The stream may bring them again, since they were written as the sink
 /// began.
 #[derive(Default)]
-struct Given {
-    places: HashMap<RowId, usize>,
+struct SnapshotDedup {
+    positions: HashMap<RowId, usize>,
     /// The place of the last row that the stream has brought.
-    last: usize,
+    last_position: usize,
 }
 
-impl Given {
+impl SnapshotDedup {
     fn add(&mut self, row: &RowId) {
-        if self.places.len() < MOST_GIVEN {
-            self.places.insert(row.clone(), self.places.len());
+        if self.positions.len() < MAX_DEDUP_ROWS {
+            self.positions.insert(row.clone(), self.positions.len());
         }
     }
 
     /// Whether the sink need not have this row again, which the stream brings next. The backlog came in the order of the ids. From the first row on that
     /// was committed in another order, or is not among them, the sink is given everything as it was committed, so that the last state is right.
-    fn passes(&mut self, row: &RowId) -> bool {
-        match self.places.remove(row) {
-            Some(place) if place >= self.last => {
-                self.last = place;
+    fn is_duplicate(&mut self, row: &RowId) -> bool {
+        match self.positions.remove(row) {
+            Some(position) if position >= self.last_position => {
+                self.last_position = position;
                 true
             }
             _ => {
-                self.places.clear();
+                self.positions.clear();
                 false
             }
         }
@@ -235,11 +251,11 @@ fn position(token: &Bson) -> Option<&str> {
 }
 
 /// Until when a row that was committed then is new, if it is; `now` is the time of the server, in milliseconds since the epoch.
-fn new_until(now: i64, committed: Timestamp) -> Option<Instant> {
-    let ago = u64::try_from(now - i64::from(committed.time) * 1000).unwrap_or(0);
-    let left = NEW.checked_sub(Duration::from_millis(ago));
-    let left = left.filter(|left| !left.is_zero());
-    left.map(|left| Instant::now() + left)
+fn live_until(now: i64, commit_time: Timestamp) -> Option<Instant> {
+    let age_ms = u64::try_from(now - i64::from(commit_time.time) * 1000).unwrap_or(0);
+    let remaining = LIVE_WINDOW.checked_sub(Duration::from_millis(age_ms));
+    let remaining = remaining.filter(|remaining| !remaining.is_zero());
+    remaining.map(|remaining| Instant::now() + remaining)
 }
 
 #[cfg(test)]
@@ -247,27 +263,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_sink_has_is_passed_over_as_long_as_the_order_is_that_of_the_commits() {
+    fn dedup_skips_rows_while_order_matches() {
         let [a, b, c, d] = [0; 4].map(|_| RowId::new());
-        let given = || {
-            let mut given = Given::default();
-            [&a, &b, &c].into_iter().for_each(|row| given.add(row));
-            given
+        let new_dedup = || {
+            let mut dedup = SnapshotDedup::default();
+            [&a, &b, &c].into_iter().for_each(|row| dedup.add(row));
+            dedup
         };
-        let passes = |rows: [&RowId; 4]| {
-            let mut given = given();
-            rows.map(|row| given.passes(row))
+        let duplicates = |rows: [&RowId; 4]| {
+            let mut dedup = new_dedup();
+            rows.map(|row| dedup.is_duplicate(row))
         };
-        assert_eq!(passes([&a, &b, &c, &d]), [true, true, true, false]);
-        assert_eq!(passes([&b, &a, &c, &d]), [true, false, false, false]);
-        assert_eq!(passes([&a, &d, &b, &c]), [true, false, false, false]);
+        assert_eq!(duplicates([&a, &b, &c, &d]), [true, true, true, false]);
+        assert_eq!(duplicates([&b, &a, &c, &d]), [true, false, false, false]);
+        assert_eq!(duplicates([&a, &d, &b, &c]), [true, false, false, false]);
     }
 
     #[test]
-    fn a_row_is_new_for_a_minute_after_its_commit() {
+    fn row_is_live_for_one_minute() {
         let at = |time| Timestamp { time, increment: 1 };
-        assert!(new_until(1_000_000, at(990)).is_some());
-        assert!(new_until(1_050_000, at(990)).is_none());
-        assert!(new_until(1_000_000, at(1001)).is_some(), "clocks differ");
+        assert!(live_until(1_000_000, at(990)).is_some());
+        assert!(live_until(1_050_000, at(990)).is_none());
+        assert!(live_until(1_000_000, at(1001)).is_some(), "clocks differ");
     }
 }

@@ -7,20 +7,20 @@ use cel::{
 };
 
 use super::{
-    expression::{Found, evaluate},
-    truth,
+    as_bool,
+    expression::{FieldRef, evaluate},
 };
-use crate::model::row::Content;
+use crate::model::row::EventData;
 
 /// What a payload makes of an event. The maps, lists and choices it is made of are taken apart, so that what is not computed keeps its
 /// type and its order.
-pub(super) fn fill(payload: &IdedExpr, event: &Content) -> Result<Bson, String> {
+pub(super) fn eval_payload(payload: &IdedExpr, event: &EventData) -> Result<Bson, String> {
     match &payload.expr {
-        Expr::Map(map) => match fields(map) {
+        Expr::Map(map) => match literal_fields(map) {
             Some(fields) => {
                 let mut document = Document::new();
                 for &(key, value) in &fields {
-                    document.insert(key, fill(value, event)?);
+                    document.insert(key, eval_payload(value, event)?);
                 }
                 match document.len() == fields.len() {
                     true => Ok(document.into()),
@@ -31,18 +31,18 @@ pub(super) fn fill(payload: &IdedExpr, event: &Content) -> Result<Bson, String> 
             None => evaluate(payload, event),
         },
         Expr::List(list) if list.optional_indices.is_empty() => {
-            let values = list.elements.iter().map(|value| fill(value, event));
+            let values = list.elements.iter().map(|value| eval_payload(value, event));
             let values: Result<Vec<Bson>, String> = values.collect();
             values.map(Bson::Array)
         }
         // `condition ? then : otherwise`.
         Expr::Call(call) if call.func_name == operators::CONDITIONAL => {
-            let holds = truth(&evaluate(&call.args[0], event)?)?;
-            fill(&call.args[if holds { 1 } else { 2 }], event)
+            let condition = as_bool(&evaluate(&call.args[0], event)?)?;
+            eval_payload(&call.args[if condition { 1 } else { 2 }], event)
         }
-        other => match Found::by(event, other) {
-            Some(Found::Value(value)) => Ok(value.clone()),
-            Some(Found::Document(document)) => Ok(document.clone().into()),
+        other => match FieldRef::from_expr(event, other) {
+            Some(FieldRef::Value(value)) => Ok(value.clone()),
+            Some(FieldRef::Document(document)) => Ok(document.clone().into()),
             // It is computed, or a path that leads nowhere: CEL knows what to say of that.
             None => evaluate(payload, event),
         },
@@ -50,7 +50,7 @@ pub(super) fn fill(payload: &IdedExpr, event: &Content) -> Result<Bson, String> 
 }
 
 /// Those of a map whose keys are texts.
-fn fields(map: &MapExpr) -> Option<Vec<(&str, &IdedExpr)>> {
+fn literal_fields(map: &MapExpr) -> Option<Vec<(&str, &IdedExpr)>> {
     let mut fields: Vec<(&str, &IdedExpr)> = Vec::new();
     for entry in &map.entries {
         let EntryExpr::MapEntry(entry) = &entry.expr else {

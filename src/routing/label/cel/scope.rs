@@ -5,112 +5,119 @@ use cel::{
     common::ast::{CallExpr, EntryExpr, Expr, IdedExpr, MapExpr, StructExpr},
 };
 
-use super::expression::STANDARD;
-use crate::model::row::PARTS;
+use super::expression::STDLIB;
+use crate::model::row::EVENT_FIELDS;
 
 /// In front of the names of functions: `optional.of(…)`.
-const NAMESPACE: &str = "optional";
+const OPTIONAL_NAMESPACE: &str = "optional";
 
 /// Refuses names that are neither variables of an event nor anything of CEL's.
-pub(super) fn check(expression: &IdedExpr) -> Result<(), String> {
-    let mentions = Mentions::of(expression);
+pub(super) fn check_names(expression: &IdedExpr) -> Result<(), String> {
+    let refs = References::new(expression);
     // First, as a misspelt `map` leaves its variable without meaning as well.
-    if let Some(name) = mentions.functions.iter().find(|name| !is_function(name)) {
+    if let Some(name) = refs.functions.iter().find(|name| !is_function(name)) {
         return Err(format!(
             "there is no function {name}, or not with so many arguments; there are those of CEL's standard library"
         ));
     }
-    let is_stranger = |name: &&&str| !PARTS.contains(*name) && !is_type(name);
-    match mentions.variables.iter().find(is_stranger) {
+    let is_unknown = |name: &&&str| !EVENT_FIELDS.contains(*name) && !is_type(name);
+    match refs.variables.iter().find(is_unknown) {
         Some(name) => Err(format!(
             "there is no variable {name}; there are {}; a text stands in quotes: '{name}'",
-            PARTS.join(", ")
+            EVENT_FIELDS.join(", ")
         )),
         None => Ok(()),
     }
 }
 
 /// Whether what it makes depends on the event.
-pub(super) fn mentions_event(expression: &IdedExpr) -> bool {
-    let variables = Mentions::of(expression).variables;
-    variables.iter().any(|name| PARTS.contains(name))
+pub(super) fn references_event(expression: &IdedExpr) -> bool {
+    let variables = References::new(expression).variables;
+    variables.iter().any(|name| EVENT_FIELDS.contains(name))
 }
 
 /// Levels of nesting.
 pub(super) fn depth(expression: &IdedExpr) -> usize {
-    1 + parts(expression).into_iter().map(depth).max().unwrap_or(0)
+    1 + children(expression)
+        .into_iter()
+        .map(depth)
+        .max()
+        .unwrap_or(0)
 }
 
 #[derive(Default)]
-struct Mentions<'e> {
+struct References<'e> {
     /// Free ones: not those that `map`, `all` and the like bring with them.
     variables: Vec<&'e str>,
     functions: Vec<&'e str>,
     bound: Vec<&'e str>,
 }
 
-impl<'e> Mentions<'e> {
-    fn of(expression: &'e IdedExpr) -> Self {
-        let mut mentions = Self::default();
-        mentions.collect(expression);
-        mentions
+impl<'e> References<'e> {
+    fn new(expression: &'e IdedExpr) -> Self {
+        let mut refs = Self::default();
+        refs.visit(expression);
+        refs
     }
 
-    fn collect(&mut self, expression: &'e IdedExpr) {
-        let mut parts = parts(expression);
-        let outside = self.bound.len();
+    fn visit(&mut self, expression: &'e IdedExpr) {
+        let mut children = children(expression);
+        let outer_len = self.bound.len();
         match &expression.expr {
             Expr::Ident(name) if !self.bound.contains(&name.as_str()) => self.variables.push(name),
             Expr::Call(call) => {
                 self.functions.push(&call.func_name);
-                let is_namespace = |target: &IdedExpr| target.expr == Expr::Ident(NAMESPACE.into());
+                let is_namespace =
+                    |target: &IdedExpr| target.expr == Expr::Ident(OPTIONAL_NAMESPACE.into());
                 if call.target.as_deref().is_some_and(is_namespace) {
-                    parts.remove(0);
+                    children.remove(0);
                 }
             }
-            Expr::Comprehension(each) => {
+            Expr::Comprehension(comprehension) => {
                 // What it goes through, and what it begins with, do not see its variables.
-                parts.drain(..2).for_each(|part| self.collect(part));
-                self.bound
-                    .extend([each.iter_var.as_str(), each.accu_var.as_str()]);
-                self.bound.extend(each.iter_var2.as_deref());
+                children.drain(..2).for_each(|child| self.visit(child));
+                self.bound.extend([
+                    comprehension.iter_var.as_str(),
+                    comprehension.accu_var.as_str(),
+                ]);
+                self.bound.extend(comprehension.iter_var2.as_deref());
             }
             _ => {}
         }
-        parts.into_iter().for_each(|part| self.collect(part));
-        self.bound.truncate(outside);
+        children.into_iter().for_each(|child| self.visit(child));
+        self.bound.truncate(outer_len);
     }
 }
 
 /// What an expression is made of, in the order in which it is written.
-fn parts(expression: &IdedExpr) -> Vec<&IdedExpr> {
+fn children(expression: &IdedExpr) -> Vec<&IdedExpr> {
     match &expression.expr {
         Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => Vec::new(),
         Expr::Call(call) => {
             let target = call.target.as_deref().into_iter();
             target.chain(&call.args).collect()
         }
-        Expr::Comprehension(each) => vec![
-            &each.iter_range,
-            &each.accu_init,
-            &each.loop_cond,
-            &each.loop_step,
-            &each.result,
+        Expr::Comprehension(comprehension) => vec![
+            &comprehension.iter_range,
+            &comprehension.accu_init,
+            &comprehension.loop_cond,
+            &comprehension.loop_step,
+            &comprehension.result,
         ],
         Expr::List(list) => list.elements.iter().collect(),
         Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => {
-            let parts = entries.iter().flat_map(|entry| match &entry.expr {
+            let children = entries.iter().flat_map(|entry| match &entry.expr {
                 EntryExpr::StructField(field) => vec![&field.value],
                 EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
             });
-            parts.collect()
+            children.collect()
         }
         Expr::Select(select) => vec![&select.operand],
     }
 }
 
 fn is_type(name: &str) -> bool {
-    exists(Expr::Ident(name.to_owned()))
+    is_declared(Expr::Ident(name.to_owned()))
 }
 
 /// Operators are no names.
@@ -125,16 +132,16 @@ fn is_function(name: &str) -> bool {
             args: Vec::new(),
         })
     };
-    let text = Expr::List(Default::default());
-    let namespace = Expr::Ident(NAMESPACE.to_owned());
-    [None, Some(text), Some(namespace)]
+    let list = Expr::List(Default::default());
+    let namespace = Expr::Ident(OPTIONAL_NAMESPACE.to_owned());
+    [None, Some(list), Some(namespace)]
         .into_iter()
-        .any(|target| exists(call(target)))
+        .any(|target| is_declared(call(target)))
 }
 
 /// CEL cannot be asked what it has; it says so when it evaluates what it has not.
-fn exists(expr: Expr) -> bool {
-    let context = Context::with_env(STANDARD.clone());
-    let made = Value::resolve_val(&IdedExpr { id: 0, expr }, &context).map(|_| ());
-    !matches!(made, Err(ExecutionError::UndeclaredReference(_)))
+fn is_declared(expr: Expr) -> bool {
+    let context = Context::with_env(STDLIB.clone());
+    let result = Value::resolve_val(&IdedExpr { id: 0, expr }, &context).map(|_| ());
+    !matches!(result, Err(ExecutionError::UndeclaredReference(_)))
 }

@@ -4,28 +4,28 @@ use bson::Bson;
 use cel::IdedExpr;
 
 use super::{
-    expression::{Found, constant, parse},
-    payload::fill,
+    expression::{FieldRef, eval_constant, parse},
+    payload::eval_payload,
     scope,
 };
 use crate::{
-    model::row::Content,
-    routing::{label::text, message::Message},
+    model::row::EventData,
+    routing::{label::to_text, message::Message},
 };
 
 /// A text in which expressions stand in braces. Each is evaluated for the message that is sent.
-pub(crate) struct Template(Vec<Part>);
+pub(crate) struct Template(Vec<Segment>);
 
 /// Is not known before the message, where that is sent by name.
 const LABEL: &str = "label";
 
-enum Part {
-    Plain(String),
+enum Segment {
+    Literal(String),
     /// The label of the message.
     Label,
-    Computed {
-        written: String,
-        parsed: IdedExpr,
+    Expression {
+        source: String,
+        expr: IdedExpr,
     },
 }
 
@@ -35,48 +35,48 @@ impl Template {
     /// # Errors
     ///
     /// What is wrong with the text, as a phrase. One that is an expression without braces would be sent as it stands, so it is refused.
-    pub(crate) fn parse(written: &str, names: &[(&str, &str)]) -> Result<Self, String> {
-        if !written.contains('{') && is_expression(written) {
+    pub(crate) fn parse(source: &str, placeholders: &[(&str, &str)]) -> Result<Self, String> {
+        if !source.contains('{') && is_expression(source) {
             return Err(format!(
-                "this is an expression, and would be sent as it stands; put it in braces: {{{written}}}"
+                "this is an expression, and would be sent as it stands; put it in braces: {{{source}}}"
             ));
         }
-        let named = names
+        let expanded = placeholders
             .iter()
-            .fold(written.to_owned(), |text, (place, name)| {
-                text.replace(place, name)
+            .fold(source.to_owned(), |text, (placeholder, name)| {
+                text.replace(placeholder, name)
             });
-        let (mut parts, mut rest) = (Vec::new(), &*named);
+        let (mut segments, mut rest) = (Vec::new(), &*expanded);
         while let Some(start) = rest.find(['{', '}']) {
-            let (plain, from_brace) = rest.split_at(start);
+            let (literal, from_brace) = rest.split_at(start);
             if from_brace.starts_with('}') {
-                return Err(format!("{written:?} has a }} without its {{"));
+                return Err(format!("{source:?} has a }} without its {{"));
             }
-            let end = closing(from_brace)
-                .ok_or_else(|| format!("{written:?} has a {{ without its }}"))?;
-            if !plain.is_empty() {
-                parts.push(Part::Plain(plain.to_owned()));
+            let end = find_closing_brace(from_brace)
+                .ok_or_else(|| format!("{source:?} has a {{ without its }}"))?;
+            if !literal.is_empty() {
+                segments.push(Segment::Literal(literal.to_owned()));
             }
             let inner = from_brace[1..end].trim();
             rest = &from_brace[end + 1..];
             if inner == LABEL {
-                parts.push(Part::Label);
+                segments.push(Segment::Label);
                 continue;
             }
-            let (written, parsed) = (inner.to_owned(), parse(inner)?);
-            constant(&parsed)?;
-            parts.push(Part::Computed { written, parsed });
+            let (source, expr) = (inner.to_owned(), parse(inner)?);
+            eval_constant(&expr)?;
+            segments.push(Segment::Expression { source, expr });
         }
-        if !rest.is_empty() || parts.is_empty() {
-            parts.push(Part::Plain(rest.to_owned()));
+        if !rest.is_empty() || segments.is_empty() {
+            segments.push(Segment::Literal(rest.to_owned()));
         }
-        Ok(Self(parts))
+        Ok(Self(segments))
     }
 
     /// The text, where it is the same for every message.
-    pub(crate) fn fixed(&self) -> Option<&str> {
+    pub(crate) fn as_literal(&self) -> Option<&str> {
         match &self.0[..] {
-            [Part::Plain(text)] => Some(text),
+            [Segment::Literal(text)] => Some(text),
             _ => None,
         }
     }
@@ -86,10 +86,10 @@ impl Template {
     /// # Errors
     ///
     /// What is missing or fails in this message, as a phrase.
-    pub(crate) fn value(&self, message: &Message) -> Result<Bson, String> {
+    pub(crate) fn eval(&self, message: &Message) -> Result<Bson, String> {
         match &self.0[..] {
-            [part] => part.value(message),
-            _ => self.text(message).map(Bson::String),
+            [segment] => segment.eval(message),
+            _ => self.render(message).map(Bson::String),
         }
     }
 
@@ -98,53 +98,56 @@ impl Template {
     /// # Errors
     ///
     /// As [`value`](Self::value), and where a part is null.
-    pub(crate) fn text(&self, message: &Message) -> Result<String, String> {
-        self.0.iter().map(|part| part.text(message)).collect()
+    pub(crate) fn render(&self, message: &Message) -> Result<String, String> {
+        self.0
+            .iter()
+            .map(|segment| segment.render(message))
+            .collect()
     }
 }
 
-impl Part {
-    fn value(&self, message: &Message) -> Result<Bson, String> {
+impl Segment {
+    fn eval(&self, message: &Message) -> Result<Bson, String> {
         match self {
-            Self::Plain(text) => Ok(text.as_str().into()),
+            Self::Literal(text) => Ok(text.as_str().into()),
             Self::Label => Ok(message.label().into()),
-            Self::Computed { written, parsed } => {
+            Self::Expression { source, expr } => {
                 let event = &message.row.event;
-                let filled = fill(parsed, event);
-                filled.map_err(|problem| missing(written, event).unwrap_or(problem))
+                let result = eval_payload(expr, event);
+                result.map_err(|error| missing_field_hint(source, event).unwrap_or(error))
             }
         }
     }
 
-    fn text(&self, message: &Message) -> Result<String, String> {
-        match (self.value(message)?, self) {
-            (Bson::Null, Self::Computed { written, .. }) => Err(format!(
-                "`{written}` is null in this row; write {{{written} != null ? {written} : 'none'}}"
+    fn render(&self, message: &Message) -> Result<String, String> {
+        match (self.eval(message)?, self) {
+            (Bson::Null, Self::Expression { source, .. }) => Err(format!(
+                "`{source}` is null in this row; write {{{source} != null ? {source} : 'none'}}"
             )),
-            (value, _) => text(&value).map_err(|error| error.to_string()),
+            (value, _) => to_text(&value).map_err(|error| error.to_string()),
         }
     }
 }
 
 /// What to write where a plain path leads nowhere in an event; none if something else is wrong.
-fn missing(written: &str, event: &Content) -> Option<String> {
+fn missing_field_hint(source: &str, event: &EventData) -> Option<String> {
     let is_path = |c: char| c.is_alphanumeric() || "_.".contains(c);
-    let (variable, path) = written.split_once('.')?;
-    if !written.chars().all(is_path) {
+    let (variable, path) = source.split_once('.')?;
+    if !source.chars().all(is_path) {
         return None;
     }
-    if Found::at(event, variable).is_none() {
+    if FieldRef::from_path(event, variable).is_none() {
         return Some(format!(
             "`{variable}` is part of a change, and this message was sent by name; write {{payload.{path}}}, which is there for both"
         ));
     }
-    Found::at(event, written).is_none().then(|| {
-        format!("`{written}` is missing in this row; write {{has({written}) ? {written} : 'none'}}")
+    FieldRef::from_path(event, source).is_none().then(|| {
+        format!("`{source}` is missing in this row; write {{has({source}) ? {source} : 'none'}}")
     })
 }
 
 /// Where the brace at the beginning is closed, past those within it and those in quotes.
-fn closing(text: &str) -> Option<usize> {
+fn find_closing_brace(text: &str) -> Option<usize> {
     let (mut depth, mut quote, mut is_escaped) = (0_usize, None, false);
     for (index, c) in text.char_indices() {
         match (quote, c) {
@@ -163,10 +166,10 @@ fn closing(text: &str) -> Option<usize> {
 }
 
 /// Whether somebody meant a text to be evaluated: it mentions the event, or is in quotes of its own. A single word may be just that.
-fn is_expression(written: &str) -> bool {
-    let is_word = written.chars().all(char::is_alphanumeric);
-    let mentions = |parsed: IdedExpr| scope::mentions_event(&parsed);
-    !is_word && (written.starts_with(['\'', '"']) || parse(written).is_ok_and(mentions))
+fn is_expression(source: &str) -> bool {
+    let is_word = source.chars().all(char::is_alphanumeric);
+    let uses_event = |expr: IdedExpr| scope::references_event(&expr);
+    !is_word && (source.starts_with(['\'', '"']) || parse(source).is_ok_and(uses_event))
 }
 
 #[cfg(test)]
@@ -177,11 +180,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        model::row::{Change, Named},
+        model::row::{Change, NamedEvent},
         sink::fixtures,
     };
 
-    fn message(event: impl Into<Content>) -> Message {
+    fn message(event: impl Into<EventData>) -> Message {
         let mut message = fixtures::message("a", "");
         Arc::make_mut(&mut message.row).event = event.into();
         message
@@ -196,8 +199,8 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_in_braces_is_computed() {
-        for (written, expected) in [
+    fn evaluates_expressions_in_braces() {
+        for (source, expected) in [
             ("orders", Bson::from("orders")),
             ("", "".into()),
             ("orders.{state.country}", "orders.de".into()),
@@ -209,69 +212,74 @@ mod tests {
             ("{state.tags[1]}", "b".into()),
             ("{label}", "created".into()),
         ] {
-            let template = Template::parse(written, &[]).unwrap();
-            assert_eq!(template.value(&order()), Ok(expected), "{written}");
+            let template = Template::parse(source, &[]).unwrap();
+            assert_eq!(template.eval(&order()), Ok(expected), "{source}");
         }
     }
 
     #[test]
-    fn an_expression_without_braces_is_refused() {
-        for written in [
+    fn rejects_expression_without_braces() {
+        for source in [
             "state.country",
             "'orders.' + state.country",
             "'orders'",
             "has(state.country) ? state.country : 'none'",
         ] {
-            let problem = Template::parse(written, &[]).err().unwrap();
-            assert!(problem.contains(&format!("{{{written}}}")), "{problem}");
+            let error = Template::parse(source, &[]).err().unwrap();
+            assert!(error.contains(&format!("{{{source}}}")), "{error}");
         }
-        for written in ["{state.country", "state}", "{stat.country}", "{}"] {
-            assert!(Template::parse(written, &[]).is_err(), "{written}");
+        for source in ["{state.country", "state}", "{stat.country}", "{}"] {
+            assert!(Template::parse(source, &[]).is_err(), "{source}");
         }
     }
 
     #[test]
-    fn a_null_is_no_part_of_a_text() {
-        let nowhere = message(Change::created(doc! { "country": null }));
+    fn null_cannot_be_rendered_as_text() {
+        let null_country = message(Change::created(doc! { "country": null }));
         let template = Template::parse("orders.{state.country}", &[]).unwrap();
-        assert!(template.value(&nowhere).unwrap_err().contains("is null"));
+        assert!(
+            template
+                .eval(&null_country)
+                .unwrap_err()
+                .contains("is null")
+        );
         let template = Template::parse("{state.country}", &[]).unwrap();
-        assert_eq!(template.value(&nowhere), Ok(Bson::Null));
-        assert!(template.text(&nowhere).is_err());
+        assert_eq!(template.eval(&null_country), Ok(Bson::Null));
+        assert!(template.render(&null_country).is_err());
     }
 
     #[test]
-    fn names_are_filled_in_and_are_no_expressions() {
-        let names = [("{name}", "state"), ("{label}", "created")];
-        for (written, expected) in [("{name}.{label}", "state.created"), ("state", "state")] {
-            let template = Template::parse(written, &names).unwrap();
-            assert_eq!(template.value(&order()), Ok(expected.into()));
+    fn placeholders_are_not_evaluated() {
+        let placeholders = [("{name}", "state"), ("{label}", "created")];
+        for (source, expected) in [("{name}.{label}", "state.created"), ("state", "state")] {
+            let template = Template::parse(source, &placeholders).unwrap();
+            assert_eq!(template.eval(&order()), Ok(expected.into()));
         }
     }
 
     #[test]
-    fn one_text_serves_changes_and_messages_by_name() {
-        let placed = message(Content::Named(Named {
+    fn renders_changes_and_named_events() {
+        let placed = message(EventData::Named(NamedEvent {
             name: "placed".into(),
             payload: doc! { "country": "fr" }.into(),
             key: 8.into(),
             headers: doc! {},
         }));
         let template = Template::parse("{payload.country}.{label}.{key}", &[]).unwrap();
-        assert_eq!(template.text(&placed).as_deref(), Ok("fr.created.8"));
-        assert_eq!(template.text(&order()).as_deref(), Ok("de.created.7"));
+        assert_eq!(template.render(&placed).as_deref(), Ok("fr.created.8"));
+        assert_eq!(template.render(&order()).as_deref(), Ok("de.created.7"));
         let template = Template::parse("orders.{state.country}", &[]).unwrap();
-        let problem = template.text(&placed).unwrap_err();
-        assert!(problem.contains("{payload.country}"), "{problem}");
+        let error = template.render(&placed).unwrap_err();
+        assert!(error.contains("{payload.country}"), "{error}");
     }
 
     #[test]
-    fn what_is_missing_is_named_with_the_remedy() {
+    fn missing_field_error_suggests_fix() {
         let template = Template::parse("orders.{state.region}", &[]).unwrap();
-        let problem = template.value(&order()).unwrap_err();
+        let error = template.eval(&order()).unwrap_err();
         assert!(
-            problem.contains("`state.region` is missing") && problem.contains("has(state.region)"),
-            "{problem}"
+            error.contains("`state.region` is missing") && error.contains("has(state.region)"),
+            "{error}"
         );
     }
 }

@@ -30,15 +30,15 @@ fn change() -> Change {
     }
 }
 
-fn holds(text: &str) -> Result<bool, String> {
-    let condition = condition(text)?;
+fn eval_condition(text: &str) -> Result<bool, String> {
+    let condition = compile_condition(text)?;
     condition(&change().into()).map_err(|error| error.to_string())
 }
 
-fn made(text: &str) -> Result<Bson, String> {
-    let payload = payload(text)?;
-    let made = payload(&change().into()).map_err(|error| error.to_string());
-    made.map(|made| made.expect("a payload of its own"))
+fn eval_payload(text: &str) -> Result<Bson, String> {
+    let payload = compile_payload(text)?;
+    let result = payload(&change().into()).map_err(|error| error.to_string());
+    result.map(|value| value.expect("a payload of its own"))
 }
 
 #[test]
@@ -65,13 +65,13 @@ fn conditions_see_the_whole_event() {
         "state.tags.all(tag, tag.matches('^[a-z]+$'))",
         "false || state.temperature > origin.temperature",
     ] {
-        assert_eq!(holds(text), Ok(true), "{text}");
+        assert_eq!(eval_condition(text), Ok(true), "{text}");
     }
 }
 
 #[test]
-fn what_is_missing_is_an_error_and_null_is_not() {
-    for (text, says) in [
+fn missing_field_is_an_error() {
+    for (text, expected) in [
         ("state.volume > 1", "when: No such key: volume"),
         ("state.z.b == 1", "No such key: b"),
         ("state.empty.x == 1", "no matching overload"),
@@ -79,22 +79,22 @@ fn what_is_missing_is_an_error_and_null_is_not() {
         ("state.temperature > 'hot'", "no matching overload"),
         ("state.tags[7] == ''", "out of bounds"),
     ] {
-        let said = holds(text).unwrap_err();
-        assert!(said.contains(says), "{text}: {said}");
+        let error = eval_condition(text).unwrap_err();
+        assert!(error.contains(expected), "{text}: {error}");
     }
-    let created = Content::from(Change::created(doc! { "temperature": 1 }));
-    let careful = condition("origin != null && origin.temperature > 0").unwrap();
-    assert!(!careful(&created).unwrap());
-    assert!(condition("origin.temperature > 0").unwrap()(&created).is_err());
+    let created = EventData::from(Change::created(doc! { "temperature": 1 }));
+    let guarded = compile_condition("origin != null && origin.temperature > 0").unwrap();
+    assert!(!guarded(&created).unwrap());
+    assert!(compile_condition("origin.temperature > 0").unwrap()(&created).is_err());
 }
 
 #[test]
-fn plain_paths_keep_their_types_and_their_order() {
+fn plain_paths_preserve_types_and_order() {
     let Change { state, origin, .. } = change();
-    let whole = made("state").unwrap();
-    assert_eq!(whole, state.clone().into());
-    assert_eq!(made("origin"), Ok(origin.into()));
-    let shaped = made(
+    let actual = eval_payload("state").unwrap();
+    assert_eq!(actual, state.clone().into());
+    assert_eq!(eval_payload("origin"), Ok(origin.into()));
+    let projected = eval_payload(
         "{'id': state._id, 'p': state.price, 'a': [state.uuid, has(state.volume) ? state.volume : state.z]}",
     );
     let expected = doc! {
@@ -102,11 +102,11 @@ fn plain_paths_keep_their_types_and_their_order() {
         "p": state.get("price"),
         "a": [state.get("uuid"), state.get("z")],
     };
-    assert_eq!(shaped, Ok(expected.into()));
+    assert_eq!(projected, Ok(expected.into()));
 }
 
 #[test]
-fn what_is_computed_becomes_bson_again() {
+fn computed_values_convert_to_bson() {
     for (text, expected) in [
         ("state.temperature + 1", Bson::Int64(101)),
         ("7u", Bson::Int64(7)),
@@ -140,9 +140,9 @@ fn what_is_computed_becomes_bson_again() {
             doc! { "2": "b", "a": 1_i64, "true": "c" }.into(),
         ),
     ] {
-        assert_eq!(made(text), Ok(expected), "{text}");
+        assert_eq!(eval_payload(text), Ok(expected), "{text}");
     }
-    for (text, says) in [
+    for (text, expected) in [
         ("duration('1s')", "a duration cannot be published"),
         ("18446744073709551615u", "too large"),
         ("state.volume", "No such key: volume"),
@@ -152,17 +152,17 @@ fn what_is_computed_becomes_bson_again() {
         ("state.temperature / 0", "Division by zero"),
         ("{'a': 1, 'a': 2}", "repeated key"),
     ] {
-        let said = made(text).unwrap_err();
+        let error = eval_payload(text).unwrap_err();
         assert!(
-            said.to_lowercase().contains(&says.to_lowercase()),
-            "{text}: {said}"
+            error.to_lowercase().contains(&expected.to_lowercase()),
+            "{text}: {error}"
         );
     }
 }
 
 #[test]
-fn what_can_never_be_evaluated_is_refused_on_one_line() {
-    for (text, says) in [
+fn invalid_expression_gives_one_line_error() {
+    for (text, expected) in [
         ("", "CEL expression; line 1, column"),
         ("state.temperature >", "line 1, column"),
         ("state.\ntemperature > )", "line 2, column"),
@@ -184,35 +184,35 @@ fn what_can_never_be_evaluated_is_refused_on_one_line() {
         ("1 + 1", "true or false"),
         ("1 / 0 == 1", "by zero"),
     ] {
-        let said = condition(text).map(|_| ()).unwrap_err();
-        assert!(said.contains(says), "{text}: {said}");
-        assert!(!said.contains('\n'), "{said}");
+        let error = compile_condition(text).map(|_| ()).unwrap_err();
+        assert!(error.contains(expected), "{text}: {error}");
+        assert!(!error.contains('\n'), "{error}");
     }
 }
 
 /// On the small stack of a test's thread, like that of a worker.
 #[test]
-fn nesting_without_end_is_refused_before_the_stack_ends() {
-    let nested = |open: &str, close: &str, times: usize| {
-        format!("{}state.a{}", open.repeat(times), close.repeat(times))
+fn deep_nesting_does_not_overflow_stack() {
+    let nested = |open: &str, close: &str, depth: usize| {
+        format!("{}state.a{}", open.repeat(depth), close.repeat(depth))
     };
-    for times in [10, 25, 30, 60, 100, 500, 2000, 100_000] {
+    for depth in [10, 25, 30, 60, 100, 500, 2000, 100_000] {
         for text in [
-            nested("(", ")", times),
-            nested("[", "]", times),
-            nested("{'a': ", "}", times),
-            nested("!", "", times),
-            nested("-", "", times),
-            nested("size(", ")", times),
-            nested("state.a ? 1 : ", "", times),
-            nested("[1].map(x, ", ")", times.min(300)),
-            nested("", ".b", times),
-            nested("", "[0]", times),
-            nested("", " + 1", times),
-            nested("", " && true", times),
-            nested("", ".f()", times),
+            nested("(", ")", depth),
+            nested("[", "]", depth),
+            nested("{'a': ", "}", depth),
+            nested("!", "", depth),
+            nested("-", "", depth),
+            nested("size(", ")", depth),
+            nested("state.a ? 1 : ", "", depth),
+            nested("[1].map(x, ", ")", depth.min(300)),
+            nested("", ".b", depth),
+            nested("", "[0]", depth),
+            nested("", " + 1", depth),
+            nested("", " && true", depth),
+            nested("", ".f()", depth),
         ] {
-            if let Ok(payload) = payload(&text) {
+            if let Ok(payload) = compile_payload(&text) {
                 let _ = payload(&change().into());
             }
         }
@@ -220,16 +220,16 @@ fn nesting_without_end_is_refused_before_the_stack_ends() {
 }
 
 #[test]
-fn long_chains_of_conditions_are_fine() {
+fn long_boolean_chains_are_accepted() {
     let text = vec!["state.temperature > 1"; 50].join(" && ");
-    assert_eq!(holds(&text), Ok(true));
-    assert_eq!(holds(&text.replace("&&", "||")), Ok(true));
+    assert_eq!(eval_condition(&text), Ok(true));
+    assert_eq!(eval_condition(&text.replace("&&", "||")), Ok(true));
 }
 
 #[test]
-fn an_event_of_any_depth_can_be_looked_at() {
+fn evaluates_deeply_nested_event() {
     let deep = (0..100).fold(Document::new(), |inner, _| doc! { "a": inner });
-    let size = payload("size(state) + size(state.a.a.a)").unwrap();
+    let size = compile_payload("size(state) + size(state.a.a.a)").unwrap();
     let size = size(&Change::created(deep).into());
     assert_eq!(size.unwrap(), Some(Bson::Int64(2)));
 }

@@ -16,13 +16,13 @@ use cel::{
 };
 use chrono::{DateTime, Datelike};
 
-type Boxed<'a> = Box<dyn Val + 'a>;
+type BoxVal<'a> = Box<dyn Val + 'a>;
 
-pub(super) fn of_bson(value: &Bson) -> Boxed<'_> {
+pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
     match value {
-        Bson::Document(document) => of_document(document),
+        Bson::Document(document) => from_document(document),
         Bson::Array(values) => {
-            let values: Vec<Boxed<'_>> = values.iter().map(of_bson).collect();
+            let values: Vec<BoxVal<'_>> = values.iter().map(from_bson).collect();
             Box::new(CelList::from(values))
         }
         Bson::String(text) | Bson::Symbol(text) | Bson::JavaScriptCode(text) => {
@@ -40,36 +40,36 @@ pub(super) fn of_bson(value: &Bson) -> Boxed<'_> {
             }
             _ => Box::new(CelInt::from(date.timestamp_millis())),
         },
-        Bson::ObjectId(id) => text(id.to_hex()),
+        Bson::ObjectId(id) => string(id.to_hex()),
         Bson::Binary(binary) => match (binary.subtype, binary.to_uuid()) {
-            (BinarySubtype::Uuid, Ok(uuid)) => text(uuid.to_string()),
+            (BinarySubtype::Uuid, Ok(uuid)) => string(uuid.to_string()),
             _ => Box::new(CelBytes::from(&binary.bytes[..])),
         },
-        Bson::Decimal128(value) => text(value.to_string()),
-        Bson::Timestamp(stamp) => {
-            let part = |name: &'static str, value: u32| {
-                let value: Boxed<'_> = Box::new(CelInt::from(i64::from(value)));
+        Bson::Decimal128(value) => string(value.to_string()),
+        Bson::Timestamp(ts) => {
+            let entry = |name: &'static str, value: u32| {
+                let value: BoxVal<'_> = Box::new(CelInt::from(i64::from(value)));
                 (CelMapKey::from(name), value)
             };
-            let parts = HashMap::from([part("t", stamp.time), part("i", stamp.increment)]);
-            Box::new(CelMap::from(parts))
+            let entries = HashMap::from([entry("t", ts.time), entry("i", ts.increment)]);
+            Box::new(CelMap::from(entries))
         }
-        Bson::RegularExpression(regex) => text(format!("/{}/{}", regex.pattern, regex.options)),
-        Bson::MinKey => text("MinKey".to_owned()),
-        Bson::MaxKey => text("MaxKey".to_owned()),
+        Bson::RegularExpression(regex) => string(format!("/{}/{}", regex.pattern, regex.options)),
+        Bson::MinKey => string("MinKey".to_owned()),
+        Bson::MaxKey => string("MaxKey".to_owned()),
     }
 }
 
-pub(super) fn of_document(document: &Document) -> Boxed<'_> {
+pub(super) fn from_document(document: &Document) -> BoxVal<'_> {
     let entries = document.iter();
-    let entries: HashMap<CelMapKey<'_>, Boxed<'_>> = entries
-        .map(|(key, value)| (CelMapKey::from(key.as_str()), of_bson(value)))
+    let entries: HashMap<CelMapKey<'_>, BoxVal<'_>> = entries
+        .map(|(key, value)| (CelMapKey::from(key.as_str()), from_bson(value)))
         .collect();
     Box::new(CelMap::from(entries))
 }
 
-fn text<'a>(text: String) -> Boxed<'a> {
-    Box::new(CelString::from(text))
+fn string<'a>(string: String) -> BoxVal<'a> {
+    Box::new(CelString::from(string))
 }
 
 pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
@@ -78,7 +78,7 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
         return values.map(Bson::Array);
     }
     if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
-        return document(map).map(Bson::Document);
+        return to_document(map).map(Bson::Document);
     }
     if let Some(optional) = value.downcast_ref::<CelOptional<'_>>() {
         return optional.inner().map_or(Ok(Bson::Null), to_bson);
@@ -113,13 +113,13 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
 }
 
 /// The order of a map is another one in every process; a repeated message has to be the same one.
-fn document(map: &CelMap<'_>) -> Result<Document, String> {
-    let mut entries: Vec<(String, &Boxed<'_>)> = map
+fn to_document(map: &CelMap<'_>) -> Result<Document, String> {
+    let mut entries: Vec<(String, &BoxVal<'_>)> = map
         .inner()
         .iter()
         .map(|(key, value)| (Key::from(key.clone()).to_string(), value))
         .collect();
-    entries.sort_by(|(one, _), (other, _)| one.cmp(other));
+    entries.sort_by(|(a, _), (b, _)| a.cmp(b));
     entries
         .into_iter()
         .map(|(key, value)| Ok((key, to_bson(&**value)?)))

@@ -1,0 +1,272 @@
+//! Where it is measured: servers of its own, a fresh database and fresh exchanges for each run.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bson::{Binary, Document, doc, spec::BinarySubtype};
+use futures::StreamExt;
+use lapin::{Channel, options::*, types::FieldTable};
+use mongodb::{Collection, Database, options::CollectionOptions, options::WriteConcern};
+use tokio::task::AbortHandle;
+use uuid::Uuid;
+
+use crate::support::{Rabbit, ReplicaSet, eventually, unique};
+
+/// Long enough for anything that is going to happen.
+pub const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A MongoDB, a RabbitMQ, and a channel to the latter that confirms.
+pub struct Fixture {
+    pub mongo: ReplicaSet,
+    pub rabbit: Rabbit,
+    pub channel: Channel,
+    _connection: lapin::Connection,
+}
+
+impl Fixture {
+    pub async fn new() -> Self {
+        let mongo = ReplicaSet::start_with(1, &["--wiredTigerCacheSizeGB", "4"]);
+        let (mongo, rabbit) = tokio::join!(mongo, Rabbit::start());
+        let (connection, channel) = connect(&rabbit.uri()).await;
+        Self {
+            mongo,
+            rabbit,
+            channel,
+            _connection: connection,
+        }
+    }
+
+    /// A channel of its own, as after a restart of the broker.
+    pub async fn reconnect(&mut self) {
+        (self._connection, self.channel) = connect(&self.rabbit.uri()).await;
+    }
+
+    /// A database with one component that has rows to come, and a queue for its messages.
+    pub async fn create_db(&self) -> BenchDb {
+        // A namespace ends at the first `_`.
+        let name = unique("bench").replace('_', "");
+        let db = BenchDb {
+            database: self.mongo.client().await.database(&name),
+            uri: self.mongo.uri().replace("/?", &format!("/{name}?")),
+            exchange: format!("{name}.pots.created"),
+            namespace: name,
+        };
+        db.prepare("pots").await;
+        self.declare_queue(&db.exchange).await;
+        db
+    }
+
+    /// A durable queue on a durable fanout.
+    pub async fn declare_queue(&self, exchange: &str) {
+        let (durable, no_args) = (true, FieldTable::default);
+        let options = ExchangeDeclareOptions {
+            durable,
+            ..Default::default()
+        };
+        let fanout = lapin::ExchangeKind::Fanout;
+        let channel = &self.channel;
+        channel
+            .exchange_declare(exchange.into(), fanout, options, no_args())
+            .await
+            .unwrap();
+        let options = QueueDeclareOptions {
+            durable,
+            ..Default::default()
+        };
+        channel
+            .queue_declare(exchange.into(), options, no_args())
+            .await
+            .unwrap();
+        let options = QueueBindOptions::default();
+        channel
+            .queue_bind(
+                exchange.into(),
+                exchange.into(),
+                "".into(),
+                options,
+                no_args(),
+            )
+            .await
+            .unwrap();
+    }
+
+    /// Reads the queue of an exchange from now on.
+    pub async fn consumer(&self, exchange: &str) -> Reader {
+        let (connection, channel) = connect(&self.rabbit.uri()).await;
+        channel.basic_qos(200, Default::default()).await.unwrap();
+        let request = channel.basic_consume(
+            exchange.into(),
+            "".into(),
+            Default::default(),
+            FieldTable::default(),
+        );
+        let mut consumer = request.await.unwrap();
+        let count = Arc::new(AtomicUsize::new(0));
+        let counter = count.clone();
+        let task = tokio::spawn(async move {
+            let _connection = connection;
+            while let Some(Ok(delivery)) = consumer.next().await {
+                delivery.ack(Default::default()).await.unwrap();
+                counter.fetch_add(1, Relaxed);
+            }
+        });
+        Reader {
+            count,
+            task: task.abort_handle(),
+        }
+    }
+
+    /// How many messages wait in the queue of an exchange.
+    pub async fn queue_len(&self, exchange: &str) -> usize {
+        let passive = QueueDeclareOptions {
+            passive: true,
+            ..Default::default()
+        };
+        let no_args = FieldTable::default();
+        let queue = self
+            .channel
+            .queue_declare(exchange.into(), passive, no_args);
+        queue.await.unwrap().message_count() as usize
+    }
+
+    /// Empties the queue of an exchange; how many messages waited in it.
+    pub async fn purge(&self, exchange: &str) -> usize {
+        let options = QueuePurgeOptions::default();
+        let request = self.channel.queue_purge(exchange.into(), options);
+        request.await.unwrap() as usize
+    }
+
+    /// Forgets a queue and its exchange.
+    pub async fn delete(&self, exchange: &str) {
+        let queue_options = QueueDeleteOptions::default();
+        self.channel
+            .queue_delete(exchange.into(), queue_options)
+            .await
+            .unwrap();
+        let options = ExchangeDeleteOptions::default();
+        self.channel
+            .exchange_delete(exchange.into(), options)
+            .await
+            .unwrap();
+    }
+
+    /// The processor time of MongoDB and of the broker so far.
+    pub fn cpu_time(&self) -> [Duration; 2] {
+        [self.mongo.cpu_time(), self.rabbit.cpu_time()]
+    }
+}
+
+/// A channel that confirms, and what it lives by.
+pub async fn connect(uri: &str) -> (lapin::Connection, Channel) {
+    let connection = lapin::Connection::connect(uri, Default::default())
+        .await
+        .unwrap();
+    let channel = connection.create_channel().await.unwrap();
+    channel.confirm_select(Default::default()).await.unwrap();
+    (connection, channel)
+}
+
+/// Reads messages until it is dropped.
+pub struct Reader {
+    count: Arc<AtomicUsize>,
+    task: AbortHandle,
+}
+
+impl Reader {
+    pub fn count(&self) -> usize {
+        self.count.load(Relaxed)
+    }
+
+    pub async fn wait_for(&self, count: usize) {
+        eventually(TIMEOUT, "all messages are read", async || {
+            self.count() >= count
+        })
+        .await;
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// A database of one run.
+#[derive(Clone)]
+pub struct BenchDb {
+    pub database: Database,
+    /// Of the server, with this database.
+    pub uri: String,
+    pub namespace: String,
+    /// Where the rows of `pots` go.
+    pub exchange: String,
+}
+
+impl BenchDb {
+    /// The outbox of an entity, with its indexes.
+    pub async fn prepare(&self, entity: &str) {
+        let name = format!("{}_{entity}_outbox", self.namespace);
+        toa_outbox::init(&self.database, &name, None).await.unwrap();
+        // A sidecar takes up an outbox with its first row.
+        let mut first = row();
+        first.extend(doc! { "published": true, "publishedAt": bson::DateTime::now() });
+        self.entity_rows(entity).insert_one(first).await.unwrap();
+    }
+
+    pub fn rows(&self) -> Collection<Document> {
+        self.entity_rows("pots")
+    }
+
+    pub fn entity_rows(&self, entity: &str) -> Collection<Document> {
+        let majority = CollectionOptions::builder()
+            .write_concern(WriteConcern::majority())
+            .build();
+        let name = format!("{}_{entity}_outbox", self.namespace);
+        self.database.collection_with_options(&name, majority)
+    }
+
+    /// Inserts so many rows that are due.
+    pub async fn seed(&self, count: usize) {
+        self.seed_with(count, |row| row).await;
+    }
+
+    pub async fn seed_with(&self, count: usize, transform: impl Fn(Document) -> Document) {
+        let rows = self.rows();
+        for first in (0..count).step_by(5000) {
+            let chunk = (first..count.min(first + 5000)).map(|_| transform(row()));
+            rows.insert_many(chunk).await.unwrap();
+        }
+    }
+
+    pub async fn drop(self) {
+        self.database.drop().await.unwrap();
+    }
+}
+
+/// A body of 1 KB.
+pub fn state() -> Document {
+    doc! { "text": "x".repeat(1000) }
+}
+
+/// A row that is due, with a state of 1 KB.
+pub fn row() -> Document {
+    let id = Binary {
+        subtype: BinarySubtype::Uuid,
+        bytes: Uuid::now_v7().as_bytes().to_vec(),
+    };
+    let event = doc! { "origin": null, "state": state(), "trailers": null, "input": null };
+    doc! {
+        "_id": id, "lane": rand::random_range(0..128), "published": false,
+        "pending": bson::DateTime::now().timestamp_millis(), "event": event,
+    }
+}
+
+/// What this process has used of the processors.
+pub fn own_cpu_time() -> Duration {
+    crate::support::cpu_time(std::process::id())
+}

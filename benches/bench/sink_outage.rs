@@ -1,0 +1,202 @@
+//! One of two sinks is away for a million rows, and comes back.
+//!
+//! A webhook is away while RabbitMQ takes the same rows. By turns with that, rows go to RabbitMQ where there is no webhook.
+
+use std::{
+    collections::HashSet,
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use axum::{Json, Router, extract::State, http::StatusCode, routing::post};
+use serde::Deserialize;
+use tempfile::TempDir;
+use tokio::{net::TcpListener, task::AbortHandle};
+
+use crate::{
+    Scale,
+    fixture::{BenchDb, Fixture, TIMEOUT},
+    live::{self, Latencies, WARMUP},
+    raw,
+    report::{Goal, Metric},
+    sidecar::Sidecar,
+    support::eventually,
+};
+
+/// In how many parts the rows are written.
+const CHUNKS: usize = 10;
+
+/// From one commit to the next, whichever side it is on.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
+
+pub async fn run(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
+    let chunk_rows = size.rows(100_000, 1_000_000) / CHUNKS;
+    let rate = |elapsed: Duration| chunk_rows as f64 / elapsed.as_secs_f64();
+    let (mut hook, hook_db) = (Hook::new().await, fixture.create_db().await);
+    let sidecar = hook.start_sidecar(&fixture, &hook_db).await;
+    let plain_db = fixture.create_db().await;
+    let plain_sidecar = Sidecar::start(&fixture, &plain_db, &[]);
+    plain_sidecar.wait_for_lanes().await;
+    time_delivery(&fixture, &plain_db, 1).await;
+
+    let mut memory = vec![sidecar.memory()];
+    let mut rates = Vec::new();
+    for _ in 0..CHUNKS {
+        let ours = rate(time_delivery(&fixture, &hook_db, chunk_rows).await);
+        memory.push(sidecar.memory());
+        rates.push((
+            ours,
+            rate(time_delivery(&fixture, &plain_db, chunk_rows).await),
+        ));
+    }
+    let (latency, extra_rows) = measure_latency(&fixture, [&hook_db, &plain_db], size).await;
+    drop(plain_sidecar);
+
+    let rows = 1 + CHUNKS * chunk_rows + extra_rows;
+    let long_outage = hook.catch_up_rate(rows).await;
+    let (peak, duplicates) = (sidecar.peak_memory(), hook.duplicates());
+    drop(sidecar);
+
+    // What it does after a short time away.
+    let (mut hook, db) = (Hook::new().await, fixture.create_db().await);
+    let _sidecar = hook.start_sidecar(&fixture, &db).await;
+    time_delivery(&fixture, &db, chunk_rows).await;
+    let short_outage = hook.catch_up_rate(1 + chunk_rows).await;
+
+    let memory: Vec<String> = memory.iter().map(|mib| format!("{mib:.0}")).collect();
+    let memory = format!("memory from part to part: {} MiB", memory.join(", "));
+    let summary =
+        format!("{rows} rows, {duplicates} messages sent again; peak memory {peak:.0} MiB");
+    vec![
+        Metric::from_pairs("beside-away", "rows/s", &rates)
+            .goal(Goal::AtLeast(0.9))
+            .note(memory),
+        latency,
+        Metric::from_pairs("back", "rows/s", &[(long_outage, short_outage)])
+            .goal(Goal::AtLeast(0.9))
+            .note(summary),
+    ]
+}
+
+/// Writes so many rows at full speed; how long it takes until RabbitMQ has each of them once.
+async fn time_delivery(fixture: &Fixture, db: &BenchDb, rows: usize) -> Duration {
+    let start = Instant::now();
+    let wait = eventually(TIMEOUT, "all messages are in the queue", async || {
+        (fixture.queue_len(&db.exchange).await >= rows).then(Instant::now)
+    });
+    let ((), arrived) = tokio::join!(raw::insert(db, rows), wait);
+    assert_eq!(fixture.purge(&db.exchange).await, rows);
+    arrived - start
+}
+
+/// From the commit to RabbitMQ's consumer, a row on each side by turns; and how many those were of the first side.
+async fn measure_latency(fixture: &Fixture, sides: [&BenchDb; 2], size: &Scale) -> (Metric, usize) {
+    let exchanges = sides.map(|db| db.exchange.as_str());
+    let mut arrivals = live::consume(fixture, &exchanges).await;
+    let rounds = live::round_count(size);
+    let (mut latencies, mut ticks) = (Latencies::new(size), tokio::time::interval(COMMIT_INTERVAL));
+    for round in 0..WARMUP + rounds {
+        ticks.tick().await;
+        let (_, committed) = live::insert(&sides[round % 2].rows()).await;
+        let (_, arrived) = arrivals.recv().await.unwrap();
+        if round >= WARMUP {
+            let elapsed = arrived.saturating_duration_since(committed);
+            latencies.record(round % 2, round - WARMUP, rounds, elapsed);
+        }
+    }
+    let metric = latencies.metric("live-beside-away", 0, 1);
+    (
+        metric.goal(Goal::AtMost(1.1)),
+        (WARMUP + rounds).div_ceil(2),
+    )
+}
+
+/// A webhook that accepts everything, once it listens.
+struct Hook {
+    address: SocketAddr,
+    received: Arc<Mutex<Received>>,
+    server: Option<AbortHandle>,
+    config: TempDir,
+}
+
+#[derive(Default)]
+struct Received {
+    rows: HashSet<String>,
+    messages: usize,
+    last: Option<Instant>,
+}
+
+#[derive(Deserialize)]
+struct Message {
+    row: String,
+}
+
+impl Hook {
+    /// With a port that nobody listens on yet.
+    async fn new() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        Self {
+            address: listener.local_addr().unwrap(),
+            received: Arc::default(),
+            server: None,
+            config: tempfile::tempdir().unwrap(),
+        }
+    }
+
+    /// A sidecar that delivers to it and to RabbitMQ, which has the first row.
+    async fn start_sidecar(&self, fixture: &Fixture, db: &BenchDb) -> Sidecar {
+        let config = self.config.path().join("toa-outbox.toml");
+        let sink = format!(
+            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nurl = \"http://{}/\"\nevents = [\"*\"]\nsecret = \"taken\"\nrate_limit = false\n",
+            self.address
+        );
+        std::fs::write(&config, sink).unwrap();
+        let sidecar = Sidecar::start(fixture, db, &[("CONFIG", config.to_str().unwrap())]);
+        sidecar.wait_for_lanes().await;
+        time_delivery(fixture, db, 1).await;
+        sidecar
+    }
+
+    /// Listens from now on; how many rows a second it is given, until it has all.
+    async fn catch_up_rate(&mut self, rows: usize) -> f64 {
+        let start = Instant::now();
+        let listener = TcpListener::bind(self.address).await.unwrap();
+        let router = Router::new().route("/", post(handle).with_state(self.received.clone()));
+        let server = tokio::spawn(async move { axum::serve(listener, router).await });
+        self.server = Some(server.abort_handle());
+        let wait = eventually(3 * TIMEOUT, "the webhook has all rows", async || {
+            let received = self.received.lock().unwrap();
+            received.last.filter(|_| received.rows.len() >= rows)
+        });
+        rows as f64 / (wait.await - start).as_secs_f64()
+    }
+
+    /// How many messages it was sent once more.
+    fn duplicates(&self) -> usize {
+        let received = self.received.lock().unwrap();
+        received.messages - received.rows.len()
+    }
+}
+
+async fn handle(
+    State(received): State<Arc<Mutex<Received>>>,
+    Json(messages): Json<Vec<Message>>,
+) -> StatusCode {
+    let mut received = received.lock().unwrap();
+    received.messages += messages.len();
+    received
+        .rows
+        .extend(messages.into_iter().map(|message| message.row));
+    received.last = Some(Instant::now());
+    StatusCode::NO_CONTENT
+}
+
+impl Drop for Hook {
+    fn drop(&mut self) {
+        if let Some(server) = &self.server {
+            server.abort();
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Every number on a page is the one that the command says, and the one that the database holds.
+
+use std::process::Stdio;
+
+use bson::{DateTime, doc};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    process::Command,
+};
+
+use crate::{
+    browser::Browser,
+    console::ConsoleFixture,
+    fixture::row,
+    process::TIMEOUT,
+    support::{Reply, eventually, state},
+};
+
+/// What a command says, one document a line.
+async fn cli_json(fixture: &ConsoleFixture, args: &[&str]) -> Vec<Value> {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+    command.args(args).arg("--json");
+    command.env("TOA_OUTBOX_MONGODB", &fixture.base.mongodb);
+    let output = command.output().await.unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let lines = text.lines().map(serde_json::from_str);
+    lines.collect::<Result<_, _>>().unwrap()
+}
+
+async fn get_json(browser: &Browser, fixture: &ConsoleFixture, path: &str) -> Value {
+    browser.open(&fixture.page(path)).await;
+    serde_json::from_str(&browser.text().await).expect("JSON")
+}
+
+#[tokio::test]
+async fn console_cli_and_database_agree() {
+    let fixture = ConsoleFixture::new().await;
+    let browser = Browser::start().await;
+    fixture
+        .hook
+        .respond_with(|request| match request.text().contains("clay") {
+            true => Reply::status(400),
+            false => Reply::status(500),
+        });
+    fixture.base.write(7).await;
+    let rows = fixture.base.rows();
+    let clay = (0..4).map(|_| row(doc! { "material": "clay" }).1);
+    rows.insert_many(clay).await.unwrap();
+    eventually(
+        TIMEOUT,
+        "four are dead, and seven are tried again",
+        async || {
+            let failed = state::failed(&rows).await;
+            let dead = failed.iter().filter(|delivery| delivery.is_dead).count();
+            (failed.len() - dead, dead) == (7, 4)
+        },
+    )
+    .await;
+    let waiting = rows.count_documents(doc! { "published": false });
+    assert_eq!(waiting.await.unwrap(), 7);
+
+    // The console caches the status and the failures at startup, each for its own time.
+    let status = eventually(TIMEOUT, "the status is up to date", async || {
+        let status = get_json(&browser, &fixture, "/api/status").await;
+        let is_current = status["sinks"][0]["dead"] == 4;
+        is_current.then_some(status)
+    })
+    .await;
+    let cli = cli_json(&fixture, &["status"]).await;
+    for (field, count) in [("unpublished", 7), ("published", 4)] {
+        assert_eq!(status["collections"][0][field], count, "{status}");
+        assert_eq!(cli[0][field], count, "{cli:?}");
+    }
+    for (field, count) in [("outstanding", 7), ("retrying", 7), ("dead", 4)] {
+        assert_eq!(status["sinks"][0][field], count, "{status}");
+        assert_eq!(cli[1][field], count, "{cli:?}");
+    }
+    let failures = eventually(TIMEOUT, "the failures are up to date", async || {
+        let failures = get_json(&browser, &fixture, "/api/failures").await;
+        let is_current = failures[1]["deliveries"] == 4;
+        is_current.then_some(failures)
+    })
+    .await;
+    let cli = cli_json(&fixture, &["status"]).await;
+    let cli: Vec<Value> = cli
+        .iter()
+        .filter_map(|line| line.get("failure").cloned())
+        .collect();
+    let summarize = |failures: &[Value]| -> Vec<(Value, Value, Value)> {
+        let fields = failures.iter().map(|failure| {
+            let field = |name: &str| failure[name].clone();
+            (field("deliveries"), field("state"), field("reason"))
+        });
+        fields.collect()
+    };
+    let failures = summarize(failures.as_array().unwrap());
+    assert_eq!(failures, summarize(&cli));
+    let counts: Vec<&Value> = failures.iter().map(|(count, ..)| count).collect();
+    assert_eq!(counts, [7, 4], "{failures:?}");
+    for (state, count) in [
+        ("waiting", 7),
+        ("failing", 7),
+        ("dead", 4),
+        ("published", 0),
+    ] {
+        let page = get_json(&browser, &fixture, &format!("/api/rows?state={state}")).await;
+        assert_eq!(page["rows"].as_array().unwrap().len(), count, "{state}");
+    }
+}
+
+/// Ten thousand are counted of a kind.
+#[tokio::test]
+async fn capped_counts_are_marked() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let rows = fixture.base.rows();
+    let dead_row = |_| {
+        let (_, mut row) = row(doc! {});
+        row.extend(state::dead_fields(["shop/created"]));
+        row
+    };
+    rows.insert_many((0..5001).map(dead_row)).await.unwrap();
+    let others = (0..5001).map(|_| row(doc! {}).1).collect();
+    state::insert_dead(&rows, others, "shop/created").await;
+    let browser = Browser::start().await;
+    browser.open(&fixture.page("/")).await;
+    browser.wait_for("10000 or more deliveries are dead").await;
+    browser.wait_for("10\u{202f}000+").await;
+    // By two reasons.
+    browser.open(&fixture.page("/failures")).await;
+    browser.wait_for("5\u{202f}001+").await;
+    browser.wait_for("4\u{202f}999+").await;
+}
+
+/// A script asks for the next page for as long as there are more rows.
+#[tokio::test]
+async fn pagination_never_repeats_a_page() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let rows = fixture.base.rows();
+    let dead = (0..150).map(|_| row(doc! {}).1).collect();
+    state::insert_dead(&rows, dead, "shop/created").await;
+    let published_row = |_| {
+        let (_, mut row) = row(doc! {});
+        row.extend(state::published_fields(DateTime::now()));
+        row
+    };
+    rows.insert_many((0..10_200).map(published_row))
+        .await
+        .unwrap();
+    let browser = Browser::start().await;
+    let page = get_json(&browser, &fixture, "/api/rows?state=dead&page=2").await;
+    assert_eq!(page["rows"].as_array().unwrap().len(), 50);
+    assert_eq!(page["more"], false);
+
+    let last_page = "/rows?state=published&page=100";
+    let page = get_json(&browser, &fixture, &format!("/api{last_page}")).await;
+    assert_eq!(page["more"], true);
+    let past_end = get_json(&browser, &fixture, "/api/rows?state=published&page=101").await;
+    let problem = past_end["problem"].as_str().expect("no rows");
+    assert!(problem.contains("toa-outbox list"), "{problem}");
+    browser.open(&fixture.page(last_page)).await;
+    browser.wait_for("Narrow the search").await;
+}
+
+/// They owe nothing, and do not say any more to whom they were owed.
+#[tokio::test]
+async fn published_search_ignores_sink_filter() {
+    let fixture = ConsoleFixture::new().await;
+    let id = fixture.publish_row().await;
+    let browser = Browser::start().await;
+    let search = "/rows?state=published&sink=shop&label=created";
+    browser.open(&fixture.page(search)).await;
+    browser.wait_for("not searched by sink").await;
+    browser.wait_for(&id).await;
+}
+
+/// Somebody who searches once more, and then discards all that fit, must not discard those of other sinks.
+#[tokio::test]
+async fn search_keeps_filter_for_removed_sink() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let dead = vec![row(doc! {}).1];
+    state::insert_dead(&fixture.base.rows(), dead, "gone/created").await;
+    let browser = Browser::start().await;
+    browser
+        .open(&fixture.page("/rows?state=dead&sink=gone"))
+        .await;
+    browser.wait_for("gone/created").await;
+    assert_eq!(selected_sink(&browser).await, Some(json!("gone")));
+}
+
+#[tokio::test]
+async fn retry_count_links_to_rows_of_sink() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let browser = Browser::start().await;
+    browser.open(&fixture.page("/sinks")).await;
+    browser.wait_for("Tried again").await;
+    let script = "document.querySelector('td[data-label=\"Tried again\"] a').click()";
+    browser.eval(script).await;
+    browser.wait_for("They are looked for among").await;
+    assert_eq!(selected_sink(&browser).await, Some(json!("shop")));
+}
+
+/// The sink that the search is for, as its form says.
+async fn selected_sink(browser: &Browser) -> Option<Value> {
+    let script = "document.querySelector('main [name=sink]').value";
+    browser.eval(script).await
+}
+
+/// For a service with the library, which has no sidecar.
+#[tokio::test]
+async fn standalone_console_shows_status() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.base.write(3).await;
+    fixture.base.wait_published().await;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+    command.args(["console", "--listen", "0"]);
+    command.env("TOA_OUTBOX_MONGODB", &fixture.base.mongodb);
+    command.stderr(Stdio::piped()).kill_on_drop(true);
+    let mut console = command.spawn().unwrap();
+    let mut lines = BufReader::new(console.stderr.take().unwrap()).lines();
+    let line = lines.next_line().await.unwrap().unwrap();
+    let (_, address) = line.split_once("the console is at ").expect(&line);
+    let browser = Browser::start().await;
+    browser.open(address).await;
+    browser.wait_for("All is well.").await;
+    browser.wait_for("works").await;
+}

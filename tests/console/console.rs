@@ -1,0 +1,119 @@
+//! A database with a sidecar that has one webhook, and the console of that sidecar.
+
+use std::{path::PathBuf, time::Duration};
+
+use bson::doc;
+use tempfile::TempDir;
+
+use crate::{
+    browser::Browser,
+    fixture::{Fixture, row},
+    process::{Sidecar, TIMEOUT},
+    support::{WebhookServer, eventually, servers},
+};
+
+/// Whoever may act, and whoever may only look.
+pub const WRITE_TOKEN: &str = "anna-0123456789abcdefghij";
+pub const READ_TOKEN: &str = "screen-0123456789abcdefghij";
+
+pub struct ConsoleFixture {
+    pub base: Fixture,
+    pub hook: WebhookServer,
+    sidecar: Sidecar,
+    /// Where the console is.
+    pub url: String,
+    _dir: TempDir,
+}
+
+impl ConsoleFixture {
+    pub async fn new() -> Self {
+        Self::with_settings(&[]).await
+    }
+
+    /// With more settings of the sidecar.
+    pub async fn with_settings(extra: &[(&'static str, &str)]) -> Self {
+        let servers = servers().await;
+        let base = Fixture {
+            interval: Duration::from_millis(200),
+            // A busy machine keeps these.
+            heartbeat: Duration::from_secs(2),
+            ..Fixture::with_servers(servers.mongo, "").await
+        };
+        let (hook, dir) = (WebhookServer::start().await, tempfile::tempdir().unwrap());
+        let write = |name: &str, text: String| -> PathBuf {
+            let path = dir.path().join(name);
+            std::fs::write(&path, text).unwrap();
+            path
+        };
+        let tokens = write(
+            "tokens",
+            format!("anna write {WRITE_TOKEN}\nscreen read {READ_TOKEN}\n"),
+        );
+        let sink = format!(
+            "[[sink]]\nname = \"shop\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{}\"\nsecret = \"whsec_c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==\"\n",
+            hook.url("/events")
+        );
+        let file = write("toa-outbox.toml", sink);
+        let mut settings = base.settings();
+        settings.retain(|(name, _)| *name != "AMQP");
+        settings.extend([
+            ("CONFIG", file.display().to_string()),
+            ("CONSOLE_TOKENS", tokens.display().to_string()),
+            ("LISTEN", "127.0.0.1:0".to_owned()),
+        ]);
+        settings.extend(
+            extra
+                .iter()
+                .map(|(name, value)| (*name, (*value).to_owned())),
+        );
+        let sidecar = Sidecar::start(&settings);
+        let line = sidecar.wait_for_log("shows /livez").await;
+        let (_, address) = line.split_once("address=").unwrap();
+        Self {
+            url: format!("http://{}", address.trim()),
+            base,
+            hook,
+            sidecar,
+            _dir: dir,
+        }
+    }
+
+    pub fn page(&self, path: &str) -> String {
+        format!("{}{path}", self.url)
+    }
+
+    /// A browser of somebody with this token.
+    pub async fn sign_in(&self, token: &str) -> Browser {
+        let browser = Browser::start().await;
+        browser.open(&self.page("/login")).await;
+        browser.fill("token", token).await;
+        browser.click("Sign in").await;
+        browser.wait_for("Sign out").await;
+        browser
+    }
+
+    /// Writes a row, waits until the console lists it as published, and returns its id.
+    pub async fn publish_row(&self) -> String {
+        let id = self.base.write(1).await.remove(0);
+        self.wait_until_listed(&id).await;
+        id
+    }
+
+    /// The console caches the list of outboxes at startup, before the test's outbox exists.
+    async fn wait_until_listed(&self, id: &str) {
+        self.base.wait_published().await;
+        eventually(TIMEOUT, "the console lists the row", async || {
+            let (_, rows) = self.sidecar.get("/api/rows?state=published").await;
+            rows.contains(id)
+        })
+        .await;
+    }
+
+    /// A message by name, written as any language does, and waits until it has left.
+    pub async fn publish_named(&self, name: &str, key: &str) {
+        let (id, mut row) = row(doc! {});
+        row.insert("event", doc! { "name": name, "payload": {}, "key": key });
+        self.base.rows().insert_one(row).await.unwrap();
+        self.wait_until_listed(&id).await;
+    }
+}

@@ -1,0 +1,257 @@
+//! Something is stuck at night, and somebody opens a page.
+
+use bson::{Document, doc};
+
+use crate::{
+    browser::Browser,
+    console::{ConsoleFixture, WRITE_TOKEN},
+    fixture::row,
+    process::TIMEOUT,
+    support::{Reply, eventually, servers, state},
+};
+
+#[tokio::test]
+async fn dead_letter_is_inspected_and_replayed() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.hook.respond_with(|_| Reply::status(400));
+    let ids = fixture.base.write(3).await;
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+
+    // Why, and whose fault it is.
+    browser.wait_for("3 deliveries are dead").await;
+    browser.click("Failures").await;
+    browser.wait_for("400").await;
+    browser.click("3").await;
+    browser.click(&ids[0]).await;
+    browser.wait_for("What changed").await;
+    browser.wait_for("\"glass\"").await;
+
+    fixture.hook.respond_with(|_| Reply::status(204));
+    browser.click("Send again").await;
+    browser.wait_for("1 arrived").await;
+    browser
+        .open(&fixture.page(&format!("/row?id={}", ids[0])))
+        .await;
+    browser.wait_for("done").await;
+
+    // And the others, after another look.
+    browser.open(&fixture.page("/rows?state=dead")).await;
+    browser.click("Send all that fit again …").await;
+    browser.wait_for("2 dead letters are sent").await;
+    browser.click("Send 2 again").await;
+    browser.wait_for("2 arrived").await;
+    browser.click("Overview").await;
+    browser.wait_for("All is well.").await;
+    fixture.base.wait_published().await;
+    let requests = fixture.hook.requests_with_status(204);
+    let bodies: String = requests
+        .iter()
+        .map(|request| request.text().to_owned())
+        .collect();
+    assert!(
+        ids.iter().all(|id| bodies.contains(id.as_str())),
+        "{bodies}"
+    );
+}
+
+/// RabbitMQ drops the messages of that exchange, and takes all others.
+#[tokio::test]
+async fn unbound_exchange_marks_sink_degraded() {
+    let amqp = servers().await.rabbit.uri();
+    let fixture = ConsoleFixture::with_settings(&[("AMQP", amqp.as_str())]).await;
+    fixture.publish_row().await;
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    browser.open(&fixture.page("/sinks")).await;
+    browser.wait_for("it has no queue").await;
+    browser.wait_for("works in part").await;
+    browser.open(&fixture.page("/failures")).await;
+    browser.wait_for("Nothing has failed").await;
+}
+
+/// The messages of another collection arrive, so the state is that of each collection.
+#[tokio::test]
+async fn sink_with_dead_letters_is_not_healthy() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.hook.respond_with(|_| Reply::status(400));
+    fixture.base.write(1).await;
+    let rows = fixture.base.rows();
+    eventually(TIMEOUT, "it is dead", async || state::has_dead(&rows).await).await;
+    let browser = Browser::start().await;
+    for path in ["/", "/sinks"] {
+        browser.open(&fixture.page(path)).await;
+        browser.wait_for("has dead letters").await;
+        let text = browser.text().await;
+        assert!(!text.contains("works"), "{text}");
+    }
+    fixture.hook.respond_with(|_| Reply::status(204));
+    let other = fixture.base.sibling();
+    other.write(1).await;
+    other.wait_published().await;
+    browser.wait_for("works").await;
+    browser.wait_for("has dead letters").await;
+}
+
+#[tokio::test]
+async fn discard_requires_confirmation_and_is_audited() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.hook.respond_with(|_| Reply::status(400));
+    fixture.base.write(2).await;
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    browser.wait_for("2 deliveries are dead").await;
+    browser
+        .open(&fixture.page("/rows?state=dead&sink=shop"))
+        .await;
+    browser.click("Discard all that fit …").await;
+    browser.wait_for("nobody can send them any more").await;
+    assert_eq!(state::dead(&fixture.base.rows()).await.len(), 2);
+    browser.click("Discard 2 for good").await;
+    browser.wait_for("2 were discarded").await;
+    browser.wait_for("anna").await;
+    assert!(state::dead(&fixture.base.rows()).await.is_empty());
+}
+
+#[tokio::test]
+async fn cancelling_review_returns_to_previous_page() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let dead = vec![row(Document::new()).1];
+    state::insert_dead(&fixture.base.rows(), dead, "shop/created").await;
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    let search = "/rows?state=dead&sink=shop";
+    browser.open(&fixture.page(search)).await;
+    browser.click("Discard all that fit …").await;
+    browser.click("Leave it").await;
+    browser.wait_for("Discard all that fit …").await;
+    let url = browser.eval("location.href").await;
+    assert_eq!(url, Some(fixture.page(search).into()));
+}
+
+/// Its row is dead by another route as well.
+#[tokio::test]
+async fn discard_affects_only_selected_deliveries() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let rows = fixture.base.rows();
+    let (_, mut dead_row) = row(Document::new());
+    dead_row.extend(state::dead_fields(["shop/created", "shop/deleted"]));
+    rows.insert_one(dead_row).await.unwrap();
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    browser.wait_for("deliveries are dead").await;
+    browser.open(&fixture.page("/rows?state=dead")).await;
+    let script = "[...document.querySelectorAll('tr')]
+        .find((line) => line.innerText.includes('shop/created')).querySelector('input').click()";
+    browser.eval(script).await;
+    browser.click("Discard selected …").await;
+    browser.wait_for("to shop/created").await;
+    browser.click("Discard 1 for good").await;
+    browser.wait_for("1 were discarded").await;
+    let dead = state::dead(&rows).await;
+    let routes: Vec<&str> = dead.iter().map(|letter| letter.route.as_str()).collect();
+    assert_eq!(routes, ["shop/deleted"]);
+}
+
+/// A proxy such as nginx refuses an address of 8 KB.
+#[tokio::test]
+async fn selecting_full_page_keeps_url_short() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let rows = fixture.base.rows();
+    let letters = (0..100).map(|_| row(Document::new()).1).collect();
+    state::insert_dead(&rows, letters, "shop/created").await;
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    browser.open(&fixture.page("/rows?state=dead")).await;
+    let script = "document.querySelectorAll('td input').forEach((box) => box.click())";
+    browser.eval(script).await;
+    browser.click("Discard selected …").await;
+    browser.wait_for("100 dead letters are deleted").await;
+    let length = browser.eval("location.href.length").await;
+    let length = length.and_then(|length| length.as_u64()).unwrap();
+    assert!(length < 1000, "{length}");
+    browser.click("Discard 100 for good").await;
+    browser.wait_for("100 were discarded").await;
+    assert!(!state::has_dead(&rows).await);
+}
+
+#[tokio::test]
+async fn discard_skips_dead_letters_created_after_review() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.hook.respond_with(|_| Reply::status(400));
+    fixture.base.write(2).await;
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    browser.wait_for("2 deliveries are dead").await;
+    let review = "/review?what=discard&sink=shop";
+    browser.open(&fixture.page(review)).await;
+    browser.wait_for("nobody can send them any more").await;
+    fixture.base.write(1).await;
+    let rows = fixture.base.rows();
+    eventually(TIMEOUT, "a third is dead", async || {
+        state::dead(&rows).await.len() == 3
+    })
+    .await;
+    browser.click("Discard 2 for good").await;
+    browser.wait_for("2 were discarded").await;
+    assert_eq!(state::dead(&rows).await.len(), 1);
+}
+
+#[tokio::test]
+async fn failed_replay_shows_reason() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let dead = vec![row(Document::new()).1];
+    state::insert_dead(&fixture.base.rows(), dead, "shop/steeped").await;
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    browser
+        .open(&fixture.page("/review?what=replay&sink=shop"))
+        .await;
+    browser.click("Send 1 again").await;
+    browser.wait_for("the sink no longer has this label").await;
+}
+
+#[tokio::test]
+async fn bulk_action_size_is_capped() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let letters = (0..20_001).map(|_| row(Document::new()).1).collect();
+    state::insert_dead(&fixture.base.rows(), letters, "shop/created").await;
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    browser
+        .open(&fixture.page("/review?what=replay&sink=shop"))
+        .await;
+    browser.fill("most", "1").await;
+    browser.fill("approval", "OPS-17").await;
+    browser.click("Send 10\u{202f}000+ again").await;
+    browser
+        .wait_for("19\u{202f}999 were left as they were")
+        .await;
+    browser.wait_for("for the others, do it again").await;
+}
+
+#[tokio::test]
+async fn bulk_replay_runs_in_background_and_can_stop() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let rows = fixture.base.rows();
+    let letters: Vec<Document> = (0..9000).map(|_| row(Document::new()).1).collect();
+    state::insert_dead(&rows, letters, "shop/created").await;
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    let review = "/review?what=replay&sink=shop&reason=it+was+made+so";
+    browser.open(&fixture.page(review)).await;
+    browser
+        .wait_for("More than 100 rows take an approval")
+        .await;
+    browser.fill("approval", "OPS-17").await;
+    browser.click("Send 9\u{202f}000 again").await;
+    browser.wait_for("of 9\u{202f}000").await;
+    browser.open(&fixture.page("/sinks")).await;
+    eventually(TIMEOUT, "the first batch is replayed", async || {
+        let dead = doc! { "dead.sink": "shop" };
+        rows.count_documents(dead).await.unwrap() < 9000
+    })
+    .await;
+    browser.open(&fixture.page("/actions")).await;
+    browser.click("Stop").await;
+    browser.wait_for("were left as they were").await;
+    let dead = state::dead(&rows).await.len();
+    assert!((1..9000).contains(&dead), "{dead}");
+    assert!(state::is_approved(&fixture.base.database, "shop", "OPS-17").await);
+}

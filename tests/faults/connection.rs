@@ -1,0 +1,359 @@
+//! CASES 23 and 25: connections that cannot be made, are blocked, or are there and say nothing.
+
+use std::{
+    net::TcpListener,
+    time::{Duration, Instant},
+};
+
+use bson::doc;
+use futures::future::join_all;
+use toa_outbox::{Amqp, Outbox};
+
+use crate::{
+    fixture::{Fixture, TIMEOUT},
+    load::{commit, exclusive_broker, p50, padded, proxy_uri, run_isolated},
+    log::LogCapture,
+    support::{Proxy, TestConsumer, eventually, memory, servers},
+};
+
+/// A port that nothing listens on any more.
+fn closed_port() -> u16 {
+    TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
+}
+
+/// Accepts connections and does `each` with them, for as long as the test process lives.
+fn listen(handler: impl Fn(std::net::TcpStream) + Send + 'static) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || listener.incoming().flatten().for_each(handler));
+    port
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connect_failure_logs_broker_and_cause() {
+    let rabbit_port = servers().await.rabbit.port();
+    let silent = {
+        let streams = std::sync::Mutex::new(Vec::new());
+        listen(move |stream| streams.lock().unwrap().push(stream))
+    };
+    // What a TLS server says to a client that does not speak TLS: alert, fatal, unexpected message.
+    let tls = listen(|mut stream| {
+        use std::io::{Read, Write};
+        let _ = stream.read(&mut [0; 64]);
+        let _ = stream.write_all(&[21, 3, 3, 0, 2, 2, 10]);
+    });
+    let closing = listen(drop);
+    let cases = [
+        (
+            format!("127.0.0.1:{}/%2f", closed_port()),
+            "amqp",
+            "refused",
+        ),
+        (
+            format!("127.0.0.1:{silent}/%2f"),
+            "amqp",
+            "no answer within 10 s",
+        ),
+        (
+            format!("127.0.0.1:{silent}/%2f"),
+            "amqps",
+            "no answer within 10 s",
+        ),
+        (
+            format!("127.0.0.1:{closing}/%2f"),
+            "amqp",
+            "connection aborted",
+        ),
+        (
+            format!("127.0.0.1:{tls}/%2f"),
+            "amqp",
+            "speaks neither AMQP",
+        ),
+        (
+            format!("127.0.0.1:{rabbit_port}/%2f"),
+            "amqps",
+            "speaks neither AMQP",
+        ),
+        (
+            format!("127.0.0.1:{rabbit_port}/no_such_vhost"),
+            "amqp",
+            "vhost no_such_vhost not found",
+        ),
+        (
+            format!("127.0.0.1:{rabbit_port}/%2f"),
+            "amqp",
+            "ACCESS_REFUSED",
+        ),
+        ("no-such-host.invalid:5672/%2f".into(), "amqp", "lookup"),
+    ];
+    join_all(cases.map(|(address, scheme, cause)| assert_connect_error(address, scheme, cause)))
+        .await;
+}
+
+async fn assert_connect_error(address: String, scheme: &str, cause: &str) {
+    let mut fixture = Fixture::shared().await;
+    // The right name and the wrong word, except where the vhost is what is wrong.
+    let password = if address.ends_with("vhost") {
+        "guest"
+    } else {
+        "s3cr3t-w0rd"
+    };
+    fixture.settings.amqp = vec![format!("{scheme}://guest:{password}@{address}")];
+    let log = LogCapture::start();
+    let outbox = fixture.open().await;
+    commit(&outbox, 3, |_| doc! {}).await;
+    let key = format!("{scheme}://{}", address.replace("%2f", "/"));
+    let lines = || log.crate_lines(&key);
+    eventually(TIMEOUT, &key, async || {
+        lines()
+            .iter()
+            .any(|line| line.contains("cannot connect") && line.contains(cause))
+    })
+    .await;
+    println!("{}", lines()[0]);
+    let started = Instant::now();
+    let report = outbox.shutdown().await;
+    assert!(
+        started.elapsed() < fixture.settings.shutdown_timeout / 2,
+        "{:?}",
+        started.elapsed()
+    );
+    assert_eq!((report.in_flight, report.unwritten), (0, 0));
+    assert_eq!(fixture.count(doc! { "published": false }).await, 3);
+    let leaks = log.all_lines("s3cr3t-w0rd");
+    assert!(leaks.is_empty(), "{leaks:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocked_broker_does_not_block_writes() {
+    if !run_isolated("connection::blocked_broker_does_not_block_writes") {
+        return;
+    }
+    let rabbit = exclusive_broker().await;
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp = vec![rabbit.uri()];
+    fixture.settings.shutdown_timeout = Duration::from_secs(3);
+    fixture.settings.confirm_timeout = Duration::from_secs(2);
+    fixture.settings.max_in_flight = 200;
+    let consumer = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
+    let outbox = fixture.open().await;
+    commit(&outbox, 10, |_| doc! {}).await;
+    fixture.drained().await;
+
+    let log = LogCapture::start();
+    let port = rabbit.port().to_string();
+    rabbit.block().await;
+    commit(&outbox, 100, |_| padded(1000)).await;
+    eventually(TIMEOUT, "it is told", async || {
+        log.crate_lines(&port)
+            .iter()
+            .any(|line| line.contains("broker blocked the connection"))
+    })
+    .await;
+    let before = memory(std::process::id());
+    let latencies = commit(&outbox, 2500, |_| padded(20_000)).await;
+    let growth = memory(std::process::id()).saturating_sub(before) / 1024;
+    println!("p50 {:?}, {growth} MiB more", p50(latencies));
+    // Nobody lost patience: a blocked connection waits. What is in flight is at most 200 rows, 4 MB.
+    assert!(
+        !log.crate_lines(&port)
+            .iter()
+            .any(|line| line.contains("confirm timed out"))
+    );
+    assert!(growth < 30, "{growth} MiB more");
+    rabbit.unblock().await;
+    fixture.drained().await;
+
+    rabbit.block().await;
+    commit(&outbox, 1000, |_| padded(1000)).await;
+    let started = Instant::now();
+    let report = outbox.shutdown().await;
+    println!("{report:?} after {:?}", started.elapsed());
+    // What was on its way is told as such.
+    assert!(report.in_flight > 0, "{report:?}");
+    assert!(
+        started.elapsed() < Duration::from_secs(5),
+        "{:?}",
+        started.elapsed()
+    );
+    rabbit.unblock().await;
+    let outstanding = fixture.count(doc! { "published": false }).await;
+    assert!(outstanding > 0);
+    let outbox = fixture.open().await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+    consumer.drain(&rabbit.uri()).await;
+    assert_eq!(consumer.distinct(), 10 + 100 + 2500 + 1000);
+}
+
+/// What a shutdown gave up does not leave when nobody expects it any more: the broker reads nothing for
+/// a while, and the system still holds what was given to it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn aborted_publishes_are_not_sent_later() {
+    let rabbit = exclusive_broker().await;
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp = vec![rabbit.uri()];
+    fixture.settings.shutdown_timeout = Duration::from_secs(1);
+    let consumer = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
+    let outbox = fixture.open().await;
+    commit(&outbox, 1, |_| doc! {}).await;
+    fixture.drained().await;
+    rabbit.pause();
+    commit(&outbox, 200, |_| padded(10_000)).await;
+    let report = outbox.shutdown().await;
+    rabbit.resume();
+    let outbox = fixture.open().await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+    consumer.drain(&rabbit.uri()).await;
+    assert_eq!(consumer.distinct(), 201);
+    let duplicates = consumer.duplicates().len();
+    println!("left after the cut: {duplicates} of {}", report.in_flight);
+    // What the broker's machine had received before the cut cannot be taken back.
+    assert!(
+        duplicates < report.in_flight / 5,
+        "{duplicates} of {}",
+        report.in_flight
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn half_open_connection_is_detected() {
+    let mut fixture = Fixture::shared().await;
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    let direct_uri = fixture.settings.amqp[0].clone();
+    let consumer = TestConsumer::bind(&direct_uri, &fixture.exchange("created")).await;
+    fixture.settings.amqp = vec![proxy_uri(&proxy)];
+    let outbox = fixture.open().await;
+    commit(&outbox, 10, |_| doc! {}).await;
+    fixture.drained().await;
+    let log = LogCapture::start();
+    proxy.blackhole();
+    let started = Instant::now();
+    commit(&outbox, 10, |_| doc! {}).await;
+    let port = proxy.port().to_string();
+    eventually(
+        Duration::from_secs(27),
+        "the link is given up",
+        async || {
+            log.crate_lines(&port)
+                .iter()
+                .any(|line| line.contains("lost the connection"))
+        },
+    )
+    .await;
+    println!(
+        "noticed after {:?}: {}",
+        started.elapsed(),
+        log.crate_lines(&port)[0]
+    );
+    proxy.restore();
+    consumer.wait_for(20, TIMEOUT).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+}
+
+/// The broker's side of a channel hangs while the connection lives: a confirm never comes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hung_channel_times_out() {
+    let rabbit = exclusive_broker().await;
+    let mut fixture = Fixture::shared().await;
+    let mut other = Fixture::shared().await;
+    fixture.settings.amqp = vec![rabbit.uri()];
+    fixture.settings.confirm_timeout = Duration::from_secs(2);
+    other.settings.amqp = vec![rabbit.uri()];
+    let (consumer, other_consumer) = (
+        fixture.consume("created").await,
+        other.consume("created").await,
+    );
+    let sink = Amqp::start(&fixture.settings).unwrap();
+    let open = async |fixture: &Fixture| {
+        let (component, settings) = (fixture.component.clone(), fixture.settings.clone());
+        let outbox = Outbox::builder(&fixture.database, component, settings)
+            .amqp(&sink)
+            .open();
+        outbox.await.unwrap()
+    };
+    let (outbox, other_outbox) = (open(&fixture).await, open(&other).await);
+    commit(&outbox, 10, |_| doc! {}).await;
+    fixture.drained().await;
+
+    let log = LogCapture::start();
+    let suspend = "[sys:suspend(Channel) || Channel <- rabbit_channel:list_local()], ok.";
+    rabbit.ctl(&["eval", suspend]).await.unwrap();
+    // The checkers' channels hang as well; they read what there is when all is well again.
+    tokio::join!(
+        commit(&outbox, 50, |_| doc! {}),
+        commit(&other_outbox, 50, |_| doc! {})
+    );
+    fixture.drained().await;
+    other.drained().await;
+    let port = rabbit.port().to_string();
+    assert!(
+        log.crate_lines(&port)
+            .iter()
+            .any(|line| line.contains("confirm timed out"))
+    );
+    assert!(
+        !log.crate_lines(&port)
+            .iter()
+            .any(|line| line.contains("lost the connection"))
+    );
+    // It had no channel yet, and has one of its own.
+    assert!(log.crate_lines(&other.exchange("created")).is_empty());
+    let resume = "[sys:resume(Channel) || Channel <- rabbit_channel:list_local()], ok.";
+    rabbit.ctl(&["eval", resume]).await.unwrap();
+    consumer.wait_for(60, TIMEOUT).await;
+    other_consumer.wait_for(50, TIMEOUT).await;
+    tokio::join!(outbox.shutdown(), other_outbox.shutdown());
+}
+
+/// The client of the broker writes all that it sends and receives into the log, byte by byte.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn trace_log_leaks_no_secrets() {
+    if !run_isolated("connection::trace_log_leaks_no_secrets") {
+        return;
+    }
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let file = log.reopen().unwrap();
+    tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::TRACE)
+        .with_writer(std::sync::Mutex::new(file))
+        .init();
+    // Nobody consumes: each message comes back.
+    let fixture = Fixture::shared().await;
+    let outbox = fixture.open().await;
+    commit(&outbox, 10, |_| doc! { "material": "porcelain" }).await;
+    fixture.drained().await;
+    outbox.shutdown().await;
+    let log = std::fs::read_to_string(log.path()).unwrap();
+    assert!(log.contains("has no queue"), "it was written");
+    // The password, which is the name of the user too, and that may be told.
+    let bytes = |secret: &str| {
+        let bytes: Vec<String> = secret.bytes().map(|byte| byte.to_string()).collect();
+        bytes.join(", ")
+    };
+    for secret in [&bytes("guest"), &bytes("porcelain"), "porcelain"] {
+        let is_leak = |line: &&str| line.contains("lapin") && line.contains(secret);
+        let leaks: Vec<&str> = log.lines().filter(is_leak).collect();
+        assert!(leaks.is_empty(), "{secret}: {} lines", leaks.len());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_frame_size_is_reported() {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp[0] += "?frame_max=1000";
+    let log = LogCapture::start();
+    let sink = Amqp::start(&fixture.settings).unwrap();
+    eventually(TIMEOUT, "it is named", async || {
+        let lines = log.crate_lines("cannot connect");
+        lines.iter().any(|line| line.contains("frame_max"))
+    })
+    .await;
+    assert!(!sink.is_connected());
+}

@@ -1,0 +1,404 @@
+//! Where two things meet: what is configured, and what else happens at that moment.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime},
+};
+
+use bson::{Document, doc};
+use futures::future::{BoxFuture, join_all};
+use toa_outbox::{
+    BoxError, Event, Message, Outbox, Outcome, Settings, ShutdownReport, Sink, SinkOptions,
+};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    fixture::{Fixture, TIMEOUT},
+    load::{commit, proxy_uri},
+    log::LogCapture,
+    support::{Proxy, eventually, servers},
+};
+
+/// Does something with each batch, and notes how often it was given which row.
+#[derive(Clone)]
+struct RecordingSink<F> {
+    respond: F,
+    counts: Arc<Mutex<BTreeMap<String, usize>>>,
+}
+
+impl<F> RecordingSink<F> {
+    fn new(respond: F) -> Self {
+        let counts = Arc::default();
+        Self { respond, counts }
+    }
+
+    /// The rows that it was given, and how often.
+    fn counts(&self) -> BTreeMap<String, usize> {
+        self.counts.lock().unwrap().clone()
+    }
+
+    async fn wait_for(&self, rows: usize) {
+        eventually(TIMEOUT, "it has them", async || self.counts().len() >= rows).await;
+    }
+}
+
+impl<F, A> Sink for RecordingSink<F>
+where
+    F: Fn() -> A + Send + Sync + 'static,
+    A: Future<Output = Outcome> + Send,
+{
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+        for message in batch {
+            let mut counts = self.counts.lock().unwrap();
+            *counts.entry(message.row_id().to_owned()).or_default() += 1;
+        }
+        Ok(vec![(self.respond)().await; batch.len()])
+    }
+}
+
+/// Takes all, the first so many batches after so long.
+fn slow_sink(
+    batches: usize,
+    delay: Duration,
+) -> RecordingSink<impl Fn() -> OutcomeFuture + Clone + Send + Sync> {
+    let remaining = Arc::new(AtomicUsize::new(batches));
+    RecordingSink::new(move || -> OutcomeFuture {
+        let is_slow =
+            remaining.fetch_update(Relaxed, Relaxed, |remaining| remaining.checked_sub(1));
+        Box::pin(async move {
+            if is_slow.is_ok() {
+                sleep(delay).await;
+            }
+            Outcome::Delivered
+        })
+    })
+}
+
+type OutcomeFuture = BoxFuture<'static, Outcome>;
+
+/// What the broker's worker had to leave is delivered in a moment, while the other sink is at the same rows still.
+#[tokio::test]
+async fn disconnect_beside_busy_sink_loses_no_completions() {
+    let mut fixture = Fixture::shared().await;
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    fixture.settings.amqp = vec![proxy_uri(&proxy)];
+    let busy = slow_sink(usize::MAX, Duration::from_millis(300));
+    let builder = Outbox::builder(
+        &fixture.database,
+        fixture.component.clone(),
+        fixture.settings.clone(),
+    );
+    let options = SinkOptions::new().rate_limit(None);
+    let builder = builder.sink_with("busy", ["*"], busy.clone(), options);
+    let outbox = builder.open().await.unwrap();
+    for _ in 0..30 {
+        let disconnect = async {
+            // Some messages are on their way then.
+            proxy.delay(Duration::from_millis(5));
+            sleep(Duration::from_millis(30)).await;
+            proxy.disconnect();
+            proxy.restore();
+        };
+        tokio::join!(commit(&outbox, 40, |_| doc! {}), disconnect);
+    }
+    fixture.drained().await;
+    assert_eq!(outbox.shutdown().await, ShutdownReport::default());
+}
+
+/// The service that writes may start before anybody consumes.
+#[tokio::test]
+async fn writer_may_start_before_consumer() {
+    let fixture = Fixture::shared().await;
+    let mut settings = fixture.settings.clone();
+    settings.amqp.clear();
+    let env_var = format!("TOA_EVENTS_{}_POTS", fixture.namespace()).to_uppercase();
+    settings.events.insert(env_var, Vec::new());
+    let outbox = Outbox::open(&fixture.database, fixture.component.clone(), settings);
+    let outbox = outbox.await.unwrap();
+    commit(&outbox, 1, |_| doc! {}).await;
+    assert_eq!(fixture.count(doc! {}).await, 0, "nobody consumes");
+    let created = fixture.consume("created").await;
+    let relay = fixture.open().await;
+    eventually(TIMEOUT, "one arrives", async || {
+        commit(&outbox, 1, |_| doc! {}).await;
+        created.count() > 0
+    })
+    .await;
+    let before = fixture.count(doc! {}).await;
+    commit(&outbox, 20, |_| doc! {}).await;
+    fixture.drained().await;
+    created.wait_for(before as usize + 20, TIMEOUT).await;
+    outbox.shutdown().await;
+    relay.shutdown().await;
+}
+
+/// The broker has what the other sink does not take. Whoever has the lanes next must not send it again.
+#[tokio::test]
+async fn joining_during_sink_pause_causes_no_duplicates() {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.slot = None;
+    fixture.settings.heartbeat = Duration::from_secs(1);
+    fixture.settings.interval = Duration::from_secs(2);
+    let created = fixture.consume("created").await;
+    let open = async || {
+        let paused = RecordingSink::new(async || Outcome::Pause {
+            reason: "closed".into(),
+            circuit: None,
+            retry_after: None,
+        });
+        let builder = Outbox::builder(
+            &fixture.database,
+            fixture.component.clone(),
+            fixture.settings.clone(),
+        );
+        builder.sink("paused", ["*"], paused).open().await.unwrap()
+    };
+    let outbox = open().await;
+    commit(&outbox, 10, |_| doc! {}).await;
+    created.wait_for(10, TIMEOUT).await;
+    let started = Instant::now();
+    let write = async {
+        let mut written = 10;
+        while started.elapsed() < Duration::from_secs(10) {
+            commit(&outbox, 10, |_| doc! {}).await;
+            written += 10;
+        }
+        written
+    };
+    let join = async {
+        sleep(Duration::from_secs(1)).await;
+        open().await
+    };
+    let (written, other) = tokio::join!(write, join);
+    created.wait_for(written, TIMEOUT).await;
+    // What is sent again is sent by the next cycles.
+    other.run_once().await.unwrap();
+    outbox.run_once().await.unwrap();
+    join_all([outbox.shutdown(), other.shutdown()]).await;
+    assert_eq!(created.count(), written);
+}
+
+/// Whoever consumes the same events elsewhere need not notice.
+#[tokio::test]
+async fn paused_writer_sink_does_not_block_other_services() {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp.clear();
+    let other = slow_sink(0, Duration::ZERO);
+    let builder = Outbox::builder(
+        &fixture.database,
+        fixture.component.clone(),
+        fixture.settings.clone(),
+    );
+    let reader = builder.sink("other", ["*"], other.clone());
+    let reader = reader.open().await.unwrap();
+    // Its rows are its own for a minute.
+    fixture.settings.interval = Duration::from_secs(20);
+    let paused = RecordingSink::new(async || Outcome::Pause {
+        reason: "closed".into(),
+        circuit: None,
+        retry_after: None,
+    });
+    let builder = Outbox::builder(
+        &fixture.database,
+        fixture.component.clone(),
+        fixture.settings.clone(),
+    );
+    let builder = builder.sink("paused", ["*"], paused.clone());
+    // It takes everything, and none of these events is for it.
+    let builder = builder.sink(
+        "open",
+        [fixture.exchange("placed")],
+        slow_sink(0, Duration::ZERO),
+    );
+    let writer = builder.open().await.unwrap();
+    commit(&writer, 1, |_| doc! {}).await;
+    paused.wait_for(1).await;
+    commit(&writer, 20, |_| doc! {}).await;
+    other.wait_for(20).await;
+    join_all([reader.shutdown(), writer.shutdown()]).await;
+}
+
+/// The first sends fail before the writer owns any lanes.
+#[tokio::test]
+async fn failed_first_sends_are_retried_once_writer_owns_lanes() {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp.clear();
+    let builder = Outbox::builder(
+        &fixture.database,
+        fixture.component.clone(),
+        fixture.settings.clone(),
+    );
+    let reader = builder.sink("other", ["*"], slow_sink(0, Duration::ZERO));
+    let reader = reader.open().await.unwrap();
+    fixture.settings.slot = None;
+    fixture.settings.heartbeat = Duration::from_secs(1);
+    let has_failed = Arc::new(AtomicBool::new(false));
+    let fails_once = RecordingSink::new(move || {
+        let is_first = !has_failed.swap(true, Relaxed);
+        async move {
+            match is_first {
+                true => Outcome::Retry("not now".into()),
+                false => Outcome::Delivered,
+            }
+        }
+    });
+    let builder = Outbox::builder(
+        &fixture.database,
+        fixture.component.clone(),
+        fixture.settings.clone(),
+    );
+    let writer = builder.sink("fails-once", ["*"], fails_once.clone());
+    let writer = writer.open().await.unwrap();
+    commit(&writer, 1, |_| doc! {}).await;
+    fails_once.wait_for(1).await;
+    commit(&writer, 3, |_| doc! {}).await;
+    fails_once.wait_for(4).await;
+    join_all([reader.shutdown(), writer.shutdown()]).await;
+}
+
+/// What a service writes for later is not due because another one has settled a part of it.
+#[tokio::test]
+async fn ordered_delivery_keeps_schedule_for_other_sinks() {
+    let fixture = Fixture::shared().await;
+    let created = fixture.consume("created").await;
+    let outbox = fixture.open_manual(|builder| builder).await;
+    let warehouse = slow_sink(0, Duration::ZERO);
+    let without_broker = Settings {
+        amqp: Vec::new(),
+        ..fixture.settings.clone()
+    };
+    let other = Outbox::builder(&fixture.database, fixture.component.clone(), without_broker);
+    let other = other.sink_with(
+        "warehouse",
+        ["*"],
+        warehouse.clone(),
+        SinkOptions::commit_order(),
+    );
+    let other = other.open().await.unwrap();
+    let not_before = SystemTime::now() + Duration::from_secs(8);
+    outbox
+        .transaction(async move |tx| {
+            let event = Event::created(doc! { "_id": 1 });
+            tx.emit(event.not_before(not_before)).await
+        })
+        .await
+        .unwrap();
+    warehouse.wait_for(1).await;
+    eventually(TIMEOUT, "it is written down", async || {
+        fixture.count(doc! { "owed": { "$exists": true } }).await == 1
+    })
+    .await;
+    outbox.run_once().await.unwrap();
+    assert!(SystemTime::now() < not_before, "the machine is too slow");
+    assert_eq!(created.count(), 0);
+    eventually(TIMEOUT, "it is due", async || {
+        outbox.run_once().await.unwrap();
+        created.count() == 1
+    })
+    .await;
+    assert!(SystemTime::now() >= not_before);
+    join_all([outbox.shutdown(), other.shutdown()]).await;
+}
+
+/// The writer picks a lane that it owns, so no other pump finds the row when it becomes due.
+#[tokio::test]
+async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.interval = Duration::from_secs(2);
+    let handler = slow_sink(1, Duration::from_secs(14));
+    let open = async |slot: &str| {
+        let mut settings = fixture.settings.clone();
+        settings.slot = Some(slot.parse().unwrap());
+        let builder = Outbox::builder(&fixture.database, fixture.component.clone(), settings);
+        builder.sink("slow", ["*"], handler.clone()).open().await
+    };
+    let (first, second) = (open("0/2").await.unwrap(), open("1/2").await.unwrap());
+    commit(&first, 1, |_| doc! {}).await;
+    fixture.drained().await;
+    assert_eq!(Vec::from_iter(handler.counts().into_values()), [1]);
+    join_all([first.shutdown(), second.shutdown()]).await;
+}
+
+/// The handler outlasts the drain, so the rebalance aborts the call.
+#[tokio::test]
+async fn rebalance_repeats_only_the_in_flight_call() {
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.slot = None;
+    fixture.settings.heartbeat = Duration::from_secs(1);
+    fixture.settings.interval = Duration::from_secs(1);
+    let (busy, idle) = (
+        slow_sink(1, Duration::from_secs(20)),
+        slow_sink(0, Duration::ZERO),
+    );
+    let open = async |handler: &RecordingSink<_>| {
+        let builder = Outbox::builder(
+            &fixture.database,
+            fixture.component.clone(),
+            fixture.settings.clone(),
+        );
+        builder.sink("slow", ["*"], handler.clone()).open().await
+    };
+    let first = open(&busy).await.unwrap();
+    fixture.seed(1, |_, _| {}).await;
+    busy.wait_for(1).await;
+    let in_flight = busy.counts().into_keys().next().unwrap();
+    let started = Instant::now();
+    let second = open(&idle).await.unwrap();
+    fixture.seed(256, |_, _| {}).await;
+    idle.wait_for(50).await;
+    assert!(
+        started.elapsed() < Duration::from_secs(16),
+        "{:?}",
+        started.elapsed()
+    );
+    fixture.drained().await;
+    let (mut totals, idle_counts) = (busy.counts(), idle.counts());
+    for (row, count) in idle_counts {
+        *totals.entry(row).or_default() += count;
+    }
+    assert_eq!(totals.remove(&in_flight), Some(2));
+    assert_eq!(totals.len(), 256);
+    assert!(totals.values().all(|count| *count == 1), "{totals:?}");
+    join_all([first.shutdown(), second.shutdown()]).await;
+}
+
+/// Nobody consumes from the broker, and this service has no handler; another has.
+#[tokio::test]
+async fn service_without_sinks_writes_for_other_services() {
+    let mut fixture = Fixture::shared().await;
+    let env_var = format!("TOA_EVENTS_{}_POTS", fixture.namespace().to_uppercase());
+    fixture.settings.events = [(env_var, Vec::new())].into();
+    let billing = slow_sink(0, Duration::ZERO);
+    let worker = Outbox::builder(
+        &fixture.database,
+        fixture.component.clone(),
+        fixture.settings.clone(),
+    );
+    let worker = worker.sink("billing", ["*"], billing.clone());
+    let worker = worker.open().await.unwrap();
+    // A row reserved for its writer would be due in a minute, after `has` has timed out.
+    fixture.settings.interval = Duration::from_secs(20);
+    let web = fixture.open().await;
+    web.create(Document::new(), doc! {}).await.unwrap();
+    billing.wait_for(1).await;
+    fixture.drained().await;
+    join_all([web.shutdown(), worker.shutdown()]).await;
+}
+
+/// A sidecar that was told of no component waits for a first row, and this service writes none.
+#[tokio::test]
+async fn service_without_sinks_logs_sidecar_hint() {
+    let log = LogCapture::start();
+    let mut fixture = Fixture::shared().await;
+    let env_var = format!("TOA_EVENTS_{}_POTS", fixture.namespace().to_uppercase());
+    fixture.settings.events = [(env_var, Vec::new())].into();
+    let outbox = fixture.open().await;
+    let lines = log.crate_lines(&format!("{}.pots", fixture.namespace()));
+    let has_remedy = |line: &String| line.contains("no sink") && line.contains("[[component]]");
+    assert!(lines.iter().any(has_remedy), "{lines:?}");
+    outbox.shutdown().await;
+}

@@ -1,0 +1,262 @@
+//! The servers that are got wrong, and the program run on them.
+
+use std::{fs, os::unix::fs::PermissionsExt, process::Stdio, time::Duration};
+
+use bson::doc;
+use mongodb::Client;
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    net::TcpListener,
+    process::{Child, Command},
+    sync::OnceCell,
+    time::timeout,
+};
+
+use crate::support::{BrokerAdmin, CertAuthority, Identity, Rabbit, ReplicaSet, unique};
+use lapin::ExchangeKind;
+
+/// Long enough for anything that is going to be said.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Whom the broker and the database show their certificates as.
+const HOST: &str = "localhost";
+
+pub struct Fixture {
+    /// Asks nobody who he is.
+    pub mongo: ReplicaSet,
+    /// Asks everybody.
+    auth_mongo: ReplicaSet,
+    /// Speaks TLS alone.
+    tls_mongo: ReplicaSet,
+    /// Speaks TLS on another port.
+    pub rabbit: Rabbit,
+    authority: CertAuthority,
+    other_ca: CertAuthority,
+    client: Identity,
+    /// A port that somebody has.
+    busy_port: TcpListener,
+    dir: TempDir,
+}
+
+/// One for all tests of this binary.
+pub async fn fixture() -> &'static Fixture {
+    static FIXTURE: OnceCell<Fixture> = OnceCell::const_new();
+    FIXTURE.get_or_init(Fixture::start).await
+}
+
+impl Fixture {
+    async fn start() -> Self {
+        let authority = CertAuthority::new();
+        let server = authority.issue("server", &[HOST]);
+        let client = authority.issue("client", &[]);
+        let dir = TempDir::new().unwrap();
+        let (ca, key) = (authority.ca_path(), dir.path().join("keyfile"));
+        fs::write(&key, "of this test alone").unwrap();
+        fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+        let auth_args = ["--auth", "--keyFile", key.to_str().unwrap()];
+        let member = authority.issue("member", &["127.0.0.1"]);
+        let (mongo, auth_mongo, tls_mongo, rabbit) = tokio::join!(
+            ReplicaSet::start(1),
+            ReplicaSet::start_with(1, &auth_args),
+            ReplicaSet::start_tls(&ca, &member, &client),
+            Rabbit::start_tls(&ca, &server),
+        );
+        let fixture = Self {
+            mongo,
+            auth_mongo,
+            tls_mongo,
+            rabbit,
+            other_ca: CertAuthority::new(),
+            authority,
+            client,
+            busy_port: TcpListener::bind("127.0.0.1:0").await.unwrap(),
+            dir,
+        };
+        fixture.seed().await;
+        fixture
+    }
+
+    async fn seed(&self) {
+        let write = |name: &str, text: &str| fs::write(self.dir.path().join(name), text).unwrap();
+        let ca = fs::read_to_string(self.authority.ca_path()).unwrap();
+        write("empty", "");
+        write("torn", &ca[..ca.len() / 2]);
+        write(
+            "nonsense",
+            "-----BEGIN CERTIFICATE-----\nhunter2\n-----END CERTIFICATE-----\n",
+        );
+        let user = doc! { "createUser": "me", "pwd": "hunter2", "roles": ["read"] };
+        let admin = doc! { "createUser": "admin", "pwd": "hunter2", "roles": ["root"] };
+        // The first user may be made by anyone on this machine.
+        let client = self.auth_mongo.client().await;
+        client.database("admin").run_command(admin).await.unwrap();
+        let port = self.auth_mongo.port(0);
+        let admin = format!("mongodb://admin:hunter2@127.0.0.1:{port}/?replicaSet=rs0");
+        let admin = Client::with_uri_str(admin).await.unwrap();
+        admin.database("tea").run_command(user).await.unwrap();
+    }
+
+    /// An exchange of the database's namesake that is none of ours.
+    pub async fn declare_direct(&self, exchange: &str) {
+        let admin = BrokerAdmin::connect(&self.rabbit.uri()).await;
+        admin.declare_exchange(exchange, ExchangeKind::Direct).await;
+    }
+
+    /// Connection string of the server that can be used.
+    pub fn mongodb(&self) -> String {
+        format!("{}&serverSelectionTimeoutMS=20000", self.mongo.uri())
+    }
+
+    /// A row of a table with names in place of what is made anew each time.
+    fn expand(&self, text: &str) -> String {
+        let file = |name: &str| self.dir.path().join(name).display().to_string();
+        let key = self.client.key.display().to_string();
+        let cert = self.client.cert.display().to_string();
+        let placeholders = [
+            ("OPEN", self.mongo.port(0).to_string()),
+            ("GUARDED", self.auth_mongo.port(0).to_string()),
+            ("SECURE", self.tls_mongo.port(0).to_string()),
+            ("RABBIT", self.rabbit.port().to_string()),
+            ("RABBITS", self.rabbit.tls_port().to_string()),
+            (
+                "BUSY",
+                self.busy_port.local_addr().unwrap().port().to_string(),
+            ),
+            ("SOON", "serverSelectionTimeoutMS=700".into()),
+            ("CA", self.authority.ca_path().display().to_string()),
+            ("STRANGER", self.other_ca.ca_path().display().to_string()),
+            ("CERT", cert),
+            ("KEY", key),
+            ("FOLDER", self.dir.path().display().to_string()),
+            ("EMPTY", file("empty")),
+            ("TORN", file("torn")),
+            ("NONSENSE", file("nonsense")),
+        ];
+        let replace = |text: String, (name, value): &(&str, String)| {
+            text.replace(&format!("{{{name}}}"), value)
+        };
+        placeholders.iter().fold(text.to_owned(), replace)
+    }
+
+    /// `run`, with servers that can be used where the arguments do not name others. An argument `-NAME` takes away one
+    /// of these.
+    pub fn sidecar(&self, database: &str, args: &str) -> Process {
+        let args = self.expand(args);
+        let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+        command
+            .arg("run")
+            .current_dir(&self.dir)
+            .env("TOA_OUTBOX_DATABASE", database)
+            .env("TOA_OUTBOX_MONGODB", self.mongodb())
+            .env("TOA_OUTBOX_AMQP", self.rabbit.uri())
+            .env("TOA_OUTBOX_INTERVAL", "500")
+            .stdin(Stdio::null())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
+        for arg in args.split(' ').filter(|arg| !arg.is_empty()) {
+            match arg.strip_prefix('-').filter(|name| !name.starts_with('-')) {
+                Some(name) => command.env_remove(format!("TOA_OUTBOX_{name}")),
+                None => command.arg(arg),
+            };
+        }
+        Process::new(command.spawn().unwrap())
+    }
+
+    /// Tries every row of a table at once, and tells of all that are not as they should be.
+    pub async fn assert_cases(&self, table: &str) {
+        let cases = table.trim().lines().map(async |case| {
+            let (args, expected) = case.split_once(" => ").unwrap();
+            let expected: Vec<&str> = expected.split(" | ").collect();
+            let problem = self.check_case(args, &expected).await;
+            problem.map(|problem| format!("{case}\n  {problem}"))
+        });
+        let problems: Vec<String> = futures::future::join_all(cases)
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
+        assert!(problems.is_empty(), "{}", problems.join("\n"));
+    }
+
+    /// What is wrong with the answer, if anything. What is said begins with how it ends: a code, or `on` if it goes on.
+    async fn check_case(&self, args: &str, expected: &[&str]) -> Option<String> {
+        let (exit, expected) = expected.split_first().unwrap();
+        let expected: Vec<String> = expected.iter().map(|part| self.expand(part)).collect();
+        let mut process = self.sidecar(&unique("tea"), args);
+        let keeps_running = *exit == "on";
+        let found = process.wait_for_log(|line| {
+            let is_fatal = line.starts_with("toa-outbox: ");
+            (keeps_running || is_fatal) && expected.iter().all(|part| line.contains(part))
+        });
+        let found = found.await;
+        let code = match keeps_running {
+            true => process
+                .child
+                .try_wait()
+                .unwrap()
+                .map(|status| status.to_string()),
+            false => Some(
+                process
+                    .child
+                    .wait()
+                    .await
+                    .unwrap()
+                    .code()
+                    .unwrap()
+                    .to_string(),
+            ),
+        };
+        let log = process.log.join("\n");
+        let fatal_lines = process
+            .log
+            .iter()
+            .filter(|line| line.starts_with("toa-outbox: "));
+        let problem = if log.contains("hunter2") {
+            "the password is shown"
+        } else if log.contains("panicked") {
+            "it panicked"
+        } else if !found {
+            "it is not said"
+        } else if code.as_deref() != (!keeps_running).then_some(*exit) {
+            "it ends in another way"
+        } else if fatal_lines.count() != usize::from(!keeps_running) {
+            "not one line"
+        } else {
+            return None;
+        };
+        Some(format!("{problem}, {code:?}: {log}"))
+    }
+}
+
+pub struct Process {
+    child: Child,
+    lines: tokio::io::Lines<BufReader<tokio::process::ChildStderr>>,
+    pub log: Vec<String>,
+}
+
+impl Process {
+    fn new(mut child: Child) -> Self {
+        let lines = BufReader::new(child.stderr.take().unwrap()).lines();
+        Self {
+            child,
+            lines,
+            log: Vec::new(),
+        }
+    }
+
+    /// Reads on until a line is right; whether there was one before the end.
+    pub async fn wait_for_log(&mut self, predicate: impl Fn(&str) -> bool) -> bool {
+        let read_lines = async {
+            while let Ok(Some(line)) = self.lines.next_line().await {
+                let is_match = predicate(&line);
+                self.log.push(line);
+                if is_match {
+                    return true;
+                }
+            }
+            false
+        };
+        timeout(TIMEOUT, read_lines).await.unwrap_or(false)
+    }
+}

@@ -1,0 +1,123 @@
+//! Replicas that may not do all that others may.
+
+use std::{fs, os::unix::fs::PermissionsExt, time::Instant};
+
+use bson::doc;
+use libtest_mimic::Trial;
+use mongodb::Client;
+
+use crate::{
+    fixture::{Fixture, TIMEOUT, assert_one_owner},
+    support::ReplicaSet,
+    trial,
+};
+
+pub fn tests() -> Vec<Trial> {
+    vec![
+        trial!(persistent_completion_failure_releases_lanes),
+        trial!(minimal_privileges_suffice),
+    ]
+}
+
+/// Longer than an election: this takes most of a minute.
+async fn persistent_completion_failure_releases_lanes() {
+    let set = ReplicaSet::start_with(1, &["--setParameter", "enableTestCommands=1"]).await;
+    let fixture = Fixture::on_replica_set(&set).await.slow_heartbeat();
+    let consumer = fixture.consume().await;
+    let start_named = |name: &str| {
+        let uri = format!("{}&appName={name}", fixture.mongo_uri(set.port(0)));
+        fixture.instance().env("TOA_OUTBOX_MONGODB", uri).start()
+    };
+    let cluster = vec![start_named("poor"), start_named("rich")];
+    fixture.wait_balanced(&cluster).await;
+    set.fail_command(doc! { "mode": "alwaysOn", "data": {
+        "failCommands": ["update"], "appName": "poor", "namespace": fixture.group_id(), "errorCode": 1,
+    } })
+    .await;
+    fixture.seed(1_000).await;
+    consumer.wait_for(1_000, TIMEOUT).await;
+    let start = Instant::now();
+    fixture.wait_owners(&cluster, 1).await;
+    println!("marks fail: lanes given up after {:.2?}", start.elapsed());
+    assert_eq!(cluster[0].count_logs("cannot publish or mark"), 1);
+    assert_eq!(fixture.member_count().await, 2, "it stays a member");
+    // The other cannot know that they were sent.
+    let duplicates = fixture.wait_delivered(&consumer).await.len();
+    assert!(0 < duplicates && duplicates < 1_000, "{duplicates}");
+    set.clear_fail_point().await;
+    fixture.wait_owners(&cluster, 2).await;
+    assert_eq!(cluster[0].count_logs("takes lanes again"), 1);
+    fixture.seed(1_000).await;
+    assert_eq!(fixture.wait_delivered(&consumer).await.len(), duplicates);
+    assert_one_owner(&cluster);
+}
+
+/// Of each other they learn by looking at their document, not by a change stream.
+async fn minimal_privileges_suffice() {
+    let key = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&key, "of this test alone").unwrap();
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+    let path = key.path().to_str().unwrap();
+    let set = ReplicaSet::start_with(1, &["--auth", "--keyFile", path]).await;
+    let user_uri = |name: &str| {
+        format!(
+            "mongodb://{name}:secret@127.0.0.1:{}/?replicaSet=rs0",
+            set.port(0)
+        )
+    };
+    create_user(
+        &set.client().await,
+        "admin",
+        doc! { "role": "root", "db": "admin" },
+    )
+    .await;
+    let fixture = Fixture::connect(&user_uri("admin")).await;
+    let admin = Client::with_uri_str(user_uri("admin")).await.unwrap();
+    let privilege = |collection: &str, actions: &[&str]| {
+        let resource = doc! { "db": fixture.rows().namespace().db, "collection": collection };
+        doc! { "resource": resource, "actions": actions.to_vec() }
+    };
+    let privileges = vec![
+        privilege(
+            "",
+            &[
+                "find",
+                "insert",
+                "update",
+                "createCollection",
+                "createIndex",
+            ],
+        ),
+        privilege("outbox_sinks", &["remove"]),
+    ];
+    admin
+        .database("admin")
+        .run_command(doc! { "createRole": "poor", "roles": [], "privileges": privileges })
+        .await
+        .unwrap();
+    create_user(&admin, "poor", doc! { "role": "poor", "db": "admin" }).await;
+
+    let limited = fixture
+        .instance()
+        .env("TOA_OUTBOX_MONGODB", user_uri("poor"));
+    let mut cluster = vec![limited.start(), limited.start()];
+    fixture.wait_balanced(&cluster).await;
+    let consumer = fixture.consume().await;
+    fixture.seed(1_000).await;
+    cluster.push(limited.start());
+    let join_time = fixture.wait_balanced(&cluster).await;
+    fixture.seed(1_000).await;
+    let mut stopped = cluster.remove(0);
+    stopped.stop().await;
+    let leave_time = fixture.wait_balanced(&cluster).await;
+    println!("a join took {join_time:.2?}, a stop {leave_time:.2?}");
+    fixture.seed(1_000).await;
+    println!("{} repeated", fixture.wait_delivered(&consumer).await.len());
+    cluster.push(stopped);
+    assert_one_owner(&cluster);
+}
+
+async fn create_user(client: &Client, name: &str, role: bson::Document) {
+    let command = doc! { "createUser": name, "pwd": "secret", "roles": [role] };
+    client.database("admin").run_command(command).await.unwrap();
+}

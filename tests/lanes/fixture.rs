@@ -1,0 +1,226 @@
+//! The servers, the component and the settings of one test.
+
+use std::{collections::HashSet, time::Duration};
+
+use bson::{Document, doc};
+use mongodb::{Client, Collection, Database};
+
+use crate::{
+    child::{INSTANCES, NAMESPACE},
+    process::{Instance, InstanceBuilder},
+    support::{Delivery, ReplicaSet, TestConsumer, eventually, ids, row, servers, unique},
+    timeline::{self, Span},
+};
+
+/// Long enough for anything that is going to happen.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub const CREATED_ROUTE: &str = "amqp/created";
+
+pub struct Fixture {
+    pub namespace: String,
+    pub heartbeat: Duration,
+    pub interval: Duration,
+    mongo: String,
+    rabbit: String,
+    database: Database,
+}
+
+impl Fixture {
+    /// On the servers all tests share: a beat of 400 ms, an interval of 200 ms.
+    pub async fn shared() -> Self {
+        Self::connect(&servers().await.mongo.uri()).await
+    }
+
+    /// On a replica set of the test's own.
+    pub async fn on_replica_set(set: &ReplicaSet) -> Self {
+        Self::connect(&set.uri()).await
+    }
+
+    /// By a connection string.
+    pub async fn connect(mongo: &str) -> Self {
+        let namespace = unique("tea");
+        let client = Client::with_uri_str(mongo).await.unwrap();
+        Self {
+            database: client.database(&namespace),
+            namespace,
+            heartbeat: Duration::from_millis(400),
+            interval: Duration::from_millis(200),
+            mongo: mongo.to_owned(),
+            rabbit: servers().await.rabbit.uri(),
+        }
+    }
+
+    /// The beat a user has, for what only holds as long as no beat fails: a machine that is busy with other tests may
+    /// well keep a replica from four in a second.
+    pub fn slow_heartbeat(mut self) -> Self {
+        self.heartbeat = Duration::from_secs(2);
+        self
+    }
+
+    /// A replica that is like all others.
+    pub fn instance(&self) -> InstanceBuilder {
+        let builder = InstanceBuilder {
+            env: Vec::new(),
+            labels: "created".into(),
+            heartbeat: self.heartbeat,
+        };
+        // A test may have many replicas in one process.
+        let mongo = format!("{}&maxPoolSize=200", self.mongo);
+        builder
+            .env(NAMESPACE, &self.namespace)
+            .env(INSTANCES, 1)
+            .env("TOA_OUTBOX_MONGODB", mongo)
+            .env("TOA_OUTBOX_DATABASE", self.database.name())
+            .env("TOA_OUTBOX_AMQP", &self.rabbit)
+            .env("TOA_OUTBOX_INTERVAL", self.interval.as_millis())
+            .env("TOA_ATOMICITY_INTERVAL", self.heartbeat.as_millis())
+    }
+
+    /// The connection string with something else in the place of the server's address.
+    pub fn mongo_uri(&self, port: u16) -> String {
+        format!("mongodb://127.0.0.1:{port}/?directConnection=true")
+    }
+
+    pub fn start(&self, count: usize) -> Vec<Instance> {
+        (0..count).map(|_| self.instance().start()).collect()
+    }
+
+    pub fn rows(&self) -> Collection<Document> {
+        self.database
+            .collection(&format!("{}_pots_outbox", self.namespace))
+    }
+
+    pub fn membership(&self) -> Collection<Document> {
+        self.database.collection("outbox_slots")
+    }
+
+    /// The `_id` of the group's document.
+    pub fn group_id(&self) -> String {
+        self.rows().namespace().to_string()
+    }
+
+    pub async fn group_document(&self) -> Option<Document> {
+        self.membership()
+            .find_one(doc! { "_id": self.group_id() })
+            .await
+            .unwrap()
+    }
+
+    /// How many members the group has.
+    pub async fn member_count(&self) -> usize {
+        let group = self.group_document().await;
+        group.map_or(0, |group_id| group_id.get_array("members").unwrap().len())
+    }
+
+    pub async fn consume(&self) -> TestConsumer {
+        self.consume_label("created").await
+    }
+
+    pub async fn consume_label(&self, label: &str) -> TestConsumer {
+        TestConsumer::bind(&self.rabbit, &format!("{}.pots.{label}", self.namespace)).await
+    }
+
+    /// Inserts rows as writers of any language do, due at once, in all lanes.
+    pub async fn seed(&self, count: i32) {
+        let row = |index: i32| {
+            let mut row = row(doc! { "material": "clay" });
+            row.insert("lane", index % 128);
+            row
+        };
+        let rows: Vec<Document> = (0..count).map(row).collect();
+        self.rows().insert_many(rows).await.unwrap();
+    }
+
+    /// Waits until every row is marked.
+    pub async fn wait_published(&self) {
+        eventually(TIMEOUT, "every row is published", async || {
+            let unpublished = doc! { "published": false };
+            self.rows()
+                .count_documents(unpublished)
+                .await
+                .is_ok_and(|count| count == 0)
+        })
+        .await;
+    }
+
+    /// The ids of all rows, as messages carry them.
+    pub async fn row_ids(&self) -> HashSet<String> {
+        ids(&self.rows(), doc! {}).await
+    }
+
+    /// Waits until all rows there are have arrived, and returns what came more than once.
+    pub async fn wait_delivered(&self, consumer: &TestConsumer) -> Vec<Delivery> {
+        self.wait_published().await;
+        let ids = self.row_ids().await;
+        let received = || -> HashSet<String> {
+            let deliveries = consumer.received().into_iter();
+            deliveries.map(|delivery| delivery.message_id).collect()
+        };
+        eventually(TIMEOUT, "no row is lost", async || {
+            ids.is_subset(&received())
+        })
+        .await;
+        // Whatever came in the meantime committed before it came.
+        let received = received();
+        assert!(received.is_subset(&self.row_ids().await), "none is made up");
+        consumer.duplicates()
+    }
+
+    /// Waits until every lane has an owner and all of them share alike; says how long that took.
+    pub async fn wait_balanced(&self, cluster: &[Instance]) -> Duration {
+        self.wait_owners(cluster, cluster.len()).await
+    }
+
+    /// Waits until every lane has one of so many owners in the crew.
+    pub async fn wait_owners(&self, cluster: &[Instance], owners: usize) -> Duration {
+        let start = tokio::time::Instant::now();
+        while !is_balanced(cluster, owners) {
+            // A poll with a deadline, as `eventually`, but one that tells what it saw last.
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            assert!(
+                start.elapsed() < TIMEOUT,
+                "not every lane has one of {owners} owners; they told last: {:#?}",
+                cluster.iter().map(Instance::last_logs).collect::<Vec<_>>()
+            );
+        }
+        start.elapsed()
+    }
+}
+
+fn is_balanced(cluster: &[Instance], owners: usize) -> bool {
+    let now = timeline::now();
+    let shares: Vec<usize> = cluster
+        .iter()
+        .map(|instance| instance.lane_count(now))
+        .collect();
+    let shares = shares.iter().filter(|&&share| share > 0);
+    let range = shares.clone().min().zip(shares.clone().max());
+    shares.count() == owners
+        && range.is_some_and(|(min, max)| max - min <= 1)
+        && timeline::is_covered(&spans(cluster), CREATED_ROUTE, now)
+}
+
+/// What all of them owned.
+pub fn spans(cluster: &[Instance]) -> Vec<Span> {
+    cluster.iter().flat_map(Instance::spans).collect()
+}
+
+/// Panics where a lane had two owners at one time, and where something broke.
+pub fn assert_one_owner(cluster: &[Instance]) {
+    let errors: Vec<_> = cluster.iter().flat_map(Instance::errors).collect();
+    assert!(errors.is_empty(), "{errors:#?}");
+    timeline::assert_one_owner(&spans(cluster));
+}
+
+/// Whether at some time until `late` every lane had an owner at once.
+pub fn was_covered(cluster: &[Instance], since: u64, deadline: u64) -> bool {
+    let spans = spans(cluster);
+    let starts = spans
+        .iter()
+        .map(|span| span.start)
+        .filter(|from| (since..=deadline).contains(from));
+    starts
+        .into_iter()
+        .any(|at| timeline::is_covered(&spans, CREATED_ROUTE, at))
+}

@@ -1,0 +1,119 @@
+//! Lanes that move while rows of them are in flight.
+
+use std::time::Duration;
+
+use libtest_mimic::Trial;
+
+use crate::{
+    fixture::{Fixture, TIMEOUT, assert_one_owner},
+    support::{Proxy, eventually, servers},
+    timeline, trial,
+};
+
+pub fn tests() -> Vec<Trial> {
+    vec![
+        trial!(in_flight_rows_block_takeover_until_aborted),
+        trial!(handover_drains_without_duplicates),
+        trial!(broker_outage_moves_lanes_to_healthy_instance),
+    ]
+}
+
+/// How many rows are on their way: fewer than one exchange may have unconfirmed.
+const IN_FLIGHT: i32 = 150;
+
+fn amqp_uri(proxy: &Proxy) -> String {
+    format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())
+}
+
+/// The confirms stay away: after ten seconds the connection is cut, and only then are they another's.
+async fn in_flight_rows_block_takeover_until_aborted() {
+    let fixture = Fixture::shared().await;
+    let consumer = fixture.consume().await;
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    let stuck = fixture.instance().env("TOA_OUTBOX_AMQP", amqp_uri(&proxy));
+    let mut cluster = vec![stuck.start()];
+    fixture.wait_balanced(&cluster).await;
+    // The exchange is declared, the channel is open.
+    fixture.seed(128).await;
+    fixture.wait_delivered(&consumer).await;
+    proxy.hold_responses();
+    fixture.seed(IN_FLIGHT).await;
+    consumer.wait_for(128 + IN_FLIGHT as usize, TIMEOUT).await;
+    let (start_nanos, start) = (timeline::now(), tokio::time::Instant::now());
+    cluster.push(fixture.instance().start());
+    eventually(TIMEOUT, "the lanes are let go", async || {
+        cluster[0].count_logs("let go of its lanes") > 0
+    })
+    .await;
+    let logs = cluster[0].logs();
+    let release = logs
+        .iter()
+        .find(|line| line["message"] == "let go of its lanes")
+        .unwrap();
+    let delay = Duration::from_nanos(release["now"].as_u64().unwrap() - start_nanos);
+    assert!(
+        delay > Duration::from_secs(9) && delay < Duration::from_secs(14),
+        "{delay:?}"
+    );
+    proxy.restore();
+    let duplicates = fixture.wait_delivered(&consumer).await;
+    println!(
+        "let go after {delay:.2?}, {} of {IN_FLIGHT} repeated after that",
+        duplicates.len()
+    );
+    assert!(!duplicates.is_empty(), "without a confirm, all of them");
+    for delivery in &duplicates {
+        assert!(
+            delivery.received_at >= start + delay - Duration::from_millis(50),
+            "sent while another had it in flight"
+        );
+    }
+    fixture.wait_balanced(&cluster).await;
+    assert_one_owner(&cluster);
+}
+
+/// Slow confirms, and members that come and go meanwhile.
+async fn handover_drains_without_duplicates() {
+    let mut fixture = Fixture::shared().await.slow_heartbeat();
+    fixture.interval = Duration::from_secs(2);
+    let consumer = fixture.consume().await;
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    proxy.delay(Duration::from_millis(150));
+    let slow = fixture
+        .instance()
+        .env("TOA_OUTBOX_AMQP", amqp_uri(&proxy))
+        .env("TOA_OUTBOX_MAX_IN_FLIGHT", 100);
+    let mut cluster = vec![slow.start()];
+    fixture.wait_balanced(&cluster).await;
+    fixture.seed(5_000).await;
+    consumer.wait_for(500, TIMEOUT).await;
+    for _ in 0..3 {
+        cluster.push(slow.start());
+        fixture.wait_balanced(&cluster).await;
+    }
+    assert_eq!(fixture.wait_delivered(&consumer).await.len(), 0);
+    assert_one_owner(&cluster);
+}
+
+/// It keeps its membership, writes and marks; only its lanes are another's.
+async fn broker_outage_moves_lanes_to_healthy_instance() {
+    let fixture = Fixture::shared().await;
+    let consumer = fixture.consume().await;
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    let isolated = fixture.instance().env("TOA_OUTBOX_AMQP", amqp_uri(&proxy));
+    let mut cluster = vec![isolated.start(), fixture.instance().start()];
+    fixture.wait_balanced(&cluster).await;
+    cluster[0].set_write_rate(20).await;
+    proxy.disconnect();
+    fixture.wait_owners(&cluster, 1).await;
+    fixture.seed(1_000).await;
+    // Its own rows go out by the other one.
+    cluster[0].stop_writes().await;
+    fixture.wait_delivered(&consumer).await;
+    assert_eq!(fixture.member_count().await, 2);
+    proxy.restore();
+    fixture.wait_owners(&cluster, 2).await;
+    fixture.seed(1_000).await;
+    fixture.wait_delivered(&consumer).await;
+    assert_one_owner(&cluster);
+}

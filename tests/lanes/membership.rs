@@ -1,0 +1,215 @@
+//! What the group agreed on is dropped, set back, of another version, or its primary is gone.
+
+use bson::doc;
+use libtest_mimic::Trial;
+
+use crate::{
+    fixture::{Fixture, TIMEOUT, assert_one_owner},
+    process::Instance,
+    scale,
+    support::{ReplicaSet, eventually},
+    trial,
+};
+
+pub fn tests() -> Vec<Trial> {
+    vec![
+        trial!(dropped_document_keeps_one_owner),
+        trial!(restored_document_keeps_one_owner),
+        trial!(unknown_protocol_version_is_not_modified),
+        trial!(primary_failover_evicts_no_member, exclusive),
+        trial!(document_has_documented_shape),
+    ]
+}
+
+async fn dropped_document_keeps_one_owner() {
+    let fixture = Fixture::shared().await;
+    let consumer = fixture.consume().await;
+    let cluster = fixture.start(3);
+    fixture.wait_balanced(&cluster).await;
+    for round in 0..scale(2, 10) {
+        fixture.seed(2_000).await;
+        match round % 2 {
+            0 => drop(
+                fixture
+                    .membership()
+                    .delete_one(doc! { "_id": fixture.group_id() })
+                    .await
+                    .unwrap(),
+            ),
+            _ => fixture.membership().drop().await.unwrap(),
+        }
+        eventually(TIMEOUT, "a group of three again", async || {
+            fixture.member_count().await == 3
+        })
+        .await;
+        fixture.wait_balanced(&cluster).await;
+    }
+    println!(
+        "dropped: {} repeated",
+        fixture.wait_delivered(&consumer).await.len()
+    );
+    assert_one_owner(&cluster);
+}
+
+async fn restored_document_keeps_one_owner() {
+    let fixture = Fixture::shared().await;
+    let consumer = fixture.consume().await;
+    let mut cluster = fixture.start(3);
+    fixture.wait_balanced(&cluster).await;
+    let mut stopped = Vec::new();
+    for _ in 0..scale(2, 10) {
+        let dump = fixture.group_document().await.unwrap();
+        let old_ids = member_ids(&fixture).await;
+        let mut instance = cluster.remove(0);
+        instance.stop().await;
+        stopped.push(instance);
+        cluster.push(fixture.instance().start());
+        // Older than a lease: time is the subject.
+        tokio::time::sleep(fixture.heartbeat * 4).await;
+        fixture.wait_balanced(&cluster).await;
+        fixture.seed(2_000).await;
+        let before = acquisitions(&cluster);
+        let id = doc! { "_id": fixture.group_id() };
+        fixture.membership().replace_one(id, dump).await.unwrap();
+        eventually(
+            TIMEOUT,
+            "everybody has come again, and nobody else is there",
+            async || {
+                let current = member_ids(&fixture).await;
+                current.len() == 3 && current.iter().all(|id| !old_ids.contains(id))
+            },
+        )
+        .await;
+        eventually(TIMEOUT, "everybody owns anew", async || {
+            let current = acquisitions(&cluster);
+            current
+                .iter()
+                .zip(&before)
+                .all(|(current, before)| current > before)
+        })
+        .await;
+        fixture.wait_balanced(&cluster).await;
+    }
+    cluster.extend(stopped);
+    println!(
+        "set back: {} repeated",
+        fixture.wait_delivered(&consumer).await.len()
+    );
+    assert_one_owner(&cluster);
+}
+
+async fn unknown_protocol_version_is_not_modified() {
+    let fixture = Fixture::shared().await;
+    let foreign = doc! { "_id": fixture.group_id(), "protocol": 2, "epoch": 5, "whatever": true };
+    fixture.membership().insert_one(&foreign).await.unwrap();
+    let cluster = fixture.start(1);
+    eventually(TIMEOUT, "it says why it owns nothing", async || {
+        cluster[0].count_logs("another version") == 1
+    })
+    .await;
+    // Nothing is to happen: time is the subject.
+    tokio::time::sleep(fixture.heartbeat * 4).await;
+    assert_eq!(fixture.group_document().await.unwrap(), foreign);
+    assert_eq!(
+        cluster[0].count_logs("another version"),
+        1,
+        "and says it once"
+    );
+    fixture
+        .membership()
+        .delete_one(doc! { "_id": fixture.group_id() })
+        .await
+        .unwrap();
+    fixture.wait_balanced(&cluster).await;
+}
+
+/// Five replicas, three servers.
+async fn primary_failover_evicts_no_member() {
+    let set = ReplicaSet::start(3).await;
+    let fixture = Fixture::on_replica_set(&set).await.slow_heartbeat();
+    let consumer = fixture.consume().await;
+    let mut cluster = fixture.start(5);
+    fixture.wait_balanced(&cluster).await;
+    let before = member_ids(&fixture).await;
+    for instance in &mut cluster {
+        instance.set_write_rate(5).await;
+    }
+    for _ in 0..scale(2, 5) {
+        let primary = set.primary_index().await;
+        set.kill(primary).await;
+        set.primary_index().await;
+        let elapsed = fixture.wait_balanced(&cluster).await;
+        println!("a new primary: owned again after {elapsed:.2?}");
+        // Nobody waited for a lease and a drain; two beats are usual.
+        assert!(elapsed < fixture.heartbeat * 8, "{elapsed:?}");
+        set.restart(primary).await;
+    }
+    assert_eq!(member_ids(&fixture).await, before, "nobody was evicted");
+    for instance in &mut cluster {
+        instance.stop_writes().await;
+    }
+    println!(
+        "primaries killed: {} repeated",
+        fixture.wait_delivered(&consumer).await.len()
+    );
+    assert_one_owner(&cluster);
+}
+
+/// How often each has come to own something.
+fn acquisitions(cluster: &[Instance]) -> Vec<usize> {
+    cluster
+        .iter()
+        .map(|instance| instance.count_logs("owns lanes"))
+        .collect()
+}
+
+/// The members' ids, in order.
+async fn member_ids(fixture: &Fixture) -> Vec<String> {
+    let Some(group) = fixture.group_document().await else {
+        return Vec::new();
+    };
+    let members = group.get_array("members").unwrap().iter();
+    members
+        .map(|member| {
+            member
+                .as_document()
+                .unwrap()
+                .get_str("id")
+                .unwrap()
+                .to_owned()
+        })
+        .collect()
+}
+
+/// As the README says.
+async fn document_has_documented_shape() {
+    let fixture = Fixture::shared().await.slow_heartbeat();
+    let cluster = fixture.start(2);
+    fixture.wait_balanced(&cluster).await;
+    let group = fixture.group_document().await.unwrap();
+    let epoch = group.get_document("epoch").unwrap();
+    for member in group.get_array("members").unwrap() {
+        let member = member.as_document().unwrap();
+        assert_eq!(member.get_document("seen").unwrap(), epoch);
+        assert_eq!(
+            member.get_array("routes").unwrap(),
+            &["amqp/*".into(), "amqp/created".into()]
+        );
+        let host = rustix::system::uname();
+        assert!(
+            member
+                .get_str("id")
+                .unwrap()
+                .starts_with(&*host.nodename().to_string_lossy())
+        );
+    }
+    assert_eq!(group.get_i32("protocol").unwrap(), 1);
+    let entry = doc! { "_id": { "collection": fixture.rows().name() } };
+    let entry = fixture.membership().find_one(entry).await.unwrap().unwrap();
+    let claims = entry.get_array("claims").unwrap();
+    assert_eq!(claims.len(), 2);
+    for claim in claims {
+        let claimant = claim.as_document().unwrap().get_document("by").unwrap();
+        assert_eq!(*claimant, doc! { "group": fixture.group_id() });
+    }
+}

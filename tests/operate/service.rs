@@ -1,0 +1,188 @@
+//! A service in this process with sinks of its own, which the program is told of through the database.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bson::{Bson, Document, doc};
+use serde_json::Value;
+use toa_outbox::{
+    BoxError, Component, Label, Message, Outbox, Outcome, RetryPolicy, Settings, Sink, SinkOptions,
+};
+
+use crate::{
+    fixture::{CliOutput, Fixture, run},
+    support::{eventually, state},
+};
+
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A destination that takes everything, or nothing.
+#[derive(Clone, Default)]
+pub struct MockSink(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    behavior: Behavior,
+    /// How often it took which row.
+    delivered: BTreeMap<String, usize>,
+    replays: usize,
+}
+
+#[derive(Clone, Copy, Default)]
+pub enum Behavior {
+    #[default]
+    Accept,
+    Reject,
+    Fail,
+}
+
+impl MockSink {
+    pub fn new(behavior: Behavior) -> Self {
+        let mock = Self::default();
+        mock.set(behavior);
+        mock
+    }
+
+    pub fn set(&self, behavior: Behavior) {
+        self.0.lock().unwrap().behavior = behavior;
+    }
+
+    pub fn delivered(&self) -> BTreeMap<String, usize> {
+        self.0.lock().unwrap().delivered.clone()
+    }
+
+    pub fn replays(&self) -> usize {
+        self.0.lock().unwrap().replays
+    }
+}
+
+impl Sink for MockSink {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+        let mut state = self.0.lock().unwrap();
+        match state.behavior {
+            Behavior::Fail => return Err("the till is stuck".into()),
+            Behavior::Reject => {
+                let rejected = Outcome::Reject("no such account".into());
+                return Ok(vec![rejected; batch.len()]);
+            }
+            Behavior::Accept => {}
+        }
+        for message in batch {
+            *state
+                .delivered
+                .entry(message.row_id().to_owned())
+                .or_default() += 1;
+            state.replays += usize::from(message.is_replay());
+        }
+        Ok(vec![Outcome::Delivered; batch.len()])
+    }
+}
+
+impl Fixture {
+    /// A service with these sinks for what is created, and the broker.
+    pub async fn service(&self, sinks: &[(&str, &MockSink)]) -> Outbox {
+        self.service_with(sinks, |_| {}).await
+    }
+
+    pub async fn service_with(
+        &self,
+        sinks: &[(&str, &MockSink)],
+        configure: impl Fn(&mut Settings),
+    ) -> Outbox {
+        let mut settings = Settings {
+            amqp: vec![self.amqp.clone()],
+            interval: Duration::from_millis(100),
+            heartbeat: Duration::from_millis(300),
+            ..Settings::default()
+        };
+        configure(&mut settings);
+        let component = Component::new(&self.namespace, "pots").labels(Label::defaults());
+        let mut builder = Outbox::builder(&self.database, component, settings);
+        // What fails is tried again in a day.
+        let policy = RetryPolicy::schedule([Duration::from_secs(86_400)]).max_attempts(3);
+        for (name, mock) in sinks {
+            let options = SinkOptions::new().retry(policy.clone());
+            builder = builder.sink_with(*name, ["*.created"], (*mock).clone(), options);
+        }
+        builder.open().await.unwrap()
+    }
+
+    /// The program, of the same pace as the service.
+    pub async fn run_fast(&self, args: &[&str]) -> CliOutput {
+        let mut command = self.command(args);
+        command.env("TOA_OUTBOX_INTERVAL", "100");
+        run(command).await
+    }
+
+    /// Waits until so many rows fit.
+    pub async fn wait_for_rows(&self, count: u64, filter: Document) {
+        eventually(TIMEOUT, &format!("{count} rows are {filter}"), async || {
+            self.rows().count_documents(filter.clone()).await.unwrap() == count
+        })
+        .await;
+    }
+
+    /// Waits until so many rows owe these routes and no others.
+    pub async fn wait_outstanding(&self, count: u64, routes: &[&str]) {
+        eventually(
+            TIMEOUT,
+            &format!("{count} rows owe {routes:?}"),
+            async || state::count_outstanding(&self.rows(), routes).await == count,
+        )
+        .await;
+    }
+
+    /// Waits until so many deliveries are tried again later, and so many are dead.
+    pub async fn wait_for_failed(&self, retrying: usize, dead: usize) {
+        let description = format!("{retrying} are tried again and {dead} dead");
+        eventually(TIMEOUT, &description, async || {
+            let failed = state::failed(&self.rows()).await;
+            let dead_count = failed.iter().filter(|delivery| delivery.is_dead).count();
+            (failed.len() - dead_count, dead_count) == (retrying, dead)
+        })
+        .await;
+    }
+
+    /// Waits until a service has seen that the sink is paused: creates pots until one stays owed. How many it took before.
+    pub async fn wait_paused(&self, service: &Outbox, sink: &str) -> u64 {
+        let route = format!("{sink}/created");
+        let probes = AtomicU64::new(0);
+        eventually(TIMEOUT, "it is not delivered to any more", async || {
+            let number = probes.fetch_add(1, Ordering::Relaxed) + 1;
+            let pot = doc! { "_id": format!("probe-{number}") };
+            service.create(pot, Bson::Null).await.unwrap();
+            // Each goes one way or the other.
+            let rows = self.rows();
+            eventually(TIMEOUT, "it is taken or owed", async || {
+                state::count_other_routes(&rows, &[&route]).await == 0
+            })
+            .await;
+            state::count_outstanding(&rows, &[&route]).await == 1
+        })
+        .await;
+        probes.into_inner() - 1
+    }
+
+    /// What `status` says of one.
+    pub async fn sink_status(&self, name: &str) -> Value {
+        let output = self.run_fast(&["status", "--json"]).await.assert_code(0);
+        let mut lines = output.json().into_iter();
+        lines.find(|sink| sink["sink"] == name).expect(name)
+    }
+}
+
+/// Creates pots, sixteen at a time.
+pub async fn create_pots(service: &Outbox, count: usize) {
+    use futures::StreamExt;
+    let tasks = futures::stream::iter(0..count).map(|index| async move {
+        let pot = doc! { "_id": index as i64, "material": "clay" };
+        service.create(pot, Bson::Null).await.unwrap();
+    });
+    tasks.buffer_unordered(16).collect::<Vec<()>>().await;
+}

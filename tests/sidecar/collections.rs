@@ -1,0 +1,263 @@
+//! Collections that appear, go, or cannot be followed.
+
+use std::time::Duration;
+
+use bson::{Document, doc};
+use rustix::process::Signal;
+use toa_outbox::{Component, Label, Outbox, Settings};
+use tokio::time::Instant;
+
+use crate::{
+    fixture::Fixture,
+    process::{Sidecar, TIMEOUT},
+    support::{TestConsumer, eventually, state},
+    webhook::WebhookFixture,
+};
+
+/// Another collection of the same database.
+async fn sibling(fixture: &Fixture) -> Fixture {
+    let other = Fixture::shared().await;
+    Fixture {
+        database: fixture.database.clone(),
+        mongodb: fixture.mongodb.clone(),
+        ..other
+    }
+}
+
+/// A service with the library that has the collection, and one label.
+async fn open_service(fixture: &Fixture, label: Label) -> Outbox {
+    let (namespace, name) = fixture.collection.split_once('_').unwrap();
+    let component = Component::new(namespace, name).labels([label]);
+    let settings = Settings {
+        amqp: vec![fixture.amqp.clone()],
+        interval: fixture.interval,
+        ..Settings::default()
+    };
+    let result = Outbox::open(&fixture.database, component, settings).await;
+    result.unwrap()
+}
+
+#[tokio::test]
+async fn outbox_is_attached_once_other_group_releases_it() {
+    let fixture = Fixture::shared().await;
+    let claimed = sibling(&fixture).await;
+    let slots = fixture.database.collection::<Document>("outbox_slots");
+    let claim = state::claim_document(doc! { "group": "of others" }, claimed.rows().name());
+    slots.insert_one(&claim).await.unwrap();
+    fixture.write(1).await;
+    claimed.write(1).await;
+    let sidecar = fixture.sidecar();
+    fixture.wait_published().await;
+    sidecar
+        .wait_for_log("are delivered by group of others")
+        .await;
+    assert_eq!(claimed.unpublished().await, 1);
+    let id = claim.get_document("_id").unwrap();
+    slots.delete_one(doc! { "_id": id }).await.unwrap();
+    claimed.wait_published().await;
+    assert!(sidecar.stop().await.success());
+}
+
+#[tokio::test]
+async fn broken_outbox_does_not_block_others() {
+    let fixture = Fixture::shared().await;
+    let bad = sibling(&fixture).await;
+    bad.write(1).await;
+    // Under the name of ours, with other keys.
+    let index = mongodb::IndexModel::builder()
+        .keys(doc! { "elsewhere": 1 })
+        .options(
+            mongodb::options::IndexOptions::builder()
+                .name("toa_outbox_ttl".to_owned())
+                .build(),
+        )
+        .build();
+    bad.rows().create_index(index).await.unwrap();
+    fixture.write(1).await;
+    let mut settings = fixture.settings();
+    settings.push(("LISTEN", "127.0.0.1:0".into()));
+    let sidecar = Sidecar::start(&settings);
+    fixture.wait_published().await;
+    let line = sidecar.wait_for_log("is not followed").await;
+    assert!(line.contains(bad.rows().name()), "{line}");
+    let warning = format!(
+        "collections: warning: {} is not followed",
+        bad.rows().name()
+    );
+    eventually(TIMEOUT, "it is ready, and names it", async || {
+        let (status, body) = sidecar.get("/readyz").await;
+        status == 200 && body.contains(&warning)
+    })
+    .await;
+    let has_unfollowed = async |count: usize| {
+        let (_, metrics) = sidecar.get("/metrics").await;
+        metrics.contains(&format!("toa_outbox_unfollowed_collections {count}\n"))
+    };
+    assert!(has_unfollowed(1).await);
+    bad.rows().drop_index("toa_outbox_ttl").await.unwrap();
+    bad.wait_published().await;
+    eventually(TIMEOUT, "all are followed", async || {
+        has_unfollowed(0).await
+    })
+    .await;
+    assert!(sidecar.stop().await.success());
+}
+
+/// Whether it was found or declared, and however it went.
+#[tokio::test]
+async fn dropped_or_renamed_outbox_is_still_delivered() {
+    for is_declared in [false, true] {
+        let fixture = Fixture::shared().await;
+        let (namespace, name) = fixture.collection.split_once('_').unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let toml = format!("[[component]]\nnamespace = {namespace:?}\nname = {name:?}\n");
+        std::fs::write(file.path(), toml).unwrap();
+        let mut settings = fixture.settings();
+        if is_declared {
+            settings.push(("CONFIG", file.path().display().to_string()));
+        }
+        fixture.write(1).await;
+        let sidecar = Sidecar::start(&settings);
+        fixture.wait_published().await;
+        assert!(state::is_indexed(&fixture.rows()).await);
+        let full_name = |name: &str| format!("{}.{name}", fixture.database.name());
+        let (source, target) = (full_name(fixture.rows().name()), full_name("away"));
+        let rename = doc! { "renameCollection": source, "to": target };
+        let admin = fixture.database.client().database("admin");
+        for is_renamed in [false, true] {
+            // Refused while an index is being made.
+            eventually(TIMEOUT, "it goes", async || match is_renamed {
+                true => admin.run_command(rename.clone()).await.is_ok(),
+                false => fixture.rows().drop().await.is_ok(),
+            })
+            .await;
+            fixture.write(1).await;
+            fixture.wait_published().await;
+        }
+        sidecar.wait_for_log("index is missing").await;
+        eventually(TIMEOUT, "it goes", async || {
+            fixture.rows().drop().await.is_ok()
+        })
+        .await;
+        // Nobody writes to it any more, for some intervals.
+        tokio::time::sleep(fixture.interval * 8).await;
+        let names = fixture.database.list_collection_names().await.unwrap();
+        assert!(
+            !names.contains(&fixture.rows().name().to_owned()),
+            "{names:?}"
+        );
+        assert!(sidecar.stop().await.success());
+    }
+}
+
+#[tokio::test]
+async fn static_slot_streams_first_collection() {
+    let mut fixture = Fixture::shared().await;
+    fixture.interval = Duration::from_secs(30);
+    let consumer = fixture.consumer().await;
+    let mut settings = fixture.settings();
+    settings.push(("SLOT", "0/1".into()));
+    let sidecar = Sidecar::start(&settings);
+    sidecar.wait_for_log("no outbox collection yet").await;
+    fixture.write(1).await;
+    consumer.wait_for(1, TIMEOUT).await;
+    let start = Instant::now();
+    for written in 2..5 {
+        fixture.write(1).await;
+        consumer.wait_for(written, TIMEOUT).await;
+    }
+    assert!(
+        start.elapsed() < fixture.interval / 2,
+        "{:?}",
+        start.elapsed()
+    );
+    assert!(sidecar.stop().await.success());
+}
+
+/// Who stands by still marks what it wrote, and must not mark away what the others are there for.
+#[tokio::test]
+async fn library_rows_reach_sidecar_labels() {
+    let fixture = Fixture::shared().await;
+    fixture.write(1).await;
+    let consumer = fixture.consumer().await;
+    let sidecar = fixture.sidecar();
+    fixture.wait_published().await;
+    let service = open_service(&fixture, Label::sync()).await;
+    service
+        .create(doc! { "material": "glass" }, doc! {})
+        .await
+        .unwrap();
+    consumer.wait_for(2, TIMEOUT).await;
+    fixture.wait_published().await;
+    service.shutdown().await;
+    assert!(sidecar.stop().await.success());
+}
+
+/// The sidecar was there first, and knows nothing of the label: the replicas of the library are the ones to find what is left of it.
+#[tokio::test]
+async fn foreign_rows_reach_library_only_label() {
+    let fixture = Fixture::shared().await;
+    fixture.write(1).await;
+    let sidecar = fixture.sidecar();
+    fixture.wait_published().await;
+    let sync = TestConsumer::bind(&fixture.amqp, &fixture.exchange("sync")).await;
+    let service = open_service(&fixture, Label::sync()).await;
+    // Only rows of some seconds after it was registered are sure to be owed to it.
+    eventually(TIMEOUT, "one is delivered", async || {
+        fixture.write(1).await;
+        sync.count() > 0
+    })
+    .await;
+    fixture.wait_published().await;
+    service.shutdown().await;
+    assert!(sidecar.stop().await.success());
+}
+
+/// The service was there first, and knows nothing of the webhook.
+#[tokio::test]
+async fn sidecar_only_sink_receives_library_rows() {
+    let fixture = WebhookFixture::new().await;
+    let (base, toml) = (&fixture.base, fixture.component("\"created\"", ""));
+    let created = base.consumer().await;
+    let service = open_service(base, Label::created()).await;
+    service.create(doc! {}, doc! {}).await.unwrap();
+    let sidecar = fixture.start_with_broker(&(toml + &fixture.sink("hook", "")));
+    // Only rows of some seconds after it was registered are sure to be owed to it.
+    let mut written = 1;
+    eventually(TIMEOUT, "the hook has one", async || {
+        service.create(doc! {}, doc! {}).await.unwrap();
+        written += 1;
+        fixture.distinct("hook") > 0
+    })
+    .await;
+    base.wait_published().await;
+    created.wait_for(written, TIMEOUT).await;
+    assert_eq!(created.count(), written, "each from the service, and once");
+    assert!(sidecar.stop().await.success());
+    service.shutdown().await;
+}
+
+/// The service has the same label, and is refused it for as long as the sidecar is there.
+#[tokio::test]
+async fn service_takes_over_from_stalled_sidecar() {
+    let fixture = Fixture::shared().await;
+    let consumer = fixture.consumer().await;
+    fixture.write(1).await;
+    let sidecar = fixture.sidecar();
+    fixture.wait_published().await;
+    let service = open_service(&fixture, Label::created()).await;
+    sidecar.signal(Signal::STOP);
+    fixture.write(10).await;
+    consumer.wait_for(11, TIMEOUT).await;
+    // It is back, and finds that the service has the label now.
+    sidecar.signal(Signal::CONT);
+    fixture.wait_published().await;
+    for _ in 0..10 {
+        fixture.write(10).await;
+        fixture.wait_published().await;
+    }
+    consumer.wait_for(111, TIMEOUT).await;
+    assert_eq!(consumer.count(), 111, "each once");
+    service.shutdown().await;
+    assert!(sidecar.stop().await.success());
+}

@@ -1,0 +1,318 @@
+//! What an orchestrator is told, and what becomes of rows meanwhile.
+
+use std::time::Duration;
+
+use bson::doc;
+use lapin::ExchangeKind;
+use tokio::time::Instant;
+
+use crate::{
+    fixture::Fixture,
+    process::{Sidecar, TIMEOUT},
+    support::{BrokerAdmin, Proxy, Rabbit, ReplicaSet, TestConsumer, eventually, servers},
+};
+
+/// A town with a broker of its own.
+async fn setup() -> (Rabbit, Fixture) {
+    let rabbit = Rabbit::start().await;
+    let fixture = Fixture::with_servers(servers().await.mongo, &rabbit.uri())
+        .await
+        .with_slow_timers();
+    fixture.write(1).await;
+    (rabbit, fixture)
+}
+
+fn start(fixture: &Fixture) -> Sidecar {
+    let mut settings = fixture.settings();
+    settings.push(("LISTEN", "127.0.0.1:0".into()));
+    Sidecar::start(&settings)
+}
+
+/// Waits for an answer of `/readyz`, which names what is wrong.
+async fn wait_for_readyz(sidecar: &Sidecar, status: u16, text: &str) {
+    eventually(
+        TIMEOUT,
+        &format!("/readyz is {status}, {text}"),
+        async || {
+            let (actual, body) = sidecar.get("/readyz").await;
+            actual == status && body.contains(text)
+        },
+    )
+    .await;
+}
+
+/// CASE 34.
+#[tokio::test]
+async fn broker_outage_fails_readiness_but_not_liveness() {
+    let (rabbit, fixture) = setup().await;
+    let sidecar = start(&fixture);
+    wait_for_readyz(&sidecar, 200, "connected").await;
+    rabbit.kill().await;
+    let start = Instant::now();
+    wait_for_readyz(&sidecar, 503, "away").await;
+    assert!(
+        start.elapsed() < Duration::from_secs(10),
+        "{:?}",
+        start.elapsed()
+    );
+    assert_eq!(sidecar.get("/livez").await.0, 200);
+    rabbit.restart().await;
+    wait_for_readyz(&sidecar, 200, "connected").await;
+    assert!(sidecar.stop().await.success());
+}
+
+/// CASE 25.
+#[tokio::test]
+async fn blocked_broker_is_reported_with_bounded_memory() {
+    let (rabbit, fixture) = setup().await;
+    let consumer = fixture.consumer().await;
+    let sidecar = start(&fixture);
+    fixture.wait_published().await;
+    rabbit.block().await;
+    fixture.write(100).await;
+    wait_for_readyz(&sidecar, 503, "blocked").await;
+    let before = sidecar.memory();
+    for _ in 0..20 {
+        fixture.write(1000).await;
+    }
+    eventually(TIMEOUT, "the metrics tell", async || {
+        let (_, metrics) = sidecar.get("/metrics").await;
+        let is_backlog = |line: &str| {
+            line.starts_with("toa_outbox_unpublished_rows{") && line.ends_with(" 20100")
+        };
+        metrics.lines().any(is_backlog) && metrics.contains("toa_outbox_blocked 1")
+    })
+    .await;
+    let growth = sidecar.memory().saturating_sub(before);
+    assert!(growth < 32 * 1024, "{growth} KiB more for 20 000 rows");
+    let slots = fixture
+        .database
+        .collection::<bson::Document>("outbox_slots");
+    let group = slots
+        .find_one(doc! { "_id": fixture.database.name() })
+        .await
+        .unwrap()
+        .unwrap();
+    let members = group.get_array("members").unwrap();
+    let routes = members[0]
+        .as_document()
+        .unwrap()
+        .get_array("routes")
+        .unwrap();
+    assert!(
+        members.len() == 1 && !routes.is_empty(),
+        "its slot is held: {group}"
+    );
+    rabbit.unblock().await;
+    wait_for_readyz(&sidecar, 200, "connected").await;
+    consumer.wait_for(20_101, TIMEOUT).await;
+    fixture.wait_published().await;
+    assert!(sidecar.stop().await.success());
+}
+
+/// CASE 27.
+#[tokio::test]
+async fn deleted_exchange_does_not_delay_others() {
+    let (mongo, rabbit) = (servers().await.mongo, &servers().await.rabbit);
+    let proxy = Proxy::start(rabbit.port()).await;
+    let proxy_uri = format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port());
+    let good = Fixture {
+        // Who cannot keep up with its beats cuts the connection, and the next one declares what is missing.
+        heartbeat: Duration::from_secs(2),
+        ..Fixture::with_servers(mongo, &proxy_uri).await
+    };
+    // Of one database, so that one sidecar follows both.
+    let bad = Fixture {
+        database: good.database.clone(),
+        mongodb: good.mongodb.clone(),
+        ..Fixture::with_servers(mongo, &proxy_uri).await
+    };
+    let exchange = bad.exchange("created");
+    bad.write(1).await;
+    good.write(1).await;
+    let consumer = good.consumer_at(&rabbit.uri()).await;
+    let sidecar = start(&good);
+    consumer.wait_for(1, TIMEOUT).await;
+    for fixture in [&good, &bad] {
+        fixture.wait_published().await;
+    }
+
+    proxy.hold_responses();
+    good.write(100).await;
+    consumer.wait_for(101, TIMEOUT).await;
+    assert_eq!(good.unpublished().await, 100, "in flight");
+    BrokerAdmin::connect(&rabbit.uri())
+        .await
+        .delete_exchange(&exchange)
+        .await;
+    let start = Instant::now();
+    bad.write(20).await;
+    good.write(100).await;
+    proxy.release_responses();
+    consumer.wait_for(201, Duration::from_secs(10)).await;
+    good.wait_published().await;
+    // Several sweeps find the bad ones again meanwhile.
+    for round in 1..=10 {
+        good.write(10).await;
+        let sent = 201 + round * 10;
+        consumer.wait_for(sent, Duration::from_secs(10)).await;
+    }
+    // With a new connection it would be declared again.
+    assert!(sidecar.logs("lost the connection").is_empty());
+    assert_eq!(bad.unpublished().await, 20, "wait");
+    eventually(TIMEOUT, "it is said what they wait for", async || {
+        sidecar
+            .logs(&exchange)
+            .iter()
+            .any(|line| line.contains("NOT_FOUND"))
+    })
+    .await;
+
+    let late_consumer = TestConsumer::bind(&rabbit.uri(), &exchange).await;
+    late_consumer.wait_for(20, TIMEOUT).await;
+    bad.wait_published().await;
+    // One of each kind a second: what everything goes on, and what suspects go on.
+    let (closed, allowed) = (
+        rabbit.missing_exchange_errors(&exchange),
+        2 + 2 * start.elapsed().as_secs(),
+    );
+    assert!(
+        closed > 0 && closed as u64 <= allowed,
+        "{closed} in {:?}",
+        start.elapsed()
+    );
+    assert!(sidecar.stop().await.success());
+}
+
+/// CASE 27, and a kind of bad that is there from the start.
+#[tokio::test]
+async fn unusable_exchange_does_not_delay_others() {
+    let (mongo, rabbit) = (servers().await.mongo, &servers().await.rabbit);
+    let (good, bad) = (
+        Fixture::with_servers(mongo, &rabbit.uri())
+            .await
+            .with_slow_timers(),
+        Fixture::with_servers(mongo, &rabbit.uri()).await,
+    );
+    // Of one database, so that one sidecar follows both.
+    let bad = Fixture {
+        database: good.database.clone(),
+        mongodb: good.mongodb.clone(),
+        ..bad
+    };
+    let admin = BrokerAdmin::connect(&rabbit.uri()).await;
+    let exchange = bad.exchange("created");
+    // One that is missing would just be declared.
+    admin
+        .declare_exchange(&exchange, ExchangeKind::Direct)
+        .await;
+    good.write(1).await;
+    let consumer = good.consumer().await;
+    let sidecar = start(&good);
+    good.wait_published().await;
+    for _ in 0..10 {
+        bad.write(10).await;
+        good.write(100).await;
+    }
+    consumer.wait_for(1001, TIMEOUT).await;
+    good.wait_published().await;
+    assert_eq!(bad.unpublished().await, 100);
+    // The sidecar makes it as it should be, before anybody could bind a queue to it.
+    admin.delete_exchange(&exchange).await;
+    bad.wait_published().await;
+    let late_consumer = TestConsumer::bind(&rabbit.uri(), &exchange).await;
+    bad.write(10).await;
+    late_consumer.wait_for(10, TIMEOUT).await;
+    assert!(sidecar.stop().await.success());
+}
+
+/// What to alert on has to be there, and to grow, whatever is broken: no index, no broker, and then no database.
+#[tokio::test]
+async fn backlog_age_is_reported_without_index_or_mongodb() {
+    let mongo = ReplicaSet::start(1).await;
+    let fixture = Fixture::with_servers(&mongo, "amqp://127.0.0.1:1").await;
+    fixture.write(3).await;
+    let mut settings = fixture.settings();
+    settings.push(("LISTEN", "127.0.0.1:0".into()));
+    settings.push(("AUTO_MIGRATE", "0".into()));
+    let sidecar = Sidecar::start(&settings);
+    eventually(TIMEOUT, "three rows wait", async || {
+        let backlog = metric(&sidecar, "toa_outbox_unpublished_rows{").await;
+        backlog == Some(3.0)
+    })
+    .await;
+    let age = async || metric(&sidecar, "toa_outbox_oldest_unpublished_seconds{").await;
+    eventually(TIMEOUT, "for some time", async || {
+        age().await.is_some_and(|age| age > 1.0)
+    })
+    .await;
+    mongo.pause(0);
+    let before = age().await.unwrap();
+    eventually(TIMEOUT, "and for longer and longer", async || {
+        age().await.is_some_and(|age| age > before + 15.0)
+    })
+    .await;
+    mongo.resume(0);
+}
+
+/// What cannot be read is not nothing: a row may come right after the last look, and wait for as long as nobody can know.
+#[tokio::test]
+async fn backlog_age_grows_while_mongodb_is_unresponsive() {
+    let mongo = ReplicaSet::start(1).await;
+    let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;
+    fixture.write(1).await;
+    let sidecar = start(&fixture);
+    fixture.wait_published().await;
+    let age = async || metric(&sidecar, "toa_outbox_oldest_unpublished_seconds{").await;
+    eventually(TIMEOUT, "nothing waits", async || age().await == Some(0.0)).await;
+    mongo.pause(0);
+    eventually(TIMEOUT, "that is not known any more", async || {
+        age().await.is_some_and(|age| age > 15.0)
+    })
+    .await;
+    mongo.resume(0);
+    eventually(TIMEOUT, "nothing waits, again", async || {
+        age().await.is_some_and(|age| age < 1.0)
+    })
+    .await;
+}
+
+async fn metric(sidecar: &Sidecar, name: &str) -> Option<f64> {
+    let (_, metrics) = sidecar.get("/metrics").await;
+    let line = metrics.lines().find(|line| line.starts_with(name))?;
+    line.rsplit_once(' ')?.1.parse().ok()
+}
+
+#[tokio::test]
+async fn failing_polls_fail_readiness() {
+    let mongo = ReplicaSet::start(1).await;
+    let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;
+    fixture.write(1).await;
+    let mut settings = fixture.settings();
+    settings.push(("LISTEN", "127.0.0.1:0".into()));
+    let sidecar = Sidecar::start(&settings);
+    fixture.wait_published().await;
+    let wait_for_status = async |expected: u16| {
+        eventually(TIMEOUT, &format!("/readyz is {expected}"), async || {
+            let (status, body) = sidecar.get("/readyz").await;
+            (status == expected).then_some(body)
+        })
+        .await
+    };
+    wait_for_status(200).await;
+
+    let namespace = fixture.rows().namespace().to_string();
+    let data = doc! { "failCommands": ["find"], "namespace": &namespace, "errorCode": 8 };
+    mongo
+        .fail_command(doc! { "mode": "alwaysOn", "data": data })
+        .await;
+    let body = wait_for_status(503).await;
+    assert!(
+        body.contains("relay: NOT OK") && body.contains(&namespace),
+        "{body}"
+    );
+    assert_eq!(sidecar.get("/livez").await.0, 200);
+
+    mongo.clear_fail_point().await;
+    wait_for_status(200).await;
+}

@@ -1,0 +1,212 @@
+//! Replicas of different configuration, of which one is away: what only it serves misses nothing of what is written meanwhile.
+
+use std::time::Duration;
+
+use bson::{Document, doc};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    fixture::{Fixture, row},
+    process::TIMEOUT,
+    support::{TestConsumer, eventually, state},
+    webhook::WebhookFixture,
+};
+
+const CREATED: &str = "\"created\"";
+const CREATED_AND_SYNC: &str = "\"created\", \"sync\"";
+
+/// Waits until one of two sidecars has noticed that it is alone, and then writes ten rows.
+async fn write_after_member_loss(fixture: &Fixture) {
+    let groups = fixture.database.collection::<Document>("outbox_slots");
+    eventually(TIMEOUT, "one sidecar is left", async || {
+        let group = groups
+            .find_one(doc! { "_id": fixture.database.name() })
+            .await;
+        let group = group.unwrap().unwrap();
+        group.get_array("members").unwrap().len() == 1
+    })
+    .await;
+    for _ in 0..10 {
+        fixture.write(1).await;
+        // Time is the subject: it may remember for a while what the other served.
+        sleep(fixture.interval / 2).await;
+    }
+}
+
+/// Writes so many rows of pots that were changed.
+async fn write_updates(fixture: &Fixture, count: usize) {
+    let update_row = |_| {
+        let (_, mut row) = row(doc! { "material": "clay" });
+        let event = row.get_document_mut("event").unwrap();
+        event.insert("origin", doc! { "material": "glass" });
+        row
+    };
+    let rows: Vec<Document> = (0..count).map(update_row).collect();
+    fixture.rows().insert_many(rows).await.unwrap();
+}
+
+#[tokio::test]
+async fn label_loses_nothing_while_its_instance_is_down() {
+    let fixture = WebhookFixture::new().await;
+    let base = &fixture.base;
+    let created = base.consumer().await;
+    let sync = TestConsumer::bind(&base.amqp, &base.exchange("sync")).await;
+    let old = fixture.start_with_broker(&fixture.component(CREATED, ""));
+    base.wait_for_lanes(&old).await;
+    let new = fixture.start_with_broker(&fixture.component(CREATED_AND_SYNC, ""));
+    base.wait_for_lanes(&new).await;
+    base.write(5).await;
+    sync.wait_for(5, TIMEOUT).await;
+    new.kill();
+    write_after_member_loss(base).await;
+    created.wait_for(15, TIMEOUT).await;
+    let new = fixture.start_with_broker(&fixture.component(CREATED_AND_SYNC, ""));
+    sync.wait_for(15, TIMEOUT).await;
+    base.wait_published().await;
+    for sidecar in [old, new] {
+        assert!(sidecar.stop().await.success());
+    }
+}
+
+/// One has the broker alone, the other the webhook alone.
+#[tokio::test]
+async fn sinks_lose_nothing_while_their_instance_is_down() {
+    let fixture = WebhookFixture::new().await;
+    let base = &fixture.base;
+    let created = base.consumer().await;
+    let start_broker = async || {
+        let sidecar = fixture.start_with_broker("");
+        base.wait_for_lanes(&sidecar).await;
+        sidecar
+    };
+    let start_hook = async || {
+        let sidecar = fixture.start(&fixture.sink("hook", ""));
+        base.wait_for_lanes(&sidecar).await;
+        sidecar
+    };
+    base.write(1).await;
+    let (broker, hook) = (start_broker().await, start_hook().await);
+    base.write(9).await;
+    created.wait_for(10, TIMEOUT).await;
+    fixture.wait_for("hook", 9).await;
+    let baseline = fixture.distinct("hook");
+
+    broker.kill();
+    write_after_member_loss(base).await;
+    fixture.wait_for("hook", baseline + 10).await;
+    let broker = start_broker().await;
+    created.wait_for(20, TIMEOUT).await;
+
+    hook.kill();
+    write_after_member_loss(base).await;
+    created.wait_for(30, TIMEOUT).await;
+    let hook = start_hook().await;
+    fixture.wait_for("hook", baseline + 20).await;
+    base.wait_published().await;
+    for sidecar in [broker, hook] {
+        assert!(sidecar.stop().await.success());
+    }
+}
+
+/// It may go on without the label while the other is away, or wait for it.
+#[tokio::test]
+async fn ordered_sink_keeps_label_while_instance_is_down() {
+    let fixture = WebhookFixture::new().await;
+    let base = &fixture.base;
+    let order = "order = \"commit\"";
+    let old_config = fixture.sink_for("warehouse", "\"*.created\"", order);
+    let new_config = fixture.sink_for("warehouse", "\"*.created\", \"*.updated\"", order);
+    base.write(1).await;
+    let old = fixture.start(&old_config);
+    fixture.wait_for("warehouse", 1).await;
+    let new = fixture.start(&new_config);
+    base.wait_for_lanes(&new).await;
+    new.kill();
+    write_updates(base, 10).await;
+    write_after_member_loss(base).await;
+    // Time is the subject: the other may have moved on past all of them by now, or not.
+    let _ = timeout(Duration::from_secs(5), fixture.wait_for("warehouse", 11)).await;
+    let new = fixture.start(&new_config);
+    base.wait_for_lanes(&new).await;
+    assert!(old.stop().await.success());
+    fixture.wait_for("warehouse", 21).await;
+    base.wait_published().await;
+    assert!(new.stop().await.success());
+}
+
+/// Whether a text says of the label `sync` that it has nobody, and that its rows are let go in a week: as a span or as a date.
+fn reports_orphan(text: &str) -> bool {
+    let phrases = ["nobody serves", "no replica serves", "no member serves"];
+    let expires_at = bson::DateTime::now().timestamp_millis() + 7 * 86_400_000;
+    let format_date = |millis| {
+        let date = bson::DateTime::from_millis(millis).try_to_rfc3339_string();
+        date.unwrap()[..10].to_owned()
+    };
+    let expiries = [
+        "6d ".to_owned(),
+        "167 h".to_owned(),
+        "168 h".to_owned(),
+        "7d ".to_owned(),
+        format_date(expires_at - 3_600_000),
+        format_date(expires_at),
+    ];
+    text.contains("sync")
+        && phrases.iter().any(|phrase| text.contains(phrase))
+        && expiries.iter().any(|expiry| text.contains(expiry))
+}
+
+#[tokio::test]
+async fn orphaned_label_is_reported() {
+    let fixture = WebhookFixture::new().await;
+    let base = &fixture.base;
+    let created = base.consumer().await;
+    let _sync = TestConsumer::bind(&base.amqp, &base.exchange("sync")).await;
+    let new = fixture.start_with_broker(&fixture.component(CREATED_AND_SYNC, ""));
+    base.write(1).await;
+    base.wait_published().await;
+    assert!(new.stop().await.success());
+    let old = fixture.start_with_broker(&fixture.component(CREATED, ""));
+    base.wait_for_lanes(&old).await;
+    let ids = base.write(1).await;
+    created.wait_for(2, TIMEOUT).await;
+    for args in [&["check"][..], &["show", &ids[0]]] {
+        let output = fixture.cli(args).await;
+        let stdout = String::from_utf8(output.stdout).unwrap();
+        assert!(reports_orphan(&stdout), "{args:?} says:\n{stdout}");
+    }
+    assert!(old.stop().await.success());
+}
+
+/// Somebody deletes what is registered, or restores a copy from before the webhooks, while their only replica is away.
+#[tokio::test]
+async fn offline_sink_survives_registry_loss() {
+    let fixture = WebhookFixture::new().await;
+    let base = &fixture.base;
+    let created = base.consumer().await;
+    base.write(1).await;
+    let broker = fixture.start_with_broker("");
+    created.wait_for(1, TIMEOUT).await;
+    let backup = state::registry(&base.database).await;
+    let toml =
+        fixture.sink("hook", "") + &fixture.sink("log", "order = \"commit\"\nstart = \"now\"");
+    let mut written = 1;
+    for backup in [Vec::new(), backup] {
+        let sidecar = fixture.start(&toml);
+        base.wait_for_lanes(&sidecar).await;
+        let before = ["hook", "log"].map(|name| (name, fixture.distinct(name)));
+        sidecar.kill();
+        // The replica that is left has looked what there is since the webhooks were registered.
+        sleep(Duration::from_secs(5)).await;
+        state::restore_registry(&base.database, backup).await;
+        write_after_member_loss(base).await;
+        written += 10;
+        created.wait_for(written, TIMEOUT).await;
+        let sidecar = fixture.start(&toml);
+        for (name, count) in before {
+            fixture.wait_for(name, count + 10).await;
+        }
+        base.wait_published().await;
+        assert!(sidecar.stop().await.success());
+    }
+    assert!(broker.stop().await.success());
+}

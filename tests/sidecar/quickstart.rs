@@ -1,0 +1,69 @@
+//! The commands of the page for those who start, as they stand there.
+
+use std::{path::Path, process::Stdio};
+
+use serde_json::Value;
+use tokio::process::Command;
+
+use crate::support::ports;
+
+/// The shell blocks of the page.
+fn commands() -> String {
+    let blocks = include_str!("../../docs/start.md").split("```sh\n").skip(1);
+    blocks
+        .map(|block| block.split("```").next().unwrap())
+        .collect()
+}
+
+/// With links to the project's parts and servers of its own; what `cargo install` would bring is the binary that is tested.
+fn script() -> String {
+    let commands = commands();
+    let install = "cargo install --locked --path .\n";
+    assert!(commands.contains(install));
+    let commands = commands.replace(install, "");
+    let binary = Path::new(env!("CARGO_BIN_EXE_toa-outbox"));
+    let dir = binary.parent().unwrap().display();
+    let project = env!("CARGO_MANIFEST_DIR");
+    format!(
+        "set -eu\n\
+         export PATH={dir}:$PATH\n\
+         ln -s {project}/{{Makefile,examples,tests,.servers}} .\n\
+         trap 'set +e; kill %1; wait %1; make down' EXIT\n\
+         {commands}"
+    )
+}
+
+#[tokio::test]
+async fn quickstart_delivers_first_events() {
+    let dir = tempfile::tempdir().unwrap();
+    let base_port = ports::allocate(8);
+    let output = Command::new("bash")
+        .arg("-c")
+        .arg(script())
+        .current_dir(dir.path())
+        .env("UP_FOLDER", dir.path().join("up"))
+        .env("UP_MONGODB_PORT", base_port.to_string())
+        .env("UP_RABBITMQ_PORT", (base_port + 1).to_string())
+        // Within a make of ours, it would say which folder it is in, on standard output.
+        .env_remove("MAKEFLAGS")
+        .env_remove("MAKELEVEL")
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output()
+        .await
+        .unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+    for log in ["comq.log", "pika.log", "amqplib.log"] {
+        let log = std::fs::read_to_string(dir.path().join(log)).unwrap();
+        let messages: Vec<Value> = log
+            .lines()
+            .skip(1)
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
+        assert!(messages.len() >= 2000, "{stderr}");
+        let is_expected =
+            |message: &Value| message["type"] == "created" && message["body"]["temperature"] == 20;
+        assert!(messages.iter().all(is_expected), "{:?}", messages.first());
+    }
+}

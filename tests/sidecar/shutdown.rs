@@ -1,0 +1,160 @@
+//! CASE 33: told to stop with a thousand rows in flight, whatever the servers do.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tokio::time::Instant;
+
+use crate::{
+    fixture::Fixture,
+    process::{Sidecar, TIMEOUT},
+    support::{Proxy, Rabbit, ReplicaSet, TestConsumer, eventually, servers},
+};
+
+/// What is waited for, what leaving may take, and what a busy machine needs.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(13);
+
+const ROWS: usize = 1000;
+
+/// A sidecar with a private MongoDB and a proxy in front of the broker.
+struct ShutdownFixture {
+    mongo: ReplicaSet,
+    proxy: Proxy,
+    base: Fixture,
+    consumer: TestConsumer,
+    sidecar: Sidecar,
+}
+
+impl ShutdownFixture {
+    /// A thousand rows are on their way, as many of them with the broker as it may have, and no confirm has come.
+    async fn in_flight(rabbit: &Rabbit) -> Self {
+        let mongo = ReplicaSet::start(1).await;
+        let proxy = Proxy::start(rabbit.port()).await;
+        let mut base = Fixture::with_servers(&mongo, &rabbit.uri())
+            .await
+            .with_slow_timers();
+        base.write(1).await;
+        let consumer = base.consumer().await;
+        base.amqp = base
+            .amqp
+            .replace(&rabbit.port().to_string(), &proxy.port().to_string());
+        let sidecar = base.sidecar();
+        base.wait_published().await;
+        proxy.hold_responses();
+        base.write(ROWS).await;
+        // An exchange may have 200 unconfirmed, and the rest waits for them.
+        eventually(TIMEOUT, "they are in flight", async || {
+            consumer.distinct() >= 200
+        })
+        .await;
+        Self {
+            mongo,
+            proxy,
+            base,
+            consumer,
+            sidecar,
+        }
+    }
+
+    /// Told to stop, it is gone within the grace.
+    async fn assert_stops(&mut self) {
+        let start = Instant::now();
+        self.sidecar.signal(Signal::TERM);
+        self.sidecar.wait().await;
+        assert!(start.elapsed() < SHUTDOWN_TIMEOUT, "{:?}", start.elapsed());
+        assert!(self.sidecar.logs("panicked").is_empty());
+    }
+
+    /// Another sidecar brings what was left; how many were repeated.
+    async fn restart_and_drain(&mut self) -> usize {
+        self.proxy.disconnect();
+        self.proxy.restore();
+        self.sidecar = self.base.sidecar();
+        self.base.wait_published().await;
+        eventually(TIMEOUT, "all arrive", async || {
+            self.consumer.distinct() == ROWS + 1
+        })
+        .await;
+        self.consumer.count() - self.consumer.distinct()
+    }
+}
+
+#[tokio::test]
+async fn graceful_shutdown_sends_no_duplicates() {
+    let mut fixture = ShutdownFixture::in_flight(&servers().await.rabbit).await;
+    fixture.sidecar.signal(Signal::TERM);
+    // The confirms come while it drains.
+    fixture.proxy.release_responses();
+    fixture.sidecar.wait().await;
+    assert_eq!(fixture.restart_and_drain().await, 0);
+}
+
+#[tokio::test]
+async fn stops_while_broker_is_down() {
+    let rabbit = Rabbit::start().await;
+    let mut fixture = ShutdownFixture::in_flight(&rabbit).await;
+    rabbit.kill().await;
+    fixture.assert_stops().await;
+    rabbit.restart().await;
+    fixture.consumer = fixture.base.consumer_at(&rabbit.uri()).await;
+    fixture.proxy.disconnect();
+    fixture.proxy.restore();
+    fixture.sidecar = fixture.base.sidecar();
+    fixture.base.wait_published().await;
+}
+
+#[tokio::test]
+async fn stops_while_broker_is_blocked() {
+    let rabbit = Rabbit::start().await;
+    let mut fixture = ShutdownFixture::in_flight(&rabbit).await;
+    rabbit.block().await;
+    fixture.base.write(10).await;
+    fixture.assert_stops().await;
+    rabbit.unblock().await;
+    fixture.proxy.disconnect();
+    fixture.proxy.restore();
+    fixture.sidecar = fixture.base.sidecar();
+    fixture.base.wait_published().await;
+    eventually(TIMEOUT, "all arrive", async || {
+        fixture.consumer.distinct() == ROWS + 11
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stops_while_mongodb_is_down() {
+    let mut fixture = ShutdownFixture::in_flight(&servers().await.rabbit).await;
+    fixture.mongo.kill(0).await;
+    fixture.assert_stops().await;
+    fixture.mongo.restart(0).await;
+    fixture.restart_and_drain().await;
+}
+
+#[tokio::test]
+async fn second_signal_exits_immediately() {
+    let mut fixture = ShutdownFixture::in_flight(&servers().await.rabbit).await;
+    fixture.mongo.pause(0);
+    fixture.sidecar.signal(Signal::TERM);
+    fixture.sidecar.wait_for_log("stopping").await;
+    // What comes right after the first signal counts as the same: that is how one Ctrl-C arrives under `npx`.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let start = Instant::now();
+    fixture.sidecar.signal(Signal::TERM);
+    assert_eq!(fixture.sidecar.wait().await.code(), Some(1));
+    assert!(
+        start.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        start.elapsed()
+    );
+    fixture.mongo.resume(0);
+    fixture.restart_and_drain().await;
+}
+
+#[tokio::test]
+async fn stops_while_mongodb_is_paused() {
+    let mut fixture = ShutdownFixture::in_flight(&servers().await.rabbit).await;
+    fixture.mongo.pause(0);
+    fixture.assert_stops().await;
+    fixture.mongo.resume(0);
+    fixture.restart_and_drain().await;
+}

@@ -1,0 +1,86 @@
+//! Many pots, or many hands on one.
+
+use bson::{Bson, Document, doc};
+use cucumber::{then, when};
+use futures::future::join_all;
+use toa_outbox::Outbox;
+
+use super::{change::pot_state, world::TestWorld};
+
+#[when(regex = r"^(\d+) pots are created by (\d+) tasks?$")]
+async fn create_many(w: &mut TestWorld, count: usize, tasks: usize) {
+    let service = w.service().await;
+    create_concurrently(w, count, &vec![service; tasks]).await;
+}
+
+#[when(regex = r"^each service creates (\d+) pots$")]
+async fn create_per_service(w: &mut TestWorld, count: usize) {
+    let services = w.services.clone();
+    create_concurrently(w, count * services.len(), &services).await;
+}
+
+#[then(regex = r"^(\d+) pots are created, one by each service$")]
+async fn create_one_per_service(w: &mut TestWorld, count: usize) {
+    assert_eq!(w.services.len(), count);
+    create_per_service(w, 1).await;
+}
+
+/// Shares the work among tasks with a service each.
+async fn create_concurrently(w: &mut TestWorld, count: usize, services: &[Outbox]) {
+    let pots: Vec<String> = (0..count).map(|number| format!("pot-{number}")).collect();
+    let chunks = pots.chunks(count.div_ceil(services.len())).zip(services);
+    let tasks = chunks.map(|(chunk, service)| {
+        let (chunk, service) = (chunk.to_vec(), service.clone());
+        tokio::spawn(async move {
+            for pot in chunk {
+                service
+                    .create(pot_state(&pot, doc! {}), Bson::Null)
+                    .await
+                    .unwrap();
+            }
+        })
+    });
+    join_all(tasks)
+        .await
+        .into_iter()
+        .for_each(|task| task.unwrap());
+    w.pots = pots;
+}
+
+#[when(
+    regex = r#"^(\d+) tasks at once each add 1 to the temperature of the pot "(\w+)" by (transit|assign)$"#
+)]
+async fn increment(w: &mut TestWorld, tasks: usize, pot: String, method: String) {
+    let service = w.service().await;
+    let handles = (0..tasks).map(|_| {
+        let (service, pot, transit) = (service.clone(), pot.clone(), method == "transit");
+        tokio::spawn(async move {
+            if transit {
+                increment_by_transit(service, pot).await
+            } else {
+                increment_by_assign(service, pot).await
+            }
+        })
+    });
+    join_all(handles)
+        .await
+        .into_iter()
+        .for_each(|task| task.unwrap());
+}
+
+async fn increment_by_transit(service: Outbox, pot: String) {
+    let update = |state: &mut Document, _: &mut Document| {
+        let temperature = state.get_i32("temperature").unwrap();
+        state.insert("temperature", temperature + 1);
+        Ok(())
+    };
+    service.transit(pot, Bson::Null, update).await.unwrap();
+}
+
+async fn increment_by_assign(service: Outbox, pot: String) {
+    let update = doc! { "$inc": { "temperature": 1 } };
+    service
+        .assign(doc! { "_id": pot }, update, Bson::Null)
+        .await
+        .unwrap();
+}

@@ -1,0 +1,244 @@
+//! The course of a storm: the servers, the replicas, the receivers and the writers, and what must hold in the end.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bson::{Document, doc};
+use mongodb::{Client, Collection, Database};
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    history::{History, LABELS, count_by_route},
+    instance::{Addresses, INSTANCES, Instance, InstanceConfig, TIMEOUT},
+    receivers::{Arrival, Files, HOOK, MessageKey, Queue, Webhook},
+    support::{CommitLog, Rabbit, ReplicaSet, eventually},
+    writers::{ENTITIES, ROWS, Writers},
+};
+
+/// Within which everything has arrived after the last fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How many messages are told of where many are wrong.
+const MAX_EXAMPLES: usize = 3;
+
+pub fn is_soak() -> bool {
+    std::env::var_os("SOAK").is_some()
+}
+
+pub struct Servers {
+    mongodb: ReplicaSet,
+    brokers: Vec<Rabbit>,
+}
+
+impl Servers {
+    pub async fn single() -> Self {
+        let (mongodb, broker) = tokio::join!(ReplicaSet::start(1), Rabbit::start());
+        Self {
+            mongodb,
+            brokers: vec![broker],
+        }
+    }
+
+    pub async fn clustered() -> Self {
+        let (mongodb, brokers) = tokio::join!(ReplicaSet::start(3), Rabbit::cluster(3));
+        Self { mongodb, brokers }
+    }
+}
+
+/// What faults can strike, and who writes down what becomes of it.
+pub struct Fixture {
+    pub seed: u64,
+    pub mongodb: ReplicaSet,
+    pub brokers: Vec<Rabbit>,
+    pub webhook: Webhook,
+    pub instances: Vec<Instance>,
+    /// Those that lack something which others have.
+    pub partial: Vec<usize>,
+    /// The labels that each knows.
+    labels_by_instance: [&'static [&'static str]; INSTANCES],
+    database: Database,
+    queue: Queue,
+    files: Files,
+    dir: TempDir,
+}
+
+impl Fixture {
+    pub async fn new(servers: Servers, configs: [InstanceConfig; INSTANCES]) -> Self {
+        let seed = match std::env::var("SEED") {
+            Ok(seed) => seed.parse().expect("SEED is a number"),
+            Err(_) => rand::random_range(0..1_000_000),
+        };
+        println!("SEED={seed}");
+        let Servers { mongodb, brokers } = servers;
+        let webhook = Webhook::start(seed).await;
+        let addresses = Addresses {
+            mongodb: mongodb.uri().replace("/?", "/storm?"),
+            amqp: brokers.iter().map(Rabbit::uri).collect(),
+            webhook: webhook.server.url("/"),
+        };
+        let client = Client::with_uri_str(&addresses.mongodb).await.unwrap();
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let instances = ["a", "b", "c"].into_iter().zip(configs);
+        let instances =
+            instances.map(|(name, config)| Instance::new(name, dir.path(), config, &addresses));
+        let instances: Vec<Instance> = instances.collect();
+        let is_partial =
+            |config: &InstanceConfig| config.labels.len() < LABELS.len() || !config.has_hook;
+        Self {
+            seed,
+            mongodb,
+            brokers,
+            webhook,
+            partial: (0..INSTANCES)
+                .filter(|&index| is_partial(&configs[index]))
+                .collect(),
+            labels_by_instance: configs.map(|config| config.labels),
+            database: client.database("storm"),
+            queue: Queue::bind(
+                &addresses.amqp,
+                &LABELS.map(|label| format!("tea.pots.{label}")),
+            )
+            .await,
+            files: Files::tail(instances.iter().map(Instance::file).collect()),
+            instances,
+            dir,
+        }
+    }
+
+    pub async fn run(mut self) {
+        for collection in [ENTITIES, ROWS] {
+            self.database.create_collection(collection).await.unwrap();
+        }
+        self.instances.iter_mut().for_each(Instance::start);
+        for instance in &self.instances {
+            instance.wait_for_lanes().await;
+        }
+        let commits = CommitLog::start(&self.rows()).await;
+        let writers = Writers::start(&self.database, self.seed);
+        let faults = self.inject_faults(if is_soak() { 10 } else { 1 }).await;
+        let recovered_at = Instant::now();
+        self.webhook.recover();
+        let writes = writers.stop().await;
+        let count = self.rows().count_documents(doc! {}).await.unwrap();
+        let count = usize::try_from(count).unwrap();
+        let order = commits.collect(count, TIMEOUT).await;
+        let mut history = History::new(writes, order, faults, self.labels_by_instance);
+        println!("{count} rows");
+
+        self.wait_delivered(&mut history, recovered_at + RECOVERY_TIMEOUT)
+            .await;
+        println!(
+            "all have arrived {:.1?} after the last fault",
+            recovered_at.elapsed()
+        );
+        eventually(TIMEOUT, "every row is marked", async || {
+            let unpublished = doc! { "published": false };
+            self.rows().count_documents(unpublished).await.unwrap() == 0
+        })
+        .await;
+        self.assert_only_poison_dead(&history).await;
+        for instance in &mut self.instances {
+            instance.stop().await;
+        }
+        history.arrivals = self.arrivals().await;
+        for (problem, messages) in [
+            ("never committed", history.phantoms()),
+            ("repeated without a fault", history.unexplained_duplicates()),
+            ("not in the order of the commits", history.out_of_order()),
+        ] {
+            self.assert_empty(&history, problem, messages).await;
+        }
+    }
+
+    fn rows(&self) -> Collection<Document> {
+        self.database.collection(ROWS)
+    }
+
+    /// What the receivers have so far.
+    async fn arrivals(&self) -> Vec<Arrival> {
+        let mut arrivals = self.queue.read(&self.brokers[0].uri()).await;
+        arrivals.extend(self.webhook.accepted());
+        arrivals.extend(self.files.lines());
+        arrivals
+    }
+
+    async fn wait_delivered(&self, history: &mut History, deadline: Instant) {
+        let mut last_counts = BTreeMap::new();
+        loop {
+            history.arrivals = self.arrivals().await;
+            let missing = history.missing();
+            if missing.is_empty() {
+                return;
+            }
+            let counts = count_by_route(&missing);
+            if counts != last_counts {
+                println!("to come: {counts:?}");
+                last_counts = counts;
+            }
+            if Instant::now() > deadline {
+                self.assert_empty(history, "missing", missing).await;
+            }
+            // The queue is read anew each time.
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    /// What the webhook rejects is given up, and nothing else.
+    async fn assert_only_poison_dead(&self, history: &History) {
+        let poison = history.rejected();
+        let deadline = Instant::now() + TIMEOUT;
+        let mut dead = self.dead_letters().await;
+        while dead != poison && Instant::now() < deadline {
+            dead = self.dead_letters().await;
+        }
+        let (rejected, unexpected) = dead.into_iter().partition(|key| poison.contains(key));
+        self.assert_empty(history, "dead without being rejected", unexpected)
+            .await;
+        let alive = poison.into_iter().filter(|key| !rejected.contains(key));
+        self.assert_empty(history, "rejected without being dead", alive.collect())
+            .await;
+    }
+
+    async fn dead_letters(&self) -> Vec<MessageKey> {
+        let args = ["list", "--state", "dead", "--json", "--limit", "0"];
+        let output = self.instances[0].run_cli(&args).await;
+        let dead = output.lines().flat_map(|line| {
+            let row: Value = serde_json::from_str(line).unwrap();
+            let text = |value: &Value| value.as_str().unwrap().to_owned();
+            let letters = row["dead"].as_array().unwrap().iter().map(|letter| {
+                assert_eq!(letter["sink"], HOOK, "{row}");
+                (HOOK, text(&row["id"]), text(&letter["label"]))
+            });
+            letters.collect::<Vec<_>>()
+        });
+        let mut dead: Vec<MessageKey> = dead.collect();
+        dead.sort();
+        dead
+    }
+
+    /// Panics with the stories of some of these messages, if there are any.
+    async fn assert_empty(&self, history: &History, problem: &str, messages: Vec<MessageKey>) {
+        if messages.is_empty() {
+            return;
+        }
+        let mut details = String::new();
+        for message in messages.iter().take(MAX_EXAMPLES) {
+            details += &history.describe(message, &self.instances).await;
+        }
+        let counts = count_by_route(&messages);
+        panic!("{problem}: {counts:?}; SEED={}\n{details}", self.seed);
+    }
+}
+
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.dir.disable_cleanup(true);
+            println!(
+                "the logs of the replicas are in {}",
+                self.dir.path().display()
+            );
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! One replica of the sidecar: the real program with a configuration, a log and an ordered file of its own.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use bson::DateTime;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::{
+    process::{Child, Command},
+    time::timeout,
+};
+
+use crate::support::eventually;
+
+pub const INSTANCES: usize = 3;
+
+/// In milliseconds. A replica that says nothing for three beats has lost its lanes.
+const HEARTBEAT_MS: u32 = 1000;
+const INTERVAL_MS: u32 = 1000;
+/// Long for a webhook that answers.
+const HOOK_TIMEOUT_MS: u32 = 2000;
+
+/// How many rows may be on their way to each sink, and how many are read at once.
+pub const MAX_IN_FLIGHT: usize = 20;
+
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What it delivers: the labels of the component, and to which sinks beside the broker.
+#[derive(Clone, Copy, Debug)]
+pub struct InstanceConfig {
+    pub labels: &'static [&'static str],
+    pub has_hook: bool,
+}
+
+/// Where everything is.
+pub struct Addresses {
+    pub mongodb: String,
+    pub amqp: Vec<String>,
+    pub webhook: String,
+}
+
+pub struct Instance {
+    pub name: &'static str,
+    dir: PathBuf,
+    process: Option<Child>,
+}
+
+impl Instance {
+    pub fn new(
+        name: &'static str,
+        dir: &Path,
+        config: InstanceConfig,
+        addresses: &Addresses,
+    ) -> Self {
+        let instance = Self {
+            name,
+            dir: dir.to_owned(),
+            process: None,
+        };
+        fs::write(
+            instance.path("toml"),
+            instance.render_config(config, addresses),
+        )
+        .unwrap();
+        File::create(instance.path("jsonl")).unwrap();
+        instance
+    }
+
+    fn render_config(&self, config: InstanceConfig, addresses: &Addresses) -> String {
+        let Addresses {
+            mongodb,
+            amqp,
+            webhook,
+        } = addresses;
+        let hook = format!(
+            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{webhook}\"\n\
+             secret = \"of the tea pots, and long\"\ntimeout = '{HOOK_TIMEOUT_MS}ms'\nrate_limit = false\n"
+        );
+        format!(
+            "mongodb = \"{mongodb}\"\namqp = {amqp:?}\nheartbeat = '{HEARTBEAT_MS}ms'\ninterval = '{INTERVAL_MS}ms'\n\
+             max_in_flight = {MAX_IN_FLIGHT}\nbatch = {MAX_IN_FLIGHT}\nlog_level = \"info,toa_outbox=debug\"\n\
+             [[component]]\nnamespace = \"tea\"\nname = \"pots\"\nlabels = {:?}\n\
+             [[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {:?}\norder = \"commit\"\n{}",
+            config.labels,
+            self.path("jsonl"),
+            if config.has_hook { &hook } else { "" },
+        )
+    }
+
+    fn path(&self, extension: &str) -> PathBuf {
+        self.dir.join(self.name).with_extension(extension)
+    }
+
+    /// What its ordered sink appends to.
+    pub fn file(&self) -> PathBuf {
+        self.path("jsonl")
+    }
+
+    pub fn start(&mut self) {
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.path("log"));
+        let mut command = self.command();
+        command
+            .arg("run")
+            .stdout(Stdio::null())
+            .stderr(log.unwrap());
+        self.process = Some(command.spawn().unwrap());
+    }
+
+    /// An operator's command with the same configuration; what it printed.
+    pub async fn run_cli(&self, args: &[&str]) -> String {
+        let output = self.command().args(args).output().await.unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn command(&self) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+        command.env("TOA_OUTBOX_CONFIG", self.path("toml"));
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        command
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        let id = self.process.as_ref().and_then(Child::id).unwrap();
+        let pid = Pid::from_raw(i32::try_from(id).unwrap()).unwrap();
+        kill_process(pid, signal).unwrap();
+    }
+
+    pub async fn kill(&mut self) {
+        self.process.take().unwrap().kill().await.unwrap();
+    }
+
+    /// Ends it in good order.
+    pub async fn stop(&mut self) {
+        self.signal(Signal::TERM);
+        let result = timeout(TIMEOUT, self.process.take().unwrap().wait()).await;
+        let status = result.expect("it ends").unwrap();
+        assert!(status.success(), "{} ended with {status}", self.name);
+    }
+
+    pub async fn wait_for_lanes(&self) {
+        eventually(TIMEOUT, "it owns lanes", async || {
+            self.log()
+                .iter()
+                .any(|(_, line)| line.contains("owns lanes"))
+        })
+        .await;
+    }
+
+    /// What it said, and when, over all its lives.
+    pub fn log(&self) -> Vec<(DateTime, String)> {
+        let text = fs::read_to_string(self.path("log")).unwrap_or_default();
+        let mut last = DateTime::MIN;
+        let lines = text.lines().map(|line| {
+            // A line without a time belongs to the one before it.
+            let timestamp = line.split(' ').next().unwrap_or_default();
+            last = DateTime::parse_rfc3339_str(timestamp).unwrap_or(last);
+            (last, line.to_owned())
+        });
+        lines.collect()
+    }
+}

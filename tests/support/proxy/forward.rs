@@ -1,0 +1,153 @@
+//! How the cable moves bytes.
+
+use std::io;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::{Direction, State};
+
+const CHUNK_SIZE: usize = 16 * 1024;
+/// In chunks; beyond it the sender feels that nobody reads.
+const MAX_CHUNKS: usize = 256;
+
+/// One connection, until an end closes it or the cable is cut.
+pub(super) async fn forward_connection(
+    mut client: TcpStream,
+    target: u16,
+    generation: usize,
+    state: watch::Receiver<State>,
+) {
+    let mut state_rx = state.clone();
+
+    let server = tokio::select! {
+        biased;
+        _ = state_rx.wait_for(|state| state.generation != generation) => None,
+        server = connect(target, state.clone()) => server.ok(),
+    };
+    let Some(mut server) = server else {
+        return reset(&client);
+    };
+    let closed = tokio::select! {
+        biased;
+        _ = state_rx.wait_for(|state| state.generation != generation) => false,
+        result = copy_both(&mut client, &mut server, state) => result.is_ok(),
+    };
+    if !closed {
+        reset(&client);
+        reset(&server);
+    }
+}
+
+async fn connect(target: u16, mut state: watch::Receiver<State>) -> io::Result<TcpStream> {
+    // In the dark a client has an open connection that says nothing.
+    wait_unblocked(&mut state).await?;
+    TcpStream::connect(("127.0.0.1", target)).await
+}
+
+/// Both directions, until both have ended or one failed.
+async fn copy_both(
+    client: &mut TcpStream,
+    server: &mut TcpStream,
+    mut state: watch::Receiver<State>,
+) -> io::Result<()> {
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let (from_client, to_client) = client.split();
+    let (from_server, to_server) = server.split();
+
+    let result = tokio::try_join!(
+        copy(from_client, to_server, Direction::ToServer, state.clone()),
+        copy(from_server, to_client, Direction::ToClient, state.clone()),
+    );
+    // Nor does the news of an end pass in the dark.
+    wait_unblocked(&mut state).await?;
+    result.map(drop)
+}
+
+/// One direction, until its sender closes it. Reading runs ahead of writing, so that a delay costs
+/// no throughput.
+async fn copy(
+    mut reader: ReadHalf<'_>,
+    mut writer: WriteHalf<'_>,
+    direction: Direction,
+    mut state: watch::Receiver<State>,
+) -> io::Result<()> {
+    let (sender, mut receiver) = mpsc::channel(MAX_CHUNKS);
+    let state_rx = state.clone();
+
+    let read = async move {
+        loop {
+            let mut chunk = Vec::with_capacity(CHUNK_SIZE);
+            if reader.read_buf(&mut chunk).await? == 0 {
+                return Ok(());
+            }
+            let deadline = Instant::now() + state_rx.borrow().delay;
+            if sender.send((deadline, chunk)).await.is_err() {
+                return Ok(());
+            }
+        }
+    };
+    let write = async move {
+        while let Some((deadline, chunk)) = receiver.recv().await {
+            sleep_until(deadline).await;
+            write_chunk(&writer, &chunk, direction, &mut state).await?;
+        }
+        wait_until(&mut state, |state| state.allows(direction)).await?;
+        writer.shutdown().await
+    };
+    tokio::try_join!(read, write).map(drop)
+}
+
+async fn write_chunk(
+    writer: &WriteHalf<'_>,
+    mut remaining: &[u8],
+    direction: Direction,
+    state: &mut watch::Receiver<State>,
+) -> io::Result<()> {
+    while !remaining.is_empty() {
+        writer.writable().await?;
+        wait_until(state, |state| state.allows(direction)).await?;
+        let written = {
+            // Nobody changes the state while it is borrowed: this is why nothing passes once `cut`
+            // or `blackhole` has returned.
+            let state = state.borrow();
+            if state.allows(direction) {
+                writer.try_write(remaining)
+            } else {
+                continue;
+            }
+        };
+        match written {
+            Ok(count) => remaining = &remaining[count..],
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+async fn wait_unblocked(state: &mut watch::Receiver<State>) -> io::Result<()> {
+    wait_until(state, |state| !state.blackholed).await
+}
+
+/// Fails when the cable is dropped.
+async fn wait_until(
+    state: &mut watch::Receiver<State>,
+    condition: impl FnMut(&State) -> bool,
+) -> io::Result<()> {
+    let broken_pipe = |_| io::ErrorKind::BrokenPipe.into();
+    state
+        .wait_for(condition)
+        .await
+        .map(drop)
+        .map_err(broken_pipe)
+}
+
+/// Makes the coming close abrupt, as when a machine is gone.
+pub(super) fn reset(stream: &TcpStream) {
+    let _ = stream.set_zero_linger();
+}

@@ -1,0 +1,277 @@
+//! An HTTP server that does what it is told, the wrong things above all, and writes down what it was asked.
+//!
+//! It speaks by hand over TCP, since no proper server would misbehave like this.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+};
+
+/// A server on a port of its own, for as long as it is not dropped. It answers 204 until it is told otherwise.
+pub struct WebhookServer {
+    address: SocketAddr,
+    shared: Arc<Shared>,
+    /// None while it is away.
+    tasks: Mutex<Option<JoinSet<()>>>,
+}
+
+struct Shared {
+    handler: Mutex<Handler>,
+    requests: Mutex<Vec<Request>>,
+    responses: Mutex<Vec<(u16, Request)>>,
+    /// How many connections there were.
+    connections: Mutex<usize>,
+}
+
+type Handler = Arc<dyn Fn(&Request) -> Reply + Send + Sync>;
+
+/// A request.
+#[derive(Clone, Debug)]
+pub struct Request {
+    pub request_line: String,
+    /// By names in lower case.
+    pub headers: BTreeMap<String, String>,
+    pub body: Vec<u8>,
+    /// How many requests came before it on its connection.
+    pub index: usize,
+}
+
+impl Request {
+    pub fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", String::as_str)
+    }
+
+    pub fn text(&self) -> &str {
+        std::str::from_utf8(&self.body).expect("text")
+    }
+}
+
+/// What it does with a request.
+#[derive(Clone, Debug)]
+pub enum Reply {
+    Response(u16, Vec<(&'static str, String)>, String),
+    /// The same after a while.
+    Delayed(Duration, Box<Reply>),
+    /// Status and a part of a body, and then it hangs up.
+    Truncated(u16),
+    /// A status and no length: the answer ends where the connection does.
+    NoLength(u16),
+    /// As much of it as anyone reads.
+    Endless(u16),
+    /// A byte now and then, as slowly as it can.
+    Trickle,
+    /// The other side finds the connection reset.
+    Reset,
+    /// Hangs up without a word.
+    Close,
+    /// Never says a word.
+    Hang,
+    Garbage,
+}
+
+impl Reply {
+    pub fn status(status: u16) -> Self {
+        Self::Response(status, Vec::new(), String::new())
+    }
+
+    pub fn body(status: u16, body: impl Into<String>) -> Self {
+        Self::Response(status, Vec::new(), body.into())
+    }
+
+    pub fn with_header(status: u16, name: &'static str, value: impl Into<String>) -> Self {
+        Self::Response(status, vec![(name, value.into())], String::new())
+    }
+}
+
+impl WebhookServer {
+    pub async fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let server = Self {
+            address: listener.local_addr().expect("an address"),
+            shared: Arc::new(Shared {
+                handler: Mutex::new(Arc::new(|_: &Request| Reply::status(204))),
+                requests: Mutex::default(),
+                responses: Mutex::default(),
+                connections: Mutex::default(),
+            }),
+            tasks: Mutex::default(),
+        };
+        server.serve(listener);
+        server
+    }
+
+    pub fn url(&self, path: &str) -> String {
+        format!("http://{}{path}", self.address)
+    }
+
+    /// From the next request on.
+    pub fn respond_with(&self, handler: impl Fn(&Request) -> Reply + Send + Sync + 'static) {
+        *self.shared.handler.lock().unwrap() = Arc::new(handler);
+    }
+
+    /// Nobody listens any more, and nobody is connected.
+    pub async fn stop(&self) {
+        let tasks = self.tasks.lock().unwrap().take();
+        if let Some(mut tasks) = tasks {
+            tasks.shutdown().await;
+        }
+    }
+
+    /// Listens at the same address again.
+    pub async fn restart(&self) {
+        let listener = TcpListener::bind(self.address).await;
+        self.serve(listener.expect("the port is still free"));
+    }
+
+    /// What it was asked so far, whole requests only.
+    pub fn requests(&self) -> Vec<Request> {
+        self.shared.requests.lock().unwrap().clone()
+    }
+
+    /// What it was asked and has answered with this status, perhaps to nobody any more.
+    pub fn requests_with_status(&self, status: u16) -> Vec<Request> {
+        let responses = self.shared.responses.lock().unwrap();
+        let matching = responses.iter().filter(|(code, _)| *code == status);
+        matching.map(|(_, request)| request.clone()).collect()
+    }
+
+    pub fn connections(&self) -> usize {
+        *self.shared.connections.lock().unwrap()
+    }
+
+    fn serve(&self, listener: TcpListener) {
+        let shared = self.shared.clone();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            // Dropped with this task.
+            let mut connections = JoinSet::new();
+            while let Ok((stream, _)) = listener.accept().await {
+                *shared.connections.lock().unwrap() += 1;
+                connections.spawn(handle_connection(stream, shared.clone()));
+            }
+        });
+        *self.tasks.lock().unwrap() = Some(tasks);
+    }
+}
+
+/// One connection, until one of the two has enough.
+async fn handle_connection(stream: TcpStream, shared: Arc<Shared>) {
+    let mut stream = BufReader::new(stream);
+    let mut index = 0;
+    while let Some(mut request) = read_request(&mut stream).await {
+        request.index = index;
+        index += 1;
+        let handler = shared.handler.lock().unwrap().clone();
+        let reply = handler(&request);
+        shared.requests.lock().unwrap().push(request.clone());
+        if let Reply::Response(status, ..) = reply {
+            shared.responses.lock().unwrap().push((status, request));
+        }
+        if !send_reply(stream.get_mut(), reply).await {
+            return;
+        }
+    }
+}
+
+async fn read_request(stream: &mut BufReader<TcpStream>) -> Option<Request> {
+    let request_line = read_line(stream).await?;
+    let mut headers = BTreeMap::new();
+    loop {
+        let header = self::read_line(stream).await?;
+        let Some((name, value)) = header.split_once(':') else {
+            break;
+        };
+        headers.insert(name.to_lowercase(), value.trim().to_owned());
+    }
+    let length = headers.get("content-length").map_or("0", String::as_str);
+    let mut body = vec![0; length.parse().ok()?];
+    stream.read_exact(&mut body).await.ok()?;
+    Some(Request {
+        request_line,
+        headers,
+        body,
+        index: 0,
+    })
+}
+
+async fn read_line(stream: &mut BufReader<TcpStream>) -> Option<String> {
+    let mut line = String::new();
+    let length = stream.read_line(&mut line).await.ok()?;
+    (length > 0).then(|| line.trim_end().to_owned())
+}
+
+/// Whether the connection goes on.
+async fn send_reply(stream: &mut TcpStream, reply: Reply) -> bool {
+    let mut reply = reply;
+    while let Reply::Delayed(delay, inner) = reply {
+        tokio::time::sleep(delay).await;
+        reply = *inner;
+    }
+    match reply {
+        Reply::Response(status, headers, body) => {
+            write_response(stream, status, headers, &body).await
+        }
+        Reply::Truncated(status) => {
+            let text = format!("HTTP/1.1 {status} X\r\ncontent-length: 100\r\n\r\nhalf of");
+            let _ = stream.write_all(text.as_bytes()).await;
+            false
+        }
+        Reply::NoLength(status) => {
+            let text = format!("HTTP/1.0 {status} X\r\n\r\n");
+            let _ = stream.write_all(text.as_bytes()).await;
+            false
+        }
+        Reply::Endless(status) => {
+            let text = format!("HTTP/1.1 {status} X\r\ncontent-type: text/plain\r\n\r\n");
+            let mut is_open = stream.write_all(text.as_bytes()).await.is_ok();
+            while is_open {
+                is_open = stream.write_all(&[b'x'; 16 * 1024]).await.is_ok();
+            }
+            false
+        }
+        Reply::Trickle => {
+            let mut is_open = stream.write_all(b"HTTP/1.1 200 X\r\n\r\n").await.is_ok();
+            while is_open {
+                // Slowness is what it is about.
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                is_open = stream.write_all(b"x").await.is_ok();
+            }
+            false
+        }
+        Reply::Reset => {
+            let _ = stream.set_zero_linger();
+            false
+        }
+        Reply::Hang => std::future::pending().await,
+        Reply::Garbage => {
+            let _ = stream.write_all(b"220 mail.example ESMTP\r\n").await;
+            false
+        }
+        Reply::Close | Reply::Delayed(..) => false,
+    }
+}
+
+async fn write_response(
+    stream: &mut TcpStream,
+    status: u16,
+    headers: Vec<(&'static str, String)>,
+    body: &str,
+) -> bool {
+    let mut text = format!("HTTP/1.1 {status} X\r\n");
+    for (name, value) in headers {
+        text += &format!("{name}: {value}\r\n");
+    }
+    if status != 204 {
+        text += &format!("content-length: {}\r\n", body.len());
+    }
+    text += &format!("\r\n{body}");
+    stream.write_all(text.as_bytes()).await.is_ok()
+}
