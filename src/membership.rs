@@ -362,9 +362,10 @@ impl Protocol {
         }
         let revocation = self.last_revocation;
         self.holding = Holding::Releasing { abort };
-        self.outputs.push(match abort {
-            true => Output::Abort { revocation },
-            false => Output::Drain { revocation },
+        self.outputs.push(if abort {
+            Output::Abort { revocation }
+        } else {
+            Output::Drain { revocation }
         });
     }
 
@@ -416,12 +417,13 @@ impl Protocol {
         let nonce = self.ids.next_id();
         self.state = State::Member(Membership::new(member.id.clone(), self.now));
         self.renewed_at = None;
-        Some(match step == JoinStep::Join {
-            true => Request::Join { member, nonce },
-            false => Request::Create(GroupState {
+        Some(if step == JoinStep::Join {
+            Request::Join { member, nonce }
+        } else {
+            Request::Create(GroupState {
                 epoch: Epoch { number: 1, nonce },
                 members: vec![member],
-            }),
+            })
         })
     }
 
@@ -509,9 +511,10 @@ impl Protocol {
         let slots = group.slots(&member.id, &self.routes);
         if slots.is_empty() {
             let is_serving = !self.routes.is_empty() && group.serves(&member.id);
-            return Err(match is_serving {
-                true => IdleReason::Spare,
-                false => IdleReason::NoRoutes,
+            return Err(if is_serving {
+                IdleReason::Spare
+            } else {
+                IdleReason::NoRoutes
             });
         }
         Ok(Ownership {

@@ -402,9 +402,10 @@ impl Dispatchers {
         let mut inner = lock(&self.inner);
         inner.is_listening = is_open;
         for dispatcher in &inner.dispatchers {
-            match is_open {
-                true => dispatcher.in_flight.open_listener(),
-                false => dispatcher.in_flight.close_listener(),
+            if is_open {
+                dispatcher.in_flight.open_listener()
+            } else {
+                dispatcher.in_flight.close_listener()
             }
         }
     }

@@ -405,9 +405,10 @@ fn server_now() -> Document {
 /// All of them as a range: each lane that is asked for by itself makes the server pass anew over the keys of rows that were
 /// published lately, which it keeps in the index for some minutes.
 fn lane_filter(lanes: &[u8]) -> Document {
-    match lanes.len() == usize::from(LANES) {
-        true => doc! { "$gte": 0, "$lt": i32::from(LANES) },
-        false => doc! { "$in": lanes.iter().map(|&lane| i32::from(lane)).collect::<Vec<_>>() },
+    if lanes.len() == usize::from(LANES) {
+        doc! { "$gte": 0, "$lt": i32::from(LANES) }
+    } else {
+        doc! { "$in": lanes.iter().map(|&lane| i32::from(lane)).collect::<Vec<_>>() }
     }
 }
 

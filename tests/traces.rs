@@ -18,9 +18,10 @@ async fn open(namespace: &str, defer: bool) -> Outbox {
     let servers = servers().await;
     let client = Client::with_uri_str(servers.mongo.uri()).await.unwrap();
     let settings = Settings {
-        interval: match defer {
-            true => Duration::from_secs(3600),
-            false => Duration::from_millis(100),
+        interval: if defer {
+            Duration::from_secs(3600)
+        } else {
+            Duration::from_millis(100)
         },
         defer: defer,
         slot: Some(Slot::ALL),

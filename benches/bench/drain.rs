@@ -96,9 +96,10 @@ pub async fn rate(fixture: &Fixture, rows: usize) -> f64 {
 
 async fn measure(fixture: &Fixture, rows: usize, is_consumed: bool) -> DrainStats {
     let db = fixture.create_db().await;
-    let reader = match is_consumed {
-        true => Some(fixture.consumer(&db.exchange).await),
-        false => None,
+    let reader = if is_consumed {
+        Some(fixture.consumer(&db.exchange).await)
+    } else {
+        None
     };
     db.seed(rows).await;
     let before = fixture.cpu_time();
@@ -128,9 +129,10 @@ async fn measure(fixture: &Fixture, rows: usize, is_consumed: bool) -> DrainStat
 pub async fn growth(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
     let min_rows = 10_000;
-    let larger: &[usize] = match size.is_full() {
-        true => &[100_000, 1_000_000],
-        false => &[100_000],
+    let larger: &[usize] = if size.is_full() {
+        &[100_000, 1_000_000]
+    } else {
+        &[100_000]
     };
     let mut pairs = vec![Vec::new(); larger.len()];
     let mut peaks = vec![0.0_f64; larger.len() + 1];

@@ -46,9 +46,10 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
 /// How long the reads of a cycle take after a large backlog has been drained: the keys that marking took from the index
 /// are passed over until the server forgets them.
 pub async fn after_drain(size: &Scale) -> Vec<Metric> {
-    let backlogs: &[usize] = match size.is_full() {
-        true => &[50_000, 1_000_000],
-        false => &[50_000],
+    let backlogs: &[usize] = if size.is_full() {
+        &[50_000, 1_000_000]
+    } else {
+        &[50_000]
     };
     let mut metrics = Vec::new();
     for &rows in backlogs {

@@ -84,9 +84,10 @@ fn body() -> Vec<u8> {
 pub async fn publish(fixture: &Fixture, count: usize, is_consumed: bool) -> Duration {
     let exchange = unique("raw");
     fixture.declare_queue(&exchange).await;
-    let reader = match is_consumed {
-        true => Some(fixture.consumer(&exchange).await),
-        false => None,
+    let reader = if is_consumed {
+        Some(fixture.consumer(&exchange).await)
+    } else {
+        None
     };
     let elapsed = Target::plain(&fixture.channel, &exchange)
         .publish(count)
@@ -146,9 +147,10 @@ pub async fn watch(db: &BenchDb, count: usize, is_marked: bool) -> Duration {
     let ids = ids.take(count);
     let start = Instant::now();
     let reader = async {
-        match is_marked {
-            true => mark_all(db, ids).await,
-            false => ids.for_each(async |_| {}).await,
+        if is_marked {
+            mark_all(db, ids).await
+        } else {
+            ids.for_each(async |_| {}).await
         }
         start.elapsed()
     };

@@ -148,9 +148,10 @@ impl Metric {
         };
         let ratio = self.ratio.median();
         let (low, high) = self.ratio.interval();
-        let spread = match ratio.is_nan() {
-            true => String::new(),
-            false => format!("{low:.2}–{high:.2}"),
+        let spread = if ratio.is_nan() {
+            String::new()
+        } else {
+            format!("{low:.2}–{high:.2}")
         };
         let goal = self.goal.map_or_else(String::new, |goal| match goal {
             Goal::AtLeast(goal) => format!("≥ {goal}"),

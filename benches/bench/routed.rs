@@ -71,9 +71,10 @@ async fn measure_drain(fixture: &Fixture, rows: usize, is_routed: bool) -> (f64,
         row
     });
     seed.await;
-    let key = match is_routed {
-        true => "routing_key = \"orders.{payload.country}\"\n",
-        false => "",
+    let key = if is_routed {
+        "routing_key = \"orders.{payload.country}\"\n"
+    } else {
+        ""
     };
     let mut file = tempfile::NamedTempFile::new().unwrap();
     write!(

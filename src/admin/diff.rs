@@ -48,9 +48,10 @@ fn compare(
     };
     let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     for name in names {
-        let path = match field.is_empty() {
-            true => name.clone(),
-            false => format!("{field}.{name}"),
+        let path = if field.is_empty() {
+            name.clone()
+        } else {
+            format!("{field}.{name}")
         };
         compare(path, before.get(name), after.get(name), changes);
     }

@@ -48,9 +48,10 @@ pub(crate) async fn failure_groups(
     let mut groups = Vec::new();
     for collection in collections {
         let mut reasons = collection.store.failure_stats(MAX_COUNT).await?;
-        let last_delivered = match reasons.is_empty() {
-            true => None,
-            false => collection.store.last_published_at().await?,
+        let last_delivered = if reasons.is_empty() {
+            None
+        } else {
+            collection.store.last_published_at().await?
         };
         let failure = |reason: FailureStats, truncated, is_blocked| FailureSummary {
             likely_cause: likely_cause(&reason, last_delivered, now_millis()),

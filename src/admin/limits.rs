@@ -59,11 +59,12 @@ impl Limits {
 
 pub(crate) fn parse_approval(text: &str) -> Result<String, String> {
     let is_allowed = |c: char| c.is_ascii_graphic();
-    match (1..=MAX_APPROVAL_LEN).contains(&text.len()) && text.chars().all(is_allowed) {
-        true => Ok(text.to_owned()),
-        false => Err(format!(
+    if (1..=MAX_APPROVAL_LEN).contains(&text.len()) && text.chars().all(is_allowed) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!(
             "expected 1 to {MAX_APPROVAL_LEN} letters, digits or punctuation marks"
-        )),
+        ))
     }
 }
 

@@ -368,9 +368,10 @@ pub(crate) async fn resume(
     if let Some(approval) = &limits.approval {
         resumption.registry.approve(name, circuit, approval).await?;
     }
-    let canaries = match limits.canary && backlog.rows > 0 {
-        true => resumption.canaries(&outboxes.collections).await?,
-        false => Vec::new(),
+    let canaries = if limits.canary && backlog.rows > 0 {
+        resumption.canaries(&outboxes.collections).await?
+    } else {
+        Vec::new()
     };
     if !resumption.registry.resume(name, circuit).await? {
         return Ok(false);

@@ -205,9 +205,10 @@ fn lane_owners(group: &Group, backlog: &LaneBacklog) -> Vec<LaneOwner> {
         }
     };
     let members = group.members.iter().map(|member| {
-        let lanes = match group.is_stable {
-            true => member.lanes.as_slice(),
-            false => &[],
+        let lanes = if group.is_stable {
+            member.lanes.as_slice()
+        } else {
+            &[]
         };
         owner(Some(&member.id), member.is_alive, lanes)
     });

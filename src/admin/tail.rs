@@ -43,14 +43,15 @@ impl RowTail {
     ) -> Result<Self> {
         let (database, outbox_iter) = (&outboxes.database, outboxes.collections.iter());
         let components: Vec<_> = outbox_iter.map(|outbox| outbox.component.clone()).collect();
-        let collections = match watch_all {
-            true => Collections::All,
-            false => Collections::Only(
+        let collections = if watch_all {
+            Collections::All
+        } else {
+            Collections::Only(
                 components
                     .iter()
                     .map(Component::outbox_collection)
                     .collect(),
-            ),
+            )
         };
         Ok(Self {
             stream: InsertStream::open_all(database, &collections, with_state).await?,

@@ -121,17 +121,19 @@ impl Sidecar {
             config,
         };
         sidecar.relay.start_registry();
-        match discover {
-            true => sidecar.attach_discovered(started_at).await?,
-            false => sidecar.attach_declared().await?,
+        if discover {
+            sidecar.attach_discovered(started_at).await?
+        } else {
+            sidecar.attach_declared().await?
         }
-        match sidecar.config.settings.defer {
-            true => tracing::info!(
+        if sidecar.config.settings.defer {
+            tracing::info!(
                 "TOA_OUTBOX_DEFER: no change stream is followed; rows are looked for once an interval"
-            ),
-            false => sidecar
+            )
+        } else {
+            sidecar
                 .relay
-                .start_listener(database, &sidecar.new_outbox, discover),
+                .start_listener(database, &sidecar.new_outbox, discover)
         }
         if has_metrics {
             sidecar.relay.start_gauges(true);

@@ -216,11 +216,13 @@ impl Inbox {
         let mut session = start_session(self.records.client(), &self.namespace()).await?;
         let inbox = self.clone();
         // It owns what it captures, so that callers may spawn this; see `Outbox::transaction`.
-        let mut body =
-            async move |session: &mut Session| match inbox.insert_key(session, &key).await? {
-                true => handler(session).await.map(Some),
-                false => Ok(None),
-            };
+        let mut body = async move |session: &mut Session| {
+            if inbox.insert_key(session, &key).await? {
+                handler(session).await.map(Some)
+            } else {
+                Ok(None)
+            }
+        };
         run_transaction(
             &self.namespace(),
             TRANSACTION_TIMEOUT,

@@ -286,9 +286,10 @@ impl Outbox {
             }
         }
         let row = self.build_row(content, event.id.unwrap_or(id), not_before);
-        let document = match self.inner.component.integrity {
-            true => encode_with_digest(&row),
-            false => encode(&row),
+        let document = if self.inner.component.integrity {
+            encode_with_digest(&row)
+        } else {
+            encode(&row)
         };
         let document = document.map_err(|error| self.encode_error("the event", error))?;
         let size = document.as_bytes().len();

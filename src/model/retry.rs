@@ -118,9 +118,10 @@ impl RetryPolicy {
 
     /// After so many attempts that failed.
     pub(crate) fn after_failure(&self, attempts: u32) -> RetryDecision {
-        match self.dead_letters() && attempts >= self.max_attempts {
-            true => RetryDecision::Dead,
-            false => RetryDecision::Retry(self.delay(attempts)),
+        if self.dead_letters() && attempts >= self.max_attempts {
+            RetryDecision::Dead
+        } else {
+            RetryDecision::Retry(self.delay(attempts))
         }
     }
 

@@ -26,9 +26,10 @@ impl RouteId {
 
     /// Which events owe it.
     pub(crate) fn kind(&self) -> EventKind {
-        match self.label.starts_with(NAMED_PREFIX) {
-            true => EventKind::Named,
-            false => EventKind::Change,
+        if self.label.starts_with(NAMED_PREFIX) {
+            EventKind::Named
+        } else {
+            EventKind::Change
         }
     }
 

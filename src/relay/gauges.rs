@@ -79,10 +79,11 @@ impl Gauges {
     pub(super) async fn run(mut self) {
         loop {
             let started = Instant::now();
-            let delay = match self.refresh().await {
-                true => (started.elapsed() * IDLE_FACTOR)
-                    .clamp(self.min_interval, MAX_INTERVAL.max(self.min_interval)),
-                false => self.min_interval,
+            let delay = if self.refresh().await {
+                (started.elapsed() * IDLE_FACTOR)
+                    .clamp(self.min_interval, MAX_INTERVAL.max(self.min_interval))
+            } else {
+                self.min_interval
             };
             sleep(delay).await;
         }

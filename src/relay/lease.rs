@@ -325,9 +325,10 @@ impl LaneSubscriber {
 
     /// By which name a route is claimed: those to an ordered sink together, as one replica delivers them all.
     fn claim_name(&self, route: usize) -> String {
-        match self.ordered.contains(route) {
-            true => format!("{}/", self.routes[route].sink),
-            false => self.routes[route].to_string(),
+        if self.ordered.contains(route) {
+            format!("{}/", self.routes[route].sink)
+        } else {
+            self.routes[route].to_string()
         }
     }
 }
@@ -380,9 +381,10 @@ impl Grant {
             subscriber, routes, ..
         } = self;
         let owns = |route: usize, lane: u8| {
-            let lane = match subscriber.ordered.contains(route) {
-                true => ordered_lane(&subscriber.collection, &subscriber.routes[route].sink),
-                false => lane,
+            let lane = if subscriber.ordered.contains(route) {
+                ordered_lane(&subscriber.collection, &subscriber.routes[route].sink)
+            } else {
+                lane
             };
             routes.contains(route) && slots[route].is_some_and(|slot| slot.owns(lane))
         };

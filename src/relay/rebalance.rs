@@ -45,14 +45,18 @@ impl Rebalance {
     }
 
     async fn handle(&mut self, revocation: Revocation) {
-        let revocation = match revocation.abort {
-            true => revocation,
-            false => self.drain(revocation).await,
+        let revocation = if revocation.abort {
+            revocation
+        } else {
+            self.drain(revocation).await
         };
         // Whoever was too long without a word of the group does not know what became of its own rows either.
-        let in_flight = |counts: Counts| match revocation.abort {
-            true => counts.sending,
-            false => counts.sending_leased,
+        let in_flight = |counts: Counts| {
+            if revocation.abort {
+                counts.sending
+            } else {
+                counts.sending_leased
+            }
         };
         let dispatchers = self.dispatchers.list();
         let rows: usize = dispatchers

@@ -106,9 +106,10 @@ impl RegistryCache {
         }
         let _guard = self.load_lock.lock().await;
         let snapshot = self.snapshot();
-        match snapshot.is_fresh() {
-            true => Ok(snapshot),
-            false => self.load().await,
+        if snapshot.is_fresh() {
+            Ok(snapshot)
+        } else {
+            self.load().await
         }
     }
 
@@ -302,9 +303,10 @@ impl RegistryMaintainer {
                 tracing::debug!(%error, "what is wrong with a sink could not be written down");
                 continue;
             }
-            match issues.is_empty() {
-                true => drop(self.reported.remove(sink)),
-                false => drop(self.reported.insert(sink.clone(), (issues, Instant::now()))),
+            if issues.is_empty() {
+                drop(self.reported.remove(sink))
+            } else {
+                drop(self.reported.insert(sink.clone(), (issues, Instant::now())))
             }
         }
     }
@@ -362,11 +364,10 @@ impl RegistryMaintainer {
                 let released = release_route(&dispatcher.store, &removed.route, registry).await?;
                 Ok(released.is_some())
             };
-            let is_done = match removed.by_operator {
-                true => repeat_until(deadline, release).await,
-                false => {
-                    repeat_until(deadline, || self.expire_route(dispatcher, &removed.route)).await
-                }
+            let is_done = if removed.by_operator {
+                repeat_until(deadline, release).await
+            } else {
+                repeat_until(deadline, || self.expire_route(dispatcher, &removed.route)).await
             };
             if !is_done? {
                 return Ok(());
@@ -573,8 +574,9 @@ async fn pause_requested(workers: &[Arc<Worker>]) {
     let requests: Vec<_> = drivers(workers)
         .map(|sink| Box::pin(sink.pause_requested()))
         .collect();
-    match requests.is_empty() {
-        true => std::future::pending().await,
-        false => drop(select_all(requests).await),
+    if requests.is_empty() {
+        std::future::pending().await
+    } else {
+        drop(select_all(requests).await)
     }
 }

@@ -131,9 +131,10 @@ async fn crashed_sink(workers: &[Arc<Worker>]) -> &str {
             &*worker.name
         })
     });
-    match workers.is_empty() {
-        true => pending().await,
-        false => select_all(exits).await.0,
+    if workers.is_empty() {
+        pending().await
+    } else {
+        select_all(exits).await.0
     }
 }
 

@@ -261,9 +261,10 @@ async fn next_results(
             }
             Poll::Pending => true,
         });
-        match results.is_empty() {
-            true => Poll::Pending,
-            false => Poll::Ready(results),
+        if results.is_empty() {
+            Poll::Pending
+        } else {
+            Poll::Ready(results)
         }
     })
     .await

@@ -277,9 +277,10 @@ impl Component {
         events: &HashMap<String, Vec<String>>,
         sinks: impl IntoIterator<Item = (Arc<str>, &'a [String])>,
     ) -> Result<Routes> {
-        let mut routes = self.broker_routes(match has_broker {
-            true => events.get(&self.events_env_var()).map(Vec::as_slice),
-            false => Some(&[]),
+        let mut routes = self.broker_routes(if has_broker {
+            events.get(&self.events_env_var()).map(Vec::as_slice)
+        } else {
+            Some(&[])
         })?;
         for (name, patterns) in sinks {
             routes.list.extend(self.sink_routes(&name, patterns));

@@ -315,9 +315,10 @@ impl Routes {
     /// somebody sees to an event that nobody wants.
     pub(crate) fn candidates(&self, event: &EventData) -> RouteSet {
         let routes = self.select(|route| route.id.kind() == event.kind());
-        match routes.is_empty() {
-            true => RouteSet::all(),
-            false => routes,
+        if routes.is_empty() {
+            RouteSet::all()
+        } else {
+            routes
         }
     }
 

@@ -169,15 +169,18 @@ impl Transport for Amqp {
                 ExchangeIssue {
                     reason, retains, ..
                 },
-            )| match retains {
-                true => (
-                    super::IssueScope::Exchange(exchange.clone()),
-                    format!("exchange {exchange}: {reason}"),
-                ),
-                false => (
-                    super::IssueScope::Dropping(exchange.clone()),
-                    format!("exchange {exchange}: {reason}, {DROPPED_SUFFIX}"),
-                ),
+            )| {
+                if *retains {
+                    (
+                        super::IssueScope::Exchange(exchange.clone()),
+                        format!("exchange {exchange}: {reason}"),
+                    )
+                } else {
+                    (
+                        super::IssueScope::Dropping(exchange.clone()),
+                        format!("exchange {exchange}: {reason}, {DROPPED_SUFFIX}"),
+                    )
+                }
             },
         );
         // Without a connection, what is known of exchanges is old.

@@ -38,9 +38,12 @@ pub(super) async fn try_send(
 ) -> Result<Vec<Outcome>, BatchError> {
     let delivery = async {
         let result = sink.send(messages).await;
-        result.map_err(|error| match error.is::<Unavailable>() {
-            true => BatchError::Unavailable(error.to_string()),
-            false => BatchError::Failed(error.to_string()),
+        result.map_err(|error| {
+            if error.is::<Unavailable>() {
+                BatchError::Unavailable(error.to_string())
+            } else {
+                BatchError::Failed(error.to_string())
+            }
         })
     };
     let mut delivery = PanicSafe(AssertUnwindSafe(delivery).catch_unwind().boxed());

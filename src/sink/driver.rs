@@ -221,9 +221,10 @@ impl Transport for SinkDriver {
             }
             // Another replica may send the row now.
             let is_withdrawn = lock(&message).take().is_some();
-            match is_withdrawn {
-                true => SendResult::unavailable(LEASE_EXPIRED),
-                false => receiver.await.unwrap_or_else(|_| self.unsent_result()),
+            if is_withdrawn {
+                SendResult::unavailable(LEASE_EXPIRED)
+            } else {
+                receiver.await.unwrap_or_else(|_| self.unsent_result())
             }
         };
         future.boxed()
@@ -619,9 +620,10 @@ impl DriverTask {
         let min_delay = self.next_backoff() * 2;
         // The destination has just taken other messages, and refuses this one not for the first time.
         let is_suspect = self.failures == 0 && !message.is_live;
-        Some(match is_suspect {
-            true => min_delay.max(self.max_backoff),
-            false => min_delay,
+        Some(if is_suspect {
+            min_delay.max(self.max_backoff)
+        } else {
+            min_delay
         })
     }
 

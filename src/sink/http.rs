@@ -196,14 +196,13 @@ impl Http {
         let address = self.endpoint.address();
         let connect_error =
             |reason: String| Unavailable::new(format!("connecting to {address}: {reason}"));
-        let tls = match self.endpoint.is_secure {
-            true => {
-                // As the file is now.
-                let config = config_builder("ca", self.ca.as_ref());
-                let config = config.map_err(|error| connect_error(error.to_string()))?;
-                Some(Arc::new(config.with_no_client_auth()))
-            }
-            false => None,
+        let tls = if self.endpoint.is_secure {
+            // As the file is now.
+            let config = config_builder("ca", self.ca.as_ref());
+            let config = config.map_err(|error| connect_error(error.to_string()))?;
+            Some(Arc::new(config.with_no_client_auth()))
+        } else {
+            None
         };
         let connect = Connection::open(&self.endpoint, tls, deadline - Instant::now());
         let reason = match timeout_at(deadline, connect).await {

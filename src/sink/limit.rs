@@ -49,9 +49,10 @@ impl InFlightLimit {
 
     /// One for a row that is new, or of a backlog, if there is one.
     pub(crate) fn try_acquire(&self, is_fresh: bool) -> Option<Permit> {
-        let backlog = match is_fresh {
-            true => None,
-            false => Some(self.backlog.clone().try_acquire_owned().ok()?),
+        let backlog = if is_fresh {
+            None
+        } else {
+            Some(self.backlog.clone().try_acquire_owned().ok()?)
         };
         Some(Permit {
             _total: self.total.clone().try_acquire_owned().ok()?,

@@ -135,13 +135,14 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
         pending: get_i64(raw, "pending").ok_or_else(|| malformed("pending is not a number"))?,
         event: decode_event(raw).map_err(|problem| malformed(&problem))?,
     };
-    match is_altered(raw, &row.event) {
-        true => Err(Malformed {
+    if is_altered(raw, &row.event) {
+        Err(Malformed {
             #[cfg(feature = "sidecar")]
             is_altered: true,
             ..malformed(DIGEST_MISMATCH)
-        }),
-        false => Ok(row),
+        })
+    } else {
+        Ok(row)
     }
 }
 

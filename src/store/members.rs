@@ -10,8 +10,9 @@ pub(crate) const COLLECTION: &str = "outbox_slots";
 
 /// What stands before the names of a component's routes in its group: nothing where it is alone in there.
 pub(crate) fn route_prefix(is_shared: bool, collection: &str) -> String {
-    match is_shared {
-        true => format!("{collection}/"),
-        false => String::new(),
+    if is_shared {
+        format!("{collection}/")
+    } else {
+        String::new()
     }
 }

@@ -224,9 +224,10 @@ impl RegistrySnapshot {
         let conflicts = |existing: &SinkRecord| {
             existing.sink == sink && existing.mode != mode && !existing.is_removed()
         };
-        match self.sinks_for(collection).any(conflicts) {
-            true => Err(mode_conflict(collection, sink, is_ordered)),
-            false => Ok(()),
+        if self.sinks_for(collection).any(conflicts) {
+            Err(mode_conflict(collection, sink, is_ordered))
+        } else {
+            Ok(())
         }
     }
 }
@@ -508,16 +509,14 @@ fn encode_routes(routes: &[RouteId]) -> Vec<String> {
 
 /// How it is spelled whether a sink is given its rows in the order of their commits.
 fn mode_name(is_ordered: bool) -> &'static str {
-    match is_ordered {
-        true => "ordered",
-        false => "lanes",
-    }
+    if is_ordered { "ordered" } else { "lanes" }
 }
 
 fn mode_conflict(collection: &str, sink: &str, is_ordered: bool) -> Error {
-    let (requested, registered) = match is_ordered {
-        true => ("in the order of the commits", "in no order"),
-        false => ("in no order", "in the order of the commits"),
+    let (requested, registered) = if is_ordered {
+        ("in the order of the commits", "in no order")
+    } else {
+        ("in no order", "in the order of the commits")
     };
     let expected = format!(
         "it is to be given rows of {collection} {requested}, and is registered to be given them {registered}; give it another name, or \

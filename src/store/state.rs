@@ -35,10 +35,11 @@ use crate::model::{
 };
 
 /// How long what was read of the registry may be acted upon, by the server's clock.
-pub(crate) const REGISTRY_MAX_AGE: Duration = match cfg!(test) {
-    false => Duration::from_secs(10),
+pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
     // What takes ten seconds is tried in less than one.
-    true => Duration::from_millis(400),
+    Duration::from_millis(400)
+} else {
+    Duration::from_secs(10)
 };
 
 /// The most that is kept of why something failed, in characters.
@@ -440,9 +441,10 @@ fn new_entry(registered: &RegisteredRoute) -> Document {
         let pending = doc! { "$convert": {
             "input": "$pending", "to": "long", "onError": server_now(), "onNull": server_now(),
         } };
-        let due = match registered.is_remote {
-            true => doc! { "$min": [pending, server_now()] },
-            false => pending,
+        let due = if registered.is_remote {
+            doc! { "$min": [pending, server_now()] }
+        } else {
+            pending
         };
         entry.insert("due", due);
     }

@@ -37,12 +37,13 @@ async fn get_json(browser: &Browser, fixture: &ConsoleFixture, path: &str) -> Va
 async fn console_cli_and_database_agree() {
     let fixture = ConsoleFixture::new().await;
     let browser = Browser::start().await;
-    fixture
-        .hook
-        .respond_with(|request| match request.text().contains("clay") {
-            true => Reply::status(400),
-            false => Reply::status(500),
-        });
+    fixture.hook.respond_with(|request| {
+        if request.text().contains("clay") {
+            Reply::status(400)
+        } else {
+            Reply::status(500)
+        }
+    });
     fixture.base.write(7).await;
     let rows = fixture.base.rows();
     let clay = (0..4).map(|_| row(doc! { "material": "clay" }).1);

@@ -48,12 +48,13 @@ async fn seed_outage() -> ConsoleFixture {
     rows.insert_many(published.collect::<Vec<Document>>())
         .await
         .unwrap();
-    fixture
-        .hook
-        .respond_with(|request| match request.text().contains("jade") {
-            true => Reply::status(422),
-            false => Reply::status(204),
-        });
+    fixture.hook.respond_with(|request| {
+        if request.text().contains("jade") {
+            Reply::status(422)
+        } else {
+            Reply::status(204)
+        }
+    });
     let orders = (4700..4760).map(|number| match number % 20 {
         11 => pot(number, "jade"),
         _ => pot(number, "clay"),

@@ -240,9 +240,10 @@ async fn failed_first_sends_are_retried_once_writer_owns_lanes() {
     let fails_once = RecordingSink::new(move || {
         let is_first = !has_failed.swap(true, Relaxed);
         async move {
-            match is_first {
-                true => Outcome::Retry("not now".into()),
-                false => Outcome::Delivered,
+            if is_first {
+                Outcome::Retry("not now".into())
+            } else {
+                Outcome::Delivered
             }
         }
     });

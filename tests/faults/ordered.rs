@@ -32,10 +32,7 @@ const SINK: &str = "warehouse";
 
 /// Longer than anything that is going to happen takes where a run is long.
 fn long_timeout() -> Duration {
-    match is_soak() {
-        true => TIMEOUT * 20,
-        false => TIMEOUT * 2,
-    }
+    if is_soak() { TIMEOUT * 20 } else { TIMEOUT * 2 }
 }
 
 /// A destination that writes down what it takes, whoever delivers.

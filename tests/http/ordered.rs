@@ -176,9 +176,10 @@ async fn oversized_row_is_dead_lettered_or_blocks_audit() {
         fixture.settings.sink_timeout = TIMEOUT;
         fixture.seed([100, 100, 3000, 100]).await;
         let (log, name) = (LogCapture::start(), unique("hook"));
-        let options = match dead_letters {
-            true => SinkOptions::commit_order(),
-            false => SinkOptions::audit(),
+        let options = if dead_letters {
+            SinkOptions::commit_order()
+        } else {
+            SinkOptions::audit()
         };
         // And no operator is asked for anything.
         let options = options.rate_limit(RateLimit::new(2000, 30, 9000, 0).unwrap());

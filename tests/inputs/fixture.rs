@@ -190,13 +190,14 @@ impl Fixture {
             (keeps_running || is_fatal) && expected.iter().all(|part| line.contains(part))
         });
         let found = found.await;
-        let code = match keeps_running {
-            true => process
+        let code = if keeps_running {
+            process
                 .child
                 .try_wait()
                 .unwrap()
-                .map(|status| status.to_string()),
-            false => Some(
+                .map(|status| status.to_string())
+        } else {
+            Some(
                 process
                     .child
                     .wait()
@@ -205,7 +206,7 @@ impl Fixture {
                     .code()
                     .unwrap()
                     .to_string(),
-            ),
+            )
         };
         let log = process.log.join("\n");
         let fatal_lines = process

@@ -126,9 +126,12 @@ async fn dropped_or_renamed_outbox_is_still_delivered() {
         let admin = fixture.database.client().database("admin");
         for is_renamed in [false, true] {
             // Refused while an index is being made.
-            eventually(TIMEOUT, "it goes", async || match is_renamed {
-                true => admin.run_command(rename.clone()).await.is_ok(),
-                false => fixture.rows().drop().await.is_ok(),
+            eventually(TIMEOUT, "it goes", async || {
+                if is_renamed {
+                    admin.run_command(rename.clone()).await.is_ok()
+                } else {
+                    fixture.rows().drop().await.is_ok()
+                }
             })
             .await;
             fixture.write(1).await;

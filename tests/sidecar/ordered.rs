@@ -163,12 +163,13 @@ async fn rows_written_during_startup_stay_in_order() {
     fixture.wait_for("warehouse", 1).await;
     // The hook must refuse the row before the sidecar can see it.
     let (rejected_id, rejected) = row(doc! { "material": "glass" });
-    fixture
-        .hook
-        .respond_with(move |request| match request.text().contains(&rejected_id) {
-            true => Reply::status(503),
-            false => Reply::status(204),
-        });
+    fixture.hook.respond_with(move |request| {
+        if request.text().contains(&rejected_id) {
+            Reply::status(503)
+        } else {
+            Reply::status(204)
+        }
+    });
     fixture.base.rows().insert_one(rejected).await.unwrap();
     let order = [fixture.base.write(50).await, fixture.base.write(50).await].concat();
     consumer.wait_for(102, TIMEOUT).await;
@@ -199,12 +200,13 @@ async fn audit_sink_gets_full_events_and_never_skips() {
             "[[sink]]\nname = \"log\"\nkind = \"file\"\norder = \"audit\"\nevents = [\"*\"]\npath = {log:?}\n"
         );
     let bad_id = ids[7].clone();
-    fixture
-        .hook
-        .respond_with(move |request| match request.text().contains(&bad_id) {
-            true => Reply::status(400),
-            false => Reply::status(204),
-        });
+    fixture.hook.respond_with(move |request| {
+        if request.text().contains(&bad_id) {
+            Reply::status(400)
+        } else {
+            Reply::status(204)
+        }
+    });
     let sidecar = fixture.start(&toml);
     sidecar.wait_for_log("did not take what is next").await;
     eventually(TIMEOUT, "it is tried again", async || {

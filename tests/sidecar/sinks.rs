@@ -174,9 +174,12 @@ async fn only_rejected_message_is_dead_lettered() {
     let ids = fixture.write(100).await;
     let bad_id = ids[37].clone();
     let needle = bad_id.clone();
-    server.respond_with(move |request| match request.text().contains(&needle) {
-        true => Reply::status(400),
-        false => Reply::status(204),
+    server.respond_with(move |request| {
+        if request.text().contains(&needle) {
+            Reply::status(400)
+        } else {
+            Reply::status(204)
+        }
     });
     let sidecar = start(&fixture, &file, &hook_config(&server.url("/pots")), false);
     fixture.wait_published().await;
@@ -205,9 +208,10 @@ async fn failed_label_is_retried_when_sibling_succeeds() {
     fixture.hook.respond_with(move |request| {
         let is_created = request.header("toa-label") == "created";
         let row = request.header("toa-row").to_owned();
-        match is_created && failed.lock().unwrap().insert(row) {
-            true => Reply::status(500),
-            false => Reply::status(204),
+        if is_created && failed.lock().unwrap().insert(row) {
+            Reply::status(500)
+        } else {
+            Reply::status(204)
         }
     });
     let sink = fixture.sink_for("hook", "\"*\"", "batch_size = 1");

@@ -191,9 +191,10 @@ fn add_sink(
         received: BTreeMap::new(),
         expected: 0,
     };
-    let options = match starts_now {
-        true => SinkOptions::new().start_now(),
-        false => SinkOptions::new(),
+    let options = if starts_now {
+        SinkOptions::new().start_now()
+    } else {
+        SinkOptions::new()
     };
     w.sinks.push(MockSink {
         name,
@@ -225,9 +226,10 @@ fn retry_forever(w: &mut TestWorld, name: String) {
 #[given(regex = r#"^the sink "(\S+)" keeps the order of the commits( from now on)?$"#)]
 fn use_commit_order(w: &mut TestWorld, name: String, from_now: String) {
     let options = SinkOptions::commit_order();
-    w.sink_mut(&name).options = match from_now.is_empty() {
-        true => options,
-        false => options.start_now(),
+    w.sink_mut(&name).options = if from_now.is_empty() {
+        options
+    } else {
+        options.start_now()
     };
 }
 

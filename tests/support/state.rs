@@ -382,14 +382,16 @@ pub async fn registry(database: &Database) -> Vec<Document> {
 /// Registers a route that nobody has served for long. Rows owe it, unless it `leaves`: then it is being taken off them.
 pub async fn register(rows: &Rows, route: &str, is_removed: bool) {
     // Not so long that it is given up, unless it is to be.
-    let renewed_at = match is_removed {
-        true => DateTime::from_millis(0),
-        false => DateTime::from_millis(DateTime::now().timestamp_millis() - 3_600_000),
+    let renewed_at = if is_removed {
+        DateTime::from_millis(0)
+    } else {
+        DateTime::from_millis(DateTime::now().timestamp_millis() - 3_600_000)
     };
     let entries = vec![doc! { "route": route, "at": renewed_at }];
-    let (kind, routes, removed) = match is_removed {
-        true => ("consumer", vec![], entries),
-        false => ("sink", entries, vec![]),
+    let (kind, routes, removed) = if is_removed {
+        ("consumer", vec![], entries)
+    } else {
+        ("sink", entries, vec![])
     };
     let sink = doc! {
         "_id": { "collection": rows.name(), "sink": route_sink(route) },

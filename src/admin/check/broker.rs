@@ -13,13 +13,14 @@ impl Findings {
     pub(super) async fn check_broker(&mut self, ctx: &CheckContext<'_>) -> Result<()> {
         let settings = &ctx.topology.settings;
         if settings.amqp.is_empty() {
-            match ctx.is_broker_unused() {
-                true => self.ok("broker", "none is configured, messages go to sinks alone"),
-                false => self.error(
+            if ctx.is_broker_unused() {
+                self.ok("broker", "none is configured, messages go to sinks alone")
+            } else {
+                self.error(
                     "broker",
                     "nothing says where messages go",
                     "set TOA_OUTBOX_AMQP, or pass --amqp",
-                ),
+                )
             }
             return Ok(());
         }
@@ -28,13 +29,14 @@ impl Findings {
             match connection {
                 Err(reason) => unreachable.push((address, reason)),
                 Ok(connection) => {
-                    match connection.connection().status().blocked() {
-                        true => self.warn(
+                    if connection.connection().status().blocked() {
+                        self.warn(
                             &address,
                             "the broker blocks publications",
                             "free memory or disk there; what waits goes out after that",
-                        ),
-                        false => self.ok(&address, "connected"),
+                        )
+                    } else {
+                        self.ok(&address, "connected")
                     }
                     if let Some((_, previous)) = usable.replace((address, connection)) {
                         previous.close().await;
@@ -44,9 +46,10 @@ impl Findings {
         }
         for (address, reason) in unreachable {
             let remedy = remedy_for(&reason);
-            match usable.is_some() {
-                true => self.warn(&address, reason, remedy),
-                false => self.error(&address, reason, remedy),
+            if usable.is_some() {
+                self.warn(&address, reason, remedy)
+            } else {
+                self.error(&address, reason, remedy)
             }
         }
         if let Some((address, connection)) = usable {

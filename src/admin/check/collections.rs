@@ -281,17 +281,15 @@ impl Findings {
                     "toa-outbox sinks remove {name} --collection {}",
                     sink.collection
                 );
-                let (target, remove) = match sink.is_served {
-                    true => {
-                        let commands = labels.iter();
-                        let commands =
-                            commands.map(|label| format!("{remove} --label {label} --yes"));
-                        (
-                            format!("its labels {}", labels.join(", ")),
-                            commands.collect::<Vec<_>>().join(" && "),
-                        )
-                    }
-                    false => ("it".to_owned(), format!("{remove} --yes")),
+                let (target, remove) = if sink.is_served {
+                    let commands = labels.iter();
+                    let commands = commands.map(|label| format!("{remove} --label {label} --yes"));
+                    (
+                        format!("its labels {}", labels.join(", ")),
+                        commands.collect::<Vec<_>>().join(" && "),
+                    )
+                } else {
+                    ("it".to_owned(), format!("{remove} --yes"))
                 };
                 self.warn(
                     &subject,

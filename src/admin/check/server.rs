@@ -24,13 +24,14 @@ impl Findings {
                 return false;
             }
         };
-        match hello.supports_transactions() {
-            true => self.ok("mongodb", "a replica set or a sharded cluster answers"),
-            false => self.error(
+        if hello.supports_transactions() {
+            self.ok("mongodb", "a replica set or a sharded cluster answers")
+        } else {
+            self.error(
                 "mongodb",
                 "this is a standalone server, which has neither transactions nor change streams",
                 "run it as a replica set, one member is enough: mongod --replSet rs0, then rs.initiate()",
-            ),
+            )
         }
         if skew.is_large() {
             let seconds = skew.offset_ms.abs() as f64 / 1000.0;

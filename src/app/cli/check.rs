@@ -36,8 +36,9 @@ fn print_findings(findings: &Findings, mut output: Output) -> CliResult {
         .0
         .iter()
         .any(|finding| finding.level == Level::Error);
-    match has_errors {
-        true => Err(CliError::Reported(ExitCode::FAILURE)),
-        false => Ok(()),
+    if has_errors {
+        Err(CliError::Reported(ExitCode::FAILURE))
+    } else {
+        Ok(())
     }
 }

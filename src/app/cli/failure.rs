@@ -104,9 +104,10 @@ fn server_errors(message: &str) -> String {
         .skip(1)
         .filter_map(parse_server)
         .collect();
-    match servers.is_empty() {
-        true => message.to_owned(),
-        false => servers.join("; "),
+    if servers.is_empty() {
+        message.to_owned()
+    } else {
+        servers.join("; ")
     }
 }
 

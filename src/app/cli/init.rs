@@ -94,8 +94,9 @@ fn check_outbox_name(name: &str, config: &Config, database: &str) -> Result<(), 
 /// Made of no more than a name: a connection string in its place is not repeated.
 fn suggest_name(name: &str) -> String {
     let is_name_char = |c: char| c.is_alphanumeric() || "_-.".contains(c);
-    match !name.is_empty() && name.chars().all(is_name_char) {
-        true => format!("{}_outbox", name.replace('.', "_")),
-        false => "tea_pots_outbox".into(),
+    if !name.is_empty() && name.chars().all(is_name_char) {
+        format!("{}_outbox", name.replace('.', "_"))
+    } else {
+        "tea_pots_outbox".into()
     }
 }

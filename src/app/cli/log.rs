@@ -18,14 +18,15 @@ pub(super) fn init(config: &ProcessConfig) {
         .with_ansi(std::io::stderr().is_terminal());
     let secret_filter = filter_fn(|metadata| !may_leak_secrets(metadata.target()));
     // Where an application has its own, that one is kept.
-    let _ = match config.json_logs {
-        true => builder
+    let _ = if config.json_logs {
+        builder
             .json()
             .flatten_event(true)
             .finish()
             .with(secret_filter)
-            .try_init(),
-        false => builder.finish().with(secret_filter).try_init(),
+            .try_init()
+    } else {
+        builder.finish().with(secret_filter).try_init()
     };
 }
 

@@ -64,17 +64,19 @@ impl Output {
         document: &impl Serialize,
         text: impl Display,
     ) -> io::Result<()> {
-        match self.is_json {
-            true => self.json(document),
-            false => self.line(text),
+        if self.is_json {
+            self.json(document)
+        } else {
+            self.line(text)
         }
     }
 
     /// The names of columns that [`row`](Self::row) fills, for people only.
     pub(super) fn header<T>(&mut self, columns: &[Column<T>], widths: &[usize]) -> io::Result<()> {
-        match self.is_json || !is_terminal() {
-            true => Ok(()),
-            false => self.line(align(&names(columns), widths)),
+        if self.is_json || !is_terminal() {
+            Ok(())
+        } else {
+            self.line(align(&names(columns), widths))
         }
     }
 

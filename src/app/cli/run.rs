@@ -42,10 +42,13 @@ pub(super) async fn run(options: &Options) -> CliResult {
     let config = Arc::new(options.load_config()?);
     log::init(&config.process);
     let result = start(&config, &mut signals).await;
-    result.map_err(|error| match config.process.json_logs {
-        // Not a line of text among documents.
-        true => error.log(),
-        false => error,
+    result.map_err(|error| {
+        if config.process.json_logs {
+            // Not a line of text among documents.
+            error.log()
+        } else {
+            error
+        }
     })
 }
 
@@ -53,9 +56,10 @@ async fn start(config: &Arc<Config>, signals: &mut Signals) -> CliResult {
     config.require_sink()?;
     // First of all: handles of metrics that were made before it count nothing.
     let http = prepare_http(config).await?;
-    let broker = match config.settings.amqp.is_empty() {
-        true => None,
-        false => Some(Amqp::start(&config.settings)?),
+    let broker = if config.settings.amqp.is_empty() {
+        None
+    } else {
+        Some(Amqp::start(&config.settings)?)
     };
     let broker_health = broker.as_ref();
     let broker_health = broker_health.map(|broker| (broker.state(), broker.exchange_issues()));
@@ -74,10 +78,11 @@ async fn start(config: &Arc<Config>, signals: &mut Signals) -> CliResult {
 async fn connect(config: &Config) -> Result<Connections, Error> {
     let (rows, membership) = try_join!(config.connect_lazy(), config.connect_lazy())?;
     let mut sinks = config.sinks.iter();
-    let streams = match sinks.any(|sink| sink.options.order.is_some()) {
-        true => config.connect_streams().await?,
+    let streams = if sinks.any(|sink| sink.options.order.is_some()) {
+        config.connect_streams().await?
+    } else {
         // Nobody uses them.
-        false => rows.clone(),
+        rows.clone()
     };
     if let Err(error) = config.connect().await {
         tracing::warn!("{}", describe_error(&error));

@@ -144,9 +144,10 @@ async fn pause(name: &str, reason: &str, options: &Options) -> CliResult {
     let (pause, is_new) = sinks::pause(&database, name, reason).await?;
     let (circuit, reason) = (&pause.circuit, &pause.reason);
     let document = json!({ "sink": name, "circuit": circuit, "reason": reason, "done": is_new });
-    let status = match is_new {
-        true => "paused, replicas stop within TOA_OUTBOX_INTERVAL".to_owned(),
-        false => format!("was paused already: {reason}"),
+    let status = if is_new {
+        "paused, replicas stop within TOA_OUTBOX_INTERVAL".to_owned()
+    } else {
+        format!("was paused already: {reason}")
     };
     let text = format!(
         "{name}: {status}; to resume it: toa-outbox sinks resume {name} --circuit {circuit}"
@@ -158,9 +159,10 @@ async fn resume(name: &str, circuit: &str, limits: &Limits, options: &Options) -
     let (_, outboxes) = Target::default().open(options).await?;
     let stop = CancellationToken::new();
     let is_resumed = sinks::resume(&outboxes, name, circuit, limits, &stop).await?;
-    let status = match is_resumed {
-        true => "resumed, replicas begin within TOA_OUTBOX_INTERVAL",
-        false => "is not paused, nothing to do",
+    let status = if is_resumed {
+        "resumed, replicas begin within TOA_OUTBOX_INTERVAL"
+    } else {
+        "is not paused, nothing to do"
     };
     let document = json!({ "sink": name, "done": is_resumed });
     let mut output = Output::best_effort(options.json);
@@ -184,9 +186,10 @@ fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
     // Rows are not counted by label.
     let qualifier = if args.label.is_some() { "at most " } else { "" };
     let would = if report.done { "" } else { "would be " };
-    let dead_status = match args.discard_dead {
-        true => format!("{would}discarded"),
-        false => "stay".into(),
+    let dead_status = if args.discard_dead {
+        format!("{would}discarded")
+    } else {
+        "stay".into()
     };
     format!(
         "{} of {}: {would}removed, {qualifier}{outstanding} rows {would}released, {dead} dead deliveries {dead_status}",

@@ -26,16 +26,15 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let (report, broker) = try_join!(load_status(&outboxes, None), broker)?;
     let failures = failure_groups(&outboxes.collections, &report.sinks).await?;
     let mut output = Output::new(options.json);
-    match output.is_json {
-        true => {
-            output.json_lines(&report.collections)?;
-            output.json_lines(&report.sinks)?;
-            output.json_lines(&broker)?;
-            for failure in &failures {
-                output.json(&json!({ "failure": failure }))?;
-            }
+    if output.is_json {
+        output.json_lines(&report.collections)?;
+        output.json_lines(&report.sinks)?;
+        output.json_lines(&broker)?;
+        for failure in &failures {
+            output.json(&json!({ "failure": failure }))?;
         }
-        false => print_tables(&mut output, &report, &failures, &broker)?,
+    } else {
+        print_tables(&mut output, &report, &failures, &broker)?
     }
     for (collection, reason) in &outboxes.skipped {
         let document = json!({ "collection": collection, "leftAlone": reason.to_string() });

@@ -56,9 +56,10 @@ impl Tail {
         let names = outboxes.collections.iter().map(OutboxHandle::name);
         let names: Vec<&str> = names.collect();
         let mut stream = RowTail::open(&outboxes, watch_all, self.state).await?;
-        print_stderr(&match watch_all {
-            true => format!("following every outbox collection of {}", database.name()),
-            false => format!("following {}", names.join(", ")),
+        print_stderr(&if watch_all {
+            format!("following every outbox collection of {}", database.name())
+        } else {
+            format!("following {}", names.join(", "))
         });
         loop {
             if let Some(row) = stream.next().await? {

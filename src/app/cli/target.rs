@@ -31,9 +31,10 @@ impl Target {
         };
         let expected = format!("the database has no outbox collection; {remedy}");
         // The one of the two that the database comes from.
-        let key = match config.layer.values.contains_key("database") {
-            true => "database",
-            false => "mongodb",
+        let key = if config.layer.values.contains_key("database") {
+            "database"
+        } else {
+            "mongodb"
         };
         Err(config.setting_error(key, database.name(), expected))
     }

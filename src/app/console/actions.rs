@@ -189,9 +189,10 @@ fn describe_subject(fields: &Fields) -> String {
     let filters = ["sink", "label", "collection", "reason"].into_iter();
     let filters = filters.filter_map(|name| Some(format!("{name} {}", fields.get(name)?)));
     let parts: Vec<String> = rows.into_iter().chain(filters).collect();
-    match parts.is_empty() {
-        true => "everything".into(),
-        false => parts.join(", "),
+    if parts.is_empty() {
+        "everything".into()
+    } else {
+        parts.join(", ")
     }
 }
 
@@ -363,9 +364,10 @@ async fn pause_sink(console: &Console, fields: &Fields) -> Result<String, AdminE
     let (sink, reason) = (fields.get("sink"), fields.get("reason"));
     let reason = reason.unwrap_or("by an operator");
     let (pause, is_new) = pause(&console.database, sink.unwrap_or_default(), reason).await?;
-    Ok(match is_new {
-        true => "it is paused: replicas stop within some seconds".into(),
-        false => format!("it was paused already: {}", pause.reason),
+    Ok(if is_new {
+        "it is paused: replicas stop within some seconds".into()
+    } else {
+        format!("it was paused already: {}", pause.reason)
     })
 }
 
@@ -378,9 +380,10 @@ async fn resume_sink(
     let (sink, circuit, limits) = (field("sink"), field("circuit"), parse_limits(fields)?);
     let outboxes = console.outboxes().await?;
     let is_resumed = resume(&outboxes, sink, circuit, &limits, &progress.stop).await?;
-    Ok(match is_resumed {
-        true => "it is resumed: replicas begin within some seconds".into(),
-        false => "it was not paused".into(),
+    Ok(if is_resumed {
+        "it is resumed: replicas begin within some seconds".into()
+    } else {
+        "it was not paused".into()
     })
 }
 

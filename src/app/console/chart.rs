@@ -18,10 +18,13 @@ pub(super) fn bars(
     let values = || minutes.iter().filter_map(&value);
     let max = values().fold(0.0, f64::max);
     let width = WIDTH as f64 / minutes.len().max(1) as f64;
-    let height = |value: f64| match max > 0.0 {
-        // What is there at all can be seen.
-        true => (value / max * HEIGHT).max(if value > 0.0 { 1.0 } else { 0.0 }),
-        false => 0.0,
+    let height = |value: f64| {
+        if max > 0.0 {
+            // What is there at all can be seen.
+            (value / max * HEIGHT).max(if value > 0.0 { 1.0 } else { 0.0 })
+        } else {
+            0.0
+        }
     };
     let last = values()
         .next_back()

@@ -36,9 +36,12 @@ impl View for Row {
         let outboxes = console.outboxes().await?;
         let rows = row_details(&outboxes, &id).await?;
         let show_payloads = console.config.process.console_payloads;
-        let redact = |row: RowDetails| match show_payloads {
-            true => row,
-            false => row.without_payloads(),
+        let redact = |row: RowDetails| {
+            if show_payloads {
+                row
+            } else {
+                row.without_payloads()
+            }
         };
         Ok(Self {
             rows: rows.into_iter().map(redact).collect(),

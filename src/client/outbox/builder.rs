@@ -239,9 +239,10 @@ impl Builder {
                 let Err(error) = Outbox { inner }.transaction(body).await else {
                     return Ok(());
                 };
-                match is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
-                    true => Err(error),
-                    false => Err(Unavailable::new(error.to_string()).into()),
+                if is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
+                    Err(error)
+                } else {
+                    Err(Unavailable::new(error.to_string()).into())
                 }
             }
         })
@@ -266,9 +267,10 @@ impl Builder {
             0 => None,
             _ => Some(Inbox::open(&self.database).await?),
         };
-        let (routes, mode) = match is_transactional {
-            true => self.start_relay(routes).await?,
-            false => self.start_inline(routes)?,
+        let (routes, mode) = if is_transactional {
+            self.start_relay(routes).await?
+        } else {
+            self.start_inline(routes)?
         };
         Ok(self.build(routes, is_transactional, mode, inbox))
     }
@@ -344,9 +346,10 @@ impl Builder {
         let has_broker = !self.settings.amqp.is_empty();
         #[cfg(feature = "amqp")]
         let has_broker = has_broker || self.amqp.is_some();
-        let consumed = match has_broker || self.sinks.is_empty() {
-            true => self.settings.events.get(&self.component.events_env_var()),
-            false => Some(&Vec::new()),
+        let consumed = if has_broker || self.sinks.is_empty() {
+            self.settings.events.get(&self.component.events_env_var())
+        } else {
+            Some(&Vec::new())
         };
         let mut routes = self.component.broker_routes(consumed.map(Vec::as_slice))?;
         for sink in &self.sinks {
@@ -440,14 +443,15 @@ impl Builder {
                 "TOA_OUTBOX_DEFER: nothing is sent as it is committed; rows are looked for once an interval"
             );
         }
-        let membership = match routes.list.is_empty() {
+        let membership = if routes.list.is_empty() {
             // A member without routes would only make the other replicas share the lanes anew.
-            true => Membership::none(),
-            false => Membership::for_outbox(
+            Membership::none()
+        } else {
+            Membership::for_outbox(
                 &self.settings,
                 &self.database,
                 &self.component.outbox_collection(),
-            ),
+            )
         };
         let has_driver = workers.workers.iter().any(|sink| sink.driver.is_some());
         let relay = Relay::start(&self.settings, membership, workers, cache);

@@ -406,9 +406,10 @@ impl Simulation {
             let row = &documents[&id];
             let (Row { event, .. }, remaining) = store.decode(row).unwrap();
             let is_published = row.get_bool("published").unwrap();
-            let remaining = match is_published {
-                true => RemainingRoutes::Only(Vec::new()),
-                false => remaining,
+            let remaining = if is_published {
+                RemainingRoutes::Only(Vec::new())
+            } else {
+                remaining
             };
             let dead = state::parse_dead(row);
             let is_done = is_published && dead.is_empty();

@@ -302,20 +302,19 @@ impl ClaimClient {
         let other_owners: Vec<String> = other_owners.into_iter().collect();
         let other_owners = other_owners.join(" and ");
         let expiry_secs = (self.heartbeat * EXPIRY_HEARTBEATS).as_secs();
-        match granted.is_empty() {
-            true => self.warn(&format!(
+        if granted.is_empty() {
+            self.warn(&format!(
                 "rows of {collection} are delivered by {other_owners}, this replica is set to {owner} and stands by until they have been gone for {expiry_secs} s; \
                  if all are to share the rows, {STATIC_SLOT_HINT}",
-            )),
-            false => {
-                let denied = subscriber.all_routes().difference(granted).iter();
-                let denied: Vec<String> = denied.map(|route| subscriber.route_name(route)).collect();
-                self.warn(&format!(
+            ))
+        } else {
+            let denied = subscriber.all_routes().difference(granted).iter();
+            let denied: Vec<String> = denied.map(|route| subscriber.route_name(route)).collect();
+            self.warn(&format!(
                     "rows of {collection} are delivered by others ({other_owners}) to {}, and by this replica for its other labels and sinks; it takes \
                      over when the others have been gone for {expiry_secs} s",
                     denied.join(", "),
                 ));
-            }
         }
     }
 

@@ -276,18 +276,18 @@ impl GroupMember {
     fn update_routes(&mut self, reading: ClockSample) {
         for (sink, yields) in self.yield_changes() {
             self.log.serving(&sink, !yields);
-            match yields {
-                true => self.yielded.insert(sink),
-                false => self.yielded.remove(&sink),
+            if yields {
+                self.yielded.insert(sink)
+            } else {
+                self.yielded.remove(&sink)
             };
         }
-        let routes = match self.yielded.is_empty() {
-            true => self.granted.clone(),
-            false => {
-                let mut active = self.routes_by_sink.clone();
-                active.retain(|sink, _| !self.yielded.contains(sink));
-                Arc::new(active.into_values().flatten().collect())
-            }
+        let routes = if self.yielded.is_empty() {
+            self.granted.clone()
+        } else {
+            let mut active = self.routes_by_sink.clone();
+            active.retain(|sink, _| !self.yielded.contains(sink));
+            Arc::new(active.into_values().flatten().collect())
         };
         if routes != *self.protocol.routes() {
             self.step(reading, Input::SetRoutes(routes));

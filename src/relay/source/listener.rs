@@ -113,9 +113,10 @@ impl ChangeListener {
             (dispatcher.store.collection().to_owned(), outbox)
         });
         let outboxes: HashMap<_, _> = outboxes.collect();
-        let collections = match self.all_outboxes {
-            true => Collections::All,
-            false => Collections::Only(outboxes.keys().cloned().collect()),
+        let collections = if self.all_outboxes {
+            Collections::All
+        } else {
+            Collections::Only(outboxes.keys().cloned().collect())
         };
         let mut stream = InsertStream::open(&self.database, &collections, lanes).await?;
         tracing::debug!(lanes = lanes.len(), "the change stream is open");

@@ -272,9 +272,10 @@ impl Owner<'_> {
     }
 
     fn check_lease(&self) -> Result<(), StopReason> {
-        match self.deadline.is_valid() && !self.stop.is_cancelled() {
-            true => Ok(()),
-            false => Err(StopReason::Cancelled),
+        if self.deadline.is_valid() && !self.stop.is_cancelled() {
+            Ok(())
+        } else {
+            Err(StopReason::Cancelled)
         }
     }
 
@@ -338,9 +339,10 @@ impl Owner<'_> {
 
 /// Whether the cursor was still this owner's when it was saved.
 fn check_saved(saved: bool) -> Result<(), StopReason> {
-    match saved {
-        true => Ok(()),
-        false => Err(StopReason::Superseded),
+    if saved {
+        Ok(())
+    } else {
+        Err(StopReason::Superseded)
     }
 }
 
@@ -466,9 +468,10 @@ impl<'a> DeliveryLoop<'a> {
         let guard = stream.dispatcher.in_flight.track_ordered(rows.len());
         let (started, generation) = (Instant::now(), stream.driver.abort_epoch());
         self.owner.check_lease()?;
-        let outcomes = match messages.is_empty() {
-            true => Vec::new(),
-            false => match stream.driver.send_batch(&messages, generation).await {
+        let outcomes = if messages.is_empty() {
+            Vec::new()
+        } else {
+            match stream.driver.send_batch(&messages, generation).await {
                 Ok(outcomes) => outcomes,
                 Err(BatchError::Aborted) => return Err(StopReason::Cancelled),
                 Err(BatchError::RateLimited(ready_at)) => {
@@ -505,14 +508,15 @@ impl<'a> DeliveryLoop<'a> {
                         messages.len()
                     ]
                 }
-            },
+            }
         };
-        let (status, reason) = match rows.is_empty() {
-            true => (
+        let (status, reason) = if rows.is_empty() {
+            (
                 BatchStatus::NoProbe,
                 "it failed, and there is no other row yet to tell whether it is to blame".into(),
-            ),
-            false => self.apply_outcomes(rows.clone(), outcomes),
+            )
+        } else {
+            self.apply_outcomes(rows.clone(), outcomes)
         };
         let prior_failures = self.failures(0);
         let action = self.bisection.record(status, rows.len(), prior_failures);
@@ -530,9 +534,10 @@ impl<'a> DeliveryLoop<'a> {
             Action::Wait(delay, failures) if !delay.is_zero() || failures > prior_failures => {
                 self.report_blocked(failures, &reason).await?;
                 drop(guard);
-                match rows.is_empty() {
-                    true => self.wait_for_probe(Instant::now() + delay).await,
-                    false => self.owner.wait(self.head_created_at(), sleep(delay)).await,
+                if rows.is_empty() {
+                    self.wait_for_probe(Instant::now() + delay).await
+                } else {
+                    self.owner.wait(self.head_created_at(), sleep(delay)).await
                 }
             }
             Action::Wait(..) => Ok(()),
@@ -650,9 +655,10 @@ impl<'a> DeliveryLoop<'a> {
                 if is_relevant && status > worst {
                     (worst, reason) = (status, result.reason().to_owned());
                 }
-                match status == BatchStatus::Delivered || is_dead {
-                    true => item.record(routes, attempt, &result),
-                    false => item.unsent.push((routes, message)),
+                if status == BatchStatus::Delivered || is_dead {
+                    item.record(routes, attempt, &result)
+                } else {
+                    item.unsent.push((routes, message))
                 }
             }
             if worst != BatchStatus::Delivered {

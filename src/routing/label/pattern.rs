@@ -66,9 +66,10 @@ pub(crate) fn strip_prefix<'p>(pattern: &'p str, prefix: &str) -> Vec<&'p str> {
 /// A pattern as it is, and without the stars that it begins with: they may stand for nothing.
 fn expand_star(pattern: &str) -> Vec<&str> {
     let rest = pattern.trim_start_matches('*');
-    match rest.len() == pattern.len() {
-        true => vec![pattern],
-        false => vec![pattern, rest],
+    if rest.len() == pattern.len() {
+        vec![pattern]
+    } else {
+        vec![pattern, rest]
     }
 }
 

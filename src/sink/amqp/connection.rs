@@ -130,9 +130,10 @@ fn is_secure(uri: &AMQPUri) -> bool {
 /// A URI without credentials.
 fn address(uri: &AMQPUri) -> String {
     let authority = &uri.authority;
-    let host = match authority.host.contains(':') {
-        true => format!("[{}]", authority.host),
-        false => authority.host.clone(),
+    let host = if authority.host.contains(':') {
+        format!("[{}]", authority.host)
+    } else {
+        authority.host.clone()
     };
     format!("{}://{host}:{}/{}", uri.scheme, authority.port, uri.vhost)
 }

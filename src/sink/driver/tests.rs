@@ -142,9 +142,12 @@ async fn messages_are_batched_in_order() {
 
 #[tokio::test(start_paused = true)]
 async fn bisection_isolates_the_failing_message() {
-    let fixture = Fixture::new(async |batch: Vec<usize>| match batch.contains(&37) {
-        true => Err("no 37".into()),
-        false => accepted(&batch),
+    let fixture = Fixture::new(async |batch: Vec<usize>| {
+        if batch.contains(&37) {
+            Err("no 37".into())
+        } else {
+            accepted(&batch)
+        }
     });
     let results = failures(&fixture.deliver(100).await);
     for (number, failure) in results.into_iter().enumerate() {
@@ -172,9 +175,10 @@ async fn backoff_grows_until_success() {
     let fixture = Fixture::new(move |batch: Vec<usize>| {
         let is_healthy = healthy.load(Relaxed);
         async move {
-            match is_healthy {
-                true => accepted(&batch),
-                false => Err("closed".into()),
+            if is_healthy {
+                accepted(&batch)
+            } else {
+                Err("closed".into())
             }
         }
     });
@@ -243,9 +247,10 @@ async fn message_that_throttles_batches_is_deferred() {
             reason: "403".into(),
             retry_after: None,
         };
-        match batch.contains(&37) {
-            true => Ok(vec![forbidden; batch.len()]),
-            false => accepted(&batch),
+        if batch.contains(&37) {
+            Ok(vec![forbidden; batch.len()])
+        } else {
+            accepted(&batch)
         }
     });
     let (mut outstanding, mut deferred) = (Vec::from_iter(0..100), Vec::new());
@@ -288,9 +293,12 @@ async fn rejected_message_does_not_block_others() {
 
 #[tokio::test(start_paused = true)]
 async fn fully_rejected_batch_is_bisected() {
-    let fixture = Fixture::new(async |batch: Vec<usize>| match batch.contains(&5) {
-        true => Ok(vec![Outcome::Reject("bad request".into()); batch.len()]),
-        false => accepted(&batch),
+    let fixture = Fixture::new(async |batch: Vec<usize>| {
+        if batch.contains(&5) {
+            Ok(vec![Outcome::Reject("bad request".into()); batch.len()])
+        } else {
+            accepted(&batch)
+        }
     });
     let results = fixture.deliver(100).await;
     let outstanding: Vec<usize> = (0..100)
@@ -442,15 +450,17 @@ async fn outage_sends_canary_with_optional_approval() {
         let respond = move |batch: Vec<usize>| {
             let is_available = available.load(Relaxed);
             async move {
-                match is_available {
-                    true => accepted(&batch),
-                    false => Err(Unavailable::new("nobody").into()),
+                if is_available {
+                    accepted(&batch)
+                } else {
+                    Err(Unavailable::new("nobody").into())
                 }
             }
         };
-        let limit = match needs_approval {
-            true => RateLimit::default().require_approval(),
-            false => RateLimit::default(),
+        let limit = if needs_approval {
+            RateLimit::default().require_approval()
+        } else {
+            RateLimit::default()
         };
         let fixture = Fixture::with_limits(respond, Some(limit), usize::MAX);
         fixture.deliver_backlog(0..10).await;
@@ -645,9 +655,12 @@ async fn handler_failures_count_per_message() {
 
 #[tokio::test(start_paused = true)]
 async fn hung_handler_does_not_block_others() {
-    let respond = async |batch: Vec<usize>| match batch.contains(&0) {
-        true => std::future::pending().await,
-        false => accepted(&batch),
+    let respond = async |batch: Vec<usize>| {
+        if batch.contains(&0) {
+            std::future::pending().await
+        } else {
+            accepted(&batch)
+        }
     };
     let fixture = Fixture::with_options(&handler_options(), respond, usize::MAX);
     let mut hangs = fixture.driver.deliver(message(0));

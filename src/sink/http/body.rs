@@ -40,9 +40,10 @@ impl BodyFormat {
         max_bytes: usize,
     ) -> Result<RequestBody, BoxError> {
         if let (true, [message, ..]) = (self.is_single, messages) {
-            let (bytes, media_type) = match self.is_cloud_events {
-                true => (encode_cloud_event(message)?, "application/cloudevents+json"),
-                false => (message.body().to_vec(), message.content_type()),
+            let (bytes, media_type) = if self.is_cloud_events {
+                (encode_cloud_event(message)?, "application/cloudevents+json")
+            } else {
+                (message.body().to_vec(), message.content_type())
             };
             return Ok(RequestBody {
                 bytes,
@@ -56,9 +57,10 @@ impl BodyFormat {
             .chunk_by(|a, b| a.is_replay() == b.is_replay())
             .next();
         for message in run.unwrap_or_default() {
-            let object = match self.is_cloud_events {
-                true => encode_cloud_event(message)?,
-                false => encode_plain(message)?,
+            let object = if self.is_cloud_events {
+                encode_cloud_event(message)?
+            } else {
+                encode_plain(message)?
             };
             // With a comma or the bracket at the end.
             if count > 0 && bytes.len() + object.len() + 2 > max_bytes {
@@ -71,9 +73,10 @@ impl BodyFormat {
             count += 1;
         }
         bytes.push(b']');
-        let media_type = match self.is_cloud_events {
-            true => "application/cloudevents-batch+json",
-            false => Encoding::Json.content_type(),
+        let media_type = if self.is_cloud_events {
+            "application/cloudevents-batch+json"
+        } else {
+            Encoding::Json.content_type()
         };
         Ok(RequestBody {
             bytes,

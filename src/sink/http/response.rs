@@ -177,12 +177,13 @@ fn status_hint(status: u16) -> &'static str {
 
 /// How long `Retry-After` says to wait: a positive whole number of seconds, or a date to come.
 fn parse_retry_after(text: &str, now: SystemTime) -> Option<Duration> {
-    let delay = match text.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => Duration::from_secs(text.parse().ok()?),
-        false => httpdate::parse_http_date(text)
+    let delay = if text.bytes().all(|byte| byte.is_ascii_digit()) {
+        Duration::from_secs(text.parse().ok()?)
+    } else {
+        httpdate::parse_http_date(text)
             .ok()?
             .duration_since(now)
-            .ok()?,
+            .ok()?
     };
     (!delay.is_zero()).then_some(delay)
 }

@@ -28,9 +28,10 @@ impl SigningKey {
             })?,
             None => secret.as_bytes().to_vec(),
         };
-        match bytes.is_empty() {
-            true => Err(invalid("expected a secret that is not empty")),
-            false => Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &bytes))),
+        if bytes.is_empty() {
+            Err(invalid("expected a secret that is not empty"))
+        } else {
+            Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &bytes)))
         }
     }
 

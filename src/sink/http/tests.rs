@@ -30,9 +30,12 @@ fn messages(count: usize) -> Vec<Message> {
 
 async fn send(http: &Http, batch: &[Message]) -> Result<Vec<Outcome>, String> {
     let result = http.send(batch).await;
-    result.map_err(|error| match error.is::<Unavailable>() {
-        true => format!("unreachable: {error}"),
-        false => error.to_string(),
+    result.map_err(|error| {
+        if error.is::<Unavailable>() {
+            format!("unreachable: {error}")
+        } else {
+            error.to_string()
+        }
     })
 }
 

@@ -40,9 +40,10 @@ pub(crate) fn inject(headers: &mut Document) {
         return;
     }
     let span = tracing::Span::current().context();
-    let context = match span.span().span_context().is_valid() {
-        true => span,
-        false => Context::current(),
+    let context = if span.span().span_context().is_valid() {
+        span
+    } else {
+        Context::current()
     };
     let mut carrier = Document::new();
     TraceContextPropagator::new().inject_context(&context, &mut Headers(&mut carrier));

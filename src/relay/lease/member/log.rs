@@ -185,13 +185,14 @@ impl MembershipLog {
     /// Of leaving the lanes of a sink to those who can work on them.
     pub(super) fn serving(&self, sink: &str, serving: bool) {
         let group = &*self.group;
-        match serving {
-            true => tracing::info!(group, sink, "takes lanes again"),
-            false => tracing::warn!(
+        if serving {
+            tracing::info!(group, sink, "takes lanes again")
+        } else {
+            tracing::warn!(
                 group,
                 sink,
                 "cannot publish or mark, and another can: its lanes are theirs meanwhile"
-            ),
+            )
         }
     }
 

@@ -84,9 +84,12 @@ impl OrderedStream {
             .transpose();
         let resume_token = resume_token.map_err(StopReason::HistoryLost)?;
         let store = &self.dispatcher.store;
-        let classify = |error: Error, is_closed| match is_closed || error.is_history_lost() {
-            true => StopReason::HistoryLost(error.to_string()),
-            false => StopReason::Failed(error),
+        let classify = |error: Error, is_closed| {
+            if is_closed || error.is_history_lost() {
+                StopReason::HistoryLost(error.to_string())
+            } else {
+                StopReason::Failed(error)
+            }
         };
         let mut stream = InsertStream::resume_outbox(store, cursor.start, resume_token)
             .await
@@ -137,14 +140,15 @@ impl OrderedStream {
                 Some(inserted) => {
                     let Some(row) = inserted.row() else { continue };
                     let now = self.dispatcher.registry.now();
-                    match row_id(row).is_some_and(|id| dedup.is_duplicate(&id)) {
-                        true => Item::new(cursor.phase, None, inserted.resume_token()),
-                        false => Item {
+                    if row_id(row).is_some_and(|id| dedup.is_duplicate(&id)) {
+                        Item::new(cursor.phase, None, inserted.resume_token())
+                    } else {
+                        Item {
                             live_until: inserted
                                 .cluster_time()
                                 .and_then(|commit_time| live_until(now, commit_time)),
                             ..self.build_item(cursor.phase, row, inserted.resume_token(), deadline)
-                        },
+                        }
                     }
                 }
                 None => Item::new(cursor.phase, None, stream.resume_token()),
@@ -202,9 +206,10 @@ impl OrderedStream {
                 Err(error) => {
                     meters.record_failed(index, FailureKind::Render);
                     let reason = format!("label {}: {error}", route.id.label);
-                    match dead_letters {
-                        true => item.results.push(first_result(SendResult::Reject(reason))),
-                        false => item.blocked = Some(reason),
+                    if dead_letters {
+                        item.results.push(first_result(SendResult::Reject(reason)))
+                    } else {
+                        item.blocked = Some(reason)
                     }
                 }
             }

@@ -22,10 +22,11 @@ pub(super) fn eval_payload(payload: &IdedExpr, event: &EventData) -> Result<Bson
                 for &(key, value) in &fields {
                     document.insert(key, eval_payload(value, event)?);
                 }
-                match document.len() == fields.len() {
-                    true => Ok(document.into()),
+                if document.len() == fields.len() {
+                    Ok(document.into())
+                } else {
                     // CEL refuses a repeated key.
-                    false => evaluate(payload, event),
+                    evaluate(payload, event)
                 }
             }
             None => evaluate(payload, event),

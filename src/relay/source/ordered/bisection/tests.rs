@@ -60,9 +60,10 @@ fn run(bisection: &mut Bisection, sink: &mut FakeSink, count: usize) -> BTreeSet
             BatchPlan::Probe if queue.len() < 2 => 0..0,
             BatchPlan::Probe => 1..2,
         };
-        let status = match range.is_empty() {
-            true => BatchStatus::NoProbe,
-            false => sink.send(&queue[range.clone()]),
+        let status = if range.is_empty() {
+            BatchStatus::NoProbe
+        } else {
+            sink.send(&queue[range.clone()])
         };
         // What is rejected alone is given up by whoever delivers.
         if status == BatchStatus::Rejected && range.len() == 1 {
