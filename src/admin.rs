@@ -1,16 +1,4 @@
-//! What an operator can ask and do, as functions that return data. The command line prints it, and the
-//! console shows it.
-//!
-//! | part | |
-//! | --- | --- |
-//! | [`status`] | what waits in each collection, for how long, and who sees to it |
-//! | [`rows`] | rows that are looked for, and what became of one of them, route by route |
-//! | [`failures`] | why deliveries fail, and how many for each reason |
-//! | [`history`] | how many rows were done in each minute of the last hour, and how long they took |
-//! | [`live`] | rows as they are committed |
-//! | [`replay`] | replays or discards deliveries |
-//! | [`sinks`] | who serves each sink, and what it is owed; to pause, resume and remove one |
-//! | [`check`] | what is wrong, and how to mend it |
+//! Operator queries and actions. They return data, which the CLI and the console render.
 
 pub(crate) mod check;
 pub(crate) mod diff;
@@ -55,18 +43,18 @@ impl Topology<'_> {
     }
 }
 
-/// What a question is about.
+/// The outboxes that an operator command applies to.
 pub(crate) struct Outboxes {
     pub(crate) database: Database,
     pub(crate) collections: Vec<OutboxHandle>,
-    /// What a sidecar that is told of no component leaves alone of all that is called like an outbox, and why. Some are among the
-    /// collections all the same: those that a service publishes itself, or that are empty.
+    /// Outbox-like collections that the sidecar skips. Empty outboxes and those that a service
+    /// relays itself also appear in `collections`.
     pub(crate) skipped: Vec<(String, SkipReason)>,
 }
 
 impl Outboxes {
-    /// Finds the outboxes of the declared components, or all that the database has if none is declared. If `only` names some, by component or
-    /// collection, it finds no others.
+    /// Opens the outboxes of the declared components, or discovers them if none are declared. A
+    /// non-empty `only` filters them by component id or collection name.
     pub(crate) async fn find(
         database: &Database,
         topology: &Topology<'_>,
@@ -101,7 +89,7 @@ impl Outboxes {
     }
 }
 
-/// Leaves nothing but the components that are named. It is an error if there is none of a name.
+/// Keeps only the components named in `only`. Fails on an unknown name.
 fn retain_named(
     components: &mut Vec<Component>,
     skipped: &mut Vec<(String, SkipReason)>,
@@ -116,12 +104,12 @@ fn retain_named(
         let skip = skipped.iter().find(|(collection, _)| collection == unknown);
         let ids: Vec<String> = components.iter().map(Component::id).collect();
         let expected = match (skip, ids.as_slice()) {
-            (Some((_, reason)), _) => format!("it is left alone: {reason}"),
+            (Some((_, reason)), _) => format!("the collection is skipped: {reason}"),
             (None, []) => {
                 let database = database.name();
-                format!("there is no outbox collection in the database {database}")
+                format!("database {database} has no outbox collection")
             }
-            (None, ids) => format!("there is no such component; there are {}", ids.join(", ")),
+            (None, ids) => format!("unknown component; expected one of {}", ids.join(", ")),
         };
         return Err(invalid_arg("--component", unknown, expected));
     }
@@ -134,7 +122,7 @@ fn retain_named(
     Ok(())
 }
 
-/// The outbox collection of one component, as it is configured here.
+/// A component's outbox collection, with the routes from the local configuration.
 pub(crate) struct OutboxHandle {
     pub(crate) component: Component,
     pub(crate) store: Store,
@@ -151,13 +139,12 @@ impl OutboxHandle {
         })
     }
 
-    /// The collection's name in its database.
     pub(crate) fn name(&self) -> &str {
         self.store.collection()
     }
 }
 
-/// A length of time as people say it, in two units at most.
+/// Formats a duration with at most two units, such as `2h 1m`.
 pub(crate) fn format_millis(millis: i64) -> String {
     let seconds = millis / 1000;
     match seconds.abs() {
@@ -168,24 +155,20 @@ pub(crate) fn format_millis(millis: i64) -> String {
     }
 }
 
-/// The same of whole seconds.
-pub(crate) fn format_secs(format_secs: impl TryInto<i64>) -> String {
-    let seconds = format_secs.try_into().unwrap_or(i64::MAX);
+pub(crate) fn format_secs(seconds: impl TryInto<i64>) -> String {
+    let seconds = seconds.try_into().unwrap_or(i64::MAX);
     format_millis(seconds.saturating_mul(1000))
 }
 
-/// Why something that was asked for was not done.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AdminError {
-    /// The crate says why.
     #[error(transparent)]
     Outbox(#[from] Error),
-    /// A reason of the operation's own.
     #[error("{0}")]
     Failed(String),
 }
 
-/// An argument that cannot be used. It may be a connection string in the wrong place.
+/// Builds an invalid-argument error. Masks `value`, which may be a misplaced connection string.
 pub(crate) fn invalid_arg(name: &str, value: &str, expected: impl Into<String>) -> Error {
     Error::setting(name, "argument", mask_uris(value), expected)
 }

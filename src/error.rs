@@ -1,194 +1,188 @@
-//! What can go wrong, and for each: again or never?
+//! The crate's error type, and classification of MongoDB errors as transient or permanent.
 
 use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
 
-/// What a user's closure may fail with.
+/// A boxed error returned by handlers and sinks.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A specialised result of this crate.
+/// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Everything this crate refuses or fails with. Every text says what was attempted, on what, why it
-/// failed and, where someone can do something about it, what. No text carries a credential.
+/// The errors returned by this crate. Their messages never contain credentials.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A setting that cannot be used. The value of a secret is never repeated.
-    #[error("{name} ({origin}): {value:?} cannot be used: {expected}")]
+    /// A setting or argument is invalid.
+    #[error("invalid {}`{name}` ({origin}): {expected}", value_prefix(value))]
     Setting {
-        /// The setting, by the name the user gave it.
+        /// The name of the setting, as the user wrote it.
         name: String,
-        /// Where the value came from, in words: such as `environment`, `command line`, the file and its line, or `builder`.
+        /// Where it was set, such as `environment`, `command line`, `builder`, or a file and line.
         origin: Cow<'static, str>,
-        /// The value, or `…` for a secret.
+        /// The rejected value, or `…` if it may be a secret.
         value: String,
-        /// What would have been accepted.
+        /// A description of the valid values.
         expected: String,
     },
 
-    /// A message that is not handled, since its copies could not be recognised.
-    #[error(
-        "the consumer {consumer:?} did not handle a message, since its copies could not be recognised: {missing}"
-    )]
+    /// An [`Inbox`](crate::Inbox) cannot build a deduplication key, so the handler was not run.
+    #[error("consumer {consumer:?} cannot deduplicate the message: {missing}")]
     MissingMessageId {
-        /// Who was to handle it.
+        /// The consumer's name.
         consumer: String,
-        /// What is missing, with its name in AMQP.
+        /// The missing or invalid part of the key. Message properties have their AMQP names.
         missing: &'static str,
     },
 
-    /// A component that contradicts itself, found before anything is connected.
+    /// A [`Component`](crate::Component) definition is invalid.
     #[error("component {component}: {problem}")]
     Component {
-        /// `<namespace>.<name>`.
+        /// The component, as `<namespace>.<name>`.
         component: String,
-        /// What is wrong, and what to do.
+        /// The problem and how to fix it.
         problem: String,
     },
 
-    /// MongoDB refused or could not be reached.
-    // Without what the driver adds, the raw reply above all.
+    /// A MongoDB operation failed, or the server is unreachable.
+    // Displays only `kind`, because the full driver error includes the raw server reply.
     #[error("{operation} on {collection}: {}{}", .source.kind, privilege_hint(source))]
     Store {
-        /// What was being done, as a phrase.
+        /// The operation, such as `starting a session`.
         operation: &'static str,
-        /// The collection it was done on, `<database>.<collection>`.
+        /// The collection, as `<database>.<collection>`.
         collection: String,
-        /// What the driver said.
+        /// The driver error.
         source: Box<mongodb::error::Error>,
     },
 
-    /// The database is of a kind, or the user has too few rights, for what was asked.
+    /// The server's topology, contents or granted privileges do not allow the operation.
     #[error("database {database}: {problem}")]
     Unsupported {
-        /// The database.
+        /// The database name.
         database: String,
-        /// What is missing, and what to do.
+        /// The problem and how to fix it.
         problem: String,
     },
 
-    /// A file that messages go to cannot be opened.
-    #[error("opening {}: {source}{}", path.display(), open_hint(source))]
+    /// The output file of a file sink cannot be opened.
+    #[error("cannot open {}: {source}{}", path.display(), open_hint(source))]
     File {
-        /// Its path.
+        /// The path of the file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: std::io::Error,
     },
 
-    /// An operation of the caller's own, run inside the transaction, failed in the driver.
-    #[error("in the body of the transaction: {}", .0.kind)]
+    /// A driver operation in the transaction body failed.
+    #[error("transaction body failed: {}", .0.kind)]
     Driver(#[source] Box<mongodb::error::Error>),
 
-    /// The body of the transaction gave up for a reason of its own; see [`Error::refused`].
-    #[error("refused by the body of the transaction: {0}")]
+    /// The transaction body aborted with an application error. See [`Error::abort`].
+    #[error("transaction aborted: {0}")]
     Aborted(Box<dyn StdError + Send + Sync>),
 
-    /// The commit was sent and its outcome never became known within the deadline. The change and
-    /// its row may both be there; if they are, the row is delivered.
+    /// The commit was not acknowledged before the timeout. If it succeeded, its rows are delivered.
     #[error(
-        "commit on {collection}: outcome unknown after {seconds} s: {}; read the entity to find out",
+        "commit on {collection}: outcome unknown after {seconds} s: {}; read the entity to check whether it committed",
         .source.kind
     )]
     OutcomeUnknown {
-        /// The outbox collection of the component.
+        /// The outbox or inbox collection, as `<database>.<collection>`.
         collection: String,
-        /// How long the commit was repeated, in seconds.
+        /// The transaction timeout, in seconds.
         seconds: u64,
-        /// What the driver said last.
+        /// The last driver error.
         source: Box<mongodb::error::Error>,
     },
 
-    /// The row would not fit into a BSON document.
+    /// The row exceeds the size limit, which is 16 KiB below MongoDB's 16 MiB.
     #[error(
-        "row of {component}: {size} bytes, over the {limit} that a row may have; shrink state, origin or input"
+        "row of {component} is too large: {size} bytes exceeds the limit of {limit}; reduce its payload, state, origin or input"
     )]
     TooLarge {
-        /// `<namespace>.<name>`.
+        /// The component, as `<namespace>.<name>`.
         component: String,
-        /// The size the row would have, in bytes.
+        /// The encoded size of the row, in bytes.
         size: usize,
         /// The limit, in bytes.
         limit: usize,
     },
 
-    /// The outbox holds as much as it may; see [`Settings::backlog_limit`](crate::Settings::backlog_limit). Nothing was written.
+    /// The [backlog limit](crate::Settings::backlog_limit) is reached. The row was not written.
     #[error(
-        "writing a row: the outbox holds {limit} and no more, nothing was written; try again once some of it is published, or raise TOA_OUTBOX_BACKLOG_LIMIT"
+        "backlog limit of {limit} reached, row not written; retry after the backlog drains, or raise TOA_OUTBOX_BACKLOG_LIMIT"
     )]
     BacklogFull {
         /// The configured limit with its unit, such as `1000 rows`.
         limit: String,
     },
 
-    /// A value that BSON cannot hold.
-    #[error("{field} of {component} cannot be written as BSON: {reason}")]
+    /// A value cannot be encoded as BSON, or an event name is invalid.
+    #[error("cannot encode {field} of {component} as BSON: {reason}")]
     Unencodable {
-        /// Which part of the event.
+        /// The part that failed, such as `the state`.
         field: &'static str,
-        /// `<namespace>.<name>`.
+        /// The component, as `<namespace>.<name>`.
         component: String,
-        /// What the encoder said.
+        /// The encoder's error message.
         reason: String,
     },
 
-    /// The entity kept changing under a [`transit`](crate::Outbox::transit) or an assignment.
+    /// An entity helper such as [`transit`](crate::Outbox::transit) conflicted on every attempt.
     #[error(
-        "entity {entity} of {component} was changed by others {attempts} times in a row; try again later"
+        "entity {entity} of {component} was modified concurrently on all {attempts} attempts; retry later"
     )]
     Conflict {
         /// The `_id` or the filter of the entity.
         entity: String,
-        /// `<namespace>.<name>`.
+        /// The component, as `<namespace>.<name>`.
         component: String,
-        /// How often the change was attempted.
+        /// The number of attempts made.
         attempts: u32,
     },
 
-    /// Under the id that was given for a row there is another event.
+    /// The id given to [`Event::id`](crate::Event::id) belongs to a different event.
     #[error(
-        "row {id} of {collection} is there and holds another event, nothing was written; give each event an id of its own"
+        "row {id} already exists in {collection} with a different event; use a unique id for each event"
     )]
     IdTaken {
-        /// The id.
+        /// The row id.
         id: String,
         /// The outbox collection, `<database>.<collection>`.
         collection: String,
     },
 
-    /// There is no such entity.
+    /// The entity does not exist.
     #[error("entity {entity} of {component} does not exist")]
     NotFound {
         /// The `_id` or the filter of the entity.
         entity: String,
-        /// `<namespace>.<name>`.
+        /// The component, as `<namespace>.<name>`.
         component: String,
     },
 
-    /// On a standalone server, where publication is part of the operation: the state was changed
-    /// and the event could not be published.
+    /// Inline publishing on a standalone server failed. The state change is not rolled back.
     #[error(
-        "event of {component} was not published within {seconds} s: {reason}; the state is changed, and a standalone server keeps no row"
+        "event of {component} was not published within {seconds} s: {reason}; the state change was saved, but a standalone server stores no row to retry"
     )]
     NotPublished {
-        /// `<namespace>.<name>`.
+        /// The component, as `<namespace>.<name>`.
         component: String,
-        /// How long publication was attempted, in seconds.
+        /// The publish timeout, in seconds.
         seconds: u64,
-        /// What the sink said last.
+        /// The sink's last error.
         reason: String,
     },
 }
 
 impl Error {
-    /// Creates an [`Error::Refused`], which aborts the transaction when its body returns it.
+    /// Creates an [`Error::Aborted`], which aborts the transaction when its body returns it.
     ///
     /// The body is not retried, unless `reason` or one of its sources is a transient driver error.
     pub fn abort(reason: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         Self::Aborted(reason.into())
     }
 
-    /// A setting that cannot be used.
     pub(crate) fn setting(
         name: impl Into<String>,
         origin: impl Into<Cow<'static, str>>,
@@ -203,23 +197,23 @@ impl Error {
         }
     }
 
-    /// A text that is no value of a setting.
-    pub(crate) fn parse(setting: &str, parse: &str, expected: &str) -> Self {
-        Self::setting(setting, "text", parse, format!("expected {expected}"))
+    /// Creates the error that a setting's `FromStr` implementation returns.
+    pub(crate) fn parse(setting: &str, input: &str, expected: &str) -> Self {
+        Self::setting(setting, "text", input, format!("expected {expected}"))
     }
 
-    /// Of what a standalone server cannot do. `why` is said after "a standalone server".
+    /// Reports a feature that needs a replica set. `reason` continues "a standalone server ...".
     pub(crate) fn standalone(database: &mongodb::Database, reason: &str) -> Self {
         Self::Unsupported {
             database: database.name().to_owned(),
             problem: format!(
-                "a standalone server {reason}; run MongoDB as a replica set, one member is enough"
+                "a standalone server {reason}; run MongoDB as a replica set (one member is enough)"
             ),
         }
     }
 
-    /// Whether the same call may succeed later without anyone changing anything. After [`OutcomeUnknown`](Self::OutcomeUnknown) it may also do the same a
-    /// second time: the first call may have committed.
+    /// Returns `true` if retrying the same call later may succeed. A retry after
+    /// [`OutcomeUnknown`](Self::OutcomeUnknown) may apply the change twice.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Setting { .. }
@@ -252,28 +246,25 @@ impl Error {
         }
     }
 
-    /// Whether the server will never write one of the documents as it would become: too large, or refused
-    /// by a validator. Anything else it may say of a write may pass.
+    /// Returns `true` if a write failed permanently because a document is too large or invalid.
     pub(crate) fn is_rejected_write(&self) -> bool {
         matches!(self, Self::Store { source, .. } if write_code(source).is_some_and(|code| BAD_DOCUMENT_CODES.contains(&code)))
     }
 
-    /// Whether what was to be inserted is there already.
     pub(crate) fn is_duplicate(&self) -> bool {
         matches!(self, Self::Store { source, .. } if write_code(source).or(code(source)) == Some(DUPLICATE_KEY))
     }
 
-    /// Whether a change stream cannot go on from a place: it is too old or none, or what comes next is too large for it.
+    /// Returns `true` if a change stream cannot resume from its position.
     pub(crate) fn is_history_lost(&self) -> bool {
         matches!(self, Self::Store { source, .. } if code(source).is_some_and(|code| HISTORY_LOST_CODES.contains(&code)))
     }
 
-    /// Whether the server gave this code for what went wrong.
     pub(crate) fn has_code(&self, expected: i32) -> bool {
         matches!(self, Self::Store { source, .. } if code(source) == Some(expected))
     }
 
-    /// Whether the driver says that the whole transaction may be run again.
+    /// Returns `true` if the whole transaction can be retried.
     pub(crate) fn is_transient(&self) -> bool {
         use mongodb::error::TRANSIENT_TRANSACTION_ERROR as LABEL;
         match self {
@@ -322,31 +313,24 @@ impl<E: Deref<Target = dyn StdError + Send + Sync>> AsStdError<marker::Deref> fo
     }
 }
 
-/// The server's code for "not authorized".
+// MongoDB error codes.
 pub(crate) const UNAUTHORIZED: i32 = 13;
-
-/// The server's code for a collection that is not there.
 pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;
-
-/// The server's code for a key that is there already.
 pub(crate) const DUPLICATE_KEY: i32 = 11000;
-
-/// The server's code for a question that took longer than it was given.
 pub(crate) const MAX_TIME_EXPIRED: i32 = 50;
 
-/// The server's codes for a place in the history that is gone, and one that is none: `ChangeStreamHistoryLost`,
-/// `OplogQueryMinTsMissing`, `ChangeStreamFatalError`, `InvalidResumeToken`, `FailedToParse` and those of the token's reader; and for an
-/// event that is too large.
+/// `ChangeStreamHistoryLost`, `OplogQueryMinTsMissing`, `ChangeStreamFatalError`,
+/// `InvalidResumeToken`, `FailedToParse`, two resume token decoding errors, `BSONObjectTooLarge`.
 const HISTORY_LOST_CODES: [i32; 8] = [286, 326, 280, 260, 9, 40649, 50811, 10334];
 
-/// The server's codes for a document that fails validation, and for one that is too large.
+/// `DocumentValidationFailure`, and three codes for an oversized document.
 const BAD_DOCUMENT_CODES: [i32; 4] = [121, 10334, 17419, 17420];
 
-/// The server's codes for an update that it will never make: `BadValue`, `FailedToParse`, `TypeMismatch`, `PathNotViable`,
-/// `ConflictingUpdateOperators`, `DollarPrefixedFieldName`, `ImmutableField`, and a key that is there already.
+/// `BadValue`, `FailedToParse`, `TypeMismatch`, `PathNotViable`, `ConflictingUpdateOperators`,
+/// `DollarPrefixedFieldName`, `ImmutableField`, `DuplicateKey`.
 const BAD_UPDATE_CODES: [i32; 8] = [2, 9, 14, 28, 40, 52, 66, DUPLICATE_KEY];
 
-/// The code of a command the server answered with an error, if it did.
+/// Returns the code of a command error.
 pub(crate) fn code(error: &mongodb::error::Error) -> Option<i32> {
     match error.kind.as_ref() {
         mongodb::error::ErrorKind::Command(failure) => Some(failure.code),
@@ -354,7 +338,7 @@ pub(crate) fn code(error: &mongodb::error::Error) -> Option<i32> {
     }
 }
 
-/// The code of a document that the server refused to write, if it did: the command as a whole succeeds then.
+/// Returns the code of a per-document write error, which does not fail the command itself.
 fn write_code(error: &mongodb::error::Error) -> Option<i32> {
     use mongodb::error::{ErrorKind::Write, WriteFailure::WriteError};
     match error.kind.as_ref() {
@@ -363,12 +347,11 @@ fn write_code(error: &mongodb::error::Error) -> Option<i32> {
     }
 }
 
-/// Whether the command cannot be sent at all, or the server understood it and will never accept it.
 fn is_permanent(error: &mongodb::error::Error) -> bool {
     use mongodb::error::ErrorKind::{Authentication, Bson, InvalidArgument};
     match error.kind.as_ref() {
         Authentication { .. } | Bson(_) | InvalidArgument { .. } => true,
-        // If a write returns the document, as `findAndModify` does, its refusal is an error of the whole command.
+        // `findAndModify` reports write errors as command errors.
         _ => {
             write_code(error).is_some()
                 || code(error).is_some_and(|code| {
@@ -389,11 +372,18 @@ fn privilege_hint(error: &mongodb::error::Error) -> &'static str {
      this operation with db.grantPrivilegesToRole (see examples/deploy/role.js)"
 }
 
-/// How a file can be opened after all, where the system does not say.
+/// Shows the rejected value of a setting, unless it is empty or withheld.
+fn value_prefix(value: &str) -> String {
+    match value {
+        "" | "…" => String::new(),
+        _ => format!("value {value:?} for "),
+    }
+}
+
 fn open_hint(error: &std::io::Error) -> &'static str {
     match error.kind() {
-        std::io::ErrorKind::NotFound => "; make its directory, or correct the path",
-        std::io::ErrorKind::PermissionDenied => "; let this user write it, and to its directory",
+        std::io::ErrorKind::NotFound => "; create its directory or correct the path",
+        std::io::ErrorKind::PermissionDenied => "; grant write access to it and its directory",
         _ => "",
     }
 }

@@ -1,10 +1,24 @@
-//! A transactional outbox for MongoDB: a state change and the events it produces commit together, and
-//! the events then reach AMQP without the operation waiting.
+//! A transactional outbox for MongoDB.
 //!
-//! Every state change writes one row into `<collection>_outbox` in the entity's own transaction. The
-//! row is published at once, by the process that wrote it; whatever did not leave is looked for once an interval; rows are
-//! marked published in batches, and a TTL index expires them. At least once, nothing dropped, no
-//! coordinator but the MongoDB that is there already.
+//! A service that updates its database and then publishes an event loses the event if it crashes
+//! in between. A *transactional outbox* avoids this by inserting the event as a *row* of an outbox
+//! collection, in the same transaction as the state change. A *relay* then delivers each committed
+//! row to its *sinks*: RabbitMQ, webhooks, files or your own code.
+//!
+//! The relay runs inside your service, or as the `toa-outbox run` sidecar for services in other
+//! languages. Instances share the work through MongoDB and need no other coordinator.
+//!
+//! # Guarantees
+//!
+//! - Committed events are delivered at least once. Rolled-back events are never delivered.
+//! - Writes do not wait for a sink, and a failing sink does not block the others.
+//! - Retention never deletes a row that is still waiting for delivery.
+//! - A crash, timeout or rebalance can cause duplicates. Consumers can skip them with an [`Inbox`].
+//! - Delivery is unordered, unless a sink asks for [commit order](SinkOptions::commit_order).
+//!
+//! These need a replica set or a sharded cluster; see [`Outbox`] for standalone servers.
+//!
+//! # Example
 //!
 //! ```no_run
 //! use bson::doc;
@@ -16,39 +30,37 @@
 //! let pots = Component::new("tea", "pots");
 //! let pots = Outbox::open(&client.database("tea"), pots, settings).await?;
 //!
-//! let pot = pots.create(doc! { "material": "glass" }, doc! {}).await?; // tea.pots.created
+//! // Each call commits the change and its event together. These publish `tea.pots.created` and
+//! // `tea.pots.updated`.
+//! let pot = pots.create(doc! { "material": "glass" }, doc! {}).await?;
 //! let id = pot.get("_id").unwrap().clone();
-//! pots.assign(doc! { "_id": id }, doc! { "$set": { "boiling": true } }, doc! {}).await?; // tea.pots.updated
+//! pots.assign(doc! { "_id": id }, doc! { "$set": { "boiling": true } }, doc! {}).await?;
 //! pots.shutdown().await;
 //! # Ok(()) }
 //! ```
 //!
-//! Services in other languages write their rows themselves; the program of this crate, `toa-outbox run`, publishes them. It
-//! is behind the feature `sidecar`, which is on unless `default-features = false`. A service that uses the library alone needs
-//! `features = ["amqp"]` for RabbitMQ, `["http"]` for webhooks, and `["opentelemetry"]` for messages that carry its traces.
+//! # Feature flags
 //!
-//! # The map
+//! - `sidecar` (default): the `toa-outbox` binary. Enables `amqp` and `http`. Set
+//!   `default-features = false` if you only need the library.
+//! - `amqp`: the RabbitMQ sink, `Amqp`.
+//! - `http`: the webhook sink, `Http`.
+//! - `opentelemetry`: propagates the current trace context through events.
 //!
-//! | part | what it knows |
-//! | --- | --- |
-//! | [`Outbox`], [`Transaction`] | all an application needs: transactions, entity helpers, shutdown |
-//! | [`Subscription`] | hearing within the process what is committed |
-//! | [`Inbox`] | handling each message once, in a consumer |
-//! | [`Component`], [`Label`], [`Encoding`] | what is published, under which names, in which form |
-//! | [`ExchangeType`], [`Address`] | where a message goes on RabbitMQ |
-//! | [`Redact`] | what of an event is not to be stored |
-//! | [`Settings`], [`Ceiling`], [`Retention`] | every setting, from the environment or in code |
-//! | [`Event`], [`Change`], [`RowId`] | what a service says, and what is stored of it |
-//! | [`Slot`], [`LANES`] | which rows a replica delivers |
-//! | `Amqp` | the connection to RabbitMQ, behind the feature `amqp` |
-//! | [`Sink`], [`Message`], [`Verdict`], [`Unreachable`], [`Policy`], [`SinkOptions`] | destinations of the application's own |
-//! | [`JsonLines`], [`Stdout`] | two of them: a file, standard output |
-//! | `Http` | another, behind the feature `http`: webhooks |
-//! | [`Safety`] | how much of a backlog a destination is sent at a time |
+//! # Tour
+//!
+//! - **Write** events with [`Outbox::transaction`] and [`Event`], or with entity helpers such as
+//!   [`Outbox::create`].
+//! - **Route** them with a [`Component`], which names the outbox, and its [`Label`]s, which turn
+//!   entity changes into messages. [`Redact`] keeps sensitive fields out of rows.
+//! - **Deliver** to RabbitMQ, webhooks, [`JsonLines`], [`Stdout`] or your own [`Sink`]. Tune each
+//!   with [`SinkOptions`], [`RetryPolicy`] and [`RateLimit`].
+//! - **Consume** in process with [`Builder::consume`], or watch commits with [`Outbox::subscribe`].
+//! - **Configure** the relay with [`Settings`], in code or from the environment.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
-// Readers copy the imports of an example, and by default the compiler says nothing of those that are not needed.
+// Users copy imports from examples, and doctests allow unused ones by default.
 #![doc(test(attr(allow(unused), deny(unused_imports))))]
 
 #[cfg(feature = "sidecar")]
@@ -69,7 +81,7 @@ mod sink;
 mod store;
 mod telemetry;
 
-/// The servers that tests within the crate need, and the name by which their support knows the crate.
+/// Test fixtures shared with the integration tests, which refer to this crate as `toa_outbox`.
 #[cfg(test)]
 #[path = "../tests/support/mod.rs"]
 mod support;
@@ -106,7 +118,7 @@ pub use sink::http::{Http, HttpBuilder};
 pub use sink::{Outcome, Sink, Unavailable, file::JsonLines, stdout::Stdout};
 pub use store::init;
 
-/// The examples of the documentation compile.
+/// Compiles the examples in the README and `docs/` as doctests.
 #[cfg(all(doctest, feature = "http"))]
 mod documentation {
     macro_rules! pages {
@@ -118,14 +130,14 @@ mod documentation {
         Readme: "../README.md",
         Console: "../docs/console.md",
         Consuming: "../docs/consuming.md",
-        Growing: "../docs/growing.md",
-        Operating: "../docs/operating.md",
+        Scaling: "../docs/scaling.md",
+        Operations: "../docs/operations.md",
         Ordering: "../docs/ordering.md",
-        Running: "../docs/running.md",
+        Deployment: "../docs/deployment.md",
         Sinks: "../docs/sinks.md",
-        Speed: "../docs/speed.md",
-        Start: "../docs/start.md",
-        Works: "../docs/how-it-works.md",
+        Performance: "../docs/performance.md",
+        Quickstart: "../docs/quickstart.md",
+        Architecture: "../docs/architecture.md",
         Writing: "../docs/writing.md",
     }
 }

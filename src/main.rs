@@ -1,4 +1,4 @@
-//! The sidecar, and the operator's tool; `toa-outbox help` tells the rest.
+//! The `toa-outbox` binary: the sidecar and its operator commands.
 
 use std::process::ExitCode;
 

@@ -1,7 +1,119 @@
-//! Which replica delivers which lanes: the agreement of `slots.rs` as a pure state machine.
+//! The lease protocol that assigns lanes to instances, as a state machine without I/O.
 //!
-//! Nothing here reads a clock or a socket. The host calls [`Protocol::step`] with the time on its own monotonic
-//! clock and with what happened; out come requests to the store, orders to the host, and what it owns until when.
+//! The host (`relay::lease`) calls [`Protocol::step`] with its monotonic time and an input. The
+//! step returns store requests, revocations and the current assignment.
+//!
+//! - **Safety:** at most one member of a group holds a given lane of a route at any time.
+//! - **Liveness:** once faults stop, every lane of every served route gets an owner.
+//!
+//! Safety wins: a member that cannot prove ownership owns nothing. It still writes and delivers its
+//! own new rows, but does not poll.
+//!
+//! # Protocol
+//!
+//! A group is one document: an ordered member list and an epoch (number and nonce) that identifies
+//! that list. Every change to the list or to a member's routes starts a new epoch. Slots follow
+//! from list positions, so members in the same epoch never overlap. Between epochs:
+//!
+//! **A member owns its lanes of epoch E only while every member of E has acknowledged E, and only
+//! until a deadline on its own clock.** A member acknowledges E (`ackedEpoch == E`) only after it
+//! has released all lanes of other epochs. A join includes an acknowledgement, so the same
+//! precondition applies. The deadline fences evicted members, which never acknowledge.
+//!
+//! ```text
+//! outside ─ read ─┬─ missing: create, wait one lease ─┬─▶ member ◀─────────────┐
+//!    ▲            └─ found: join ─────────────────────┘     │ all acked        │ ack
+//!    │                                                      ▼                  │
+//!    └─ drain ◀── document dropped or rolled back ─────── owner ─ new epoch ─▶ drain
+//!                                                           │                  ▲
+//!                                                           └─ expired: renew ─┘
+//! ```
+//!
+//! With heartbeat interval H, an owner starts no sends after 2 H without an acknowledged heartbeat.
+//! After 2.5 H its lease expires and it aborts in-flight sends. Peers may evict it after 3 H (one
+//! lease; the longer one if their intervals differ). The owner counts from when it *sent* its last
+//! acknowledged heartbeat. A peer counts from when it *received* the first reply with that counter.
+//!
+//! # Assumptions
+//!
+//! - **Store:** writes to one document are atomic, and durable once a majority acknowledges them.
+//!   Only replies to a member's own acknowledged writes are authoritative. Reads only choose
+//!   between create, join and standby; change hints only trigger an earlier heartbeat.
+//! - **Network:** requests may be lost, delayed or duplicated, and may outlive their sender. The
+//!   write filters make this harmless to safety. Replies later than 0.75 H are ignored.
+//! - **Clocks** need not agree, but their rates differ by at most 20% (3 H against 2.5 H).
+//! - **Host:** it checks the deadline before every send, reports `Drained` only when it holds
+//!   nothing, and uses a new process id at every start. A paused host may still finish its current
+//!   call, and its client may flush what it had already queued.
+//! - **The document** may be dropped at any time. It may be restored from a backup that is older
+//!   than one lease, provided that a member in the backup is still in the group.
+//!
+//! # Recovery rules
+//!
+//! - **Lease expired:** the first epoch observed afterwards may be stale. The member *renews* it
+//!   instead of owning it: it starts a new epoch, which all members must acknowledge. Before 2.5 H
+//!   no peer can have evicted it, so it resumes its epoch.
+//! - **Clock jump:** handled as an expiry, and the in-flight request counts as unanswered.
+//! - **Unanswered join:** a heartbeat under the new id shows whether the join was applied. If so,
+//!   the member renews, as after an expiry.
+//! - **Rollback:** a lower epoch, the same number with another nonce or member list, a missing own
+//!   entry or a regressed own heartbeat counter means that the document was replaced. The member
+//!   stops extending its deadline, drains, and joins under a new id.
+//! - **Creation:** owners under a dropped document may still be active. The creator has no
+//!   `ackedEpoch` and waits one lease to acknowledge. It must not leave, which would end the wait.
+//! - **Unknown `protocol`:** every write filters on the version. The member re-reads every H.
+//! - **Writes applied without a majority:** the member looks alive but owns nothing. After one
+//!   lease the host stops sending for long enough to be evicted.
+//!
+//! # Safety argument
+//!
+//! Suppose that A holds lanes of epoch E while B owns lanes of a later epoch F.
+//!
+//! 1. *A is a member of F.* B has observed A's `ackedEpoch == F`. Only A's ack or join writes that,
+//!    and an ack names F by number and nonce, however late it is applied. A sent it while holding
+//!    nothing and has owned no older epoch since. So A does not hold lanes of E.
+//! 2. *A left.* A sends `Leave` only while holding nothing.
+//! 3. *A was evicted.* The eviction matched a heartbeat counter that the evictor had received at
+//!    least one lease earlier. A sent all its acknowledged heartbeats before that receipt, so its
+//!    abort deadline has passed. A later heartbeat either makes the eviction's filter fail or,
+//!    after an expiry, makes A renew first. A pause that the evictor's clock missed only lengthens
+//!    the wait.
+//! 4. *E belongs to a dropped document.* No epoch of the new document is stable until its creator
+//!    acknowledges or is evicted, and both take one lease. A's heartbeats match nothing in the
+//!    meantime, so its lease expires.
+//! 5. *F belongs to a restored backup.* A member with an acknowledged write since the backup sees
+//!    the rollback and abandons its id, which never acknowledges again and takes one lease to
+//!    evict. Any other member has an expired lease and renews. That new epoch needs the
+//!    acknowledgement, or the eviction, of a member of the first kind.
+//!
+//! Liveness: silent members are evicted after one lease, drained members acknowledge at once, and a
+//! creator waits one lease. The model checks that all lanes are owned within 8 H of the last fault.
+//!
+//! # Counterexamples
+//!
+//! The model finds two owners when one of these rules is removed (`model/mutations.rs`).
+//!
+//! - *Renewal after expiry.* A pauses and a backup is taken. B evicts A and owns all lanes. The
+//!   backup is restored, and A wakes to find a stable epoch. Both own until B's next heartbeat.
+//! - *Monotonic own counter.* A is silent for 2 H, then sends a heartbeat. A backup from the start
+//!   of the silence is restored. B reads the counter it has watched for a lease and evicts A.
+//! - *The nonce.* A and B own lanes of epoch 2 and the document is dropped. A duplicate of A's
+//!   create makes a new one, C's join starts another epoch 2, and a duplicate of A's ack completes
+//!   it. C owns lanes that B still owns.
+//!
+//! Given renewal, safety does not need the eviction's counter filter, nor that a heartbeat never
+//! re-adds a member to an existing document. The filters stay: one prevents evicting a live member,
+//! the other recreating a dropped document without the wait.
+//!
+//! # Not covered
+//!
+//! - A backup taken while all its members were silent and restored after all were replaced, if one
+//!   of them wakes within 2 H of the restore. It cannot tell this from a primary election, and a
+//!   fix would add 2.5 H to every election that expires a whole group.
+//! - Any other loss of a majority-acknowledged write.
+//! - A document dropped while members use different intervals: the creator waits only its own 3 H.
+//! - Exclusion between groups, or between a group and static slots. Route claims provide that
+//!   (`relay::lease::claims`), with a possible brief overlap after a suspension of minutes.
 
 mod assignment;
 mod document;
@@ -24,22 +136,24 @@ use crate::model::clock::BootInstant;
 use document::IdGenerator;
 use state::Membership;
 
-/// What happens to a member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Input {
-    /// Time has passed.
     Tick,
-    /// What came of the request of this number. Any but the one awaited is ignored.
-    Reply { request_id: u64, response: Response },
-    /// A look at the document showed that something else than a beat changed, or it was the first.
+    /// The response to a request. Ignored unless that request is still in flight.
+    Reply {
+        request_id: u64,
+        response: Response,
+    },
+    /// A hint that the document changed, ignoring heartbeats, or was polled for the first time.
     Changed,
-    /// The host holds nothing any more: everything in flight was resolved or cut since this order was given.
-    Drained { revocation: u64 },
-    /// The host serves these routes from now on.
+    /// The host has finished or aborted all work that this revocation covers.
+    Drained {
+        revocation: u64,
+    },
     SetRoutes(Routes),
-    /// The host's clock cannot be trusted over the last while (the wall clock ran ahead of it by a beat).
+    /// The wall clock jumped ahead by a heartbeat interval, so the host may have been suspended.
     ClockJump,
-    /// Let go of everything and leave the group.
+    /// Release all lanes and leave the group.
     Leave,
 }
 
@@ -51,13 +165,12 @@ pub struct Protocol {
     now: BootInstant,
     state: State,
     holding: Holding,
-    /// Send of the last acknowledged beat or join: ownership is counted from here. It outlives the membership, so
-    /// that what is still held of it is cut in time. A creation sets it too, to no effect: the wait is longer.
+    /// When the last acknowledged heartbeat, join or create was sent. Deadlines count from here. It
+    /// outlives the membership, so that remaining work is still aborted in time.
     renewed_at: Option<BootInstant>,
-    /// The request without a reply, which is the last one, and when it was sent.
+    /// The unanswered request, if any, and when it was sent.
     in_flight: Option<(BootInstant, Request)>,
     leaving: bool,
-    /// After a failure, nothing is sent before this.
     retry_at: BootInstant,
     last_request: u64,
     last_revocation: u64,
@@ -67,10 +180,9 @@ pub struct Protocol {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum State {
-    /// Not in a document, and this is the next thing to try.
+    /// Not a member. Holds the next step towards joining.
     Outside(JoinStep),
     Member(Membership),
-    /// Has left for good.
     Left,
 }
 
@@ -85,16 +197,17 @@ enum JoinStep {
     },
 }
 
-/// What the host may have in its hands: between the first hand-over in an epoch and the word that all of it is let go.
+/// The lanes in which the host may have work in flight.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 enum Holding {
-    /// Nothing, of any epoch. Only now may an epoch be acknowledged or a document joined.
+    /// Acknowledging an epoch and joining are allowed only in this state.
     #[default]
     Nothing,
-    /// Lanes of this epoch.
     Lanes(Epoch),
-    /// It has been told to let go by the last order, and has not said that it has.
-    Releasing { abort: bool },
+    /// The latest revocation is not yet confirmed by [`Input::Drained`].
+    Releasing {
+        abort: bool,
+    },
 }
 
 impl Holding {
@@ -104,7 +217,7 @@ impl Holding {
 }
 
 impl Protocol {
-    /// `process` is a name drawn anew at every start. The first request comes from the first step.
+    /// `process` must be unique to this process start. The first step issues the first request.
     pub fn new(process: &str, routes: Routes, timing: Timing, now: BootInstant) -> Protocol {
         Protocol {
             timing,
@@ -124,7 +237,7 @@ impl Protocol {
         }
     }
 
-    /// The only way in. Time first, then what came, then what follows from both.
+    /// Advances the time, applies `input`, and returns the outputs for the host to act on.
     pub fn step(&mut self, now: BootInstant, input: Input) -> Vec<Output> {
         self.now = self.now.max(now);
         self.check_timeouts();
@@ -135,18 +248,16 @@ impl Protocol {
         std::mem::take(&mut self.outputs)
     }
 
-    /// As it was last told to the host.
     #[cfg(test)]
     pub fn assignment(&self) -> &Assignment {
         &self.assignment
     }
 
-    /// The routes that the host serves, as it said last.
     pub fn routes(&self) -> &Routes {
         &self.routes
     }
 
-    /// The document as last acknowledged, for whoever wants to report on the group.
+    /// Returns the group document from the last acknowledged write.
     pub fn group(&self) -> Option<&GroupState> {
         match &self.state {
             State::Member(member) => member.group.as_ref(),
@@ -154,7 +265,7 @@ impl Protocol {
         }
     }
 
-    /// The id it has in that document, or may have.
+    /// Returns this member's id, even if its join is still unconfirmed.
     pub fn member_id(&self) -> Option<&UniqueId> {
         match &self.state {
             State::Member(member) => Some(&member.id),
@@ -162,7 +273,7 @@ impl Protocol {
         }
     }
 
-    /// From when on nothing may be in flight of what the host holds; none where it holds nothing, or that has passed.
+    /// Returns when in-flight work must be aborted, or `None` if nothing is held or it has passed.
     pub fn abort_deadline(&self) -> Option<BootInstant> {
         match self.holding {
             Holding::Nothing => None,
@@ -170,12 +281,11 @@ impl Protocol {
         }
     }
 
-    /// Nothing is owned, held or asked for ever again.
     pub fn has_left(&self) -> bool {
         self.state == State::Left
     }
 
-    /// When the next tick is needed, if nothing else comes before.
+    /// Returns when the host must send [`Input::Tick`] if no other input arrives first.
     pub fn next_tick(&self) -> BootInstant {
         let request_at = match (&self.in_flight, &self.state) {
             (Some((sent_at, _)), _) => Some(*sent_at + self.timing.timeout),
@@ -215,7 +325,7 @@ impl Protocol {
         }
     }
 
-    /// Too long without an acknowledged beat: whatever is held is cut, and this epoch is not owned again.
+    /// Aborts all work and forces a renewal before lanes are owned again.
     fn expire_lease(&mut self) {
         self.renewed_at = None;
         if let State::Member(member) = &mut self.state {
@@ -231,7 +341,7 @@ impl Protocol {
         }
     }
 
-    /// Answers whether a document was learnt just now.
+    /// Returns `true` if the input refreshed the group document.
     fn handle_input(&mut self, input: Input) -> bool {
         match input {
             Input::Tick => {}
@@ -248,7 +358,7 @@ impl Protocol {
                 }
             }
             Input::SetRoutes(routes) => self.routes = routes,
-            // As if a lapse had just been noticed; and what is under way may be older than it seems.
+            // The lease may have expired, and the in-flight request may be older than it appears.
             Input::ClockJump => {
                 self.on_no_reply();
                 self.expire_lease();
@@ -320,7 +430,7 @@ impl Protocol {
         }
     }
 
-    /// The document we were in is not there any more. The deadline is, and moves no further.
+    /// Starts over after losing the membership. The current deadline stays but is not extended.
     fn reset(&mut self) {
         self.state = State::Outside(JoinStep::Read);
     }
@@ -333,7 +443,7 @@ impl Protocol {
         }
     }
 
-    /// Compares what is held with what the document grants.
+    /// Acquires or revokes lanes to match the epoch that the document grants.
     fn reconcile(&mut self) {
         match &self.state {
             State::Member(member) if !self.leaving => {
@@ -356,7 +466,7 @@ impl Protocol {
     fn revoke(&mut self, abort: bool) {
         match self.holding {
             Holding::Lanes(_) => self.last_revocation += 1,
-            // An order to let go may become one to cut, and never the other way round.
+            // A drain can escalate to an abort, but not the reverse.
             Holding::Releasing { abort: false } if abort => {}
             Holding::Nothing | Holding::Releasing { .. } => return,
         }
@@ -369,7 +479,7 @@ impl Protocol {
         });
     }
 
-    /// Asks the store for at most one thing. `fresh`: a document was learnt just now.
+    /// Sends at most one request. `refreshed` is `true` if this step refreshed the document.
     fn send_next(&mut self, refreshed: bool) {
         if self.in_flight.is_some() || self.now < self.retry_at {
             return;
@@ -397,7 +507,7 @@ impl Protocol {
         matches!(&self.state, State::Member(member) if member.may_leave())
     }
 
-    /// From outside. A join says "I have stood down", so nothing may be held.
+    /// A join acknowledges the epoch it starts, so it must wait until nothing is held.
     fn join_request(&mut self, step: JoinStep) -> Option<Request> {
         if !self.holding.is_empty() || self.leaving {
             return None;
@@ -427,7 +537,7 @@ impl Protocol {
         })
     }
 
-    /// As a member: a beat that is due comes before all else, and evicting before acknowledging, which it would undo.
+    /// A due heartbeat has priority. Evictions precede acks, because they start a new epoch.
     fn member_request(&mut self, refreshed: bool) -> Option<Request> {
         let (now, timing) = (self.now, &self.timing);
         let State::Member(member) = &mut self.state else {
@@ -475,7 +585,6 @@ impl Protocol {
             .then(|| member.start_heartbeat(now))
     }
 
-    /// Tells the host what it owns, derived anew from everything known at every step.
     fn emit_assignment(&mut self) {
         let assignment = self.compute_assignment();
         if assignment != self.assignment {
@@ -507,7 +616,7 @@ impl Protocol {
                 return Err(IdleReason::Draining);
             }
         }
-        // Routes the document lists for us but the host no longer serves are nobody's until the next epoch.
+        // Our slot of a route that we no longer serve stays unowned until the next epoch.
         let slots = group.slots(&member.id, &self.routes);
         if slots.is_empty() {
             let is_serving = !self.routes.is_empty() && group.serves(&member.id);

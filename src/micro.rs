@@ -1,4 +1,4 @@
-//! What the microbenchmarks measure: the steps of a row within this process. Not part of the API.
+//! Per-row operations exposed for the microbenchmarks. Not part of the public API.
 
 use std::{collections::HashSet, hint::black_box};
 
@@ -11,10 +11,10 @@ use crate::{
     store::{decode, encode},
 };
 
-/// One step, done once by each call.
+/// Runs one benchmark iteration per call.
 pub type Step = Box<dyn FnMut()>;
 
-/// The steps by name.
+/// Returns each benchmark with its name.
 pub fn steps() -> Vec<(&'static str, Step)> {
     vec![
         ("encode", encode_step()),
@@ -24,19 +24,16 @@ pub fn steps() -> Vec<(&'static str, Step)> {
     ]
 }
 
-/// A row to BSON.
 fn encode_step() -> Step {
     let row = row();
     Box::new(move || drop(black_box(encode(black_box(&row)))))
 }
 
-/// And back.
 fn decode_step() -> Step {
-    let raw = encode(&row()).expect("a document of text");
+    let raw = encode(&row()).expect("the sample row is valid BSON");
     Box::new(move || drop(black_box(decode(black_box(&raw)))))
 }
 
-/// A change to a body.
 fn render_step() -> Step {
     let change = change();
     Box::new(move || {
@@ -45,7 +42,7 @@ fn render_step() -> Step {
     })
 }
 
-/// A row that is read, given to one worker, answered and written.
+/// Tracks one row from claim to recorded completion.
 fn in_flight_step() -> Step {
     let in_flight = InFlight::new(10_000);
     let routes = RouteSet::single(0);
@@ -69,7 +66,7 @@ fn row() -> Row {
     }
 }
 
-/// Of an entity with a few fields of each kind, 1 KB.
+/// Returns a change of about 1 KB with a mix of field types.
 fn change() -> Change {
     let state = |volume: i64| {
         doc! {

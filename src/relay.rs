@@ -1,28 +1,20 @@
-//! Delivers the rows of this process's collections, and writes down what became of them.
+//! The relay: delivers outbox rows to sinks and records the outcomes.
 //!
 //! ```text
-//!  who brings a row                     who sends it                  who writes it down
-//!
-//!  commit   this service wrote it ─┐                   ┌─ worker: RabbitMQ ─┐
-//!  tail     a change stream       ─┼─► dispatcher ─────┼─ worker: webhook  ─┼─► settler ─► one update of the row
-//!  sweep    what was left behind  ─┘   one a collection└─ worker: file     ─┘   one a collection
-//!  stream   in commit order ───────────────────────────── worker: warehouse ─┘
+//!  commit hook ─────┐               ┌─ worker: RabbitMQ ─┐
+//!  change listener ─┼─► dispatcher ─┼─ worker: webhook ──┼─► completer ─► batched row updates
+//!  pump ────────────┘               └─ worker: file ─────┘       ▲
+//!  ordered stream ─────► ordered sink ───────────────────────────┘
 //! ```
 //!
-//! - A [source] brings rows. Commit, tail and sweep bring them to the dispatcher. The stream of an ordered sink delivers them itself, and has its
-//!   worker judge the answers.
-//! - The [dispatcher] gives a row to the worker of every sink that it is owed to, once, whichever source brought it.
-//! - A [worker] feeds one sink: it makes messages, delivers them, and turns each answer into a [fate](crate::store::Fate).
-//! - The [settler] writes the fates of many rows together. Nobody else writes down what became of a delivery.
+//! Each outbox has its own [dispatcher] and [completer]. Each sink has one [worker] per process.
 //!
-//! This process alone remembers which rows are [in flight](in_flight), and answers that are not written yet. All else stands in the row. So a replica
-//! that dies leaves nothing behind that anyone has to clean up, and forgets the answers of the last second: those attempts are made again and were not
-//! counted, even if a sink had accepted. The replicas share the rows by their [lanes](crate::relay::lease). When the dead one's lease has run out, another takes
-//! over its lanes, and delivers each row once that is due. A row that was just inserted is due at its `pending`, a time that its writer has put some
-//! intervals ahead to deliver it first.
+//! Only [in-flight rows](in_flight) and unwritten outcomes live in memory, so a crash needs no
+//! cleanup. Once the crashed instance's [lease] expires, another instance takes over its lanes and
+//! repeats the unrecorded attempts as their rows become due.
 //!
-//! A shutdown has every loop end by itself: sources stop bringing rows, workers end when they have an answer for what they were given, settlers
-//! when all of that is written. Only then is the place among the replicas given up, so nobody else sends what is still being sent here.
+//! Shutdown stops the sources, drains the workers and flushes the completers. Only then does it
+//! release the lanes, so no other instance sends a row that is still in flight here.
 
 pub(crate) mod completer;
 pub(crate) mod dispatcher;
@@ -75,52 +67,52 @@ use source::{
 use supervisor::Supervisor;
 use worker::{SinkHandle, Worker, Workers};
 
-/// The longest a row waits for others to be written with, however long the interval.
+/// Upper bound on the time a completion waits to be batched with others.
 const MAX_LINGER: Duration = Duration::from_millis(500);
 
-/// How many rows are remembered of a kind, for each that may be in flight.
+/// Rows remembered for deduplication, as a multiple of `max_in_flight`.
 const DEDUP_FACTOR: usize = 10;
 
-/// The running loops of one process. Dropped, they are told to stop and drain by themselves.
+/// Handle to the relay's tasks. Dropping it starts a graceful shutdown in the background.
 pub(crate) struct Relay {
     settings: Settings,
     pub(crate) leases: Leases,
     pub(crate) dispatchers: Dispatchers,
     registry: Arc<RegistryCache>,
     pub(crate) errors: TaskErrors,
-    /// Where loops are started.
     tasks: mpsc::UnboundedSender<Task>,
     flush_rx: watch::Receiver<bool>,
     stop: CancellationToken,
-    /// Cancelled when no worker sends anything any more.
+    /// Cancelled once all delivery tasks have ended.
     drained: CancellationToken,
-    /// Cancelled when a loop died; the others stop then, in good order.
+    /// Cancelled when a task panics, which also shuts the relay down.
     pub(crate) crashed: CancellationToken,
     _stop_guard: DropGuard,
-    /// Resolves when nothing runs any more, to the rows that the shutdown left.
     finished: Shared<BoxFuture<'static, ShutdownReport>>,
 }
 
-/// A loop, by when it has to end.
+/// A background task, classified by the shutdown phase in which it ends.
 pub(super) enum Task {
-    /// Before what was sent is written down: whatever brings rows or sends them.
+    /// Reads or sends rows. Ends first.
     Delivery(BoxFuture<'static, ()>),
-    /// After that.
+    /// Ends after all delivery tasks, so that it can record their outcomes.
     Completion(BoxFuture<'static, ()>),
 }
 
-/// The rows that a shutdown left to the next start, or to other replicas. None is lost: they are in the database.
+/// Counts of the rows that were unfinished at shutdown.
+///
+/// These rows remain in the outbox and are delivered by another instance or after a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShutdownReport {
-    /// Rows whose publication had no answer yet; they may or may not have left.
+    /// Rows that a sink had not acknowledged yet. The sink may have received them.
     pub in_flight: usize,
-    /// Rows for which a sink has answered, and MongoDB does not have the answer yet; their messages may be sent again.
+    /// Rows whose outcome was not yet written to MongoDB. Their messages may be sent again.
     pub unwritten: usize,
 }
 
 impl Relay {
-    /// Is a member from now on; nothing is delivered before a collection is [taken up](Self::take_up).
+    /// Starts the relay. It delivers nothing until an outbox is [attached](Self::attach).
     pub(crate) fn start(
         settings: &Settings,
         membership: Membership,
@@ -132,7 +124,7 @@ impl Relay {
             tasks: mut delivery_tasks,
             stop,
         } = workers;
-        // Delivery can start before the registrar's first read completes.
+        // Delivery can start before the registry maintainer's first refresh completes.
         registry::apply_pauses(&workers, &registry.snapshot());
         let dispatchers = Dispatchers {
             workers: workers.into(),
@@ -168,9 +160,8 @@ impl Relay {
             crashed: crashed.clone(),
             leave: membership.leave,
             dispatchers: dispatchers.clone(),
-            grace: settings.shutdown_timeout,
+            shutdown_timeout: settings.shutdown_timeout,
         };
-        // The task that ends all others does not panic.
         let finished = tokio::spawn(supervisor.run()).map(Result::unwrap_or_default);
         Self {
             settings: settings.clone(),
@@ -188,7 +179,7 @@ impl Relay {
         }
     }
 
-    /// Delivers the rows of these collections from now on, each in the share of the lanes it gets.
+    /// Starts delivering the rows of these outboxes, in the lanes assigned to this instance.
     pub(crate) async fn attach(
         &self,
         components: Vec<(Store, Arc<Routes>)>,
@@ -200,7 +191,8 @@ impl Relay {
             subscribers.push(subscriber);
             self.registry.attach(store.collection());
             let timer = Arc::<PumpTimer>::default();
-            // All collections together remember as many rows as one alone would, but each at least those in flight, or of a few updates.
+            // Outboxes share the deduplication budget. Each gets at least `max_in_flight` rows and
+            // at least five completer batches.
             let capacity = self.settings.max_in_flight as usize * (DEDUP_FACTOR / total).max(1);
             let capacity = capacity.max(5 * completer::BATCH_SIZE);
             let in_flight = InFlight::new(capacity);
@@ -250,13 +242,13 @@ impl Relay {
             self.dispatchers.add(&outbox.dispatcher);
             outboxes.push(Arc::new(outbox));
         }
-        // Whoever is told of lanes finds the collections that have them.
+        // Join last, so that the dispatchers exist by the time lanes are assigned.
         self.leases.join(subscribers).await;
         outboxes
     }
 
-    /// Starts what brings rows: for the sinks that are given them in no order a sweep for the rows that owe everything; a stream for each
-    /// of the `ordered` ones; and for each sink a sweep for what it is owed at a time of its own.
+    /// Starts one pump for new rows, shared by the unordered sinks, one retry pump per sink, and
+    /// one stream per ordered sink.
     fn start_sources(
         &self,
         dispatcher: Arc<Dispatcher>,
@@ -285,7 +277,6 @@ impl Relay {
         AttachedOutbox { dispatcher, pumps }
     }
 
-    /// Says that what is served here is served, for as long as it is, and gives up what nobody serves any more.
     pub(crate) fn start_registry(&self) {
         let maintainer = RegistryMaintainer::new(self);
         self.spawn(Task::Completion(
@@ -293,8 +284,9 @@ impl Relay {
         ));
     }
 
-    /// Starts a tail over all collections, those too that are taken up later. `unknown` is told of rows of a collection
-    /// that is not taken up, where `all` outbox collections are followed.
+    /// Starts one change listener for all outboxes, including those attached later.
+    ///
+    /// With `all_outboxes`, an insert into an unattached outbox notifies `discovery`.
     pub(crate) fn start_listener(
         &self,
         database: &Database,
@@ -312,27 +304,25 @@ impl Relay {
         self.spawn_cancellable(listener.run());
     }
 
-    /// Tells the metrics what each sink is owed, of every collection that is taken up, and `with_backlog` how much waits in all.
+    /// Starts updating the per-sink backlog gauges and, if `with_backlog`, the per-outbox totals.
     pub(crate) fn start_gauges(&self, with_backlog: bool) {
         self.spawn_cancellable(Gauges::new(self, with_backlog).run());
     }
 
-    /// Runs a loop until it ends by itself or the relay takes nothing more.
     pub(crate) fn spawn_cancellable(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         let cancellable = async move {
-            // None where it was stopped.
             let _ = stop.run_until_cancelled(task).await;
         };
         self.spawn(Task::Delivery(cancellable.boxed()));
     }
 
     fn spawn(&self, task: Task) {
-        // Refused only after the end of all.
+        // Fails only after the supervisor has exited.
         let _ = self.tasks.send(task);
     }
 
-    /// Polls `collection` once and waits until the outcomes are written or the relay has stopped.
+    /// Polls `outbox` once and waits until the outcomes are written or the relay has stopped.
     pub(crate) async fn run_once(&self, outbox: &AttachedOutbox) -> Result<()> {
         let poll = async {
             for pump in &outbox.pumps {
@@ -349,38 +339,35 @@ impl Relay {
         }
     }
 
-    /// Whether the relay is stopping: it delivers no row that is written from now on.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stop.is_cancelled()
     }
 
-    /// Stops taking, drains and writes within the grace, leaves its lanes to others, and says what was left behind.
-    /// Called again, it says the same at once. Cancel safe: the loops go on draining.
+    /// Drains for up to the shutdown timeout, releases the lanes, and reports unfinished rows.
+    ///
+    /// Idempotent and cancel safe: draining continues in the background.
     pub(crate) async fn shutdown(&self) -> ShutdownReport {
         self.stop.cancel();
         self.finished.clone().await
     }
 }
 
-/// A collection whose rows are delivered.
 pub(crate) struct AttachedOutbox {
     pub(crate) dispatcher: Arc<Dispatcher>,
     pumps: Vec<Arc<tokio::sync::Mutex<Pump>>>,
 }
 
-/// The dispatchers of all collections that this process delivers, and the workers that they give rows to.
 #[derive(Clone, Default)]
 pub(crate) struct Dispatchers {
     inner: Arc<Mutex<Inner>>,
     pub(crate) workers: Arc<[Arc<Worker>]>,
-    /// The one tail tells here how far it has come, and the sweeps of all collections ask.
+    /// Written by the change listener and read by every outbox's pump.
     progress: Arc<StreamProgress>,
 }
 
 #[derive(Default)]
 struct Inner {
     dispatchers: Vec<Arc<Dispatcher>>,
-    /// Whether there is a tail.
     is_listening: bool,
 }
 
@@ -397,7 +384,7 @@ impl Dispatchers {
         lock(&self.inner).dispatchers.clone()
     }
 
-    /// A tail is about to open, for those collections too that come later, or it has ended.
+    /// Starts or stops tracking rows for the change listener, also in outboxes attached later.
     fn set_listening(&self, is_open: bool) {
         let mut inner = lock(&self.inner);
         inner.is_listening = is_open;
@@ -410,7 +397,6 @@ impl Dispatchers {
         }
     }
 
-    /// The rows that this process has in memory and has not finished.
     fn shutdown_report(&self) -> ShutdownReport {
         let inner = lock(&self.inner);
         let mut report = ShutdownReport::default();

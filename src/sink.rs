@@ -1,12 +1,8 @@
-//! What a sink is: a named destination that takes messages and answers for each of them.
+//! Sinks: named destinations that receive messages and report an outcome for each.
 //!
-//! Sinks know messages, never MongoDB. Each has its own name, and everything that is remembered of what a row owes goes
-//! by it: under another name it is another sink. None waits for another: what is in flight, what is remembered and when
-//! it is tried again is kept for each by itself.
-//!
-//! Each is a [`Destination`]: it is given one message at a time, and many at once. A sink of the application's own ([`Sink`]) is
-//! given batches, one after the other; [`batched`] makes the one of the other. One to which the order of the commits is kept
-//! ([`Order`]) is given its batches past the queue, by who keeps that order.
+//! Delivery state is keyed by sink name, so renaming a sink creates a new one. Each sink has its
+//! own in-flight limit and retry state. The relay sends single messages through a [`Transport`],
+//! and [`SinkDriver`] adapts a batch-oriented [`Sink`] to it.
 
 #[cfg(feature = "amqp")]
 pub(crate) mod amqp;
@@ -44,137 +40,137 @@ pub(crate) use driver::{DynSink, MAX_RETRY_AFTER, MIN_BACKOFF, SinkDriver};
 pub(crate) use handler::{Consumer, Handler};
 pub(crate) use limit::{InFlightLimit, Permit};
 
-/// A destination of the application's own.
+/// A custom destination for messages.
 ///
-/// It is given messages in batches, one batch at a time, and answers for each of them, in their order. A row may come
-/// again: a process may die between a delivery and its mark. So whoever must not do a thing twice remembers what it
-/// has done, by [`row`](Message::row) and [`label`](Message::label) together.
+/// A sink receives one batch at a time and returns an [`Outcome`] per message. Delivery is at least
+/// once, so deduplicate by [`row_id`](Message::row_id) and [`label`](Message::label) together.
 ///
-/// What becomes of an answer:
-///
-/// | answer | |
+/// | Result | Effect |
 /// | --- | --- |
-/// | [`Accepted`](Verdict::Accepted), [`Duplicate`](Verdict::Duplicate) | the message is done |
-/// | [`Rejected`](Verdict::Rejected) | it is given up at once; those behind it go on |
-/// | [`Failed`](Verdict::Failed) | an attempt is counted, and it is tried again at a time of its own; said of all of several messages, it is said of the destination, and none is counted |
-/// | [`Busy`](Verdict::Busy) | nothing is counted |
-/// | one of these two for every message of a batch | the sink rests; if there is another answer among them, only the messages of which it is said have to wait |
-/// | [`Paused`](Verdict::Paused) | no replica gives it anything more, until it is resumed |
-/// | an error, a panic, no answer in [time](crate::Settings::sink_timeout) | the batch is halved until what fails is alone, and that is as [`Failed`](Verdict::Failed) |
-/// | an error that is [`Unreachable`] | nothing is counted, and the sink rests |
-/// | `Busy` without a time for all of a batch | nothing is counted, and the next batch is half as large, since one message may be to blame; a message that was alone comes again after the others |
-/// | a batch all of which is rejected | is halved too: perhaps it was for the company |
+/// | [`Delivered`](Outcome::Delivered), [`Duplicate`](Outcome::Duplicate) | The message is complete. |
+/// | [`Reject`](Outcome::Reject) | The message is dead-lettered. A fully rejected batch is bisected first. |
+/// | [`Retry`](Outcome::Retry) | Counts an attempt and schedules a retry. |
+/// | [`Throttled`](Outcome::Throttled) | Delays the message without counting an attempt. |
+/// | `Retry` or `Throttled` for the whole batch | The sink backs off. No attempt counts, except for `Retry` in a batch of one. |
+/// | `Throttled` without a delay for the whole batch | Also halves the next batch. A single message is retried after the others. |
+/// | [`Pause`](Outcome::Pause) | All instances stop sending until the sink is resumed. |
+/// | An [`Unavailable`] error | The sink backs off without counting an attempt. |
+/// | Another error, a panic or a [timeout](crate::Settings::sink_timeout) | The batch is bisected, and the failing message is treated as `Retry`. |
 ///
-/// A sink rests for as long as it asked for, else a tenth of a second at first, doubling with each failure until it accepts
-/// something, and at most one [interval](crate::Settings::interval). What is tried again when, and what is given up, is its
-/// [`Policy`].
+/// Unless the sink requests a delay, backoff starts at 100 ms and doubles until a delivery
+/// succeeds, up to the poll [interval](crate::Settings::interval).
+/// [`RetryPolicy`](crate::RetryPolicy) controls per-message retries and dead-lettering. With
+/// [`SinkOptions::commit_order`](crate::SinkOptions::commit_order), a failed message blocks later
+/// ones.
 ///
-/// Where the order of the commits is kept, nothing goes on past what is not taken, and [`SinkOptions::ordered`] says what becomes of it.
+/// # Cancel safety
 ///
-/// A delivery that is dropped before it has answered counts as not delivered: after the time-out, when lanes are
-/// handed to another replica, and when the outbox shuts down. It must not block its thread.
+/// The `send` future is dropped on timeout, rebalance and shutdown, and its messages then count as
+/// undelivered. It must not block the thread.
 ///
 /// ```
-/// use toa_outbox::{BoxError, Message, Sink, Verdict};
+/// use toa_outbox::{BoxError, Message, Outcome, Sink};
 ///
 /// struct Printer;
 ///
 /// impl Sink for Printer {
-///     async fn deliver(&self, batch: &[Message]) -> Result<Vec<Verdict>, BoxError> {
-///         batch.iter().for_each(|message| println!("{} {}", message.label(), message.row()));
-///         Ok(vec![Verdict::Accepted; batch.len()])
+///     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+///         batch.iter().for_each(|message| println!("{} {}", message.label(), message.row_id()));
+///         Ok(vec![Outcome::Delivered; batch.len()])
 ///     }
 /// }
 /// ```
 pub trait Sink: Send + Sync + 'static {
-    /// Takes these messages, at least one, and answers for each, in the same order: at most 100, or those of as many
-    /// rows as [`SinkOptions::ordered`] and [`SinkOptions::audit`] say.
+    /// Delivers a non-empty batch and returns one outcome per message, in order.
+    ///
+    /// A batch has at most 100 messages, except in the `commit` and `audit` ordering modes, where
+    /// [`SinkOptions`](crate::SinkOptions) sets the number of rows.
     ///
     /// # Errors
     ///
-    /// What keeps all of them from being delivered. Its text is logged.
+    /// Return an error if the whole batch failed. Its text is logged.
     fn send(
         &self,
         batch: &[Message],
     ) -> impl Future<Output = Result<Vec<Outcome>, BoxError>> + Send;
 
-    /// How many of these messages, from the first on, go into one delivery; the rest go into others, in their order. At least one
-    /// does, whatever it says. Asked right before, and for fewer again where a delivery failed, so it is to be quick. All of them, unless it is said here.
+    /// Returns how many leading messages fit in one [`send`](Self::send). Defaults to all.
+    ///
+    /// The result is raised to at least 1. This is called before every send, so keep it cheap.
     fn batch_len(&self, batch: &[Message]) -> usize {
         batch.len()
     }
 
-    /// How much it is given at a time of what is not [new](Message::is_live), where its [options](SinkOptions::safety) do not say so. There is
-    /// no limit, unless it is said here.
+    /// Returns the default rate limit for backlog messages, or `None` (the default) for no limit.
+    ///
+    /// [`SinkOptions::rate_limit`](crate::SinkOptions::rate_limit) overrides it.
     fn rate_limit(&self) -> Option<RateLimit> {
         None
     }
 }
 
-/// A sink's answer for one message; see [`Sink`] for what becomes of it.
+/// The result of sending one message. See [`Sink`] for how the relay handles each variant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// The destination has it, and has taken responsibility for it.
+    /// The destination acknowledged the message.
     Delivered,
-    /// The destination had it already.
+    /// The destination had already received the message.
     Duplicate,
-    /// The destination will never take it, for this reason.
+    /// The message failed permanently, for the given reason.
     Reject(String),
-    /// This message failed, for this reason. It is sent again later, and the attempt is counted, unless all of several messages in a batch failed.
+    /// The message failed for the given reason and should be retried.
     Retry(String),
-    /// The destination takes nothing at the moment. That is no message's fault, so no attempt is counted. If it took other messages of the batch, only
-    /// this one waits: an interval, if it does not say for how long.
+    /// The destination is temporarily refusing messages. No attempt is counted.
     Throttled {
-        /// Why, in one line.
+        /// A one-line explanation.
         reason: String,
-        /// When it wants to be asked again, at the earliest; none: it does not say.
+        /// Minimum delay before a retry, clamped to between 100 ms and 24 hours. If `None` and the
+        /// rest of the batch succeeded, the message waits one poll interval.
         retry_after: Option<Duration>,
     },
-    /// The destination asks for nothing more, until an operator resumes the sink.
+    /// Pauses the sink until an operator resumes it.
     Pause {
-        /// Why, in one line.
+        /// A one-line explanation.
         reason: String,
-        /// By which it is resumed, 1 to 128 letters, digits or `_ -`; none, or another: one is made up.
+        /// Identifies this pause when resuming: 1 to 128 letters, digits, `_` or `-`. An id is
+        /// generated if this is `None` or invalid.
         circuit: Option<String>,
-        /// When the destination thinks that it may be resumed; for the operator, nothing waits for it.
+        /// Suggested time until resuming. It is only shown to the operator.
         retry_after: Option<Duration>,
     },
 }
 
-/// The error of a [delivery](Sink::deliver) that nobody received: the destination was not there. No message is to blame, so
-/// none is tried alone, and no attempt is counted.
+/// An error for [`Sink::send`] to return when the destination is unreachable.
+///
+/// The sink backs off without bisecting the batch or counting an attempt.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Unavailable(String);
 
 impl Unavailable {
-    /// Why, in one line.
+    /// Creates the error from a one-line explanation.
     pub fn new(reason: impl Into<String>) -> Self {
         Self(reason.into())
     }
 }
 
-/// What a destination says of one message.
+/// The result of sending one message through a [`Transport`]. Reasons are single lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SendResult {
-    /// It has the message.
     Delivered,
-    /// This message failed, for itself. Why, in one line, as the following.
     Retry(String),
-    /// It will never take this message.
     Reject(String),
-    /// It takes nothing at the moment, or was not there: no message is to blame. It may have this one all the same.
+    /// A temporary failure that counts no attempt. The message may still have been delivered.
     Throttled {
         reason: String,
-        /// For how long messages of this kind need not be tried, where others may be; none: that is true of all of them, and the
-        /// destination [says](Destination::open) when it takes messages again.
+        /// The delay for this message. If `None`, the whole sink is affected, and
+        /// [`Transport::availability`] signals its recovery.
         retry_after: Option<Duration>,
     },
 }
 
 impl SendResult {
-    /// The destination, and with it every message.
     pub(crate) fn unavailable(reason: impl Into<String>) -> Self {
         Self::Throttled {
             reason: reason.into(),
@@ -182,7 +178,7 @@ impl SendResult {
         }
     }
 
-    /// Why it does not have the message; nothing if it has.
+    /// Returns the failure reason, or an empty string on success.
     pub(crate) fn reason(&self) -> &str {
         match self {
             Self::Delivered => "",
@@ -190,7 +186,6 @@ impl SendResult {
         }
     }
 
-    /// Messages of this kind.
     pub(crate) fn throttled(retry_after: Duration, reason: impl Into<String>) -> Self {
         Self::Throttled {
             reason: reason.into(),
@@ -199,41 +194,40 @@ impl SendResult {
     }
 }
 
-/// Where the messages of one sink go. Its [worker](crate::relay::worker) gives it one at a time, and has many under way.
+/// Sends individual messages for a [worker](crate::relay::worker), many of them concurrently.
 pub(crate) trait Transport: Send + Sync + 'static {
-    /// Delivers one message, and answers once its fate is known. Dropped, the message may still leave.
+    /// Sends a message and waits for its result. Dropping the future may not stop the send.
     fn deliver(&self, message: Message) -> BoxFuture<'_, SendResult>;
 
-    /// What it takes at the moment, told when that changes.
+    /// Subscribes to changes in availability.
     fn availability(&self) -> watch::Receiver<Availability>;
 
-    /// What is wrong with parts of it, a line each, where others may take messages.
+    /// Returns a one-line description of each current health issue.
     fn health_issues(&self) -> Vec<(IssueScope, String)> {
         Vec::new()
     }
 
-    /// Cancelled when its loop has ended, which it does by a defect alone while somebody has it.
+    /// Cancelled when the background task exits, which is a bug while a handle exists.
     fn stopped(&self) -> &CancellationToken;
 
-    /// Ends what is under way, so that nothing given to it can leave any more. What is given to it later may.
+    /// Aborts all in-flight sends. Later sends are unaffected.
     fn abort(&self);
 }
 
-/// What a destination takes at the moment.
+/// Which messages a sink currently accepts. `FreshOnly` means that the backlog is rate limited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Availability {
-    /// It is away, rests, or is paused.
+    /// Disconnected, backing off or paused.
     Closed,
-    /// There is no room for a backlog.
     FreshOnly,
     Open,
 }
 
-/// Why this cannot be the name of a sink. Names are kept in rows, in routes and on command lines.
+/// Returns why `name` is not a valid sink name. Names appear in rows, routes and CLI arguments.
 pub(crate) fn name_error(name: &str) -> Option<&'static str> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
     match name {
-        AMQP => Some("that is the broker's"),
+        AMQP => Some("this name is reserved for the AMQP sink"),
         name if (1..=100).contains(&name.len()) && name.chars().all(is_allowed) => None,
         _ => Some("expected 1 to 100 letters, digits or . _ - @"),
     }

@@ -1,4 +1,4 @@
-//! Every query on the outbox collection. Only this file and its parts know how a row is spelled.
+//! MongoDB storage. Only this module and its submodules know the stored document formats.
 
 pub(crate) mod access;
 #[cfg(feature = "sidecar")]
@@ -64,31 +64,27 @@ pub(crate) use state::{
     Attempt, DeadDelivery, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
 };
 
-/// How long one request may take before it counts as failed. Not a `maxTimeMS`, which adds up over the
-/// life of a cursor: a long drain is no fault.
+/// The client-side timeout of one request. `maxTimeMS` is unsuitable because it accumulates over
+/// the life of a cursor, and would abort a long drain.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many rows are changed by one update, where they are looked for first.
+/// The maximum number of rows that a lookup returns for a subsequent update.
 const BATCH_SIZE: i64 = 1000;
 
-/// The server's code for a hint at an index that is not there, `BadValue`.
+/// `BadValue`, which the server returns if a hinted index does not exist.
 const BAD_HINT: i32 = 2;
 
-/// What the name of an outbox collection is like, as a regular expression.
 const OUTBOX_PATTERN: &str = "._outbox$";
 
-/// The outbox collection of one component.
 #[derive(Clone)]
 pub(crate) struct Store {
     database: Database,
     rows: Collection<RawDocumentBuf>,
-    /// The same, through connections that may be held for long.
+    /// The same collection as `rows`, for change streams. May use a separate connection pool.
     stream_rows: Collection<Document>,
-    /// Whether a row without a digest is as bad as one with a wrong one.
     require_digest: bool,
-    /// Throttles warnings about missing indexes.
     log_throttle: Arc<Mutex<LogThrottle>>,
-    /// What carries updates to the server, where a test has them late or twice.
+    /// Lets tests delay or duplicate updates.
     #[cfg(test)]
     interceptor: Option<Interceptor>,
 }
@@ -99,7 +95,7 @@ pub(crate) type Interceptor =
 
 impl Store {
     pub(crate) fn new(database: &Database, collection: &str) -> Self {
-        // Whatever the connection string prefers: another member may not have yet what was just written.
+        // Override the connection string's read preference: a secondary may lack recent writes.
         let options = CollectionOptions::builder().selection_criteria(primary());
         Self {
             database: database.clone(),
@@ -118,25 +114,23 @@ impl Store {
         self
     }
 
-    /// The same, whose change stream holds other connections to the database while it waits.
+    /// Opens change streams through `database`, so that their long polls use its connection pool.
     #[cfg(feature = "sidecar")]
     pub(crate) fn with_stream_database(mut self, database: &Database) -> Self {
         self.stream_rows = database.collection(self.collection());
         self
     }
 
-    /// The same, with or without rows that have no digest.
     pub(crate) fn require_digest(mut self, require_digest: bool) -> Self {
         self.require_digest = require_digest;
         self
     }
 
-    /// A row of this collection that may be published, and what it owes.
     pub(crate) fn decode(&self, raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed> {
         let row = decode(raw)?;
         let problem = match state::parse_remaining(raw) {
             _ if self.require_digest && codec::lacks_digest(raw) => {
-                "digest is missing, and integrity = true wants one of every row"
+                "digest is missing, but `integrity = true` requires one"
             }
             Ok(remaining) => return Ok((row, remaining)),
             Err(problem) => problem,
@@ -150,17 +144,15 @@ impl Store {
         })
     }
 
-    /// `<database>.<collection>`, as errors and logs name it.
+    /// Returns `<database>.<collection>`, for errors and logs.
     pub(crate) fn name(&self) -> String {
         self.rows.namespace().to_string()
     }
 
-    /// The collection's name in its database.
     pub(crate) fn collection(&self) -> &str {
         self.rows.name()
     }
 
-    /// Inserts an encoded row in the caller's transaction.
     pub(crate) async fn insert(
         &self,
         session: &mut ClientSession,
@@ -171,7 +163,6 @@ impl Store {
         result.map(drop)
     }
 
-    /// The row of this id, as the caller's transaction sees it.
     pub(crate) async fn find_by_id(
         &self,
         session: &mut ClientSession,
@@ -179,14 +170,14 @@ impl Store {
     ) -> Result<Option<RawDocumentBuf>> {
         let query = self.rows.find_one(doc! { "_id": codec::id(id) });
         let result = query.session(session).await;
-        result.map_err(|error| self.error("looking for a row", error))
+        result.map_err(|error| self.error("reading a row", error))
     }
 
-    /// The rows in `lanes` that owe everything and are due by the server's clock, in no particular order.
+    /// Returns the rows in `lanes` that have no `deliveries` and are due by the server's clock,
+    /// unsorted. `until`, in Unix milliseconds, additionally caps their `pending` time.
     ///
-    /// One scan of the index on lane and pending, no sort. The bound is taken once: `$$NOW` does not
-    /// move while the cursor is read, so rows that become due meanwhile are left to the next sweep. So are those that are due after `until`, in
-    /// milliseconds since the epoch.
+    /// `$$NOW` is fixed for the life of the cursor, so rows that become due while it is read are
+    /// left to the next poll.
     pub(crate) async fn find_due(
         &self,
         lanes: &[u8],
@@ -199,7 +190,7 @@ impl Store {
         };
         let filter = doc! {
             "published": false,
-            "owed": null,
+            "deliveries": null,
             "lane": lane_filter(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
@@ -207,9 +198,10 @@ impl Store {
             .await
     }
 
-    /// The rows in `lanes` that owe one of these labels to a sink, which may be tried by now, a time of the server's in milliseconds. What
-    /// they owe by labels that nobody serves is not looked at, however much that is. Nor is what has no time, where the sink `is_ordered`: its
-    /// stream brings that.
+    /// Returns the rows in `lanes` with a delivery to `sink`, under one of `labels`, that is due at
+    /// `now` (server time, Unix milliseconds). Deliveries under other labels are not scanned.
+    ///
+    /// If `is_ordered`, omits deliveries without `nextAttemptAt`, which the sink's cursor handles.
     pub(crate) async fn find_due_for_sink(
         &self,
         sink: &str,
@@ -221,24 +213,26 @@ impl Store {
     ) -> Result<BatchCursor> {
         let mut delivery = doc! { "sink": sink, "label": { "$in": labels } };
         if is_ordered {
-            delivery.insert("due", doc! { "$lte": now });
+            delivery.insert("nextAttemptAt", doc! { "$lte": now });
         } else {
             // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
             delivery.insert(
                 "$or",
-                vec![doc! { "due": { "$lte": now } }, doc! { "due": null }],
+                vec![
+                    doc! { "nextAttemptAt": { "$lte": now } },
+                    doc! { "nextAttemptAt": null },
+                ],
             );
         }
         let filter = doc! {
             "published": false,
             "lane": lane_filter(lanes),
-            "owed": { "$elemMatch": delivery },
+            "deliveries": { "$elemMatch": delivery },
         };
         self.find(filter, Some(migrate::DELIVERIES_INDEX), batch_size)
             .await
     }
 
-    /// The rows of `ids` that owe something, due or not.
     pub(crate) async fn find_unpublished(
         &self,
         ids: &[RowId],
@@ -249,9 +243,8 @@ impl Store {
         self.find(filter, None, batch_size).await
     }
 
-    /// The next of the rows that were asked for; none: that was all.
     pub(crate) async fn next_batch(&self, cursor: &mut BatchCursor) -> Result<Option<RawBatch>> {
-        timed(&self.rows, "reading on what is due", cursor.try_next()).await
+        timed(&self.rows, "fetching more due rows", cursor.try_next()).await
     }
 
     async fn find(
@@ -277,10 +270,9 @@ impl Store {
             let rows = rows.batch_size(batch_size);
             rows.read_concern(ReadConcern::majority()).batch()
         });
-        timed(&self.rows, "reading what is due", query).await
+        timed(&self.rows, "querying due rows", query).await
     }
 
-    /// Runs a pipeline on the named index.
     async fn aggregate(
         &self,
         stages: &[Document],
@@ -296,8 +288,8 @@ impl Store {
         query.await
     }
 
-    /// Some rows that owe a route: those that say so and, where it is registered, those that say nothing. Of each its id, and what is `seen`
-    /// in it; and whether there may be more.
+    /// Returns a batch of rows that are outstanding on `route`, and `true` if there may be more.
+    /// Rows without `deliveries` are included only if the route `is_registered`.
     pub(crate) async fn find_outstanding<T>(
         &self,
         route: &RouteId,
@@ -305,9 +297,9 @@ impl Store {
         extract: impl Fn(&RawDocument) -> T,
     ) -> Result<(Vec<(RowId, T)>, bool)> {
         let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
-        // One after the other, since each has an index of its own.
-        let explicit = doc! { "published": false, "owed": { "$elemMatch": delivery } };
-        let implicit = doc! { "published": false, "owed": null, "lane": { "$gte": 0 } };
+        // Two queries rather than an `$or`, because each has its own index.
+        let explicit = doc! { "published": false, "deliveries": { "$elemMatch": delivery } };
+        let implicit = doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
         let (mut matches, mut has_more) = (Vec::new(), false);
         for filter in [Some(explicit), is_registered.then_some(implicit)] {
             let Some(filter) = filter else { continue };
@@ -317,14 +309,13 @@ impl Store {
                 .limit(BATCH_SIZE);
             let to_entry = |row: RawDocumentBuf| Some((codec::read_row_id(&row)?, extract(&row)));
             let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
-            let rows = timed(&self.rows, "looking for rows", query).await?;
+            let rows = timed(&self.rows, "querying outstanding rows", query).await?;
             has_more |= rows.len() as i64 >= BATCH_SIZE;
             matches.extend(rows.into_iter().flatten());
         }
         Ok((matches, has_more))
     }
 
-    /// The ids of some rows of which something was given up for a sink before a moment.
     pub(crate) async fn dead_ids_before(
         &self,
         sink: &str,
@@ -335,25 +326,24 @@ impl Store {
             .await
     }
 
-    /// The ids of some rows that say that they owe a route.
+    /// Returns a batch of ids of rows that list `route` in `deliveries`.
     pub(crate) async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<Bson>> {
         let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
-        self.find_ids(doc! { "published": false, "owed": { "$elemMatch": delivery } })
+        self.find_ids(doc! { "published": false, "deliveries": { "$elemMatch": delivery } })
             .await
     }
 
-    /// The ids of some rows, no more than one update is for.
     async fn find_ids(&self, filter: Document) -> Result<Vec<Bson>> {
         let query = self
             .rows
             .find(codec::exclude_toa_managed(filter))
             .limit(BATCH_SIZE);
         let query = query.projection(doc! { "_id": 1 });
-        let rows = fetch_all(&self.rows, "looking for rows", query).await?;
+        let rows = fetch_all(&self.rows, "querying row ids", query).await?;
         Ok(rows.iter().filter_map(|row| codec::raw_id(row)).collect())
     }
 
-    /// Changes what rows owe. Majority. How many rows it applied to.
+    /// Applies a transition with majority write concern, and returns the number of matched rows.
     pub(crate) async fn apply(&self, transition: Transition) -> Result<u64> {
         #[cfg(test)]
         let transition = match &self.interceptor {
@@ -368,7 +358,7 @@ impl Store {
             )
             .hint(Hint::Keys(doc! { "_id": 1 }))
             .write_concern(WriteConcern::majority());
-        let result = timed(&self.rows, "writing down what became of rows", request).await?;
+        let result = timed(&self.rows, "updating delivery state", request).await?;
         Ok(result.matched_count)
     }
 
@@ -388,22 +378,20 @@ pub(crate) fn retry_delays() -> impl Iterator<Item = Duration> {
         .build()
 }
 
-/// Rows that were asked for, as they come.
 pub(crate) type BatchCursor = RawBatchCursor;
 
-/// The documents of a batch.
 pub(crate) fn documents(batch: &RawBatch) -> impl Iterator<Item = &RawDocument> {
     let slices = batch.doc_slices().into_iter().flatten();
     slices.filter_map(|raw| raw.ok()?.as_document())
 }
 
-/// What time it is for the server, in milliseconds since the epoch.
+/// Returns an expression for the server's time in Unix milliseconds.
 fn server_now() -> Document {
     doc! { "$toLong": "$$NOW" }
 }
 
-/// All of them as a range: each lane that is asked for by itself makes the server pass anew over the keys of rows that were
-/// published lately, which it keeps in the index for some minutes.
+/// Matches `lanes`, as one range if it contains all of them. With `$in`, every lane's seek passes
+/// over the index keys of recently published rows, which the server retains for some minutes.
 fn lane_filter(lanes: &[u8]) -> Document {
     if lanes.len() == usize::from(LANES) {
         doc! { "$gte": 0, "$lt": i32::from(LANES) }
@@ -416,7 +404,6 @@ pub(crate) fn primary() -> SelectionCriteria {
     SelectionCriteria::ReadPreference(ReadPreference::Primary)
 }
 
-/// A collection that is read from the primary, and written so that a majority has it.
 fn majority_collection(database: &Database, name: &str) -> Collection<Document> {
     let options = CollectionOptions::builder()
         .selection_criteria(primary())
@@ -424,7 +411,6 @@ fn majority_collection(database: &Database, name: &str) -> Collection<Document> 
     database.collection_with_options(name, options.build())
 }
 
-/// Changes a document, or makes it where it is missing; as it is then.
 async fn upsert(
     collection: &Collection<Document>,
     operation: &'static str,
@@ -440,7 +426,7 @@ async fn upsert(
         timed(collection, operation, request)
     };
     match attempt().await {
-        // Two made it at once.
+        // A concurrent upsert inserted the document first.
         Err(error) if error.is_duplicate() => attempt().await,
         result => result,
     }
@@ -457,7 +443,6 @@ async fn with_hint<T, Fut: IntoFuture<Output = Result<T, DriverError>>>(
     }
 }
 
-/// Waits for all documents that one request on a collection brings, and no longer than [`PATIENCE`].
 async fn fetch_all<T: DeserializeOwned>(
     collection: &Collection<impl Send + Sync>,
     operation: &'static str,
@@ -467,7 +452,6 @@ async fn fetch_all<T: DeserializeOwned>(
     timed(collection, operation, query).await
 }
 
-/// Waits for one request on a collection, and no longer than [`PATIENCE`].
 async fn timed<T>(
     collection: &Collection<impl Send + Sync>,
     operation: &'static str,
@@ -476,7 +460,6 @@ async fn timed<T>(
     timed_with(REQUEST_TIMEOUT, collection, operation, request).await
 }
 
-/// The same, with a limit of its own.
 async fn timed_with<T>(
     timeout: Duration,
     collection: &Collection<impl Send + Sync>,
@@ -484,7 +467,7 @@ async fn timed_with<T>(
     request: impl IntoFuture<Output = Result<T, DriverError>>,
 ) -> Result<T> {
     let result = tokio::time::timeout(timeout, request).await;
-    let timeout_error = || DriverError::custom(format!("no answer within {} s", timeout.as_secs()));
+    let timeout_error = || DriverError::custom(format!("timed out after {}s", timeout.as_secs()));
     result
         .unwrap_or_else(|_| Err(timeout_error()))
         .map_err(|error| Error::store(operation, collection.namespace().to_string(), error))

@@ -1,4 +1,4 @@
-//! What is wrong, and how to mend it. Nothing is changed, neither in the database nor at the broker.
+//! Diagnoses problems and suggests remedies, without changing the database or the broker.
 
 mod broker;
 mod collections;
@@ -31,7 +31,6 @@ pub(crate) enum Level {
 #[derive(Debug, Serialize)]
 pub(crate) struct Finding {
     pub(crate) level: Level,
-    /// What it is about.
     pub(crate) subject: String,
     pub(crate) message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -41,7 +40,7 @@ pub(crate) struct Finding {
 #[derive(Debug, Default)]
 pub(crate) struct Findings(pub(crate) Vec<Finding>);
 
-/// What is looked at, as far as it could be read.
+/// The inputs of the checks. Parts that could not be loaded are empty.
 struct CheckContext<'a> {
     database: &'a Database,
     topology: &'a Topology<'a>,
@@ -50,7 +49,7 @@ struct CheckContext<'a> {
     registry: RegistrySnapshot,
 }
 
-/// Looks at everything that can be reached; where components are named, `only` at these.
+/// Runs all checks. A non-empty `only` restricts them to the named components.
 pub(crate) async fn check(
     database: &Database,
     topology: &Topology<'_>,
@@ -113,7 +112,7 @@ impl Findings {
         });
     }
 
-    /// The collections that were found; and why others are left alone, or none could be.
+    /// Reports skipped collections and discovery errors, and returns the outboxes to check.
     fn check_discovery(
         &mut self,
         database: &Database,
@@ -126,7 +125,7 @@ impl Findings {
                 self.error(
                     "components",
                     error.to_string(),
-                    "mend the declaration, or what keeps the collections from being listed",
+                    "fix the component declarations, or the error that prevents listing collections",
                 );
                 return Ok(Vec::new());
             }
@@ -134,8 +133,8 @@ impl Findings {
         if outboxes.collections.is_empty() && outboxes.skipped.is_empty() {
             self.warn(
                 database.name(),
-                "no component is configured, and there is no outbox collection",
-                "start your service, which creates it, or run `toa-outbox init <collection>_outbox`",
+                "no component is configured and no outbox collection exists",
+                "start your service to create one, or run `toa-outbox init <collection>_outbox`",
             );
         }
         for (collection, reason) in outboxes.skipped {
@@ -144,12 +143,11 @@ impl Findings {
                 _ => Level::Ok,
             };
             let subject = format!("{}.{collection}", database.name());
-            self.add(level, &subject, format!("it is left alone: {reason}"), None);
+            self.add(level, &subject, format!("skipped: {reason}"), None);
         }
         Ok(outboxes.collections)
     }
 
-    /// What a collection of ours has answered; none, and a finding, if it may not be read.
     fn ok_or_report<T>(
         &mut self,
         database: &Database,
@@ -157,11 +155,17 @@ impl Findings {
         result: Result<T>,
     ) -> Option<T> {
         let name = format!("{}.{collection}", database.name());
-        let report = |error: Error| self.error(&name, error.to_string(), "grant find on it");
+        let report = |error: Error| {
+            self.error(
+                &name,
+                error.to_string(),
+                "grant the `find` privilege on this collection",
+            )
+        };
         result.map_err(report).ok()
     }
 
-    /// What the settings say of labels that no component here has: a misspelt one is no error anywhere else.
+    /// Warns about event variables and patterns that match nothing. Typos are otherwise silent.
     fn check_patterns(&mut self, ctx: &CheckContext<'_>) {
         let collections = &ctx.collections;
         for name in ctx.topology.settings.events.keys() {
@@ -170,8 +174,8 @@ impl Findings {
             if !collections.iter().any(is_for_variable) {
                 self.warn(
                     name,
-                    "no component here is called so, and nothing reads it",
-                    "correct the name: TOA_EVENTS_<NAMESPACE>_<NAME>, or remove it",
+                    "the variable matches no component and is ignored",
+                    "rename it to TOA_EVENTS_<NAMESPACE>_<NAME>, or unset it",
                 );
             }
         }
@@ -187,13 +191,13 @@ impl Findings {
                     Some(suggestion) => format!("did you mean {suggestion}?"),
                     None if collections.iter().any(matches) => continue,
                     None => {
-                        "correct it, unless its collection is yet to come: <namespace>.<name>.<label>"
+                        "use the form <namespace>.<name>.<label>, or ignore this if the outbox does not exist yet"
                             .into()
                     }
                 };
                 self.warn(
-                    &format!("sink {}", sink),
-                    format!("{pattern:?} fits no label of any component here"),
+                    &format!("sink {sink}"),
+                    format!("pattern {pattern:?} matches no label of any component"),
                     remedy,
                 );
             }
@@ -201,4 +205,4 @@ impl Findings {
     }
 }
 
-const RETRY_HINT: &str = "if it is a missing privilege, grant it; otherwise try again";
+const RETRY_HINT: &str = "grant any missing privilege, then run the check again";

@@ -1,22 +1,21 @@
-//! What has changed between two states of a record, field by field.
+//! Field-by-field diff of two entity states.
 
 use std::collections::BTreeSet;
 
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-/// A field that is another than before.
 #[derive(Debug, PartialEq, Serialize)]
 pub(crate) struct FieldChange {
-    /// Its path, with dots.
+    /// The dot-separated path.
     pub(crate) field: String,
-    /// None: there was none.
+    /// `None` if the field was added.
     pub(crate) before: Option<Value>,
-    /// None: there is none any more.
+    /// `None` if the field was removed.
     pub(crate) after: Option<Value>,
 }
 
-/// The fields that differ, by name. Lists are compared as a whole.
+/// Returns the changed fields, sorted by name. Arrays are compared as single values.
 pub(crate) fn diff(before: &Value, after: &Value) -> Vec<FieldChange> {
     let mut changes = Vec::new();
     compare(String::new(), Some(before), Some(after), &mut changes);
@@ -35,7 +34,7 @@ fn compare(
     let empty = Map::new();
     let (before, after) = match (before.and_then(as_document), after.and_then(as_document)) {
         (Some(before), Some(after)) => (before, after),
-        // Of a record that is new, or gone, each field is told.
+        // For a created or deleted entity, list each top-level field.
         (None, Some(after)) if field.is_empty() => (&empty, after),
         (Some(before), None) if field.is_empty() => (before, &empty),
         _ => {
@@ -57,7 +56,7 @@ fn compare(
     }
 }
 
-/// None for a value, such as a date, which Extended JSON writes as an object too.
+/// Returns `None` for non-objects and for Extended JSON scalars such as `{ "$date": ... }`.
 fn as_document(value: &Value) -> Option<&Map<String, Value>> {
     let fields = value.as_object()?;
     let is_scalar = fields.keys().next().is_some_and(|key| key.starts_with('$'));

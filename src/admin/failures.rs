@@ -1,4 +1,4 @@
-//! Why deliveries fail: one entry for all that failed alike, the largest first. It tells one bad message from a destination that is gone.
+//! Groups failed deliveries by sink and error, to distinguish poison messages from outages.
 
 use std::collections::BTreeSet;
 
@@ -11,36 +11,37 @@ use super::{
 };
 use crate::{error::Result, model::row::now_millis, store::inspect::FailureStats};
 
-/// Where other rows were done within so long of a failure, the destination works.
+/// A destination counts as healthy if a row was published after a failure or this long before it.
 const RECENT_WINDOW_MS: i64 = 60_000;
 
-/// What failed alike in all collections together. Deliveries are counted among the first [`MOST`] rows of each collection that have some.
+/// Deliveries with the same sink, error and state, across all collections. At most [`MAX_COUNT`]
+/// failed rows are counted per collection.
 #[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct FailureSummary {
     #[serde(flatten)]
     pub(crate) reason: FailureStats,
-    /// Whether there may be more than were counted.
+    /// Whether counting stopped at the limit.
     pub(crate) truncated: bool,
     pub(crate) components: BTreeSet<String>,
     pub(crate) likely_cause: LikelyCause,
-    /// Whether the sink as a whole takes nothing, which its rows do not say.
+    /// Whether the whole sink is paused or unavailable, which is not recorded in rows.
     #[serde(skip)]
     pub(crate) is_blocked: bool,
 }
 
-/// What to look at first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum LikelyCause {
-    /// The destination takes nothing, as far as one can tell; or it says itself that these have to wait.
+    /// The destination appears to be down, or is throttling these deliveries.
     Destination,
-    /// Other rows have reached every sink since, or right before.
+    /// Other rows were delivered to every sink after the failure or shortly before it.
     Message,
-    /// Too little was sent to tell.
+    /// There is too little traffic to decide.
     Unknown,
 }
 
-/// Why deliveries of these collections fail. What the sinks themselves say is known already.
+/// Groups the failures recorded in rows and the sink-wide issues in `sinks`, largest group first.
 pub(crate) async fn failure_groups(
     collections: &[OutboxHandle],
     sinks: &[SinkStatus],
@@ -66,12 +67,12 @@ pub(crate) async fn failure_groups(
             let blockers = blocking_reasons(sink).into_iter();
             groups.extend(blockers.map(|reason| failure(reason, sink.outstanding_more, true)));
         }
-        // Counting ends at `MOST`. What was not counted may have failed for any of these reasons.
+        // If the count hit `MAX_COUNT`, the uncounted rows could belong to any of these groups.
         let truncated = [false, true].map(|is_dead| {
             let same_state = reasons.iter().filter(|reason| reason.is_dead == is_dead);
             is_truncated(same_state.map(|reason| reason.deliveries).sum())
         });
-        // Some rows say the same as their sink. All that wait for it are counted already.
+        // Avoid double counting: a sink-wide group already includes rows with the same error.
         reasons.retain(|reason| {
             reason.is_dead || !groups[start..].iter().any(|group| group.matches(reason))
         });
@@ -83,10 +84,15 @@ pub(crate) async fn failure_groups(
     Ok(merge_groups(groups))
 }
 
-/// Why a sink takes nothing at the moment, if it does not: its rows say nothing of that.
+/// Returns the pause and the sink-wide issues that block `sink`. Rows do not record these.
 fn blocking_reasons(sink: &SinkStatus) -> Vec<FailureStats> {
     let paused = sink.paused.iter();
-    let paused = paused.map(|pause| (format!("it is paused: {}", pause.reason), Some(pause.since)));
+    let paused = paused.map(|pause| {
+        (
+            format!("sink is paused: {}", pause.reason),
+            Some(pause.since),
+        )
+    });
     let issues = sink.issues.iter().filter(|issue| !issue.is_partial());
     let issues = issues.map(|issue| (issue.reason.clone(), issue.since));
     let reason = |(error, since)| FailureStats {
@@ -103,9 +109,8 @@ fn blocking_reasons(sink: &SinkStatus) -> Vec<FailureStats> {
     paused.chain(issues).map(reason).collect()
 }
 
-/// What to look at, by when another row was done last.
 fn likely_cause(reason: &FailureStats, last_delivered: Option<DateTime>, now: i64) -> LikelyCause {
-    // Of those that are tried again it is not written down when they failed.
+    // Retrying deliveries do not record when they failed, so assume it was just now.
     let last = reason.last.map_or(now, |last| last.0);
     let is_healthy = last_delivered
         .is_some_and(|last_delivered| last_delivered.timestamp_millis() > last - RECENT_WINDOW_MS);
@@ -123,7 +128,6 @@ impl FailureSummary {
         (&ours.sink, &ours.error, ours.is_dead) == (&reason.sink, &reason.error, reason.is_dead)
     }
 
-    /// With the same of another collection.
     fn merge(&mut self, other: Self) {
         let (ours, theirs) = (&mut self.reason, other.reason);
         ours.deliveries += theirs.deliveries;
@@ -136,7 +140,7 @@ impl FailureSummary {
     }
 }
 
-/// Those that are alike in all collections together, the largest first.
+/// Merges matching groups from different collections and sorts them, largest first.
 fn merge_groups(groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
     let mut merged: Vec<FailureSummary> = Vec::new();
     for group in groups {
@@ -184,11 +188,7 @@ mod tests {
         assert_eq!(cause(9, Some((5, late)), late - 5), LikelyCause::Message);
         assert_eq!(cause(9, Some((late, late)), 5), LikelyCause::Destination);
         assert_eq!(cause(1, Some((late, late)), 5), LikelyCause::Unknown);
-        assert_eq!(
-            cause(9, None, NOW - 1000),
-            LikelyCause::Message,
-            "tried again"
-        );
+        assert_eq!(cause(9, None, NOW - 1000), LikelyCause::Message, "retrying");
         assert_eq!(
             cause(9, None, NOW - 2 * RECENT_WINDOW_MS),
             LikelyCause::Destination
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(
             likely_cause(&throttled, last_delivered, NOW),
             LikelyCause::Destination,
-            "asks to wait"
+            "throttled"
         );
     }
 

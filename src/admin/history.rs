@@ -1,7 +1,7 @@
-//! How many rows were done in each minute of the last hour, and how long they took.
+//! Per-minute throughput and latency for the last hour.
 //!
-//! The rows themselves say it, so it is true for all replicas together and right after a start. Of each minute the first rows are looked
-//! at, and a minute that is over is looked at once.
+//! The figures are computed from stored rows, so they cover all instances and survive restarts.
+//! Each completed minute is sampled once, from its first rows, and cached.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -14,43 +14,39 @@ use crate::{
     store::inspect::PublishHistory,
 };
 
-/// How many minutes it goes back.
 pub(crate) const WINDOW_MINUTES: i64 = 60;
 
 const MINUTE_MS: i64 = 60_000;
 
-/// A minute, and the rows that were done in it.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MinuteStats {
     pub(crate) at: Date,
-    /// Beyond some hundred it is estimated by how fast the first of them followed each other.
+    /// Rows published in this minute, extrapolated if there are more than the sample holds.
     pub(crate) rows: u64,
-    /// From the time in a row's id until every sink had it, for the one in the middle.
+    /// Median time from the timestamp in a row's id until every sink had received the row.
     pub(crate) delay_millis: Option<i64>,
 }
 
 #[derive(Default)]
 pub(crate) struct History {
     minutes: Mutex<BTreeMap<i64, MinuteStats>>,
-    /// Whoever has it looks.
     refresh_lock: tokio::sync::Mutex<()>,
 }
 
 impl History {
-    /// What is known by now, the earliest minute first. The present one is not over and not among them.
+    /// Returns the cached minutes, oldest first. The current minute is excluded.
     pub(crate) fn snapshot(&self) -> Vec<MinuteStats> {
         let start = window_start(now_millis());
         let minutes = lock(&self.minutes);
         minutes.range(start..).map(|(_, minute)| *minute).collect()
     }
 
-    /// Whether every minute is known.
     pub(crate) fn is_complete(&self) -> bool {
         self.snapshot().len() as i64 == WINDOW_MINUTES
     }
 
-    /// Looks at the minutes that are not known yet, the latest first, unless somebody does already.
+    /// Loads the missing minutes, newest first. Returns immediately if a refresh is in progress.
     pub(crate) async fn refresh(&self, collections: &[OutboxHandle]) -> Result<()> {
         let Ok(_guard) = self.refresh_lock.try_lock() else {
             return Ok(());
@@ -84,12 +80,11 @@ impl History {
     }
 }
 
-/// When the first of the minutes began that are over at a moment and not too old.
 fn window_start(now: i64) -> i64 {
     now - now.rem_euclid(MINUTE_MS) - WINDOW_MINUTES * MINUTE_MS
 }
 
-/// How many rows were done within a span, by the first of them.
+/// Extrapolates the number of rows published in a window from a sample of its first rows.
 fn estimate_rows(sample: &PublishHistory, window_ms: i64) -> u64 {
     let rows = sample.rows.len() as u64;
     let (Some((first, _)), Some((last, _)), true) =
@@ -98,7 +93,7 @@ fn estimate_rows(sample: &PublishHistory, window_ms: i64) -> u64 {
         return rows;
     };
     let elapsed = u64::try_from(last - first).unwrap_or(0).max(1);
-    // They were done together, and so may others have been in the rest of it.
+    // Assume that the sampled rate held for the whole window.
     rows * (window_ms.unsigned_abs() / elapsed).max(1)
 }
 

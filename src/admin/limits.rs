@@ -1,4 +1,4 @@
-//! How much an operator lets go at once.
+//! Safety limits for `replay` and `sinks resume`.
 
 use std::time::Duration;
 
@@ -6,52 +6,49 @@ use clap::Args;
 
 use crate::{error::Error, store::inspect::parse};
 
-/// The most rows that go without an approval: as many as `--limit` shows, and one can look through.
+/// The maximum number of rows that can be sent without an approval. Equals the default `--limit`.
 pub(crate) const APPROVAL_THRESHOLD: u64 = 100;
 
-/// The longest id of an approval: that of a ticket, or a name.
 const MAX_APPROVAL_LEN: usize = 128;
 
-/// How long a canary may take where nothing else is said.
+/// Applies unless `--max-time` is set.
 const CANARY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// From one look at what became of it to the next.
+/// How often a command polls the database while it waits for deliveries.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// As far as nothing is said, there is no limit but [`HARD_ROWS`].
 #[derive(Args, Default)]
 pub(crate) struct Limits {
-    /// No more than so many rows
+    /// Maximum number of rows to send
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) max_rows: Option<u64>,
-    /// No more than so many bytes, by the size of the rows
+    /// Maximum total size of the rows to send, in bytes
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) max_bytes: Option<u64>,
-    /// No longer than this, such as 5m
-    #[arg(long, value_name = "SPAN", value_parser = parse::duration)]
+    /// Time limit, such as 5m
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) max_time: Option<Duration>,
-    /// Wait until one has been taken before the rest goes; it gets 60 s, or --max-time
+    /// Fail unless a first row is delivered within 60s, or within --max-time
     #[arg(long)]
     pub(crate) canary: bool,
-    /// By whose leave, such as a ticket; asked for above 100 rows, and kept
+    /// Approval to record, such as a ticket id; required for more than 100 rows
     #[arg(long, value_name = "ID", value_parser = parse_approval)]
     pub(crate) approval: Option<String>,
 }
 
 impl Limits {
-    /// How long a canary may take.
     pub(crate) fn canary_timeout(&self) -> Duration {
         self.max_time.unwrap_or(CANARY_TIMEOUT)
     }
 
-    /// Refuses what is too much without an approval. `look` says how to see what would go.
+    /// Fails if `rows` needs an approval and none was given. The error suggests `preview_command`.
     pub(crate) fn check_approval(&self, rows: u64, preview_command: &str) -> Result<(), Error> {
         if rows <= APPROVAL_THRESHOLD || self.approval.is_some() {
             return Ok(());
         }
         let expected = format!(
-            "{rows} rows would go, and nothing was done: more than {APPROVAL_THRESHOLD} take an approval; look at them ({preview_command}), then \
-             pass the id of a ticket, or who allows it"
+            "sending {rows} rows requires approval (more than {APPROVAL_THRESHOLD}), so nothing was changed; \
+             review them with `{preview_command}`, then pass a ticket id or the approver's name"
         );
         Err(Error::setting("--approval", "not set", "", expected))
     }

@@ -34,7 +34,7 @@ use crate::{
 /// The maximum number of rows in a [`Plan`], which is held in memory.
 const MAX_ROWS: u32 = 100_000;
 
-/// How many rows are polled in one query.
+/// The number of rows polled per query.
 const POLL_SIZE: usize = 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,6 @@ pub(crate) enum Operation {
     Discard,
 }
 
-/// What to do with one delivery.
 enum Step {
     /// Replay or discard a dead letter.
     Dead(DeadDelivery),
@@ -78,7 +77,7 @@ struct PlanItem<'a> {
     changed: Vec<RouteId>,
 }
 
-/// What a [`Plan`] has done so far.
+/// The progress of a [`Plan`].
 #[derive(Default, Serialize)]
 pub(crate) struct Summary {
     /// Rows that were changed, with their changed deliveries and their size.
@@ -370,7 +369,6 @@ impl Outcomes {
     }
 }
 
-/// Decides what to do with each selected delivery of a row.
 fn plan_steps(
     operation: Operation,
     filter: &Filter,
@@ -423,7 +421,7 @@ fn plan_steps(
             && filter.matches(route, None))
         .then_some(Step::Skip(SkipReason::Outstanding)),
         RouteState::Delivered => {
-            // A bare id finishes what is unfinished, without duplicates for the other sinks.
+            // An id alone replays only unfinished deliveries, so other sinks get no duplicates.
             let is_explicit =
                 filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty();
             let is_selected = selects(StateFilter::Delivered)

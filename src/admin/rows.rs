@@ -1,4 +1,4 @@
-//! Rows: those that are looked for, all of them or a page, and what became of one.
+//! Row search, pagination, and the per-route delivery state of a row.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -57,21 +57,19 @@ pub(crate) async fn search<'a: 'f, 'f>(
     MergedStream::new(streams, |(_, row)| filter.sort_key(&row.row), limit).await
 }
 
-/// How many rows are on a page.
 const PAGE_SIZE: usize = 100;
 
-/// How many pages there are at most: each costs as much as all pages before it together.
+/// Pagination is capped because loading a page rereads all earlier pages.
 pub(crate) const MAX_PAGES: usize = SCAN_WINDOW / PAGE_SIZE;
 
-/// One page of a search.
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Page {
     pub(crate) rows: Vec<RowMatch>,
-    /// Whether another page follows.
     pub(crate) has_more: bool,
 }
 
-/// Returns page `number` of the rows that match `filter`. Pages count from zero to [`PAGES`].
+/// Returns a page of the rows that match `filter`. `index` is zero-based, below [`MAX_PAGES`].
 pub(crate) async fn load_page(
     collections: &[OutboxHandle],
     registry: &RegistrySnapshot,
@@ -94,7 +92,7 @@ pub(crate) async fn load_page(
     Ok(Page { rows, has_more })
 }
 
-/// What became of a row on its way to one sink by one label.
+/// The state of one row on one route.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Delivery {
@@ -103,19 +101,17 @@ pub(crate) struct Delivery {
     pub(crate) state: DeliveryState,
     #[serde(flatten)]
     pub(crate) attempt: Attempt,
-    /// When it may be tried next.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) next_attempt_at: Option<Date>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_at: Option<Date>,
-    /// Why the last attempt failed, or why it is not owed.
+    /// The last error, or the reason why the delivery was skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
-    /// Where no replica serves the label: in how long it is given up.
+    /// Time until the delivery is dead-lettered, if no instance serves its label.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_in_seconds: Option<u64>,
-    /// The trouble that replicas have with the exchange of the message, such as that it has no queue; or, while the message is owed, with its
-    /// sink.
+    /// A health issue of the exchange or, while the delivery is outstanding, of the sink.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) issue: Option<String>,
 }
@@ -123,13 +119,10 @@ pub(crate) struct Delivery {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum DeliveryState {
-    /// Nothing is owed any more.
-    #[serde(rename = "delivered")]
     Delivered,
-    #[serde(rename = "outstanding")]
     Outstanding,
     Dead,
-    /// It never was.
+    /// The route does not apply to the row.
     Skipped,
 }
 
@@ -144,8 +137,8 @@ impl DeliveryState {
     }
 }
 
-const CONDITION_UNMET: &str = "its condition does not hold";
-const BEFORE_REGISTRATION: &str = "the row was done before the label was registered";
+const CONDITION_UNMET: &str = "the label's condition does not match";
+const BEFORE_REGISTRATION: &str = "the row was published before the label was registered";
 
 impl Delivery {
     fn new(route: &RouteId, state: DeliveryState, attempt: Attempt, error: Option<&str>) -> Self {
@@ -161,32 +154,32 @@ impl Delivery {
         }
     }
 
-    fn from_pending(from_pending: &crate::store::PendingDelivery) -> Self {
-        let error = from_pending.error.as_deref();
+    fn from_pending(pending: &crate::store::PendingDelivery) -> Self {
+        let error = pending.error.as_deref();
         Self {
-            next_attempt_at: from_pending.next_attempt_at.map(Date),
+            next_attempt_at: pending.next_attempt_at.map(Date),
             ..Self::new(
-                &from_pending.route,
+                &pending.route,
                 DeliveryState::Outstanding,
-                from_pending.attempt,
+                pending.attempt,
                 error,
             )
         }
     }
 
-    fn from_dead(from_dead: &crate::store::DeadDelivery) -> Self {
+    fn from_dead(dead: &crate::store::DeadDelivery) -> Self {
         Self {
-            dead_at: Some(from_dead.at),
+            dead_at: Some(dead.at),
             ..Self::new(
-                &from_dead.route,
+                &dead.route,
                 DeliveryState::Dead,
-                from_dead.attempt,
-                Some(&from_dead.error),
+                dead.attempt,
+                Some(&dead.error),
             )
         }
     }
 
-    /// Why the last attempt failed, and what is wrong where the message goes, if that is not the same.
+    /// Returns the last error, followed by the health issue if it differs.
     pub(crate) fn reasons(&self) -> impl Iterator<Item = &String> {
         let issue = self.issue.iter();
         let issue = issue.filter(|&issue| Some(issue) != self.error.as_ref());
@@ -194,35 +187,32 @@ impl Delivery {
     }
 }
 
-/// A row with all that is known of it.
 pub(crate) struct RowDetails {
     pub(crate) component: String,
     /// `<database>.<collection>`.
     pub(crate) namespace: String,
     pub(crate) collection: String,
-    /// When it was written, by its id.
+    /// The timestamp embedded in the row id.
     pub(crate) written_at: Option<Date>,
-    /// As it is stored.
+    /// The stored document, as relaxed Extended JSON.
     pub(crate) row: Value,
-    /// Why nobody can publish it.
+    /// Why the row is unreadable, if it is.
     pub(crate) problem: Option<String>,
-    /// By route: what became of it, and what its message is.
     pub(crate) routes: Vec<(Delivery, Rendered)>,
 }
 
-/// What a label makes of a row.
+/// The result of rendering a row for one label.
 pub(crate) enum Rendered {
     Message(Box<Message>),
     Filtered,
-    /// It cannot be rendered.
     Failed(String),
-    /// The label is not known here.
+    /// The label is not in the local configuration.
     Unknown,
-    /// It is not to be shown.
+    /// Withheld by [`RowDetails::without_payloads`].
     Hidden,
 }
 
-/// The rows that may be meant by an id as it is shown.
+/// Loads every row whose id prints as `id`. There can be several, across collections and id types.
 pub(crate) async fn row_details(outboxes: &Outboxes, id: &str) -> Result<Vec<RowDetails>> {
     let (candidates, database) = (id_candidates(id), &outboxes.database);
     let registry = Registry::new(database).load().await?;
@@ -281,7 +271,7 @@ fn describe_row(
     }
 }
 
-/// The trouble that replicas have with the exchange or the sink of a message.
+/// Returns the pause or health issue that affects a delivery's sink or exchange.
 fn find_issue(
     delivery: &Delivery,
     rendered: &Rendered,
@@ -294,7 +284,7 @@ fn find_issue(
         .get(&*delivery.route.sink)
         .filter(|_| is_outstanding);
     if let Some(pause) = paused {
-        return Some(format!("it is paused: {}", pause.reason));
+        return Some(format!("sink is paused: {}", pause.reason));
     }
     let exchange = match rendered {
         Rendered::Message(message) => amqp_exchange(delivery, message),
@@ -308,7 +298,7 @@ fn find_issue(
     Some(issue.reason.clone())
 }
 
-/// Every route that the row may be owed to, as far as anybody knows: those that are configured here in declared order, and then the others.
+/// Returns every route that may apply to `row`, with configured routes first, in declared order.
 fn candidate_routes(
     collection: &OutboxHandle,
     row: &RowSummary,
@@ -320,7 +310,7 @@ fn candidate_routes(
     let registered: BTreeSet<&RouteId> =
         registered.map(|registration| &registration.route).collect();
     let configured = collection.routes.list.iter().map(|route| &route.id);
-    // Whoever registers labels knows better than what is configured here.
+    // The registry takes precedence over the local configuration.
     let configured = configured.filter(|route| registered.is_empty() || registered.contains(route));
     let configured: Vec<&RouteId> = configured.collect();
     let pending = row
@@ -336,7 +326,8 @@ fn candidate_routes(
     configured.iter().copied().chain(others).cloned().collect()
 }
 
-/// What a label makes of a row, whichever sink it is for: the same, but for the name of the sink.
+/// Renders `row` for a route. Falls back to the same label on another sink, since the resulting
+/// message differs only in the sink name.
 pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
     let routes = &collection.routes;
     let by_label = || routes.list.iter().find(|route| route.id.label == id.label);
@@ -378,20 +369,19 @@ fn delivery_status(
 }
 
 impl RowDetails {
-    /// What the event has changed; none where it is no change of a record.
+    /// Returns the changed fields, or `None` if the event is not an entity change.
     pub(crate) fn changes(&self) -> Option<Vec<FieldChange>> {
         let event = self.row.get("event")?;
         let before = event.get("origin").unwrap_or(&Value::Null);
         Some(diff(before, event.get("state")?))
     }
 
-    /// The id of the trace that the event is a part of, as `traceparent` has it.
+    /// Returns the trace id from the W3C `traceparent` header.
     pub(crate) fn trace_id(&self) -> Option<&str> {
         let parent = self.row.get("headers")?.get("traceparent")?.as_str()?;
         parent.split('-').nth(1)
     }
 
-    /// The same without what the event and its messages hold.
     pub(crate) fn without_payloads(mut self) -> Self {
         if let Some(row) = self.row.as_object_mut() {
             row.remove("event");
@@ -433,12 +423,12 @@ impl RowDetails {
     }
 }
 
-/// Where it goes, where that is the broker.
+/// Returns the message's exchange, or `None` if the sink is not the broker.
 pub(crate) fn amqp_exchange<'a>(delivery: &Delivery, message: &'a Message) -> Option<&'a str> {
     (*delivery.route.sink == *AMQP).then_some(&message.message_type.exchange)
 }
 
-/// As AMQP names them.
+/// Returns the message's properties under their AMQP names.
 pub(crate) fn amqp_properties(message: &Message) -> Value {
     let (route, address) = (&message.message_type, message.address.as_deref());
     let headers = message.amqp_headers().unwrap_or_default();
@@ -459,7 +449,7 @@ pub(crate) fn amqp_properties(message: &Message) -> Value {
     })
 }
 
-/// What it carries; base64 where it is not JSON.
+/// Returns the body as JSON, or as a base64 string if it is not valid JSON.
 pub(crate) fn body_json(message: &Message) -> Value {
     serde_json::from_slice(&message.body).unwrap_or_else(|_| BASE64.encode(&message.body).into())
 }

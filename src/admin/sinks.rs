@@ -1,6 +1,6 @@
-//! Sinks: who serves each, what it is owed, and what an operator does with one.
+//! Sink status, and the pause, resume and remove actions.
 //!
-//! Whatever is done stands in the database and is true for all replicas at once, as soon as each has looked there.
+//! Actions are stored in the registry. Each instance applies them when it next reloads it.
 
 use std::{
     collections::BTreeSet,
@@ -34,77 +34,65 @@ use crate::{
     },
 };
 
-/// The sinks of how many collections are counted at a time.
+/// The number of collections queried concurrently.
 const CONCURRENCY: usize = 4;
 
-/// The most rows that are counted of a kind: looking must not be a load when a lot is owed.
+/// Caps every row count, so that status queries stay cheap with a large backlog.
 pub(crate) const MAX_COUNT: u64 = 10_000;
 
-/// Whether counting ended at [`MOST`], so that there may be more.
 pub(crate) fn is_truncated(count: u64) -> bool {
     count >= MAX_COUNT
 }
 
-/// Where no group says who is there, a label counts as served for so long after somebody said so: twice as long as it takes until the next.
+/// Static slots have no heartbeats, so a route counts as served for this long after a renewal.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2 * RENEW_INTERVAL.as_secs());
 
-/// The most of a reason that is kept, in characters.
+/// The maximum length of a pause reason, in characters.
 const MAX_REASON_LEN: usize = 256;
 
-/// A sink of one collection as it stands.
+/// The status of a sink for one collection. A `*_more` flag means that its count was truncated.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SinkStatus {
     pub(crate) sink: String,
     pub(crate) collection: String,
     pub(crate) kind: &'static str,
-    /// How it is fed, as `lanes`.
+    /// The ordering mode, such as `none`.
     pub(crate) mode: String,
     pub(crate) labels: Vec<String>,
     pub(crate) since: Date,
-    /// Whether somebody serves it, as far as one can tell.
+    /// Whether at least one of the sink's labels is served.
     pub(crate) is_served: bool,
-    /// The live members of the group that do.
+    /// The ids of the live instances that serve the sink.
     pub(crate) served_by: Vec<String>,
-    /// How long ago somebody said so.
+    /// Time since the registration was last renewed.
     pub(crate) last_served_seconds: u64,
-    /// Those of its labels that nobody serves.
-    #[serde(rename = "orphaned")]
     pub(crate) orphaned: Vec<OrphanedLabel>,
     pub(crate) paused: Option<Pause>,
-    /// How many rows are kept for it, [`MOST`] of a kind.
-    #[serde(rename = "outstanding")]
+    /// Outstanding rows. New and partially delivered rows are each counted up to [`MAX_COUNT`].
     pub(crate) outstanding: u64,
-    #[serde(rename = "outstandingMore")]
     pub(crate) outstanding_more: bool,
-    /// The row that has been kept for longest.
-    #[serde(rename = "oldest")]
     pub(crate) oldest: Option<OldestRow>,
-    /// How many deliveries have failed, and are tried again later.
-    #[serde(rename = "retrying")]
     pub(crate) retrying: u64,
-    #[serde(rename = "retryingMore")]
     pub(crate) retrying_more: bool,
-    /// Why one of those failed.
+    /// The error of one of the retrying deliveries.
     pub(crate) error: Option<String>,
-    /// Why it does not take all that it is owed, as replicas see it.
     pub(crate) issues: Vec<HealthIssue>,
     pub(crate) dead: u64,
     pub(crate) dead_more: bool,
 }
 
-/// A label that rows owe and nobody serves.
+/// A registered label that no instance serves.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct OrphanedLabel {
     pub(crate) label: String,
-    /// How long ago somebody did.
     pub(crate) last_seen_seconds: u64,
-    /// In how long what is owed is given up, and becomes dead letters.
+    /// Time until the label's outstanding deliveries are dead-lettered.
     pub(crate) dead_in_seconds: u64,
 }
 
-/// Returns the status of every sink that these collections feed.
+/// Returns the status of every sink registered for `collections`.
 pub(crate) async fn sink_statuses(
     collections: &[OutboxHandle],
     membership: &MembershipSnapshot,
@@ -118,7 +106,6 @@ pub(crate) async fn sink_statuses(
     results.try_concat().await
 }
 
-/// The sinks that one collection feeds.
 async fn outbox_sinks(
     collection: &OutboxHandle,
     membership: &MembershipSnapshot,
@@ -132,7 +119,7 @@ async fn outbox_sinks(
         return Ok(sinks);
     }
     let store = &collection.store;
-    // They owe all of them.
+    // New rows are outstanding for every sink.
     let unattempted = store.backlog_stats(RowFilter::New, MAX_COUNT).await?;
     for sink in registered {
         let (mut outstanding, dead) = try_join!(
@@ -151,7 +138,7 @@ async fn outbox_sinks(
     Ok(sinks)
 }
 
-/// What is kept for a sink: rows that owe everything, and those that say that they owe it something.
+/// Counts the rows outstanding for `sink`, including new rows unless the sink was removed.
 async fn sink_backlog(store: &Store, sink: &registry::SinkRecord) -> Result<BacklogStats> {
     let mut outstanding = store
         .backlog_stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT)
@@ -219,7 +206,6 @@ impl SinkStatus {
         }
     }
 
-    /// Those of its labels that nobody serves, by their names.
     pub(crate) fn orphaned_labels(&self) -> Vec<&str> {
         self.orphaned
             .iter()
@@ -227,7 +213,7 @@ impl SinkStatus {
             .collect()
     }
 
-    /// Why what it is owed waits, as far as that is known, and since when.
+    /// Returns the known reasons why deliveries are delayed, each with its start time if recorded.
     pub(crate) fn reasons(&self) -> impl Iterator<Item = (String, Option<Date>)> {
         let paused = self.paused.iter();
         let paused = paused.map(|pause| (pause.reason.clone(), Some(pause.since)));
@@ -238,7 +224,7 @@ impl SinkStatus {
             let label = &orphan.label;
             (
                 format!(
-                    "no replica has the label {label}: what waits for it is dead in {remaining}"
+                    "no instance serves label {label}; its deliveries will be dead-lettered in {remaining}"
                 ),
                 None,
             )
@@ -247,7 +233,7 @@ impl SinkStatus {
         paused.chain(issues).chain(failed).chain(orphaned)
     }
 
-    /// In how long the first of what nobody serves is given up.
+    /// Returns the time until the first orphaned label expires.
     pub(crate) fn dead_in_seconds(&self) -> Option<u64> {
         let orphaned = self.orphaned.iter();
         orphaned.map(|orphan| orphan.dead_in_seconds).min()
@@ -255,7 +241,8 @@ impl SinkStatus {
 }
 
 impl OrphanedLabel {
-    /// The label of a route, unless a live member of the group serves it. Where the slots are fixed, nobody tells but the registry.
+    /// Returns `None` if a live member serves the route or, with static slots, if its registration
+    /// was renewed recently.
     pub(super) fn detect(
         registration: &Registration,
         collection: &str,
@@ -276,7 +263,7 @@ impl OrphanedLabel {
     }
 }
 
-/// Tells somebody that no sink has this name, and which names there are; none if a sink has it.
+/// Returns a hint that lists the registered sinks, or `None` if `name` is one of them.
 pub(crate) fn unknown_sink_hint(
     name: &str,
     snapshot: &RegistrySnapshot,
@@ -289,12 +276,11 @@ pub(crate) fn unknown_sink_hint(
     }
     let names: Vec<&str> = names.into_iter().collect();
     Some(match names.as_slice() {
-        [] => format!("no sink is registered in the database {}", database.name()),
-        names => format!("there is no such sink; there are {}", names.join(", ")),
+        [] => format!("no sink is registered in database {}", database.name()),
+        names => format!("unknown sink; expected one of {}", names.join(", ")),
     })
 }
 
-/// Refuses a name that no sink has.
 pub(super) fn require_sink(
     name: &str,
     snapshot: &RegistrySnapshot,
@@ -304,8 +290,8 @@ pub(super) fn require_sink(
     expected.map_or(Ok(()), |expected| Err(invalid_arg("sink", name, expected)))
 }
 
-/// Has no replica deliver to a sink until it is resumed. One that is paused already stays as it is: by what it is paused, and whether that
-/// is news.
+/// Pauses a sink on all instances. Returns the pause in effect and whether this call created it;
+/// an existing pause is left unchanged.
 pub(crate) async fn pause(
     database: &Database,
     name: &str,
@@ -313,28 +299,29 @@ pub(crate) async fn pause(
 ) -> Result<(Pause, bool), AdminError> {
     let registry = Registry::new(database);
     if name == AMQP {
-        let expected =
-            "the broker cannot be paused; stop the replicas, or leave TOA_OUTBOX_AMQP unset";
+        let expected = "the broker cannot be paused; stop the relays, or unset TOA_OUTBOX_AMQP";
         return Err(invalid_arg("sink", name, expected).into());
     }
     require_sink(name, &registry.load().await?, database)?;
     let reason = reason.chars().filter(|c| !c.is_control());
     let requested = Pause::new(None, reason.take(MAX_REASON_LEN).collect(), None);
     registry.pause(name, &requested).await?;
-    // Somebody else may have been first.
+    // Read it back, because a concurrent pause may have won.
     match registry.load().await?.paused.remove(name) {
         Some(pause) => {
             let is_new = pause.circuit == requested.circuit;
             Ok((pause, is_new))
         }
         None => Err(AdminError::Failed(format!(
-            "{name}: was paused, and resumed by somebody else at once"
+            "{name}: paused, but immediately resumed by another process"
         ))),
     }
 }
 
-/// Has replicas deliver to a sink again that is paused by this very circuit; whether it was paused. Where its limits say so, it waits, and
-/// pauses the sink again if the sink refuses what it gets first or takes too little in time, or if somebody stops this.
+/// Resumes a sink that was paused with the id `circuit`. Returns `false` if it was not paused.
+///
+/// With a canary or a time limit, waits for deliveries. Pauses the sink again if the canary fails,
+/// the backlog does not drain in time, or `stop` is cancelled.
 pub(crate) async fn resume(
     outboxes: &Outboxes,
     name: &str,
@@ -350,7 +337,7 @@ pub(crate) async fn resume(
         return Ok(false);
     };
     if pause.circuit != circuit {
-        let expected = "the sink is paused by another circuit and stays so; `toa-outbox status` shows by which, and why";
+        let expected = "the sink was paused with a different circuit id; run `toa-outbox status` to see the id and the reason";
         return Err(invalid_arg("circuit", circuit, expected).into());
     }
     let resumption = Resumption {
@@ -380,12 +367,12 @@ pub(crate) async fn resume(
     if canaries.iter().any(|rows| !rows.is_empty()) {
         let deadline = started + limits.canary_timeout();
         let poll = || resumption.canary_result(&canaries);
-        let failure = "none of its messages was taken";
+        let failure = "no canary message was delivered";
         resumption.wait_or_pause(deadline, poll, failure).await?;
     }
     if let Some(max_time) = limits.max_time {
         let drained = || async { Ok((resumption.backlog().await?.rows == 0).then_some(true)) };
-        let failure = "something is still owed";
+        let failure = "the backlog did not drain within --max-time";
         resumption
             .wait_or_pause(started + max_time, drained, failure)
             .await?;
@@ -393,7 +380,6 @@ pub(crate) async fn resume(
     Ok(true)
 }
 
-/// A sink that is about to be resumed, or was.
 struct Resumption<'a> {
     registry: Registry,
     sinks: Vec<(Store, registry::SinkRecord)>,
@@ -403,7 +389,8 @@ struct Resumption<'a> {
 }
 
 impl Resumption<'_> {
-    /// Those rows of each collection that are tried first, in each lane, and of which there is a message for the sink.
+    /// Returns, per collection, the ids of the first rows of each lane that render a message for
+    /// the sink.
     async fn canaries(&self, collections: &[OutboxHandle]) -> Result<Vec<Vec<Bson>>> {
         let mut by_outbox = Vec::new();
         for (store, sink) in &self.sinks {
@@ -425,7 +412,7 @@ impl Resumption<'_> {
                         let mut rendered = sink.routes.iter().map(render_route);
                         rendered.any(|rendered| !matches!(rendered, Rendered::Filtered))
                     }
-                    // Its labels are not known here.
+                    // The routes are not configured locally, so assume that a message is rendered.
                     (None, Ok(_)) => true,
                     (_, Err(_)) => false,
                 };
@@ -439,7 +426,8 @@ impl Resumption<'_> {
         Ok(by_outbox)
     }
 
-    /// Whether the sink has taken one of these rows, or has refused some for good; none while nothing has become of any.
+    /// Returns `Some(true)` if any canary was delivered, otherwise `Some(false)` if any was
+    /// dead-lettered, and `None` while all are outstanding.
     async fn canary_result(&self, canaries: &[Vec<Bson>]) -> Result<Option<bool>> {
         let mut has_dead = false;
         for ((store, sink), rows) in self.sinks.iter().zip(canaries) {
@@ -448,7 +436,7 @@ impl Resumption<'_> {
                     .routes
                     .iter()
                     .map(|registration| row.state(&registration.route));
-                // It had none of them while it was paused.
+                // Nothing is sent during a pause, so a newer dead letter dates from this resume.
                 let is_dead =
                     |state| matches!(state, RouteState::Dead(dead) if dead.at > self.pause.since);
                 has_dead |= states.clone().any(is_dead);
@@ -460,7 +448,6 @@ impl Resumption<'_> {
         Ok(has_dead.then_some(false))
     }
 
-    /// By all collections together.
     async fn backlog(&self) -> Result<BacklogStats> {
         let mut total = BacklogStats::default();
         for (store, sink) in &self.sinks {
@@ -477,7 +464,7 @@ impl Resumption<'_> {
             .filter(|&max| backlog.rows > max || truncated)
         {
             let expected = format!(
-                "the sink is owed {} rows or more and stays paused",
+                "the sink stays paused because at least {} rows are outstanding",
                 backlog.rows
             );
             return Err(invalid_arg("--max-rows", &max.to_string(), expected));
@@ -490,14 +477,15 @@ impl Resumption<'_> {
                 }
             }
             if bytes > max || truncated {
-                let expected = format!("the sink is owed {bytes} bytes or more and stays paused");
+                let expected =
+                    format!("the sink stays paused because at least {bytes} bytes are outstanding");
                 return Err(invalid_arg("--max-bytes", &max.to_string(), expected));
             }
         }
         Ok(())
     }
 
-    /// Waits until something is done. If it is known that it will not be, or that takes too long, the sink is paused again.
+    /// Polls until `Some(true)`. Restores the pause on `Some(false)`, timeout or cancellation.
     async fn wait_or_pause<F: Future<Output = Result<Option<bool>>>>(
         &self,
         deadline: Instant,
@@ -508,7 +496,7 @@ impl Resumption<'_> {
         loop {
             if let Some(pause) = self.registry.load().await?.paused.get(name) {
                 return Err(AdminError::Failed(format!(
-                    "{name}: was paused again: {}; `toa-outbox status` tells more",
+                    "{name}: paused again: {}; see `toa-outbox status`",
                     pause.reason
                 )));
             }
@@ -521,11 +509,11 @@ impl Resumption<'_> {
                 self.registry.pause(name, &self.pause).await?;
                 if is_stopped {
                     return Err(AdminError::Failed(format!(
-                        "{name}: this was stopped, so the sink is paused again by the same circuit"
+                        "{name}: cancelled, so the sink was paused again with the same circuit id"
                     )));
                 }
                 return Err(AdminError::Failed(format!(
-                    "{name}: {failure}, so it is paused again by the same circuit; see that a replica serves it, and its log"
+                    "{name}: {failure}, so the sink was paused again with the same circuit id; check that a relay serves it, and read the relay's log"
                 )));
             }
             sleep(POLL_INTERVAL).await;
@@ -533,49 +521,47 @@ impl Resumption<'_> {
     }
 }
 
-/// What is to be removed of a sink.
 #[derive(Args)]
 pub(crate) struct RemoveArgs {
-    /// The sink, as `status` prints it
+    /// The sink name, as printed by `status`
     pub(crate) name: String,
-    /// Only as it is fed from this outbox collection, such as tea_pots_outbox
+    /// Remove the sink only from this outbox collection, such as tea_pots_outbox
     #[arg(long, value_name = "NAME")]
     pub(crate) collection: Option<String>,
-    /// Only this label
+    /// Remove only this label
     #[arg(long, value_name = "LABEL", conflicts_with = "discard_dead")]
     pub(crate) label: Option<String>,
-    /// Say what would be released, and do nothing
+    /// Print what would be removed, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Discard its dead deliveries too
+    /// Also discard the sink's dead letters
     #[arg(long)]
     pub(crate) discard_dead: bool,
-    /// Remove it even if a live replica has it, which registers it again within five minutes
+    /// Remove the sink even if a running relay serves it and will re-register it within 5 minutes
     #[arg(long)]
     pub(crate) force: bool,
-    /// Drop the messages that wait for it: nobody will send them
+    /// Confirm that the sink's outstanding deliveries are dropped and never sent
     #[arg(long)]
     pub(crate) yes: bool,
 }
 
-/// What came of it in one collection.
+/// The result of removing a sink from one collection. Counts are capped as in [`SinkStatus`].
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RemovalReport {
     pub(crate) sink: String,
     pub(crate) collection: String,
-    /// How many rows it was owed, and how many deliveries to it were dead: [`MOST`] of a kind.
-    #[serde(rename = "outstanding")]
     pub(crate) outstanding: u64,
-    #[serde(rename = "outstandingMore")]
     pub(crate) outstanding_more: bool,
     pub(crate) dead: u64,
     pub(crate) dead_more: bool,
     pub(crate) done: bool,
 }
 
-/// Has rows owe a sink nothing more, or one label of it. What replicas write down meanwhile that knew it still, they release within a minute, and then
-/// forget that there was such a sink.
+/// Removes a sink, or one of its labels, and drops its outstanding deliveries.
+///
+/// Instances with a stale registry snapshot may still record deliveries for it. They drop those
+/// within a minute, and then delete the registration.
 pub(crate) async fn remove(
     outboxes: &Outboxes,
     args: &RemoveArgs,
@@ -588,7 +574,7 @@ pub(crate) async fn remove(
         .sinks_named(name)
         .all(|sink| args.routes(sink).is_empty())
     {
-        // Rows may owe what nobody has registered any more.
+        // Rows may still reference routes that are no longer registered.
         let is_selected = |outbox: &&OutboxHandle| args.includes(outbox.name());
         for collection in collections.iter().filter(is_selected) {
             let routes: Vec<RouteId> = snapshot
@@ -629,7 +615,7 @@ pub(crate) async fn remove(
         targets.push((sink, routes));
     }
     if targets.is_empty() {
-        let expected = format!("{name} is owed no such thing; see `toa-outbox status`");
+        let expected = format!("sink {name} has no matching route; see `toa-outbox status`");
         let (option, value) = match (args.label.as_deref(), args.collection.as_deref()) {
             (Some(label), _) => ("--label", label),
             (None, collection) => ("--collection", collection.unwrap_or_default()),
@@ -642,11 +628,11 @@ pub(crate) async fn remove(
     let rows: u64 = reports.iter().map(|report| report.outstanding).sum();
     if rows > 0 && !args.yes {
         let expected = format!(
-            "it is owed {rows} rows or more, which nobody would send it: add --yes if that is meant"
+            "at least {rows} outstanding rows would never be sent to this sink; pass --yes to confirm"
         );
         return Err(invalid_arg("sink", name, expected).into());
     }
-    // All of them before the first is released, so that no replica brings back what was.
+    // Mark all routes as removed before updating rows, so that no instance adds them back.
     for (sink, routes) in &targets {
         registry.remove(sink, routes).await?;
     }
@@ -662,7 +648,7 @@ pub(crate) async fn remove(
             completer::prune_dead(store, name, DateTime::MAX).await?;
         }
     }
-    // A replica that has it still goes on where it was.
+    // With `--force`, an instance may still serve the sink and must keep its position.
     if !args.force {
         registry.reset_sink(name).await?;
         if args.collection.is_none() && args.label.is_none() {
@@ -673,13 +659,12 @@ pub(crate) async fn remove(
 }
 
 impl RemoveArgs {
-    /// Whether it is about the sink as this collection feeds it.
     fn includes(&self, collection: &str) -> bool {
         let only = self.collection.as_deref();
         only.is_none_or(|only| only == collection)
     }
 
-    /// Those routes of a sink that are to be removed.
+    /// Returns the routes of `sink` that these arguments select.
     fn routes(&self, sink: &registry::SinkRecord) -> Vec<RouteId> {
         let label = self.label.as_deref();
         let is_selected = |route: &&RouteId| {
@@ -689,7 +674,7 @@ impl RemoveArgs {
         routes.filter(is_selected).cloned().collect()
     }
 
-    /// Refuses what a live replica serves: it would register it again.
+    /// Fails if a live instance serves one of `routes`, because it would register the route again.
     fn check_orphaned(&self, routes: &[RouteId], sink: &SinkStatus) -> Result<(), AdminError> {
         let orphaned = sink.orphaned_labels();
         let is_orphaned = |route: &RouteId| orphaned.contains(&&*route.label);
@@ -697,11 +682,11 @@ impl RemoveArgs {
             return Ok(());
         }
         let served_by = match sink.served_by.as_slice() {
-            [] => "may be served by replicas with static slots".to_owned(),
+            [] => "may be served by instances with static slots".to_owned(),
             members => format!("is served by {}", members.join(", ")),
         };
         Err(AdminError::Failed(format!(
-            "{} of {} {served_by}, and stays: stop those that have it first, or pass --served",
+            "cannot remove {} from {}: it {served_by}; stop those instances first, or pass --force",
             sink.sink, sink.collection
         )))
     }

@@ -1,4 +1,4 @@
-//! What waits in each collection, for how long, and who sees to it.
+//! The backlog of each collection, and the instances that own its lanes.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-/// How many collections are counted at a time.
+/// The number of collections queried concurrently.
 const CONCURRENCY: usize = 8;
 
 pub(crate) struct Status {
@@ -29,33 +29,32 @@ pub(crate) struct Status {
     pub(crate) membership: MembershipSnapshot,
 }
 
-/// What waits in one collection.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct CollectionStatus {
     pub(crate) component: String,
     pub(crate) collection: String,
     pub(crate) unpublished: u64,
-    /// Whether there are more than were counted.
+    /// Whether counting stopped at the limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) unpublished_more: bool,
     pub(crate) due: u64,
-    /// For how long the oldest has been due; negative: it is not due yet.
+    /// How long the oldest row has been due. Negative if it is not due yet.
     pub(crate) oldest_seconds: Option<i64>,
-    /// None where not all that is unpublished was counted.
+    /// An estimate. `None` if the unpublished count was truncated.
     pub(crate) published: Option<u64>,
     pub(crate) delivered_by: Option<String>,
-    /// None where no group says who is there.
+    /// `None` if the collection has no membership group, for example with static slots.
     pub(crate) instances: Option<usize>,
     pub(crate) alive: Option<usize>,
-    /// Why the group says nothing to this version.
+    /// Why this version cannot parse the group's membership document.
     #[serde(skip)]
     pub(crate) incompatible: Option<String>,
-    /// By replica, and what is in lanes that nobody owns last. A lane may be that of several, each for other labels.
+    /// Sorted by instance, unowned lanes last. Instances with different labels can share lanes.
     pub(crate) owners: Vec<LaneOwner>,
 }
 
-/// A replica, or nobody, and what waits in its lanes.
+/// An instance's lanes and their backlog. `instance` is `None` for unowned lanes.
 #[derive(Clone, Serialize)]
 pub(crate) struct LaneOwner {
     pub(crate) instance: Option<String>,
@@ -64,7 +63,6 @@ pub(crate) struct LaneOwner {
     pub(crate) unpublished: u64,
 }
 
-/// A node of the broker, and how it is.
 #[derive(Serialize)]
 pub(crate) struct BrokerNode {
     #[serde(rename = "sink")]
@@ -72,7 +70,7 @@ pub(crate) struct BrokerNode {
     pub(crate) state: String,
 }
 
-/// Counts unpublished rows one by one: all of them, or `most` of each collection and kind.
+/// Counting scans the unpublished rows, up to `max_count` per collection and row state.
 pub(crate) async fn load_status(outboxes: &Outboxes, max_count: Option<u64>) -> Result<Status> {
     let (database, collections) = (&outboxes.database, &outboxes.collections);
     let registry = Registry::new(database);
@@ -96,7 +94,7 @@ pub(crate) async fn load_status(outboxes: &Outboxes, max_count: Option<u64>) -> 
     })
 }
 
-/// How the nodes of the broker are, by connecting to each; none where nothing says where the broker is.
+/// Connects to each configured broker node and returns its state.
 pub(crate) async fn probe_broker(settings: &Settings) -> Result<Vec<BrokerNode>> {
     if settings.amqp.is_empty() {
         return Ok(Vec::new());
@@ -104,7 +102,7 @@ pub(crate) async fn probe_broker(settings: &Settings) -> Result<Vec<BrokerNode>>
     let mut nodes = Vec::new();
     for (address, connection) in probe::connect_all(settings).await? {
         let state = match connection {
-            Err(reason) => format!("away: {reason}"),
+            Err(reason) => format!("unreachable: {reason}"),
             Ok(connection) => {
                 let is_blocked = connection.connection().status().blocked();
                 connection.close().await;
@@ -117,7 +115,6 @@ pub(crate) async fn probe_broker(settings: &Settings) -> Result<Vec<BrokerNode>>
 }
 
 impl CollectionStatus {
-    /// For how long the oldest row has been due, or in how long it is; none where nothing waits.
     pub(crate) fn format_oldest(&self) -> Option<String> {
         self.oldest_seconds.map(|age| match age {
             0.. => format_secs(age),
@@ -152,12 +149,12 @@ impl CollectionStatus {
     }
 }
 
-/// A replica, or nobody, and what waits in its lanes of all collections that its group delivers.
+/// A [`LaneOwner`] summed over all collections of its group.
 pub(crate) struct InstanceStatus {
     pub(crate) group: String,
     pub(crate) name: Option<String>,
     pub(crate) alive: bool,
-    /// The fewest and the most lanes of one collection, as they may be configured differently.
+    /// The minimum and maximum lanes per collection, which differ if their configurations do.
     lanes: (usize, usize),
     pub(crate) unpublished: u64,
 }
@@ -171,7 +168,7 @@ impl InstanceStatus {
     }
 }
 
-/// Whoever owns lanes, by group and name, and nobody last.
+/// Returns the lane owners sorted by group and name, with each group's unowned lanes last.
 pub(crate) fn instance_statuses(collections: &[CollectionStatus]) -> Vec<InstanceStatus> {
     let mut instances = BTreeMap::new();
     for collection in collections {
@@ -193,7 +190,6 @@ pub(crate) fn instance_statuses(collections: &[CollectionStatus]) -> Vec<Instanc
     instances.into_values().collect()
 }
 
-/// By name, and last nobody, who has the lanes that are free.
 fn lane_owners(group: &Group, backlog: &LaneBacklog) -> Vec<LaneOwner> {
     let owner = |instance: Option<&str>, alive, lanes: &[u8]| {
         let unpublished = lanes.iter().filter_map(|lane| backlog.by_lane.get(lane));

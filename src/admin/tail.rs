@@ -1,4 +1,4 @@
-//! Rows as they are committed, read from a change stream of its own: nothing is published, and nobody's work is touched.
+//! Streams rows as they are committed. Uses its own change stream and does not affect delivery.
 
 use bson::Bson;
 use serde::Serialize;
@@ -23,19 +23,18 @@ pub(crate) struct RowTail {
     with_state: bool,
 }
 
-/// A row that was committed just now.
 #[derive(Serialize)]
 pub(crate) struct CommittedRow {
     pub(crate) id: String,
     pub(crate) component: String,
     pub(crate) lane: Option<i64>,
     pub(crate) pending: Option<Date>,
-    /// The new state of the record, if it was asked for.
+    /// The entity's new state or the named event's payload, if requested.
     pub(crate) state: Option<Value>,
 }
 
 impl RowTail {
-    /// Follows these collections from now on, or `all` outbox collections, those too that are still to be created.
+    /// Watches `outboxes` from now on or, with `watch_all`, every current and future outbox.
     pub(crate) async fn open(
         outboxes: &Outboxes,
         watch_all: bool,
@@ -61,7 +60,7 @@ impl RowTail {
         })
     }
 
-    /// The next row; none if there was none for a moment.
+    /// Returns the next row, or `None` if this poll yielded none. `None` does not end the stream.
     pub(crate) async fn next(&mut self) -> Result<Option<CommittedRow>> {
         let Some(inserted) = self.stream.next().await? else {
             return Ok(None);
@@ -73,7 +72,7 @@ impl RowTail {
             .components
             .iter()
             .find(|component| component.outbox_collection() == collection);
-        // One that has appeared meanwhile is named by its collection.
+        // For an outbox created after the stream opened, derive the component from its name.
         let component = match declared {
             Some(declared) => declared.id(),
             None if is_row(raw) => Component::from_outbox(&self.database, collection)

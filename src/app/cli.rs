@@ -1,4 +1,4 @@
-//! What can be said on the command line. Exit codes: 0 done, 1 failed, 2 wrong usage or settings.
+//! The command-line interface.
 
 mod check;
 mod completions;
@@ -36,9 +36,9 @@ use target::Target;
     version,
     about,
     after_help = "Exit codes:
-  0  done, or ended by Ctrl-C where that is the way to end it
-  1  failed, or something is wrong
-  2  the command line or a setting cannot be used"
+  0  success, including Ctrl-C for long-running commands
+  1  the command failed, or `check` found an error
+  2  invalid arguments or configuration"
 )]
 struct Cli {
     #[command(flatten)]
@@ -49,39 +49,40 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Publish the rows of services that write them themselves, until it is told to stop.
+    /// Run the relay.
     ///
-    /// Follows every outbox collection of the database, new ones as they appear; where components are declared in the
-    /// configuration file, those. SIGTERM and SIGINT stop it: what is in flight is waited for, at most 10 s. A second
-    /// signal ends it at once.
+    /// Delivers the outboxes of the components declared in the configuration file or, if there are
+    /// none, every current and future outbox in the database. On SIGTERM or SIGINT, waits up to 10s
+    /// for in-flight deliveries. A second signal exits immediately.
     #[command(after_help = "Examples:
   toa-outbox run --mongodb 'mongodb://localhost/tea?replicaSet=rs0' --amqp amqp://localhost
   toa-outbox run --config toa-outbox.toml --listen 9464 --log-format json")]
     Run,
-    /// Show what waits, what failed and why, and send it again, in a browser; `run --listen` shows the same.
+    /// Serve the web console without running a relay.
     ///
-    /// Anybody on this machine may look. To act, or to look from elsewhere, takes a token: see --console-tokens.
+    /// The console shows the backlog and failures, and can replay deliveries. `run --listen` serves
+    /// it too. Actions and remote access require a token; see --console-tokens.
     #[command(after_help = "Example:
   toa-outbox console --mongodb 'mongodb://localhost/tea?replicaSet=rs0'")]
     Console,
     /// Show the effective settings and where each came from.
     ///
-    /// Connects to nothing. Passwords are not shown.
+    /// Does not connect to any server. Passwords are masked.
     #[command(after_help = "Example:
   toa-outbox config --config toa-outbox.toml --json")]
     Config,
     Init(init::Init),
-    /// Say what is wrong and how to mend it: settings, servers, rights, indexes, rows, replicas.
+    /// Check the configuration, servers, privileges, indexes, rows and instances.
     ///
-    /// Nothing is changed, neither in the database nor at the broker. Ends with 1 if something is wrong; a warning is
-    /// not.
+    /// Suggests remedies, but changes nothing. Exits with 1 on errors, and 0 on warnings alone.
     #[command(after_help = "Example:
   toa-outbox check --mongodb 'mongodb://localhost/tea?replicaSet=rs0' --amqp amqp://localhost")]
     Check(Target),
     /// Show the backlog, the running relays, the sinks and why deliveries fail.
     ///
-    /// Unpublished rows are counted one by one: a million take some seconds. The number of published rows is an estimate. If replicas know
-    /// different labels, several can own the same lane. The broker is asked where --amqp or TOA_OUTBOX_AMQP says where it is.
+    /// Counts every unpublished row, which takes a few seconds per million. The published count is
+    /// an estimate. Instances with different labels can own the same lane. Also probes the broker,
+    /// if one is configured.
     #[command(after_help = "Example:
   toa-outbox status --json | jq 'select(.oldestSeconds > 60)'")]
     Status(Target),
@@ -99,7 +100,7 @@ enum Command {
         #[command(flatten)]
         target: Target,
     },
-    /// Have the relays send deliveries again; by default the dead letters.
+    /// Replay deliveries; by default the dead letters.
     ///
     /// Dead and delivered deliveries become outstanding. An outstanding delivery only has its
     /// backoff cleared, and keeps its order and schedule. An id without --sink, --label or --state
@@ -125,7 +126,7 @@ enum Command {
     Tail(tail::Tail),
     #[command(subcommand)]
     Sinks(sinks::SinksCommand),
-    /// Print a script that completes commands and options.
+    /// Print a shell completion script.
     #[command(after_help = "Example:
   toa-outbox completions bash > /etc/bash_completion.d/toa-outbox")]
     Completions {
@@ -133,7 +134,9 @@ enum Command {
     },
 }
 
-/// The whole program.
+/// Runs the `toa-outbox` binary with the arguments of the current process.
+///
+/// Returns 0 on success, 1 on failure, and 2 for invalid arguments or configuration.
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
@@ -142,12 +145,13 @@ pub fn main() -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            print_stderr(&format!("cannot start: {error}"));
+            print_stderr(&format!("failed to start the async runtime: {error}"));
             return ExitCode::FAILURE;
         }
     };
     let result = runtime.block_on(cli.run());
-    // MongoDB's driver panics where one of its tasks is dropped while another still needs it. They end with the process.
+    // Leak the runtime: the MongoDB driver panics if one of its tasks is dropped while another
+    // still depends on it.
     std::mem::forget(runtime);
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -179,12 +183,12 @@ impl Cli {
     }
 }
 
-/// Help and version as they are, and what is wrong on one line: clap repeats an argument, which may be a connection
-/// string in the wrong place.
+/// Prints help and version output unchanged, and usage errors on one line. Masks URIs, because clap
+/// echoes arguments, which may include a misplaced connection string.
 fn report_usage_error(error: &clap::Error) -> ExitCode {
     let is_help = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
     if is_help || !error.use_stderr() {
-        // A closed pipe is nobody's fault.
+        // Ignore a closed pipe.
         let _ = error.print();
         return ExitCode::from(if is_help { 2 } else { 0 });
     }
@@ -192,9 +196,9 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
     let message = text.split("\nUsage:").next().unwrap_or_default();
     let lines = message.lines().map(str::trim);
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with("For more information"));
-    // Where a list follows, its heading ends with a colon.
+    // Do not put a separator between a list's heading and its first item.
     let line = lines.collect::<Vec<_>>().join("; ").replace(":; ", ": ");
     let line = line.strip_prefix("error: ").unwrap_or(&line);
-    print_stderr(&format!("{}; --help tells what there is", mask_uris(line)));
+    print_stderr(&format!("{}; see --help", mask_uris(line)));
     ExitCode::from(2)
 }

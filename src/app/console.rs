@@ -1,14 +1,6 @@
-//! Pages for operators: they show what [`operate`](crate::admin) returns, and do what it can do. The same is there as JSON under `/api`.
+//! The web console: an HTML interface to [`admin`](crate::admin), mirrored as JSON under `/api`.
 //!
-//! | part | what it knows |
-//! | --- | --- |
-//! | [`access`] | who may look, who may act, and whether a request comes from a page of ours |
-//! | [`view`] | one question with two answers: a page, and JSON |
-//! | [`overview`], [`rows`], [`row`], [`failures`], [`sinks`], [`live`] | the pages |
-//! | [`actions`] | what was begun from a page: it goes on without it, and is written down |
-//! | [`cached`] | answers of the database that many pages share |
-//!
-//! A page has no logic of its own, and works without its script: that only draws it again from time to time.
+//! Pages are rendered on the server and, except for the Live page, work without JavaScript.
 
 mod actions;
 mod auth;
@@ -51,7 +43,7 @@ use cache::Cached;
 use live::Subscribers;
 use view::{page_handler, view_routes};
 
-/// The console has one of these, which all pages read.
+/// State shared by all request handlers.
 pub(crate) struct Console {
     database: Database,
     config: Arc<Config>,
@@ -66,7 +58,7 @@ pub(crate) struct Console {
 }
 
 impl Console {
-    /// The pages for one database, to be served at an address.
+    /// Creates a console. Anonymous reads are allowed only if the listen `address` is loopback.
     pub(crate) fn new(database: &Database, config: Arc<Config>, address: SocketAddr) -> Self {
         let tokens = config.process.console_tokens.clone();
         Self {
@@ -83,11 +75,10 @@ impl Console {
         }
     }
 
-    /// Answers at every address of the console.
     pub(crate) fn router(self) -> Router {
         let console = Arc::new(self);
         let prefetch = console.clone();
-        // Whoever opens the first page need not wait until all is counted. Without MongoDB, that page says so.
+        // Warm the caches. On error, the first request retries the load and reports the failure.
         tokio::spawn(async move { prefetch.failures().await.map(drop) });
         Router::new()
             .merge(view_routes::<overview::Overview>("/", "/api/status"))
@@ -103,8 +94,8 @@ impl Console {
             .merge(view_routes::<actions::Review>("/review", "/api/review"))
             .route("/review", post(page_handler::<actions::Review>))
             .route("/live/rows", get(live::stream_rows))
-            .route("/act", post(actions::handle_action))
-            .route("/api/act", post(actions::handle_action))
+            .route("/actions", post(actions::handle_action))
+            .route("/api/actions", post(actions::handle_action))
             .route("/login", get(auth::login_form).post(auth::login))
             .route("/logout", post(auth::logout))
             .route("/style.css", get(async || asset("text/css", STYLE)))
@@ -119,7 +110,7 @@ impl Console {
         self.outboxes.get(load).await
     }
 
-    /// What waits, and who sees to it, counted up to [`MOST`] rows of a kind.
+    /// Returns the cached status, with each count capped at [`MAX_COUNT`].
     async fn status(&self) -> Result<Arc<Status>> {
         let load = async {
             let outboxes = self.outboxes().await?;
@@ -136,7 +127,6 @@ impl Console {
         self.failures.get(load).await
     }
 
-    /// Has the next page show what an action has changed.
     async fn invalidate_caches(&self) {
         self.status.invalidate().await;
         self.failures.invalidate().await;
@@ -147,7 +137,7 @@ const STYLE: &str = include_str!("console/assets/style.css");
 const SCRIPT: &str = include_str!("console/assets/script.js");
 const ICON: &str = include_str!("console/assets/icon.svg");
 
-/// The same until the program is replaced by another, which browsers ask about.
+/// Serves an embedded asset. `no-cache` makes browsers pick up a new version after an upgrade.
 fn asset(content_type: &'static str, content: &'static str) -> impl IntoResponse {
     let headers = [(CONTENT_TYPE, content_type), (CACHE_CONTROL, "no-cache")];
     (headers, content)

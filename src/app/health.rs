@@ -1,8 +1,7 @@
-//! What an orchestrator, a scraper and a person with curl are told, over HTTP.
+//! The `/livez`, `/readyz` and `/metrics` endpoints.
 //!
-//! Ready and alive differ. Ready says whether rows get through at this moment: a broker that is away is not mended by
-//! a restart, so it makes nobody restart anything. Alive says whether this process can still do its work: a loop
-//! that died cannot come back.
+//! A broker or MongoDB outage fails only readiness, because a restart would not fix it. Liveness
+//! fails when a background task has died, which only a restart can fix.
 
 use std::{
     sync::{Arc, Mutex, OnceLock},
@@ -31,15 +30,14 @@ use crate::{
     sink::amqp::{ConnectionState, ExchangeIssues},
 };
 
-/// How often MongoDB is asked whether it answers, and how long that may take: together less than the ten seconds in which a fault is to
-/// be told.
+// The interval plus the timeout must stay below 10 s, the target for detecting an outage.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between two upkeeps of the metrics, which bound the memory of what nobody reads.
+/// How often to run Prometheus recorder upkeep, which bounds memory when nothing scrapes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long answers that are under way may take at the end.
+/// How long in-flight requests may delay shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -49,32 +47,31 @@ const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 const NOT_FOUND_BODY: &str = "\
 toa-outbox
-/         pages for operators
-/livez    200 unless a loop died, and a restart is needed
-/readyz   200 if the broker and MongoDB take what is sent
-/metrics  for Prometheus
+/         operator console
+/livez    200 unless a background task died and a restart is required
+/readyz   200 if the relay can deliver: the broker and MongoDB are available
+/metrics  Prometheus metrics
 ";
 
-/// What is known of this process. Whoever knows something says it; cheap to clone.
+/// A shared handle to the health state of this process.
 #[derive(Clone)]
 pub(crate) struct Health(Arc<HealthState>);
 
 struct HealthState {
-    /// How the connection is, and the exchanges; none where no broker is configured.
+    /// `None` if no broker is configured.
     broker: Option<(
         watch::Receiver<ConnectionState>,
         watch::Receiver<ExchangeIssues>,
     )>,
-    /// Whether MongoDB answers; if not, since when, and why.
+    /// The last ping result. An error holds the start of the outage and the latest cause.
     mongodb: Mutex<Result<(), (Instant, String)>>,
-    /// What the sidecar says of itself: the lanes that this replica delivers, collections that it cannot follow, and whether it is about to stop.
+    /// Readiness checks that the sidecar reports through the `set_*` methods.
     checks: Mutex<Vec<Check>>,
-    /// The loop that died first.
     dead_task: OnceLock<String>,
 }
 
 impl Health {
-    /// Alive, and not ready before MongoDB has answered and the broker, if there shall be one, is there.
+    /// Starts live, but not ready until MongoDB responds and the broker, if any, is connected.
     pub(crate) fn new(
         broker: Option<(
             watch::Receiver<ConnectionState>,
@@ -83,13 +80,13 @@ impl Health {
     ) -> Self {
         Self(Arc::new(HealthState {
             broker,
-            mongodb: Mutex::new(Err((Instant::now(), "not asked yet".into()))),
-            checks: Mutex::new(vec![Check::new(Status::Ok, "lanes", "not known yet")]),
+            mongodb: Mutex::new(Err((Instant::now(), "not checked yet".into()))),
+            checks: Mutex::new(vec![Check::new(Status::Ok, "lanes", "not assigned yet")]),
             dead_task: OnceLock::new(),
         }))
     }
 
-    /// MongoDB has answered, or why it has not. Silent since the first time in a row that it is said.
+    /// Records a ping result. Consecutive failures keep the time of the first one.
     pub(crate) fn set_mongodb(&self, result: Result<(), String>) {
         let mut state = lock(&self.0.mongodb);
         let since = match &*state {
@@ -99,7 +96,8 @@ impl Health {
         *state = result.map_err(|reason| (since, reason));
     }
 
-    /// Notes how many lanes are delivered here, or why none is. A replica without a lane is ready: it publishes what it is given.
+    /// Records the number of owned lanes, or why there are none. This never fails readiness, since
+    /// an instance without lanes still publishes the rows that are handed to it.
     pub(crate) fn set_lanes(&self, owned: Result<usize, &str>) {
         let message = match owned {
             Ok(lanes) => format!("{lanes} of {LANES}"),
@@ -108,9 +106,9 @@ impl Health {
         self.set_check("lanes", Some(Check::new(Status::Ok, "lanes", message)));
     }
 
-    /// How many outbox collections are followed, and why others cannot be. The replica stays ready while any is followed.
-    pub(crate) fn set_collections(&self, followed: usize, problems: &[String]) {
-        let status = if followed > 0 {
+    /// Records errors from attaching outboxes. They fail readiness only if none is attached.
+    pub(crate) fn set_collections(&self, attached: usize, problems: &[String]) {
+        let status = if attached > 0 {
             Status::Warning
         } else {
             Status::Failed
@@ -119,37 +117,37 @@ impl Health {
         self.set_check("collections", (!problems.is_empty()).then(check));
     }
 
-    /// Fails readiness for as long as an error of a relay task is set.
+    /// Fails readiness while a relay task reports an error.
     pub(crate) fn set_relay_error(&self, error: Option<String>) {
         let check = error.map(|error| Check::new(Status::Failed, "relay", error));
         self.set_check("relay", check);
     }
 
-    /// In place of what was said under this name before.
+    /// Replaces the check called `name`, or removes it if `check` is `None`.
     fn set_check(&self, name: &str, check: Option<Check>) {
         let mut checks = lock(&self.0.checks);
         checks.retain(|check| check.name != name);
         checks.extend(check);
     }
 
-    /// It takes nothing more, and finishes what it has.
+    /// Fails readiness for the rest of the shutdown.
     pub(crate) fn set_draining(&self) {
-        let check = Check::new(Status::Failed, "draining", "it is about to stop");
+        let check = Check::new(Status::Failed, "draining", "shutting down");
         self.set_check("draining", Some(check));
     }
 
-    /// A loop ended that should not have; it is named to whoever asks whether this process is alive.
+    /// Fails liveness permanently, naming the task that exited unexpectedly.
     pub(crate) fn set_dead_task(&self, name: &str) {
-        // The first is the cause, most likely.
+        // Keep the first failure, which is most likely the root cause.
         let _ = self.0.dead_task.set(name.to_owned());
     }
 
     fn liveness(&self) -> Check {
         match self.0.dead_task.get() {
-            None => Check::new(Status::Ok, "loops", "all of them run"),
+            None => Check::new(Status::Ok, "tasks", "running"),
             Some(name) => Check::new(
                 Status::Failed,
-                "loops",
+                "tasks",
                 format!("{name} died; restart this process"),
             ),
         }
@@ -164,20 +162,20 @@ impl Health {
 
     fn broker_check(&self) -> Check {
         let Some((broker, _)) = &self.0.broker else {
-            return Check::new(Status::Ok, "broker", "none is configured");
+            return Check::new(Status::Ok, "broker", "not configured");
         };
         let (status, message) = match &*broker.borrow() {
             ConnectionState::Connected { .. } => (Status::Ok, "connected".into()),
             ConnectionState::Blocked { reason } => (Status::Failed, format!("blocked: {reason}")),
             ConnectionState::Disconnected { since, reason } => (
                 Status::Failed,
-                format!("away {}: {reason}", format_elapsed(*since)),
+                format!("disconnected {}: {reason}", format_elapsed(*since)),
             ),
         };
         Check::new(status, "broker", message)
     }
 
-    /// Those with which something is wrong. That is mended at the broker, and the others work.
+    /// Exchange issues are only warnings: they need a fix on the broker, and other exchanges work.
     fn exchange_check(&self) -> Option<Check> {
         let (_, issues) = self.0.broker.as_ref()?;
         let issues = issues.borrow();
@@ -199,9 +197,9 @@ impl Health {
 
     fn mongodb_check(&self) -> Check {
         match &*lock(&self.0.mongodb) {
-            Ok(()) => Check::new(Status::Ok, "mongodb", "answers"),
+            Ok(()) => Check::new(Status::Ok, "mongodb", "reachable"),
             Err((since, reason)) => {
-                let message = format!("silent {}: {reason}", format_elapsed(*since));
+                let message = format!("unreachable {}: {reason}", format_elapsed(*since));
                 Check::new(Status::Failed, "mongodb", message)
             }
         }
@@ -212,7 +210,6 @@ fn format_elapsed(since: Instant) -> String {
     format!("for {} s", since.elapsed().as_secs())
 }
 
-/// The result of one health check.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Status {
     Ok,
@@ -226,12 +223,11 @@ impl Status {
         match self {
             Self::Ok => "ok",
             Self::Warning => "warning",
-            Self::Failed => "NOT OK",
+            Self::Failed => "failed",
         }
     }
 }
 
-/// One thing that is looked at, and how it is.
 #[derive(Clone)]
 struct Check {
     status: Status,
@@ -250,7 +246,7 @@ impl Check {
     }
 }
 
-/// Asks MongoDB whether it answers, for as long as it is polled. The primary, since it is the one that rows are read from and marked on.
+/// Pings the MongoDB primary, which the relay reads from and writes to, until dropped.
 pub(crate) async fn ping_loop(database: &Database, health: &Health) {
     let mut tick = ticker(PING_INTERVAL);
     loop {
@@ -258,14 +254,15 @@ pub(crate) async fn ping_loop(database: &Database, health: &Health) {
         let result = timeout(PING_TIMEOUT, database.run_command(doc! { "ping": 1 })).await;
         health.set_mongodb(match result {
             Ok(Ok(_)) => Ok(()),
-            // Without what the driver adds, the raw reply above all.
+            // Use only the kind: the full error includes the raw server reply.
             Ok(Err(error)) => Err(error.kind.to_string()),
-            Err(_) => Err(format!("no answer within {} s", PING_TIMEOUT.as_secs())),
+            Err(_) => Err(format!("ping timed out after {} s", PING_TIMEOUT.as_secs())),
         });
     }
 }
 
-/// Answers until it is stopped, the `pages` of others too, and keeps the metrics in bounds. `stop` comes last, after the drain.
+/// Serves the health endpoints and `console` until `stop` is cancelled, which should happen only
+/// after the relay has drained.
 pub(crate) async fn serve(
     listener: TcpListener,
     health: Health,
@@ -281,7 +278,7 @@ pub(crate) async fn serve(
         tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
     };
     tokio::select! {
-        // It does not fail: what happens to a connection is that connection's.
+        // `axum::serve` never returns an error; it handles connection errors itself.
         _ = server.into_future() => {}
         () = deadline => {}
         () = upkeep(&metrics) => {}
@@ -324,7 +321,7 @@ async fn readyz(State(health): State<Health>, headers: HeaderMap) -> Response {
     )
 }
 
-/// A line for each check, or a field for whoever accepts JSON.
+/// Responds with one line per check, or with JSON if the client accepts it.
 fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) -> Response {
     let is_healthy = checks.iter().all(|check| check.status != Status::Failed);
     let status = if is_healthy {
@@ -335,7 +332,7 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
     let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     if accepts.is_some_and(|accept| accept.contains(JSON)) {
         let field = |check: &Check| {
-            let value = json!({ "ok": check.status == Status::Ok, "says": check.message });
+            let value = json!({ "ok": check.status == Status::Ok, "message": check.message });
             (check.name.to_owned(), value)
         };
         let fields: Map<String, Value> = checks.iter().map(field).collect();
@@ -354,7 +351,6 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
     (status, response(TEXT, lines)).into_response()
 }
 
-/// What is true now is not to be kept.
 fn response(content_type: &'static str, body: impl IntoResponse) -> Response {
     let headers = [(CONTENT_TYPE, content_type), (CACHE_CONTROL, "no-store")];
     (headers, body).into_response()

@@ -1,7 +1,8 @@
-//! Publishes the rows of services that write them themselves, in any language.
+//! Runs the relay for services that write outbox rows themselves, in any language.
 //!
-//! One sidecar follows all outbox collections of a database, or those that are declared: one change stream, one membership
-//! among the sidecars of that database, one worker for each sink, and for each collection a dispatcher and a settler.
+//! A sidecar serves the declared outboxes of one database, or discovers all of them. They share a
+//! change stream, a membership group and one worker per sink. Each has its own dispatcher and
+//! completer.
 
 mod preflight;
 
@@ -46,19 +47,16 @@ use crate::{
 };
 use preflight::check;
 
-/// How many collections are prepared at once.
+/// The number of outboxes prepared concurrently.
 const CONCURRENCY: usize = 16;
 
-/// The least time from one look for new collections to the next.
 const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The same database, by connections that do not wait for each other: two hundred sweeps that begin at once would otherwise keep a
-/// sign of life waiting for one.
+/// Separate connection pools for one database, so that a burst of polls cannot delay a heartbeat.
 pub(crate) struct Connections {
     pub(crate) rows: Database,
-    /// By which the group is kept.
     pub(crate) membership: Database,
-    /// For the change streams of ordered sinks, one for each collection.
+    /// For the change streams of ordered sinks, one per collection.
     pub(crate) streams: Database,
 }
 
@@ -70,19 +68,19 @@ pub(crate) struct Sidecar {
     /// The first start of each `start = "now"` sink, by name. Empty if components are declared.
     first_starts: HashMap<String, FirstStart>,
     relay: Relay,
-    /// Told when a row comes of a collection that is not known.
+    /// Notified when the change stream sees a row in an unknown collection.
     new_outbox: Arc<Notify>,
-    /// The collections that there is no more to be done about: they are followed, or nothing of them is consumed.
+    /// Collections that discovery can ignore: they are attached or have no routes.
     attached: Mutex<HashSet<String>>,
-    /// Those that are left alone, with why that was said to be.
+    /// The last logged skip reason of each skipped collection.
     skipped: Mutex<HashMap<String, Discriminant<SkipReason>>>,
     health: Health,
 }
 
 impl Sidecar {
-    /// Follows the components that are declared from now on or, where there are none, every outbox collection of the database. `is_watched` where
-    /// someone reads the metrics. A broker that cannot be reached is no error, nor is a collection that was not declared and cannot be
-    /// followed.
+    /// Starts relaying the declared components, or all discovered outboxes if none is declared.
+    ///
+    /// An unreachable broker is not an error, nor is a discovered outbox that fails to attach.
     pub(crate) async fn open(
         connections: &Connections,
         config: Arc<Config>,
@@ -127,9 +125,7 @@ impl Sidecar {
             sidecar.attach_declared().await?
         }
         if sidecar.config.settings.defer {
-            tracing::info!(
-                "TOA_OUTBOX_DEFER: no change stream is followed; rows are looked for once an interval"
-            )
+            tracing::info!("change stream disabled by TOA_OUTBOX_DEFER, relying on polling")
         } else {
             sidecar
                 .relay
@@ -141,7 +137,7 @@ impl Sidecar {
         Ok(sidecar)
     }
 
-    /// Takes up collections as they appear. Ends only by being dropped.
+    /// Discovers and attaches new outboxes. Never returns.
     pub(crate) async fn run(&self) {
         if !self.config.components.is_empty() {
             return std::future::pending().await;
@@ -149,7 +145,7 @@ impl Sidecar {
         let mut log_throttle = LogThrottle::default();
         loop {
             sleep(MIN_DISCOVERY_INTERVAL).await;
-            // Where nothing is followed there is no tail either, to tell of the first.
+            // With no outbox attached, there is no change stream to announce the first one.
             if !self.relay.dispatchers.list().is_empty() {
                 let remaining = self
                     .config
@@ -170,7 +166,9 @@ impl Sidecar {
                 }
             }
             for problem in problems {
-                log_throttle.log_similar(&problem, |count| tracing::error!(count, "{problem}"));
+                log_throttle.log_similar(&problem, |count| {
+                    tracing::error!(count, error = %problem, "outbox discovery failed, retrying");
+                });
             }
         }
     }
@@ -189,14 +187,14 @@ impl Sidecar {
                 .map(|dispatcher| dispatcher.lanes.lanes().list().len())
                 .max();
             self.health.set_lanes(match lanes {
-                Some(0) => Err("not agreed with the other replicas; the log says why"),
+                Some(0) => Err("no lease agreed with the other instances; see the log"),
                 Some(lanes) => Ok(lanes),
-                None => Err("no outbox collection is followed yet"),
+                None => Err("no outbox is attached yet"),
             });
             tokio::select! {
                 Ok(()) = assigned.changed() => {}
                 Ok(()) = errors.changed() => {}
-                () = self.relay.crashed.cancelled() => return self.health.set_dead_task("a loop of the relay"),
+                () = self.relay.crashed.cancelled() => return self.health.set_dead_task("a relay task"),
             }
         }
     }
@@ -206,7 +204,7 @@ impl Sidecar {
         self.relay.shutdown().await
     }
 
-    /// Returns the discovered outboxes that this sidecar may follow. Logs each of the others once.
+    /// Returns the discovered outboxes that this sidecar may attach. Logs each skipped one once.
     fn filter_attachable(&self, outboxes: Vec<Candidate>) -> Vec<Component> {
         let mut components = Vec::new();
         for outbox in outboxes {
@@ -215,7 +213,7 @@ impl Sidecar {
                 continue;
             };
             let name = outbox.component.outbox_collection();
-            let text = format!("{name} is left alone: {reason}");
+            let text = format!("skipping collection {name}: {reason}");
             let kind = discriminant(&reason);
             let is_logged = lock(&self.skipped).insert(name, kind) == Some(kind);
             match reason {
@@ -227,7 +225,6 @@ impl Sidecar {
         components
     }
 
-    /// Follows all there is at the start, even if that is nothing.
     async fn attach_discovered(&mut self, started_at: DateTime) -> Result<()> {
         let outboxes = discover(&self.database, |_| false).await?;
         let non_empty = outboxes.iter().filter(|outbox| !outbox.is_empty);
@@ -245,16 +242,16 @@ impl Sidecar {
             self.first_starts.insert(sink.name.clone(), first);
         }
         if components.is_empty() {
-            tracing::info!("there is no outbox collection yet; they are followed as they appear");
+            tracing::info!("no outbox collections found, watching for new ones");
             self.relay.attach(Vec::new()).await;
         }
         for problem in self.try_attach(components).await {
-            tracing::error!("{problem}");
+            tracing::error!(error = %problem, "outbox discovery failed, retrying");
         }
         Ok(())
     }
 
-    /// Follows what was declared, all of it or nothing.
+    /// Attaches all declared outboxes, or none if any of them fails.
     async fn attach_declared(&self) -> Result<()> {
         let declared = &self.config.components;
         self.check_ordering(declared).await?;
@@ -263,17 +260,18 @@ impl Sidecar {
             prepared.extend(self.prepare(component, &snapshot).await?);
         }
         self.attach(prepared).await;
-        // Whoever may not look at other collections has none to be told of.
+        // Best effort: the user may lack the privilege to inspect other collections.
         for name in undeclared_outboxes(&self.database, declared)
             .await
             .unwrap_or_default()
         {
-            tracing::warn!("{name} is left alone: {}", SkipReason::Undeclared);
+            tracing::warn!("skipping collection {name}: {}", SkipReason::Undeclared);
         }
         Ok(())
     }
 
-    /// Follows these. One that cannot be followed is found again the next time, and keeps no other from it.
+    /// Attaches each outbox independently and returns the errors. The next discovery retries those
+    /// that failed.
     async fn try_attach(&self, components: Vec<Component>) -> Vec<String> {
         let (mut problems, mut prepared) = (Vec::new(), Vec::new());
         let snapshot = &match self.registry.load().await {
@@ -296,12 +294,12 @@ impl Sidecar {
                     prepared.extend(entry);
                 }
                 Err(error) => problems.push(format!(
-                    "{name} is not followed: {error}; `toa-outbox check` tells more, it is tried again"
+                    "cannot attach {name}: {error}; run `toa-outbox check` for details"
                 )),
             }
         }
         self.attach(prepared).await;
-        metrics::set_unfollowed(problems.len());
+        metrics::set_failed_collections(problems.len());
         let attached = self.relay.dispatchers.list().len();
         self.health.set_collections(attached, &problems);
         problems
@@ -314,12 +312,12 @@ impl Sidecar {
         let names = prepared.iter().map(|(store, _)| store.collection());
         let names: Vec<&str> = names.collect();
         let (count, names) = (names.len(), names.join(" "));
-        tracing::info!(count, "follows outbox collections: {names}");
+        tracing::info!(count, collections = %names, "attached outboxes");
         self.warn_duplicates(&prepared);
         self.relay.attach(prepared).await;
     }
 
-    /// Says where two collections go by one name.
+    /// Warns if two collections map to the same component name.
     fn warn_duplicates(&self, prepared: &[(Store, Arc<Routes>)]) {
         let dispatchers = self.relay.dispatchers.list();
         let names = dispatchers
@@ -332,14 +330,14 @@ impl Sidecar {
                 tracing::warn!(
                     collection = store.collection(),
                     component,
-                    "another collection is of this component too, and their messages go to the same exchanges; declare them \
-                     as [[component]] to give each a name"
+                    "multiple collections share a component name and its exchanges; declare each \
+                     as a [[component]] with its own name"
                 );
             }
         }
     }
 
-    /// Refuses a sink that is registered in another order, before anything is changed for its sake in another collection.
+    /// Rejects a sink that is registered with a different `order`, before any outbox is modified.
     async fn check_ordering(&self, components: &[Component]) -> Result<()> {
         let sinks = &self.config.sinks;
         if sinks.is_empty() {
@@ -347,7 +345,7 @@ impl Sidecar {
         }
         let snapshot = self.registry.load().await?;
         for component in components {
-            // Its own trouble is that of this collection alone.
+            // A routing error affects only this outbox, and `prepare` reports it.
             let Ok(routes) = self.routes(component) else {
                 continue;
             };
@@ -362,7 +360,7 @@ impl Sidecar {
         Ok(())
     }
 
-    /// What is wrong with how a sink is registered, as something the file says.
+    /// Points a registration error at the sink's `order` key in the configuration file.
     fn locate_error(&self, error: Error) -> Error {
         let Error::Setting {
             value, expected, ..
@@ -380,7 +378,7 @@ impl Sidecar {
         }
     }
 
-    /// Creates what is missing; none where nothing of it is consumed.
+    /// Checks access, migrates the schema and registers the sinks. Returns `None` without routes.
     async fn prepare(
         &self,
         component: &Component,
@@ -390,7 +388,7 @@ impl Sidecar {
         if routes.list.is_empty() {
             tracing::warn!(
                 component = component.id(),
-                "no label of it is consumed: its rows are left as they are"
+                "component has no routes, its rows will not be delivered"
             );
             return Ok(None);
         }

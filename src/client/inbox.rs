@@ -1,8 +1,7 @@
-//! Remembers which messages a consumer has handled, so that one that comes again has no effect.
+//! Consumer-side deduplication of redelivered messages.
 //!
-//! The note that a message is handled commits together with what the handler wrote. Two copies at the same moment write the same
-//! note: MongoDB lets one of them commit, and the other finds the note when it is run again. The packages for Node and Python keep the same
-//! notes, so a consumer may change its language.
+//! A record of each message commits with the handler's writes. Concurrent duplicates conflict on
+//! that record, so only one commits. The Node and Python packages use the same record format.
 
 use std::time::Duration;
 
@@ -17,25 +16,20 @@ use crate::{
     store::server::Hello,
 };
 
-/// The collection, unless the service chooses another.
 const DEFAULT_COLLECTION: &str = "inbox";
 
-/// How long it is remembered that a message was handled: longer than somebody usually waits before sending it again.
+/// Long enough to cover most manual replays.
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// How long a transaction is tried again.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How soon MongoDB answers if it is there.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The server's code for an index that is there already with these keys and other options.
 const INDEX_OPTIONS_CONFLICT: i32 = 85;
 
-/// The messages that the consumers of a service have handled. Cheap to clone.
+/// Makes consumers idempotent by recording the messages they have handled. Cheap to clone.
 ///
 /// ```no_run
-/// # async fn example(shop: mongodb::Database, delivery: lapin::message::Delivery) -> toa_outbox::Result<()> {
+/// # use {lapin::message::Delivery, mongodb::Database, toa_outbox::Result};
+/// # async fn example(shop: Database, delivery: Delivery) -> Result<()> {
 /// use toa_outbox::Inbox;
 ///
 /// let inbox = Inbox::open(&shop).await?;
@@ -46,7 +40,7 @@ const INDEX_OPTIONS_CONFLICT: i32 = 85;
 ///     Ok::<_, toa_outbox::Error>(())
 /// });
 /// if done.await?.is_none() {
-///     println!("it was handled before");
+///     println!("skipped a duplicate");
 /// }
 /// # Ok(()) }
 /// ```
@@ -55,13 +49,13 @@ pub struct Inbox {
     records: Collection<Document>,
 }
 
-/// A message as it came, by whatever way. It is recognised by its component, the id of its row and its label.
+/// A received message, identified by its component, row id and label.
 pub trait InboxMessage {
-    /// The component that sent it; none if the message does not say.
+    /// Returns the sending component (AMQP `app_id`), if known.
     fn component(&self) -> Option<&str>;
-    /// The id of the row; none if it has none.
+    /// Returns the row id (AMQP `message_id`), which deduplication requires.
     fn row_id(&self) -> Option<&str>;
-    /// The label.
+    /// Returns the label (AMQP `type`), which deduplication requires.
     fn label(&self) -> Option<&str>;
 }
 
@@ -94,7 +88,7 @@ impl InboxMessage for lapin::BasicProperties {
     }
 }
 
-/// The component, the id of the row, and the label.
+/// A `(component, row_id, label)` tuple.
 impl InboxMessage for (&str, &str, &str) {
     fn component(&self) -> Option<&str> {
         Some(self.0)
@@ -110,28 +104,29 @@ impl InboxMessage for (&str, &str, &str) {
 }
 
 impl Inbox {
-    /// The notes in the collection `inbox` of this database, where the consumers write what they do. Each is kept for 30 days, or as long as
-    /// the TTL index of the collection says.
+    /// Opens the `inbox` collection in `database`.
+    ///
+    /// Records expire after 30 days, unless the collection already has a TTL index on `at`.
     ///
     /// # Errors
     ///
-    /// [`Error::Unfit`] if the collection holds anything else, which would be deleted after that time, and on a standalone server, which has
-    /// no transactions, and if the index is missing and this user may not create it; [`Error::Store`] if MongoDB cannot be reached or
-    /// refuses.
+    /// Returns [`Error::Unsupported`] on a standalone server, if the collection holds unrelated
+    /// documents, or if the TTL index is missing and the user cannot create it. Returns
+    /// [`Error::Store`] if MongoDB fails.
     pub async fn open(database: &Database) -> Result<Self> {
         Self::open_in(database, DEFAULT_COLLECTION).await
     }
 
-    /// The same in another collection.
+    /// Opens an inbox in the given collection.
     ///
     /// # Errors
     ///
-    /// As [`open`](Self::open).
+    /// See [`open`](Self::open).
     pub async fn open_in(database: &Database, collection: &str) -> Result<Self> {
         let records = database.collection::<Document>(collection);
         let inbox = Self { records };
         if !Hello::fetch(database).await?.supports_transactions() {
-            let reason = "has no transactions, in which a message could be handled once";
+            let reason = "has no transactions, which an inbox needs";
             return Err(Error::standalone(database, reason));
         }
         let store_error = |error| Error::store("opening an inbox", inbox.namespace(), error);
@@ -140,7 +135,7 @@ impl Inbox {
             return Err(Error::Unsupported {
                 database: database.name().to_owned(),
                 problem: format!(
-                    "{collection} cannot be an inbox, because it has other documents; name another collection with Inbox::open_in"
+                    "collection {collection} contains documents that are not inbox records; choose another with `Inbox::open_in`"
                 ),
             });
         }
@@ -149,9 +144,9 @@ impl Inbox {
             .keys(doc! { "at": 1 })
             .options(options);
         match inbox.records.create_index(index.build()).await {
-            // Somebody wished to have the notes kept for another time.
+            // Keep a custom retention period.
             Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {}
-            // An administrator creates it if this user may not.
+            // An administrator may have created the index.
             Err(error) if code(&error) == Some(UNAUTHORIZED) => inbox.require_ttl_index().await?,
             Err(error) => return Err(store_error(error)),
             Ok(_) => {}
@@ -159,7 +154,7 @@ impl Inbox {
         Ok(inbox)
     }
 
-    /// Refuses a collection without an index that deletes old notes, or with one that this user may not see.
+    /// Fails unless the TTL index exists and the user can list it.
     async fn require_ttl_index(&self) -> Result<()> {
         let indexes = async {
             let indexes = self.records.list_indexes().await?;
@@ -183,25 +178,25 @@ impl Inbox {
         Err(Error::Unsupported {
             database: self.records.namespace().db,
             problem: format!(
-                "this user may not create the index that the inbox needs; have an administrator run: \
+                "not authorized to create the inbox's TTL index; ask an administrator to run: \
                  db.getCollection('{}').createIndex({{ at: 1 }}, {{ expireAfterSeconds: {} }}); \
-                 if it is there already, the user needs the right listIndexes to find it",
+                 if the index exists, grant this user the listIndexes privilege",
                 self.records.name(),
                 RETENTION.as_secs(),
             ),
         })
     }
 
-    /// Runs `work` in a transaction and notes in it that the consumer has handled the message. None if that was noted before: the message
-    /// can be acknowledged, and nothing is to be done.
+    /// Runs `handler` in a transaction, unless `consumer` has already handled `message`.
     ///
-    /// The work may be run several times, as the body of [`Outbox::transaction`](crate::Outbox::transaction), for at most 10 s. If it fails there is no note, and
-    /// the message may come again.
+    /// Returns `None` for a duplicate, which can be acknowledged. The handler may be retried for up
+    /// to 10 seconds, as in [`Outbox::transaction`](crate::Outbox::transaction). If it fails, the
+    /// message is not recorded and can be redelivered.
     ///
     /// # Errors
     ///
-    /// What the work returned; [`Error::Unrecognised`] if the message has no id or no label; what keeps the transaction from being
-    /// committed.
+    /// Returns the handler's error, a transaction error, or [`Error::MissingMessageId`] if the
+    /// message has no row id or label, or `consumer` is empty or contains `/`.
     pub async fn once<T, E, F, M>(
         &self,
         consumer: &str,
@@ -215,7 +210,7 @@ impl Inbox {
         let key = dedup_key(consumer, message)?;
         let mut session = start_session(self.records.client(), &self.namespace()).await?;
         let inbox = self.clone();
-        // It owns what it captures, so that callers may spawn this; see `Outbox::transaction`.
+        // `async move` keeps the future spawnable; see `Outbox::transaction`.
         let mut body = async move |session: &mut Session| {
             if inbox.insert_key(session, &key).await? {
                 handler(session).await.map(Some)
@@ -232,7 +227,7 @@ impl Inbox {
         .await
     }
 
-    /// Notes in a transaction that a message is handled. False if that was noted before.
+    /// Records the message in the session's transaction. Returns `false` for a duplicate.
     pub(crate) async fn mark_handled(
         &self,
         session: &mut ClientSession,
@@ -247,11 +242,10 @@ impl Inbox {
         let update = doc! { "$setOnInsert": { "at": DateTime::now() } };
         let result = self.records.update_one(doc! { "_id": key }, update);
         let result = result.upsert(true).session(session).await;
-        let store_error = |error| Error::store("noting a message", self.namespace(), error);
+        let store_error = |error| Error::store("recording a message", self.namespace(), error);
         Ok(result.map_err(store_error)?.matched_count == 0)
     }
 
-    /// Whether MongoDB is there.
     pub(crate) async fn is_reachable(&self) -> bool {
         let database = self.records.client().database(&self.records.namespace().db);
         let result = tokio::time::timeout(PING_TIMEOUT, Hello::fetch(&database)).await;
@@ -269,8 +263,8 @@ impl TransactionContext for Session {
     }
 }
 
-/// `billing/shop.orders/placed/0190163d-…`: neither a consumer nor a component nor a label has a slash. Nothing stands for a component that
-/// the message does not name.
+/// Returns `<consumer>/<component>/<label>/<row id>`. The first three parts contain no slash, and
+/// an unknown component is empty.
 fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<String> {
     let invalid = |missing| Error::MissingMessageId {
         consumer: consumer.to_owned(),
@@ -278,14 +272,14 @@ fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<String> {
     };
     if consumer.is_empty() || consumer.contains('/') {
         return Err(invalid(
-            "consumer: its name has to be a text without a slash",
+            "the consumer name must not be empty or contain a slash",
         ));
     }
     let non_empty = |text: &&str| !text.is_empty();
     let row_id = message.row_id().filter(non_empty);
-    let row_id = row_id.ok_or_else(|| invalid("it has no message_id"))?;
+    let row_id = row_id.ok_or_else(|| invalid("missing `message_id`"))?;
     let label = message.label().filter(non_empty);
-    let label = label.ok_or_else(|| invalid("it has no type"))?;
+    let label = label.ok_or_else(|| invalid("missing `type`"))?;
     let component = message.component().unwrap_or_default();
     Ok(format!("{consumer}/{component}/{label}/{row_id}"))
 }

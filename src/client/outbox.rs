@@ -1,4 +1,4 @@
-//! The writer: all an application needs.
+//! [`Outbox`], the entry point for writing events.
 
 mod backlog;
 mod builder;
@@ -22,9 +22,7 @@ use crate::{
         row::{EventData, Row, RowId, now_millis},
         settings::Settings,
     },
-    relay::{
-        AttachedOutbox as Delivered, Relay, ShutdownReport, in_flight::HoldGuard, worker::Worker,
-    },
+    relay::{AttachedOutbox, Relay, ShutdownReport, in_flight::HoldGuard, worker::Worker},
     routing::{component::Component, redact::Redact, routes::Routes},
     store::{Store, encode, encode_with_digest},
     telemetry::trace,
@@ -38,25 +36,22 @@ pub use event::Event;
 pub use subscription::{Subscription, SubscriptionEvent};
 pub use transaction::Transaction;
 
-/// The most a row may be when it is written, in bytes: what the server takes of a document, less the room
-/// that a row needs to say what it owes, what is dead, and when it was done.
+/// MongoDB's document size limit, minus 16 KiB for the delivery state that the relay adds.
 /// <https://www.mongodb.com/docs/manual/reference/limits/#bson-documents>
 const MAX_ROW_BYTES: usize = 16 * 1024 * 1024 - 16 * 1024;
 
-/// The outbox of one component: writes a row with every state change, and publishes what it wrote.
+/// Writes the events of one [`Component`] transactionally and relays them to its sinks.
 ///
-/// Cheap to clone. When the last clone is dropped the relay takes nothing more and drains in the background,
-/// for at most [`Settings::grace`]; the rows are in the database, and whoever delivers their lanes next
-/// sends what is left. To stop in good order, and know what that is, call
-/// [`shutdown`](Self::shutdown).
+/// Cheap to clone. Dropping the last clone drains the relay in the background for up to
+/// [`Settings::shutdown_timeout`]. Call [`shutdown`](Self::shutdown) to wait for that.
 ///
-/// # What kind of server
+/// While no instance has registered a sink for the component, transactions still commit but write
+/// no rows. Writing starts a few seconds after a sink is registered.
 ///
-/// On a replica set or a sharded cluster rows commit with their entities, and no operation waits for the
-/// broker. On a standalone server there are no transactions: that is said once at [`open`](Self::open),
-/// no rows are written, and each operation publishes its events itself and waits for that. While no sink wants the events
-/// of a component, here or in another replica, it writes no row and does not create the collection; its transactions are
-/// transactions all the same. It writes rows some seconds after somebody has registered a sink.
+/// # Standalone servers
+///
+/// A standalone MongoDB has no transactions, so no rows are written and [`open`](Self::open) logs
+/// a warning. Each operation publishes inline and waits for the sinks. A crash can lose events.
 #[derive(Clone)]
 pub struct Outbox {
     inner: Arc<Inner>,
@@ -71,7 +66,6 @@ struct Inner {
     entities_created: OnceCell<()>,
     store: Store,
     routes: Arc<Routes>,
-    /// Whether the server has transactions.
     is_transactional: bool,
     mode: Mode,
     /// `None` if the backlog is unlimited.
@@ -79,28 +73,25 @@ struct Inner {
     subscriptions: SubscriptionHub,
 }
 
-/// What becomes of an event.
 enum Mode {
-    /// It commits as a row, and the relay publishes it.
-    Relayed(Box<Relay>, Arc<Delivered>),
-    /// A standalone server: the operation publishes it to these sinks.
+    /// Events are committed as rows and delivered by the relay.
+    Relayed(Box<Relay>, Arc<AttachedOutbox>),
+    /// On a standalone server, each operation publishes its own events.
     Inline {
         workers: Vec<Arc<Worker>>,
-        /// Ends them when it is dropped.
+        /// Stops the workers on drop.
         _shutdown_guard: DropGuard,
     },
 }
 
 impl Outbox {
-    /// Opens the outbox of `component` in `database` with a connection to the broker of its own.
+    /// Opens the outbox of `component` in `database`, with its own RabbitMQ connection.
     ///
-    /// Creates the outbox collection and its indexes where they are missing, and starts the relay. A
-    /// broker that cannot be reached is no error. Must be called within a tokio runtime.
+    /// Shorthand for [`builder`](Self::builder) followed by [`Builder::open`].
     ///
     /// # Errors
     ///
-    /// [`Error::Component`] and [`Error::Setting`] for what cannot be used, [`Error::Store`] if MongoDB
-    /// cannot be reached or refuses, for example because the user lacks a privilege.
+    /// See [`Builder::open`].
     pub async fn open(
         database: &Database,
         component: Component,
@@ -109,15 +100,14 @@ impl Outbox {
         Self::builder(database, component, settings).open().await
     }
 
-    /// To open the outbox of `component` in `database` with sinks of the application's own beside the broker, or instead of
-    /// it.
+    /// Returns a builder for an outbox with custom sinks, handlers or a shared RabbitMQ connection.
     ///
     /// ```no_run
-    /// # use toa_outbox::{BoxError, Component, Message, Outbox, Result, Settings, Sink, Verdict};
+    /// # use toa_outbox::{BoxError, Component, Message, Outbox, Outcome, Result, Settings, Sink};
     /// # struct Search;
     /// # impl Sink for Search {
-    /// #     async fn deliver(&self, batch: &[Message]) -> std::result::Result<Vec<Verdict>, BoxError> {
-    /// #         Ok(vec![Verdict::Accepted; batch.len()])
+    /// #     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    /// #         Ok(vec![Outcome::Delivered; batch.len()])
     /// #     }
     /// # }
     /// # async fn example(database: mongodb::Database) -> Result<()> {
@@ -132,17 +122,16 @@ impl Outbox {
         Builder::new(database, component, settings)
     }
 
-    /// Writes the row of `event` in the caller's own transaction, which `session` must be in. After the
-    /// commit, hand what is returned to [`publish`](Self::publish); dropped instead, the row is sent
-    /// when rows that wait are looked for. None where no rows are written.
+    /// Writes `event` in the transaction that the caller has started on `session`.
     ///
-    /// For services that run their own transactions; [`transaction`](Self::transaction) does all of it.
+    /// Prefer [`transaction`](Self::transaction) unless you manage transactions yourself. After the
+    /// commit, pass the result to [`publish`](Self::publish). If it is dropped instead, a later
+    /// poll delivers the row. Returns `None` on a standalone server or if no sink is registered.
     ///
     /// # Errors
     ///
-    /// [`Error::TooLarge`], [`Error::Unencodable`] and [`Error::Ceiling`] before anything is sent, [`Error::Store`] after;
-    /// the caller aborts the transaction. [`Error::IdTaken`] if there is another event under the id that was chosen; the
-    /// transaction may go on.
+    /// Abort the transaction after [`Error::TooLarge`], [`Error::Unencodable`],
+    /// [`Error::BacklogFull`] or [`Error::Store`]. It may continue after [`Error::IdTaken`].
     pub async fn append(
         &self,
         session: &mut ClientSession,
@@ -152,8 +141,7 @@ impl Outbox {
             .await
     }
 
-    /// Publishes a row that [`append`](Self::append) wrote, once its transaction has committed. Does not
-    /// wait.
+    /// Starts delivering a row from [`append`](Self::append). Call this only after the commit.
     pub fn publish(&self, staged: StagedRow) {
         if let Mode::Relayed(_, collection) = &self.inner.mode
             && !self.inner.settings.defer
@@ -164,7 +152,7 @@ impl Outbox {
         }
     }
 
-    /// Looks for rows that wait at once, instead of after the interval. Calls coalesce.
+    /// Triggers a poll now instead of at the next interval. Concurrent calls are coalesced.
     pub fn wake(&self) {
         if let Mode::Relayed(_, collection) = &self.inner.mode {
             collection.dispatcher.timer.wake();
@@ -177,7 +165,7 @@ impl Outbox {
     /// The relay polls in the background, so this is mainly useful in tests. A failed delivery is
     /// not an error: the row stays in the outbox. The poll skips:
     ///
-    /// - Sinks that are paused or unavailable. See [`Amqp::up`](crate::Amqp::up).
+    /// - Sinks that are paused or unavailable. See [`Amqp::connected`](crate::Amqp::connected).
     /// - Lanes that this instance does not own. The first instance owns none for three
     ///   [heartbeats](Settings::heartbeat), unless [`Settings::slot`] is `0/1`.
     /// - Rows that are not due yet. With [`Settings::defer`], a row is due when it is committed.
@@ -199,27 +187,27 @@ impl Outbox {
         }
     }
 
-    /// Hears every message that is committed from now on and whose label or name, with the component before it,
-    /// fits `pattern`: `tea.pots.created`, or with `*` for anything: `tea.pots.*`. Whoever writes the row, and whether
-    /// the broker is there or not; but only what this outbox delivers to some sink.
+    /// Subscribes to messages that any writer commits from now on.
     ///
-    /// Delivery is best effort, which suits live views. A slow subscriber never blocks commits or
-    /// delivery: it keeps the latest 1024 messages and is told how many it missed. A message may
-    /// arrive here before it reaches a sink.
+    /// `pattern` matches `<component>.<label or event name>`, with `*` as a wildcard, as in
+    /// `tea.pots.*`. Only messages that this outbox routes to a sink are received.
     ///
-    /// All subscriptions of an outbox share one change stream, which the user has to be allowed to open: `find` and
-    /// `changeStream` on the collection of the rows.
+    /// Delivery is best effort, which suits live views, and does not wait for the sinks. A slow
+    /// subscriber blocks nothing: it keeps the latest 1024 messages and the rest are dropped.
+    ///
+    /// All subscriptions of an outbox share one change stream, which needs the `find` and
+    /// `changeStream` privileges on the outbox collection.
     ///
     /// ```no_run
     /// # async fn example(pots: toa_outbox::Outbox) -> toa_outbox::Result<()> {
-    /// use toa_outbox::Heard;
+    /// use toa_outbox::SubscriptionEvent;
     ///
     /// let mut created = pots.subscribe("tea.pots.created").await?;
-    /// while let Some(heard) = created.next().await {
-    ///     match heard {
-    ///         Heard::Message(message) => println!("{} {}", message.label(), message.row()),
-    ///         Heard::Missed(count) => println!("{count} more"),
-    ///         _ => println!("and perhaps more"),
+    /// while let Some(event) = created.next().await {
+    ///     match event {
+    ///         SubscriptionEvent::Message(message) => println!("{}", message.row_id()),
+    ///         SubscriptionEvent::Lagged(count) => println!("missed {count} messages"),
+    ///         _ => println!("may have missed messages"),
     ///     }
     /// }
     /// # Ok(())
@@ -228,8 +216,8 @@ impl Outbox {
     ///
     /// # Errors
     ///
-    /// [`Error::Setting`] if the pattern fits nothing that is published here, [`Error::Unfit`] on a standalone server,
-    /// [`Error::Store`] if the change stream cannot be opened.
+    /// Returns [`Error::Setting`] if the pattern cannot match, [`Error::Unsupported`] on a
+    /// standalone server, and [`Error::Store`] if the change stream cannot be opened.
     pub async fn subscribe(&self, pattern: &str) -> Result<Subscription> {
         let inner = &self.inner;
         let invalid = |expected: &str| Error::setting("pattern", "subscribe", pattern, expected);
@@ -237,21 +225,23 @@ impl Outbox {
             return Err(invalid(&problem));
         }
         if inner.routes.list.is_empty() {
-            return Err(invalid("nothing of the component is consumed here"));
+            return Err(invalid("this outbox routes no events to any sink"));
         }
         let relay = match &inner.mode {
             Mode::Relayed(relay, _) => relay,
             Mode::Inline { .. } => {
-                let reason = "has no change streams to hear of rows by";
+                let reason = "has no change streams, which subscriptions need";
                 return Err(Error::standalone(&inner.database, reason));
             }
         };
         inner.subscriptions.subscribe(inner, pattern, relay).await
     }
 
-    /// Stops: takes nothing more, waits for what is in flight and for its marks, at most
-    /// [`Settings::grace`], leaves its lanes to other replicas, within a second more, and says what was left behind. Rows written after it are left to
-    /// whoever delivers next.
+    /// Stops the relay gracefully and reports what it left unfinished.
+    ///
+    /// Waits up to [`Settings::shutdown_timeout`] for in-flight deliveries to be recorded, then up
+    /// to a second to release its lanes. Other instances, or the next start, deliver the remaining
+    /// rows and any written later.
     pub async fn shutdown(&self) -> ShutdownReport {
         match &self.inner.mode {
             Mode::Relayed(relay, _) => relay.shutdown().await,
@@ -259,13 +249,12 @@ impl Outbox {
         }
     }
 
-    /// The collection of the entities.
+    /// Returns the component's entity collection.
     pub fn entities(&self) -> &Collection<Document> {
         &self.inner.entities
     }
 
-    /// Builds the row, holds it so that no sweep of this process takes it early, and inserts it. `id` is for events that have none.
-    /// If it `makes_room`, the ceiling does not refuse it.
+    /// Inserts the row for `event`, using `id` unless the event has its own.
     async fn write_row(
         &self,
         session: &mut ClientSession,
@@ -305,18 +294,18 @@ impl Outbox {
             Some(limiter) => limiter.admit(size).await?,
             None => {}
         }
-        // Known before the insert, so that no sweep of this process takes it for a stranger's.
+        // Hold the row before inserting it, so that a local poll cannot also send it.
         let guard = collection.dispatcher.in_flight.hold(&row);
         self.inner.store.insert(session, &document).await?;
         Ok(Some(StagedRow {
-            // One that is to be published later is found by a sweep then.
+            // Scheduled rows are left to the pump.
             publish_now: not_before.is_none(),
             row,
             guard,
         }))
     }
 
-    /// What of an event is stored and published, the current trace among its headers.
+    /// Adds the trace context to the headers and applies redactions.
     fn prepare_content(&self, content: Result<EventData, String>) -> Result<EventData> {
         let mut content = content.map_err(|reason| self.encode_error("the event", reason))?;
         trace::inject(content.headers_mut());
@@ -332,7 +321,8 @@ impl Outbox {
         }
     }
 
-    /// One that this process will publish itself is due a gap from now, and any other at once. Or `later`, where that is wanted.
+    /// Sets `pending` to `not_before` if given. Otherwise a row that this process will publish on
+    /// commit is due after the gap, so that polls skip it, and any other row is due now.
     fn build_row(&self, event: EventData, id: RowId, not_before: Option<i64>) -> Row {
         let settings = &self.inner.settings;
         let gap = millis(settings.gap());
@@ -346,7 +336,7 @@ impl Outbox {
                     if publish_now { gap } else { 0 },
                 )
             }
-            // It is not kept.
+            // Inline rows are never stored, so these values are unused.
             Mode::Inline { .. } => (0, gap),
         };
         Row {
@@ -358,17 +348,16 @@ impl Outbox {
     }
 }
 
-/// A row that was written in a transaction that has not committed yet. While it exists, this process
-/// sends the row by no other way.
+/// A row written by [`Outbox::append`]. Polls in this process skip it while this value exists.
 pub struct StagedRow {
     row: Row,
-    /// Whether it is to be published from here, at once.
+    /// `false` for scheduled rows and duplicates.
     publish_now: bool,
     guard: Option<HoldGuard>,
 }
 
 impl StagedRow {
-    /// The id of the row, and with the label that of each of its messages.
+    /// Returns the row id, which together with a label identifies a message.
     pub fn id(&self) -> &RowId {
         &self.row.id
     }

@@ -1,4 +1,4 @@
-//! What the host is told: what it may do, until when, and what it must stop.
+//! The protocol's outputs to the host.
 
 use std::sync::Arc;
 
@@ -7,39 +7,39 @@ use super::request::Request;
 use crate::model::clock::BootInstant;
 use crate::model::lane::Slot;
 
-/// What the host owns, as of the step that said so, or why it owns nothing. Before every hand-over the host compares `until` with
-/// its clock: an assignment that nobody took back still ends.
+/// The lanes that the host owns, or why it owns none. An assignment expires without notice, so the
+/// host must check `until` before every send.
 pub type Assignment = Result<Ownership, IdleReason>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Ownership {
     pub epoch: Epoch,
-    /// Per route; a route this member does not serve, or is spare for, is not listed.
+    /// Omits routes that this member does not serve or is a spare for.
     pub slots: Arc<[(Route, Slot)]>,
-    /// From here on nothing is started.
+    /// No send may start at or after this time.
     pub until: BootInstant,
 }
 
-/// Why nothing is owned.
+/// Why a member owns no lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum IdleReason {
-    /// Not a member, or not yet known to be one.
+    /// Not a member, or the join is unconfirmed.
     Joining,
-    /// The document is of another version.
+    /// The group uses this other protocol version.
     Incompatible(u32),
-    /// A creator that waits for whoever may own lanes by a document that is gone.
+    /// Created the group, and is waiting for leases under a dropped document to expire.
     Waiting,
-    /// Some member has not stood down for the new epoch.
+    /// Some member has not acknowledged the current epoch.
     Rebalancing,
-    /// The host has not stood down yet.
+    /// The host is still releasing the lanes of an earlier epoch.
     Draining,
-    /// No beat was acknowledged in time.
+    /// No heartbeat was acknowledged in time.
     LeaseExpired,
-    /// It serves no route now: none of its sinks takes messages.
+    /// The member currently serves no routes.
     NoRoutes,
-    /// Behind the first 128 members of every route it serves.
+    /// Every route that the member serves already has 128 owners.
     Spare,
-    /// Has left, or is about to.
+    /// The member has left or is leaving.
     Left,
 }
 
@@ -52,15 +52,14 @@ impl Ownership {
     }
 }
 
-/// What a step asks of the host.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Output {
-    /// At most one is without a reply at any time. `number` comes back with it.
+    /// Send a request and answer with `Input::Reply`. The protocol awaits one reply at a time.
     Send { request_id: u64, request: Request },
-    /// Start nothing, finish what is in flight within the bound, mark, let go; then `Input::Drained` with `order`.
+    /// Stop sending, finish and record in-flight work, then report `Input::Drained`.
     Drain { revocation: u64 },
-    /// Cut what is in flight now, then `Input::Drained` with `order`. It may follow a `StandDown` of the same order.
+    /// Abort in-flight work, then report `Input::Drained`. May follow a `Drain` with the same id.
     Abort { revocation: u64 },
-    /// What is owned has changed, or is owned for longer.
+    /// The assignment changed or its deadline was extended.
     Assigned(Assignment),
 }

@@ -1,4 +1,4 @@
-//! The one document a group shares, and what can be read off it.
+//! The group document and the slot assignment derived from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -7,20 +7,19 @@ use std::time::Duration;
 
 use crate::model::lane::{LANES, Slot};
 
-/// The version of this text. Every write filters on it, so a document of another version is never touched.
+/// Every write filters on this version, so a document of another version is never modified.
 pub const PROTOCOL_VERSION: u32 = 1;
 
-/// A name nobody else ever gives: the id of a member, or the nonce of an epoch.
+/// A globally unique member id or epoch nonce.
 pub type UniqueId = Arc<str>;
 
-/// One label to one sink, `<sink>/<label>`.
+/// A route name: `<sink>/<label>`, prefixed with `<collection>/` in a database-wide group.
 pub type Route = Arc<str>;
 
-/// The routes a member serves.
 pub type Routes = Arc<BTreeSet<Route>>;
 
-/// Which list of members is meant. The number only ever grows within one document; the nonce is its writer's, so
-/// that two documents (one dropped, one created after it) do not share an epoch because they count alike.
+/// Identifies one version of the member list. The number increases within a document. The nonce
+/// distinguishes equal numbers in a document that was dropped and recreated.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Epoch {
     pub number: u64,
@@ -39,14 +38,13 @@ impl Epoch {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Member {
     pub id: UniqueId,
-    /// Counts up while the member lives; the value means nothing, only that it moves.
+    /// A counter that each heartbeat increments.
     pub heartbeat: u64,
-    /// The epoch for which the member has stood down from all others. Absent in one that created the document and
-    /// has not yet waited; that is not the same as an old one.
+    /// The last epoch acknowledged. `None` only for a creator during its initial wait.
     pub acked_epoch: Option<Epoch>,
     pub routes: Routes,
-    /// Three of its own beats, for which it may own lanes after a sign of life; zero where it does not say. Replicas may be given
-    /// different beats, as while that setting is changed.
+    /// Three of this member's heartbeat intervals. Stored because members may be configured with
+    /// different intervals, for example during a rolling deploy.
     pub lease: Duration,
 }
 
@@ -61,14 +59,14 @@ impl GroupState {
         self.members.iter().find(|member| &*member.id == id)
     }
 
-    /// Every member has stood down for this epoch.
+    /// Returns `true` if every member has acknowledged the current epoch.
     pub fn is_stable(&self) -> bool {
         self.members
             .iter()
             .all(|member| member.acked_epoch.as_ref() == Some(&self.epoch))
     }
 
-    /// The same members in the same order with the same routes: the same slots.
+    /// Returns `true` if both documents yield the same slots.
     pub fn same_members(&self, other: &GroupState) -> bool {
         self.members.len() == other.members.len()
             && self
@@ -78,7 +76,6 @@ impl GroupState {
                 .all(|(a, b)| a.id == b.id && a.routes == b.routes)
     }
 
-    /// The slots of `id`, of those routes it has one of.
     pub fn slots(&self, id: &str, routes: &Routes) -> Vec<(Route, Slot)> {
         routes
             .iter()
@@ -86,14 +83,12 @@ impl GroupState {
             .collect()
     }
 
-    /// Whether `id` serves any route.
     pub fn serves(&self, id: &str) -> bool {
         self.member(id)
             .is_some_and(|member| !member.routes.is_empty())
     }
 
-    /// The slot of `id` among the first 128 members that serve `route`, in array order; none for whoever does not
-    /// serve it or comes later.
+    /// Returns the position of `id` among the first 128 members that serve `route`.
     pub fn slot(&self, id: &str, route: &Route) -> Option<Slot> {
         let serving = || {
             self.members
@@ -105,8 +100,8 @@ impl GroupState {
         Slot::new(u8::try_from(i).ok()?, u8::try_from(serving().count()).ok()?)
     }
 
-    /// The slot by which `id` has all routes that begin with `sink`, or none of them: that of the route which the fewest members
-    /// serve. So while versions run side by side, one that knows all labels comes before one that does not.
+    /// Returns one slot for all routes with the prefix `sink`: that of the route with the fewest
+    /// members. In a rolling deploy this prefers members that serve all labels.
     pub fn sink_slot(&self, id: &str, sink: &str) -> Option<Slot> {
         let sink_routes = |member: &Member| {
             let routes = member
@@ -126,7 +121,7 @@ impl GroupState {
     }
 }
 
-/// Names without chance: the process has a name of its own (the host draws it anew at every start), and counts.
+/// Generates unique ids deterministically from a unique process id and a counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct IdGenerator {
     process: UniqueId,
@@ -151,7 +146,7 @@ impl IdGenerator {
 mod tests {
     use super::*;
 
-    /// Of three, by what they serve; the numbers of those that own some lane of the warehouse.
+    /// Returns the indexes of the members that have a slot for the sink `warehouse`.
     fn owners(routes: [&[&str]; 3]) -> Vec<usize> {
         let epoch = Epoch {
             number: 1,
@@ -179,7 +174,7 @@ mod tests {
         assert_eq!(
             owners([&old, &["warehouse/c"], &["warehouse/d"]]),
             [0],
-            "never two by different labels"
+            "disjoint labels must not yield two owners"
         );
         assert!(owners([&["amqp/a"], &[], &[]]).is_empty());
     }

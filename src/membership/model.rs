@@ -1,4 +1,4 @@
-//! The protocol in a model of everything around it: hosts, their clocks, the network and the store.
+//! A model checker and a simulator for the protocol, covering hosts, clocks, network and store.
 
 mod checks;
 mod explore;

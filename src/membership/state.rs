@@ -1,4 +1,4 @@
-//! What a member knows of its document, and what it owes it.
+//! A member's view of its group, and the requests that follow from it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,45 +11,41 @@ use crate::model::clock::BootInstant;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Membership {
     pub id: UniqueId,
-    /// The last acknowledged reply; none while it is unknown whether the join or creation took place.
+    /// The last acknowledged document, or `None` while the join or create is unconfirmed.
     pub group: Option<GroupState>,
-    /// Receipt of the first reply that showed our own `seen` absent.
+    /// When the first reply without our own `ackedEpoch` arrived. Set only for a creator.
     waiting_since: Option<BootInstant>,
-    /// No beat was acknowledged until everything had to be cut, and no reply has come since.
+    /// Whether the lease expired after the last reply.
     pub lease_expired: bool,
-    /// The epoch in which we came back after a lapse, or found ourselves although our join was never answered. What it
-    /// says about the others may be as old as our silence: it is not owned, and has to be renewed.
+    /// The first epoch observed after an expiry or an unanswered join. Its acknowledgements may be
+    /// stale, so it is renewed instead of owned.
     stale_epoch: Option<Epoch>,
-    /// When the last acknowledged reply came.
     replied_at: Option<BootInstant>,
-    /// How long each other member has stood still.
     peers: BTreeMap<UniqueId, PeerHeartbeat>,
-    /// When the last beat (or join) was sent, answered or not.
+    /// When the last heartbeat or join was sent, whether or not it was answered.
     heartbeat_at: BootInstant,
-    /// The next thing to send is a beat, due or not.
+    /// Forces a heartbeat before the next one is due.
     pub needs_refresh: bool,
-    /// A hint came since the last beat was sent.
+    /// Whether a change hint arrived after the last heartbeat was sent.
     pub change_pending: bool,
 }
 
-/// The beat of a member that stands still, by receipt times on this machine's own clock.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct PeerHeartbeat {
     heartbeat: u64,
-    /// Receipt of the first reply that showed this beat.
+    /// When the first reply with this counter value arrived, on the local clock.
     since: BootInstant,
-    /// What the member says it may own lanes for.
     lease: Duration,
 }
 
 impl PeerHeartbeat {
-    /// When the member may be given up, if it does not move: a lease of its own after that, and one of ours at the least.
+    /// Returns when the peer may be evicted: after its own lease or ours, whichever is longer.
     fn expires_at(&self, timing: &Timing) -> BootInstant {
         self.since + self.lease.max(timing.lease)
     }
 }
 
-/// This is not the document we were in.
+/// The document was replaced or rolled back, or no longer lists this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MembershipLost;
 
@@ -69,7 +65,7 @@ impl Membership {
         }
     }
 
-    /// Takes in the document of an acknowledged write of ours. `beaten`: that write was a beat.
+    /// Applies the document returned by one of this member's acknowledged writes.
     pub fn observe(
         &mut self,
         now: BootInstant,
@@ -97,8 +93,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Notes who stands still. After a gap in which nothing may be started any more, every lease starts anew: what kept us from the
-    /// store may have kept the others from it too.
+    /// Records when each peer's counter last changed. A long gap between replies restarts all
+    /// timers, because the same outage may have blocked the peers.
     fn track_peers(&mut self, now: BootInstant, document: &GroupState, timing: &Timing) {
         let mut previous = std::mem::take(&mut self.peers);
         let last = self.replied_at.replace(now);
@@ -121,8 +117,8 @@ impl Membership {
         }
     }
 
-    /// Never back: a lower epoch, the same one with other members, another one of the same number, or our own beat
-    /// set back, is another document or an older copy of ours.
+    /// Returns `false` if the epoch or our own heartbeat counter regressed, or the same epoch
+    /// number has another nonce or member list. That indicates a replaced or restored document.
     fn is_successor(&self, document: &GroupState, entry: &Member, is_heartbeat: bool) -> bool {
         let Some(group) = &self.group else {
             return true;
@@ -138,15 +134,14 @@ impl Membership {
         self.group.as_ref()?.member(&self.id)
     }
 
-    /// The epoch whose lanes are ours as far as the document goes: every member has seen it, and we were
-    /// there.
+    /// Returns the current epoch if all members have acknowledged it and it is not stale.
     pub fn granted_epoch(&self) -> Option<&Epoch> {
         let group = self.group.as_ref()?;
         (group.is_stable() && !self.lease_expired && self.stale_epoch.is_none())
             .then_some(&group.epoch)
     }
 
-    /// A member without `seen` may not leave: whoever it kept waiting for has to be waited for still.
+    /// A creator must not leave before its first ack, or peers would skip the initial wait.
     pub fn may_leave(&self) -> bool {
         self.own_entry()
             .is_some_and(|entry| entry.acked_epoch.is_some())
@@ -156,7 +151,7 @@ impl Membership {
         self.waiting_since.is_some()
     }
 
-    /// A member to evict: the first, in array order, whose beat is a lease old. To be asked only right after a reply was learnt.
+    /// Returns the first peer whose lease has expired. Call only right after a refresh.
     pub fn expired_peer(&self, now: BootInstant, timing: &Timing) -> Option<(&Member, &Epoch)> {
         let group = self.group.as_ref()?;
         let expired = group.members.iter().find(|member| {
@@ -166,18 +161,17 @@ impl Membership {
         Some((expired?, &group.epoch))
     }
 
-    /// The document is not what we want of it: our routes are others, or its epoch is one to renew.
+    /// Returns the current epoch if it is stale or lists outdated routes for this member.
     pub fn epoch_to_renew(&self, routes: &Routes) -> Option<&Epoch> {
         let group = self.group.as_ref()?;
         let entry = group.member(&self.id)?;
         (self.stale_epoch.is_some() || entry.routes != *routes).then_some(&group.epoch)
     }
 
-    /// The epoch to acknowledge, once nothing is held of any other.
+    /// Returns the epoch to acknowledge. The caller must first release all lanes.
     pub fn epoch_to_ack(&self, now: BootInstant, timing: &Timing) -> Option<&Epoch> {
         let group = self.group.as_ref()?;
         let is_acked = group.member(&self.id)?.acked_epoch.as_ref() == Some(&group.epoch);
-        // Only a creator waits.
         let waited = self
             .waiting_since
             .is_none_or(|since| now >= since + timing.lease);
@@ -188,7 +182,7 @@ impl Membership {
         now >= self.heartbeat_at + timing.heartbeat
     }
 
-    /// When to look again, due or not: a write of ours matched nothing, or a hint came, or somebody's lease runs out in our eyes.
+    /// Returns when to send an early heartbeat: after a failed write, a hint or a peer's expiry.
     fn refresh_at(&self, now: BootInstant, timing: &Timing) -> Option<BootInstant> {
         let members = self.group.as_ref().map_or(0, |group| group.members.len());
         let immediate = self.needs_refresh.then_some(now);
@@ -203,7 +197,6 @@ impl Membership {
         [immediate, debounced, expiry].into_iter().flatten().min()
     }
 
-    /// Whether that is now.
     pub fn refresh_due(&self, now: BootInstant, timing: &Timing) -> bool {
         self.refresh_at(now, timing).is_some_and(|at| now >= at)
     }
@@ -217,7 +210,6 @@ impl Membership {
         }
     }
 
-    /// When there is something to do, if no reply and no hint comes before.
     pub fn next_tick(&self, now: BootInstant, timing: &Timing) -> BootInstant {
         let wait = self
             .waiting_since

@@ -1,4 +1,4 @@
-//! Single steps of the protocol, where a history would be too much.
+//! Step-by-step unit tests of the protocol.
 
 use std::time::Duration;
 
@@ -40,7 +40,6 @@ fn reply(protocol: &mut Protocol, millis: u64, request_id: u64, response: Respon
     )
 }
 
-/// Whether a lane of the route is owned at this time.
 fn owns(protocol: &Protocol, lane: u8, millis: u64) -> bool {
     protocol.assignment().as_ref().is_ok_and(|ownership| {
         let slot = ownership.slot("amqp/created");
@@ -66,7 +65,7 @@ fn peer_group(acked: bool) -> GroupState {
     }
 }
 
-/// The document as a join of ours makes it, and whether the other has acknowledged that.
+/// Returns the document after our join, with or without the peer's acknowledgement.
 fn joined(request: &Request, acknowledged: bool) -> GroupState {
     let Request::Join { member, nonce } = request else {
         panic!("not a join: {request:?}")
@@ -90,10 +89,10 @@ fn after_heartbeat(document: &GroupState) -> GroupState {
     document
 }
 
-/// An owner of the odd lanes whose join was sent at 20 ms.
+/// Returns a member that owns the odd lanes and sent its join at 20 ms.
 fn owner() -> (Protocol, GroupState) {
     let mut protocol = new_protocol();
-    let (request_id, _) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a look");
+    let (request_id, _) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a read");
     let (request_id, join) = sent_request(&reply(
         &mut protocol,
         20,
@@ -115,7 +114,7 @@ fn owner() -> (Protocol, GroupState) {
 #[test]
 fn unknown_protocol_is_polled_every_heartbeat() {
     let mut protocol = new_protocol();
-    let (request_id, request) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a look");
+    let (request_id, request) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a read");
     assert_eq!(request, Request::Read);
     let outputs = reply(&mut protocol, 20, request_id, Response::Incompatible(2));
     assert_eq!(
@@ -136,14 +135,14 @@ fn ownership_expires_without_input() {
     assert!(owns(&protocol, 1, 4019));
     assert!(
         !owns(&protocol, 1, 4020),
-        "two beats after the join was sent, and nobody said so"
+        "ownership must end two heartbeats after the join was sent, without any input"
     );
 }
 
 #[test]
 fn late_reply_is_ignored() {
     let (mut protocol, document) = owner();
-    let (request_id, _) = sent_request(&protocol.step(at(2020), Input::Tick)).expect("a beat");
+    let (request_id, _) = sent_request(&protocol.step(at(2020), Input::Tick)).expect("a heartbeat");
     reply(
         &mut protocol,
         3520,
@@ -152,14 +151,14 @@ fn late_reply_is_ignored() {
     );
     assert!(
         !owns(&protocol, 1, 4020),
-        "it was not acknowledged within three quarters of a beat"
+        "a reply after the request timeout must not extend the lease"
     );
 }
 
 #[test]
 fn deadline_counts_from_send_time() {
     let (mut protocol, document) = owner();
-    let (request_id, _) = sent_request(&protocol.step(at(2020), Input::Tick)).expect("a beat");
+    let (request_id, _) = sent_request(&protocol.step(at(2020), Input::Tick)).expect("a heartbeat");
     reply(
         &mut protocol,
         3000,
@@ -172,7 +171,7 @@ fn deadline_counts_from_send_time() {
 #[test]
 fn new_epoch_is_acked_only_after_drain() {
     let (mut protocol, document) = owner();
-    let (request_id, _) = sent_request(&protocol.step(at(2020), Input::Tick)).expect("a beat");
+    let (request_id, _) = sent_request(&protocol.step(at(2020), Input::Tick)).expect("a heartbeat");
     let mut document = after_heartbeat(&document);
     document.epoch = document.epoch.successor("third.1".into());
     let outputs = reply(
@@ -230,13 +229,13 @@ fn leave_is_the_last_write() {
 #[test]
 fn waiting_creator_leaves_without_writing() {
     let mut protocol = new_protocol();
-    let (request_id, _) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a look");
+    let (request_id, _) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a read");
     let (request_id, request) =
-        sent_request(&reply(&mut protocol, 20, request_id, Response::Missing)).expect("a creation");
+        sent_request(&reply(&mut protocol, 20, request_id, Response::Missing)).expect("a create");
     let Request::Create(document) = request else {
         panic!("{request:?}")
     };
-    assert_eq!(document.members[0].acked_epoch, None, "it has to wait");
+    assert_eq!(document.members[0].acked_epoch, None, "a creator must wait");
     reply(&mut protocol, 30, request_id, Response::Written(document));
     assert_eq!(*protocol.assignment(), Err(IdleReason::Waiting));
     assert_eq!(sent_request(&protocol.step(at(40), Input::Leave)), None);

@@ -1,23 +1,19 @@
-//! The lengths the protocol lives by.
+//! Protocol timeouts, derived from the heartbeat interval.
 
 use std::time::Duration;
 
-/// Everything follows from the beat; the fields are apart so that a test can bend one. The proof needs a lease that is longer than `cut`,
-/// which is longer than `stop`, which is longer than a beat; that is so for every beat that the settings allow.
+/// The protocol requires `lease > abort_after > stop_after > heartbeat`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Timing {
-    /// Between two beats.
     pub heartbeat: Duration,
-    /// After which a request counts as unanswered. Three quarters of a beat: one lost beat is noticed and repeated
-    /// before ownership lapses, and a store that takes a second for a majority is still fast enough.
+    /// The request timeout. Short enough to retry one lost heartbeat before `stop_after`.
     pub timeout: Duration,
-    /// Two beats since the send of the last acknowledged one: start nothing.
+    /// No send starts this long after the last acknowledged heartbeat was sent.
     pub stop_after: Duration,
-    /// Two and a half: whatever is still in flight is cut.
+    /// In-flight sends are aborted this long after the last acknowledged heartbeat was sent.
     pub abort_after: Duration,
-    /// Three: others may evict. What lies between `cut` and `lease` is the margin for clocks of unequal speed.
+    /// Peers may evict a member after this long. The margin over `abort_after` covers clock drift.
     pub lease: Duration,
-    /// After a request that failed, before the next.
     pub retry_delay: Duration,
 }
 
@@ -33,8 +29,8 @@ impl Timing {
         }
     }
 
-    /// The least time between two beats that hints ask for. It grows with the group, so that a hundred members that
-    /// acknowledge one after the other do not make each other write ten thousand times.
+    /// Returns the minimum interval between heartbeats triggered by hints. It grows with the group
+    /// size, so that a rebalance does not cause a quadratic number of writes.
     pub(super) fn debounce(&self, members: usize) -> Duration {
         let members = u32::try_from(members).unwrap_or(u32::MAX).clamp(4, 128);
         self.heartbeat * members / 256

@@ -1,4 +1,4 @@
-//! How much may wait before nothing more is taken.
+//! The backlog size at which writes are rejected.
 
 use std::{fmt, str::FromStr};
 
@@ -6,32 +6,29 @@ use bytesize::ByteSize;
 
 use crate::error::{Error, Result};
 
-/// How much an outbox holds before it refuses more: see [`Settings::backlog_limit`](crate::Settings::backlog_limit).
+/// The maximum backlog size. See [`Settings::backlog_limit`](crate::Settings::backlog_limit).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BacklogLimit {
-    /// So many rows.
+    /// A number of rows.
     Rows(u64),
-    /// Rows of so many bytes together, as BSON.
+    /// The total BSON size of the rows, in bytes.
     Bytes(u64),
 }
 
-/// What a text has to be.
 pub(crate) const EXPECTED: &str = "a positive row count such as 100000, or a size such as 64MiB";
 
 impl BacklogLimit {
-    /// In its unit.
     pub(crate) fn value(self) -> u64 {
         match self {
             Self::Rows(value) | Self::Bytes(value) => value,
         }
     }
 
-    /// Whether the server can count as far.
+    /// The limit must be positive and fit in a BSON int64.
     pub(crate) fn is_valid(self) -> bool {
         (1..=i64::MAX.unsigned_abs()).contains(&self.value())
     }
 
-    /// For people.
     pub(crate) fn describe(self) -> String {
         match self {
             Self::Rows(_) => format!("{self} rows"),
@@ -39,7 +36,6 @@ impl BacklogLimit {
         }
     }
 
-    /// What a row of so many bytes counts for.
     pub(crate) fn weight(self, size: usize) -> u64 {
         match self {
             Self::Rows(_) => 1,
@@ -60,7 +56,6 @@ impl FromStr for BacklogLimit {
     }
 }
 
-/// As it is read.
 impl fmt::Display for BacklogLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,41 +1,31 @@
-//! What is written as bytes that are the same whoever wrote it, in whatever language and order of fields.
+//! Canonical BSON encoding, independent of field order and of the writer's language.
 //!
-//! How that is stands where users read it, in [`Component::integrity`](crate::Component::integrity); what becomes of one event, in the
-//! tests below.
+//! [`Component::integrity`](crate::Component::integrity) specifies the format.
 
 use bson::{Bson, Document, JavaScriptCodeWithScope, RawDocumentBuf, doc};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN};
 
 use crate::model::row::EventData;
 
-/// A SHA-256.
 pub(crate) type Digest = [u8; SHA256_OUTPUT_LEN];
 
-/// The bytes of an event, with its headers if it has any. Two events have the same bytes exactly if they are the same.
-///
-/// # Errors
-///
-/// What BSON cannot hold, such as a key with a null character.
-pub(crate) fn encode_event(encode_event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
-    let mut fields = encode_event.clone().into_document();
-    if !encode_event.headers().is_empty() {
-        fields.insert("headers", encode_event.headers());
+/// Encodes an event with its headers. Fails on invalid BSON, such as a key with a null character.
+pub(crate) fn encode_event(event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
+    let mut fields = event.clone().into_document();
+    if !event.headers().is_empty() {
+        fields.insert("headers", event.headers());
     }
     encode_document(&fields)
 }
 
-/// The same without headers: an operation that is repeated may have other ones, such as those of a new trace.
-///
-/// # Errors
-///
-/// As [`event`].
+/// Omits the headers, because a retried operation can have different ones, such as a new trace id.
 pub(crate) fn encode_without_headers(event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
     encode_document(&event.clone().into_document())
 }
 
-/// That of the document `{ value }`, since a value by itself has no BSON.
-pub(crate) fn encode_value(encode_value: &Bson) -> Result<Vec<u8>, bson::error::Error> {
-    encode_document(&doc! { "value": encode_value })
+/// Encodes `{ value }`, because BSON has no top-level scalars.
+pub(crate) fn encode_value(value: &Bson) -> Result<Vec<u8>, bson::error::Error> {
+    encode_document(&doc! { "value": value })
 }
 
 pub(crate) fn digest(bytes: &[u8]) -> Digest {
@@ -44,8 +34,8 @@ pub(crate) fn digest(bytes: &[u8]) -> Digest {
     digest
 }
 
-fn encode_document(encode_document: &Document) -> Result<Vec<u8>, bson::error::Error> {
-    RawDocumentBuf::try_from(&sorted(encode_document)).map(RawDocumentBuf::into_bytes)
+fn encode_document(document: &Document) -> Result<Vec<u8>, bson::error::Error> {
+    RawDocumentBuf::try_from(&sorted(document)).map(RawDocumentBuf::into_bytes)
 }
 
 fn sorted(document: &Document) -> Document {
@@ -90,7 +80,7 @@ mod tests {
         Change { input, ..change }
     }
 
-    /// So that what is stored today is read tomorrow, and other languages have something to compare with.
+    /// Stored digests and writers in other languages depend on this exact format.
     #[test]
     fn digest_matches_golden_value() {
         let pot = doc! { "_id": 1, "material": "clay", "b": [2_i64, doc! { "z": 0.5, "a": null }], "é": true };
@@ -149,7 +139,6 @@ mod tests {
         }
     }
 
-    /// Documents of documents and arrays, a few levels deep.
     fn documents() -> impl Strategy<Value = Document> {
         let leaf = prop_oneof![
             any::<i32>().prop_map(Bson::from),

@@ -1,8 +1,7 @@
-//! The clock that ownership is measured by, and rights that end on it.
+//! The clock and deadlines for leases.
 //!
-//! It counts the time a machine is suspended, and nobody sets it. Where a machine is stopped in a way that it does not
-//! count, a paused virtual machine say, the wall clock usually tells: it is set again after that, and has then run
-//! ahead.
+//! Leases use a monotonic clock that, on Linux, includes system suspend. It can miss other pauses,
+//! such as a stopped VM. Those usually show up as a forward jump of the wall clock.
 
 use std::{
     ops::Add,
@@ -18,21 +17,19 @@ const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// A reading of this machine's monotonic clock, as time since some start of its own. Moments of two machines are never
-/// compared.
+/// A reading of the monotonic clock. Not comparable between machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct BootInstant(pub(crate) Duration);
 
 impl BootInstant {
     pub(crate) fn now() -> Self {
         let now = clock_gettime(CLOCK);
-        // The clock starts at zero and only goes forward.
         let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
         let nanos = u32::try_from(now.tv_nsec).unwrap_or(0);
         Self(Duration::new(seconds, nanos))
     }
 
-    /// How long ago `earlier` was; nothing when it was not earlier.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     pub(crate) fn duration_since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -46,8 +43,8 @@ impl Add<Duration> for BootInstant {
     }
 }
 
-/// At that very moment, however often it is waited for anew; never where there is none. Of the timer's clock, which may stand
-/// still while a machine is suspended: no right is measured by it.
+/// Sleeps until `deadline`, or forever if it is `None`. Not for leases: tokio's clock may stop
+/// during system suspend.
 pub(crate) async fn sleep_until_opt(deadline: Option<tokio::time::Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
@@ -55,23 +52,22 @@ pub(crate) async fn sleep_until_opt(deadline: Option<tokio::time::Instant>) {
     }
 }
 
-/// At once, and then this often; where one comes late, the next is that long after it. Of the timer's clock, too.
+/// Returns an interval that ticks immediately and does not catch up on missed ticks.
 pub(crate) fn ticker(period: Duration) -> tokio::time::Interval {
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     ticks
 }
 
-/// A span in whole milliseconds, as MongoDB counts time.
 pub(crate) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Both clocks at one time.
+/// A simultaneous reading of the monotonic and wall clocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockSample {
     pub(crate) now: BootInstant,
-    /// The wall clock less the monotonic one, in milliseconds. That it grows is what matters, not what it is.
+    /// Wall clock minus monotonic clock, in milliseconds. Only changes in it are meaningful.
     pub(crate) wall_offset: i64,
 }
 
@@ -85,14 +81,14 @@ impl ClockSample {
         }
     }
 
-    /// Whether the wall clock has run ahead by `by` since `earlier`. A step back is none of our business.
+    /// Returns `true` if the wall clock gained at least `threshold` since `earlier`.
     pub(crate) fn jumped_ahead(self, earlier: Self, threshold: Duration) -> bool {
         i128::from(self.wall_offset) - i128::from(earlier.wall_offset)
             >= threshold.as_millis() as i128
     }
 }
 
-/// Until when something may be done. Whoever is about to do it asks, each time: nobody has to be there to call it off.
+/// When a lease ends. Holders check it before each use, so expiry does not depend on another task.
 #[derive(Clone, Debug)]
 pub(crate) enum LeaseDeadline {
     Never,
@@ -100,12 +96,12 @@ pub(crate) enum LeaseDeadline {
     Shared(Arc<SharedDeadline>),
 }
 
-/// A term that whoever gave it extends or ends, for all who hold it.
+/// A deadline that its issuer can extend or revoke for all holders at once.
 #[derive(Debug)]
 pub(crate) struct SharedDeadline {
-    /// By how much the wall clock may run ahead before the other clock is not believed any more.
+    /// A forward wall clock jump of this size invalidates the deadline.
     max_drift: Duration,
-    /// Until when it lasts, and when that was said last.
+    /// The deadline, and the clocks when it was last extended.
     expiry: watch::Sender<Option<(BootInstant, ClockSample)>>,
 }
 
@@ -118,7 +114,7 @@ impl LeaseDeadline {
         }
     }
 
-    /// Resolves when it does not hold any more. Cancel safe.
+    /// Waits until the deadline expires or is revoked. Cancel safe.
     pub(crate) async fn expired(&self) {
         match self {
             Self::Never => std::future::pending().await,
@@ -133,7 +129,7 @@ impl LeaseDeadline {
                     let until = expiry.borrow_and_update().map(|(until, _)| until);
                     let remaining = until.unwrap_or_default().duration_since(BootInstant::now());
                     tokio::select! {
-                        // `term` keeps the sender alive, so this never fails.
+                        // `deadline` keeps the sender alive, so this never fails.
                         _ = expiry.changed() => {}
                         () = sleep(remaining) => {}
                     }
@@ -151,7 +147,6 @@ impl SharedDeadline {
         })
     }
 
-    /// As of `renewed` it lasts until `until`.
     pub(crate) fn extend(&self, until: BootInstant, renewed: ClockSample) {
         self.expiry.send_replace(Some((until, renewed)));
     }
@@ -183,10 +178,10 @@ mod tests {
     #[test]
     fn deadline_ends_on_expiry_revoke_or_clock_jump() {
         let deadline = SharedDeadline::new(HEARTBEAT);
-        assert!(!deadline.is_valid(sample_at(0, 0)), "before it began");
+        assert!(!deadline.is_valid(sample_at(0, 0)), "not yet extended");
         deadline.extend(BootInstant(Duration::from_secs(10)), sample_at(6, 500));
         assert!(deadline.is_valid(sample_at(9, 500)));
-        assert!(!deadline.is_valid(sample_at(10, 500)), "it is over");
+        assert!(!deadline.is_valid(sample_at(10, 500)), "expired");
         assert!(
             deadline.is_valid(sample_at(9, -60_000)),
             "the wall clock was set back"
@@ -194,7 +189,7 @@ mod tests {
         assert!(deadline.is_valid(sample_at(9, 2_499)));
         assert!(
             !deadline.is_valid(sample_at(9, 2_500)),
-            "the wall clock ran ahead"
+            "the wall clock jumped ahead"
         );
         deadline.revoke();
         assert!(!deadline.is_valid(sample_at(9, 500)));

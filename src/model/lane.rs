@@ -1,14 +1,17 @@
-//! Which lanes a slot owns. A lane says which replica delivers a row, and nothing else: no ordering.
+//! Lanes partition rows between instances. They do not imply any ordering.
 
 use std::{fmt, str::FromStr};
 
 use crate::error::{Error, Result};
 
-/// The number of lanes, a constant: rows carry their lane, so lowering it would leave rows in lanes
-/// that nobody reads. It is also the most replicas that can own something.
+/// The number of lanes, and so the maximum number of instances that can share a route.
+///
+/// It is fixed because rows store their lane: lowering it would strand existing rows.
 pub const LANES: u8 = 128;
 
-/// What a replica is given: the lanes where `lane % count == index`.
+/// An instance's share of the lanes: those where `lane % count == index`.
+///
+/// Parsed from and displayed as `index/count`.
 ///
 /// ```
 /// # use toa_outbox::Slot;
@@ -26,22 +29,21 @@ impl Slot {
     /// The slot that owns every lane.
     pub const ALL: Self = Self { index: 0, count: 1 };
 
-    /// Slot `index` of `count`; none unless `index < count` and `1 <= count <= 128`.
+    /// Creates slot `index` of `count`. Returns `None` unless `index < count <= 128`.
     pub fn new(index: u8, count: u8) -> Option<Self> {
         (index < count && count <= LANES).then_some(Self { index, count })
     }
 
-    /// Whether this slot owns `lane`.
+    /// Returns `true` if this slot owns `lane`.
     pub fn owns(self, lane: u8) -> bool {
         lane < LANES && lane % self.count == self.index
     }
 
-    /// How many slots share the lanes.
     pub(crate) fn count(self) -> u8 {
         self.count
     }
 
-    /// The lanes of this slot in ascending order; never empty.
+    /// Returns this slot's lanes in ascending order. There is always at least one.
     pub fn lanes(self) -> impl Iterator<Item = u8> {
         (self.index..LANES).step_by(self.count.into())
     }
@@ -53,7 +55,7 @@ impl fmt::Display for Slot {
     }
 }
 
-/// What a text has to be.
+/// Describes the slot syntax in error messages.
 pub(crate) const EXPECTED: &str = "i/n with i < n and n from 1 to 128, such as 0/2";
 
 impl FromStr for Slot {

@@ -1,8 +1,8 @@
-//! How state is locked that tasks share.
+//! Mutex locking that ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Waits for the lock. A panic under it ends the task that held it, and not everybody else who needs what it guards.
+/// Locks `mutex` even if it is poisoned, so that a panic in one task does not spread to others.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,8 +1,4 @@
-//! How much of a backlog, or of what is sent again, a destination is given at a time.
-//!
-//! Someone who comes back after an outage finds everything at once before the door. So there is a bound on what is sent in one
-//! request and in any minute, and the first request after an outage goes alone. Bounds are those of one replica: several
-//! together send as much more.
+//! Rate limits that protect a recovering destination from backlogs and replays.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -10,40 +6,39 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 
-/// Over which requests and bytes are counted.
 pub(crate) const WINDOW: Duration = Duration::from_secs(60);
 
 const MIB: u64 = 1024 * 1024;
 
-/// How much of a backlog or a replay one replica sends to a destination at a time: all four figures, or the default. Several
-/// replicas together send as much more.
+/// Limits how fast each instance sends a backlog or a replay to a destination.
 ///
-/// Messages that come [from their writer](crate::Message::is_live) have no limit, and go past a backlog that waits. Neither have messages a limit that
-/// were committed while the sink took messages, or in the minute before, and have not failed. A message that has a limit and is larger than a
-/// batch may be is rejected.
+/// [Live](crate::Message::is_live) messages are exempt and overtake the backlog. So are first
+/// attempts of messages committed while the sink was available, or up to a minute earlier. A
+/// rate-limited message larger than [`batch_bytes`](Self::batch_bytes) is rejected.
 ///
-/// After an outage the first message of the backlog goes alone, a canary, and those that follow wait for it to be accepted. It was an outage if
-/// the destination was [not there](crate::Unreachable), or if two deliveries in a row failed whose messages had not failed before. Nobody knows of one that was before this
-/// process started. Where an operator is to decide, the sink is paused under a circuit that is in the log and in `outbox_sinks`, for all replicas,
-/// until it is resumed.
+/// After an outage, one message is sent as a canary, and the backlog waits until it succeeds. An
+/// outage is an [`Unavailable`](crate::Unavailable) error or two consecutive failed first attempts;
+/// it is not remembered across restarts. If approval is required, the sink pauses on all instances
+/// until an operator resumes it. The circuit id is logged and stored in `outbox_sinks`.
 ///
 /// ```
-/// use toa_outbox::{Safety, SinkOptions};
+/// use toa_outbox::{RateLimit, SinkOptions};
 ///
 /// # fn example() -> toa_outbox::Result<()> {
-/// let slow = Safety::new(64 * 1024, 10, 256 * 1024, 1)?;
-/// let watched = SinkOptions::webhook().safety(slow.confirmed());
+/// let limit = RateLimit::new(64 * 1024, 10, 256 * 1024, 1)?;
+/// let options = SinkOptions::webhook().rate_limit(limit.require_approval());
 /// # Ok(()) }
 /// ```
 ///
-/// # In the order of the commits
+/// # Ordered sinks
 ///
-/// Where the [order](crate::SinkOptions::ordered) of the commits is kept, nothing goes past anything: what is new comes after the backlog.
+/// In [commit order](crate::SinkOptions::commit_order), new messages wait behind the backlog. A
+/// failover resets the window and the outage state. A row that exceeds one request is split by
+/// label. An oversized message that is not dead-lettered blocks later rows and is logged.
 ///
-/// One replica delivers, and another that takes over begins with an empty window and knows of no outage. A row whose labels do not fit into
-/// one request goes in parts. It was an outage if the destination was not there, if it asked twice in a row to be left alone, or if a row
-/// has failed alone as often as it may and its neighbour failed too; where nothing is given up, if two deliveries in a row failed. What
-/// is larger than a batch may be and is not given up holds up what is behind it, and the log says so.
+/// Here, an outage is an `Unavailable` error, two consecutive throttled responses, or a row that
+/// exhausts its attempts while the next row also fails. If the policy never dead-letters, two
+/// consecutive failures count as an outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateLimit {
     batch_bytes: u64,
@@ -53,7 +48,7 @@ pub struct RateLimit {
     needs_approval: bool,
 }
 
-/// 1 MiB a batch; 30 requests and 2 MiB in any 60 seconds; one canary.
+/// 1 MiB per batch, 30 requests and 2 MiB per 60 seconds, and one canary.
 impl Default for RateLimit {
     fn default() -> Self {
         Self {
@@ -67,13 +62,14 @@ impl Default for RateLimit {
 }
 
 impl RateLimit {
-    /// At most `batch_bytes` a request, and in any 60 seconds at most `window_requests` requests and `window_bytes` bytes. All are
-    /// more than zero, and a batch fits into the window; counted are the payloads. `canary` is how many messages go alone after an outage, before
-    /// the rest may follow: 1, or 0 if nothing of a backlog is to be sent until an operator resumes the sink.
+    /// Creates a limit per request (`batch_bytes`) and per sliding 60-second window.
+    ///
+    /// Sizes count payload bytes. `canary` is 1 to send a canary after an outage, or 0 to hold the
+    /// whole backlog until an operator resumes the sink.
     ///
     /// # Errors
     ///
-    /// [`Error::Setting`] with the name of the figure that cannot be used.
+    /// Returns [`Error::Setting`] if a limit is zero, `batch_bytes > window_bytes` or `canary > 1`.
     pub fn new(
         batch_bytes: u64,
         window_requests: u64,
@@ -81,7 +77,12 @@ impl RateLimit {
         canary: u64,
     ) -> Result<Self> {
         let invalid = |name: &str, value: u64, expected: &str| {
-            Err(Error::setting(name, "safety", value.to_string(), expected))
+            Err(Error::setting(
+                name,
+                "rate_limit",
+                value.to_string(),
+                expected,
+            ))
         };
         for (name, value) in [
             ("batch_bytes", batch_bytes),
@@ -89,7 +90,7 @@ impl RateLimit {
             ("window_bytes", window_bytes),
         ] {
             if value == 0 {
-                return invalid(name, value, "expected a positive whole number");
+                return invalid(name, value, "expected a positive integer");
             }
         }
         if batch_bytes > window_bytes {
@@ -108,50 +109,48 @@ impl RateLimit {
         })
     }
 
-    /// What follows the canary waits for an operator.
+    /// Pauses the sink after the canary until an operator resumes it.
     #[must_use]
     pub fn require_approval(mut self) -> Self {
         self.needs_approval = true;
         self
     }
 
-    /// The most one request carries, in bytes.
+    /// Returns the maximum payload bytes per request.
     pub fn batch_bytes(&self) -> u64 {
         self.batch_bytes
     }
 
-    /// The most requests in any 60 seconds.
+    /// Returns the maximum requests in any 60 seconds.
     pub fn window_requests(&self) -> u64 {
         self.window_requests
     }
 
-    /// The most bytes in any 60 seconds.
+    /// Returns the maximum payload bytes in any 60 seconds.
     pub fn window_bytes(&self) -> u64 {
         self.window_bytes
     }
 
-    /// How many requests go alone after an outage; 0: all wait for an operator.
+    /// Returns the number of canaries after an outage. If 0, the backlog waits for an operator.
     pub fn canary(&self) -> u64 {
         self.canary
     }
 
-    /// Whether what follows the canary waits for an operator.
+    /// Returns `true` if the sink waits for an operator after the canary.
     pub fn needs_approval(&self) -> bool {
         self.needs_approval
     }
 }
 
-/// What was sent within the last 60 seconds, and whether there is room for more. It has no clock: it is told the time, which
-/// must not go back.
+/// Tracks the requests of the last 60 seconds. Callers must pass a monotonic `now`.
 #[derive(Clone, Debug)]
 pub(crate) struct SlidingWindow {
     pub(crate) limit: RateLimit,
-    /// When, and how many bytes, the oldest first: never more than `window_requests`.
+    /// Send time and size, oldest first. Holds at most `window_requests` entries.
     sent: VecDeque<(Instant, u64)>,
 }
 
 impl SlidingWindow {
-    /// One in which nothing was sent yet.
     pub(crate) fn new(limit: RateLimit) -> Self {
         Self {
             limit,
@@ -159,8 +158,8 @@ impl SlidingWindow {
         }
     }
 
-    /// Reserves room for a request of so many bytes, no more than a batch may have, before it is sent: whatever becomes of it, it counts for 60
-    /// seconds. Where there is no room, fails with when there will be, unless another request comes before.
+    /// Reserves capacity for a request of at most `batch_bytes`, which counts whether or not it
+    /// succeeds. If the window is full, returns the earliest time to retry.
     pub(crate) fn reserve(&mut self, now: Instant, bytes: u64) -> Result<(), Instant> {
         self.sent
             .retain(|(sent_at, _)| now.saturating_duration_since(*sent_at) < WINDOW);
@@ -168,7 +167,7 @@ impl SlidingWindow {
         for &(sent_at, bytes) in self.sent.iter().rev() {
             requests += 1;
             total = total.saturating_add(bytes);
-            // There is room when this one is forgotten, and with it all that were sent before.
+            // The request fits once this entry and all older ones expire.
             if requests > self.limit.window_requests || total > self.limit.window_bytes {
                 return Err(sent_at + WINDOW);
             }
@@ -177,7 +176,6 @@ impl SlidingWindow {
         Ok(())
     }
 
-    /// What was reserved last was not sent.
     pub(crate) fn release_last(&mut self) {
         self.sent.pop_back();
     }
@@ -220,9 +218,8 @@ mod tests {
     }
 
     proptest! {
-        /// No 60 seconds see more than they may, whoever asks whenever; and who waits as long as he is told, finds room.
         #[test]
-        fn no_window_sees_more_than_it_may(
+        fn window_enforces_limit_and_reports_exact_retry_time(
             arrivals in vec((0u64..40_000, 1u64..=100), 1..200),
             requests in 1u64..6,
         ) {

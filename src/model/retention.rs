@@ -1,10 +1,10 @@
-//! How long published rows are kept.
+//! Retention of published rows.
 
 use std::{fmt, str::FromStr, time::Duration};
 
 use crate::error::{Error, Result};
 
-/// How long a row stays in the outbox after every sink has it: see [`Settings::retention`](crate::Settings::retention).
+/// How long published rows are kept. See [`Settings::retention`](crate::Settings::retention).
 ///
 /// ```
 /// # use std::time::Duration;
@@ -12,27 +12,25 @@ use crate::error::{Error, Result};
 ///
 /// assert_eq!("1h".parse::<Retention>().unwrap(), Retention::For(Duration::from_secs(3600)));
 /// assert_eq!("forever".parse::<Retention>().unwrap(), Retention::Forever);
-/// assert!("0".parse::<Retention>().is_err(), "at once, or for ever?");
+/// assert!("0".parse::<Retention>().is_err(), "zero is ambiguous");
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// So long: whole seconds, from 1 to 2 147 483 647.
+    /// Deletes rows after this duration, in whole seconds from 1 to 2,147,483,647.
     For(Duration),
-    /// Until somebody deletes it. There is no TTL index then.
+    /// Keeps rows indefinitely. The outbox has no TTL index.
     Forever,
 }
 
 const FOREVER: &str = "forever";
 
-/// The most seconds that the server takes.
+/// MongoDB's maximum for `expireAfterSeconds`.
 const MAX_SECONDS: u64 = i32::MAX as u64;
 
-/// What a text has to be.
 pub(crate) const EXPECTED: &str =
     "`forever`, or a duration such as \"7d\" in whole seconds from 1s to 2147483647s";
 
 impl Retention {
-    /// Whether the server can keep rows for so long.
     pub(crate) fn is_valid(self) -> bool {
         match self {
             Self::For(duration) => {
@@ -57,7 +55,6 @@ impl FromStr for Retention {
     }
 }
 
-/// As it is read.
 impl fmt::Display for Retention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

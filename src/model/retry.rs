@@ -1,36 +1,33 @@
-//! What becomes of a message that a sink does not take.
+//! Retry policies and per-sink delivery options.
 
 use std::time::Duration;
 
 use super::{rate_limit::RateLimit, sink::SinkKind};
 
-/// The shortest and the longest wait of [`Policy::backoff`], and after how many attempts it gives up.
 const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(300);
 const DEFAULT_MAX_ATTEMPTS: u32 = 300;
 
-/// The longest wait of [`Policy::flat`] after something failed that may be taken the next time.
 const MAX_FOREVER_DELAY: Duration = Duration::from_secs(30);
 
-/// After how many attempts [`SinkOptions::ordered`] asks whether a row or the destination is to blame.
+/// Failures after which a commit-order sink sends the next row to test for a poison message.
 const ORDERED_MAX_ATTEMPTS: u32 = 5;
 
-/// How many minutes [`Policy::webhook`] waits between attempts, and for how long it keeps what is dead.
 const WEBHOOK_DELAY_MINUTES: [u64; 7] = [1, 5, 30, 2 * 60, 6 * 60, 12 * 60, 24 * 60];
 const WEBHOOK_RETENTION: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
-/// What becomes of a message that a sink does not take: whether it is given up, after how many attempts, and how long is waited
-/// between them.
+/// When a failed message is retried, and when it becomes a dead letter.
 ///
-/// An attempt is counted where a message failed alone, for itself; not where a whole batch failed, nor where the
-/// destination was [not there](crate::Unreachable). What is [rejected](crate::Verdict::Rejected) is given up at once. What is given
-/// up is a *dead letter*: its row stays in the outbox until it is replayed or discarded.
+/// Only a failure of the individual message counts as an attempt, not a failed batch or an
+/// [`Unavailable`](crate::Unavailable) destination. A [rejected](crate::Outcome::Reject) message is
+/// dead-lettered immediately. A dead letter stays in the outbox until it is replayed or discarded.
 ///
 /// ```
 /// use std::time::Duration;
-/// use toa_outbox::Policy;
+/// use toa_outbox::RetryPolicy;
 ///
-/// let thrice = Policy::backoff().attempts(3).keep(Duration::from_secs(86_400));
+/// let day = Duration::from_secs(86_400);
+/// let policy = RetryPolicy::backoff().max_attempts(3).dead_letter_ttl(day);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetryPolicy {
@@ -41,24 +38,20 @@ pub struct RetryPolicy {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Strategy {
-    /// Nothing is ever given up.
     Forever,
     Exponential,
     Schedule(Vec<Duration>),
 }
 
-/// What is to be done about a message that failed alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryDecision {
-    /// It is tried again after this long.
     Retry(Duration),
-    /// It is given up.
     Dead,
 }
 
 impl RetryPolicy {
-    /// Nothing is ever given up: what fails is tried again after a second, then two, four and so on, up to every 30 seconds; what is
-    /// rejected ever more seldom, up to every five minutes.
+    /// Retries indefinitely and never dead-letters. The delay doubles from 1 s up to 30 s, or up to
+    /// 5 minutes for a rejected message.
     pub fn forever() -> Self {
         Self {
             strategy: Strategy::Forever,
@@ -67,7 +60,7 @@ impl RetryPolicy {
         }
     }
 
-    /// After a second, then two, four and so on, at most five minutes; dead after 300 attempts, which is about a day. The default.
+    /// Doubles the delay from 1 s up to 5 minutes, for 300 attempts (about a day). The default.
     pub fn backoff() -> Self {
         Self {
             strategy: Strategy::Exponential,
@@ -76,7 +69,7 @@ impl RetryPolicy {
         }
     }
 
-    /// After each of these waits; dead when the attempt after the last of them fails.
+    /// Retries once after each of `delays`, then dead-letters the message.
     pub fn schedule(delays: impl IntoIterator<Item = Duration>) -> Self {
         let delays: Vec<Duration> = delays.into_iter().collect();
         Self {
@@ -88,35 +81,35 @@ impl RetryPolicy {
         }
     }
 
-    /// After 1, 5 and 30 minutes, then 2, 6, 12 and 24 hours: eight attempts. What is dead is kept for 90 days.
+    /// Retries after 1, 5 and 30 minutes and 2, 6, 12 and 24 hours. Keeps dead letters for 90 days.
     pub fn webhook() -> Self {
         let delays = WEBHOOK_DELAY_MINUTES.map(|minutes| Duration::from_secs(minutes * 60));
         Self::schedule(delays).dead_letter_ttl(WEBHOOK_RETENTION)
     }
 
-    /// Dead after so many attempts, at least one; no meaning to [`flat`](Self::flat). More than a schedule has waits repeat its last.
+    /// Sets the number of attempts before dead-lettering, at least 1.
+    ///
+    /// A shorter schedule repeats its last delay. Has no effect on [`forever`](Self::forever).
     pub fn max_attempts(mut self, max_attempts: u32) -> Self {
         self.max_attempts = max_attempts.max(1);
         self
     }
 
-    /// How long what is dead is kept, in whole seconds; as it is, until someone discards it.
+    /// Sets how long dead letters are kept, in whole seconds. By default they do not expire.
     pub fn dead_letter_ttl(mut self, retention: Duration) -> Self {
         self.retention = Some(retention);
         self
     }
 
-    /// Whether what fails for good is given up.
     pub(crate) fn dead_letters(&self) -> bool {
         self.strategy != Strategy::Forever
     }
 
-    /// How long what was given up is kept; none: until someone discards it.
     pub(crate) fn retention(&self) -> Option<Duration> {
         self.retention
     }
 
-    /// After so many attempts that failed.
+    /// `attempts` includes the one that just failed.
     pub(crate) fn after_failure(&self, attempts: u32) -> RetryDecision {
         if self.dead_letters() && attempts >= self.max_attempts {
             RetryDecision::Dead
@@ -125,7 +118,6 @@ impl RetryPolicy {
         }
     }
 
-    /// After the destination said, with the last of so many attempts, that it will never take the message.
     pub(crate) fn after_rejection(&self, attempts: u32) -> RetryDecision {
         match &self.strategy {
             Strategy::Forever => RetryDecision::Retry(exponential(attempts, MAX_DELAY)),
@@ -133,7 +125,6 @@ impl RetryPolicy {
         }
     }
 
-    /// Before the attempt that comes after so many that failed.
     pub(crate) fn delay(&self, attempts: u32) -> Duration {
         match &self.strategy {
             Strategy::Schedule(delays) => {
@@ -147,7 +138,7 @@ impl RetryPolicy {
     }
 }
 
-/// A second after the first, then two, four and so on. All that failed together has the same: it is written in one update.
+/// Has no jitter, so that rows that failed together can be rescheduled in one update.
 fn exponential(attempts: u32, max_delay: Duration) -> Duration {
     MIN_DELAY
         .saturating_mul(1 << attempts.saturating_sub(1).min(16))
@@ -160,36 +151,36 @@ impl Default for RetryPolicy {
     }
 }
 
-/// How a sink is treated; see [`Builder::sink_with`](crate::Builder::sink_with).
+/// Delivery options for one sink. See [`Builder::sink_with`](crate::Builder::sink_with).
 ///
 /// ```
-/// use toa_outbox::{Policy, SinkOptions};
+/// use toa_outbox::{RetryPolicy, SinkOptions};
 ///
-/// let patient = SinkOptions::new().policy(Policy::backoff().attempts(20)).from_now();
+/// let options = SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(20)).start_now();
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct SinkOptions {
     pub(crate) retry: RetryPolicy,
-    /// None: in no order, all replicas deliver, each in its lanes.
+    /// `None` means unordered: every instance delivers its own lanes.
     pub(crate) order: Option<OrderOptions>,
     pub(crate) kind: SinkKind,
     pub(crate) starts_now: bool,
-    /// None: as the sink says itself. Some of none: nothing is limited.
+    /// `None` uses the sink's own limit. `Some(None)` disables rate limiting.
     pub(crate) rate_limit: Option<Option<RateLimit>>,
-    /// How long it may take for a batch, where that is not the same for all.
+    /// Overrides `Settings::sink_timeout`.
     pub(crate) timeout: Option<Duration>,
 }
 
-/// How a sink is given its batches to which the order of the commits is kept: one replica delivers.
+/// Batching for a sink that receives rows in commit order from a single instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OrderOptions {
-    /// The most rows of one.
+    /// Maximum rows per batch.
     pub(crate) batch_size: usize,
-    /// The least time from one that was not full to the next.
+    /// Minimum delay after a batch that was not full.
     pub(crate) interval: Duration,
-    /// Whether one that fails is halved until the row that fails is alone.
+    /// Bisects a failed batch to isolate the failing row.
     pub(crate) bisect: bool,
-    /// Whether a message carries the whole event, not what the label makes of it.
+    /// Sends the whole event instead of the label's payload.
     pub(crate) full_event: bool,
 }
 
@@ -209,31 +200,30 @@ impl OrderOptions {
 }
 
 impl SinkOptions {
-    /// [`Policy::backoff`], and all that is unpublished when the sink is first registered.
+    /// Returns the defaults: unordered, [`RetryPolicy::backoff`], and starting with the backlog.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Like [`new`](Self::new), with the retry schedule of [`Policy::webhook`].
+    /// Like [`new`](Self::new), but with [`RetryPolicy::webhook`].
     pub fn webhook() -> Self {
         Self::new().retry(RetryPolicy::webhook())
     }
 
-    /// In the order of the commits, from the oldest row that is still in the outbox, up to 128 rows at a time; a row's labels in
-    /// declared order. One replica delivers, and where it goes, another takes over from the last batch whose place was saved: what
-    /// came after that is repeated. What is in the outbox at the beginning comes in the order of its ids, and what is committed
-    /// meanwhile may come twice.
+    /// Delivers in commit order, up to 128 rows per batch, with labels in declaration order.
     ///
-    /// A batch that fails is halved until the row that fails is alone, and grows again with what is taken. That row is
-    /// tried again after a second, then two, four and so on, up to five minutes, and those behind it wait. After five failures, whoever
-    /// delivered, its neighbour, the next row, is delivered alone: if it is taken, the row was to blame, and is given up and kept as a dead
-    /// delivery; if not, the destination is down, and nothing is given up. What is [rejected](crate::Verdict::Rejected) alone, or
-    /// has a label that cannot be rendered, is given up at once. With [`Policy::flat`] nothing ever is.
+    /// A new sink first receives all retained rows in id order. Rows committed meanwhile may arrive
+    /// twice. One instance delivers at a time, and a failover repeats everything after the last
+    /// checkpoint. Batches also respect the sink's batch size and its
+    /// [rate limit](RateLimit#ordered-sinks).
     ///
-    /// A batch is cut to what the sink takes [at once](crate::Sink::at_once). How much it is given at a time of what is not new, and what that is here, says its
-    /// [`Safety`](crate::Safety#in-the-order-of-the-commits).
+    /// A failed batch is bisected to isolate the failing row, which blocks later rows while it is
+    /// retried with backoff from 1 s to 5 minutes. After five failures, the next row is sent alone.
+    /// If that succeeds, the failing row is dead-lettered; otherwise the destination is considered
+    /// down. A row that is [rejected](crate::Outcome::Reject) on its own or fails to render is
+    /// dead-lettered immediately. [`RetryPolicy::forever`] disables dead-lettering.
     ///
-    /// The order needs a replica set; opened on a standalone server, it is refused.
+    /// Requires a replica set: opening the outbox fails on a standalone server.
     pub fn commit_order() -> Self {
         Self {
             retry: RetryPolicy::backoff().max_attempts(ORDERED_MAX_ATTEMPTS),
@@ -242,10 +232,11 @@ impl SinkOptions {
         }
     }
 
-    /// As [`ordered`](Self::ordered), for a complete and strictly ordered record: a message's body is the whole event, `{ origin, state,
-    /// trailers, input }`, up to 500 rows are delivered every five seconds, and on while batches are full. A batch that fails
-    /// is tried again as it is, after a second, then two and so on, up to five minutes, and nothing is ever given up. Only where its
-    /// [`Safety`](crate::Safety) says so goes one row first after an outage.
+    /// Like [`commit_order`](Self::commit_order), but never skips or dead-letters a row.
+    ///
+    /// The body is the whole event, `{ origin, state, trailers, input }`. Sends up to 500 rows
+    /// every 5 s, or continuously while batches are full. A failed batch is retried unchanged, with
+    /// backoff from 1 s to 5 minutes. A canary is sent only if the sink has a [`RateLimit`].
     pub fn audit() -> Self {
         Self {
             retry: RetryPolicy::forever(),
@@ -254,20 +245,20 @@ impl SinkOptions {
         }
     }
 
-    /// What becomes of what it does not take.
+    /// Sets the retry policy.
     pub fn retry(self, retry: RetryPolicy) -> Self {
         Self { retry, ..self }
     }
 
-    /// How much it is given at a time of a backlog or of what is sent again; none: as much as there is. As the
-    /// [sink](crate::Sink::safety) says, unless it is said here. Where order is kept, it limits how fast the sink
-    /// [catches up](Safety#in-the-order-of-the-commits).
+    /// Overrides the sink's own [`RateLimit`] for backlogs and replays. `None` disables it.
     pub fn rate_limit(mut self, rate_limit: impl Into<Option<RateLimit>>) -> Self {
         self.rate_limit = Some(rate_limit.into());
         self
     }
 
-    /// It is given nothing that was made before it was first registered, by the clocks of the writers and of the server.
+    /// Skips rows created before the sink was first registered.
+    ///
+    /// This compares the writer's clock with the server's, so clock skew shifts the boundary.
     pub fn start_now(mut self) -> Self {
         self.starts_now = true;
         self

@@ -6,10 +6,10 @@ use serde::{Serialize, Serializer, ser::SerializeStruct};
 
 use super::row::EventKind;
 
-/// What the label of a route begins with that carries messages by name: `*` for all of them, `*:` and a pattern for some. No label of a change does.
+/// Starts the label of a route for named events: `*` matches all names, and `*:<pattern>` some.
+/// The label of a change cannot contain it.
 pub(crate) const NAMED_PREFIX: &str = "*";
 
-/// One label to one sink: what a row owes. A change owes the routes of labels, a message by name those of names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct RouteId {
     pub(crate) sink: Arc<str>,
@@ -24,7 +24,6 @@ impl RouteId {
         }
     }
 
-    /// Which events owe it.
     pub(crate) fn kind(&self) -> EventKind {
         if self.label.starts_with(NAMED_PREFIX) {
             EventKind::Named
@@ -33,7 +32,7 @@ impl RouteId {
         }
     }
 
-    /// Reads `<sink>/<label>`. No sink has a slash in its name.
+    /// Parses `<sink>/<label>`. Sink names cannot contain a slash.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (sink, label) = text.split_once('/')?;
         Some(Self::new(sink, label))
@@ -46,7 +45,6 @@ impl fmt::Display for RouteId {
     }
 }
 
-/// As operators are shown it.
 impl Serialize for RouteId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut route = serializer.serialize_struct("RouteId", 2)?;

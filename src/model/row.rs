@@ -1,4 +1,4 @@
-//! What is stored, field by field. How it is spelled in the collection is the store's business.
+//! Outbox rows and their events, independent of the storage format.
 
 use std::fmt;
 
@@ -6,24 +6,23 @@ use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
-/// A change of an entity: all that the condition and the payload of a label may look at.
+/// An entity change, the input of a label's condition and payload.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Change {
-    /// The record before the change; none when the entity did not exist. Not a diff.
+    /// The complete entity before the change, or `None` if it was just created.
     pub origin: Option<Document>,
-    /// The record after the change, `_version` included.
+    /// The entity after the change, including `_version`.
     pub state: Document,
-    /// What the operation attached for its events; never stored in the entity.
+    /// Extra data that the operation attached to the event. Not stored in the entity.
     pub trailers: Bson,
-    /// The operation's input, as it came.
+    /// The input of the operation.
     pub input: Bson,
-    /// Headers of every message that is made of it, whatever its label and sink.
+    /// Headers for every message rendered from this change.
     pub headers: Document,
 }
 
 impl Change {
-    /// Of an entity that did not exist before.
     pub(crate) fn created(state: Document) -> Self {
         Self {
             origin: None,
@@ -34,7 +33,6 @@ impl Change {
         }
     }
 
-    /// Of an entity from `origin` to `state`.
     pub(crate) fn changed(origin: Document, state: Document) -> Self {
         Self {
             origin: Some(origin),
@@ -43,47 +41,41 @@ impl Change {
     }
 }
 
-/// A message that a service sends by a name of its own.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct NamedEvent {
-    /// Stands where the messages of changes have their label.
+    /// Used as the message's label.
     pub(crate) name: String,
     pub(crate) payload: Bson,
-    /// The entity it is about; null where that is not said.
+    /// The id of the related entity, or null.
     pub(crate) key: Bson,
     pub(crate) headers: Document,
 }
 
-/// The longest name of a message, in letters: with the component before it, it still is the name of an exchange.
+/// In characters. Leaves room for the component prefix in an exchange name.
 const MAX_NAME_LEN: usize = 128;
 
-/// Why a message cannot have this name.
 pub(crate) fn event_name_error(name: &str) -> Option<&'static str> {
     match name {
         "" => Some("it is empty"),
-        _ if name.contains(char::is_whitespace) => Some("it has a blank"),
-        _ if name.contains('*') => Some("it has a star, which stands for anything in patterns"),
-        _ if name.contains('/') => Some("it has a slash, which parts a sink from a label"),
-        _ if name.chars().count() > MAX_NAME_LEN => Some("it is longer than 128 letters"),
+        _ if name.contains(char::is_whitespace) => Some("it contains whitespace"),
+        _ if name.contains('*') => Some("it contains `*`, which is the wildcard in patterns"),
+        _ if name.contains('/') => Some("it contains `/`, which separates sink and label"),
+        _ if name.chars().count() > MAX_NAME_LEN => Some("it is longer than 128 characters"),
         _ => None,
     }
 }
 
-/// What an event says.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum EventData {
-    /// An entity changed. Labels make messages of it.
     Change(Change),
-    /// A message, as it is.
     Named(NamedEvent),
 }
 
-/// What an event has, as expressions and redactions call it.
+/// The top-level fields available to CEL expressions and redaction paths.
 pub(crate) const EVENT_FIELDS: [&str; 7] = [
     "origin", "state", "trailers", "input", "payload", "key", "headers",
 ];
 
-/// Which of the two an event is. Changes owe the routes of labels, messages by name those of names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum EventKind {
     Change,
@@ -104,7 +96,6 @@ impl EventData {
         }
     }
 
-    /// Headers of every message that is made of it.
     pub(crate) fn headers(&self) -> &Document {
         match self {
             Self::Change(change) => &change.headers,
@@ -119,7 +110,7 @@ impl EventData {
         }
     }
 
-    /// What a message carries of it, unless a label says otherwise.
+    /// Returns the default payload, which a label can override.
     pub(crate) fn payload(&self) -> Bson {
         match self {
             Self::Change(change) => change.state.clone().into(),
@@ -127,7 +118,7 @@ impl EventData {
         }
     }
 
-    /// All that it says, but for its headers, in the order in which its fields are published.
+    /// Returns all fields except the headers, in the order in which they are published.
     pub(crate) fn into_document(self) -> Document {
         match self {
             Self::Change(change) => doc! {
@@ -144,7 +135,6 @@ impl EventData {
         }
     }
 
-    /// The `_id` of the entity it is about; null where nobody knows.
     pub(crate) fn entity_id(&self) -> &Bson {
         match self {
             Self::Change(change) => change.state.get("_id").unwrap_or(&Bson::Null),
@@ -153,46 +143,42 @@ impl EventData {
     }
 }
 
-/// One event as it stands in the outbox collection. It holds the event, not the messages that are made of it.
+/// An event as stored in the outbox. Messages are rendered from it at delivery time.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Row {
-    /// Its identity, and with the label the identity of every message that is made of it.
     pub(crate) id: RowId,
-    /// Which replica delivers it, below [`LANES`](crate::LANES); not an ordering.
+    /// The partition, below [`LANES`](crate::LANES). It selects an instance and implies no order.
     pub(crate) lane: u8,
-    /// Milliseconds since the epoch: nobody but its writer publishes it before. Not when it was
-    /// written.
+    /// Until this time, in Unix milliseconds, only the writer may publish the row.
     pub(crate) pending: i64,
-    /// What happened.
     pub(crate) event: EventData,
 }
 
 impl Row {
-    /// When it was made, in milliseconds since the epoch, by its writer's clock; its `pending` where its id does not tell.
+    /// Returns the id's timestamp in Unix milliseconds, or `pending` if the id has none.
     pub(crate) fn created_at(&self) -> i64 {
         self.id.timestamp_millis().unwrap_or(self.pending)
     }
 }
 
-/// The `_id` of a row. Ours are v7 UUIDs; rows of other writers are taken as they come.
+/// The `_id` of a row. This crate generates UUIDv7 ids; other writers may use any variant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RowId {
     /// A UUID, BSON binary subtype 4.
     Uuid(Uuid),
     /// An ObjectId.
     ObjectId(ObjectId),
-    /// A string of any content, 32 hexadecimal digits included.
+    /// An arbitrary string. It stays a string even if it looks like a UUID.
     Text(String),
 }
 
 impl RowId {
-    /// A new one, later than every one this process made before.
+    /// Generates a UUIDv7 that sorts after all ids previously generated by this process.
     pub fn new() -> Self {
         Self::Uuid(Uuid::now_v7())
     }
 
-    /// When the row was made according to its id, in milliseconds since the epoch; none if the id
-    /// does not tell.
+    /// Returns the timestamp embedded in the id, in Unix milliseconds, if it has one.
     pub fn timestamp_millis(&self) -> Option<i64> {
         match self {
             Self::Uuid(id) => uuid_time(id),
@@ -223,7 +209,7 @@ impl fmt::Display for RowId {
     }
 }
 
-/// A moment, in milliseconds since the epoch; as text it is as RFC 3339 has it, or a number where it is beyond every calendar.
+/// Unix milliseconds. Displays as RFC 3339, or as a number if out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Date(pub(crate) i64);
 
@@ -254,7 +240,6 @@ impl Serialize for Date {
     }
 }
 
-/// Milliseconds since the epoch by this machine's clock.
 pub(crate) fn now_millis() -> i64 {
     DateTime::now().timestamp_millis()
 }

@@ -83,7 +83,7 @@ pub struct Settings {
     /// first [`Outbox::create`](crate::Outbox::create). Defaults to `true`.
     /// Set by `TOA_OUTBOX_AUTO_MIGRATE`.
     pub auto_migrate: bool,
-    /// Backlog size at which writes fail with [`Error::Ceiling`]. Unlimited by default.
+    /// Backlog size at which writes fail with [`Error::BacklogFull`]. Unlimited by default.
     /// Set by `TOA_OUTBOX_BACKLOG_LIMIT` as a row count (`100000`) or a size (`64MiB`).
     ///
     /// The backlog consists of unpublished and dead-lettered rows. The limit is approximate: each
@@ -173,7 +173,7 @@ impl fmt::Debug for Settings {
             .field("confirm_timeout", &self.confirm_timeout)
             .field("sink_timeout", &self.sink_timeout)
             .field("consumer_grace", &self.consumer_grace)
-            .field("grace", &self.shutdown_timeout)
+            .field("shutdown_timeout", &self.shutdown_timeout)
             .finish()
     }
 }
@@ -191,7 +191,6 @@ impl Settings {
         Self::load(&env::load(std::env::vars_os())?)
     }
 
-    /// Deserializes and validates the settings in `layer`.
     pub(crate) fn load(layer: &Layer) -> Result<Self> {
         let settings: Self = layer.deserialize()?;
         let result = settings.validate("settings");
@@ -214,7 +213,7 @@ impl Settings {
             ("confirm_timeout", self.confirm_timeout, 1, DAY),
             ("sink_timeout", self.sink_timeout, 1, DAY),
             ("consumer_grace", self.consumer_grace, 1, DAY),
-            ("grace", self.shutdown_timeout, 1, DAY),
+            ("shutdown_timeout", self.shutdown_timeout, 1, DAY),
         ] {
             let [min, max] = [min_millis, max_millis].map(Duration::from_millis);
             if !(min..=max).contains(&value) {

@@ -1,15 +1,14 @@
 //! Sink metadata that the relay and the registry share.
 
-/// The name of the broker among the sinks.
 pub(crate) const AMQP: &str = "amqp";
 
-/// How a sink of the application's own is registered.
+/// Determines when a sink's registration ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum SinkKind {
-    /// It stays owed until it is removed.
+    /// Stays registered until it is removed.
     #[default]
     Sink,
-    /// A handler in the service: what it is owed is abandoned when nobody has had it for the grace.
+    /// An in-process handler. Expires if no instance serves it for `consumer_grace`.
     Consumer,
 }
 
@@ -17,7 +16,6 @@ pub(crate) enum SinkKind {
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum IssueScope {
-    /// The whole sink.
     Sink,
     /// One exchange, whose messages stay outstanding.
     Exchange(String),

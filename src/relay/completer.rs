@@ -1,20 +1,15 @@
-//! Writes down what became of rows: the only code that does. (When an ordered sink begins, [pinning](crate::store::cursors) has rows owe
-//! more besides.)
+//! Writes delivery outcomes to the rows of one outbox, in batches.
 //!
-//! There is one for each collection. If the sinks have answered for some messages of a row, it waits for the other answers, at most half a second
-//! after the latest, so that there is one update and not one for each message. Then it waits for other rows of which the same has become, a
-//! tenth of an interval.
+//! A row first waits for its remaining outcomes, so that it needs only one update. It then lingers
+//! to share that update with other rows that have the same outcome.
 //!
-//! **What it knows of the registry is of some seconds ago**, and the server refuses an update that relies on what was read
-//! [too long ago](crate::store::state::FRESH). A refusal looks like rows that somebody else has settled: nothing matches. So
-//! where that much time may have passed by the clock of this process, it reads the registry again and settles the rows once
-//! more. That is safe to repeat.
+//! The server refuses an update based on a stale registry snapshot. This looks the same as rows
+//! that another instance has completed: nothing matches. So if the snapshot may have expired, the
+//! completer reloads it and repeats the update, which is idempotent. Before each batch it also
+//! checks for new routes, so a sink receives every row committed after its registration.
 //!
-//! Before each batch it also checks for newly registered routes, so a sink receives every row that
-//! was committed after its registration.
-//!
-//! Whatever the server says that may pass is repeated for as long as it takes: until then the rows are remembered as
-//! [unwritten](super::in_flight), and beyond a bound nothing more is taken.
+//! Transient errors are retried indefinitely. Meanwhile the rows count as
+//! [unwritten](super::in_flight), which applies backpressure to the sources.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -53,24 +48,22 @@ use crate::{
     telemetry::log::TaskErrors,
 };
 
-/// The most rows of one update: larger ones take less of the server a row, and hold their documents' locks longer. The gain past
-/// this is small.
+/// Maximum rows per update. Larger batches gain little and hold document locks longer.
 pub(super) const BATCH_SIZE: usize = 1000;
 
-/// How long a row waits for other answers after the latest one, so that one update is enough for all of them.
+/// How long a row waits for its remaining outcomes after the latest one.
 const PARTIAL_LINGER: Duration = Duration::from_millis(500);
 
-/// How long somebody who waits for a whole batch takes to hand it in.
+/// Linger while an ordered stream awaits the write: just enough for it to submit its whole batch.
 const AWAITED_LINGER: Duration = Duration::from_millis(1);
 
-/// How much later than it is due something is looked for: the server's clock is known only so well.
+/// Added to wakeup times, because the server's clock is only estimated.
 const CLOCK_MARGIN: Duration = Duration::from_millis(20);
 
-/// An event is a change of a record, or a message by name. This decides which routes its row owes.
+/// The part of an event that determines which routes match it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum EventKey {
     Change,
-    /// An event with this name.
     Named(Arc<str>),
 }
 
@@ -83,13 +76,12 @@ impl EventKey {
     }
 }
 
-/// What a worker says of a row.
+/// The outcomes of some routes of one row.
 pub(crate) struct Completion {
     row: RowId,
-    /// The routes that it speaks of.
     pub(super) attempts: Attempts,
     pub(super) outcome: RowOutcome,
-    /// The row owes its sink these routes as well. Their answers come later, since the worker hands in each as it comes.
+    /// The row's other outstanding routes to this sink, which separate completions report.
     unreported: RouteSet,
     /// Set by the change stream of an ordered sink, which waits for the update. The update is then
     /// written without lingering. Dropped if nothing will be written.
@@ -105,24 +97,22 @@ impl Completion {
         self.ack.is_none()
     }
 
-    /// Whether the last of these routes, those to one sink, are done by it.
+    /// Returns `true` if this completion delivers the last of one sink's `routes`.
     fn finishes(&self, routes: RouteSet) -> bool {
         !self.outcome.done.intersection(routes).is_empty()
             && self.outstanding().intersection(routes).is_empty()
     }
 
-    /// The routes that the row still owes, by what is known here.
     fn outstanding(&self) -> RouteSet {
         let outstanding = self.attempts.routes.difference(self.outcome.done);
         outstanding.union(self.unreported)
     }
 
-    /// The row still owes these routes, and nothing is written of them. A sweep tries them again.
+    /// Returns the routes without an outcome. They stay outstanding, and the pump retries them.
     pub(super) fn unattempted(&self) -> RouteSet {
         self.attempts.routes.difference(self.outcome.routes())
     }
 
-    /// Nothing is said yet.
     pub(super) fn new(row: &RowId, attempts: Attempts) -> Self {
         Self {
             row: row.clone(),
@@ -133,7 +123,7 @@ impl Completion {
         }
     }
 
-    /// Splits off the outcomes received so far. `self` keeps the routes that are `under_way`.
+    /// Splits off the outcomes received so far. `self` keeps the `unacked` routes.
     pub(super) fn split(&mut self, unacked: RouteSet) -> Self {
         let mut remainder = Self::new(&self.row, self.attempts.restrict(unacked));
         remainder.unreported = self.outstanding().difference(unacked);
@@ -147,7 +137,7 @@ impl Completion {
         finished
     }
 
-    /// What became of one of its routes; none: it is [left](Self::left).
+    /// Records a route's outcome. `None` leaves it [unattempted](Self::unattempted).
     pub(super) fn record(&mut self, route: usize, update: Option<DeliveryUpdate>) {
         match update {
             Some(DeliveryUpdate::Delivered) => self.outcome.done.insert(route),
@@ -156,7 +146,7 @@ impl Completion {
         }
     }
 
-    /// The attempts that must not be made again: none of a route that was left, or only has to wait.
+    /// Returns the attempts that must not be repeated: all but the unattempted and postponed ones.
     fn spent_attempts(&self) -> Attempts {
         let failures = self.outcome.failures.iter();
         let postponed =
@@ -166,7 +156,6 @@ impl Completion {
             .restrict(self.outcome.routes().difference(postponed))
     }
 
-    /// Adds a later answer for the same row: for other messages, or for routes that were left before.
     pub(super) fn merge(&mut self, other: Self) {
         let unreported = other.unreported.difference(self.attempts.routes);
         self.unreported = self
@@ -181,20 +170,18 @@ impl Completion {
     }
 }
 
-/// What became of a row. Rows of which it is the same are one update.
+/// The update for a row. Rows with equal outcomes are written together.
 #[derive(Default, PartialEq)]
 pub(super) struct RowOutcome {
     pub(super) done: RouteSet,
-    /// What became of those that are neither done nor left.
     pub(super) failures: Vec<(usize, DeliveryUpdate)>,
-    /// Whether this process wrote the row and `pending` still kept others from it.
+    /// Whether this process wrote the row and sent it before `pending`.
     pub(super) by_writer: bool,
-    /// The subject of the event; none where nobody has read it.
+    /// `None` if the event was not decoded.
     pub(super) event: Option<EventKey>,
 }
 
 impl RowOutcome {
-    /// The routes of which something is written.
     fn routes(&self) -> RouteSet {
         let failures = self.failures.iter().map(|(route, _)| *route);
         failures.collect::<RouteSet>().union(self.done)
@@ -206,33 +193,30 @@ pub(crate) struct Completer {
     pub(super) routes: Arc<Routes>,
     pub(super) registry: Arc<RegistryCache>,
     pub(super) in_flight: Arc<InFlight>,
-    /// How long a row may wait for others to be written with. The longer, the fewer updates, and the more a crash repeats.
+    /// How long a row waits to be batched. Longer means fewer updates but more repeats on a crash.
     pub(super) linger: Duration,
-    /// Whether somebody waits for what is written, so that no row waits for others.
+    /// `true` while a rebalance is draining, which disables lingering.
     pub(super) flush_rx: watch::Receiver<bool>,
-    /// Told when something was left, or is soon due again.
     pub(super) timer: Arc<PumpTimer>,
-    /// Where it is counted for each sink.
     pub(super) sinks: Vec<Arc<SinkHandle>>,
     pub(super) errors: TaskErrors,
 }
 
-/// When it is worth looking for rows before the next interval is over.
+/// Wakes an outbox's pumps before their next interval.
 #[derive(Default)]
 pub(crate) struct PumpTimer {
-    /// Told to have every sweep begin at once.
     pub(super) wakeups: watch::Sender<()>,
-    /// When some route is due again.
+    /// The earliest scheduled wakeup.
     pub(super) scheduled: watch::Sender<Option<Instant>>,
 }
 
 impl PumpTimer {
-    /// Has every sweep begin at once. Calls coalesce.
+    /// Wakes every pump now. Calls coalesce.
     pub(crate) fn wake(&self) {
         self.wakeups.send_replace(());
     }
 
-    /// Has every sweep begin after so long.
+    /// Wakes every pump after `delay`, unless an earlier wakeup is already scheduled.
     pub(super) fn wake_after(&self, delay: Duration) {
         let now = Instant::now();
         let wake_at = now + delay + CLOCK_MARGIN;
@@ -246,21 +230,18 @@ impl PumpTimer {
     }
 }
 
-/// Rows that are to be written.
 #[derive(Default)]
 struct Batch {
-    /// All their workers have answered, or enough time has passed.
     ready: Vec<Completion>,
-    /// Since when the first of them has waited.
     ready_since: Option<Instant>,
-    /// Whether somebody waits for one of them.
+    /// Whether an ordered stream is waiting for one of the `ready` completions.
     is_awaited: bool,
-    /// Rows for which the latest answer came at this moment, and others are still to come.
+    /// Rows that await more outcomes, with the arrival time of the latest one.
     partial: HashMap<RowId, (Instant, Completion)>,
 }
 
 impl Completer {
-    /// Runs until the workers are `over` and everything is written.
+    /// Runs until `drained` is cancelled and every completion is written.
     pub(super) async fn run(
         mut self,
         mut receiver: mpsc::UnboundedReceiver<Completion>,
@@ -270,7 +251,6 @@ impl Completer {
         let mut buffer = Vec::with_capacity(BATCH_SIZE);
         loop {
             let is_drained = drained.is_cancelled() && receiver.is_empty();
-            // Whoever waits for what is written should not wait for other rows.
             let is_flushing = is_drained || *self.flush_rx.borrow_and_update();
             let (partial_linger, batch_linger) = match is_flushing {
                 true => (Duration::ZERO, Duration::ZERO),
@@ -279,7 +259,7 @@ impl Completer {
             };
             if let Some(completions) = batch.take_due(partial_linger, batch_linger) {
                 let mut write = pin!(self.write(completions));
-                // What is answered meanwhile counts as unwritten at once. Left in the inbox it would be counted by nobody, however much it is.
+                // Keep receiving, so that new completions count towards the unwritten limit.
                 loop {
                     tokio::select! {
                         biased;
@@ -329,10 +309,10 @@ impl Completer {
         }
     }
 
-    /// Writes all of these, for as long as it takes.
+    /// Writes the completions, retrying transient errors indefinitely.
     async fn write(&self, completions: Vec<Completion>) {
         let mut groups: Vec<(&RowOutcome, Vec<RowId>)> = Vec::new();
-        // In the order in which they were read, which is the server's.
+        // Preserve the read order, which is the server's order.
         for Completion { row, outcome, .. } in &completions {
             match groups.iter_mut().rev().find(|(key, _)| *key == outcome) {
                 Some((_, ids)) => ids.push(row.clone()),
@@ -347,12 +327,12 @@ impl Completer {
         let mut refused = HashSet::new();
         for (outcome, ids) in groups {
             refused.extend(self.complete(&ids, outcome).await);
-            tracing::debug!(rows = ids.len(), "settled");
+            tracing::debug!(rows = ids.len(), "completed");
         }
         for sink in &self.sinks {
             let is_done = |completion: &&Completion| completion.finishes(sink.routes);
             sink.metrics
-                .record_marked(completions.iter().filter(is_done).count());
+                .record_completed(completions.iter().filter(is_done).count());
         }
         let spent: Vec<Attempts> = completions.iter().map(Completion::spent_attempts).collect();
         let written = completions
@@ -365,32 +345,31 @@ impl Completer {
             .iter()
             .any(|completion| !completion.unattempted().is_empty())
         {
-            // The rows name now what was left of them, so that other sweeps find it.
+            // The rows now list their unattempted routes, so the per-sink pumps can find them.
             self.timer.wake();
         }
         for ack in completions
             .into_iter()
             .filter_map(|completion| completion.ack)
         {
-            // Nobody waits who was stopped meanwhile.
+            // The stream may have stopped in the meantime.
             let _ = ack.send(());
         }
     }
 
-    /// Writes the same of these rows, for as long as it takes. Where the server refuses one of them for good, they are halved until it is alone;
-    /// which those were.
+    /// Writes one outcome to all `ids`. If the server rejects the update permanently, bisects the
+    /// batch and returns the rows that cause the rejection.
     async fn complete(&self, ids: &[RowId], outcome: &RowOutcome) -> Vec<RowId> {
         let (mut chunks, mut refused, mut backoff) = (vec![ids], Vec::new(), retry_delays());
         let task = format!("complete {}", self.store.name());
         while let Some(chunk) = chunks.pop() {
             match (self.try_complete(chunk, outcome).await, chunk) {
                 (Ok(true), _) => {}
-                // The registry was read too long ago.
                 (Ok(false), _) => chunks.push(chunk),
                 (Err(error), [row]) if error.is_rejected_write() => {
                     tracing::error!(
                         %row, %error,
-                        "what became of the row cannot be written, so the next process will deliver it again: delete the row"
+                        "row update rejected, the row will be redelivered after a restart; delete the row"
                     );
                     refused.push(row.clone());
                 }
@@ -398,9 +377,8 @@ impl Completer {
                     let (first, second) = chunk.split_at(chunk.len() / 2);
                     chunks.extend([second, first]);
                 }
-                // The fault is not that of the rows.
                 (Err(error), _) => {
-                    tracing::warn!(%error, rows = chunk.len(), "what became of rows could not be written, which is repeated");
+                    tracing::warn!(%error, rows = chunk.len(), "row update failed, retrying");
                     self.errors.set(&task, Some(&error));
                     chunks.push(chunk);
                     tokio::time::sleep(backoff.next().unwrap_or_default()).await;
@@ -418,7 +396,7 @@ impl Completer {
         refused
     }
 
-    /// One update of these rows. Whether it counts: not if the server may have refused it because the registry was read too long ago.
+    /// Runs the update. Returns `false` if the server may have refused it for a stale snapshot.
     async fn try_complete(&self, ids: &[RowId], outcome: &RowOutcome) -> Result<bool> {
         let snapshot = self.registry.fresh_snapshot().await?;
         let mut registrations = snapshot.registered_routes(self.store.collection(), &self.routes);
@@ -438,15 +416,15 @@ impl Completer {
                 return Ok(true);
             }
         }
-        // This publishes those rows too that owe nothing more.
+        // This also publishes rows that have no outstanding deliveries left.
         let updates = self.route_updates(outcome, &registrations);
         let transition = state::complete(ids, &registrations, &updates);
         let matched = self.store.apply(transition).await?;
-        // If it applied to any row, the server did not refuse it, however late a majority acknowledged it.
+        // Any match proves that the server accepted the update, however late it was acknowledged.
         Ok(matched > 0 || snapshot.is_fresh())
     }
 
-    /// Whether a registered route is owed no more: it is done, or was never concerned.
+    /// Returns `true` if `route` was delivered or does not match the event.
     fn is_done(&self, outcome: &RowOutcome, route: &RouteId) -> bool {
         let is_done = |index| outcome.done.contains(index);
         if self.routes.index_of(route).is_some_and(is_done) {
@@ -455,7 +433,7 @@ impl Completer {
         match &outcome.event {
             None => false,
             Some(EventKey::Change) => route.kind() != EventKind::Change,
-            // A sink that has the message has it, by whichever of its patterns.
+            // Delivery through one of a sink's patterns counts for all of them.
             Some(EventKey::Named(name)) => {
                 let covers = |index: usize| {
                     let done: &RouteId = &self.routes.list[index].id;
@@ -479,7 +457,7 @@ impl Completer {
         let updates = indexed
             .filter_map(|(route, update)| Some((self.routes.list.get(route)?.id.clone(), update)));
         let mut updates: Vec<_> = updates.collect();
-        // A sink that has a message by name owes it by none of its patterns any more. This also ends the dead letters of the others.
+        // Also complete the sink's other patterns for a named event, clearing their dead letters.
         if let Some(EventKey::Named(_)) = outcome.event {
             for RegisteredRoute { route, .. } in &registrations.routes {
                 let has_update = updates.iter().any(|(id, _)| id == route);
@@ -496,7 +474,7 @@ impl Batch {
     fn push_ready(&mut self, completion: Completion) {
         let outcome = &completion.outcome;
         if outcome.done.is_empty() && outcome.failures.is_empty() {
-            // All of it was left, so there is nothing to write.
+            // No route was attempted, so there is nothing to write.
             return;
         }
         self.ready_since.get_or_insert_with(Instant::now);
@@ -504,13 +482,13 @@ impl Batch {
         self.ready.push(completion);
     }
 
-    /// Takes as many of those that are ready as one update is for, if they are that many or have waited long enough. The others wait anew.
+    /// Removes up to `BATCH_SIZE` ready completions if the batch is full or its linger has elapsed.
     fn take_due(
         &mut self,
         partial_linger: Duration,
         batch_linger: Duration,
     ) -> Option<Vec<Completion>> {
-        // Rows that have waited long enough for other answers are written without them.
+        // Stop waiting for the remaining outcomes of rows that have lingered long enough.
         let is_late =
             |_: &RowId, (since, _): &mut (Instant, Completion)| since.elapsed() >= partial_linger;
         let late: Vec<_> = self.partial.extract_if(is_late).collect();
@@ -532,7 +510,6 @@ impl Batch {
         Some(completions)
     }
 
-    /// When something has waited long enough.
     fn next_deadline(&self, partial_linger: Duration, batch_linger: Duration) -> Option<Instant> {
         let ready = self.ready_since.map(|since| since + batch_linger);
         let partial = self
@@ -543,18 +520,20 @@ impl Batch {
     }
 }
 
-/// Has a dead letter delivered again, if it is still the one that was looked at; whether it was.
+/// Schedules a dead letter for redelivery. Returns `false` if it changed since it was read.
 pub(crate) async fn replay(store: &Store, row: &Bson, dead: &DeadDelivery) -> Result<bool> {
     Ok(store.apply(state::replay(row, dead)).await? > 0)
 }
 
-/// Gives a dead letter up for good, if it is still the one that was looked at; whether it was.
+/// Discards a dead letter permanently. Returns `false` if it changed since it was read.
 pub(crate) async fn discard(store: &Store, row: &Bson, dead: &DeadDelivery) -> Result<bool> {
     Ok(store.apply(state::discard(row, dead)).await? > 0)
 }
 
-/// Gives up a route that nobody serves any more for some of the rows that owe it, so that it can be replayed. Those owe it no more of which its
-/// label, as it is known here, makes no message, and those that owe the same message to the sink by another pattern. Whether there may be more.
+/// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
+///
+/// A delivery is completed instead if its label filters out the event, or if the same message is
+/// outstanding for the sink through another pattern.
 pub(crate) async fn expire_route(
     store: &Store,
     routes: &Routes,
@@ -587,7 +566,7 @@ pub(crate) async fn expire_route(
     let (rows, mut has_more) = store
         .find_outstanding(route, is_registered, is_skippable)
         .await?;
-    // A route registered since `known` was read may need these rows, so start over.
+    // A route registered since `registrations` was read may need these rows, so start over.
     let current = registry.routes(store.collection()).await?;
     let is_known = |route: &RouteId| {
         registrations
@@ -598,8 +577,8 @@ pub(crate) async fn expire_route(
     if !current.iter().all(is_known) {
         return Ok(true);
     }
-    // While the route is registered, rows that were just written owe it too, so a busy collection always has some. Those that others settle
-    // meanwhile name the route, and are found once it is leaving.
+    // While the route is registered, every new row matches it, so a busy outbox would never finish.
+    // Rows completed in the meantime list the route, and are found once it is marked as removed.
     has_more |= !is_registered && !rows.is_empty();
     let (skippable, outstanding): (Vec<_>, Vec<_>) = rows
         .into_iter()
@@ -615,14 +594,14 @@ pub(crate) async fn expire_route(
     }
     if !outstanding.is_empty() {
         let transition = state::dead_letter_orphans(&ids(outstanding), registrations, route);
-        // Where none matched, the server may have refused it because the registry was read too long ago.
+        // No match may mean that the server refused the update for a stale snapshot.
         has_more |= store.apply(transition).await? == 0;
     }
     Ok(has_more)
 }
 
-/// Takes a route that was removed off some of the rows that say that they owe it, and says off how many. None where there are no more, or it
-/// is registered again.
+/// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no
+/// rows remain or the route was registered again.
 pub(crate) async fn release_route(
     store: &Store,
     route: &RouteId,
@@ -637,7 +616,7 @@ pub(crate) async fn release_route(
     store.apply(transition).await.map(Some)
 }
 
-/// Forgets what was given up for a sink before a moment.
+/// Deletes the sink's dead letters that are older than `cutoff`.
 pub(crate) async fn prune_dead(store: &Store, sink: &str, cutoff: DateTime) -> Result<()> {
     loop {
         let rows = store.dead_ids_before(sink, cutoff).await?;

@@ -1,12 +1,12 @@
-//! Gives the rows of one collection to the workers of the sinks that they are owed to, whichever source brought them.
+//! Hands the rows of one outbox to the workers of the sinks they are outstanding for.
 //!
-//! A worker that has no place for a row, or whose sink takes nothing, is not given it: the row stays owed to that sink, and the sweep for
-//! the sink finds it later. So no sink waits for another.
+//! A worker that is full or unavailable is skipped, so sinks never block each other. The row stays
+//! outstanding for that sink until its pump finds it.
 //!
-//! **The right to deliver.** A replica may send a row if it owns the row's lane. It may also send a row that it wrote itself, until an interval
-//! before `pending`, the time that it put into the row: others leave the row alone until then, and the interval is a margin. The right goes with
-//! each message, and is asked for again right before it is sent. A call that is still running when the right ends may be repeated
-//! by another instance that owns the lane.
+//! An instance may send a row if it owns the row's lane. It may also send a row that it wrote,
+//! until one interval before `pending`, the time at which other instances may pick it up. Each
+//! message carries this lease, which is checked again just before sending. A call that outlasts
+//! the lease may be repeated by the lane's owner.
 
 use std::{cell::LazyCell, sync::Arc, time::Duration};
 
@@ -32,34 +32,30 @@ use crate::{
     telemetry::log::LogThrottle,
 };
 
-/// How long slow sinks are waited for before it is looked again which ones take messages.
+/// How often to recheck which sinks are available while waiting for capacity.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Where the rows of one collection are handed over.
 pub(crate) struct Dispatcher {
     pub(crate) store: Store,
     pub(crate) routes: Arc<Routes>,
-    /// The lanes that this replica owns, and for which routes.
     pub(crate) lanes: Ownership,
     pub(super) registry: Arc<RegistryCache>,
     pub(crate) in_flight: Arc<InFlight>,
-    /// The sinks that rows are given to from here: all those to which no order is kept; or all others, for what is tried again.
+    /// Either all unordered sinks, or all ordered sinks (for their retries). Never a mix.
     pub(super) sinks: Vec<Arc<SinkHandle>>,
     pub(super) interval: Duration,
-    /// Has sweeps begin before the interval is over.
     pub(crate) timer: Arc<PumpTimer>,
-    /// How far the tail has come: sweeps leave to it what it will bring soon.
     pub(super) progress: Arc<StreamProgress>,
     pub(super) log_throttle: std::sync::Mutex<LogThrottle>,
 }
 
-/// The routes to all of these sinks.
 pub(super) fn routes_to<'a>(sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>) -> RouteSet {
     let routes = sinks.into_iter().map(|sink| sink.routes);
     routes.fold(RouteSet::default(), RouteSet::union)
 }
 
-/// Whether one of these has a place. All of them are waited for a moment, so that they get a row together.
+/// Returns `true` if any worker has a free permit. Waits briefly for all of them, so that they
+/// receive a row together.
 async fn any_permit_soon(workers: &[&Worker], is_new: bool) -> bool {
     let waits = workers
         .iter()
@@ -70,7 +66,7 @@ async fn any_permit_soon(workers: &[&Worker], is_new: bool) -> bool {
 impl Dispatcher {
     /// Starts delivering a row that this process has just committed, without waiting.
     ///
-    /// If a sink cannot take the row now, the pump picks it up at its `pending` time.
+    /// If a sink cannot accept the row now, the pump picks it up at its `pending` time.
     pub(crate) fn publish(&self, row: Row) {
         if let Some(lease) = self.lease(&row)
             && self.in_flight.has_capacity()
@@ -80,8 +76,8 @@ impl Dispatcher {
         }
     }
 
-    /// The right to deliver a row that this process wrote: by every route for an interval less than `pending` keeps others from it,
-    /// and after that what its lane is owned for.
+    /// Returns the lease for a row that this process wrote. It covers every route until one
+    /// interval before `pending`. After that, the lane's lease applies.
     fn lease(&self, row: &Row) -> Option<Lease> {
         let remaining =
             i128::from(row.pending) - i128::from(now_millis()) - self.interval.as_millis() as i128;
@@ -95,7 +91,6 @@ impl Dispatcher {
         }
     }
 
-    /// Which routes of a row may be tried now, and which attempt of each that is.
     pub(super) fn due_attempts(&self, row: &Row, remaining: &RemainingRoutes) -> Attempts {
         let now = LazyCell::new(|| self.registry.now());
         let is_due = |due_at: i64| due_at <= *now;
@@ -104,15 +99,18 @@ impl Dispatcher {
         })
     }
 
-    /// Whether its sinks get their rows in the order of the commits. The stream of such a sink brings what the row owes without a `due`. To any other
-    /// sink that is due at once: if an ordered sink had the name before and was removed, other replicas may write so for some seconds.
+    /// Returns `true` if this dispatcher serves ordered sinks.
+    ///
+    /// Their streams deliver entries without `nextAttemptAt`. For other sinks such entries are due
+    /// immediately: instances may briefly write them after a same-named ordered sink is removed.
     pub(super) fn is_ordered(&self) -> bool {
         let mut sinks = self.sinks.iter();
         sinks.any(|sink| sink.worker.options.order.is_some())
     }
 
-    /// Which routes a row owes from here, and which attempt of each comes next. `is_wanted` is asked about those that the row names, by when they are
-    /// due.
+    /// Returns the next attempt of each outstanding route that this process serves.
+    ///
+    /// `filter` selects among the row's explicit deliveries by their `nextAttemptAt`.
     pub(super) fn outstanding(
         &self,
         row: &Row,
@@ -135,8 +133,8 @@ impl Dispatcher {
         attempts
     }
 
-    /// Gives these routes of a row to their workers, as far as they have a place for it, nobody in this process is at them, and the
-    /// lease allows.
+    /// Queues a job for each route that `lease` covers, that is not already in flight, and whose
+    /// worker has a free permit.
     pub(super) fn dispatch(
         &self,
         row: &Arc<Row>,
@@ -187,14 +185,14 @@ impl Dispatcher {
                 sink: sink.clone(),
             });
             if result.is_err() {
-                // The worker has stopped. The row is left to whoever comes next.
+                // The worker has stopped. Release the claim and leave the row outstanding.
                 self.in_flight.mark_sent(&row.id, routes, routes);
             }
         }
     }
 
-    /// Waits until some worker has a place for what a read brings next, for a slow one only if all are slow. Returns whether any sink
-    /// takes messages. Cancel safe.
+    /// Waits until an available worker has capacity for a polled row. A slow worker blocks this
+    /// only if all are slow. Returns `false` if no sink is available. Cancel safe.
     pub(super) async fn wait_capacity(&self, routes: RouteSet) -> bool {
         self.in_flight.wait_capacity().await;
         loop {
@@ -204,7 +202,7 @@ impl Dispatcher {
             }
             let waits = workers.iter().map(|worker| worker.limit.ready(false));
             let first_free = select_all(waits.map(Box::pin));
-            // All of these may hang, while another sink takes messages again.
+            // These workers may all hang while another sink becomes available.
             if tokio::time::timeout(RECHECK_INTERVAL, first_free)
                 .await
                 .is_ok()
@@ -214,14 +212,13 @@ impl Dispatcher {
         }
     }
 
-    /// Whether some worker has a place for what the tail brings next, after a moment at the latest. The tail waits no longer for one collection,
-    /// since it brings the rows of others too. Cancel safe.
+    /// Returns `true` if a worker has capacity for a streamed row. Waits only briefly, because the
+    /// change listener also serves other outboxes. Cancel safe.
     pub(super) async fn has_capacity_soon(&self) -> bool {
         self.in_flight.has_capacity()
             && any_permit_soon(&self.available_workers(RouteSet::all(), true), true).await
     }
 
-    /// The workers of these routes whose sinks take messages.
     fn available_workers(&self, routes: RouteSet, is_new: bool) -> Vec<&Worker> {
         let workers = self.sinks_for(routes).map(|sink| &*sink.worker);
         workers
@@ -229,13 +226,12 @@ impl Dispatcher {
             .collect()
     }
 
-    /// The sinks that some of these routes go to.
     fn sinks_for(&self, routes: RouteSet) -> impl Iterator<Item = &Arc<SinkHandle>> {
         let sinks = self.sinks.iter();
         sinks.filter(move |sink| !sink.routes.intersection(routes).is_empty())
     }
 
-    /// A row that may be published, and what it owes. One that nobody can publish is reported.
+    /// Decodes a row and its remaining routes. Reports a malformed row and returns `None`.
     pub(super) fn decode(&self, raw: &RawDocument) -> Option<(Arc<Row>, RemainingRoutes)> {
         match self.store.decode(raw) {
             Ok((row, remaining)) => Some((Arc::new(row), remaining)),
@@ -246,7 +242,6 @@ impl Dispatcher {
         }
     }
 
-    /// Tells of a row that nobody can read.
     pub(super) fn report_malformed(&self, malformed: &Malformed) {
         self.sinks
             .iter()
@@ -266,12 +261,12 @@ impl Dispatcher {
             tracing::error!(
                 collection = self.store.name(),
                 count,
-                "{malformed}; mend or delete it, it delays no other"
+                "{malformed}; fix or delete the row, other rows are not affected"
             );
         });
     }
 
-    /// Returns `true` if a sink of this process can take `event` right after its commit.
+    /// Returns `true` if a sink of this process can accept `event` right after its commit.
     ///
     /// Otherwise the row should be due immediately, so that the pump does not wait for the gap.
     pub(crate) fn can_deliver(&self, event: &EventData) -> bool {
@@ -279,7 +274,8 @@ impl Dispatcher {
         sinks.any(|sink| sink.worker.is_available(true))
     }
 
-    /// Whether somebody would deliver a row that is written now. Else it would stay for ever.
+    /// Returns `true` if this outbox has a local or registered sink. Without one, a new row would
+    /// stay unpublished forever.
     pub(crate) fn has_consumers(&self) -> bool {
         let has_routes = !self.routes.list.is_empty();
         has_routes || self.registry.snapshot().has_sinks(self.store.collection())

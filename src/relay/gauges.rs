@@ -1,7 +1,7 @@
-//! Tells the metrics how much waits, and for whom: one loop for all collections of the process.
+//! Updates the backlog gauges of all outboxes from one task.
 //!
-//! It counts by the indexes and only so far, and rests for many times as long as that took: however much is owed, counting costs the
-//! database next to nothing. While nobody answers, what waited when it was last counted waits for longer: what cannot be read is not nothing.
+//! Counts are indexed, capped and spaced out to keep database load low. While counting fails, the
+//! age gauges keep growing from their last values, so an outage never looks like an empty backlog.
 
 use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
@@ -25,41 +25,35 @@ use crate::{
     },
 };
 
-/// The most rows of a collection that are counted, and of those the ones that one sink is still owed.
+/// Counting stops at these limits, per outbox and per sink.
 const MAX_ROWS: u64 = 100_000;
 const MAX_SINK_ROWS: u64 = 10_000;
 
-/// The least time from one count to the next, and the longest.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
 
-/// After each count there is a pause, so many times as long as the count took.
+/// The delay after a refresh, as a multiple of its duration.
 const IDLE_FACTOR: u32 = 50;
 
-/// Less than what one is alerted on: while nobody answers, the ages still have to go on.
+/// Shorter than typical alert thresholds, so the age gauges keep growing while MongoDB hangs.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many collections are counted at a time.
 const CONCURRENCY: usize = 4;
 
 pub(super) struct Gauges {
     cache: Arc<RegistryCache>,
     dispatchers: Dispatchers,
-    /// Whether it is told how much waits in all, and not only for whom.
+    /// Whether to report per-outbox totals in addition to the per-sink gauges.
     with_backlog: bool,
     min_interval: Duration,
-    /// By collection.
     outboxes: HashMap<String, OutboxGauges>,
     log_throttle: LogThrottle,
 }
 
-/// What was told of one collection.
+/// The gauges of one outbox, each with the age of its oldest due row as of `updated_at`.
 struct OutboxGauges {
-    /// With for how long the oldest row had been due.
     backlog: Option<(BacklogMetrics, Duration)>,
-    /// The same by sink.
     sinks: HashMap<String, (SinkBacklogMetrics, Duration)>,
-    /// When that was.
     updated_at: Instant,
 }
 
@@ -75,7 +69,6 @@ impl Gauges {
         }
     }
 
-    /// Ends only by being dropped.
     pub(super) async fn run(mut self) {
         loop {
             let started = Instant::now();
@@ -89,7 +82,7 @@ impl Gauges {
         }
     }
 
-    /// Whether all could be counted.
+    /// Returns `true` if every outbox was counted.
     async fn refresh(&mut self) -> bool {
         let (started, snapshot) = (Instant::now(), self.cache.snapshot());
         let dispatchers = self.dispatchers.list();
@@ -126,7 +119,7 @@ impl Gauges {
             .filter(|gauges| gauges.updated_at < started)
         {
             is_complete = false;
-            // The oldest row has grown older since it was counted, and new rows may have come.
+            // Assume that the oldest row is still there, or that new rows have arrived.
             let elapsed = gauges.updated_at.elapsed();
             if let Some((metrics, age)) = &gauges.backlog {
                 metrics.oldest.set(*age + elapsed);
@@ -136,7 +129,7 @@ impl Gauges {
             }
         }
         if !is_complete {
-            self.warn("no answer in time");
+            self.warn("some outboxes were not counted in time");
         }
         is_complete
     }
@@ -196,20 +189,18 @@ impl Gauges {
             tracing::warn!(
                 reason,
                 count,
-                "how much waits is not known, the metrics go on from what was"
+                "cannot count the backlog, extrapolating gauges from their last values"
             );
         });
     }
 }
 
-/// One sink's share of a collection: the rows that it is owed, and its dead letters.
 struct SinkBacklog<'a> {
     sink: &'a SinkRecord,
     outstanding: BacklogStats,
     dead: u64,
 }
 
-/// Counts the rows of one collection that wait, in all and for each registered sink.
 async fn count_backlog<'a>(
     dispatcher: &Dispatcher,
     snapshot: &'a RegistrySnapshot,
@@ -228,7 +219,7 @@ async fn count_backlog<'a>(
                     .await?
             }
         };
-        // What a row does not say, it owes to whoever is registered.
+        // A row without `deliveries` is outstanding for every registered sink.
         if !sink.is_removed() {
             outstanding.merge(total.clone());
         }

@@ -1,4 +1,4 @@
-//! Whether this replica can do the work it has lanes for. Where it cannot, and another can, they are the other's.
+//! Detects sinks that this instance cannot serve, so their lanes can move to a healthy instance.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,18 +8,16 @@ use tokio_util::sync::CancellationToken;
 use super::Dispatchers;
 use crate::{model::settings::Settings, relay::lease::UnhealthySinks};
 
-/// How long nothing may be written before the lanes are left to others: a few cycles, and longer than an election.
+/// Minimum time that writes must stall to count as unhealthy. Longer than a MongoDB election.
 const MIN_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// When all was seen to be well.
 struct HealthTracker {
-    /// Each sink by itself.
     available_at: Vec<Instant>,
     written_at: Instant,
     written: u64,
 }
 
-/// Tells the group for which sinks this replica can do nothing, until it is stopped.
+/// Publishes the set of unhealthy sinks to the membership task until `stop` is cancelled.
 pub(super) async fn run(
     dispatchers: Dispatchers,
     settings: Settings,
@@ -45,12 +43,12 @@ pub(super) async fn run(
 }
 
 impl HealthTracker {
-    /// The sinks it can do nothing for: those that are away from here, for two leases, or all where nothing could be written for too
-    /// long.
+    /// Returns the sinks unavailable for two lease periods, or all sinks if writes have stalled.
     fn check(&mut self, dispatchers: &Dispatchers, settings: &Settings) -> UnhealthySinks {
         let now = Instant::now();
         for (worker, available_at) in dispatchers.workers.iter().zip(&mut self.available_at) {
-            // Of a sink of the application's own nobody knows whether it fares better elsewhere, and lanes that change hands hold up all.
+            // Only the broker counts. Another sink may be no more reachable from elsewhere, and a
+            // rebalance delays every sink.
             if worker.driver.is_some() || worker.is_available(true) {
                 *available_at = now;
             }

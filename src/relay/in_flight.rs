@@ -1,31 +1,18 @@
-//! What this process has of the rows of one collection: with a worker, answered and not written yet, or written so lately that
-//! somebody may still bring it as it was before.
+//! Tracks the rows of one outbox in memory, so that each attempt is dispatched only once.
 //!
-//! Several sources bring the same row: the operation that wrote it, the change stream, a sweep. Each route of it is given to its
-//! worker once. This is a memory, not a record: a process that dies loses it, and the row's `pending` or `due` says
-//! when others try it.
+//! The commit hook, the change listener and the pumps can all yield the same row. A claimed route
+//! goes from *sending* to *unwritten* (its outcome is known) to *written*, and is then evicted. A
+//! route that was not attempted is released immediately. A retry or replay has a later [`Attempt`]
+//! and can be claimed again.
 //!
-//! ```text
-//!   taken ──► with a worker ──► answered ──► written ──► forgotten
-//!                  │                           (once nobody can bring the row as it was before)
-//!                  └── left: forgotten at once, the row is as it was
-//! ```
+//! Written routes are kept for as long as a source could yield a stale copy of the row:
 //!
-//! **Written routes stay for a while.** A read that the server answered before the row was written brings it as it was. So each
-//! read is [announced](InFlight::read) before it is sent, and what is written is remembered until every read that began before
-//! the acknowledgement has ended. Each batch of a cursor is a read of its own, which lasts until the next one
-//! has been handed over.
+//! - Until every [read](InFlight::begin_read) that began before the write's acknowledgement ends.
+//! - Until the change listener has yielded the row or passed a [fence](InFlight::set_fence).
 //!
-//! **The tail** may bring a row long after a sweep has published it. What is written is remembered until the tail has passed it,
-//! which a [fence](InFlight::fence) tells. What the tail itself has brought it does not bring again.
-//!
-//! **An attempt that comes later is another.** A route that was replayed, or has failed and is due again, is known by its
-//! [`Attempt`], and is not taken for the one before.
-//!
-//! **Bounds.** At most `bound` written rows are remembered for a kind of reader. Where there are more, the readers that they are
-//! kept for are too slow: what they bring from then on is refused. The rows are in the database, and the next read brings them.
-//! At most `bound` rows that reads have brought are answered and not written, and as many of all others: beyond that, nothing more
-//! [of its kind](InFlight::room) is taken.
+//! At most `capacity` written rows are kept for the pumps, and as many for the listener. Beyond
+//! that, the slow reader's rows are refused and a later poll finds them. Unwritten rows have the
+//! same limit, counted separately for polled rows and all others. Reaching it applies backpressure.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
@@ -43,16 +30,14 @@ use crate::{
     store::Attempt,
 };
 
-/// Some routes of a row, and which attempt of each is meant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Attempts {
     pub(crate) routes: RouteSet,
-    /// Those of which it is not the first.
+    /// Only the routes that are past their first attempt.
     retries: Vec<(usize, Attempt)>,
 }
 
 impl Attempts {
-    /// The first attempt of each.
     pub(crate) fn first(routes: RouteSet) -> Self {
         Self {
             routes,
@@ -73,7 +58,7 @@ impl Attempts {
         retry.map_or_else(Attempt::default, |(_, attempt)| *attempt)
     }
 
-    /// With those of other routes, or of later attempts of the same.
+    /// Adds the routes of `other`, whose attempts take precedence.
     pub(crate) fn merge(&mut self, other: &Self) {
         if self.routes.is_empty() {
             self.clone_from(other);
@@ -84,7 +69,6 @@ impl Attempts {
         }
     }
 
-    /// The same of some of the routes.
     pub(crate) fn restrict(&self, routes: RouteSet) -> Self {
         let mut subset = self.clone();
         subset.routes = subset.routes.intersection(routes);
@@ -92,7 +76,7 @@ impl Attempts {
         subset
     }
 
-    /// Those that come after what is known here.
+    /// Returns the routes that `other` lacks or has at an earlier attempt.
     fn newer_than(&self, other: &Self) -> RouteSet {
         let mut newer = self.routes.difference(other.routes);
         for &(route, attempt) in &self.retries {
@@ -107,7 +91,6 @@ impl Attempts {
 pub(crate) struct InFlight {
     state: Mutex<State>,
     capacity: usize,
-    /// Told whenever something was answered, written or left.
     changed: Notify,
 }
 
@@ -115,78 +98,68 @@ pub(crate) struct InFlight {
 struct State {
     rows: HashMap<RowId, InFlightEntry>,
     counts: Counts,
-    /// Counts reads and acknowledgements, so that each has its place in one order.
+    /// A logical clock that orders reads and write acknowledgements.
     clock: u64,
-    /// The reads that have not ended, by when they began.
+    /// Start times of the active reads.
     reads: BTreeSet<u64>,
-    /// What reads that began before this bring is refused.
+    /// Rows from reads that started before this time are refused.
     min_valid_read: u64,
-    /// Written rows that a read may still bring, by when that was acknowledged.
+    /// Written rows that an active read may still yield, in acknowledgement order.
     written: VecDeque<(u64, RowId)>,
-    /// None while there is no tail.
     listener: Option<ListenerState>,
 }
 
-/// What is kept for the tail.
 #[derive(Default)]
 struct ListenerState {
-    /// Written rows that it may still bring, the oldest first, and when that was acknowledged.
+    /// Written rows that the listener may still yield, in acknowledgement order.
     written: VecDeque<(u64, RowId)>,
-    /// How many of them are before the fence that stands.
+    /// How many of `written` precede the active fence.
     fenced: usize,
     lag: Lag,
 }
 
-/// Whether the tail keeps up with what is written.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Lag {
     #[default]
     None,
-    /// It does not, and what it brings is refused: too much would have to be remembered for it.
+    /// The listener's queue overflowed, so its rows are refused.
     Behind,
-    /// The same, until it has passed the fence that stands.
+    /// The listener's rows are refused until it passes the active fence.
     UntilFence,
 }
 
-/// How many rows there are of each kind.
+/// Row counts by state. The `_leased` counts cover only rows claimed under a lane lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
-    /// With a worker.
     pub(crate) sending: usize,
-    /// The same, because this replica owns their lanes.
     pub(crate) sending_leased: usize,
-    /// Answered, and not written.
+    /// Rows whose outcome is known but not yet written.
     pub(crate) unwritten: usize,
-    /// The same, because this replica owns their lanes.
     pub(crate) unwritten_leased: usize,
-    /// Those answered and not written that a read has brought.
     unwritten_polled: usize,
-    /// How many were written since the beginning, to see that it goes on.
+    /// A running total, used to detect stalled writes.
     pub(crate) written: u64,
 }
 
 #[derive(Default)]
 struct InFlightEntry {
-    /// Whether a transaction that writes it may still be open.
+    /// Whether the transaction that inserts the row may still be open.
     is_held: bool,
     sending: RouteSet,
     unwritten: RouteSet,
-    /// Up to which attempt of which routes.
+    /// The latest written attempt of each route.
     written: Attempts,
-    /// When that was acknowledged last.
     written_at: u64,
-    /// Whether it was taken because this replica owns its lane.
+    /// Whether the row was claimed under a lane lease.
     leased: bool,
-    /// Whether the tail has brought it.
+    /// Whether the change listener has yielded the row.
     is_streamed: bool,
-    /// Whether what is with a worker, or not written yet, was brought by a read.
+    /// Whether the latest claim came from a pump.
     is_polled: bool,
 }
 
-/// By whom a row is brought.
 #[derive(Clone, Copy)]
 pub(crate) enum Source<'a> {
-    /// The operation that wrote it.
     Commit,
     Listener,
     Pump(&'a ReadGuard),
@@ -201,8 +174,8 @@ impl InFlight {
         })
     }
 
-    /// Keeps everybody in this process from a row until its transaction has committed. None if somebody holds it already: another
-    /// task writes a row of the same id.
+    /// Blocks claims on a row while its transaction is open. Returns `None` if the id is already
+    /// tracked, for example because another task is inserting it.
     pub(crate) fn hold(self: &Arc<Self>, row: &Row) -> Option<HoldGuard> {
         let mut state = lock(&self.state);
         if state.rows.contains_key(&row.id) {
@@ -219,8 +192,10 @@ impl InFlight {
         })
     }
 
-    /// Takes those of the `wanted` routes of a row that nobody here is at, that were not written since it was read, and for which
-    /// `place` finds a place with their worker. Which those are.
+    /// Claims routes of a row and returns them.
+    ///
+    /// `acquire` receives the routes that are neither in flight nor already written, and returns
+    /// those for which it obtained a permit.
     pub(crate) fn claim(
         &self,
         id: &RowId,
@@ -262,8 +237,8 @@ impl InFlight {
         claimed
     }
 
-    /// A worker has answered for these routes of a row; those in `left` it did not try. Whether no worker has anything of the
-    /// row any more.
+    /// Marks `routes` as unwritten, except the `unattempted` ones, which are released. Returns
+    /// `true` if no route of the row is still being sent.
     pub(crate) fn mark_sent(&self, id: &RowId, routes: RouteSet, unattempted: RouteSet) -> bool {
         let mut state = lock(&self.state);
         let is_last = state.update(id, |entry| {
@@ -275,8 +250,9 @@ impl InFlight {
         is_last
     }
 
-    /// What became of some routes of these rows is written, and acknowledged. Remembered are those attempts that must not be taken
-    /// again. Of the rows in `refused` nothing can be written, so this process at least remembers them for as long as it runs.
+    /// Records an acknowledged write, so that the given attempts cannot be claimed again.
+    ///
+    /// Rows in `refused` could not be updated. They are never evicted, to prevent redelivery.
     pub(crate) fn mark_written<'a>(
         &self,
         rows: impl Iterator<Item = (&'a RowId, RouteSet, &'a Attempts)>,
@@ -301,8 +277,8 @@ impl InFlight {
         self.changed.notify_waiters();
     }
 
-    /// So many rows are on their way to an ordered sink, until what is returned is dropped. Only its owner brings them, so
-    /// nothing else is remembered of them.
+    /// Counts an ordered batch as in flight until the guard is dropped. Its rows have a single
+    /// source, so they need no deduplication.
     pub(crate) fn track_ordered(self: &Arc<Self>, rows: usize) -> OrderedGuard {
         let mut state = lock(&self.state);
         state.counts.sending += rows;
@@ -314,7 +290,7 @@ impl InFlight {
         }
     }
 
-    /// Announces a read of the collection, before it is sent. It ends when what is returned is dropped.
+    /// Registers a read until the guard is dropped. Call this before sending the query.
     pub(crate) fn begin_read(self: &Arc<Self>) -> ReadGuard {
         let mut state = lock(&self.state);
         state.clock += 1;
@@ -326,12 +302,11 @@ impl InFlight {
         }
     }
 
-    /// A tail is about to open: what is written from here on it may bring.
+    /// Starts keeping written rows for the change listener. Call this before opening the stream.
     pub(crate) fn open_listener(&self) {
         lock(&self.state).listener = Some(ListenerState::default());
     }
 
-    /// There is no tail any more.
     pub(crate) fn close_listener(&self) {
         let mut state = lock(&self.state);
         let written = state.listener.take().unwrap_or_default().written;
@@ -340,7 +315,7 @@ impl InFlight {
             .for_each(|(written_at, id)| state.remove(*written_at, id));
     }
 
-    /// Parts what is written by now from what will be; whether there is anything that the tail has to pass.
+    /// Places a fence after the rows written so far. Returns `true` if the listener must pass it.
     pub(crate) fn set_fence(&self) -> bool {
         let mut state = lock(&self.state);
         let Some(listener) = &mut state.listener else {
@@ -353,7 +328,7 @@ impl InFlight {
         listener.fenced > 0 || listener.lag == Lag::UntilFence
     }
 
-    /// The tail has passed everything that was committed before the fence.
+    /// Evicts the fenced rows. Call this once the listener has passed the fence.
     pub(crate) fn clear_fence(&self) {
         let mut state = lock(&self.state);
         let Some(listener) = &mut state.listener else {
@@ -369,7 +344,6 @@ impl InFlight {
             .for_each(|(written_at, id)| state.remove(*written_at, id));
     }
 
-    /// Returns the routes that are being sent under a lane lease.
     pub(crate) fn leased_routes(&self) -> RouteSet {
         let state = lock(&self.state);
         let rows = state.rows.values().filter(|entry| entry.leased);
@@ -398,11 +372,11 @@ impl InFlight {
         lock(&self.state).counts
     }
 
-    /// Waits until the counts are as `expected`. Cancel safe.
+    /// Waits until `condition` holds. Cancel safe.
     pub(crate) async fn wait_until(&self, condition: impl Fn(Counts) -> bool) {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
-            // From here on, none is missed.
+            // Register before checking, so that no notification is missed.
             changed.as_mut().enable();
             if condition(self.counts()) {
                 return;
@@ -411,13 +385,13 @@ impl InFlight {
         }
     }
 
-    /// Waits until more may be taken that reads bring. Cancel safe.
+    /// Waits until there is capacity for polled rows. Cancel safe.
     pub(crate) async fn wait_capacity(&self) {
         self.wait_until(|counts| counts.unwritten_polled < self.capacity)
             .await;
     }
 
-    /// Whether more may be taken that others than reads bring.
+    /// Returns `true` if there is capacity for rows from the commit hook or the change listener.
     pub(crate) fn has_capacity(&self) -> bool {
         let counts = self.counts();
         counts.unwritten - counts.unwritten_polled < self.capacity
@@ -425,14 +399,13 @@ impl InFlight {
 }
 
 impl InFlightEntry {
-    /// Returns `true` if a route is being sent, or its outcome is not written yet.
     fn is_claimed(&self) -> bool {
         !self.sending.is_empty() || !self.unwritten.is_empty()
     }
 }
 
 impl Counts {
-    /// Changes the counts of whatever a row is.
+    /// Applies `update` to every counter that includes `entry`.
     fn update(&mut self, entry: &InFlightEntry, update: impl Fn(&mut usize)) {
         let is_sent = !entry.sending.is_empty();
         let is_unwritten = !entry.unwritten.is_empty();
@@ -449,7 +422,7 @@ impl Counts {
 }
 
 impl State {
-    /// Changes what is known of a row, and forgets it where that leaves nothing to remember; whether no worker has anything of it.
+    /// Updates an entry and removes it if it is empty. Returns `true` if no route is being sent.
     fn update(&mut self, id: &RowId, update: impl FnOnce(&mut InFlightEntry)) -> bool {
         let Some(entry) = self.rows.get_mut(id) else {
             return true;
@@ -464,7 +437,7 @@ impl State {
         is_last
     }
 
-    /// Whether what the tail brings is not known yet. If it is, the tail will not bring it again.
+    /// Returns `true` if a streamed row may be claimed. Marks an already tracked row as streamed.
     fn accept_streamed(&mut self, id: &RowId) -> bool {
         if let Some(entry) = self.rows.get_mut(id) {
             entry.is_streamed = true;
@@ -475,7 +448,7 @@ impl State {
             .is_some_and(|listener| listener.lag == Lag::None)
     }
 
-    /// Forgets what no read can bring any more, unless the tail may.
+    /// Evicts written rows that no source can yield again, and enforces `capacity`.
     fn evict(&mut self, capacity: usize) {
         if self.written.len() > capacity {
             self.clock += 1;
@@ -506,7 +479,7 @@ impl State {
         }
     }
 
-    /// Forgets what was written of a row then. If it was written again since, it has another place in the queue.
+    /// Forgets a row's written attempts, unless it was written again after `written_at`.
     fn remove(&mut self, written_at: u64, id: &RowId) {
         self.update(id, |entry| {
             if entry.written_at == written_at {
@@ -516,7 +489,6 @@ impl State {
     }
 }
 
-/// A row that is being written.
 pub(crate) struct HoldGuard {
     in_flight: Arc<InFlight>,
     id: RowId,
@@ -528,7 +500,6 @@ impl Drop for HoldGuard {
     }
 }
 
-/// A batch that has not ended.
 pub(crate) struct OrderedGuard {
     in_flight: Arc<InFlight>,
     rows: usize,
@@ -544,14 +515,13 @@ impl Drop for OrderedGuard {
     }
 }
 
-/// A read that has not ended.
 pub(crate) struct ReadGuard {
     in_flight: Arc<InFlight>,
     started_at: u64,
 }
 
 impl ReadGuard {
-    /// Whether what it brings is still taken.
+    /// Returns `false` if the read is too old for its rows to be deduplicated.
     pub(crate) fn is_valid(&self) -> bool {
         self.started_at >= lock(&self.in_flight.state).min_valid_read
     }

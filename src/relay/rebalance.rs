@@ -1,10 +1,8 @@
-//! Lets go of what was taken up under an earlier assignment, when the group asks for it.
+//! Drains in-flight rows when this instance's lanes are revoked.
 //!
-//! By then the right to it has ended, so nothing is started any more. What is in flight is waited for, until it is written down. Where
-//! that takes too long, what may still leave is cut: it must not arrive later, when the lanes are another's.
-//!
-//! Whoever joins the group has registered what it serves, and owns nothing before the others have let go. They look at the registry first,
-//! so from then on no row is done that is not done for what is new.
+//! The leases have already ended, so no new sends start. Sends that outlast the drain are aborted
+//! so that they do not arrive under the next owner. The registry is then refreshed: a joining
+//! instance registers first, so no later completion can miss its routes.
 //!
 //! Rows sent by the commit hook are not drained: their `pending` time keeps the next owner away. A
 //! call that outlasts the drain, or that time, may be repeated by the next owner.
@@ -20,24 +18,22 @@ use super::{
 };
 use crate::relay::lease::Revocation;
 
-/// How long what is in flight is waited for.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the last steps may take: what a cut resolves, and one registry read.
+/// Timeout for each step after the drain: aborting sends and refreshing the registry.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Rebalance {
     pub(crate) dispatchers: Dispatchers,
     pub(crate) registry: Arc<RegistryCache>,
     pub(crate) revocations: mpsc::UnboundedReceiver<Revocation>,
-    /// Tells the settlers that someone waits.
+    /// Makes the completers write without lingering.
     pub(crate) flush_tx: watch::Sender<bool>,
-    /// Cancelled when nothing is sent or written any more, and waiting for it is in vain.
+    /// Cancelled once nothing more will be sent or written, which ends a drain early.
     pub(crate) leave: CancellationToken,
 }
 
 impl Rebalance {
-    /// Ends when nobody can order anything any more.
     pub(crate) async fn run(mut self) {
         while let Some(revocation) = self.revocations.recv().await {
             self.handle(revocation).await;
@@ -50,7 +46,7 @@ impl Rebalance {
         } else {
             self.drain(revocation).await
         };
-        // Whoever was too long without a word of the group does not know what became of its own rows either.
+        // If the lease expired, abort all in-flight sends, including rows this process wrote.
         let in_flight = |counts: Counts| {
             if revocation.abort {
                 counts.sending
@@ -66,8 +62,7 @@ impl Rebalance {
         if rows > 0 {
             tracing::warn!(
                 rows,
-                "lanes are another's now and rows still in flight: the connection to the broker, or what is on its way to \
-                 another sink, is cut"
+                "lanes revoked with rows still in flight, aborting sends"
             );
             let is_affected = |worker: &&Arc<Worker>| {
                 let is_sending = |dispatcher: &Arc<Dispatcher>| {
@@ -86,17 +81,18 @@ impl Rebalance {
                     .in_flight
                     .wait_until(|counts| in_flight(counts) == 0)
             }));
-            // Cut, none of them can leave any more, resolved or not.
+            // Aborted sends cannot go out any more, so a timeout here is harmless.
             let _ = tokio::time::timeout(STEP_TIMEOUT, aborted).await;
         }
         if !revocation.abort {
-            // Where it cannot be read, the server refuses what is written by an old one.
+            // Failure is safe, because the server refuses updates based on a stale snapshot.
             let _ = tokio::time::timeout(STEP_TIMEOUT, self.registry.refresh()).await;
         }
         revocation.ack();
     }
 
-    /// Waits until what is in flight is written, unless that takes too long or is called off.
+    /// Waits up to `DRAIN_TIMEOUT` for leased rows to be written. Returns the revocation to
+    /// acknowledge, which is a newer one if that interrupted the drain.
     async fn drain(&mut self, revocation: Revocation) -> Revocation {
         self.flush_tx.send_replace(true);
         let is_drained = |counts: Counts| counts.sending_leased + counts.unwritten_leased == 0;

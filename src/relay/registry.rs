@@ -1,5 +1,4 @@
-//! Registers what a replica serves, before it is served, and keeps in step with what is registered: which routes rows owe, which sinks are
-//! paused, and what nobody serves any more.
+//! Registers and renews this instance's routes, caches the registry, and expires orphaned routes.
 
 mod expiry;
 
@@ -43,36 +42,33 @@ use crate::{
 };
 use expiry::ExpiryTracker;
 
-/// From one look at the registry to the next: well within the time for which it may be acted upon.
+/// Must stay well below the age at which a snapshot becomes stale.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(4);
 
-/// From one look for troubles that are new to the next. An operator asks why as soon as a message is missing.
+/// How often to check for new health issues. Short, so that operators see failures promptly.
 const ISSUE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a replica that ends may take to delete the troubles that it has written down.
+/// Time allowed for deleting this instance's health issues at shutdown.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long rows are given up at a stretch, of all sinks together: pauses and registrations must not wait for millions of them.
+/// Time per refresh for expiring routes, so a large backlog cannot delay pauses and renewals.
 const CLEANUP_BUDGET: Duration = Duration::from_secs(1);
 
-/// From one look for dead letters that are kept no longer to the next, in intervals.
+/// Number of poll intervals between deletions of expired dead letters.
 const PRUNE_INTERVALS: u32 = 12;
 
-/// What is registered, as it was read last.
 pub(crate) struct RegistryCache {
     registry: Registry,
     snapshot: watch::Sender<Arc<RegistrySnapshot>>,
-    /// Held by whoever reads.
     load_lock: Mutex<()>,
-    /// The collections whose rows are settled here. What is registered of others may be removed without a word to this process.
+    /// The outboxes that this process completes rows for. Only their registrations are restored.
     attached: std::sync::Mutex<HashSet<String>>,
-    /// What a test has this process act on next, as one does that was frozen after it had read the registry.
+    /// Returned once by `fresh_snapshot`, to simulate a process that froze after a registry read.
     #[cfg(test)]
     stale: std::sync::Mutex<Option<Arc<RegistrySnapshot>>>,
 }
 
 impl RegistryCache {
-    /// Reads the registry for the first time.
     pub(crate) async fn open(registry: Registry) -> Result<Arc<Self>> {
         let snapshot = registry.load().await?;
         Ok(Arc::new(Self {
@@ -89,16 +85,16 @@ impl RegistryCache {
         self.snapshot.borrow().clone()
     }
 
-    /// What time it is for the server, in milliseconds since the epoch.
+    /// Returns the estimated server time in Unix milliseconds.
     pub(crate) fn now(&self) -> i64 {
         self.snapshot.borrow().now()
     }
 
-    /// What is registered, read anew where it may not be acted upon any more.
+    /// Returns the cached snapshot, reloading it first if it is stale.
     pub(crate) async fn fresh_snapshot(&self) -> Result<Arc<RegistrySnapshot>> {
         let snapshot = self.snapshot();
         #[cfg(test)]
-        if let Some(stale) = self.stale.lock().expect("no panic").take() {
+        if let Some(stale) = self.stale.lock().expect("lock poisoned").take() {
             return Ok(stale);
         }
         if snapshot.is_fresh() {
@@ -113,9 +109,9 @@ impl RegistryCache {
         }
     }
 
-    /// The same, read anew in any case: whatever was registered when this was called is known then.
+    /// Reloads the snapshot. The result includes everything registered before this call.
     pub(super) async fn refresh(&self) -> Result<Arc<RegistrySnapshot>> {
-        // One after the other, so that none replaces what is newer.
+        // Serialize loads, so that an older snapshot never replaces a newer one.
         let _guard = self.load_lock.lock().await;
         self.load().await
     }
@@ -136,15 +132,14 @@ impl RegistryCache {
 
     #[cfg(test)]
     pub(super) fn inject_stale(&self, stale: Arc<RegistrySnapshot>) {
-        *self.stale.lock().expect("no panic") = Some(stale);
+        *self.stale.lock().expect("lock poisoned") = Some(stale);
     }
 
-    /// From now on this process writes down what became of the rows of a collection.
     pub(super) fn attach(&self, collection: &str) {
         lock(&self.attached).insert(collection.to_owned());
     }
 
-    /// Reads what is registered. What somebody has deleted of it is put back first, so that no row is done without it.
+    /// Loads the registry. Restores deleted registrations first, so no row completes without them.
     async fn load(&self) -> Result<Arc<RegistrySnapshot>> {
         let (registry, previous) = (&self.registry, self.snapshot());
         let mut snapshot = registry.load().await?;
@@ -154,7 +149,7 @@ impl RegistryCache {
             tracing::warn!(
                 collection = sink.collection,
                 sink = sink.sink,
-                "somebody has deleted what was registered of the sink, which is put back: rows are owed to it; `toa-outbox sinks remove` ends that"
+                "sink registration was deleted, restoring it; use `toa-outbox sinks remove` to remove a sink"
             );
             registry.restore(&previous, sink).await?;
         }
@@ -173,13 +168,10 @@ pub(super) struct RegistryMaintainer {
     settings: Settings,
     log_throttle: LogThrottle,
     errors: TaskErrors,
-    /// When dead letters were looked for that are kept no longer.
     pruned_at: Instant,
-    /// By which it is known who said something.
     instance_id: String,
-    /// What was said to be wrong with which sink, and when.
+    /// The health issues last stored for each sink, and when.
     reported: HashMap<Arc<str>, (Vec<(crate::model::sink::IssueScope, Arc<str>)>, Instant)>,
-    /// For how long nobody has said which routes are served.
     expiry: ExpiryTracker,
 }
 
@@ -207,7 +199,6 @@ impl RegistryMaintainer {
                 _ = tick.tick() => {}
                 () = pause_requested(&self.dispatchers.workers) => {}
                 _ = issue_tick.tick() => {
-                    // A replica that stops writes down no more troubles.
                     let _ = stop.run_until_cancelled(self.report_issues()).await;
                     continue;
                 }
@@ -221,16 +212,16 @@ impl RegistryMaintainer {
                 self.log_throttle.log_similar(&message, |count| {
                     tracing::warn!(
                         count,
-                        "{message}; until the registry of sinks can be read, nothing is written down of what was delivered"
+                        error = message,
+                        "registry refresh failed, deliveries cannot be recorded until it is readable"
                     );
                 });
             }
         }
-        // The troubles that this replica has written down end with it. Should that fail, readers ignore them after two minutes.
+        // Best effort: readers ignore health issues older than `ISSUE_TTL`.
         let _ = timeout(CLEANUP_TIMEOUT, self.clear_issues()).await;
     }
 
-    /// Deletes the troubles with sinks that this replica has written down.
     async fn clear_issues(&self) -> Result<()> {
         for sink in self.reported.keys() {
             self.cache
@@ -281,7 +272,7 @@ impl RegistryMaintainer {
         Ok(())
     }
 
-    /// Writes down what is wrong with sinks as this replica sees it, when that changes, and now and then that it is still so.
+    /// Stores each sink's health issues when they change, and renews them before they expire.
     async fn report_issues(&mut self) {
         for worker in self.dispatchers.workers.iter() {
             let (sink, issues) = (&worker.name, worker.health_issues());
@@ -300,7 +291,7 @@ impl RegistryMaintainer {
                 .report_issues(sink, &self.instance_id, &issues)
                 .await
             {
-                tracing::debug!(%error, "what is wrong with a sink could not be written down");
+                tracing::debug!(%error, "cannot store sink health issues");
                 continue;
             }
             if issues.is_empty() {
@@ -311,11 +302,10 @@ impl RegistryMaintainer {
         }
     }
 
-    /// Writes down what destinations have asked for.
     async fn store_pauses(&self) -> Result<()> {
         for sink in drivers(&self.dispatchers.workers) {
             if let Some(request) = sink.requested_pause() {
-                // It begins when the replicas can know of it: what was refused with it, was refused before.
+                // Start the pause now, so that it postdates the failures that caused it.
                 let since = DateTime::now().into();
                 let pause = Pause { since, ..request };
                 self.cache.registry.pause(sink.name(), &pause).await?;
@@ -325,7 +315,8 @@ impl RegistryMaintainer {
         Ok(())
     }
 
-    /// Ends what nobody serves any more. Whoever owed it keeps it as a dead letter.
+    /// Cleans up a sink's orphaned and removed routes. Outstanding deliveries are dead-lettered,
+    /// unless an operator removed the route.
     async fn clean_up(
         &self,
         dispatcher: &Dispatcher,
@@ -351,7 +342,7 @@ impl RegistryMaintainer {
                 collection = sink.collection,
                 sink = sink.sink,
                 ?stale,
-                "no replica has served these labels of the sink for their grace: new rows do not owe them, and what was owed is kept as dead letters"
+                "orphaned routes expired, outstanding deliveries were dead-lettered and new rows will skip them"
             );
             registry.expire_routes(sink, &stale).await?;
         }
@@ -382,8 +373,8 @@ impl RegistryMaintainer {
         Ok(())
     }
 
-    /// Gives up what some rows owe a route that nobody serves; whether there may be more. Where somebody serves it again, what is left, and what
-    /// comes, is owed.
+    /// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
+    /// Does nothing if the route is served again.
     async fn expire_route(&self, dispatcher: &Dispatcher, route: &RouteId) -> Result<bool> {
         let collection = dispatcher.store.collection();
         let snapshot = self.cache.refresh().await?;
@@ -400,7 +391,7 @@ impl RegistryMaintainer {
             && expire_route(store, routes, route, &registered, &self.cache.registry).await?)
     }
 
-    /// Forgets dead letters that their sink's policy keeps no longer.
+    /// Deletes dead letters that are older than their sink's retention.
     async fn prune(&self) -> Result<()> {
         for worker in self.dispatchers.workers.iter() {
             let Some(retention) = worker.options.retry.retention() else {
@@ -418,7 +409,7 @@ impl RegistryMaintainer {
     }
 }
 
-/// Repeats this while there is more to be done, and not after `until`. Whether there is nothing more.
+/// Calls `step` until it returns `false`. Returns `false` if `deadline` passes first.
 async fn repeat_until<F: Future<Output = Result<bool>>>(
     deadline: Instant,
     step: impl Fn() -> F,
@@ -431,13 +422,10 @@ async fn repeat_until<F: Future<Output = Result<bool>>>(
     Ok(false)
 }
 
-/// From one look at the registry to the next.
 fn refresh_interval(interval: Duration) -> Duration {
     interval.clamp(Duration::from_secs(1), MAX_REFRESH_INTERVAL)
 }
 
-/// Whether this replica has to register what it serves of a collection again: it did so long ago, or somebody has dropped the collection or
-/// removed the sink since.
 fn needs_renewal(dispatcher: &Dispatcher, snapshot: &RegistrySnapshot) -> bool {
     let mut routes = dispatcher.routes.list.iter();
     routes.any(|route| {
@@ -446,24 +434,20 @@ fn needs_renewal(dispatcher: &Dispatcher, snapshot: &RegistrySnapshot) -> bool {
     })
 }
 
-/// Registers what is served here of a collection. From then on its rows owe it, even while no replica runs. Notes in the routes from when
-/// they are owed.
+/// Registers the local sinks for one outbox and sets the start times in `routes`. Idempotent.
 ///
-/// A sink that begins now begins once, for all collections: what is written to a new one later is owed to it from the first row on. So it counts
-/// what was `known` before any of the collections was registered that are taken up together.
+/// From then on, rows are outstanding for these sinks even while no instance runs. Registered
+/// routes that a widened pattern covers are added to `routes`. Ordered sinks get a cursor, but
+/// their snapshot, which can take minutes, runs later.
 ///
-/// `first_starts` has the start time, by the server's clock, of each sink that first ran before
-/// this collection had any rows. Such a sink has no backlog to skip here.
-///
-/// Where a pattern of a sink was made wider, the routes that it had before are served too.
-///
-/// An ordered sink has its cursor from here on. Its stream keeps what the outbox holds for it, which may take minutes, and nobody waits for
-/// that. Safe to repeat.
+/// A sink that starts now does so once for all outboxes, and gets every row of a later outbox.
+/// `snapshot` must therefore predate the registration of all outboxes that are attached together.
+/// `first_starts` has the server time at which each sink first ran, if this outbox was empty then.
 ///
 /// # Errors
 ///
-/// [`Error::Setting`](crate::Error::Setting) where a sink is registered in the other mode,
-/// [`Error::Store`](crate::Error::Store) if MongoDB refuses, for example the change stream of an ordered sink.
+/// Returns [`Error::Setting`](crate::Error::Setting) if a sink is registered with another ordering
+/// mode, and [`Error::Store`](crate::Error::Store) if a MongoDB operation fails.
 pub(crate) async fn register_outbox(
     registry: &Registry,
     snapshot: &RegistrySnapshot,
@@ -479,8 +463,8 @@ pub(crate) async fn register_outbox(
     let has_routes = |sink: &&Arc<Worker>| !routes.for_sink(&sink.name).is_empty();
     let sinks: Vec<_> = sinks.iter().filter(has_routes).collect();
     let is_new = snapshot.sinks_for(store.collection()).next().is_none();
-    // Before they are registered, so that whatever is owed to an ordered sink is committed after it begins, or is in the outbox by
-    // now.
+    // Create cursors before registering, so that every row for an ordered sink is either already in
+    // the outbox or committed after the cursor's start.
     let mut new_cursors = Vec::new();
     for sink in sinks.iter().filter(|sink| sink.options.order.is_some()) {
         let name = &sink.name;
@@ -493,7 +477,7 @@ pub(crate) async fn register_outbox(
         let mut existing = snapshot
             .sinks_named(name)
             .filter(|entry| !entry.is_removed());
-        // A sink that is registered for this collection had a cursor. If that is missing, somebody has deleted it, and the sink does not begin now.
+        // A registered sink had a cursor. If that was deleted, the new one must not skip any rows.
         let has_started = existing.any(|entry| is_new || entry.collection == store.collection());
         let starts_now =
             sink.options.starts_now && !has_started && !first_starts.contains_key(&**name);
@@ -504,7 +488,7 @@ pub(crate) async fn register_outbox(
         let start = first_starts.get(&*sink.name).copied();
         let since =
             register_sink(registry, store.collection(), routes, sink, start, settings).await?;
-        // An ordered one is given what is committed from now on, whenever it was made.
+        // Ordered sinks start by commit time instead of by the row's creation time.
         if sink.options.starts_now && sink.options.order.is_none() {
             let start_times = snapshot.sinks_named(&sink.name).map(|entry| entry.since);
             let earliest = start_times.chain([since]).min().unwrap_or(since);
@@ -518,7 +502,7 @@ pub(crate) async fn register_outbox(
     Ok(())
 }
 
-/// Says that what this replica serves of a collection for a sink is served. Since when the sink has its rows.
+/// Registers or renews a sink's routes for one outbox. Returns the sink's start time.
 async fn register_sink(
     registry: &Registry,
     collection: &str,
@@ -528,7 +512,7 @@ async fn register_sink(
     settings: &Settings,
 ) -> Result<DateTime> {
     let grace = match sink.options.kind {
-        // Whoever serves a label has the time to say so a few times.
+        // Leave time for several renewals.
         SinkKind::Consumer => settings
             .consumer_grace
             .max(refresh_interval(settings.interval) * 4),
@@ -547,7 +531,7 @@ async fn register_sink(
         .await
 }
 
-/// In how long what is owed to a sink by a label that nobody serves is given up; none where all are served, as far as is registered.
+/// Returns the time until the sink's first orphaned route expires, or `None` if it has none.
 pub(crate) fn expires_in(sink: &SinkRecord) -> Option<Duration> {
     let orphaned = sink
         .routes
@@ -562,14 +546,12 @@ fn drivers(workers: &[Arc<Worker>]) -> impl Iterator<Item = &SinkDriver> {
     workers.iter().filter_map(|worker| worker.driver.as_ref())
 }
 
-/// Pauses or resumes each sink to match the registry snapshot.
 pub(super) fn apply_pauses(workers: &[Arc<Worker>], snapshot: &RegistrySnapshot) {
     for sink in drivers(workers) {
         sink.set_paused(snapshot.paused.contains_key(sink.name()));
     }
 }
 
-/// Waits until the destination of one of them asks for a pause.
 async fn pause_requested(workers: &[Arc<Worker>]) {
     let requests: Vec<_> = drivers(workers)
         .map(|sink| Box::pin(sink.pause_requested()))

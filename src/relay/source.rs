@@ -1,11 +1,8 @@
-//! Where rows come from. All but the stream, which delivers by itself, bring them to the [dispatcher](super::dispatcher).
+//! Sources of rows, in addition to the commit hook.
 //!
-//! | source | brings |
-//! | --- | --- |
-//! | the operation that wrote it | a row as soon as its transaction has committed ([`Dispatcher::publish`](super::dispatcher::Dispatcher::publish)) |
-//! | [`tail`] | the rows of other writers, as they are committed |
-//! | [`sweep`] | what was left behind, each interval |
-//! | [`stream`] | the rows of ordered sinks, in the order of the commits |
+//! - [`listener`] streams the rows of other writers to the dispatcher as they are committed.
+//! - [`pump`] polls for due rows and passes them to the dispatcher.
+//! - [`ordered`] delivers rows to an ordered sink directly, in commit order.
 
 pub(super) mod listener;
 pub(super) mod ordered;
@@ -15,8 +12,8 @@ use bson::Timestamp;
 
 use crate::store::change_stream::InsertEvent;
 
-/// Whether a change stream has passed a point in the order of all commits: it `brought` something later, or nothing, and has `read` up to the
-/// point.
+/// Returns `true` if a change stream has passed `fence`: it yielded a later `event`, or it is idle
+/// and its `position` has reached the fence.
 fn has_passed(fence: Timestamp, event: Option<&InsertEvent>, position: Option<Timestamp>) -> bool {
     match event {
         Some(inserted) => inserted

@@ -1,6 +1,6 @@
-//! Delivers on a standalone server, which has no transactions: no row is kept, and the operation waits until its sinks have its events.
+//! Inline delivery for a standalone MongoDB server, which has no transactions.
 //!
-//! The workers are the same. What became of a message goes back to the operation instead of into a row.
+//! No row is stored. The write waits for the sinks, and the outcomes are returned to the caller.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,14 +19,13 @@ use crate::{
     store::DeliveryUpdate,
 };
 
-/// Before something is tried again that was left.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Gives every route of this row to its sink and waits until all have it. One that fails keeps none of the others back.
+/// Delivers a row to all sinks concurrently, with retries. One sink's failure cancels no other.
 ///
 /// # Errors
 ///
-/// Why one of them does not have it, once it was given up or the time is `until`.
+/// Returns a sink's last error if it fails permanently, requests a pause, or misses `deadline`.
 pub(crate) async fn deliver(
     workers: &[Arc<Worker>],
     routes: &Arc<Routes>,
@@ -34,7 +33,7 @@ pub(crate) async fn deliver(
     deadline: Instant,
 ) -> Result<(), String> {
     let deliveries = workers.iter().map(|worker| async move {
-        let mut last_error = format!("no answer from {}", worker.name);
+        let mut last_error = format!("timed out waiting for sink {}", worker.name);
         let delivery = deliver_to(worker, routes, row, &mut last_error);
         let result = tokio::time::timeout_at(deadline, delivery).await;
         result.unwrap_or(Err(last_error))
@@ -51,13 +50,13 @@ async fn deliver_to(
     let mut attempts = Attempts::first(routes.for_sink(&worker.name));
     while !attempts.routes.is_empty() {
         let completion = send_once(worker, routes, row, &attempts).await;
-        // There is nobody who could resume it.
+        // An operator cannot resume a sink in this mode, so clear the pause and fail instead.
         if let Some(driver) = &worker.driver
             && let Some(pause) = driver.requested_pause()
         {
             driver.set_paused(true);
             driver.set_paused(false);
-            // Another operation may have had it paused, and this one's messages been accepted.
+            // Another write may have caused the pause while these messages were delivered.
             if !completion.unattempted().is_empty() {
                 return Err(pause.reason);
             }
@@ -112,7 +111,7 @@ async fn send_once(
         metrics: routes.metrics(&worker.name),
         completions,
     };
-    // Refused, nothing is answered.
+    // If the worker has stopped, every route stays unattempted.
     let _ = worker.jobs.send(Job {
         row: row.clone(),
         attempts: attempts.clone(),
@@ -125,7 +124,7 @@ async fn send_once(
         permit,
         sink: Arc::new(sink),
     });
-    // The worker may answer for each message by itself.
+    // The worker may send one completion per message.
     while let Some(partial) = receiver.recv().await {
         completion.merge(partial);
     }

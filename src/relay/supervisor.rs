@@ -1,4 +1,4 @@
-//! From the start of the loops to the end of the last one, in good order.
+//! Supervises the relay's tasks and sequences their shutdown.
 
 use std::{fmt::Display, future::pending, sync::Arc, time::Duration};
 
@@ -13,39 +13,34 @@ use tokio_util::sync::CancellationToken;
 use super::{Dispatchers, ShutdownReport, Task, worker::Worker};
 use crate::model::clock::sleep_until_opt;
 
-/// How long leaving may take, at the least: when the grace is used up.
+/// Time allowed for leaving the group, even if the shutdown timeout has already elapsed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Supervisor {
-    /// The loops that bring rows and send them; they end by themselves after `stop`, once they have drained.
+    /// Tasks that read and send rows. They drain and exit after `stop`.
     pub(crate) delivery_tasks: JoinSet<()>,
-    /// Those that write down what became of it; they end by themselves after `sent`.
+    /// Tasks that record outcomes. They exit after `drained`.
     pub(crate) completion_tasks: JoinSet<()>,
-    /// More of either, while it runs.
     pub(crate) task_rx: mpsc::UnboundedReceiver<Task>,
-    /// What keeps the membership among the replicas; it ends after `leave`.
+    /// The membership and rebalance tasks. They exit after `leave`.
     pub(crate) membership: JoinSet<()>,
     pub(crate) stop: CancellationToken,
-    /// Cancelled when nothing is sent any more.
     pub(crate) drained: CancellationToken,
-    /// Cancelled when a loop died.
     pub(crate) crashed: CancellationToken,
-    /// Cancelled when all is written, or given up.
+    /// Cancelled once all outcomes are written or the shutdown has timed out.
     pub(crate) leave: CancellationToken,
     pub(crate) dispatchers: Dispatchers,
-    /// How long after `stop` the work may go on.
-    pub(crate) grace: Duration,
+    pub(crate) shutdown_timeout: Duration,
 }
 
 impl Supervisor {
-    /// Runs until everything has ended, and says what was left.
     pub(crate) async fn run(mut self) -> ShutdownReport {
         let mut deadline = None;
         let is_drained = self.supervise(&mut deadline).await;
-        // Counted before the loops are ended: they forget what is in flight.
+        // Count before aborting the tasks, which releases their in-flight rows.
         let report = self.dispatchers.shutdown_report();
         if !is_drained {
-            // What is in flight must not leave after everyone was told that it may not have.
+            // Abort the sends, so that none goes out after shutdown has returned.
             let workers = self.dispatchers.workers.iter();
             workers.for_each(|worker| worker.transport.abort());
             self.delivery_tasks.shutdown().await;
@@ -55,19 +50,19 @@ impl Supervisor {
         tracing::info!(
             in_flight = report.in_flight,
             unwritten = report.unwritten,
-            "stopped; the outbox keeps all that is not done, also what is not counted here"
+            "relay stopped, undelivered rows remain in the outbox"
         );
         report
     }
 
-    /// Waits for the end of the work; whether it came before its time was up, which begins when it is told to stop.
+    /// Waits for all tasks to end. Returns `false` if the shutdown timeout elapses first.
     async fn supervise(&mut self, deadline: &mut Option<Instant>) -> bool {
         loop {
             if self.delivery_tasks.is_empty() && self.task_rx.is_empty() {
                 self.drained.cancel();
             }
             tokio::select! {
-                // New tasks first. Else the end of the old ones could be taken for the end of all work.
+                // Accept new tasks first, or an empty task set could be mistaken for completion.
                 biased;
                 Some(task) = self.task_rx.recv() => match task {
                     Task::Delivery(task) => drop(self.delivery_tasks.spawn(task)),
@@ -78,20 +73,20 @@ impl Supervisor {
                     Some(result) => self.check_exit(result),
                     None => return true,
                 },
-                // Membership and hand-over need each other: should one of them die, the group would wait for this replica for ever.
+                // If either task dies, the group would wait for this instance forever.
                 Some(result) = self.membership.join_next() => self.check_exit(result),
                 sink = crashed_sink(&self.dispatchers.workers), if !self.crashed.is_cancelled() => {
-                    self.check_exit(Err(format!("that of the sink {sink}")));
+                    self.check_exit(Err(format!("task of sink {sink} exited")));
                 }
                 () = self.stop.cancelled(), if deadline.is_none() => {
-                    *deadline = Some(Instant::now() + self.grace);
+                    *deadline = Some(Instant::now() + self.shutdown_timeout);
                 }
                 () = sleep_until_opt(*deadline) => return false,
             }
         }
     }
 
-    /// Only now, when nothing is sent or written here any more, may others have the lanes.
+    /// Releases the lanes. Call this only after all sends and writes have ended.
     async fn leave_group(&mut self, deadline: Option<Instant>) {
         self.leave.cancel();
         let min_deadline = Instant::now() + LEAVE_TIMEOUT;
@@ -103,19 +98,18 @@ impl Supervisor {
         });
         if joined.await.is_err() {
             tracing::warn!(
-                "could not leave the group in time; its lanes are taken over when the lease has run out"
+                "leaving the group timed out, lanes will be reassigned when the lease expires"
             );
             self.membership.shutdown().await;
         }
     }
 
-    /// Has all others stop, in good order, if this loop did not end by itself but died: nothing is done by halves.
+    /// Starts a graceful shutdown if a task crashed, so the relay never runs partially.
     fn check_exit(&self, result: Result<(), impl Display>) {
         if let Err(error) = result {
             tracing::error!(
                 %error,
-                "a loop that delivers rows died: nothing is published here any more, rows are left to other \
-                 replicas; restart this one"
+                "relay task crashed, delivery has stopped; restart this instance"
             );
             self.stop.cancel();
             self.crashed.cancel();
@@ -123,7 +117,9 @@ impl Supervisor {
     }
 }
 
-/// The first sink whose loop has died: that of a connection to the broker may be shared, and is none of ours. Cancel safe.
+/// Waits for a sink's background task to exit and returns the sink's name. Cancel safe.
+///
+/// These tasks are not in a `JoinSet` here, because a broker connection may be shared.
 async fn crashed_sink(workers: &[Arc<Worker>]) -> &str {
     let exits = workers.iter().map(|worker| {
         Box::pin(async move {
@@ -142,14 +138,13 @@ async fn crashed_sink(workers: &[Arc<Worker>]) -> &str {
 mod tests {
     use super::*;
 
-    /// One that waits to be told to stop, and one that dies.
     #[tokio::test]
     async fn task_panic_stops_relay() {
         let (sender, task_rx) = mpsc::unbounded_channel();
         let [stop, drained, crashed, leave] = [(); 4].map(|()| CancellationToken::new());
         let mut delivery_tasks = JoinSet::new();
         delivery_tasks.spawn(stop.clone().cancelled_owned());
-        delivery_tasks.spawn(async { panic!("a defect") });
+        delivery_tasks.spawn(async { panic!("injected panic") });
         let supervisor = Supervisor {
             delivery_tasks,
             completion_tasks: JoinSet::new(),
@@ -160,10 +155,13 @@ mod tests {
             crashed: crashed.clone(),
             leave,
             dispatchers: Dispatchers::default(),
-            grace: Duration::from_secs(60),
+            shutdown_timeout: Duration::from_secs(60),
         };
         let report = tokio::time::timeout(Duration::from_secs(30), supervisor.run());
-        assert_eq!(report.await.expect("all end"), ShutdownReport::default());
+        assert_eq!(
+            report.await.expect("supervisor should exit"),
+            ShutdownReport::default()
+        );
         assert!(crashed.is_cancelled());
         drop(sender);
     }

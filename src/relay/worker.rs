@@ -1,8 +1,7 @@
-//! Feeds one sink, one worker a process, however many collections there are.
+//! Renders rows, sends them to one sink, and passes the outcomes to each outbox's completer.
 //!
-//! It makes messages of the rows that it is given, delivers them, and turns each answer into a [fate], which the
-//! settler of the row's collection writes down. How much may be under way is counted in rows: a place is free again as soon as the
-//! sink has answered, whether that is written or not.
+//! A process has one worker per sink, shared by all outboxes. The in-flight limit counts rows. A
+//! permit is released when the sink responds, before the outcome is written.
 
 use std::{
     future::poll_fn,
@@ -45,24 +44,20 @@ use crate::{
 #[cfg(feature = "amqp")]
 use crate::{model::sink::AMQP, sink::amqp::Amqp};
 
-/// What feeds one sink.
 pub(crate) struct Worker {
     pub(crate) name: Arc<str>,
     pub(crate) options: SinkOptions,
     pub(super) transport: Arc<dyn Transport>,
-    /// The same, where it is a sink of the application, or a webhook or file that the configuration names; none for RabbitMQ.
+    /// The driver behind `transport`. `None` for RabbitMQ.
     pub(crate) driver: Option<SinkDriver>,
-    /// What its sink takes, told when that changes.
     pub(super) availability: watch::Receiver<Availability>,
     pub(super) limit: InFlightLimit,
-    /// Where it is given rows. They are refused only after it has stopped, and are in the database.
     pub(super) jobs: mpsc::UnboundedSender<Job>,
     log_throttle: Mutex<LogThrottle>,
-    /// Why its sink has taken nothing since it took something last.
+    /// Why the sink is unavailable. Cleared by the next successful delivery.
     issue: Mutex<Option<Arc<str>>>,
 }
 
-/// The workers of a process, and their loops.
 #[derive(Default)]
 pub(crate) struct Workers {
     pub(crate) workers: Vec<Arc<Worker>>,
@@ -71,7 +66,6 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
-    /// One for the broker.
     #[cfg(feature = "amqp")]
     pub(crate) fn add_broker(&mut self, amqp: &Amqp) {
         let options = SinkOptions::new().retry(RetryPolicy::forever());
@@ -79,7 +73,6 @@ impl Workers {
         self.add(AMQP, options, Arc::new(amqp.clone()), None, limit);
     }
 
-    /// One for a sink of the application's own, or of the file.
     pub(crate) fn add_sink(
         &mut self,
         name: &str,
@@ -88,7 +81,7 @@ impl Workers {
         settings: &Settings,
     ) {
         let (driver, task) = SinkDriver::new(name, sink, &options, settings);
-        // It ends once nobody has the sink any more.
+        // The task exits when the last driver handle is dropped.
         tokio::spawn(task);
         let transport = Arc::new(driver.clone());
         let limit = InFlightLimit::new(settings.max_in_flight);
@@ -119,39 +112,34 @@ impl Workers {
         self.tasks.spawn(worker.run(receiver, self.stop.clone()));
     }
 
-    /// Has them run by themselves, until what is returned is dropped.
+    /// Runs the workers without a supervisor, until the returned guard is dropped.
     pub(crate) fn detach(mut self) -> (Vec<Arc<Worker>>, DropGuard) {
         self.tasks.detach_all();
         (self.workers, self.stop.drop_guard())
     }
 }
 
-/// What a worker is given: some routes of one row.
 pub(super) struct Job {
     pub(super) row: Arc<Row>,
     pub(super) attempts: Attempts,
-    /// The right by which the messages of the row may leave.
     pub(super) lease: Lease,
-    /// Whether it is on its way for the first time, as it was written.
+    /// Whether the row came from the commit hook or the change listener, as opposed to a pump.
     pub(super) is_new: bool,
     pub(super) permit: Permit,
     pub(super) sink: Arc<SinkHandle>,
 }
 
-/// A sink, and what all rows of one collection have in common on their way to it.
+/// A sink's worker, together with its routes, metrics and completer for one outbox.
 pub(super) struct SinkHandle {
     pub(super) worker: Arc<Worker>,
-    /// All routes of the collection that this process serves.
     pub(super) all_routes: Arc<Routes>,
-    /// Those of them that go to the sink.
+    /// The subset of `all_routes` that leads to this sink.
     pub(super) routes: RouteSet,
     pub(super) metrics: SinkMetrics,
-    /// Where the answers go.
     pub(super) completions: mpsc::UnboundedSender<Completion>,
 }
 
 impl Worker {
-    /// Whether its sink takes messages at the moment: new ones, or any.
     pub(crate) fn is_available(&self, is_new: bool) -> bool {
         match *self.availability.borrow() {
             Availability::Closed => false,
@@ -160,16 +148,15 @@ impl Worker {
         }
     }
 
-    /// Waits until its sink takes messages. Cancel safe.
+    /// Waits until the sink is no longer `Closed`. Cancel safe.
     pub(crate) async fn wait_available(&self) {
-        // The sender lives as long as the destination.
+        // The sender lives as long as the transport.
         let mut availability = self.availability.clone();
         let _ = availability
             .wait_for(|availability| *availability != Availability::Closed)
             .await;
     }
 
-    /// Why its sink takes nothing, if that was the last that it said, and what is wrong with parts of it.
     pub(super) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
         let scoped = self.transport.health_issues();
         let scoped = scoped
@@ -180,7 +167,7 @@ impl Worker {
         sink_issue.into_iter().chain(scoped).collect()
     }
 
-    /// Delivers until it is stopped and has an answer for all that it was given.
+    /// Processes jobs until `stop` is cancelled, then drains the queued and in-flight ones.
     async fn run(self: Arc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>, stop: CancellationToken) {
         let mut in_flight = FuturesUnordered::new();
         loop {
@@ -220,8 +207,7 @@ impl Worker {
             (routes, self.transport.deliver(message))
         });
         let mut sends: Vec<_> = sends.collect();
-        // One message may hang for long, and what became of the others is written meanwhile: the settler gets the answers that have come, and what
-        // is `under_way` stays here.
+        // Submit outcomes as they arrive, so one slow message does not delay recording the others.
         let submit_partial = |completion: &mut Completion, unacked: RouteSet| {
             if !unacked.is_empty() && completion.attempts.routes != unacked {
                 let _ = sink.completions.send(completion.split(unacked));
@@ -243,12 +229,12 @@ impl Worker {
             submit_partial(&mut completion, unacked);
         }
         drop(job.permit);
-        // The settler outlives the workers.
+        // The completer outlives the workers.
         let _ = sink.completions.send(completion);
     }
 }
 
-/// Waits until the sink has answered for some of these messages, takes those out, and returns each answer with its routes. Cancel safe.
+/// Waits for at least one send to finish, then removes and returns the finished ones. Cancel safe.
 async fn next_results(
     sends: &mut Vec<(RouteSet, BoxFuture<'_, SendResult>)>,
 ) -> Vec<(RouteSet, SendResult)> {
@@ -271,8 +257,8 @@ async fn next_results(
 }
 
 impl Job {
-    /// The message that a route makes of the row. There is none where the condition of the label does not hold, or where the row is older than the
-    /// route. A row that was tried before, or is replayed, was owed to the route, so its age does not count.
+    /// Renders the row for `route`. Returns `None` if the label's condition is false or the row
+    /// predates the route. Retries and replays skip the age check.
     fn render(&self, route: usize) -> Result<Option<Message>, BoxError> {
         let attempt = self.attempts.get(route);
         let is_first = attempt == Attempt::default();
@@ -293,7 +279,7 @@ impl Job {
 }
 
 impl SinkHandle {
-    /// What is written of a route after this answer. Whatever is not accepted is logged.
+    /// Converts a send result into a row update, and logs failures.
     pub(super) fn resolve(
         &self,
         row: &RowId,
@@ -310,19 +296,19 @@ impl SinkHandle {
                 reason,
                 retry_after: backoff,
             } => {
-                // A message that was held back says why, too. If a single exchange of the broker rests, `Destination::troubles` says why.
+                // `Transport::health_issues` already reports the backoff of a single exchange.
                 if backoff.is_none() || worker.driver.is_some() {
                     *lock(&worker.issue) = Some(sanitize_error(reason));
                 }
-                // The sink's own log says what happened to it.
-                tracing::debug!(%row, sink, label, reason, "not sent yet");
+                // Debug level, because the sink logs the cause itself.
+                tracing::debug!(%row, sink, label, reason, "delivery deferred");
             }
             SendResult::Retry(reason) | SendResult::Reject(reason) => {
                 let mut log_throttle = lock(&worker.log_throttle);
                 log_throttle.log_similar(&format!("{label}: {reason}"), |count| {
                     tracing::warn!(
                         %row, sink, label, reason, count,
-                        "a message was not taken"
+                        "message delivery failed"
                     );
                 });
             }
@@ -336,14 +322,13 @@ impl SinkHandle {
                 label,
                 attempts = attempt.attempts + 1,
                 reason = &**error,
-                "the message is given up, and its row becomes a dead letter; mend the cause, then: toa-outbox replay {}",
+                "message dead-lettered; fix the cause, then run `toa-outbox replay {}`",
                 row
             );
         }
         update
     }
 
-    /// Counts an attempt, by what the sink said.
     pub(super) fn record_metrics(
         &self,
         row: &RowId,
@@ -366,7 +351,7 @@ impl SinkHandle {
                 retry_after: Some(_),
                 ..
             } => metrics.record_failed(route, FailureKind::Unavailable),
-            SendResult::Reject(_) => metrics.record_failed(route, FailureKind::Refused),
+            SendResult::Reject(_) => metrics.record_failed(route, FailureKind::Rejected),
             SendResult::Throttled {
                 retry_after: None, ..
             } => metrics.record_failed(route, FailureKind::Interrupted),
@@ -374,8 +359,8 @@ impl SinkHandle {
     }
 }
 
-/// Notes what a route makes of a row. If several patterns of the sink fit the name of a message, it is sent once, and the answer counts for all of
-/// them.
+/// Adds a rendered message. A named event that matches several of a sink's patterns is sent once,
+/// and its outcome applies to all of those routes.
 pub(super) fn add_message(messages: &mut Vec<(RouteSet, Message)>, route: usize, message: Message) {
     match (&message.row.event, messages.first_mut()) {
         (EventData::Named(_), Some((routes, _))) => routes.insert(route),
@@ -383,17 +368,10 @@ pub(super) fn add_message(messages: &mut Vec<(RouteSet, Message)>, route: usize,
     }
 }
 
-/// What is written of a route after this attempt, by what the destination says of the message. None: nothing is, and it is tried again when the
-/// destination takes messages.
+/// Applies the retry policy to a send result.
 ///
-/// | the destination says | its row | fate |
-/// | --- | --- | --- |
-/// | accepted | owes the route no more | `Done` |
-/// | failed: this message, as after an HTTP 500 | owes it from a later time on, with an attempt more | `Failed` |
-/// | | or gives it up, as the policy says | `Dead` |
-/// | rejected: never | gives it up; where the policy gives nothing up, as failed | `Dead` |
-/// | busy, or away | is as it was | none |
-/// | | or owes it from a later time on, where only messages of this kind have to wait; no attempt is counted | `Postponed` |
+/// Throttling never counts as an attempt. Without a `retry_after` it returns `None`: the row is
+/// left unchanged and is retried when the sink is available again.
 fn to_update(result: SendResult, attempt: Attempt, policy: &RetryPolicy) -> Option<DeliveryUpdate> {
     let (reason, decision) = match result {
         SendResult::Delivered => return Some(DeliveryUpdate::Delivered),
@@ -436,7 +414,7 @@ mod tests {
         };
         let policy = RetryPolicy::backoff().max_attempts(4);
         assert_eq!(
-            to_update(SendResult::unavailable("away"), attempt, &policy),
+            to_update(SendResult::unavailable("connection lost"), attempt, &policy),
             None
         );
         let delay = Duration::from_secs(5);

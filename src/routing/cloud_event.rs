@@ -1,4 +1,4 @@
-//! How a destination knows a message: by its id, and by what it says of itself as a [CloudEvent](https://cloudevents.io).
+//! Message ids and [CloudEvents](https://cloudevents.io) attributes.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -9,7 +9,6 @@ use serde_json::Value;
 use super::message::Message;
 use crate::{error::BoxError, routing::label::to_text};
 
-/// The attributes that CloudEvents has itself.
 const RESERVED_ATTRIBUTES: [&str; 10] = [
     "specversion",
     "id",
@@ -23,13 +22,13 @@ const RESERVED_ATTRIBUTES: [&str; 10] = [
     "database64",
 ];
 
-/// The identity of a message: row, a dot, label. The row has no dot in it, so no two are the same.
+/// Returns `<row id>.<label>`. Dots in the row id are escaped to keep the result unique.
 pub(crate) fn message_id(message: &Message) -> String {
     let row = escape(message.row_id()).replace('.', "%2E");
     format!("{row}.{}", escape(message.label()))
 }
 
-/// What a CloudEvent says of a message, but for its data and their type.
+/// Returns the CloudEvents attributes, except `data` and `datacontenttype`.
 pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Value)>, BoxError> {
     let kind = format!("{}.{}", message.component(), message.label());
     let mut attrs: Vec<(Cow<'static, str>, Value)> = vec![
@@ -51,8 +50,8 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
     Ok(attrs)
 }
 
-/// The headers of its event as attributes, whose names have lower-case letters and digits alone. One that has none of these, or the name of
-/// another attribute, is left out.
+/// Converts event headers to extension attributes, reducing names to lowercase letters and digits.
+/// Skips null values and empty or reserved names.
 fn extensions(message: &Message) -> Result<BTreeMap<String, String>, BoxError> {
     let mut extensions = BTreeMap::new();
     for (name, value) in message.headers() {
@@ -67,7 +66,7 @@ fn extensions(message: &Message) -> Result<BTreeMap<String, String>, BoxError> {
     Ok(extensions)
 }
 
-/// The entity's id as text; an attribute that is empty or null may not be there.
+/// Returns the entity id. CloudEvents does not allow an empty subject.
 fn subject(message: &Message) -> Result<Option<String>, BoxError> {
     match message.entity_id() {
         Bson::Null | Bson::Undefined => Ok(None),
@@ -75,7 +74,6 @@ fn subject(message: &Message) -> Result<Option<String>, BoxError> {
     }
 }
 
-/// When its row was made, as RFC 3339 has it.
 pub(crate) fn time(message: &Message) -> Option<String> {
     let millis = i64::try_from(message.timestamp()?)
         .ok()?
@@ -97,7 +95,7 @@ pub(crate) fn escape(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-/// Like [`escaped`], but keeps spaces and `%`, for header values that are already encoded.
+/// Like [`escape`], but keeps spaces and `%`, for header values that are already encoded.
 pub(crate) fn escape_controls(text: &str) -> String {
     utf8_percent_encode(text, CONTROLS).to_string()
 }

@@ -1,4 +1,4 @@
-//! What the user declares of a component, and the routes that follow from it.
+//! Component declarations and the routes derived from them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -21,20 +21,18 @@ use crate::{
     },
 };
 
-/// The most labels of one component.
 const MAX_LABELS: usize = 64;
 
-/// By how many letters the name of a label is misspelt at the most. What differs by more is another name.
 const MAX_TYPO_DISTANCE: usize = 2;
 
-/// One entity collection and the events that are published of it.
+/// An entity collection, its outbox, and the events published from it.
 ///
 /// ```
 /// use toa_outbox::{Component, Label};
 ///
-/// let pots = Component::new("tea", "pots");
-/// let boiled = Label::new("boiled").when(|change| Ok(change.state.get_i32("temperature")? >= 100));
-/// let only_boiled = Component::new("tea", "pots").labels([boiled]);
+/// let orders = Component::new("shop", "orders");
+/// let paid = Label::new("paid").when(|change| Ok(change.state.get_bool("paid")?));
+/// let only_paid = Component::new("shop", "orders").labels([paid]);
 /// ```
 #[derive(Clone)]
 pub struct Component {
@@ -42,7 +40,7 @@ pub struct Component {
     name: String,
     collection: Option<String>,
     outbox: Option<String>,
-    /// The properties that all messages of the component share, with a template for the name of the exchange.
+    /// Its `exchange` is still a template.
     message_defaults: MessageType,
     address: Option<Arc<AddressFn>>,
     labels: Vec<Label>,
@@ -50,7 +48,6 @@ pub struct Component {
     pub(crate) redactions: Vec<Redact>,
 }
 
-/// As it is shown to operators.
 impl fmt::Debug for Component {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Component {}", self.to_json())
@@ -58,8 +55,7 @@ impl fmt::Debug for Component {
 }
 
 impl Component {
-    /// A component `<namespace>.<name>`, whose changes are published as `created`, `updated` and `deleted` unless
-    /// [`labels`](Self::labels) says otherwise. Its entities are in the collection `<namespace>_<name>`.
+    /// Creates the component `<namespace>.<name>` with the [default labels](Label::defaults).
     pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> Self {
         Self {
             namespace: namespace.into(),
@@ -77,45 +73,48 @@ impl Component {
         }
     }
 
-    /// The collection its entities are in. Default `<namespace>_<name>`.
+    /// Sets the entity collection. Defaults to `<namespace>_<name>`.
     pub fn collection(mut self, name: impl Into<String>) -> Self {
         self.collection = Some(name.into());
         self
     }
 
-    /// The collection its rows are in. Default `<collection>_outbox`.
+    /// Sets the outbox collection. Defaults to `<collection>_outbox`.
     pub fn outbox(mut self, name: impl Into<String>) -> Self {
         self.outbox = Some(name.into());
         self
     }
 
-    /// Publishes changes under these labels, at most 64, each name once. Default [`Label::system`]. Messages that are
-    /// [sent by name](crate::Event::named) need none.
+    /// Sets the labels for entity changes: at most 64, with unique names.
+    ///
+    /// Defaults to [`Label::defaults`]. [Named events](crate::Event::named) need no label.
     pub fn labels(mut self, labels: impl IntoIterator<Item = Label>) -> Self {
         self.labels = labels.into_iter().collect();
         self
     }
 
-    /// How message bodies are encoded. Default [`Encoding::Json`].
+    /// Sets the encoding of message bodies. Defaults to [`Encoding::Json`].
     pub fn encoding(mut self, encoding: Encoding) -> Self {
         self.message_defaults.encoding = encoding;
         self
     }
 
-    /// The name of a label's exchange, with `{namespace}`, `{name}` and `{label}` filled in. Default
-    /// `{namespace}.{name}.{label}`.
+    /// Sets the exchange name template. Defaults to `{namespace}.{name}.{label}`, which shows all
+    /// available placeholders.
     pub fn exchange(mut self, template: impl Into<String>) -> Self {
         self.message_defaults.exchange = template.into();
         self
     }
 
-    /// The type of its exchanges. Default [`ExchangeType::Fanout`].
+    /// Sets the exchange type. Defaults to [`ExchangeType::Fanout`].
     pub fn exchange_type(mut self, exchange_type: ExchangeType) -> Self {
         self.message_defaults.exchange_type = exchange_type;
         self
     }
 
-    /// The routing key of each message, and the rest of its address. Default an empty key. Where it fails, that message alone waits.
+    /// Computes the [`Address`] of each RabbitMQ message. The default routing key is empty.
+    ///
+    /// An error or panic in `address` fails only that message.
     pub fn address(
         mut self,
         address: impl Fn(&Message) -> Result<Address, BoxError> + Send + Sync + 'static,
@@ -124,14 +123,14 @@ impl Component {
         self
     }
 
-    /// Whether a message that no queue takes counts as not sent, and waits. Default no: an exchange
-    /// without a queue accepts.
+    /// Keeps a message outstanding if RabbitMQ cannot route it to a queue. Defaults to `false`,
+    /// which lets the broker drop it.
     pub fn mandatory(mut self, mandatory: bool) -> Self {
         self.message_defaults.mandatory = mandatory;
         self
     }
 
-    /// Adds a header to every message that goes to RabbitMQ. It takes the place of one that the [event](crate::Event::header) has by the same name.
+    /// Adds a header to every RabbitMQ message, overriding an [event header](crate::Event::header).
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.message_defaults
             .headers
@@ -139,68 +138,65 @@ impl Component {
         self
     }
 
-    /// Whether its messages are [CloudEvents](https://cloudevents.io) on RabbitMQ, in the binary mode: the body stays as it is, and headers such as
-    /// `cloudEvents:type` describe it. Default no.
+    /// Publishes to RabbitMQ as binary-mode [CloudEvents](https://cloudevents.io), which adds
+    /// headers such as `cloudEvents:type` and leaves the body unchanged. Defaults to `false`.
     pub fn cloud_events(mut self, cloud_events: bool) -> Self {
         self.message_defaults.cloud_events = cloud_events;
         self
     }
 
-    /// Whether rows are written with a digest of their event, default no. A row whose event was changed since, by whoever, is not sent, nor does it delay another: it is
-    /// reported by its id, as one that cannot be read.
+    /// Stores a digest of the event in each row. Defaults to `false`.
     ///
-    /// A digest that a row has is checked by whoever reads it, also where this says no. A row that has none is sent all the
-    /// same: it was written before, by a replica of an earlier version maybe. In the file of the program, which writes no
-    /// rows, `integrity = true` says that it is not sent; so that comes last, once all that write have it and what they wrote before is
-    /// published.
+    /// A row whose event does not match its digest is reported as malformed and is not delivered.
+    /// It does not delay other rows. Stored digests are always verified, regardless of this option.
+    /// This detects corruption, not tampering: any writer can also update the digest.
     ///
-    /// It shows mistakes, not malice: whoever may write the row can write its digest.
+    /// The library still delivers rows without a digest. In the sidecar's configuration file,
+    /// `integrity = true` rejects them, so enable it there last, after all writers store digests
+    /// and older rows are published.
     ///
-    /// # The digest
+    /// # Digest format
     ///
-    /// In the row's field `digest`, as binary of subtype 0, stand the 32 bytes of the SHA-256 of the event's canonical form. That is the
-    /// [BSON](https://bsonspec.org) of the document `{ input, origin, state, trailers }`, in which
+    /// The row's `digest` field (binary subtype 0) is the SHA-256 of this canonical
+    /// [BSON](https://bsonspec.org) document:
     ///
-    /// - all four are there, null where there is nothing, and nothing else is that may stand in the row's `event`; of a message that is sent by
-    ///   name it is `{ key, name, payload }`;
-    /// - `headers` of the row are there besides, where there are any;
-    /// - the keys of every document, at every depth, in arrays and in the scope of code too, are in ascending order of their UTF-8 bytes, and
-    ///   each is there once;
-    /// - arrays keep their order;
-    /// - no value is converted: an int32, an int64, a double and a decimal of the same number are four values, 0.0 and -0.0 are
-    ///   two.
+    /// - It has exactly `{ input, origin, state, trailers }` for a change, or `{ key, name,
+    ///   payload }` for a named event, with null for absent values, plus `headers` if not empty.
+    /// - Keys are unique and sorted by their UTF-8 bytes at every depth, including inside arrays
+    ///   and code scopes. Arrays keep their order.
+    /// - Values are not normalized. Equal int32, int64, double and decimal values all differ, as do
+    ///   0.0 and -0.0. Writers in other languages must hash the types that their driver stores.
     ///
-    /// So a writer in another language sorts the keys, encodes with the BSON library it has, and hashes. It has to hash the types that
-    /// are stored: a number that its driver stores as an int32 is none of another type.
-    ///
-    /// The digest of `{ input: "in", origin: null, state: { _id: 1, material: "clay" }, trailers: null }`, where 1 is an int32, is
+    /// Test vector, with 1 as an int32:
+    /// `{ input: "in", origin: null, state: { _id: 1, material: "clay" }, trailers: null }` gives
     /// `192300bca9ac2e0ba0cd0ff75caf0f31eff733a58524c3f3f701cdb05f8d9800`.
     pub fn integrity(mut self, integrity: bool) -> Self {
         self.integrity = integrity;
         self
     }
 
-    /// Adds what of an event is dropped, or replaced by a digest, before its row is written: whatever is then published of it,
-    /// at once or later, goes without, and so do conditions and payloads of labels. The entity is stored as it is, and
-    /// the entity helpers return it so.
+    /// Adds rules that remove or hash event fields before the row is written.
+    ///
+    /// Messages, label conditions and payloads see only the redacted event. The entity itself is
+    /// stored and returned unchanged.
     ///
     /// ```
     /// use toa_outbox::{Component, Redact};
     ///
-    /// let orders = Component::new("tea", "orders").redact([
-    ///     Redact::dropped("state.card"),
-    ///     Redact::digested("state.email").key("a secret of at least 16 bytes"),
+    /// let orders = Component::new("shop", "orders").redact([
+    ///     Redact::remove("state.card"),
+    ///     Redact::hash("state.email").key("a secret of at least 16 bytes"),
     /// ]);
     /// ```
     ///
-    /// A path that cannot be used is an [`Error::Component`] when the outbox is opened.
+    /// Opening the outbox fails with [`Error::Component`] if a rule is invalid.
     pub fn redact(mut self, rules: impl IntoIterator<Item = Redact>) -> Self {
         self.redactions.extend(rules);
         self
     }
 
-    /// What the rows in `collection` are of, where nobody has declared it: `tea_pots_outbox` are those of
-    /// `tea.pots`, `pots_outbox` in a database `tea` too. None if it is no outbox collection.
+    /// Infers an undeclared component from its outbox collection. Both `shop_orders_outbox` and
+    /// `orders_outbox` in the database `shop` give `shop.orders`.
     pub(crate) fn from_outbox(database: &str, collection: &str) -> Option<Self> {
         let entities = collection.strip_suffix("_outbox")?;
         let parts = entities.split_once('_');
@@ -213,7 +209,6 @@ impl Component {
         })
     }
 
-    /// What is declared, and what follows from it.
     pub(crate) fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "namespace": self.namespace,
@@ -231,12 +226,10 @@ impl Component {
         })
     }
 
-    /// `<namespace>.<name>`.
     pub(crate) fn id(&self) -> String {
         format!("{}.{}", self.namespace, self.name)
     }
 
-    /// The environment variable that lists which of the labels something consumes.
     pub(crate) fn events_env_var(&self) -> String {
         let id = format!("TOA_EVENTS_{}_{}", self.namespace, self.name);
         id.to_uppercase().replace(['-', '.'], "_")
@@ -252,8 +245,8 @@ impl Component {
         self.outbox.clone().unwrap_or_else(default)
     }
 
-    /// Checks the declaration and works out the routes to the broker of the labels in `consumed`; none: of all. Messages by name are consumed
-    /// unless nothing is.
+    /// Validates the component and returns the broker routes of the `consumed` labels, or of all
+    /// labels if it is `None`. Named events are routed unless `consumed` is empty.
     pub(crate) fn broker_routes(&self, consumed: Option<&[String]>) -> Result<Routes> {
         self.validate(consumed)?;
         let is_selected = |label: &&Label| {
@@ -269,8 +262,8 @@ impl Component {
         })
     }
 
-    /// All its routes: those to the broker first, if there is one, and then those to each sink by its patterns. `events` are those of the
-    /// [settings](crate::Settings::events).
+    /// Returns the broker routes, filtered by [`events`](crate::Settings::events), followed by the
+    /// routes of each sink.
     pub(crate) fn all_routes<'a>(
         &self,
         has_broker: bool,
@@ -288,10 +281,7 @@ impl Component {
         Ok(routes)
     }
 
-    /// The routes to a sink that wants whatever fits one of the patterns, which are those of [`Outbox::subscribe`].
-    /// What is consumed is what the broker's consumers say; a sink says it itself.
-    ///
-    /// [`Outbox::subscribe`]: crate::Outbox::subscribe
+    /// Returns the routes that match the sink's `patterns`. `TOA_EVENTS_*` does not apply to them.
     pub(crate) fn sink_routes(&self, sink: &Arc<str>, patterns: &[String]) -> Vec<Route> {
         let prefix = format!("{}.", self.id());
         let is_selected = |label: &&Label| {
@@ -302,7 +292,7 @@ impl Component {
         };
         let labels = self.labels.iter().filter(is_selected);
         let mut routes: Vec<Route> = labels.map(|label| self.label_route(sink, label)).collect();
-        // One that every name fits makes the others superfluous.
+        // A catch-all pattern makes the other named routes redundant.
         let matches_all = |pattern: &String| pattern::coverage(pattern, &prefix) == Coverage::All;
         if patterns.iter().any(matches_all) {
             routes.push(self.named_route(sink, NAMED_PREFIX));
@@ -319,19 +309,18 @@ impl Component {
         routes
     }
 
-    /// What is wrong with a pattern that is to fit something of this component.
     pub(crate) fn pattern_error(&self, pattern: &str) -> Option<String> {
         let id = self.id();
         if let Some(suggestion) = self.suggest_prefix(pattern) {
-            return Some(format!("nothing fits it; did you mean {suggestion}?"));
+            return Some(format!("no event matches; did you mean {suggestion}?"));
         }
         let coverage = pattern::coverage(pattern, &format!("{id}."));
         (coverage == Coverage::None).then(|| {
-            format!("expected a pattern of what {id} publishes, such as {id}.created or {id}.*")
+            format!("expected a pattern for the events of {id}, such as {id}.created or {id}.*")
         })
     }
 
-    /// What a pattern should be that begins with the collection, as in `tea_pots.created`, instead of the component.
+    /// Corrects a pattern that starts with the collection name, such as `shop_orders.created`.
     pub(crate) fn suggest_prefix(&self, pattern: &str) -> Option<String> {
         let (id, entities) = (self.id(), self.entity_collection());
         let rest = pattern.strip_prefix(&entities)?.strip_prefix('.')?;
@@ -339,7 +328,7 @@ impl Component {
         is_unmatched.then(|| format!("{id}.{rest}"))
     }
 
-    /// The label that a pattern misspells, perhaps. It may as well be the name of a message.
+    /// Suggests a label for a likely typo. Only a hint, since the pattern may match a named event.
     pub(crate) fn suggest_label(&self, pattern: &str) -> Option<String> {
         let id = self.id();
         let Coverage::Exact(name) = pattern::coverage(pattern, &format!("{id}.")) else {
@@ -361,7 +350,7 @@ impl Component {
         )
     }
 
-    /// A route of messages by name; which those are is [in its label](crate::routing::routes::carries).
+    /// Builds a route for named events. `label` [encodes its pattern](NAMED_PREFIX).
     fn named_route(&self, sink: &Arc<str>, label: &str) -> Route {
         let message_type = MessageType {
             label: label.to_owned(),
@@ -385,7 +374,6 @@ impl Component {
             .with_label(label.name())
     }
 
-    /// What its messages have in common, before they have a label.
     fn base_message_type(&self, exchange: &str, exchange_type: ExchangeType) -> MessageType {
         let exchange = exchange.replace("{namespace}", &self.namespace);
         MessageType {
@@ -396,7 +384,7 @@ impl Component {
         }
     }
 
-    /// Where an exchange would be of two types, for this component alone or beside those whose exchanges are `known`.
+    /// Adds this component's exchanges to `declared` and reports any that has two different types.
     pub(crate) fn exchange_conflict(
         &self,
         declared: &mut BTreeMap<String, ExchangeType>,
@@ -430,7 +418,7 @@ impl Component {
         }
         for name in [self.entity_collection(), self.outbox_collection()] {
             if let Some(problem) = collection_name_error(&name) {
-                return invalid(format!("{name:?} cannot be a collection: {problem}"));
+                return invalid(format!("invalid collection name {name:?}: {problem}"));
             }
         }
         if self.outbox_collection() == self.entity_collection() {
@@ -448,7 +436,7 @@ impl Component {
         }
         if self.labels.len() > MAX_LABELS {
             return invalid(format!(
-                "{} labels, at most {MAX_LABELS}",
+                "found {} labels, expected at most {MAX_LABELS}",
                 self.labels.len()
             ));
         }
@@ -458,7 +446,7 @@ impl Component {
         let mut seen = std::collections::HashSet::new();
         for name in self.labels.iter().map(Label::name) {
             if let Some(problem) = event_name_error(name) {
-                return invalid(format!("a label cannot be called {name:?}: {problem}"));
+                return invalid(format!("invalid label name {name:?}: {problem}"));
             }
             if !seen.insert(name) {
                 return invalid(format!("label {name:?} is declared twice"));
@@ -466,7 +454,7 @@ impl Component {
         }
         match consumed.and_then(|names| names.iter().find(|name| !seen.contains(name.as_str()))) {
             Some(unknown) => invalid(format!(
-                "{} lists {unknown:?}, which is not declared; declared are {:?}",
+                "{} lists the unknown label {unknown:?}; expected one of {:?}",
                 self.events_env_var(),
                 self.labels.iter().map(Label::name).collect::<Vec<_>>()
             )),
@@ -475,7 +463,6 @@ impl Component {
     }
 }
 
-/// Whether something in braces is left as it is, and would become part of a name.
 pub(crate) fn template_error(template: &str) -> Option<&'static str> {
     let rest = ["{namespace}", "{name}", "{label}"]
         .iter()
@@ -483,20 +470,20 @@ pub(crate) fn template_error(template: &str) -> Option<&'static str> {
     match template {
         "" => Some("it is empty"),
         _ if rest.contains(['{', '}']) => {
-            Some("expected no braces but {namespace}, {name} and {label}")
+            Some("the only valid placeholders are {namespace}, {name} and {label}")
         }
-        _ if rest.starts_with("amq.") => Some("names that start with amq. belong to the broker"),
+        _ if rest.starts_with("amq.") => Some("the prefix `amq.` is reserved by the broker"),
         _ => None,
     }
 }
 
-/// The server's rules for collection names, as far as they make a name unusable here.
+/// Checks MongoDB's naming restrictions for collections.
 /// <https://www.mongodb.com/docs/manual/reference/limits/#naming-restrictions>
 fn collection_name_error(name: &str) -> Option<&'static str> {
     match name {
         "" => Some("it is empty"),
         _ if name.contains(['$', '\0']) => Some("it contains $ or a null character"),
-        _ if name.starts_with("system.") => Some("it starts with system."),
+        _ if name.starts_with("system.") => Some("the prefix `system.` is reserved"),
         _ if name.starts_with('.') || name.ends_with('.') => Some("it starts or ends with a dot"),
         _ if name.len() > 200 => Some("it is longer than 200 bytes"),
         _ => None,
@@ -619,7 +606,7 @@ mod tests {
         assert!(error(&pots().labels(duplicates), None).contains("twice"));
         for name in ["", "is boiled", "boil*"] {
             let text = error(&pots().labels([Label::new(name)]), None);
-            assert!(text.contains("a label cannot be called"), "{text}");
+            assert!(text.contains("invalid label name"), "{text}");
         }
         assert!(error(&pots().outbox("tea_pots"), None).contains("different"));
         for name in ["", "a$b", "system.x", ".a", "a."] {

@@ -1,4 +1,4 @@
-//! Labels: the names under which an event is published, when, and with what content.
+//! Labels, which decide when an entity change is published and with what payload.
 
 pub(crate) mod address;
 #[cfg(feature = "sidecar")]
@@ -22,16 +22,13 @@ pub(crate) use encoding::to_text;
 
 type ConditionFn = dyn Fn(&EventData) -> Result<bool, BoxError> + Send + Sync;
 type PayloadFn = dyn Fn(&EventData) -> Result<Option<Bson>, BoxError> + Send + Sync;
-/// Computes the address of a message.
 pub(crate) type AddressFn = dyn Fn(&Message) -> Result<Address, BoxError> + Send + Sync;
 
-/// A name under which changes are published, with the condition on which they are and the payload they
-/// carry.
+/// A name under which entity changes are published, with a condition and a payload.
 ///
-/// Conditions and payloads see the change as it is stored, whether it is published at once or days
-/// later by another process, so they must not depend on anything else. They run between publications,
-/// so they must be quick. One that fails or panics has failed for that label alone: the row says why, and when it is tried again; its
-/// other labels go out.
+/// Conditions and payloads must depend only on the change, because another process may evaluate
+/// them days later. They run on the delivery path, so they must be fast. If one fails or panics,
+/// the row records the error and that label is retried. Other labels are not affected.
 ///
 /// ```
 /// use toa_outbox::Label;
@@ -45,16 +42,15 @@ pub(crate) type AddressFn = dyn Fn(&Message) -> Result<Address, BoxError> + Send
 pub struct Label {
     name: Cow<'static, str>,
     pub(crate) condition: Arc<ConditionFn>,
-    /// What its messages carry; none: the new state.
+    /// Returns `None` to publish the entity's new state.
     pub(crate) payload: Arc<PayloadFn>,
-    /// Where its messages go on RabbitMQ, where that is another place than the component's.
     pub(crate) exchange: Option<String>,
     pub(crate) exchange_type: Option<ExchangeType>,
     pub(crate) address: Option<Arc<AddressFn>>,
 }
 
 impl Label {
-    /// A label of the caller's own: every change, carrying the new state, until told otherwise.
+    /// Creates a label that matches every change and publishes the entity's new state.
     pub fn new(name: impl Into<Cow<'static, str>>) -> Self {
         Self {
             name: name.into(),
@@ -66,34 +62,35 @@ impl Label {
         }
     }
 
-    /// `created`: the entity did not exist before.
+    /// Returns the `created` label, which matches if the entity did not exist before.
     pub fn created() -> Self {
         Self::new("created").when(|change| Ok(change.origin.is_none()))
     }
 
-    /// `updated`: the entity existed before and still does.
+    /// Returns the `updated` label, which matches if the entity existed and is not deleted.
     pub fn updated() -> Self {
         Self::new("updated")
             .when(|change| Ok(change.origin.is_some() && !is_deleted(&change.state)))
     }
 
-    /// `deleted`: the new state has `_deleted` set.
+    /// Returns the `deleted` label, which matches if `_deleted` is set and not null or `false`.
     pub fn deleted() -> Self {
         Self::new("deleted").when(|change| Ok(is_deleted(&change.state)))
     }
 
-    /// `sync`: every change.
+    /// Returns the `sync` label, which matches every change.
     pub fn sync() -> Self {
         Self::new("sync")
     }
 
-    /// `created`, `updated` and `deleted`, of which exactly one fits a change of an entity whose
-    /// creation is not its deletion.
+    /// Returns `created`, `updated` and `deleted`.
+    ///
+    /// Exactly one matches each change, unless the entity is created with `_deleted` already set.
     pub fn defaults() -> [Self; 3] {
         [Self::created(), Self::updated(), Self::deleted()]
     }
 
-    /// Publishes only the changes for which `condition` holds.
+    /// Publishes only the changes for which `condition` returns `true`.
     pub fn when(
         mut self,
         condition: impl Fn(&Change) -> Result<bool, BoxError> + Send + Sync + 'static,
@@ -105,7 +102,7 @@ impl Label {
         self
     }
 
-    /// Carries what `payload` returns instead of the new state.
+    /// Publishes the result of `payload` instead of the entity's new state.
     pub fn payload(
         mut self,
         payload: impl Fn(&Change) -> Result<Bson, BoxError> + Send + Sync + 'static,
@@ -117,19 +114,19 @@ impl Label {
         self
     }
 
-    /// Goes to this exchange, instead of that of the [component](crate::Component::exchange).
+    /// Overrides [`Component::exchange`](crate::Component::exchange) for this label.
     pub fn exchange(mut self, template: impl Into<String>) -> Self {
         self.exchange = Some(template.into());
         self
     }
 
-    /// The type of its exchange, instead of that of the [component](crate::Component::exchange_type).
+    /// Overrides [`Component::exchange_type`](crate::Component::exchange_type) for this label.
     pub fn exchange_type(mut self, exchange_type: ExchangeType) -> Self {
         self.exchange_type = Some(exchange_type);
         self
     }
 
-    /// Has this routing key and the rest of an address, instead of those of the [component](crate::Component::address).
+    /// Overrides [`Component::address`](crate::Component::address) for this label.
     pub fn address(
         mut self,
         address: impl Fn(&Message) -> Result<Address, BoxError> + Send + Sync + 'static,
@@ -138,23 +135,21 @@ impl Label {
         self
     }
 
-    /// The name.
+    /// Returns the label's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Whether it makes a message of a change.
     pub(crate) fn matches(&self, event: &EventData) -> Result<bool, BoxError> {
         catch_panic(|| (self.condition)(event))
     }
 
-    /// What that message carries instead of the new state, if anything.
     pub(crate) fn render_payload(&self, event: &EventData) -> Result<Option<Bson>, BoxError> {
         catch_panic(|| (self.payload)(event))
     }
 }
 
-/// Runs a closure of the user's. A panic counts as an error: the closure is given nothing that it could leave half-changed.
+/// Converts a panic in a user closure to an error. Unwind safe because its inputs are immutable.
 pub(crate) fn catch_panic<T>(f: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxError> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(f))
         .unwrap_or_else(|panic| Err(panic_message(&*panic).into()))
@@ -173,13 +168,12 @@ fn is_deleted(state: &Document) -> bool {
     )
 }
 
-/// The message of a panic.
 pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic
         .downcast_ref::<&str>()
         .copied()
         .or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    format!("panicked: {}", text.unwrap_or("without a text"))
+    format!("panicked: {}", text.unwrap_or("no message"))
 }
 
 #[cfg(test)]

@@ -20,79 +20,74 @@ use crate::{
     },
 };
 
-/// What a label makes of a change for one sink, or what a service sent by name. Its identity is [`row`](Self::row) and
-/// [`label`](Self::label) together.
+/// An event rendered for one sink.
+///
+/// [`row_id`](Self::row_id) and [`label`](Self::label) together identify it, for deduplication.
 #[derive(Clone, Debug)]
 pub struct Message {
-    /// The id of its row, as text.
     pub(crate) row_id: String,
     pub(crate) row: Arc<Row>,
-    /// Where the label makes a payload of its own.
     pub(crate) payload: Option<Bson>,
-    /// The payload, encoded.
     pub(crate) body: Vec<u8>,
     pub(crate) message_type: Arc<MessageType>,
-    /// What of its address depends on the message itself; of no meaning to other sinks than RabbitMQ.
+    /// Used only by the AMQP sink.
     pub(crate) address: Option<Box<Address>>,
-    /// Which attempt this is, the first is 1.
     pub(crate) attempt: u32,
-    /// Whether someone asked for it to be sent again.
     pub(crate) is_replay: bool,
-    /// Whether it is on its way for the first time, as its row was written.
     pub(crate) is_live: bool,
-    /// Where it is in the order of all commits; none where no order is kept.
     pub(crate) position: Option<Arc<str>>,
-    /// Within which it may be handed over. To be asked right before, whatever was waited for until then.
+    /// The lease deadline. Check it immediately before sending, after any wait.
     pub(crate) deadline: LeaseDeadline,
 }
 
 impl Message {
-    /// The id of the row, as text.
+    /// Returns the id of the outbox row.
     pub fn row_id(&self) -> &str {
         &self.row_id
     }
 
-    /// The name of the label, or that by which a service sent the message.
+    /// Returns the label of a change, or the name of a named event.
     pub fn label(&self) -> &str {
         &self.message_type.label
     }
 
-    /// The component, `<namespace>.<name>`.
+    /// Returns the component as `<namespace>.<name>`.
     pub fn component(&self) -> &str {
         &self.message_type.component
     }
 
-    /// The `_id` of the entity it is about, null where nobody knows.
+    /// Returns the `_id` of the changed entity or the key of a named event, or null if it has none.
     pub fn entity_id(&self) -> &Bson {
         self.row.event.entity_id()
     }
 
-    /// When the row was made, in seconds since the epoch by its writer's clock; none if nobody knows.
+    /// Returns the row's creation time by the writer's clock, in Unix seconds, if known.
     pub fn timestamp(&self) -> Option<u64> {
         u64::try_from(self.row.created_at() / 1000).ok()
     }
 
-    /// The headers of its event; those that a component adds for RabbitMQ are not among them.
+    /// Returns the event's headers, without those that the component adds for RabbitMQ.
     pub fn headers(&self) -> &Document {
         self.row.event.headers()
     }
 
-    /// What it carries, as a type of the service's own: the record after the change, unless the [label](crate::Label::payload) says otherwise, or
-    /// what was sent by name. Dates, ids and decimals are what they were in MongoDB, whatever the encoding.
+    /// Deserializes the payload, which for a change defaults to the entity's new state.
+    ///
+    /// Reads the BSON value, so dates, ids and decimals keep their types in any [`Encoding`].
     ///
     /// # Errors
     ///
-    /// What of the payload does not fit the type.
+    /// Fails if the payload does not match `T`.
     pub fn payload<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
         let custom = self.payload.clone();
         let payload = custom.unwrap_or_else(|| self.row.event.payload());
         bson::deserialize_from_bson(payload).map_err(|error| {
             let (label, row) = (self.label(), self.row_id());
-            format!("the payload of {label} of row {row} is another than expected: {error}").into()
+            format!("failed to deserialize the payload of {label} in row {row}: {error}").into()
         })
     }
 
-    /// The change that it tells of; none if it was sent by name.
+    /// Returns the entity change, or `None` for a named event.
     pub fn change(&self) -> Option<&Change> {
         match &self.row.event {
             EventData::Change(change) => Some(change),
@@ -100,8 +95,7 @@ impl Message {
         }
     }
 
-    /// All that it has on RabbitMQ: those of the event, of the component and of its address, of which a later one takes the place of
-    /// one before; and what it says of itself as a CloudEvent, where that is wanted.
+    /// Merges the event, component, address and CloudEvents headers. Later ones take precedence.
     pub(crate) fn amqp_headers(&self) -> Result<Document, BoxError> {
         let mut headers = self.headers().clone();
         let component_headers = self.message_type.headers.iter();
@@ -119,70 +113,65 @@ impl Message {
         Ok(headers)
     }
 
-    /// The payload, encoded.
+    /// Returns the encoded payload.
     pub fn body(&self) -> &[u8] {
         &self.body
     }
 
-    /// Which attempt to deliver it this is, as far as this is remembered: the first is 1. Counted are those that failed for the message
-    /// alone.
+    /// Returns the attempt number, starting at 1. Outages and failed batches are not counted.
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
 
-    /// Whether an operator asked for it to be sent again after it was given up.
+    /// Returns `true` if an operator requested this delivery with a replay.
     pub fn is_replay(&self) -> bool {
         self.is_replay
     }
 
-    /// Whether it is new: sent as its row was written, or as the change stream told of it, where order is kept within a minute of the commit.
-    /// Not if it comes from a backlog, or is tried again, or was asked for again.
+    /// Returns `true` for a new message, and `false` for a backlog, a retry or a replay.
+    ///
+    /// New messages come from the commit hook or the change stream. For an ordered sink, the commit
+    /// must be less than a minute old.
     pub fn is_live(&self) -> bool {
         self.is_live
     }
 
-    /// Where its row is in the order of all commits, as text without a meaning of its own, for sinks to which
-    /// [order](SinkOptions::ordered) is kept; what was committed before their beginning, and what is replayed, has none.
+    /// Returns the row's opaque position in [commit order](crate::SinkOptions::commit_order).
+    ///
+    /// Returns `None` for unordered sinks, for replays, and for rows that predate the sink.
     pub fn position(&self) -> Option<&str> {
         self.position.as_deref()
     }
 
-    /// How it is encoded, exactly: `application/json`, `application/msgpack` or `application/bson`.
+    /// Returns `application/json`, `application/msgpack` or `application/bson`.
     pub fn content_type(&self) -> &'static str {
         self.message_type.encoding.content_type()
     }
 }
 
-/// Before the names of a CloudEvent's attributes among the headers of AMQP.
+/// Prefix of the AMQP headers that carry CloudEvents attributes.
 /// <https://github.com/cloudevents/spec/blob/main/cloudevents/bindings/amqp-protocol-binding.md>
 const CLOUD_EVENTS_PREFIX: &str = "cloudEvents:";
 
-/// Stands in the name of an exchange for the label of each message.
 pub(crate) const LABEL_PLACEHOLDER: &str = "{label}";
 
-/// What the messages of one label have in common.
+/// The properties that all messages of one label share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MessageType {
     /// `<namespace>.<name>`.
     pub(crate) component: String,
-    /// The label.
     pub(crate) label: String,
-    /// The name of the exchange; of no meaning to other sinks, as its type and the two below. With [`LABEL`] in it where it is that of
-    /// messages by name.
+    /// AMQP only. For named events, it contains [`LABEL_PLACEHOLDER`] until rendering.
     pub(crate) exchange: String,
     pub(crate) exchange_type: ExchangeType,
-    /// How payloads are encoded.
     pub(crate) encoding: Encoding,
-    /// Whether a message no queue takes counts as not sent.
+    /// AMQP only. Treats an unroutable message as undelivered.
     pub(crate) mandatory: bool,
-    /// Headers of the user's own.
     pub(crate) headers: BTreeMap<String, String>,
-    /// Whether it is a CloudEvent, in the binary mode.
     pub(crate) cloud_events: bool,
 }
 
 impl MessageType {
-    /// That of messages that are sent by this name.
     pub(crate) fn with_label(&self, name: &str) -> Self {
         Self {
             label: name.to_owned(),

@@ -1,4 +1,4 @@
-//! What of an event is not to be stored, nor published.
+//! Removes or hashes sensitive event fields before they are stored.
 
 use std::fmt;
 
@@ -10,22 +10,18 @@ use crate::model::{
     row::{EVENT_FIELDS, EventData},
 };
 
-/// Decides which labels an event has.
 const DELETED_FIELD: &str = "_deleted";
 
-/// The least of a key, in bytes: a shorter one can be guessed as well.
+/// In bytes. A shorter key could be brute-forced.
 const MIN_KEY_LEN: usize = 16;
 
-/// A part of each event that is dropped, or replaced by its digest, before the row is written; see
-/// [`Component::redact`](crate::Component::redact). The entity keeps it.
+/// Removes or hashes an event field. See [`Component::redact`](crate::Component::redact).
 ///
-/// It is named by its path from the event: `state.email`, `input.card.number`, or `trailers` as a whole; of a message that is sent by name,
-/// `payload.email`, or `key`. A path leads through
-/// documents, and through every element of an array: `state.cups.owner` is the owner of each cup. Where there is no such
-/// field, nothing is done. A field whose own name has a dot cannot be named.
+/// The field is a dotted path such as `state.email`, `payload.card.number`, `trailers` or `key`.
+/// Paths apply to every element of an array. Missing fields are ignored, and a field with a dot in
+/// its name cannot be addressed.
 ///
-/// A path within `state` is one within `origin` too, which is the same entity a moment before, and the other way
-/// round; [`only`](Self::only) says otherwise.
+/// A rule for `state` also applies to `origin` and vice versa, except with [`only`](Self::only).
 #[derive(Clone)]
 pub struct Redact {
     path: String,
@@ -40,20 +36,22 @@ enum Method {
     Hmac { key: hmac::Key, is_short: bool },
 }
 
-/// The key does not appear.
+/// Omits the key.
 impl fmt::Debug for Redact {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let method = match self.method {
-            Method::Remove => "dropped",
-            Method::Hash => "digested",
-            Method::Hmac { .. } => "digested with a key",
+            Method::Remove => "removed",
+            Method::Hash => "hashed",
+            Method::Hmac { .. } => "hashed with a key",
         };
         write!(f, "{:?} {method}", self.path)
     }
 }
 
 impl Redact {
-    /// What is left out. The whole of `input`, `trailers`, `payload` or `key` becomes null, and the whole of `headers` empty.
+    /// Removes the field at `path`.
+    ///
+    /// A top-level `input`, `trailers`, `payload` or `key` becomes null, and `headers` is emptied.
     pub fn remove(path: impl Into<String>) -> Self {
         Self {
             path: path.into(),
@@ -62,11 +60,10 @@ impl Redact {
         }
     }
 
-    /// What is replaced by the text `sha256:<hex>`: equal values have equal digests, so that consumers can still
-    /// tell whether it changed. The digest is that of the BSON document `{ value: <the value> }` with the keys of every document
-    /// in ascending order.
+    /// Replaces the field at `path` with `sha256:<hex>`, so consumers can still detect changes.
     ///
-    /// Whoever can list what the value may be, such as all telephone numbers, finds it out by trying; see [`key`](Self::key).
+    /// The hash input is the BSON document `{ value: <the value> }` with all keys sorted. Values
+    /// from a small set, such as phone numbers, can be brute-forced: use [`key`](Self::key).
     pub fn hash(path: impl Into<String>) -> Self {
         Self {
             method: Method::Hash,
@@ -74,8 +71,9 @@ impl Redact {
         }
     }
 
-    /// With a secret of at least 16 bytes, without which the value cannot be guessed: `hmac-sha256:<hex>` of the same. All
-    /// replicas need the same key: with another one, the same event under the same id is another event.
+    /// Replaces the field with `hmac-sha256:<hex>`, keyed with a secret of at least 16 bytes.
+    ///
+    /// All instances must use the same key, or a repeated write looks like a different event.
     pub fn key(mut self, secret: impl AsRef<[u8]>) -> Self {
         let secret = secret.as_ref();
         self.method = Method::Hmac {
@@ -85,13 +83,13 @@ impl Redact {
         self
     }
 
-    /// In `state` alone, or in `origin` alone.
+    /// Applies the rule only to the path as written, not to both `state` and `origin`.
     pub fn only(mut self) -> Self {
         self.is_exact = true;
         self
     }
 
-    /// What is wrong with one of them, by its path.
+    /// Returns the path of the first invalid rule, and the reason.
     pub(crate) fn find_invalid(rules: &[Self]) -> Option<(&str, String)> {
         for (index, rule) in rules.iter().enumerate() {
             let problem = rule.error().map(str::to_owned).or_else(|| {
@@ -99,7 +97,7 @@ impl Redact {
                     .iter()
                     .find(|earlier| earlier.overlaps(rule))?;
                 Some(format!(
-                    "it and {:?} name the same; keep one of the two",
+                    "it overlaps with {:?}; remove one of the two rules",
                     earlier.path
                 ))
             });
@@ -119,13 +117,13 @@ impl Redact {
             ),
             ["state" | "origin"] => Some("it cannot be redacted as a whole; name its fields"),
             ["headers"] if !matches!(self.method, Method::Remove) => {
-                Some("headers cannot be digested as a whole; name one of them")
+                Some("headers cannot be hashed as a whole; name a single header")
             }
             ["state" | "origin", DELETED_FIELD, ..] => {
-                Some("which labels an event has depends on it, so it cannot be redacted")
+                Some("the default labels depend on `_deleted`")
             }
             names if names.iter().any(is_empty) => {
-                Some("expected names between dots, such as state.email")
+                Some("expected dot-separated field names, such as state.email")
             }
             _ if matches!(self.method, Method::Hmac { is_short: true, .. }) => {
                 Some("its key is too short; expected at least 16 bytes")
@@ -134,7 +132,7 @@ impl Redact {
         }
     }
 
-    /// Whether one of them names what the other does, or something within it.
+    /// Returns `true` if a path of one rule equals or contains a path of the other.
     fn overlaps(&self, other: &Self) -> bool {
         self.paths().iter().any(|a| {
             other
@@ -155,16 +153,11 @@ impl Redact {
         vec![path, mirror]
     }
 
-    /// What is left of an event.
-    ///
-    /// # Errors
-    ///
-    /// What BSON cannot hold has no digest.
     pub(crate) fn apply(
-        apply: &[Self],
+        rules: &[Self],
         mut event: EventData,
     ) -> Result<EventData, bson::error::Error> {
-        for rule in apply {
+        for rule in rules {
             for path in rule.paths() {
                 rule.method.redact(&mut event, &path)?;
             }
@@ -174,7 +167,6 @@ impl Redact {
 }
 
 impl Method {
-    /// Redacts what a path leads to, which begins with a part of the event.
     fn redact(&self, event: &mut EventData, path: &[&str]) -> Result<(), bson::error::Error> {
         let (part, path) = (path[0], &path[1..]);
         let value = match (event, part) {
@@ -192,7 +184,7 @@ impl Method {
             (EventData::Named(named), "key") => &mut named.key,
             _ => return Ok(()),
         };
-        // What is not there has no digest either.
+        // Null marks an absent field, so it is not hashed.
         match value {
             Bson::Null => Ok(()),
             value => self.redact_value(value, path),
@@ -205,7 +197,7 @@ impl Method {
         path: &[&str],
     ) -> Result<(), bson::error::Error> {
         match path {
-            // Headers are the only document that is named as a whole, and are dropped then.
+            // Validation allows only `headers` as a whole document, and only for removal.
             [] => document.clear(),
             [name] if matches!(self, Self::Remove) => drop(document.remove(name)),
             [name, rest @ ..] => {

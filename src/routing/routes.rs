@@ -1,4 +1,4 @@
-//! The routes of a component that this process serves: each is one label to one sink, or messages by name to one sink.
+//! The routes that this instance serves for a component.
 
 use std::{fmt, sync::Arc};
 
@@ -17,24 +17,23 @@ use crate::{
     telemetry::metrics::SinkMetrics,
 };
 
-/// Every route of a component, by sink, and the labels of each in declared order.
+/// A component's routes, grouped by sink, with labels in declaration order.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     pub(crate) list: Vec<Route>,
 }
 
-/// What one sink is sent of a component under one label, or by names that fit one pattern.
+/// Connects one label, or one pattern of named events, to one sink.
 #[derive(Clone)]
 pub(crate) struct Route {
     pub(crate) id: RouteId,
-    /// Makes its messages of changes; none where it carries messages by name alone.
+    /// `None` for a route of named events.
     label: Option<Label>,
-    /// Where its messages go, if that is RabbitMQ and depends on each of them.
+    /// Set only for the AMQP sink.
     address: Option<Arc<AddressFn>>,
     pub(crate) message_type: Arc<MessageType>,
-    /// What was made before is not owed to it, in milliseconds since the epoch.
+    /// Rows created before this time, in Unix milliseconds, are skipped.
     pub(crate) start_at: Option<i64>,
-    /// Whether its sink is given its rows in the order of their commits.
     pub(crate) is_ordered: bool,
 }
 
@@ -49,8 +48,8 @@ impl fmt::Debug for Route {
 /// Neither `name` nor the pattern in the route's label includes the component. Instances may know
 /// one outbox under different component names, and must still agree on the routes of a row.
 ///
-/// Each pattern of a sink is a route of its own. So if a pattern is added, rows owe it at once, also while replicas run that do not know it
-/// yet: one route for all names would be done as soon as one of those had sent nothing.
+/// Each pattern is a separate route, so a new pattern stays outstanding during a rolling deploy.
+/// With a shared route, an older instance would complete the delivery without sending anything.
 pub(crate) fn matches_name(route: &RouteId, name: &str) -> bool {
     match route.label.strip_prefix(NAMED_PREFIX) {
         Some("") => true,
@@ -61,11 +60,11 @@ pub(crate) fn matches_name(route: &RouteId, name: &str) -> bool {
     }
 }
 
-/// Whether a route carries all messages by name that another one to the same sink does.
+/// Returns `true` if `route` carries every named event that `other` carries to the same sink.
 fn covers(route: &RouteId, other: &RouteId) -> bool {
     let pattern = other.label.strip_prefix(NAMED_PREFIX);
     let pattern = pattern.and_then(|rest| rest.strip_prefix(':'));
-    // The other pattern is read as a name: only a star fits its stars, since no text between two stars has one.
+    // Matching `other`'s pattern as a name is sound, because only a `*` can match a literal `*`.
     route.sink == other.sink && pattern.is_some_and(|pattern| matches_name(route, pattern))
 }
 
@@ -89,14 +88,14 @@ impl Route {
         }
     }
 
-    /// Whether the row was made before anything was owed to this route. An id that the service has chosen may be older than its row.
+    /// Also checks `pending`, because a caller-supplied id can be older than its row.
     pub(crate) fn starts_after(&self, row: &Row) -> bool {
         self.start_at
             .is_some_and(|start| row.created_at() < start && row.pending < start)
     }
 
-    /// The name under which it would publish an event: the label of a change, or the name of a message. None if it has nothing to do with
-    /// such events. The label may still make no message of this change.
+    /// Returns the label or event name that this route would publish `event` under, if any. Does
+    /// not evaluate the label's condition.
     pub(crate) fn event_name<'a>(&'a self, event: &'a EventData) -> Option<&'a str> {
         match event {
             EventData::Change(_) => self.label.as_ref().map(Label::name),
@@ -104,7 +103,6 @@ impl Route {
         }
     }
 
-    /// Whether it makes a message of an event.
     fn matches(&self, event: &EventData) -> Result<bool, BoxError> {
         match (event, &self.label) {
             (EventData::Change(_), Some(label)) => label.matches(event),
@@ -112,8 +110,8 @@ impl Route {
         }
     }
 
-    /// The one place where a message is made of a row, to leave within `term`. There is none where the condition of the label does not hold.
-    /// `is_whole` where the sink wants the whole event for a body, whatever the payload of the label.
+    /// Renders `row`, or returns `None` if the route does not match it. With `full_event`, the body
+    /// is the whole event instead of the label's payload.
     pub(crate) fn render(
         &self,
         row: &Arc<Row>,
@@ -159,20 +157,17 @@ impl Route {
     }
 }
 
-/// A set of a component's routes, a bit each in their order.
+/// A bit set of indexes into [`Routes::list`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct RouteSet(u128);
 
 impl RouteSet {
-    /// The most routes there can be.
     pub(crate) const CAPACITY: usize = u128::BITS as usize;
 
-    /// Whatever there may be.
     pub(crate) fn all() -> Self {
         Self(u128::MAX)
     }
 
-    /// One alone.
     pub(crate) fn single(index: usize) -> Self {
         Self(1 << index)
     }
@@ -201,7 +196,6 @@ impl RouteSet {
         self.0 == 0
     }
 
-    /// Their numbers, in declared order.
     pub(crate) fn iter(self) -> impl Iterator<Item = usize> {
         let mut bits = self.0;
         std::iter::from_fn(move || {
@@ -212,7 +206,6 @@ impl RouteSet {
     }
 }
 
-/// By their numbers.
 impl FromIterator<usize> for RouteSet {
     fn from_iter<I: IntoIterator<Item = usize>>(routes: I) -> Self {
         let mut set = Self::default();
@@ -222,23 +215,22 @@ impl FromIterator<usize> for RouteSet {
 }
 
 impl Routes {
-    /// The same, unless there are too many.
     pub(crate) fn check_limit(self, component: String) -> Result<Self> {
         match self.list.len() {
             0..=RouteSet::CAPACITY => Ok(self),
             count => Err(Error::Component {
                 component,
                 problem: format!(
-                    "{count} labels to sinks, each counted once a sink; at most {}. A pattern that \
-                     starts with `*` can count more than once: spell out the component",
+                    "found {count} routes (one per label and sink), expected at most {}; a pattern \
+                     that starts with `*` can add several routes, so spell out the component",
                     RouteSet::CAPACITY
                 ),
             }),
         }
     }
 
-    /// Serves those of the `registered` routes too that its own patterns cover: rows may owe them, or have dead letters of them, from before a pattern
-    /// was made wider.
+    /// Adds the `registered` routes that a local pattern covers. After a pattern is widened, rows
+    /// can still have deliveries or dead letters on the narrower route.
     pub(crate) fn adopt_covered<'a>(&mut self, registered: impl Iterator<Item = &'a RouteId>) {
         for route in registered {
             let wider = self.list.iter().find(|wider| covers(&wider.id, route));
@@ -256,30 +248,27 @@ impl Routes {
         }
     }
 
-    /// Those to one sink, to be changed.
     pub(crate) fn for_sink_mut(&mut self, sink: &str) -> impl Iterator<Item = &mut Route> {
         let routes = self.list.iter_mut();
         routes.filter(move |route| &*route.id.sink == sink)
     }
 
-    /// Those to one sink.
     pub(crate) fn for_sink(&self, sink: &str) -> RouteSet {
         self.select(|route| &*route.id.sink == sink)
     }
 
-    /// Those that are as `expected`.
     pub(crate) fn select(&self, predicate: impl Fn(&Route) -> bool) -> RouteSet {
         let routes = self.list.iter().enumerate();
         let matching = routes.filter(|(_, route)| predicate(route));
         matching.map(|(index, _)| index).collect()
     }
 
-    /// The number of a route; none where it is not served here.
     pub(crate) fn index_of(&self, id: &RouteId) -> Option<usize> {
         self.list.iter().position(|route| route.id == *id)
     }
 
-    /// Whether a route makes no message of an event, as far as it is known here. What a label makes of a change does not depend on the sink.
+    /// Returns `true` if `route` is known not to match `event`. A label's condition is the same for
+    /// all sinks, so any local route with that label can evaluate it.
     pub(crate) fn filters_out(&self, route: &RouteId, event: &EventData) -> bool {
         if route.kind() != event.kind() {
             return true;
@@ -297,13 +286,12 @@ impl Routes {
         }
     }
 
-    /// `<namespace>.<name>`; nothing where there is no route.
     pub(crate) fn component(&self) -> &str {
         let first = self.list.first();
         first.map_or("", |first| &first.message_type.component)
     }
 
-    /// Handles for what becomes of the messages to one sink, the labels numbered as the routes are.
+    /// Creates the metric handles for `sink`, indexed like the routes.
     pub(crate) fn metrics(&self, sink: &str) -> SinkMetrics {
         let is_for_sink = |route: &Route| *route.id.sink == *sink;
         let labels = self.list.iter();
@@ -311,8 +299,8 @@ impl Routes {
         SinkMetrics::new(self.component(), sink, labels)
     }
 
-    /// Those that carry changes, or messages by name, whichever an event is: it owes no others. All where there is none of these, so that
-    /// somebody sees to an event that nobody wants.
+    /// Returns the routes for the event's kind. If there are none, returns all routes, so that an
+    /// instance still picks up the row and completes it.
     pub(crate) fn candidates(&self, event: &EventData) -> RouteSet {
         let routes = self.select(|route| route.id.kind() == event.kind());
         if routes.is_empty() {
@@ -322,7 +310,6 @@ impl Routes {
         }
     }
 
-    /// Their ids.
     pub(crate) fn ids(&self, set: RouteSet) -> Vec<RouteId> {
         let ids = set.iter().filter_map(|index| self.list.get(index));
         ids.map(|route| route.id.clone()).collect()
@@ -344,7 +331,7 @@ mod tests {
         assert!(!covers("*:placed", "*:p*"));
         assert!(!covers("*:order.*d", "*:order.*"));
         assert!(!covers("*:*.placed", "*"));
-        assert!(!covers("*", "placed"), "a change");
+        assert!(!covers("*", "placed"), "change routes are never covered");
     }
 
     #[test]

@@ -1,18 +1,11 @@
-//! AMQP 0-9-1: confirmed publication to durable exchanges.
+//! The AMQP 0-9-1 sink, which publishes to durable exchanges with publisher confirms.
 //!
-//! ```text
-//!   Amqp ── deliver ──► Session (one connection's life)
-//!     │                    └─ for each exchange, declared before use:
-//!     │                         ├─ main       the channel that everything goes on
-//!     │                         ├─ mandatory  that of messages that have to get into a queue, in rounds; one more for each round that hangs
-//!     │                         └─ isolated   that of suspects, one at a time
-//!     └─ run ── connects, waits for the connection to end, connects again
-//! ```
+//! Each connection has a [`Session`] with separate channels per exchange: `main` for ordinary
+//! messages, `mandatory` for messages that must reach a queue, and `isolated` for messages
+//! suspected of closing a channel. Backoff and in-flight limits in [`exchange`] outlive it.
 //!
-//! What is known of an [exchange] outlives the connection: whether it rests, and how much may be on its way to it.
-//!
-//! The client's own recovery is not used: a connection that ends resolves everything on it as not
-//! sent, and the next one begins anew. *Sent* means an ack whose message was not returned.
+//! lapin's automatic recovery is not used. When a connection ends, its unconfirmed messages count
+//! as undelivered and a new session starts.
 
 mod backoff;
 mod channel;
@@ -47,46 +40,44 @@ pub(crate) use exchange::{ExchangeIssue, ExchangeIssues};
 #[cfg(feature = "sidecar")]
 pub(crate) use monitor::ConnectionState;
 
-/// How it ends what it says of an exchange whose messages nobody gets.
+/// Suffix of the health issue for an exchange that drops unroutable messages.
 pub(crate) const DROPPED_SUFFIX: &str = "its messages are dropped";
 
-/// The least time from one connection to the next: a connection the broker keeps ending is not a loop.
+/// Minimum time between connections, to avoid a tight reconnect loop.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The AMQP sink: a connection that is kept up for as long as a handle to it exists.
+/// The AMQP sink. It reconnects automatically for as long as a handle exists.
 ///
-/// Handles are cheap to clone, and several outboxes may share one connection and with it the cap on
-/// what is in flight.
+/// Handles are cheap to clone. Outboxes that share one also share its connection and its in-flight
+/// limit.
 #[derive(Clone)]
 pub struct Amqp {
     shared: Arc<Shared>,
-    /// The connection, while there is one. It holds `shared`, so it does not stand in there: neither would ever be dropped.
+    /// Kept outside `shared`, which the session references, to avoid an `Arc` cycle.
     session: watch::Sender<Option<Arc<Session>>>,
-    /// Cancelled when its loop has ended.
     stopped: CancellationToken,
     _stop_guard: Arc<DropGuard>,
 }
 
-/// What its handles, its loop and its connections share.
 struct Shared {
     nodes: Vec<Node>,
     interval: Duration,
     confirm_timeout: Duration,
     in_flight: InFlightLimit,
     exchanges: Exchanges,
-    /// Whether there is a connection.
     availability: watch::Sender<Availability>,
     monitor: ConnectionMonitor,
 }
 
 impl Amqp {
-    /// Connects to the brokers of the settings, in the background and for as long as a handle exists.
-    /// Must be called within a tokio runtime.
+    /// Starts connecting in the background to the brokers in `settings`.
+    ///
+    /// Must be called within a tokio runtime. An unreachable broker is retried indefinitely.
     ///
     /// # Errors
     ///
-    /// [`Error::Setting`](crate::Error::Setting) if there is no URI or one of them is none, and for a certificate
-    /// or key that cannot be used. That a broker cannot be reached is no error: it is tried again.
+    /// Returns [`Error::Setting`](crate::Error::Setting) if no URI is set, or if a setting such as
+    /// a URI, certificate or key is invalid.
     pub fn start(settings: &Settings) -> Result<Self> {
         settings.validate("builder")?;
         let shared = Arc::new(Shared {
@@ -115,43 +106,41 @@ impl Amqp {
         Ok(amqp)
     }
 
-    /// Whether there is a connection. It may be blocked.
+    /// Returns `true` if connected, even if the broker is blocking the connection.
     pub fn is_connected(&self) -> bool {
         self.session.borrow().is_some()
     }
 
-    /// Waits until there is a connection. Cancel safe.
+    /// Waits until the sink is connected. Cancel safe.
     pub async fn connected(&self) {
         let mut session = self.session.subscribe();
-        // The sender lives as long as this handle.
+        // Cannot fail, because `self` owns the sender.
         let _ = session.wait_for(Option::is_some).await;
     }
 
-    /// How the connection is; it is not up before it says so.
     #[cfg(feature = "sidecar")]
     pub(crate) fn state(&self) -> watch::Receiver<ConnectionState> {
         self.shared.monitor.state.subscribe()
     }
 
-    /// What is wrong with which exchange at the moment: those that take nothing, and those that have no queue.
+    /// Subscribes to the set of exchanges that are failing or have no queue.
     pub(crate) fn exchange_issues(&self) -> watch::Receiver<ExchangeIssues> {
         self.shared.exchanges.issues.subscribe()
     }
 
-    /// How many rows may be on their way to the broker, for all who share the connection.
     pub(crate) fn in_flight(&self) -> &InFlightLimit {
         &self.shared.in_flight
     }
 }
 
 impl Transport for Amqp {
-    /// There is no time limit: what bounds it is the life of the connection, and on one that is not blocked the confirm timeout.
+    /// Bounded only by the confirm timeout, which does not run while the connection is blocked.
     fn deliver(&self, message: Message) -> BoxFuture<'_, SendResult> {
         let session = self.session.borrow().clone();
         async move {
             match session {
                 Some(session) => session.deliver(message).await,
-                None => SendResult::unavailable("there is no connection to the broker"),
+                None => SendResult::unavailable("not connected to the broker"),
             }
         }
         .boxed()
@@ -183,7 +172,7 @@ impl Transport for Amqp {
                 }
             },
         );
-        // Without a connection, what is known of exchanges is old.
+        // Exchange issues are stale while the connection is down.
         match self.shared.monitor.health_issue() {
             Some(issue) => vec![(super::IssueScope::Sink, issue)],
             None => entries.collect(),
@@ -194,7 +183,6 @@ impl Transport for Amqp {
         &self.stopped
     }
 
-    /// Cuts the connection. It is built anew.
     fn abort(&self) {
         if let Some(session) = self.session.borrow().as_ref() {
             session.abort();
@@ -230,12 +218,11 @@ impl Shared {
                 "lost the connection to the broker"
             );
             let delay = tokio::time::sleep_until(reconnect_at);
-            // None if it is to stop, with which the loop ends.
             let _ = stop.run_until_cancelled(delay).await;
         }
     }
 
-    /// Tries the nodes in turn for as long as it takes, at least every two seconds.
+    /// Tries the nodes in turn until one connects, waiting at most two seconds between rounds.
     async fn connect(&self) -> BrokerConnection {
         let mut backoff = ExponentialBuilder::default()
             .with_min_delay(Duration::from_millis(100))
@@ -252,9 +239,9 @@ impl Shared {
                 };
                 let address = node.address();
                 self.monitor.on_disconnected(format!("{address}: {error}"));
-                // By its cause, so that one that takes another's place is not kept quiet.
-                log_throttle.log(&format!("{address}: {error}"), |times| {
-                    tracing::warn!(address, %error, times, "cannot connect to the broker, trying on");
+                // Throttle per error, so that a different error is logged immediately.
+                log_throttle.log(&format!("{address}: {error}"), |count| {
+                    tracing::warn!(address, %error, count, "cannot connect to the broker, retrying");
                 });
             }
             tokio::time::sleep(backoff.next().unwrap_or_default()).await;

@@ -1,4 +1,4 @@
-//! One call of a sink of the application's own, whatever it does.
+//! Calls [`Sink::send`](super::Sink::send) with a timeout and panic isolation.
 
 use std::{
     future::pending,
@@ -13,24 +13,23 @@ use tokio::time::Instant;
 use super::{DynSink, Outcome, Unavailable};
 use crate::routing::message::Message;
 
-/// Why a batch, or the part of it that was tried, was not delivered.
+/// Why a batch was not delivered.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum BatchError {
-    /// The sink, or one of the messages.
+    /// The sink or one of the messages failed.
     Failed(String),
-    /// The destination will take none of them, perhaps for the company of one; or there is one alone that may never leave.
+    /// Every message was rejected, possibly because of one, or one message exceeds the size limit.
     Rejected(String),
-    /// Nobody, the destination was not there.
+    /// The destination was unreachable.
     Unavailable(String),
-    /// Nobody: it was told to end.
+    /// The send was cancelled or its lease expired.
     Aborted,
-    /// Nobody: it may not leave before then.
+    /// The batch may not be sent before this time.
     RateLimited(Instant),
-    /// Nobody: the sink is paused.
     Paused,
 }
 
-/// Gives these messages to the sink, and what it answers for each. Dropped, they count as not delivered.
+/// Sends a batch and returns one outcome per message. If cancelled, none count as delivered.
 pub(super) async fn try_send(
     sink: &dyn DynSink,
     messages: &[Message],
@@ -49,30 +48,30 @@ pub(super) async fn try_send(
     let mut delivery = PanicSafe(AssertUnwindSafe(delivery).catch_unwind().boxed());
     let outcomes = match tokio::time::timeout(timeout, &mut delivery.0).await {
         Ok(Ok(result)) => result?,
-        Ok(Err(_)) => return Err(BatchError::Failed("it panicked".into())),
-        Err(_) => return Err(BatchError::Failed(format!("no answer within {timeout:?}"))),
+        Ok(Err(_)) => return Err(BatchError::Failed("the sink panicked".into())),
+        Err(_) => return Err(BatchError::Failed(format!("timed out after {timeout:?}"))),
     };
     if outcomes.len() != messages.len() {
         let (actual, expected) = (outcomes.len(), messages.len());
-        let reason = format!("it gave {actual} answers for {expected} messages");
+        let reason = format!("the sink returned {actual} outcomes for {expected} messages");
         return Err(BatchError::Failed(reason));
     }
     check_all_rejected(outcomes)
 }
 
-/// A delivery whose panics are its own, also when it is ended before it is over.
+/// Catches panics raised while the inner future is dropped.
 struct PanicSafe<'a, T: Send + 'a>(BoxFuture<'a, T>);
 
 impl<T: Send> Drop for PanicSafe<'_, T> {
     fn drop(&mut self) {
         let delivery = replace(&mut self.0, pending().boxed());
-        // The panic has been told of by the hook for panics.
+        // The panic hook has already reported the panic.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(delivery)));
     }
 }
 
-/// The verdicts, unless all of several messages were rejected: then why the first was. That all are to be tried again is said
-/// of the destination: to try them in parts would only ask it more often.
+/// Converts a fully rejected batch of several messages to an error, so that it is bisected. A batch
+/// of `Retry` outcomes indicates an outage, where bisecting would only add load.
 fn check_all_rejected(outcomes: Vec<Outcome>) -> Result<Vec<Outcome>, BatchError> {
     let is_rejected = |outcome: &Outcome| matches!(outcome, Outcome::Reject(_));
     let all_rejected = outcomes.len() > 1 && outcomes.iter().all(is_rejected);

@@ -5,8 +5,8 @@ use std::{io, net::SocketAddr, time::Duration};
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Tries the addresses, and returns the first connection. The next address is tried when the one before has failed, or has not answered within its
-/// share of the time. A distant one may still answer after that.
+/// Returns the first successful connection. Each attempt starts when the previous one fails or uses
+/// up its share of `timeout`. Earlier attempts keep running.
 pub(super) async fn connect_any<T, F>(
     addresses: Vec<SocketAddr>,
     timeout: Duration,
@@ -19,7 +19,7 @@ where
         timeout / addresses.len().max(1) as u32,
         Instant::now() + timeout,
     );
-    let mut last_error = io::Error::other("the host has no address");
+    let mut last_error = io::Error::other("the host name resolved to no addresses");
     let (mut addresses, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
     loop {
         attempts.extend(addresses.next().map(&connect));
@@ -39,7 +39,7 @@ where
 mod tests {
     use super::*;
 
-    /// Whether one of these addresses is reached within `millis`. Each answers after as many milliseconds as the number of its port.
+    /// Returns `true` if a connection succeeds within `millis`. Each port is its latency in ms.
     async fn connects(ports: &[u16], millis: u64) -> bool {
         let address = |port: &u16| SocketAddr::from(([127, 0, 0, 1], *port));
         let connect = |address: SocketAddr| async move {
@@ -55,7 +55,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unresponsive_address_falls_back_to_next() {
         assert!(connects(&[60_000, 1], 10_000).await);
-        assert!(connects(&[60_000, 1], 500).await, "in a short time");
+        assert!(connects(&[60_000, 1], 500).await, "with a short timeout");
     }
 
     #[tokio::test(start_paused = true)]

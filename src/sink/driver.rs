@@ -1,18 +1,11 @@
-//! Gives a sink of the application's own what comes, many at once, and finds the one that fails.
+//! Drives a [`Sink`]: batching, bisection, backoff, rate limiting and pausing.
 //!
-//! ```text
-//!   deliver ──► queue ──► batch ──► Sink::deliver ──┬─ answered ──► next batch
-//!   deliver ──►                         ▲           └─ failed
-//!                                       │                │
-//!                                    halves ◄────────────┴── alone: it is the one. Rest; what came with it goes later
-//! ```
+//! Each sink has one task that sends one batch at a time, which preserves order within a row and
+//! keeps a hung sink from blocking others. In-process handlers are instead called concurrently, one
+//! message per call. Ordered delivery bypasses the queue through [`Shared::send_batch`].
 //!
-//! Before that a batch is cut to what the sink takes at once, and to what may go of a backlog ([`pacing`]). Who keeps an order of
-//! his own gives his batches beside the queue; they take turns with those from it.
-//!
-//! One batch at a time, from one task: the order within a row is kept, and a sink that hangs holds up nobody else. Only handlers in the
-//! service are called for many messages at a time, each by itself. A message that fails is settled as owed and has to come again; it is not
-//! kept here.
+//! A failed batch is bisected until the failing message is isolated, and then the sink backs off.
+//! The driver does not retain failed messages: they stay outstanding in the outbox.
 
 mod throttle;
 
@@ -51,26 +44,22 @@ use crate::{
     routing::message::Message,
 };
 
-/// The most messages of one batch.
 const MAX_BATCH_SIZE: usize = 100;
 
-/// How long a sink rests after it failed for the first time.
 pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The longest a sink may ask to be left alone.
+/// Upper bound for a delay requested by a sink.
 pub(crate) const MAX_RETRY_AFTER: Duration = Duration::from_secs(86_400);
 
-/// What is said of a message that was not tried.
-const SINK_UNAVAILABLE: &str = "held back, the sink takes nothing at the moment";
+/// The reason reported for a message that was not attempted.
+const SINK_UNAVAILABLE: &str = "not sent: the sink is temporarily unavailable";
 
-/// Why a backlog goes slowly.
-const RATE_LIMITED: &str =
-    "what has waited for the sink is sent slowly, as its limits after an outage say";
+const RATE_LIMITED: &str = "backlog delivery is rate limited";
 
-/// The worker says this of a message that it took back before its turn.
-const LEASE_EXPIRED: &str = "its turn did not come before the right to deliver it ended";
+/// The reason reported for a message that was withdrawn from the queue.
+const LEASE_EXPIRED: &str = "the lease expired while the message was queued";
 
-/// Any sink, whatever its type.
+/// A dyn-compatible version of [`Sink`].
 pub(crate) trait DynSink: Send + Sync {
     fn send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Result<Vec<Outcome>, BoxError>>;
 
@@ -93,46 +82,43 @@ impl<S: Sink> DynSink for S {
     }
 }
 
-/// A handle to a sink of the application's own, whose loop runs for as long as one exists.
+/// A handle to a sink's driver task, which stops when the last handle is dropped.
 #[derive(Clone)]
 pub(crate) struct SinkDriver {
     shared: Arc<Shared>,
     queue: mpsc::UnboundedSender<QueuedMessage>,
-    /// Cancelled when its loop has ended.
     stopped: CancellationToken,
     _stop_guard: Arc<DropGuard>,
 }
 
-/// What its handles and its loop share.
 pub(crate) struct Shared {
     name: Arc<str>,
     sink: Arc<dyn DynSink>,
-    /// Held while a batch is with the sink, whether it comes from the queue or from who keeps an order of his own. What may leave is found out,
-    /// counted and sent in one turn, so that a limit is that of all together.
+    /// Serializes queued and ordered batches. Held across admission and sending, so that the rate
+    /// limit covers both kinds.
     send_lock: Mutex<()>,
-    /// Of all that it is given, by whomever.
     throttle: std::sync::Mutex<Throttle>,
-    /// What it takes, besides a pause that it has not seen yet.
+    /// May briefly lag behind `pause_state`.
     availability: watch::Sender<Availability>,
     pause_state: watch::Sender<PauseState>,
-    /// How often what was under way was cut.
+    /// Incremented by each abort.
     abort_epoch: watch::Sender<u64>,
-    /// Why it failed last, if it has accepted nothing since.
+    /// The last failure since the last successful delivery.
     last_error: std::sync::Mutex<Option<String>>,
     kind: SinkKind,
     timeout: Duration,
 }
 
 struct QueuedMessage {
-    /// Whoever takes it first decides: the loop delivers it, or its worker withdraws it.
+    /// Taken either by the driver to send it or by the caller to withdraw it, whichever is first.
     message: Arc<std::sync::Mutex<Option<Message>>>,
     reply: oneshot::Sender<SendResult>,
-    /// How many cuts there were when it came: with the next it may not leave any more.
+    /// The abort epoch at enqueue time. The message is dropped if the epoch changes.
     epoch: u64,
 }
 
 impl SinkDriver {
-    /// The handle and its loop.
+    /// Returns the handle and the task, which the caller must spawn.
     pub(crate) fn new(
         name: &str,
         sink: Arc<dyn DynSink>,
@@ -173,16 +159,15 @@ impl SinkDriver {
         };
         let run = async move {
             let _guard = guard;
-            // None where the last handle was dropped.
             let _ = stop.run_until_cancelled(task.run()).await;
         };
         (driver, run.boxed())
     }
 
-    /// What is said of a message that its loop has dropped: why the sink takes nothing, if that is known.
+    /// Returns the result for a message that the task dropped without sending.
     fn unsent_result(&self) -> SendResult {
         if self.stopped.is_cancelled() {
-            return SendResult::unavailable("the loop of this sink has died");
+            return SendResult::unavailable("the sink's driver task stopped unexpectedly");
         }
         let fallback = match *self.shared.availability.borrow() {
             Availability::FreshOnly => RATE_LIMITED,
@@ -211,7 +196,6 @@ impl Transport for SinkDriver {
             reply,
             epoch: self.shared.abort_epoch(),
         };
-        // Refused, it is dropped, and with it whoever could answer.
         let _ = self.queue.send(queued);
         let future = async move {
             tokio::select! {
@@ -219,7 +203,7 @@ impl Transport for SinkDriver {
                 result = &mut receiver => return result.unwrap_or_else(|_| self.unsent_result()),
                 () = deadline.expired() => {}
             }
-            // Another replica may send the row now.
+            // The lease expired, so another instance may now deliver the row.
             let is_withdrawn = lock(&message).take().is_some();
             if is_withdrawn {
                 SendResult::unavailable(LEASE_EXPIRED)
@@ -248,22 +232,22 @@ impl Shared {
         &self.name
     }
 
-    /// How often it was cut: what is under way then is cut by the next.
+    /// Returns the current epoch, for use with [`Self::send_batch`].
     pub(crate) fn abort_epoch(&self) -> u64 {
         *self.abort_epoch.borrow()
     }
 
-    /// This replica takes over rows that another has delivered until now.
+    /// Records that this instance took over rows from another one.
     pub(crate) fn on_takeover(&self) {
         lock(&self.throttle).reset_fresh_window(now_millis());
     }
 
-    /// The destination is down, as who keeps an order of his own has found out.
+    /// Records an outage detected by ordered delivery.
     pub(crate) fn on_outage(&self) {
         lock(&self.throttle).on_outage();
     }
 
-    /// A pause that its destination asked for and that nobody knows of but this process.
+    /// Returns a pause that was requested locally but is not yet stored in the registry.
     pub(crate) fn requested_pause(&self) -> Option<Pause> {
         match &*self.pause_state.borrow() {
             PauseState::Requested(pause) => Some(pause.clone()),
@@ -271,15 +255,15 @@ impl Shared {
         }
     }
 
-    /// Waits until there is one. Cancel safe.
+    /// Waits until a pause is requested. Cancel safe.
     pub(crate) async fn pause_requested(&self) {
         let is_requested =
             |pause_state: &PauseState| matches!(pause_state, PauseState::Requested(_));
-        // The sender lives as long as this.
+        // Cannot fail, because `self` owns the sender.
         let _ = self.pause_state.subscribe().wait_for(is_requested).await;
     }
 
-    /// Waits until it is not paused. Cancel safe.
+    /// Waits until the sink is not paused. Cancel safe.
     pub(crate) async fn resumed(&self) {
         let is_running = |pause_state: &PauseState| *pause_state == PauseState::Running;
         let _ = self.pause_state.subscribe().wait_for(is_running).await;
@@ -289,7 +273,7 @@ impl Shared {
         *self.pause_state.borrow() == PauseState::Running
     }
 
-    /// Whether it is paused, as the replicas have it. What its destination asks for stays until it is written down.
+    /// Applies the registry's pause state. A locally requested pause lasts until it is stored.
     pub(crate) fn set_paused(&self, is_paused: bool) {
         self.pause_state.send_if_modified(|pause_state| {
             match (is_paused, &*pause_state) {
@@ -297,7 +281,7 @@ impl Shared {
                     *pause_state = PauseState::Paused
                 }
                 (false, PauseState::Paused) => {
-                    // Before anything can leave: the operator has decided for all replicas, whichever of them was told to pause.
+                    // Clear the outage before sending restarts. A resume applies to all instances.
                     lock(&self.throttle).on_resume(now_millis());
                     *pause_state = PauseState::Running;
                 }
@@ -305,21 +289,21 @@ impl Shared {
             }
             true
         });
-        // Its loop opens it again.
+        // On resume, the driver task restores availability.
         if is_paused {
             self.set_availability(Availability::Closed);
         }
     }
 
-    /// Takes nothing until it is resumed: its destination asks for that, or an operator is to decide about a backlog.
+    /// Pauses the sink at the destination's request, or to await approval of a backlog.
     fn pause(&self, pause: Pause) {
         let circuit = &pause.circuit;
         tracing::error!(
             sink = &*self.name,
             circuit,
             reason = pause.reason,
-            advice_seconds = pause.retry_after_seconds,
-            "a sink is paused, what it is owed stays in the outbox; resume it with: \
+            retry_after_seconds = pause.retry_after_seconds,
+            "sink paused, messages stay in the outbox; resume it with: \
              toa-outbox sinks resume {} --circuit {circuit}",
             self.name,
         );
@@ -331,14 +315,13 @@ impl Shared {
         self.set_availability(Availability::Closed);
     }
 
-    /// Tells what it takes, if that is news.
     fn set_availability(&self, availability: Availability) {
         self.availability
             .send_if_modified(|current| std::mem::replace(current, availability) != availability);
     }
 
-    /// Gives these to the sink, once no other batch is with it, if they may leave then; unless it is cut, or has been since there
-    /// were so many `cuts`.
+    /// Sends a batch once the sink is free, subject to leases, pausing and the rate limit. Returns
+    /// [`BatchError::Aborted`] as soon as the abort epoch differs from `epoch`.
     pub(crate) async fn send_batch(
         &self,
         messages: &[Message],
@@ -350,7 +333,7 @@ impl Shared {
                 SinkKind::Sink => Some(self.send_lock.lock().await),
                 SinkKind::Consumer => None,
             };
-            // Whose turn it was may have taken long.
+            // A lease may have expired while waiting for the lock.
             if !leases_valid(messages) {
                 return Err(BatchError::Aborted);
             }
@@ -370,7 +353,7 @@ impl Shared {
         }
     }
 
-    /// Whether these may leave now; if so, they have been counted.
+    /// Checks the pause state and reserves rate limit capacity for the batch.
     fn admit(&self, messages: &[Message]) -> Result<(), BatchError> {
         if !self.is_running() {
             return Err(BatchError::Paused);
@@ -382,8 +365,8 @@ impl Shared {
         result
     }
 
-    /// Pauses the sink where its destination asks for that, or an operator is to see a canary first. Before anyone else has his turn, so that
-    /// nothing follows.
+    /// Pauses the sink if an outcome requests it or a canary needs approval. Runs under
+    /// `send_lock`, so that no other batch is sent first.
     fn on_outcomes(&self, messages: &[Message], outcomes: &[Outcome]) {
         for (message, outcome) in messages.iter().zip(outcomes) {
             let pause = match outcome {
@@ -399,33 +382,31 @@ impl Shared {
                 _ => None,
             };
             if let Some(pause) = pause {
-                // The first one counts. What is said of the others asks for the same.
+                // Only the first pause is recorded.
                 return self.pause(pause);
             }
         }
     }
 
-    /// How many of these go together, from the first on; at least one.
+    /// Returns how many leading messages to send together, at least one.
     pub(crate) fn batch_len(&self, messages: &[Message]) -> usize {
         let max_len = lock(&self.throttle).batch_len(messages);
         let batch_len = || self.sink.batch_len(&messages[..max_len]);
-        // One that panics is asked for all of them, and is halved if it does not take them.
+        // If the sink panics, try the whole batch and rely on bisection.
         let count = catch_unwind(AssertUnwindSafe(batch_len)).unwrap_or(max_len);
         count.clamp(1, max_len)
     }
 }
 
-/// The loop of one sink.
 struct DriverTask {
     shared: Arc<Shared>,
     inbox: mpsc::UnboundedReceiver<QueuedMessage>,
-    /// The longest it rests of its own accord.
+    /// Caps exponential backoff, but not delays that the sink requests.
     max_backoff: Duration,
-    /// When its rest is over.
     backoff_until: Option<Instant>,
-    /// How often it has failed since it last accepted something.
+    /// Consecutive failures since the last successful delivery.
     failures: u32,
-    /// The most messages that go together: fewer while [one of them may be to blame](Self::narrow).
+    /// The current batch size limit. See [`Self::shrink_batch`].
     batch_size: usize,
     log_throttle: LogThrottle,
 }
@@ -447,7 +428,7 @@ impl DriverTask {
                 Some((mut batch, result)) = in_flight.next() => match result {
                     Ok(outcomes) => self.apply_outcomes(&mut batch, 0..1, outcomes),
                     Err(BatchError::Failed(reason)) => self.apply_outcomes(&mut batch, 0..1, vec![Outcome::Retry(reason)]),
-                    // The handler was not called, or was cut off. The row still owes the message.
+                    // The handler was skipped or aborted, so the message stays outstanding.
                     Err(_) => {}
                 },
                 count = self.inbox.recv_many(&mut queued, capacity), if capacity > 0 => match self.shared.kind {
@@ -468,7 +449,7 @@ impl DriverTask {
         }
     }
 
-    /// Makes a batch of those that may still leave.
+    /// Builds a batch, dropping messages that were withdrawn or aborted, or whose lease expired.
     fn build_batch(&self, queued: impl Iterator<Item = QueuedMessage>) -> Batch {
         let epoch = self.shared.abort_epoch();
         let entries = queued.filter_map(|queued| {
@@ -477,7 +458,7 @@ impl DriverTask {
             can_send.then_some((message, Some(queued.reply)))
         });
         let mut entries: Vec<_> = entries.collect();
-        // Not one by one, where new and old come by turns. Those of a row stay as they are.
+        // Group fresh messages first to avoid tiny batches. The stable sort keeps row order.
         {
             let throttle = lock(&self.shared.throttle);
             entries.sort_by_key(|(message, _)| !throttle.is_fresh(message));
@@ -490,7 +471,7 @@ impl DriverTask {
         }
     }
 
-    /// Delivers a batch, in parts where it fails.
+    /// Sends a batch, bisecting it on failure.
     async fn process(&mut self, queued: impl Iterator<Item = QueuedMessage>) {
         let mut batch = self.build_batch(queued);
         let mut parts = Vec::new();
@@ -499,7 +480,7 @@ impl DriverTask {
             let is_open = self.backoff_until.is_none() && self.shared.is_running();
             let can_send = is_open && leases_valid(&batch.messages[part.clone()]);
             if part.is_empty() || !can_send {
-                // Dropped with the batch.
+                // These messages are reported as unsent when the batch is dropped.
                 continue;
             }
             let len = self.shared.batch_len(&batch.messages[part.clone()]);
@@ -510,13 +491,13 @@ impl DriverTask {
             match self.shared.send_batch(messages, batch.epoch).await {
                 Ok(outcomes) => self.apply_outcomes(&mut batch, part, outcomes),
                 Err(BatchError::Aborted) => return,
-                // What waits is dropped with the batch.
+                // The messages in this part stay outstanding.
                 Err(BatchError::RateLimited(_) | BatchError::Paused) => {
                     self.update_availability();
                     if *self.shared.availability.borrow() == Availability::FreshOnly {
                         let sink = &*self.shared.name;
-                        self.log_throttle.log(RATE_LIMITED, |times| {
-                            tracing::info!(sink, times, "{RATE_LIMITED}");
+                        self.log_throttle.log(RATE_LIMITED, |count| {
+                            tracing::info!(sink, count, "{RATE_LIMITED}");
                         });
                     }
                 }
@@ -544,7 +525,7 @@ impl DriverTask {
     fn apply_outcomes(&mut self, batch: &mut Batch, part: Range<usize>, outcomes: Vec<Outcome>) {
         let is_failure =
             |outcome: &Outcome| matches!(outcome, Outcome::Retry(_) | Outcome::Throttled { .. });
-        // What is said of all of a batch is said of the destination, not of each message.
+        // If the whole batch failed, attribute the failure to the destination.
         let all_failed = outcomes.iter().all(is_failure);
         let per_message = outcomes.len() == 1 || !all_failed;
         let is_success =
@@ -577,7 +558,7 @@ impl DriverTask {
                 } => Some((reason, *retry_after)),
                 _ => None,
             });
-            // One failure of the sink, however many messages it is said of.
+            // Back off once per batch, using the longest requested delay.
             if let Some((reason, retry_after)) =
                 failures.max_by_key(|(_, retry_after)| *retry_after)
             {
@@ -589,7 +570,7 @@ impl DriverTask {
                 Outcome::Delivered | Outcome::Duplicate => SendResult::Delivered,
                 Outcome::Reject(reason) => SendResult::Reject(reason),
                 Outcome::Retry(reason) if per_message => SendResult::Retry(reason),
-                // The destination does not mean the others, so this message alone waits.
+                // Only part of the batch was throttled, so delay just this message.
                 Outcome::Throttled {
                     reason,
                     retry_after,
@@ -597,7 +578,7 @@ impl DriverTask {
                     let delay = retry_after.unwrap_or(self.max_backoff);
                     SendResult::throttled(delay.clamp(MIN_BACKOFF, MAX_RETRY_AFTER), reason)
                 }
-                // It spoke of itself.
+                // A sink-wide failure counts no attempt.
                 Outcome::Retry(reason)
                 | Outcome::Throttled { reason, .. }
                 | Outcome::Pause { reason, .. } => SendResult::Throttled {
@@ -609,16 +590,16 @@ impl DriverTask {
         }
     }
 
-    /// The destination takes none of these messages, and blames itself, but does not say for how long. One message may be the cause all the same,
-    /// such as one that a firewall does not let through, and all others would wait behind it. So half as many go together next. If there was only
-    /// one, it lets the others go first: this returns for how long it waits.
+    /// Halves the batch size after a batch was throttled without a delay, since one message may be
+    /// the cause (for example, if a firewall blocks it). For a single message, returns a delay that
+    /// lets the others go first.
     fn shrink_batch(&mut self, refused: &[Message]) -> Option<Duration> {
         self.batch_size = (refused.len() / 2).max(1);
         let [message] = refused else {
             return None;
         };
         let min_delay = self.next_backoff() * 2;
-        // The destination has just taken other messages, and refuses this one not for the first time.
+        // Other messages just succeeded and this one is not live, so it is the likely cause.
         let is_suspect = self.failures == 0 && !message.is_live;
         Some(if is_suspect {
             min_delay.max(self.max_backoff)
@@ -627,15 +608,14 @@ impl DriverTask {
         })
     }
 
-    /// How long it rests of its own accord if it fails now.
+    /// Returns the backoff for the next failure if the sink requests no delay.
     fn next_backoff(&self) -> Duration {
         let backoff = MIN_BACKOFF.saturating_mul(1 << self.failures.min(16));
         backoff.min(self.max_backoff)
     }
 
-    /// Takes nothing for a while.
     fn back_off(&mut self, reason: &str, retry_after: Option<Duration>) {
-        // It rests already: this is the answer of a handler's call that began before.
+        // Already backing off. This result is from a handler call that started earlier.
         if self.backoff_until.is_some() {
             return;
         }
@@ -648,17 +628,12 @@ impl DriverTask {
         self.backoff_until = Some(Instant::now() + delay);
         self.update_availability();
         let sink = self.shared.name.clone();
-        self.log_throttle.log_similar(reason, |times| {
-            tracing::warn!(
-                sink = &*sink,
-                reason,
-                times,
-                "a sink failed and rests; what it is owed stays in the outbox"
-            );
+        self.log_throttle.log_similar(reason, |count| {
+            tracing::warn!(sink = &*sink, reason, count, "delivery failed, backing off");
         });
     }
 
-    /// Takes messages again, if neither its rest nor a pause is in the way.
+    /// Clears an expired backoff or rate limit delay and updates availability.
     fn wake(&mut self) {
         self.backoff_until = self
             .backoff_until
@@ -667,7 +642,6 @@ impl DriverTask {
         self.update_availability();
     }
 
-    /// Has those who hand over messages know what is taken.
     fn update_availability(&self) {
         let is_up = self.backoff_until.is_none() && self.shared.is_running();
         let availability = match (is_up, lock(&self.shared.throttle).throttled_until()) {
@@ -684,7 +658,7 @@ impl DriverTask {
     }
 }
 
-/// Messages, and who waits for an answer. A message that has none when this is dropped was [held back](Batched::held_back).
+/// Messages without a result on drop are reported through [`SinkDriver::unsent_result`].
 struct Batch {
     messages: Vec<Message>,
     replies: Vec<Option<oneshot::Sender<SendResult>>>,
@@ -694,13 +668,12 @@ struct Batch {
 impl Batch {
     fn complete(&mut self, index: usize, result: SendResult) {
         if let Some(reply) = self.replies[index].take() {
-            // Nobody waits who was stopped meanwhile.
+            // The caller may have been cancelled.
             let _ = reply.send(result);
         }
     }
 }
 
-/// Whether all of these may be handed over now. What was tried before may have taken long.
 fn leases_valid(messages: &[Message]) -> bool {
     messages.iter().all(|message| message.deadline.is_valid())
 }

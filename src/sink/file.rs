@@ -1,8 +1,7 @@
-//! A file of JSON lines.
+//! A sink that appends to a JSON Lines file.
 //!
-//! What was answered for is on the disk: each batch is one write and one `fsync`, and the directory is synced too when a file
-//! is new in it. What a crash left of a batch is found when the file is opened: its whole lines stay, since nobody knows whether
-//! they were answered for, and a piece of a line is cut off.
+//! Each batch is one write and one `fsync`, and the directory is synced on open. After a crash, a
+//! trailing partial line is truncated. Complete lines are kept, as they may have been acknowledged.
 
 use std::{
     fs::{File, Metadata, OpenOptions, TryLockError},
@@ -19,51 +18,48 @@ use super::{Outcome, Sink, Unavailable, json::encode_lines};
 use crate::error::{BoxError, Error, Result};
 use crate::routing::message::Message;
 
-/// How long another process may hold the file before it is refused.
+/// How long to wait for another process to release the lock file.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// From one attempt to the next.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How much is read at once in looking for the end of the last whole line.
+/// Read size when scanning backwards for the last newline.
 const CHUNK_SIZE: u64 = 64 * 1024;
 
-/// A [`Sink`] that appends each message to a file, as a line of JSON:
+/// A [`Sink`] that appends each message to a file as a line of JSON.
 ///
 /// ```json
 /// {"row":"0193…","label":"created","component":"tea.pots","entity":7,"time":"2026-01-02T03:04:05Z","body":{"_id":7}}
 /// ```
 ///
-/// `entity` and `time` are null where nobody knows them. A body that is not JSON is base64 text. A batch is answered for when
-/// it is on the disk. After a crash there are whole lines only, and some of them may be there twice.
+/// `entity` and `time` are null if unknown, and a non-JSON body is base64 encoded. A batch is
+/// acknowledged once it is synced to disk. A crash can cause duplicate lines.
 ///
-/// One process has the file at a time: give each replica a path of its own. Beside the file there is one that
-/// ends in `.lock`, which says so and stays. Others may rename, empty or delete the file at any time, as `logrotate` does: the next
-/// batch begins it anew. While the disk is full the sink rests, and nothing is given up.
+/// Give each instance its own path. Exclusive access is enforced with `<path>.lock`, which is never
+/// deleted. Tools such as `logrotate` may rename, truncate or delete the file at any time, and the
+/// next batch recreates it. While the disk is full, the sink backs off without counting attempts.
 pub struct JsonLines {
-    /// Held while something is written: an attempt that was given up may be at it still.
+    /// Locked during a write, which can outlive a cancelled `send`.
     writer: Arc<Mutex<FileWriter>>,
-    /// How many bytes the file may have, and how many old ones are kept.
+    /// Maximum file size in bytes, and the number of rotated files to keep.
     rotation: Option<(u64, usize)>,
 }
 
 struct FileWriter {
     path: PathBuf,
     file: File,
-    /// How long the file is, in bytes.
     size: u64,
-    /// Whether there may be more in it than that: a piece of what failed.
+    /// Whether a failed write may have left bytes beyond `size`.
     is_torn: bool,
-    /// Held for as long as it is open.
     _lock: File,
 }
 
 impl JsonLines {
-    /// Opens the file, or makes it, in a directory that is there.
+    /// Opens or creates the file. Its directory must exist.
     ///
     /// # Errors
     ///
-    /// [`Error::File`] if it cannot be opened, or another process has had it for five seconds.
+    /// Returns [`Error::File`] if the file cannot be opened or stays locked for five seconds.
     pub async fn open(path: impl Into<PathBuf>) -> Result<Self> {
         let path = path.into();
         let open = async {
@@ -78,8 +74,10 @@ impl JsonLines {
         })
     }
 
-    /// Begins a new file before this one would have more than so many bytes, and keeps so many of the old ones, at least one:
-    /// `path.1` is the latest. A batch is never split, so a file may be larger by as much as one that is too large alone.
+    /// Rotates the file before it would exceed `max_size` bytes.
+    ///
+    /// Keeps `max_files` old files (at least one), with `<path>.1` the newest. Batches are never
+    /// split, so a single large batch can exceed `max_size`.
     #[must_use]
     pub fn rotate(mut self, max_size: u64, max_files: usize) -> Self {
         self.rotation = Some((max_size, max_files.max(1)));
@@ -91,18 +89,18 @@ impl Sink for JsonLines {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
         let lines = encode_lines(batch)?;
         let Ok(mut writer) = self.writer.clone().try_lock_owned() else {
-            let reason = "the disk has not taken yet what was written before; see whether it hangs";
+            let reason = "the previous write is still in progress; check for a stalled disk";
             return Err(Unavailable::new(reason).into());
         };
         let rotation = self.rotation;
-        // Ended before it has answered, it goes on, and those lines are there twice in the end.
+        // If `send` is cancelled, the write continues and the retry duplicates these lines.
         let task = tokio::task::spawn_blocking(move || {
             let result = writer.append(&lines, rotation);
-            // No message is to blame for a disk that is full.
+            // I/O errors such as a full disk must not count as attempts.
             result.map_err(|error| {
                 let path = writer.path.display();
                 Unavailable::new(format!(
-                    "appending to {path}: {error}; make room for it, or mend what is in its way"
+                    "cannot append to {path}: {error}; check disk space and permissions"
                 ))
             })
         });
@@ -121,7 +119,7 @@ async fn lock(path: &Path) -> io::Result<File> {
             Ok(()) => return Ok(lock),
             Err(TryLockError::Error(error)) => return Err(error),
             Err(TryLockError::WouldBlock) if Instant::now() >= deadline => {
-                let reason = "another process has it; give each replica a file of its own";
+                let reason = "locked by another process; give each instance its own file";
                 return Err(io::Error::other(reason));
             }
             Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_RETRY_DELAY).await,
@@ -129,7 +127,7 @@ async fn lock(path: &Path) -> io::Result<File> {
     }
 }
 
-/// `path.suffix`, whatever the path ends in.
+/// Appends `.suffix` to the path, keeping any existing extension.
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{suffix}"));
@@ -148,7 +146,7 @@ impl FileWriter {
         })
     }
 
-    /// All of it, on the disk, or nothing.
+    /// Appends and syncs `lines`, rolling back on failure.
     fn append(&mut self, lines: &[u8], rotation: Option<(u64, usize)>) -> io::Result<()> {
         self.reopen_if_moved()?;
         self.repair()?;
@@ -161,7 +159,7 @@ impl FileWriter {
         }
         let result = self.file.write_all(lines);
         if let Err(error) = result.and_then(|()| self.file.sync_data()) {
-            // Not by halves; where that fails too, nothing is appended until it does not.
+            // Roll back the partial write. If that fails, the next append repairs the file first.
             self.is_torn = true;
             let _ = self.repair();
             return Err(error);
@@ -170,8 +168,7 @@ impl FileWriter {
         Ok(())
     }
 
-    /// Others rotate files too, and make room: what is appended to one that was renamed or deleted may be seen by nobody. So a file
-    /// that is not at its path any more is begun anew, and one that was cut short goes on from there.
+    /// Handles external rotation: reopens a renamed or deleted file, and detects truncation.
     fn reopen_if_moved(&mut self) -> io::Result<()> {
         let current = self.file.metadata()?;
         self.size = self.size.min(current.len());
@@ -183,7 +180,7 @@ impl FileWriter {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(_) | Err(_) => {}
         }
-        // Where that fails, there is a piece of a line at the end of a file that is not ours any more.
+        // Best effort: a failure only leaves a partial line in the old file.
         let _ = self.repair();
         self.reopen()
     }
@@ -194,7 +191,7 @@ impl FileWriter {
         Ok(())
     }
 
-    /// Cuts off what failed, and was not answered for.
+    /// Truncates the bytes left by a failed write.
     fn repair(&mut self) -> io::Result<()> {
         if self.is_torn {
             self.file.set_len(self.size)?;
@@ -211,7 +208,6 @@ impl FileWriter {
         for number in (0..max_files).rev() {
             match std::fs::rename(rotated_path(number), rotated_path(number + 1)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                // Whether it was there or not.
                 _ => {}
             }
         }
@@ -219,7 +215,7 @@ impl FileWriter {
     }
 }
 
-/// The file, of which the directory knows for good, and how long it is. A piece of a line at its end is cut off.
+/// Opens the file, syncs its directory and truncates a partial last line. Also returns the size.
 fn open_and_repair(path: &Path) -> io::Result<(File, u64)> {
     let mut options = OpenOptions::new();
     let mut file = options.create(true).read(true).append(true).open(path)?;

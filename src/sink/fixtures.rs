@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// One whose payload is JSON.
+/// Builds a message with a JSON body.
 pub(crate) fn message(row: &str, body: &str) -> Message {
     encoded_message(row, body.as_bytes(), Encoding::Json)
 }

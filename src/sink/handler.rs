@@ -1,4 +1,4 @@
-//! Handlers in the service itself, under one name a sink.
+//! Adapts in-process message handlers to the [`Sink`] trait.
 
 use std::{panic::AssertUnwindSafe, time::Duration};
 
@@ -15,14 +15,13 @@ use crate::{
     telemetry::trace,
 };
 
-/// A handler, whatever its type.
 pub(crate) type Handler =
     Box<dyn Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
-/// The handlers of one name, each with its pattern. No label has two of them.
+/// The handlers registered under one sink name, with their non-overlapping event patterns.
 pub(crate) struct Consumer {
     pub(crate) handlers: Vec<(String, Handler)>,
-    /// How long each may take for one message.
+    /// Timeout for each handler call.
     pub(crate) timeout: Duration,
 }
 
@@ -31,15 +30,15 @@ impl Consumer {
         let name = format!("{}.{}", message.component(), message.label());
         let is_match = |(pattern, _): &&(String, Handler)| pattern::matches(pattern, &name);
         let Some((_, handler)) = self.handlers.iter().find(is_match) else {
-            return Outcome::Retry(format!("no handler of {name}"));
+            return Outcome::Retry(format!("no handler for {name}"));
         };
-        // The handler may panic before it returns a future, too.
+        // Call the handler inside the future to also catch synchronous panics.
         let owned = message.clone();
         let future = AssertUnwindSafe(async { handler(owned).await }).catch_unwind();
         let future = trace::in_trace(message.headers(), message.label(), message.row_id(), future);
         match tokio::time::timeout(self.timeout, future).await {
             Ok(Ok(Ok(()))) => Outcome::Delivered,
-            // No message is to blame for an outbox that is full.
+            // An unavailable dependency or a full outbox must not count as an attempt.
             Ok(Ok(Err(error)))
                 if error.is::<Unavailable>()
                     || matches!(error.downcast_ref(), Some(Error::BacklogFull { .. })) =>
@@ -51,10 +50,7 @@ impl Consumer {
             }
             Ok(Ok(Err(error))) => Outcome::Retry(error.to_string()),
             Ok(Err(_)) => Outcome::Retry("the handler panicked".into()),
-            Err(_) => Outcome::Retry(format!(
-                "no answer of the handler within {:?}",
-                self.timeout
-            )),
+            Err(_) => Outcome::Retry(format!("the handler timed out after {:?}", self.timeout)),
         }
     }
 }

@@ -1,13 +1,7 @@
-//! Webhooks: messages by HTTP, signed.
+//! The webhook sink.
 //!
-//! ```text
-//!   as many as fit ──► signed request ──┬─ answered ────► verdicts
-//!                                       ├─ failed ──────► the caller halves it
-//!                                       └─ nobody there ► no attempt is counted
-//! ```
-//!
-//! One request at a time on one connection, which is kept. What a destination writes is read up to a bound and kept nowhere: all
-//! texts are ours.
+//! It sends one signed request at a time over a persistent connection. Responses are read up to a
+//! size limit, and their text is never stored or logged.
 
 mod body;
 mod builder;
@@ -51,17 +45,16 @@ use crate::{
 
 pub use builder::HttpBuilder;
 
-/// How long a request may take.
+/// The default and maximum request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection that was idle for longer is not used again. Firewalls and load balancers forget idle connections after some minutes, often without
-/// closing them. A request on such a connection is lost, and nobody answers.
+/// Connections idle for longer are not reused, because firewalls and load balancers often drop them
+/// silently after a few minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The most a request carries, in bytes.
 const MAX_BODY_BYTES: usize = 1024 * 1024;
 
-/// A [`Sink`] that sends messages by HTTP/1.1 `POST`, signed as [Standard Webhooks] say, to a URL.
+/// A [`Sink`] that sends HTTP/1.1 `POST` requests signed according to [Standard Webhooks].
 ///
 /// ```
 /// # fn example() -> toa_outbox::Result<()> {
@@ -75,41 +68,42 @@ const MAX_BODY_BYTES: usize = 1024 * 1024;
 ///
 /// # Requests
 ///
-/// | header | |
+/// | Header | Value |
 /// | --- | --- |
-/// | `webhook-id` | of a batch the same whenever the same messages are in it; of a [single](HttpBuilder::single) message its id |
-/// | `webhook-timestamp` | when it was sent, in seconds since the epoch |
-/// | `webhook-signature` | `v1,` and the HMAC-SHA256 of `id.timestamp.body` in base64 |
-/// | `toa-delivery` | `live`, or `replay` for what an operator asked for again |
-/// | `toa-attempt` | which attempt it is, 1 is the first; the most of those in a batch |
+/// | `webhook-id` | A hash of the batch's message ids, or the id of a [single](HttpBuilder::single) message. |
+/// | `webhook-timestamp` | The send time in Unix seconds. |
+/// | `webhook-signature` | `v1,` followed by the base64 HMAC-SHA256 of `id.timestamp.body`. |
+/// | `toa-delivery` | `live`, or `replay` for an operator replay. |
+/// | `toa-attempt` | The highest attempt number in the batch, starting at 1. |
 ///
-/// A body is an array of objects, also where there is one message in it. `entity` and `time` are null where nobody knows
-/// them. A payload that is not JSON is base64 text in `data_base64`:
+/// The body is a JSON array, even for one message. `entity` and `time` are null if unknown. A
+/// non-JSON payload is base64 encoded in `data_base64`.
 ///
 /// ```json
 /// [{"id":"0193….created","row":"0193…","label":"created","component":"tea.pots","entity":7,"time":"2026-01-02T03:04:05Z",
 ///   "attempt":1,"content_type":"application/json","data":{"_id":7}}]
 /// ```
 ///
-/// A single message is sent as it is, under its own content type, with `toa-row`, `toa-label`, `toa-component`, `toa-entity` (JSON)
-/// and, where it is known, `toa-time` as headers. As [CloudEvents](HttpBuilder::cloud_events) the type is
-/// `<component>.<label>`, the source the component, the subject the entity, and row, label, attempt and delivery are
-/// the extensions `toarow`, `toalabel`, `toaattempt` and `toadelivery`.
+/// In single mode, the body is the raw payload with its own content type, and metadata is sent in
+/// the headers `toa-row`, `toa-label`, `toa-component`, `toa-entity` (JSON) and, if known,
+/// `toa-time`. With [CloudEvents](HttpBuilder::cloud_events), `type` is `<component>.<label>`,
+/// `source` is the component and `subject` is the entity id. The extensions are `toarow`,
+/// `toalabel`, `toaattempt` and `toadelivery`.
 ///
-/// The id of a message is its row, a dot and its label. In ids and headers the percent sign and all but visible ASCII is
-/// percent-encoded, and in an id the dots of the row.
+/// A message id is `<row>.<label>`. In ids and headers, `%` and everything except visible ASCII is
+/// percent-encoded. In ids, so are dots in the row id.
 ///
-/// A request whose connection ends without an answer, and has had one before, is sent once more on a new connection.
+/// A request that fails on a reused connection is resent once on a new one. Bodies are limited to 1
+/// MiB: larger batches are split, and a larger message is rejected without being sent.
 ///
-/// A body has at most 1 MiB, a batch that is larger is cut. A message that is larger by itself is rejected and not sent.
+/// Backlogs, retries and replays are limited by [`RateLimit::default`] (2 MiB and 30 requests per
+/// minute per instance) unless [`SinkOptions::rate_limit`](crate::SinkOptions::rate_limit) is set.
 ///
-/// A backlog, and what is sent again, is limited as [`Safety::default`] says, unless [the options](crate::SinkOptions::safety) say otherwise: at most 2 MiB
-/// in 30 requests a minute from each replica.
+/// # Responses
 ///
-/// # Answers
-///
-/// A destination may say in the body of any answer, in JSON of at most 64 KiB, what becomes of the messages: of all of them,
-/// or of some by their ids. `retry_after` is a whole number of seconds, `circuit` 1 to 128 letters, digits or `_ -`:
+/// Any response may have a JSON body of up to 64 KiB with a disposition for all messages or for
+/// individual ids. `retry_after` is in whole seconds. `circuit` is 1 to 128 letters, digits, `_` or
+/// `-`.
 ///
 /// ```json
 /// {"disposition":"accepted"}
@@ -118,57 +112,55 @@ const MAX_BODY_BYTES: usize = 1024 * 1024;
 /// {"dispositions":[{"id":"0193….created","disposition":"duplicate"},{"id":"0194….created","disposition":"rejected"}]}
 /// ```
 ///
-/// If a disposition cannot be understood, such as `"disposition":"ok"`, a 2xx does not count: the request has [failed](Verdict::Failed). For messages
-/// of which the body says nothing, the status counts:
+/// A 2xx response with an invalid disposition, such as `"disposition":"ok"`, fails the request. For
+/// messages without a disposition, the status determines the [`Outcome`]:
 ///
-/// | status | |
+/// | Status | Outcome |
 /// | --- | --- |
-/// | 2xx | [accepted](Verdict::Accepted) |
-/// | 429, 503 | [busy](Verdict::Busy), until `Retry-After` if that is a positive whole number of seconds or a date to come |
-/// | 401, 403, 404, 407, 408, 425 | busy: the destination is not as it should be, or one message is to blame, which then comes after the others |
-/// | 1xx, 3xx | busy; a redirect is never followed |
-/// | 410 | [paused](Verdict::Paused) |
-/// | 409, 413 and every other 4xx | [rejected](Verdict::Rejected) |
-/// | 5xx and others, no whole answer in time | [failed](Verdict::Failed); a batch is halved until what fails is alone |
+/// | 2xx | `Delivered` |
+/// | 429, 503 | `Throttled`, honoring a `Retry-After` of positive seconds or a future date |
+/// | 401, 403, 404, 407, 408, 425 | `Throttled` without a delay |
+/// | 1xx, 3xx | `Throttled`; redirects are never followed |
+/// | 410 | `Pause` |
+/// | Other 4xx, including 409 and 413 | `Reject` |
+/// | 5xx and above, or an incomplete response | The batch is bisected, then `Retry` |
 ///
-/// Where no connection can be made the delivery is [`Unreachable`], and that is nobody's fault.
-///
-/// Nothing that a destination writes is kept, logged or shown, but for a circuit.
+/// A failure to connect is [`Unavailable`] and counts no attempt. Response text is never stored,
+/// logged or displayed, except for the circuit id.
 ///
 /// [Standard Webhooks]: https://www.standardwebhooks.com
 pub struct Http {
     endpoint: Endpoint,
     key: SigningKey,
-    /// Whose signatures are believed; none: whom the system believes.
+    /// Trusted CA certificates. `None` uses the system roots.
     ca: Option<PemFile>,
     timeout: Duration,
     format: BodyFormat,
-    /// The connection of the last request, if it can have another, and since when it is idle.
+    /// A reusable connection and the time it became idle.
     idle: Mutex<Option<(Instant, Connection)>>,
 }
 
 impl Http {
-    /// To send messages to a URL, which begins with `http://` or `https://` and has no user and no password in it.
+    /// Returns a builder for an `http://` or `https://` URL, which must not contain credentials.
     pub fn builder(url: impl Into<String>) -> HttpBuilder {
         HttpBuilder::new(url.into())
     }
 
-    /// Where it sends them, as far as that may be shown.
+    /// Returns the scheme, host and port, which are safe to log.
     pub(crate) fn address(&self) -> String {
         self.endpoint.address()
     }
 
-    /// Sends one request, and says what becomes of each message.
     async fn post(&self, batch: &[Message], body: RequestBody) -> Result<Vec<Outcome>, BoxError> {
         let ids: Vec<String> = batch.iter().map(message_id).collect();
         let request = self
             .build_request(batch, body)
-            .map_err(|error| format!("making the request: {error}"))?;
+            .map_err(|error| format!("cannot build the request: {error}"))?;
         let deadline = Instant::now() + self.timeout;
         let mut connection = self.connection(deadline).await?;
         let mut response = timeout_at(deadline, connection.round_trip(request.clone())).await;
-        // The destination closes a connection that was idle for long, perhaps just as the request leaves. No message is to
-        // blame for that, and a new connection tells whether one is.
+        // The server may have closed the idle connection just as the request was sent. Retry once
+        // on a new connection before counting a failure.
         if connection.is_reused && matches!(&response, Ok(Err(error)) if !error.is_parse()) {
             connection = self.connection(deadline).await?;
             response = timeout_at(deadline, connection.round_trip(request)).await;
@@ -176,7 +168,7 @@ impl Http {
         let response = match response {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => return Err(describe_error(&error).into()),
-            Err(_) => return Err(format!("no whole answer within {:?}", self.timeout).into()),
+            Err(_) => return Err(format!("no complete response within {:?}", self.timeout).into()),
         };
         if response.body().is_some() {
             *lock(&self.idle) = Some((Instant::now(), connection));
@@ -184,7 +176,6 @@ impl Http {
         Ok(classify(&response, &ids, SystemTime::now())?)
     }
 
-    /// The one that is kept, or a new one.
     async fn connection(&self, deadline: Instant) -> Result<Connection, Unavailable> {
         let idle = lock(&self.idle).take();
         if let Some((since, mut connection)) = idle
@@ -195,9 +186,9 @@ impl Http {
         }
         let address = self.endpoint.address();
         let connect_error =
-            |reason: String| Unavailable::new(format!("connecting to {address}: {reason}"));
+            |reason: String| Unavailable::new(format!("cannot connect to {address}: {reason}"));
         let tls = if self.endpoint.is_secure {
-            // As the file is now.
+            // Reload the CA file for each connection.
             let config = config_builder("ca", self.ca.as_ref());
             let config = config.map_err(|error| connect_error(error.to_string()))?;
             Some(Arc::new(config.with_no_client_auth()))
@@ -209,11 +200,11 @@ impl Http {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(error)) => match error.get_ref() {
                 Some(cause) if cause.is::<rustls::Error>() => {
-                    format!("{error}; is it to be believed, and by what `ca`?")
+                    format!("{error}; check the server's certificate and the `ca` setting")
                 }
                 _ => error.to_string(),
             },
-            Err(_) => format!("nothing within {:?}", self.timeout),
+            Err(_) => format!("timed out after {:?}", self.timeout),
         };
         Err(connect_error(reason))
     }
@@ -262,20 +253,19 @@ impl Sink for Http {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
         let body = self.format.encode(batch, MAX_BODY_BYTES)?;
         if body.count < batch.len() {
-            return Err("more than goes into one request".into());
+            return Err("the batch does not fit in one request".into());
         }
         let size = body.bytes.len();
         if size > MAX_BODY_BYTES {
             return Ok(vec![Outcome::Reject(format!(
-                "413, not sent: a body of {size} bytes, over the {MAX_BODY_BYTES} of a request; make the payload of the label smaller"
+                "413, not sent: the body is {size} bytes, over the limit of {MAX_BODY_BYTES}; make the payload smaller"
             ))]);
         }
         self.post(batch, body).await
     }
 
-    /// One request.
     fn batch_len(&self, batch: &[Message]) -> usize {
-        // What cannot be written is to be found out by trying.
+        // If encoding fails, let `send` report the error.
         let body = self.format.encode(batch, MAX_BODY_BYTES);
         body.map_or(batch.len(), |body| body.count)
     }
@@ -285,18 +275,17 @@ impl Sink for Http {
     }
 }
 
-/// A setting that cannot be used.
 fn invalid_setting(name: &str, value: &str, expected: &str) -> Error {
     Error::setting(name, "http sink", value, expected)
 }
 
-/// Without the path of the URL, which may hold a token, and without the secret.
+/// Omits the secret and the URL path, which may contain a token.
 impl fmt::Debug for Http {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Http")
             .field("address", &self.endpoint.address())
             .field("timeout", &self.timeout)
-            .field("form", &self.format)
+            .field("format", &self.format)
             .finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! Messages as JSON, written field by field, since a body that is JSON is taken as it is.
+//! Encodes messages as JSON field by field, so that JSON bodies are embedded without reparsing.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Serialize;
@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::routing::{cloud_event::time, message::Message};
 use crate::{error::BoxError, routing::label::Encoding};
 
-/// One a message, each with its line break.
+/// Encodes one newline-terminated JSON object per message.
 pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
     let mut lines = Vec::new();
     for message in batch {
@@ -24,7 +24,6 @@ pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
     Ok(lines)
 }
 
-/// A JSON object to which fields are added.
 #[derive(Default)]
 pub(super) struct ObjectWriter(Vec<u8>);
 
@@ -39,7 +38,6 @@ impl ObjectWriter {
         Ok(())
     }
 
-    /// Those of its event, if there are any.
     pub(super) fn add_headers(&mut self, message: &Message) -> Result<(), BoxError> {
         if !message.headers().is_empty() {
             let headers = Encoding::Json.encode_document(message.headers())?;
@@ -48,7 +46,7 @@ impl ObjectWriter {
         Ok(())
     }
 
-    /// Under the one name where it is JSON, else in base64 under the other.
+    /// Adds a JSON body under `json_key`, or any other body in base64 under `base64_key`.
     pub(super) fn add_body(
         &mut self,
         message: &Message,

@@ -1,4 +1,4 @@
-//! How many rows may be on their way to one sink.
+//! Limits the number of rows in flight to one sink.
 
 use std::{
     sync::{Arc, Mutex},
@@ -12,25 +12,25 @@ use tokio::{
 
 use crate::model::lock::lock;
 
-/// Sources wait so long for a sink that has no place, in all and not for each row. After that the sink counts as slow.
+/// The total time that sources wait for permits before they treat the sink as slow.
 const MAX_WAIT: Duration = Duration::from_millis(100);
 
-/// Each row gives so much of [`PATIENCE`] back. So sources always wait for a sink that takes 4000 rows a second: to read and settle a row once
-/// more, for that sink alone, would cost the servers as much.
+/// Wait budget regained per row. Sources thus always wait for a sink that handles 4000 rows per
+/// second, since rereading and updating a skipped row would cost about as much.
 const WAIT_REFILL: Duration = Duration::from_micros(250);
 
-/// Cheap to clone, and shared by all who deliver to the sink.
+/// A semaphore shared by all sources that deliver to a sink. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct InFlightLimit {
     total: Arc<Semaphore>,
-    /// Of those, the ones that a backlog may have: what is committed meanwhile finds a place all the same.
+    /// Limits the backlog to three quarters of the permits, reserving the rest for fresh rows.
     backlog: Arc<Semaphore>,
     capacity: usize,
-    /// How long sources still wait for the sink. Once they have waited in vain, they do not until half of its places are free.
+    /// Remaining wait time. After a timeout, sources do not wait until half the permits are free.
     wait_budget: Arc<Mutex<Duration>>,
 }
 
-/// For one row on its way. Free again when it is dropped.
+/// A permit for one in-flight row, released on drop.
 pub(crate) struct Permit {
     _total: OwnedSemaphorePermit,
     _backlog: Option<OwnedSemaphorePermit>,
@@ -47,7 +47,6 @@ impl InFlightLimit {
         }
     }
 
-    /// One for a row that is new, or of a backlog, if there is one.
     pub(crate) fn try_acquire(&self, is_fresh: bool) -> Option<Permit> {
         let backlog = if is_fresh {
             None
@@ -60,7 +59,7 @@ impl InFlightLimit {
         })
     }
 
-    /// Waits a moment until there is one, but not where that took too long lately; whether there is. Cancel safe.
+    /// Returns `true` if a permit becomes available within the wait budget. Cancel safe.
     pub(crate) async fn wait_briefly(&self, is_fresh: bool) -> bool {
         let mut budget = *lock(&self.wait_budget);
         if self.total.available_permits() * 2 >= self.capacity {
@@ -79,9 +78,9 @@ impl InFlightLimit {
         result.is_ok()
     }
 
-    /// Waits until there is one, however long that takes. Cancel safe.
+    /// Waits until a permit is available, without keeping it. Cancel safe.
     pub(crate) async fn ready(&self, is_fresh: bool) {
-        // Neither is ever closed. What is acquired is given back at once.
+        // Cannot fail, because the semaphores are never closed.
         if !is_fresh {
             let _ = self.backlog.acquire().await;
         }
@@ -95,7 +94,8 @@ mod tests {
 
     use super::*;
 
-    /// A sink has all places taken and frees one `every` so often. Returns how many of so many rows get a place, and how long that takes.
+    /// Simulates a saturated sink that frees one permit per `interval`. Returns the number of rows
+    /// admitted and the elapsed time.
     async fn measure_wait(
         limit: &InFlightLimit,
         interval: Duration,
@@ -125,7 +125,7 @@ mod tests {
             rows < 12 && elapsed < MAX_WAIT * 3 / 2,
             "{rows} {elapsed:?}"
         );
-        assert!(limit.wait_briefly(true).await, "all of them are free again");
+        assert!(limit.wait_briefly(true).await, "all permits are free again");
         let (rows, _) = measure_wait(&limit, Duration::ZERO, 1000).await;
         assert_eq!(rows, 1000);
     }

@@ -1,4 +1,4 @@
-//! Lines of JSON on standard output, for another program to read.
+//! A sink that writes JSON Lines to standard output.
 
 use std::{
     fmt,
@@ -12,22 +12,20 @@ use super::{Outcome, Sink, Unavailable, json::encode_lines};
 use crate::error::BoxError;
 use crate::routing::message::Message;
 
-/// A [`Sink`] that writes each message to standard output, as a line of JSON of the form that [`JsonLines`](crate::JsonLines) has.
+/// A [`Sink`] that writes to standard output in the [`JsonLines`](crate::JsonLines) format.
 ///
-/// A batch is written and flushed at once, so there are whole lines for as long as someone reads; what he has read, nobody knows. If a line was
-/// cut, because the disk was full for example, it is completed before anything else is written.
-/// Whoever does not read any more has the sink fail, and everything stays owed: nobody is to blame, so no attempt is counted.
-/// Whoever does not read on holds up the sink and nothing else; but a process waits for what it is writing before it ends.
-///
-/// There is one standard output: nothing else should be written to it, such as a log.
+/// A batch counts as delivered once flushed, even if the reader never processes it. After a partial
+/// write, the interrupted line is completed first. If the reader closes the pipe, messages stay
+/// outstanding and no attempts are counted. A stalled reader blocks only this sink, but also delays
+/// process exit. Do not write logs or anything else to standard output.
 #[derive(Clone, Default)]
 pub struct Stdout {
-    /// The rest of a line that was cut. Locked while something is written: an attempt that was given up may still be writing.
+    /// The rest of a partially written line. Locked during a write, which can outlive `send`.
     remainder: Arc<Mutex<Vec<u8>>>,
 }
 
 impl Stdout {
-    /// To that of this process.
+    /// Creates a sink for this process's standard output.
     pub fn new() -> Self {
         Self::default()
     }
@@ -37,7 +35,7 @@ impl Sink for Stdout {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
         let lines = encode_lines(batch)?;
         let Ok(mut remainder) = self.remainder.clone().try_lock_owned() else {
-            return Err(write_error("nobody has read yet what was written before").into());
+            return Err(write_error("the previous write is still blocked").into());
         };
         let task = tokio::task::spawn_blocking(move || {
             write(&mut io::stdout().lock(), &mut remainder, &lines)
@@ -47,14 +45,14 @@ impl Sink for Stdout {
     }
 }
 
-/// Without the rest of a line, which is part of an event.
+/// Omits `remainder`, which contains event data.
 impl fmt::Debug for Stdout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Stdout").finish_non_exhaustive()
     }
 }
 
-/// Writes what is `missing` of a line that was cut, and then these lines. If that fails within a line, `missing` is the rest of it.
+/// Writes `remainder`, then `lines`. On failure mid-line, saves the rest of it in `remainder`.
 fn write(writer: &mut impl Write, remainder: &mut Vec<u8>, lines: &[u8]) -> io::Result<()> {
     let buffer = [remainder.as_slice(), lines].concat();
     let mut offset = 0;
@@ -82,8 +80,8 @@ fn write(writer: &mut impl Write, remainder: &mut Vec<u8>, lines: &[u8]) -> io::
 
 fn write_error(error: impl std::fmt::Display) -> Unavailable {
     Unavailable::new(format!(
-        "writing to standard output: {error}; whatever reads it has to go on, or this process to be started anew with \
-         someone who reads"
+        "cannot write to standard output: {error}; unblock the reader, or restart this process with \
+         a new reader"
     ))
 }
 
@@ -91,7 +89,7 @@ fn write_error(error: impl std::fmt::Display) -> Unavailable {
 mod tests {
     use super::*;
 
-    /// A disk that is full when it has no `room` left.
+    /// A writer that fails once `capacity` bytes are written.
     struct Disk {
         text: Vec<u8>,
         capacity: usize,
@@ -121,7 +119,7 @@ mod tests {
             let mut disk = Disk { text, capacity };
             let mut write = |disk: &mut Disk| write(disk, &mut remainder, lines.as_bytes());
             assert!(write(&mut disk).is_err());
-            assert!(write(&mut disk).is_err(), "it is full still");
+            assert!(write(&mut disk).is_err(), "the disk is still full");
             disk.capacity = 100;
             write(&mut disk).unwrap();
             let text = String::from_utf8(disk.text).unwrap();

@@ -1,4 +1,4 @@
-//! TLS as all sinks that connect have it: files of certificates and keys, and whose signature is believed.
+//! TLS configuration shared by the network sinks.
 
 use std::{fs, path::PathBuf, sync::Arc};
 
@@ -14,9 +14,9 @@ use crate::error::{Error, Result};
 
 const EXPECTED_CERTS: &str = "expected a PEM file of certificates";
 const EXPECTED_KEY: &str =
-    "expected a PEM file of a private key that is not encrypted, PKCS#8, SEC1 or PKCS#1";
+    "expected a PEM file of a private key (unencrypted PKCS#8, SEC1 or PKCS#1)";
 
-/// A file, and the setting that names it.
+/// A PEM file, with the name and origin of its setting for error messages.
 pub(super) struct PemFile {
     name: &'static str,
     origin: &'static str,
@@ -33,7 +33,7 @@ impl PemFile {
         let result: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
         match result {
             Ok(certs) if certs.is_empty() => {
-                Err(self.invalid(format!("{EXPECTED_CERTS}: there is none in it")))
+                Err(self.invalid(format!("{EXPECTED_CERTS}: none found in the file")))
             }
             Ok(certs) => Ok(certs),
             Err(error) => Err(self.invalid(format!("{EXPECTED_CERTS}: {error}"))),
@@ -44,10 +44,10 @@ impl PemFile {
         let text = self.read(EXPECTED_KEY)?;
         PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
             pem::Error::NoItemsFound => {
-                self.invalid(format!("{EXPECTED_KEY}: there is none in it"))
+                self.invalid(format!("{EXPECTED_KEY}: none found in the file"))
             }
-            // Nothing of the file: it is secret.
-            _ => self.invalid(format!("{EXPECTED_KEY}: it is damaged")),
+            // Omit the parser's error, which may quote the key.
+            _ => self.invalid(format!("{EXPECTED_KEY}: the file is malformed")),
         })
     }
 
@@ -61,18 +61,18 @@ impl PemFile {
     }
 }
 
-/// Those whom the file names, or without one whom the system believes. `name` is the setting that would say it.
+/// Trusts the certificates in `ca`, or the system roots if it is `None`. Errors cite `name`.
 pub(super) fn config_builder(
     name: &str,
     ca: Option<&PemFile>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
     let to_error = |error: rustls::Error| {
-        let expected = format!("it is not set, and the certificates of the system: {error}");
+        let expected = format!("not set, and the system root certificates cannot be used: {error}");
         Error::setting(name, "settings", "", expected)
     };
-    // Named, because rustls panics where there are two to choose from.
+    // Choose the provider explicitly, because rustls panics if two are compiled in.
     let provider = CryptoProvider::get_default().cloned();
-    // The provider that rustls recommends needs a C compiler to build. A service that wants it installs it as its default.
+    // Default to ring. A service that prefers another provider can install it as the default.
     #[allow(deprecated)]
     let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
     let builder = ClientConfig::builder_with_provider(provider)

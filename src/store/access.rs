@@ -9,7 +9,6 @@ use mongodb::Database;
 use super::{registry, timed};
 use crate::error::{Result, UNAUTHORIZED};
 
-/// A kind of write to a collection.
 #[derive(Clone, Copy)]
 pub(crate) enum WriteKind {
     Update,
@@ -17,7 +16,6 @@ pub(crate) enum WriteKind {
     Remove,
 }
 
-/// Fails if the server does not authorize `write` on `collection`.
 pub(crate) async fn check(database: &Database, collection: &str, write: WriteKind) -> Result<()> {
     let update = doc! { "$set": { "probe": true } };
     let (operation, options) = match write {

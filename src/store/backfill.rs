@@ -1,5 +1,5 @@
-//! What an ordered sink is owed that its stream does not bring: what the outbox holds when it begins or has lost its place, and later what
-//! the stream has passed.
+//! Finds the rows of an ordered sink that its change stream does not return: those that predate
+//! the sink or a lost resume token, and those that the stream has already passed.
 
 use std::time::Duration;
 
@@ -21,20 +21,21 @@ use super::{
 use crate::model::route::RouteId;
 use crate::{error::Result, model::row::RowId, routing::routes::Routes};
 
-/// How many rows are kept by one transaction: it is short, since who marks one of them meanwhile has to wait.
+/// Rows per snapshot transaction. Kept small because the transaction blocks their completion.
 const BATCH_SIZE: usize = 1000;
 
-/// How long the server may look for the next row of a backlog: it passes over all that is done, which may be millions.
+/// The timeout of a backlog read, which may have to pass over millions of published rows.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-const READ_OPERATION: &str = "reading what an outbox holds";
-const SNAPSHOT_OPERATION: &str = "keeping rows for an ordered sink";
+const READ_OPERATION: &str = "scanning rows for an ordered sink";
+const SNAPSHOT_OPERATION: &str = "snapshotting rows for an ordered sink";
 
 impl CursorStore {
-    /// Keeps every row that the outbox holds for the sink, if that is still to be done: whatever has become of it, it owes it its routes from
-    /// now on, so that the server does not reap it.
+    /// Makes every existing row outstanding for the sink, so that the TTL index cannot delete it.
+    /// Does nothing unless the cursor is in the `snapshot` phase.
     ///
-    /// In transactions with the cursor: once another has finished, and the sink may have taken some of it, nothing more is kept.
+    /// Each batch checks the phase in its transaction. Once any instance has finished the snapshot,
+    /// a slower one therefore cannot reopen rows that the sink has received since.
     pub(crate) async fn snapshot(&self, routes: &Routes) -> Result<()> {
         let query = self.cursors.find_one(self.snapshot_filter());
         if timed(&self.cursors, SNAPSHOT_OPERATION, query)
@@ -44,9 +45,10 @@ impl CursorStore {
             return Ok(());
         }
         let sink_routes = routes.ids(routes.for_sink(&self.sink));
-        // What the server reaps first comes first; then whatever there is, since rows are published meanwhile.
+        // Start with the rows closest to expiry. The second scan covers all others, including rows
+        // that are published in the meantime.
         let published = (doc! { "published": true }, doc! { "publishedAt": 1 });
-        let has_route = |route: &RouteId| doc! { "owed": { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } } };
+        let has_route = |route: &RouteId| doc! { "deliveries": { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } } };
         let conditions: Vec<Document> = sink_routes.iter().map(has_route).collect();
         let remaining = (doc! { "$nor": [{ "$and": conditions }] }, doc! { "_id": 1 });
         self.renew_ttl().await?;
@@ -59,15 +61,14 @@ impl CursorStore {
         self.finish_snapshot(self.max_id().await?).await
     }
 
-    /// The filter that finds the cursor as long as rows are still to be kept for the sink.
     fn snapshot_filter(&self) -> Document {
         let mut filter = self.id_filter();
-        filter.insert("phase", "pin");
+        filter.insert("phase", "snapshot");
         filter
     }
 
-    /// Has what is published stay for its whole retention once more. It is quick: to keep it takes much longer, and the server
-    /// would reap some before its turn.
+    /// Restarts the retention period of published rows. This is much faster than the snapshot,
+    /// during which they could otherwise expire.
     async fn renew_ttl(&self) -> Result<()> {
         // Dead letters have no `publishedAt` and must not get one, or the TTL index deletes them.
         // The update repeats the condition, because a row can be dead-lettered after it was listed.
@@ -85,7 +86,6 @@ impl CursorStore {
         Ok(())
     }
 
-    /// Begins to look for the rows that fit these filters, each in its order and one after the other.
     fn scan_ids(&self, queries: Vec<(Document, Document)>) -> IdScan<'_> {
         IdScan {
             store: self,
@@ -94,7 +94,7 @@ impl CursorStore {
         }
     }
 
-    /// Whether it was still to be done.
+    /// Returns `false` if the snapshot phase has ended.
     async fn snapshot_batch(
         &self,
         ids: &[Bson],
@@ -113,14 +113,14 @@ impl CursorStore {
                 Err(error) if error.is_transient() => {
                     tokio::time::sleep(delays.next().unwrap_or_default()).await;
                 }
-                // The server may have refused it, because the registry was read too long ago.
+                // The update may have matched nothing because the registry snapshot was stale.
                 Ok(Some(0)) if !snapshot.is_fresh() => {}
                 result => return result.map(|result| result.is_some()),
             }
         }
     }
 
-    /// How many rows are kept; none where that is not to be done any more.
+    /// Returns the number of matched rows, or `None` if the snapshot phase has ended.
     async fn try_snapshot_batch(
         &self,
         ids: &[Bson],
@@ -133,8 +133,8 @@ impl CursorStore {
         let transaction = async {
             let request = session.start_transaction();
             request.write_concern(WriteConcern::majority()).await?;
-            // What two transactions change, only one of them does.
-            let update = doc! { "$inc": { "pins": 1_i64 } };
+            // Writing to the cursor makes this transaction conflict with a concurrent phase change.
+            let update = doc! { "$inc": { "snapshotBatches": 1_i64 } };
             let lock = self.cursors.update_one(self.snapshot_filter(), update);
             if lock.session(&mut session).await?.matched_count == 0 {
                 session.abort_transaction().await?;
@@ -150,7 +150,6 @@ impl CursorStore {
         timed(&self.cursors, SNAPSHOT_OPERATION, transaction).await
     }
 
-    /// Where the outbox is empty, nothing has to be kept for the sink: its stream brings all that comes.
     pub(crate) async fn stream_if_empty(&self) -> Result<()> {
         match self.max_id().await? {
             None => self.finish_snapshot(None).await,
@@ -158,10 +157,9 @@ impl CursorStore {
         }
     }
 
-    /// The sink goes on with the backlog up to this row, if there is any.
     async fn finish_snapshot(&self, max_id: Option<Bson>) -> Result<()> {
         let fields = match max_id {
-            Some(max_id) => doc! { "phase": "backlog", "upper": max_id },
+            Some(max_id) => doc! { "phase": "backlog", "maxId": max_id },
             None => doc! { "phase": "stream" },
         };
         let request = self
@@ -172,7 +170,6 @@ impl CursorStore {
             .map(drop)
     }
 
-    /// The last id there is, of any row.
     pub(crate) async fn max_id(&self) -> Result<Option<Bson>> {
         let query = self
             .outbox
@@ -181,12 +178,13 @@ impl CursorStore {
             .sort(doc! { "_id": -1 })
             .projection(doc! { "_id": 1 })
             .read_concern(ReadConcern::majority());
-        let row = timed(&self.cursors, "reading the last row", query).await?;
+        let row = timed(&self.cursors, "reading the highest row id", query).await?;
         Ok(row.as_deref().and_then(codec::raw_id))
     }
 
-    /// The rows that owe something to the sink and say no time for it, by id, after the last that was delivered. Ids of different types are
-    /// compared too, which a filter alone would not do.
+    /// Returns the sink's outstanding rows without `nextAttemptAt` in `_id` order, from the last
+    /// delivered row to `max_id`, both inclusive. The bounds use `min` and `$expr` because a plain
+    /// range filter matches ids of only one BSON type.
     pub(crate) async fn read_backlog(
         &self,
         cursor: &cursors::Cursor,
@@ -194,7 +192,7 @@ impl CursorStore {
     ) -> Result<Rows<RawDocumentBuf>> {
         let mut filter = doc! {
             "published": false,
-            "$or": [{ "owed": { "$elemMatch": { "sink": &self.sink, "due": null } } }, { "owed": null }],
+            "$or": [{ "deliveries": { "$elemMatch": { "sink": &self.sink, "nextAttemptAt": null } } }, { "deliveries": null }],
         };
         if let Some(max_id) = &cursor.max_id {
             filter.insert("$expr", doc! { "$lte": ["$_id", { "$literal": max_id }] });
@@ -210,32 +208,32 @@ impl CursorStore {
         if let Some(row) = &cursor.row {
             query = query.min(doc! { "_id": row });
         }
-        let operation = "reading what an ordered sink is owed";
+        let operation = "querying the backlog of an ordered sink";
         timed_with(SCAN_TIMEOUT, &self.cursors, operation, query).await
     }
 
-    /// The next document of that; whether there is one.
     pub(crate) async fn advance(&self, rows: &mut Rows<RawDocumentBuf>) -> Result<bool> {
-        let operation = "reading on what an ordered sink is owed";
+        let operation = "fetching more backlog rows of an ordered sink";
         timed_with(SCAN_TIMEOUT, &self.cursors, operation, rows.advance()).await
     }
 
-    /// Begins to look for the rows that owe one of these routes and say no time for it: what the stream has still to bring, and what it
-    /// never will.
+    /// Scans the rows that are outstanding on `routes` without `nextAttemptAt`, whether or not the
+    /// change stream will still return them.
     pub(crate) fn scan_outstanding(&self, routes: &[RouteId]) -> IdScan<'_> {
-        // A row that owes everything comes to say what it owes, and never the other way. So none is missed between the two.
+        // An unpublished row can gain `deliveries` but not lose it, so this order misses no row.
         let implicit = (
-            doc! { "published": false, "owed": null, "lane": { "$gte": 0 } },
+            doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } },
             doc! { "lane": 1, "pending": 1 },
         );
         let explicit = (
-            doc! { "published": false, "owed": self.unscheduled_filter(routes) },
+            doc! { "published": false, "deliveries": self.unscheduled_filter(routes) },
             doc! {},
         );
         self.scan_ids(vec![implicit, explicit])
     }
 
-    /// Those of these rows that still owe one of the routes and say no time for it, and whether each can be read.
+    /// Returns those of `rows` that are still outstanding on `routes` without `nextAttemptAt`, each
+    /// with `true` if it can be decoded.
     pub(crate) async fn filter_outstanding(
         &self,
         rows: &[RowId],
@@ -244,7 +242,7 @@ impl CursorStore {
         let filter = doc! {
             "_id": { "$in": rows.iter().map(codec::id).collect::<Vec<_>>() },
             "published": false,
-            "$or": [{ "owed": null }, { "owed": self.unscheduled_filter(routes) }],
+            "$or": [{ "deliveries": null }, { "deliveries": self.unscheduled_filter(routes) }],
         };
         let query = self.outbox.rows.find(codec::exclude_toa_managed(filter));
         let query = query.read_concern(ReadConcern::majority());
@@ -258,20 +256,18 @@ impl CursorStore {
 
     fn unscheduled_filter(&self, routes: &[RouteId]) -> Document {
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
-        doc! { "$elemMatch": { "sink": &self.sink, "label": { "$in": labels }, "due": null } }
+        doc! { "$elemMatch": { "sink": &self.sink, "label": { "$in": labels }, "nextAttemptAt": null } }
     }
 }
 
-/// Rows that are looked for, as many at a time as are changed at once.
 pub(crate) struct IdScan<'a> {
     store: &'a CursorStore,
-    /// What is still to be looked for, and in which order.
+    /// The remaining `(filter, sort)` pairs.
     queries: std::vec::IntoIter<(Document, Document)>,
     cursor: Option<Rows<RawDocumentBuf>>,
 }
 
 impl IdScan<'_> {
-    /// The next of them; none: that was all.
     async fn next_batch(&mut self) -> Result<Option<Vec<Bson>>> {
         loop {
             if let Some(cursor) = &mut self.cursor {
@@ -294,7 +290,7 @@ impl IdScan<'_> {
         }
     }
 
-    /// The same, without those whose `_id` is none that a row may have.
+    /// Returns the next batch, omitting ids of unsupported types.
     pub(crate) async fn next_row_ids(&mut self) -> Result<Option<Vec<RowId>>> {
         let ids = self.next_batch().await?;
         Ok(ids.map(|ids| ids.iter().filter_map(codec::decode_id).collect()))
@@ -312,7 +308,7 @@ mod tests {
 
     const OUTBOX: &str = "pots_outbox";
 
-    /// The process may stop right after the renewal, before it has pinned any row.
+    /// The process may stop right after the renewal, before the snapshot has updated any row.
     #[tokio::test]
     async fn renewal_keeps_dead_letters_out_of_ttl_index() {
         let client = shared_mongo().await.client().await;
@@ -347,8 +343,8 @@ mod tests {
         };
         cursors.create(start, false).await.unwrap();
         let rows = database.collection::<Document>(OUTBOX);
-        let delivery = doc! { "sink": "other", "label": "created", "due": 0_i64 };
-        let row = doc! { "published": false, "owed": [delivery], "event": { "state": {} } };
+        let delivery = doc! { "sink": "other", "label": "created", "nextAttemptAt": 0_i64 };
+        let row = doc! { "published": false, "deliveries": [delivery], "event": { "state": {} } };
         rows.insert_one(row).await.unwrap();
         let mut session = client.start_session().await.unwrap();
         session.start_transaction().await.unwrap();
@@ -360,7 +356,9 @@ mod tests {
         };
         let (result, ()) = tokio::join!(cursors.snapshot(&routes), release);
         result.unwrap();
-        let count = rows.count_documents(doc! { "owed.sink": "new" }).await;
+        let count = rows
+            .count_documents(doc! { "deliveries.sink": "new" })
+            .await;
         assert_eq!(count.unwrap(), 1);
     }
 }

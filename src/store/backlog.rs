@@ -1,4 +1,4 @@
-//! How much an outbox holds that has yet to leave, or could not: counted by the indexes, and only so far.
+//! Bounded, index-backed counts of outstanding and dead-lettered rows.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,43 +20,39 @@ use crate::{
     model::{backlog_limit::BacklogLimit, lane::LANES, row::Date},
 };
 
-/// How long the server may count for a row that is about to be written.
+/// The server-side time limit for counts that a write is waiting for.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the oldest row is looked for where there are more than are counted. Right after a drain the index is full of
-/// rows that are gone, and each of them is passed over.
+/// The time limit for finding the oldest row of a large backlog. Right after a drain, the query
+/// has to pass over many deleted index entries.
 const OLDEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many lanes are looked at abreast.
 const LANE_CONCURRENCY: usize = 8;
 
-/// How many rows are measured for the average.
 const SAMPLE_SIZE: u64 = 1000;
 
-/// Rows that are kept because somebody does not have them. Each kind has an index, which has no others.
+/// A class of unfinished rows. Each is served by a partial index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RowFilter<'a> {
-    /// They owe everything that is registered.
+    /// Outstanding on every registered route: unpublished, without `deliveries`.
     New,
-    /// They say what they still owe.
+    /// Outstanding on the routes in `deliveries`.
     Partial,
-    /// The same, where that is something to this sink.
     OutstandingFor(&'a str),
-    /// They owe nothing, and something of them was given up.
+    /// With a dead letter and nothing outstanding.
     Dead,
-    /// Something of them was given up for this sink.
     DeadFor(&'a str),
-    /// Something of them was given up, whatever they owe.
+    /// With a dead letter, whether or not other deliveries are outstanding.
     AnyDead,
 }
 
 impl RowFilter<'_> {
     pub(super) fn filter(self) -> Document {
         match self {
-            Self::New => doc! { "published": false, "owed": null },
-            Self::Partial => doc! { "published": false, "owed": { "$exists": true } },
+            Self::New => doc! { "published": false, "deliveries": null },
+            Self::Partial => doc! { "published": false, "deliveries": { "$exists": true } },
             Self::OutstandingFor(sink) => {
-                doc! { "published": false, "owed": { "$elemMatch": { "sink": sink } } }
+                doc! { "published": false, "deliveries": { "$elemMatch": { "sink": sink } } }
             }
             Self::Dead => doc! { "published": true, "dead": { "$exists": true } },
             Self::DeadFor(sink) => doc! { "dead": { "$elemMatch": { "sink": sink } } },
@@ -73,25 +69,22 @@ impl RowFilter<'_> {
     }
 }
 
-/// Rows that somebody is owed, as far as they were counted.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BacklogStats {
     pub(crate) rows: u64,
-    /// How many deliveries to the sink that was asked for have failed, and are tried again.
+    /// The number of deliveries to the queried sink that are being retried.
     pub(crate) failed: u64,
-    /// Whether more may have failed, since not all rows were looked at.
+    /// `true` if the row limit was reached, so `failed` is a lower bound.
     pub(crate) failed_truncated: bool,
-    /// Why one of those failed.
     pub(crate) error: Option<String>,
     pub(crate) oldest: Option<OldestRow>,
 }
 
-/// The row that has been due for longest.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct OldestRow {
     pub(crate) row: String,
     pub(crate) since: Date,
-    /// For how long that is by the server's clock, in milliseconds; negative: it is not due yet.
+    /// Milliseconds since the row became due, by the server's clock. Negative if not yet due.
     #[serde(rename = "seconds", serialize_with = "as_seconds")]
     pub(crate) age: i64,
 }
@@ -112,7 +105,6 @@ impl OldestRow {
 }
 
 impl BacklogStats {
-    /// With what others wait for.
     pub(crate) fn merge(&mut self, other: Self) {
         self.rows += other.rows;
         self.failed += other.failed;
@@ -122,30 +114,28 @@ impl BacklogStats {
         self.oldest = oldest.min_by_key(|oldest| oldest.since);
     }
 
-    /// For how long the oldest has been due; nothing where none is.
     pub(crate) fn age(&self) -> Duration {
         let age = self.oldest.as_ref().map_or(0, |oldest| oldest.age);
         Duration::from_millis(age.try_into().unwrap_or(0))
     }
 }
 
-/// How many rows wait, as far as they were counted.
 #[derive(Debug, Default)]
 pub(crate) struct LaneBacklog {
     pub(crate) unpublished: u64,
     pub(crate) due: u64,
-    /// For how long the oldest has been due, in milliseconds; negative: it is not due yet.
+    /// Milliseconds since the oldest row became due. Negative if not yet due.
     pub(crate) oldest: Option<i64>,
     pub(crate) by_lane: BTreeMap<u8, u64>,
-    /// All other rows, by the server's own statistics: exact but after a crash of the server. None where not all that wait were counted.
+    /// Derived from collection metadata, which can be off after a server crash. `None` if
+    /// `unpublished` was capped.
     pub(crate) published: Option<u64>,
 }
 
-/// A moment that never comes, for a `pending` that is none.
+/// Stands in for an invalid `pending`, so that the row sorts last.
 const NEVER: i64 = i64::MAX / 2;
 
 impl Store {
-    /// Rows of a kind, up to so many.
     pub(crate) async fn backlog_stats(
         &self,
         kind: RowFilter<'_>,
@@ -156,7 +146,7 @@ impl Store {
             _ => "",
         };
         let entries = doc! { "$filter": {
-            "input": { "$cond": [{ "$isArray": "$owed" }, "$owed", []] },
+            "input": { "$cond": [{ "$isArray": "$deliveries" }, "$deliveries", []] },
             "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
         } };
         let failed =
@@ -189,14 +179,14 @@ impl Store {
             }
             Ok(stats)
         };
-        timed(&self.rows, "counting what waits", query).await
+        timed(&self.rows, "reading backlog statistics", query).await
     }
 
-    /// The oldest of the rows that owe everything, where there are more than are counted. Where that takes too long, the oldest of those
-    /// that were counted stands for it, since lanes are picked at random.
+    /// Finds the oldest row without `deliveries`, or returns `None` on a timeout or missing index.
+    /// Callers then use the oldest row they counted, a fair estimate because lanes are random.
     async fn find_oldest(&self, now: i64) -> Result<Option<OldestRow>, DriverError> {
         let mut filter = RowFilter::New.filter();
-        // Each lane by name, so that the index gives the order within each.
+        // Listing every lane lets the server merge the index ranges in `pending` order.
         let lanes: Vec<i32> = (0..i32::from(LANES)).collect();
         filter.extend(doc! { "lane": { "$in": lanes }, "pending": { "$gte": f64::NEG_INFINITY } });
         let options = FindOneOptions::builder()
@@ -212,7 +202,7 @@ impl Store {
         }
     }
 
-    /// The row of a kind that is due first in each lane.
+    /// Returns the id of each lane's first row in index order.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<bson::Bson>> {
         let find_first = |lane: u8| {
@@ -228,10 +218,14 @@ impl Store {
         let query = lanes
             .buffered(LANE_CONCURRENCY)
             .try_filter_map(async |row| Ok(row.as_deref().and_then(codec::raw_id)));
-        timed(&self.rows, "looking for what waits", query.try_collect()).await
+        timed(
+            &self.rows,
+            "reading the first row of each lane",
+            query.try_collect(),
+        )
+        .await
     }
 
-    /// How often rows were given up for a sink, up to so many rows.
     pub(crate) async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
         let entries = doc! { "$filter": {
             "input": "$dead",
@@ -243,14 +237,13 @@ impl Store {
         Ok(get_u64(&totals, "dead"))
     }
 
-    /// The bytes of the rows of a kind, at least those of the first so many.
     pub(crate) async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
         let query = self.aggregate_totals(kind, max, size_group(), None);
-        let totals = timed(&self.rows, "measuring what waits", query).await?;
+        let totals = timed(&self.rows, "measuring the backlog size", query).await?;
         Ok(get_u64(&totals, "bytes"))
     }
 
-    /// Rows that are not published, and dead letters, in the unit of the ceiling: counted up to it and not beyond.
+    /// Measures unpublished and dead-lettered rows in the unit of `limit`, stopping at the limit.
     pub(crate) async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64> {
         let query = async {
             let mut total: u64 = 0;
@@ -268,7 +261,7 @@ impl Store {
         timed(&self.rows, "counting the backlog", query).await
     }
 
-    /// Their bytes: exactly, of no more than [`SAMPLE`] rows; otherwise by their average.
+    /// Exact for up to [`SAMPLE_SIZE`] rows, and extrapolated from their average size beyond that.
     async fn estimate_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
         let query = self.aggregate_totals(kind, SAMPLE_SIZE, size_group(), Some(COUNT_TIMEOUT));
         let totals = query.await?;
@@ -281,7 +274,6 @@ impl Store {
         Ok(rows.saturating_mul(avg_bytes))
     }
 
-    /// How many rows there are of a kind, up to so many.
     async fn count(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
         let group = doc! { "_id": null, "rows": { "$sum": 1 } };
         let totals = self
@@ -290,7 +282,6 @@ impl Store {
         Ok(get_u64(&totals, "rows"))
     }
 
-    /// The first so many rows of a kind as one group; nothing is in it where there are none.
     async fn aggregate_totals(
         &self,
         kind: RowFilter<'_>,
@@ -303,7 +294,7 @@ impl Store {
         Ok(groups.into_iter().next().unwrap_or_default())
     }
 
-    /// Counts what is unpublished, by lane: one scan of each index that has it, which ends after `most` rows if that is asked for.
+    /// Counts unpublished rows by lane, scanning up to `max` rows of each of the two indexes.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
         let by_lane = doc! { "$group": {
@@ -333,12 +324,11 @@ impl Store {
             }
             Ok(backlog)
         };
-        // However many there are, and however long that takes.
+        // No timeout: an exact count of a large backlog can take arbitrarily long.
         let result: Result<_, DriverError> = query.await;
         result.map_err(|error| self.error("counting unpublished rows", error))
     }
 
-    /// The answer of a pipeline over the rows of a kind.
     pub(super) async fn run_pipeline(
         &self,
         kind: RowFilter<'_>,
@@ -376,7 +366,6 @@ fn limit_stage(rows: u64) -> Document {
     doc! { "$limit": i64::try_from(rows).unwrap_or(i64::MAX) }
 }
 
-/// As a number that orders rows by how long they have been due, whatever a writer has put there.
 fn pending_expr() -> Document {
     let is_valid = doc! { "$and": [
         { "$isNumber": "$pending" },

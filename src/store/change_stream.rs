@@ -1,4 +1,4 @@
-//! Rows as they are committed: a change stream on the outbox collections of a database.
+//! Change streams of the rows inserted into outboxes.
 
 use std::time::Duration;
 
@@ -13,35 +13,32 @@ use mongodb::{
 use super::{OUTBOX_PATTERN, Store, primary, server::Hello};
 use crate::error::{Error, Result};
 
-/// How long the server keeps an idle request open: how soon one knows that there is nothing new.
+/// How long the server holds an idle `getMore`, and so how soon an empty result arrives.
 const MAX_AWAIT: Duration = Duration::from_millis(250);
 
-/// Rows the server sends at once: without a limit it fills 16 MB.
+/// Without a limit, the server fills batches up to 16 MB.
 const BATCH_SIZE: u32 = 1000;
 
-/// How long without a word of the server, after which the stream counts as dead.
+/// The stream is considered dead if the server does not reply within this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which outbox collections are followed.
 pub(crate) enum Collections {
     Only(Vec<String>),
-    /// Every outbox collection, those too that are still to be created.
+    /// Every outbox, including those created later.
     All,
 }
 
-/// An open stream.
+/// A change stream of inserts. Always reads from the primary, which sees commits first.
 pub(crate) struct InsertStream {
     stream: ChangeStream<RawDocumentBuf>,
     database: String,
-    /// Whether the server has ended it: the collection was dropped or renamed.
+    /// Set once the server has ended the stream because the collection was dropped or renamed.
     pub(crate) is_closed: bool,
 }
 
-/// A row that was committed, as its change event has it.
 pub(crate) struct InsertEvent(RawDocumentBuf);
 
 impl InsertEvent {
-    /// The collection it is in.
     pub(crate) fn collection(&self) -> Option<&str> {
         let namespace = self.0.get_document("ns").ok()?;
         namespace.get_str("coll").ok()
@@ -51,23 +48,19 @@ impl InsertEvent {
         self.0.get_document("fullDocument").ok()
     }
 
-    /// Where the stream goes on after it.
     pub(crate) fn resume_token(&self) -> Option<Bson> {
         let token = self.0.get_document("_id").ok()?;
         Document::try_from(token).ok().map(Bson::from)
     }
 
-    /// When it was committed, by the order of all commits.
     pub(crate) fn cluster_time(&self) -> Option<Timestamp> {
         self.0.get_timestamp("clusterTime").ok()
     }
 }
 
 impl InsertStream {
-    /// Opens a stream that brings what is committed in these lanes from here on. The server picks it out, so that what is another
-    /// replica's is not sent to us.
-    ///
-    /// Always from the primary, which knows first, whatever the connection string prefers.
+    /// Watches unpublished rows inserted into `lanes` from now on. The server applies the filter,
+    /// so rows of other instances are not transferred.
     pub(crate) async fn open(
         database: &Database,
         collections: &Collections,
@@ -82,14 +75,14 @@ impl InsertStream {
         Self::open_with(database, database.watch(), filter, None).await
     }
 
-    /// The same of every row that is inserted, readable or not; without what is in its event unless it is to be `whole`.
+    /// Watches all inserts, including malformed rows. Empties `event` unless `with_payload` is set.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn open_all(
         database: &Database,
         collections: &Collections,
         with_payload: bool,
     ) -> Result<Self> {
-        // That there is one shows that the document is a row.
+        // Keep an empty `event`, so that the document is still recognized as a row.
         let has_event = doc! { "$eq": [{ "$type": "$fullDocument.event" }, "object"] };
         let event = doc! { "$cond": [has_event, { "$literal": {} }, "$$REMOVE"] };
         let strip_payload =
@@ -103,14 +96,14 @@ impl InsertStream {
         .await
     }
 
-    /// The rows that are inserted into one collection and are owed to somebody. It ends when the collection is dropped.
+    /// Watches unpublished rows inserted into one outbox. Ends if the collection is dropped.
     pub(crate) async fn open_outbox(store: &Store) -> Result<Self> {
         let filter = doc! { "operationType": "insert", "fullDocument.published": false };
         Self::open_with(&store.database, store.stream_rows.watch(), filter, None).await
     }
 
-    /// Every row that is inserted into one collection and owes something, readable or not, from a place on, or from the time when the
-    /// stream began.
+    /// Watches one outbox from the token `after`, or else from `start`. Includes malformed rows
+    /// unless they have `published: true`.
     pub(crate) async fn resume_outbox(
         store: &Store,
         start: Timestamp,
@@ -124,7 +117,6 @@ impl InsertStream {
         Self::open_with(&store.database, stream, filter, None).await
     }
 
-    /// Brings the events that are `wanted`, each changed by another stage if there is one.
     async fn open_with(
         database: &Database,
         stream: Watch<'_>,
@@ -149,14 +141,15 @@ impl InsertStream {
         })
     }
 
-    /// The next row; none if there was none when the server was asked, which was after this was called. After an error,
-    /// or dropped on the way, the stream is of no more use.
+    /// Returns the next insert, or `None` if a request sent during this call found none.
+    ///
+    /// Not cancel safe. Discard the stream after an error or a cancellation.
     pub(crate) async fn next(&mut self) -> Result<Option<InsertEvent>> {
         let next = tokio::time::timeout(READ_TIMEOUT, self.stream.next_if_any()).await;
         match next.unwrap_or_else(|_| Err(timeout_error())) {
             Ok(None) if !self.stream.is_alive() => {
                 self.is_closed = true;
-                let message = "the server ended the stream; the database or the collection may have been dropped";
+                let message = "the server closed the stream; the database or collection may have been dropped";
                 Err(self.error(DriverError::custom(message.to_owned())))
             }
             Ok(event) => Ok(event.map(InsertEvent)),
@@ -164,17 +157,17 @@ impl InsertStream {
         }
     }
 
-    /// Where it goes on after what it has brought, and after what it left out since.
+    /// Returns the token that resumes after all events returned or filtered out so far.
     pub(crate) fn resume_token(&self) -> Option<Bson> {
         bson::serialize_to_bson(&self.stream.resume_token()?).ok()
     }
 
-    /// Up to which commit it has read, those included that it left out; none if the server does not tell. Where the server is busy, that may be
-    /// before the last one, although it had nothing to bring.
+    /// Returns the cluster time of the resume token, if known. On a busy server it can lag behind
+    /// the latest commit even after an empty batch.
     pub(crate) fn cluster_time(&self) -> Option<Timestamp> {
         let token = self.resume_token()?;
         let data = token.as_document()?.get_str("_data").ok()?;
-        // A token begins with the type of a timestamp, and with that.
+        // `_data` is hex: the timestamp type byte 0x82, then 4 bytes each of time and increment.
         let hex = data.strip_prefix("82")?;
         let parse_u32 = |offset: usize| {
             let digits = hex.get(offset..offset + 8)?;
@@ -187,33 +180,31 @@ impl InsertStream {
     }
 
     fn error(&self, error: DriverError) -> Error {
-        Error::store("following the change stream", &self.database, error)
+        Error::store("reading the change stream", &self.database, error)
     }
 }
 
-/// A point in the order of all commits that comes after everything a majority has by now.
+/// Returns a cluster time that is at or after every write majority-committed so far.
 pub(crate) async fn operation_time(database: &Database) -> Result<Timestamp> {
-    let to_error = |error| Error::store("asking for the time", database.name(), error);
+    let to_error = |error| Error::store("reading the cluster time", database.name(), error);
     let result = tokio::time::timeout(READ_TIMEOUT, Hello::fetch(database)).await;
     let hello = result.map_err(|_| to_error(timeout_error()))??;
-    let missing_time = || DriverError::custom("the reply holds no operationTime".to_owned());
+    let missing_time = || DriverError::custom("the reply has no operationTime".to_owned());
     hello
         .operation_time()
         .ok_or_else(|| to_error(missing_time()))
 }
 
-/// A place in a stream as it was saved; why it is none.
 pub(crate) fn parse_token(token: &Bson) -> Result<ResumeToken, String> {
     bson::deserialize_from_bson(token.clone()).map_err(|error| error.to_string())
 }
 
-/// The same, for who has the rows of one collection.
 pub(crate) async fn operation_time_for(store: &Store) -> Result<Timestamp> {
     operation_time(&store.database).await
 }
 
 fn timeout_error() -> DriverError {
-    DriverError::custom(format!("no answer within {} s", READ_TIMEOUT.as_secs()))
+    DriverError::custom(format!("timed out after {}s", READ_TIMEOUT.as_secs()))
 }
 
 fn insert_filter(collections: &Collections) -> Document {

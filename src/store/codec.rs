@@ -1,4 +1,4 @@
-//! A row to BSON and back, field by field. Rows of other writers are read as they are.
+//! Converts rows to and from BSON. Decoding also accepts the variations that other writers produce.
 
 use bson::{
     Bson, Document, RawBson, RawBsonRef, RawDocument, RawDocumentBuf, raw::cstr,
@@ -11,16 +11,14 @@ use crate::model::{
     row::{Change, EventData, NamedEvent, Row, RowId, event_name_error},
 };
 
-/// A row that cannot be published, whoever wrote it.
+/// A row that cannot be decoded, and therefore cannot be delivered.
 #[derive(Debug, thiserror::Error)]
 #[error("row {id} cannot be published: {problem}")]
 pub(crate) struct Malformed {
-    /// Its `_id`, in whatever form it has.
     pub(crate) id: String,
     pub(super) problem: String,
     /// The row is valid, but [only Toa can deliver it](is_toa_managed).
     pub(crate) is_toa_managed: bool,
-    /// The event does not match its digest.
     #[cfg(feature = "sidecar")]
     pub(super) is_altered: bool,
 }
@@ -43,10 +41,8 @@ pub(super) fn exclude_toa_managed(mut filter: Document) -> Document {
     filter
 }
 
-/// The field with the digest of the event, binary of no particular kind.
 pub(super) const DIGEST_FIELD: &str = "digest";
 
-/// The document of a new row that carries a digest of its event; fails as [`encode`] does.
 pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     let digest = canonical::digest(&canonical::encode_event(&row.event)?);
     let mut raw = encode(row)?;
@@ -58,7 +54,7 @@ pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::erro
     Ok(raw)
 }
 
-/// The document of a new row; fails on what BSON cannot hold, such as a key with a null character.
+/// Encodes a new row. Fails on data that BSON cannot represent, such as a NUL in a key.
 pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     let mut raw = RawDocumentBuf::new();
     raw.append(cstr!("_id"), RawBson::try_from(id(&row.id))?);
@@ -73,7 +69,7 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     Ok(raw)
 }
 
-/// Field by field: a document of all would hold copies of them.
+/// Appends field by field, because building a `Document` first would copy the payload.
 fn encode_event(event: &EventData) -> Result<RawDocumentBuf, bson::error::Error> {
     let mut raw = RawDocumentBuf::new();
     match event {
@@ -101,7 +97,6 @@ fn raw_bson(value: &Bson) -> Result<RawBson, bson::error::Error> {
     }
 }
 
-/// An id as it stands in the collection.
 pub(super) fn id(id: &RowId) -> Bson {
     match id {
         RowId::Uuid(uuid) => bson::Uuid::from_bytes(*uuid.as_bytes()).into(),
@@ -110,7 +105,7 @@ pub(super) fn id(id: &RowId) -> Bson {
     }
 }
 
-/// Reads a row as any writer may have spelled it. One that carries a digest has to match it.
+/// Decodes a row, and verifies its digest if it has one.
 pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
     let id = raw.get("_id").ok().flatten();
     let is_toa_managed = is_toa_managed(raw);
@@ -129,9 +124,8 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
     let row = Row {
         id: id
             .and_then(parse_row_id)
-            .ok_or_else(|| malformed("_id is neither a UUID, an ObjectId nor a string"))?,
-        lane: decode_lane(raw)
-            .ok_or_else(|| malformed("lane is not a whole number from 0 to 127"))?,
+            .ok_or_else(|| malformed("_id is not a UUID, ObjectId or string"))?,
+        lane: decode_lane(raw).ok_or_else(|| malformed("lane is not an integer from 0 to 127"))?,
         pending: get_i64(raw, "pending").ok_or_else(|| malformed("pending is not a number"))?,
         event: decode_event(raw).map_err(|problem| malformed(&problem))?,
     };
@@ -146,14 +140,12 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
     }
 }
 
-/// Whether there is no digest.
 pub(super) fn lacks_digest(raw: &RawDocument) -> bool {
     matches!(raw.get(DIGEST_FIELD), Ok(None | Some(RawBsonRef::Null)))
 }
 
-const DIGEST_MISMATCH: &str = "event does not match digest, it was changed after it was written";
+const DIGEST_MISMATCH: &str = "event does not match its digest: it was modified after insertion";
 
-/// Whether the event is another than the digest says; not where there is none.
 fn is_altered(raw: &RawDocument, event: &EventData) -> bool {
     let Ok(Some(RawBsonRef::Binary(stored))) = raw.get(DIGEST_FIELD) else {
         return !lacks_digest(raw);
@@ -161,12 +153,11 @@ fn is_altered(raw: &RawDocument, event: &EventData) -> bool {
     canonical::encode_event(event).map_or(true, |bytes| canonical::digest(&bytes) != stored.bytes)
 }
 
-/// The id of a document as it is stored.
 pub(super) fn raw_id(raw: &RawDocument) -> Option<Bson> {
     Bson::try_from(raw.get("_id").ok()??).ok()
 }
 
-/// The id of a row, as far as it has one.
+/// Returns `None` if `_id` is missing or has an unsupported type.
 pub(crate) fn read_row_id(raw: &RawDocument) -> Option<RowId> {
     parse_row_id(raw.get("_id").ok()??)
 }
@@ -182,12 +173,11 @@ fn parse_row_id(id: RawBsonRef<'_>) -> Option<RowId> {
     }
 }
 
-/// An id as it stands in a document that was read.
 pub(super) fn decode_id(id: &Bson) -> Option<RowId> {
     parse_row_id(RawBson::try_from(id.clone()).ok()?.as_raw_bson_ref())
 }
 
-/// An id, or another value, as an operator can type it.
+/// Formats an id or other value so that an operator can pass it back as an argument.
 pub(super) fn display_value(id: RawBsonRef<'_>) -> String {
     match parse_row_id(id) {
         Some(id) => id.to_string(),
@@ -198,7 +188,6 @@ pub(super) fn display_value(id: RawBsonRef<'_>) -> String {
     }
 }
 
-/// A fraction of a lane is none, though it lies between two of them.
 fn decode_lane(raw: &RawDocument) -> Option<u8> {
     let lane = u8::try_from(get_i64(raw, "lane")?).ok()?;
     let is_integer = match raw.get("lane").ok()?? {
@@ -209,7 +198,6 @@ fn decode_lane(raw: &RawDocument) -> Option<u8> {
     (is_integer && lane < LANES).then_some(lane)
 }
 
-/// A number of any BSON type; fractions are cut off.
 pub(super) fn get_i64(raw: &RawDocument, field: &str) -> Option<i64> {
     match raw.get(field).ok()?? {
         RawBsonRef::Int32(number) => Some(number.into()),
@@ -228,7 +216,7 @@ fn decode_event(raw: &RawDocument) -> Result<EventData, String> {
         .get_document("event")
         .map_err(|_| "event is not a document")?;
     let mut event =
-        Document::try_from(event).map_err(|error| format!("event is unreadable: {error}"))?;
+        Document::try_from(event).map_err(|error| format!("event is invalid BSON: {error}"))?;
     let mut take = |field: &str| event.remove(field).unwrap_or(Bson::Null);
     match (take("state"), take("name")) {
         (Bson::Document(state), _) => Ok(EventData::Change(Change {
@@ -243,7 +231,7 @@ fn decode_event(raw: &RawDocument) -> Result<EventData, String> {
             headers: decode_headers(raw)?,
         })),
         (Bson::Null, Bson::String(name)) => match event_name_error(&name) {
-            Some(problem) => Err(format!("event.name cannot be {name:?}: {problem}")),
+            Some(problem) => Err(format!("invalid event.name {name:?}: {problem}")),
             None => Ok(EventData::Named(NamedEvent {
                 name,
                 payload: take("payload"),
@@ -252,10 +240,9 @@ fn decode_event(raw: &RawDocument) -> Result<EventData, String> {
             })),
         },
         (Bson::Null, Bson::Null) => Err(
-            "event has neither state, as a change has, nor name, as a message that is sent by name"
-                .into(),
+            "event has neither state (for an entity change) nor name (for a named event)".into(),
         ),
-        (Bson::Null, _) => Err("event.name is not a text".into()),
+        (Bson::Null, _) => Err("event.name is not a string".into()),
         _ => Err("event.state is not a document".into()),
     }
 }
@@ -264,7 +251,7 @@ fn decode_headers(raw: &RawDocument) -> Result<Document, String> {
     match raw.get("headers") {
         Ok(None | Some(RawBsonRef::Null)) => Ok(Document::new()),
         Ok(Some(RawBsonRef::Document(headers))) => {
-            Document::try_from(headers).map_err(|error| format!("headers are unreadable: {error}"))
+            Document::try_from(headers).map_err(|error| format!("headers is invalid BSON: {error}"))
         }
         _ => Err("headers is neither a document nor null".into()),
     }
@@ -410,7 +397,7 @@ mod tests {
         };
         assert!(
             altered(swap).is_ok(),
-            "the order of fields is of no meaning"
+            "field order must not affect the digest"
         );
         let edit = |row: &mut Document| {
             let event = row.get_document_mut("event").unwrap();

@@ -1,16 +1,16 @@
-//! Where ordered sinks are: one document for each collection of rows and sink, beside the one that registers it.
+//! The positions of ordered sinks: one registry document per outbox and sink.
 //!
 //! ```js
 //! { _id: { cursor: { collection, sink } },
-//!   epoch,     // counts owners: who takes over counts it up, and an earlier one saves nothing any more
-//!   number,    // counts saves, for the same with requests that come late
-//!   phase,     // 'pin' ──► 'backlog' ──► 'stream'; 'skip' ──► 'stream' where it begins now
-//!   start,     // what was committed from here on the stream brings
-//!   upper,     // the last id of the backlog
-//!   row,       // the last that was delivered
-//!   token,     // where the stream goes on after that; none: at the start
-//!   failed,    // { row, times, error, since }: why what is next was not taken, and how often it has failed alone
-//!   at }       // when it was saved last
+//!   epoch,    // fencing token, incremented by each new owner
+//!   version,  // incremented by each save, so that a delayed write has no effect
+//!   phase,    // 'snapshot' -> 'backlog' -> 'stream', or 'skip' -> 'stream' for `start = "now"`
+//!   start,    // the cluster time at which the change stream starts
+//!   maxId,    // the highest id of the backlog
+//!   row,      // the id of the last delivered row
+//!   token,    // the resume token; if absent, the stream opens at `start`
+//!   failure,  // { row, count, error, since } of the row that blocks the sink
+//!   at }      // the time of the last save
 //! ```
 
 use bson::{Bson, DateTime, Document, Timestamp, doc};
@@ -23,7 +23,6 @@ use super::{
 };
 use crate::{error::Result, model::row::RowId};
 
-/// The cursor of one sink over one collection.
 #[derive(Clone)]
 pub(crate) struct CursorStore {
     pub(super) outbox: Store,
@@ -31,48 +30,45 @@ pub(crate) struct CursorStore {
     pub(super) sink: String,
 }
 
-/// Where a sink is, as its owner knows it: nobody else changes it, and whoever does takes it from him.
+/// The owner's copy of a cursor. Saving it fails once another instance has acquired the cursor.
 #[derive(Clone, Debug)]
 pub(crate) struct Cursor {
     epoch: i64,
     version: i64,
     pub(crate) phase: Phase,
     pub(crate) start: Timestamp,
-    /// The last id of the backlog, and the last of it that was delivered.
     pub(crate) max_id: Option<Bson>,
     pub(crate) row: Option<Bson>,
     pub(crate) token: Option<Bson>,
-    /// Why the row that is next was not taken, as that is stored.
     pub(crate) failure: Option<Document>,
 }
 
 impl Cursor {
-    /// How often this row, which is next, has failed alone, whoever was the owner.
+    /// Returns how often `row` has failed when sent on its own, including under earlier owners.
     pub(crate) fn failures(&self, row: &RowId) -> u32 {
         let failure = self.failure.as_ref();
         let current = failure.filter(|failure| failure.get("row") == Some(&codec::id(row)));
-        let count = current.and_then(|failure| u32::try_from(failure.get_i64("times").ok()?).ok());
+        let count = current.and_then(|failure| u32::try_from(failure.get_i64("count").ok()?).ok());
         count.unwrap_or(0)
     }
 }
 
-/// What it is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Nothing yet: what the outbox holds is being kept for it.
+    /// Existing rows are being made outstanding. Nothing is delivered yet.
     Snapshot,
-    /// What it is owed of that, by id.
+    /// Existing rows are delivered in `_id` order.
     Backlog,
-    /// What is committed, in that order, while what the outbox held is taken off it.
+    /// Like `Stream`, while the rows that predate the sink are being skipped.
     Skip,
-    /// What is committed, in that order.
+    /// New rows are delivered in commit order.
     Stream,
 }
 
 impl Phase {
     fn as_str(self) -> &'static str {
         match self {
-            Self::Snapshot => "pin",
+            Self::Snapshot => "snapshot",
             Self::Backlog => "backlog",
             Self::Skip => "skip",
             Self::Stream => "stream",
@@ -81,10 +77,10 @@ impl Phase {
 
     fn parse(name: &str) -> Self {
         match name {
-            "pin" => Self::Snapshot,
+            "snapshot" => Self::Snapshot,
             "skip" => Self::Skip,
             "stream" => Self::Stream,
-            // Whatever it is: what is owed is delivered.
+            // Also the safe choice for an unknown phase, because it delivers all outstanding rows.
             _ => Self::Backlog,
         }
     }
@@ -103,8 +99,8 @@ impl CursorStore {
         id_filter(self.outbox.collection(), &self.sink)
     }
 
-    /// Makes it where it is missing, to begin at `start`. Majority: what was committed before is there for whoever reads as a majority has
-    /// it.
+    /// Creates the cursor unless it exists. The write is majority-acknowledged, so later majority
+    /// reads see every row committed before `start`.
     pub(crate) async fn create(&self, start: Timestamp, from_now: bool) -> Result<()> {
         let phase = if from_now {
             Phase::Skip
@@ -112,27 +108,27 @@ impl CursorStore {
             Phase::Snapshot
         };
         let update = doc! { "$setOnInsert": {
-            "epoch": 0_i64, "number": 0_i64, "phase": phase.as_str(), "start": start,
+            "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str(), "start": start,
         } };
-        let operation = "making the cursor of an ordered sink";
+        let operation = "creating the cursor of an ordered sink";
         upsert(&self.cursors, operation, self.id_filter(), update)
             .await
             .map(drop)
     }
 
-    /// Makes this process its owner: from now on nobody who was saves anything any more. None where there is none.
+    /// Takes ownership of the cursor and fences earlier owners. Returns `None` if it is missing.
     pub(crate) async fn acquire(&self) -> Result<Option<Cursor>> {
         let request = self
             .cursors
             .find_one_and_update(self.id_filter(), doc! { "$inc": { "epoch": 1_i64 } })
             .return_document(ReturnDocument::After);
-        let operation = "taking over the cursor of an ordered sink";
+        let operation = "acquiring the cursor of an ordered sink";
         let document = timed(&self.cursors, operation, request).await?;
         Ok(document.as_ref().map(parse_cursor))
     }
 
-    /// Moves it forward: past this row, and to where the stream goes on. Whether it still is this owner's. Majority; safe to repeat
-    /// until the next.
+    /// Advances the cursor to `row` and `token`. Returns `false` if ownership was lost. Safe to
+    /// retry until the next save.
     pub(crate) async fn save(
         &self,
         cursor: &mut Cursor,
@@ -148,8 +144,8 @@ impl CursorStore {
         self.write(cursor).await
     }
 
-    /// Notes why the row that is next was not taken, if that is news, for whoever asks and for whoever is the owner then; whether it still
-    /// is this owner's. Safe to repeat until the next.
+    /// Records why `row` blocks the sink, for `status` and later owners. Returns `false` if
+    /// ownership was lost. An unchanged failure is not written again, and returns `true`.
     pub(crate) async fn record_failure(
         &self,
         cursor: &mut Cursor,
@@ -163,7 +159,7 @@ impl CursorStore {
         let since = previous.and_then(|failure| failure.get_datetime("since").copied().ok());
         let since = since.unwrap_or_else(DateTime::now);
         let failure =
-            doc! { "row": row, "times": i64::from(count), "error": &*error, "since": since };
+            doc! { "row": row, "count": i64::from(count), "error": &*error, "since": since };
         if cursor.failure.as_ref() == Some(&failure) {
             return Ok(true);
         }
@@ -171,7 +167,7 @@ impl CursorStore {
         self.write(cursor).await
     }
 
-    /// What is committed from `start` on the stream brings, after what is owed of ids up to `upper`.
+    /// Returns to the `backlog` phase for ids up to `max_id`, followed by a stream from `start`.
     pub(crate) async fn restart(
         &self,
         cursor: &mut Cursor,
@@ -186,15 +182,15 @@ impl CursorStore {
     async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
         cursor.version += 1;
         let mut filter = self.id_filter();
-        filter.extend(doc! { "epoch": cursor.epoch, "number": { "$lt": cursor.version } });
+        filter.extend(doc! { "epoch": cursor.epoch, "version": { "$lt": cursor.version } });
         let update = vec![doc! { "$set": {
-            "number": cursor.version,
+            "version": cursor.version,
             "phase": cursor.phase.as_str(),
             "start": cursor.start,
-            "upper": set_or_remove(cursor.max_id.clone()),
+            "maxId": set_or_remove(cursor.max_id.clone()),
             "row": set_or_remove(cursor.row.clone()),
             "token": set_or_remove(cursor.token.clone()),
-            "failed": set_or_remove(cursor.failure.clone().map(Bson::from)),
+            "failure": set_or_remove(cursor.failure.clone().map(Bson::from)),
             "at": "$$NOW",
         } }];
         let request = self.cursors.update_one(filter, update);
@@ -208,7 +204,6 @@ impl CursorStore {
     }
 }
 
-/// What a field becomes by an update; none: it is taken off.
 fn set_or_remove(value: Option<Bson>) -> Bson {
     match value {
         Some(value) => doc! { "$literal": value }.into(),
@@ -220,18 +215,17 @@ pub(super) fn id_filter(collection: &str, sink: &str) -> Document {
     doc! { "_id": { "cursor": { "collection": collection, "sink": sink } } }
 }
 
-/// The row that holds up an ordered sink, and why, if that is what a document says.
 pub(super) fn parse_issue(document: &Document) -> Option<HealthIssue> {
     let id = document.get_document("_id").ok()?;
     let key = id.get_document("cursor").ok()?;
-    let failure = document.get_document("failed").ok()?;
+    let failure = document.get_document("failure").ok()?;
     let row = codec::decode_id(failure.get("row")?)?;
     let error = failure.get_str("error").unwrap_or_default();
     Some(HealthIssue {
         sink: key.get_str("sink").ok()?.to_owned(),
         collection: Some(key.get_str("collection").ok()?.to_owned()),
         scope: crate::model::sink::IssueScope::Sink,
-        reason: format!("it is held up by row {row}: {error}"),
+        reason: format!("blocked by row {row}: {error}"),
         since: registry::get_date(failure, "since"),
     })
 }
@@ -240,15 +234,15 @@ fn parse_cursor(document: &Document) -> Cursor {
     let get_i64 = |field| document.get_i64(field).unwrap_or(0);
     Cursor {
         epoch: get_i64("epoch"),
-        version: get_i64("number"),
+        version: get_i64("version"),
         phase: Phase::parse(document.get_str("phase").unwrap_or_default()),
         start: document.get_timestamp("start").unwrap_or(Timestamp {
             time: 0,
             increment: 0,
         }),
-        max_id: document.get("upper").cloned(),
+        max_id: document.get("maxId").cloned(),
         row: document.get("row").cloned(),
         token: document.get("token").cloned(),
-        failure: document.get_document("failed").ok().cloned(),
+        failure: document.get_document("failure").ok().cloned(),
     }
 }

@@ -1,5 +1,5 @@
-//! Which outbox collections a database has. Their name alone says nothing: others call theirs `mail_outbox` too, and in what is
-//! not ours nothing is created, indexed or deleted.
+//! Discovers the outboxes of a database. The name is not enough: an unrelated collection may be
+//! called `mail_outbox`, and must never be indexed or modified.
 
 use bson::{Document, RawDocument, doc};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -12,67 +12,60 @@ use crate::{
     store::members::snapshot::MembershipSnapshot,
 };
 
-/// How many of its first and of its last documents say what a collection holds: one bad row among them must not hide the others.
+/// Documents sampled from each end of a collection, so that one malformed row cannot hide it.
 const SAMPLE_SIZE: i64 = 10;
 
-/// How many collections are looked into at once.
 const CONCURRENCY: usize = 16;
 
-/// Databases of the server's own.
 #[cfg(feature = "sidecar")]
 const SYSTEM_DATABASES: [&str; 3] = ["admin", "config", "local"];
 
-/// How many databases are looked into for outboxes.
 #[cfg(feature = "sidecar")]
 const MAX_DATABASES: usize = 100;
 
-/// A collection that is called like an outbox.
+/// A collection that is named like an outbox.
 pub(crate) struct Candidate {
     pub(crate) component: Component,
     pub(crate) is_empty: bool,
-    /// Why nobody looks after it, if it is none of ours.
+    /// Set if the collection is not known to be an outbox.
     pub(crate) skip_reason: Option<SkipReason>,
-    /// The same of a sidecar that was told of no component. It does not know the labels of a service with the library, and whether the
-    /// rows are of one is known with the first of them: the service has said who delivers before it writes any.
+    /// Set if a sidecar in discovery mode must skip the collection. That includes outboxes that a
+    /// service relays itself, whose labels the sidecar does not know. Such a service claims its
+    /// routes before it writes, so the distinction is reliable once there is a row.
     pub(crate) sidecar_skip_reason: Option<SkipReason>,
 }
 
 enum Contents {
     Rows,
     Empty,
-    /// Documents that lack fields which every row has.
+    /// Documents that are not rows. Holds the names of the missing fields.
     Foreign(String),
 }
 
-/// Why a collection is left alone.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SkipReason {
-    /// Nothing says whose it is.
-    #[error("it is empty, and an outbox from its first row on")]
+    #[error("it is empty, and will be discovered when it has a row")]
     Empty,
-    /// Its documents are no rows.
-    #[error("its documents are no rows of an outbox, they lack {missing}")]
+    #[error("its documents are not outbox rows (missing fields: {missing})")]
     Foreign { missing: String },
-    /// The service that writes its rows publishes them, and knows their labels.
-    #[error("its rows are published by the service that writes them ({service})")]
+    #[error("it is relayed by the service that writes it ({service})")]
     Embedded { service: String },
-    /// The same, and no replica of the service has been there for minutes. Only an operator knows whether it comes back.
+    /// Like `Embedded`, but the service's claims have expired. Only an operator knows if it will
+    /// return.
     #[error(
-        "its rows are published by the service that writes them ({service}), and wait, because no replica of the service runs; if it \
-         does not come back, run db.outbox_slots.deleteOne({{ _id: {{ collection: {collection:?} }} }}) to have `toa-outbox run` publish \
-         them"
+        "it is relayed by the service that writes it ({service}), but no instance is running; if \
+         the service is retired, run db.outbox_members.deleteOne({{ _id: {{ collection: \
+         {collection:?} }} }}) so that `toa-outbox run` takes over"
     )]
     EmbeddedOffline { service: String, collection: String },
-    /// The configuration file declares components, and not this one.
     #[cfg(feature = "sidecar")]
     #[error(
-        "it has rows, but the configuration file has no [[component]] for it; add one, or remove all of them to have every outbox followed"
+        "it has rows, but no [[component]] in the configuration file; add one, or remove all [[component]] tables to discover every outbox"
     )]
     Undeclared,
 }
 
 impl Candidate {
-    /// `is_prepared` says whether `init` has prepared it for rows.
     fn new(
         component: Component,
         contents: Contents,
@@ -108,11 +101,11 @@ impl Candidate {
     }
 }
 
-/// The collections of the database that are called like an outbox and are not `known`, by name.
+/// Returns the collections that are named like an outbox and are not `is_known`, sorted by name.
 ///
 /// # Errors
 ///
-/// [`Error::Store`] if the collections cannot be listed, or not be looked into.
+/// [`Error::Store`] if the collections cannot be listed or read.
 pub(crate) async fn discover(
     database: &Database,
     is_known: impl Fn(&str) -> bool,
@@ -134,7 +127,7 @@ pub(crate) async fn discover(
     if sampled.is_empty() {
         return Ok(Vec::new());
     }
-    // After their rows were looked for, see above.
+    // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
     let membership = MembershipSnapshot::load(database).await?;
     let candidates = sampled
         .into_iter()
@@ -144,11 +137,7 @@ pub(crate) async fn discover(
     Ok(candidates.collect())
 }
 
-/// Those that would be followed if the configuration file declared no components, by name.
-///
-/// # Errors
-///
-/// As [`found`].
+/// Returns the names of the outboxes that discovery would relay but that are not `declared`.
 #[cfg(feature = "sidecar")]
 pub(crate) async fn undeclared_outboxes(
     database: &Database,
@@ -166,7 +155,8 @@ pub(crate) async fn undeclared_outboxes(
         .collect())
 }
 
-/// The other databases of the server that have a collection called like an outbox, as far as the user may see them, and of the first so many.
+/// Returns other databases with a collection named like an outbox. Best effort: ignores errors, and
+/// checks at most [`MAX_DATABASES`].
 #[cfg(feature = "sidecar")]
 pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
     let names = database.client().list_database_names().await;
@@ -188,7 +178,6 @@ pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
         .await
 }
 
-/// Why a collection must not be made an outbox; none where there is none yet.
 pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Option<SkipReason>> {
     let collections = list_collections(database, doc! { "name": name }).await?;
     match sample_contents(database, name).await? {
@@ -203,7 +192,7 @@ async fn list_collections(
     database: &Database,
     filter: Document,
 ) -> Result<Vec<CollectionSpecification>> {
-    let operation = "listing the collections, which takes the privilege listCollections,";
+    let operation = "listing collections (privilege listCollections)";
     let query = async {
         let cursor = database.list_collections().filter(filter).await?;
         cursor.try_collect().await
@@ -220,7 +209,7 @@ fn is_initialized(collection: &CollectionSpecification) -> bool {
 
 async fn sample_contents(database: &Database, name: &str) -> Result<Contents> {
     let collection = majority_collection(database, name);
-    // What a field is, and not what is in it: an event may be large.
+    // Project only the field types, because events can be large.
     let mut types = doc! { "_id": 0 };
     for field in migrate::REQUIRED_FIELDS {
         types.insert(field, doc! { "$type": format!("${field}") });
@@ -229,7 +218,7 @@ async fn sample_contents(database: &Database, name: &str) -> Result<Contents> {
     for order in [1, -1] {
         let sample = collection.find(doc! {}).sort(doc! { "$natural": order });
         let sample = sample.limit(SAMPLE_SIZE).projection(types.clone());
-        for document in fetch_all(&collection, "looking for rows", sample).await? {
+        for document in fetch_all(&collection, "sampling documents", sample).await? {
             let is_missing = |field: &&str| matches!(document.get_str(field), Ok("missing"));
             let missing: Vec<&str> = migrate::REQUIRED_FIELDS
                 .into_iter()
@@ -244,7 +233,6 @@ async fn sample_contents(database: &Database, name: &str) -> Result<Contents> {
     Ok(contents)
 }
 
-/// Whether a document has what every row has, readable or not.
 pub(crate) fn is_row(document: &RawDocument) -> bool {
     let mut fields = migrate::REQUIRED_FIELDS.into_iter();
     fields.all(|field| matches!(document.get(field), Ok(Some(_))))

@@ -1,4 +1,4 @@
-//! What an operator asks of the rows. Nothing here changes one.
+//! Read-only row queries for the CLI and console.
 
 mod failures;
 mod history;
@@ -31,7 +31,7 @@ pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE};
 pub(crate) use merge::MergedStream;
 pub(crate) use query::{Filter, RowMatch, SCAN_WINDOW, StateFilter};
 
-/// A row without what its event says, readable or not.
+/// A row without its payload. Can also represent a malformed row.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RowSummary {
@@ -41,30 +41,24 @@ pub(crate) struct RowSummary {
     pub(crate) is_published: bool,
     pub(crate) pending: Option<Date>,
     pub(crate) published_at: Option<Date>,
-    /// What it still owes; none: every route that is registered.
-    #[serde(rename = "outstanding")]
+    /// `None` if the row is outstanding on every registered route.
     pub(crate) outstanding: Option<Vec<PendingDelivery>>,
-    /// What was given up.
     pub(crate) dead: Vec<DeadDelivery>,
-    /// The name, if the row is a message that is sent by name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
-    /// The key of such a message: what it is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) key: Option<String>,
 }
 
-/// What became of a row by one route.
 pub(crate) enum RouteState<'a> {
-    /// It is not owed, or not any more.
+    /// Neither outstanding nor dead, which includes routes that never applied to the row.
     Delivered,
-    /// The row owes every registered route, and says nothing of this one.
+    /// Implicitly outstanding, because the row has no `deliveries`.
     Unattempted,
     Outstanding(&'a PendingDelivery),
     Dead(&'a DeadDelivery),
 }
 
-/// The projection for a [`Glance`]: it leaves out the parts of the event that make rows large.
 fn summary_projection() -> Document {
     let content = ["origin", "state", "trailers", "input", "payload"];
     let fields = content.map(|field| (format!("event.{field}"), Bson::Int32(0)));
@@ -97,7 +91,7 @@ impl RowSummary {
         }
     }
 
-    /// What it says that it owes, and what was given up: whether that is dead, the route, and why the last attempt failed.
+    /// Returns `(is_dead, route, last_error)` for each entry of `deliveries` and `dead`.
     pub(crate) fn unfinished(&self) -> impl Iterator<Item = (bool, &RouteId, Option<&str>)> {
         let outstanding = self.outstanding.iter().flatten();
         let outstanding = outstanding
@@ -106,7 +100,6 @@ impl RowSummary {
         outstanding.chain(dead.map(|dead| (true, &dead.route, Some(&*dead.error))))
     }
 
-    /// What became of it by this route.
     pub(crate) fn state(&self, route: &RouteId) -> RouteState<'_> {
         if let Some(dead) = self.dead.iter().find(|dead| dead.route == *route) {
             return RouteState::Dead(dead);
@@ -132,21 +125,19 @@ impl Store {
             options.read_concern = Some(ReadConcern::majority());
             self.rows.find(filter.clone()).with_options(options)
         });
-        timed(&self.rows, "looking for rows", query).await
+        timed(&self.rows, "querying rows", query).await
     }
 
-    /// The rows whose `_id` is one of these, whole.
     pub(crate) async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
         let query = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
         let query = query.read_concern(ReadConcern::majority());
-        fetch_all(&self.rows, "looking for a row", query).await
+        fetch_all(&self.rows, "reading rows by id", query).await
     }
 
-    /// The same rows without their events.
     pub(crate) async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
         let query = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
         let query = query.projection(summary_projection());
-        let rows = fetch_all(&self.rows, "looking at rows", query).await?;
+        let rows = fetch_all(&self.rows, "reading row summaries", query).await?;
         Ok(rows.iter().map(|row| RowSummary::from_raw(row)).collect())
     }
 }

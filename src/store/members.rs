@@ -5,10 +5,10 @@ pub(crate) mod codec;
 pub(crate) mod snapshot;
 pub(crate) mod watch;
 
-/// The collection of the groups, in the database of the rows.
-pub(crate) const COLLECTION: &str = "outbox_slots";
+/// Lives in the same database as the outboxes.
+pub(crate) const COLLECTION: &str = "outbox_members";
 
-/// What stands before the names of a component's routes in its group: nothing where it is alone in there.
+/// Returns the prefix for an outbox's route names, which only database-wide groups need.
 pub(crate) fn route_prefix(is_shared: bool, collection: &str) -> String {
     if is_shared {
         format!("{collection}/")

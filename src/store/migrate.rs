@@ -1,7 +1,6 @@
-//! The collection and its indexes, before the first transaction and never inside one.
+//! Creates an outbox's collection, indexes and validator. Never runs inside a transaction.
 //!
-//! [`read_by`] is the table of the indexes that rows are read by. To have another it is enough to change that: `ensure` and
-//! `init` make what is missing of it, and `check` tells ([`survey`] finds out).
+//! To add an index, extend [`query_indexes`]. Startup, `init` and `check` all use that list.
 
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use crate::{
     model::{lane::LANES, retention::Retention},
 };
 
-/// Server codes that mean there is no index to drop, or that another process has made it with another expiry.
+// MongoDB error codes.
 pub(super) const INDEX_NOT_FOUND: i32 = 27;
 const INDEX_OPTIONS_CONFLICT: i32 = 85;
 
@@ -36,20 +35,20 @@ pub(super) const TTL_INDEX: &str = "toa_outbox_ttl";
 #[cfg(feature = "sidecar")]
 pub(super) const ID_INDEX: &str = "_id_";
 
-/// What every row has.
 pub(super) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
 
-/// Prepares an outbox collection for good: creates it and its indexes, and installs a validator that refuses rows nobody could
-/// ever read. For an administrator; repeating it changes nothing.
+/// Creates an outbox collection with its indexes and a validator that rejects malformed rows.
 ///
-/// Published rows are kept for the `retention`. With none they are kept for as long as before, and for a day where the collection is
-/// new. Indexes that other software created are never modified: if one of them is a TTL index on
-/// `publishedAt`, it decides the retention.
+/// This is idempotent, and needs the `createIndex` and `collMod` privileges.
+///
+/// `retention` sets how long published rows are kept. `None` keeps the current retention, or uses
+/// one day for a new outbox. Indexes that other software created are never modified: if one of them
+/// is a TTL index on `publishedAt`, it decides the retention.
 ///
 /// # Errors
 ///
-/// [`Error::Unfit`] if the collection holds documents that are no rows: the validator would refuse others like them.
-/// [`Error::Store`] if MongoDB refuses, missing rights included.
+/// - [`Error::Unsupported`] if the collection holds documents that are not outbox rows.
+/// - [`Error::Store`] if a MongoDB operation fails, for example for lack of a privilege.
 pub async fn init(
     database: &Database,
     collection: &str,
@@ -68,13 +67,12 @@ pub async fn init(
     };
     setup
         .await
-        .map_err(|error| store.error("preparing the outbox collection", error))
+        .map_err(|error| store.error("initializing the outbox collection", error))
 }
 
 impl Store {
-    /// Creates the collection and its indexes where they are missing, and applies the retention if one is asked for.
-    /// Losing a race to another process is no error; not being allowed to is reported, with what an administrator has to run, and
-    /// is no error either.
+    /// Creates the collection and any missing indexes, and applies `retention` if set. Safe to run
+    /// concurrently. Missing privileges are logged as a warning rather than returned.
     pub(crate) async fn ensure_schema(&self, retention: Option<Retention>) -> Result<()> {
         match self.migrate(retention).await {
             Ok(()) => Ok(()),
@@ -84,9 +82,9 @@ impl Store {
                 tracing::warn!(
                     collection = self.name(),
                     %error,
-                    "not allowed to create the outbox collection, its indexes or a changed retention; \
-                     have an administrator run: {}toa-outbox init --database {} {}; \
-                     TOA_OUTBOX_AUTO_MIGRATE=0 silences this",
+                    "not authorized to create the outbox or update its indexes; \
+                     ask an administrator to run `{}toa-outbox init --database {} {}`, \
+                     or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
                     retention.unwrap_or_default(),
                     self.database.name(),
                     self.rows.name(),
@@ -97,10 +95,10 @@ impl Store {
         }
     }
 
-    /// Where all is there, one request finds that out.
+    /// Takes a single request if the indexes are up to date.
     async fn migrate(&self, retention: Option<Retention>) -> Result<(), DriverError> {
         match self.try_migrate(retention).await {
-            // Another process has made the same meanwhile, with a retention of its own.
+            // Another process concurrently created the TTL index with a different retention.
             Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {
                 self.try_migrate(retention).await
             }
@@ -131,7 +129,8 @@ impl Store {
         if missing.is_empty() {
             return Ok(());
         }
-        // By default the server waits for all members, also for one that is away. A standalone server refuses to be told.
+        // The default quorum waits for all voting members, even unreachable ones. A standalone
+        // server rejects the option.
         let hello = Hello::fetch(&self.database).await;
         let is_replicated = hello.is_ok_and(|hello| hello.supports_transactions());
         let quorum = is_replicated.then_some(CommitQuorum::Majority);
@@ -141,7 +140,6 @@ impl Store {
         request.await.map(drop)
     }
 
-    /// Lists the indexes. A collection that does not exist has none.
     pub(super) async fn indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
         match self.rows.list_indexes().await {
             Ok(indexes) => indexes.try_collect().await,
@@ -154,7 +152,7 @@ impl Store {
         let command = doc! {
             "collMod": self.rows.name(),
             "validator": validator(),
-            // What is wrong already can still be marked: else one such row would have all that is written with it refused.
+            // Allow updates of existing invalid rows, or one of them would fail a whole batch.
             "validationLevel": "moderate",
             "validationAction": "error",
         };
@@ -170,7 +168,7 @@ impl Store {
     }
 }
 
-/// The indexes that rows are read by. Each has the rows that it is for and no others, so that a healthy system has hardly any in them.
+/// Returns the indexes for polling. They are partial, so they are nearly empty without a backlog.
 pub(super) fn query_indexes() -> [IndexModel; 3] {
     let partial = |name: &str, keys, filter| {
         let options = IndexOptions::builder()
@@ -178,13 +176,13 @@ pub(super) fn query_indexes() -> [IndexModel; 3] {
             .partial_filter_expression(filter);
         index(keys, options.build())
     };
-    let new_rows = doc! { "published": false, "owed": null };
-    let partial_rows = doc! { "published": false, "owed": { "$exists": true } };
+    let new_rows = doc! { "published": false, "deliveries": null };
+    let partial_rows = doc! { "published": false, "deliveries": { "$exists": true } };
     [
         partial(DUE_INDEX, doc! { "lane": 1, "pending": 1 }, new_rows),
         partial(
             DELIVERIES_INDEX,
-            doc! { "owed.sink": 1, "owed.label": 1, "lane": 1, "owed.due": 1 },
+            doc! { "deliveries.sink": 1, "deliveries.label": 1, "lane": 1, "deliveries.nextAttemptAt": 1 },
             partial_rows,
         ),
         partial(
@@ -195,7 +193,7 @@ pub(super) fn query_indexes() -> [IndexModel; 3] {
     ]
 }
 
-/// What the server's TTL monitor reaps by: published rows alone, whatever date another document has.
+/// Returns the TTL index. It is partial, so an unpublished row with a `publishedAt` never expires.
 pub(super) fn ttl_index(retention: Duration) -> IndexModel {
     let options = IndexOptions::builder()
         .name(TTL_INDEX.to_owned())
@@ -209,8 +207,8 @@ pub(super) fn index(keys: Document, options: IndexOptions) -> IndexModel {
     IndexModel::builder().keys(keys).options(options).build()
 }
 
-/// What every row must be, to be read and delivered. A row that is published when it is written would never
-/// be, so `published` needs the date that only a mark gives it.
+/// Returns the collection validator. A row inserted with `published: true` would never be
+/// delivered, so that value requires `publishedAt` or `dead`, which only the relay sets.
 pub(super) fn validator() -> Document {
     let number = doc! { "bsonType": ["int", "long", "double", "decimal"] };
     let mut lane = number.clone();
@@ -230,11 +228,11 @@ pub(super) fn validator() -> Document {
             "lane": lane,
             "published": { "bsonType": "bool" },
             "pending": number,
-            "owed": routes.clone(),
+            "deliveries": routes.clone(),
             "dead": routes,
             "event": {
                 "bsonType": "object",
-                // A change, or a message by name.
+                // An entity change or a named event.
                 "anyOf": [
                     {
                         "required": ["state"],
@@ -260,7 +258,7 @@ pub(super) fn validator() -> Document {
     doc! { "$jsonSchema": schema, "$or": [{ "published": false }, delivered, dead] }
 }
 
-/// Whether it is the validator of an outbox, of whatever version.
+/// Returns `true` for any version of the outbox validator.
 pub(super) fn is_outbox_validator(validator: &Document) -> bool {
     let schema = validator.get_document("$jsonSchema");
     let required = schema.and_then(|schema| schema.get_array("required"));

@@ -1,9 +1,14 @@
-//! The sinks of a database, so that a row is owed to those too that no replica has at the moment.
+//! The sink registry, which keeps rows outstanding for a sink even while no instance serves it.
 //!
-//! One document for each collection of rows and sink, with the labels that are owed to it and when somebody last served each;
-//! and one for each sink that is paused, whatever collections it is fed from. (Cursors of ordered sinks are there too, and are of
-//! [another file](super::cursors).) Everybody who marks rows reads all of it, so a
-//! change takes effect when every live replica has looked again.
+//! The collection holds several kinds of documents, distinguished by `_id`:
+//!
+//! - `{ collection, sink }`: a sink's routes from one outbox, and tombstones of removed routes
+//! - `{ sink }`: a pause, which applies to all outboxes
+//! - `{ health }`: a sink's latest health issues
+//! - `{ cursor }`: the [position](super::cursors) of an ordered sink
+//! - `{ firstStart }` and `{ approval, .. }`: first starts and operator approvals
+//!
+//! Every instance polls the registry, so a change takes effect once all of them have reloaded it.
 
 #[cfg(feature = "sidecar")]
 mod admin;
@@ -42,92 +47,85 @@ use crate::{
 #[cfg(feature = "sidecar")]
 pub(crate) use first_start::FirstStart;
 
-/// The collection, in the database of the rows.
 pub(crate) const COLLECTION: &str = "outbox_sinks";
 
-/// How long it counts what a replica said to be wrong with a sink: it may have died since.
+/// How long a health report stays valid, since the reporting instance may have crashed.
 pub(crate) const ISSUE_TTL: Duration = Duration::from_secs(120);
 
-/// How long no replica may have served a label of a sink before rows owe it no more, unless those that served it have said otherwise.
+/// How long a route stays registered without renewal, unless its registration says otherwise.
 pub(crate) const DEFAULT_GRACE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// How often it is said at the least that a route is served.
 pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// After so long, every replica knows that a route was taken from a sink: what it read of the registry before is too old to be acted upon,
-/// and the longest update has ended.
+/// The time after which a route's removal has taken effect everywhere: older registry snapshots
+/// are stale, and updates based on them have finished.
 pub(crate) const PROPAGATION_DELAY: Duration = Duration::from_secs(45);
 
-/// By how much the clocks of the members of a replica set may differ before a replica takes a refusal for something else.
+/// The tolerated clock skew between replica set members. Beyond it, an instance may mistake an
+/// update that was rejected as stale for one whose rows were already completed.
 const SKEW_MARGIN: Duration = REGISTRY_MAX_AGE
     .checked_div(5)
-    .expect("a number above zero");
+    .expect("the divisor is not zero");
 
-/// Where the sinks are registered.
 #[derive(Clone)]
 pub(crate) struct Registry {
     sinks: Collection<Document>,
 }
 
-/// A sink of one collection.
 #[derive(Clone, Debug)]
 pub(crate) struct SinkRecord {
     pub(crate) collection: String,
     pub(crate) sink: String,
     pub(crate) kind: SinkKind,
-    /// How it is fed, as `lanes`.
+    /// The ordering mode: `none`, or `commit` for any ordered sink.
     pub(crate) mode: String,
     pub(crate) routes: Vec<Registration>,
-    /// Routes that are owed no more, while some rows may still say that they owe them.
+    /// Tombstones of removed routes, which rows may still list in `deliveries`.
     pub(crate) removed: Vec<RemovedRegistration>,
-    /// When it was registered; never, if it was removed.
+    /// When the sink was registered, or `DateTime::MAX` after [`Registry::reset_sink`].
     pub(crate) since: DateTime,
 }
 
-/// A route that rows owe.
 #[derive(Clone, Debug)]
 pub(crate) struct Registration {
     pub(crate) route: RouteId,
-    /// How long ago somebody said that it is served.
+    /// The time since the last renewal.
     pub(crate) age: Duration,
-    /// How long nobody may say so before rows owe it no more, as who served it has said.
+    /// How long the route stays registered without renewal. Set by the last instance to renew it.
     pub(crate) grace: Duration,
-    /// Since when it is registered.
     pub(crate) since: DateTime,
 }
 
 impl Registration {
-    /// Whether nobody has served it for longer than its grace.
     pub(crate) fn is_expired(&self) -> bool {
         self.age > self.grace
     }
 
-    /// Whether who serves it has to say so again: early enough for its grace, whoever has chosen that.
     pub(crate) fn needs_renewal(&self) -> bool {
         self.age >= self.renew_interval()
     }
 
-    /// After how long who serves it says so again.
+    /// Uses the stored grace period, which another instance may have set shorter than ours.
     pub(crate) fn renew_interval(&self) -> Duration {
         RENEW_INTERVAL.min(self.grace / 3)
     }
 }
 
-/// A route that rows owe no more.
+/// The tombstone of a removed or expired route.
 #[derive(Clone, Debug)]
 pub(crate) struct RemovedRegistration {
     pub(crate) route: RouteId,
     pub(crate) age: Duration,
-    /// Whether an operator has removed it, so that no row keeps it as a dead letter.
+    /// If `true`, the route's outstanding deliveries are dropped rather than dead-lettered.
     pub(crate) by_operator: bool,
 }
 
-/// Why a sink that is not paused does not take all that it is owed.
+/// A problem, other than a pause, that keeps a sink from delivering.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct HealthIssue {
     #[serde(skip)]
     pub(super) sink: String,
-    /// The collection whose rows it concerns; none: all of them.
+    /// The affected outbox, or `None` for all.
     #[serde(skip)]
     pub(super) collection: Option<String>,
     pub(crate) scope: IssueScope,
@@ -136,51 +134,48 @@ pub(crate) struct HealthIssue {
 }
 
 impl HealthIssue {
-    /// Whether the trouble is that of one exchange, and others take messages. Rows that wait for that exchange say so themselves.
+    /// Returns `true` if only one exchange is affected. Its delayed rows carry their own error.
     #[cfg(feature = "sidecar")]
     pub(crate) fn is_partial(&self) -> bool {
         self.scope != IssueScope::Sink
     }
 }
 
-/// All that is registered.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegistrySnapshot {
     pub(crate) sinks: Vec<SinkRecord>,
     pub(crate) paused: BTreeMap<String, Pause>,
     pub(crate) issues: Vec<HealthIssue>,
-    /// What time it was for the server, in milliseconds since the epoch.
+    /// The server's time at the read, in Unix milliseconds.
     pub(crate) read_at: i64,
-    /// When it was asked, by the clock of this process.
+    /// The local time at which the read began.
     pub(crate) requested_at: BootInstant,
 }
 
 impl RegistrySnapshot {
-    /// What time it is for the server, in milliseconds since the epoch; ahead by as long as the answer took, at most.
+    /// Estimates the server's time in Unix milliseconds. May be ahead by the read's latency.
     pub(crate) fn now(&self) -> i64 {
         let elapsed = BootInstant::now().duration_since(self.requested_at);
         self.read_at.saturating_add(millis(elapsed))
     }
 
-    /// Whether it may be acted upon: the server would say so too, even if its clock is some time ahead of the one that was asked.
+    /// Returns `true` if the server still accepts updates based on this snapshot.
     pub(crate) fn is_fresh(&self) -> bool {
         BootInstant::now().duration_since(self.requested_at) + SKEW_MARGIN < REGISTRY_MAX_AGE
     }
 
-    /// The sinks of one name, one for each collection it is fed from.
     pub(crate) fn sinks_named(&self, name: &str) -> impl Iterator<Item = &SinkRecord> {
         self.sinks.iter().filter(move |sink| sink.sink == name)
     }
 
-    /// The sinks that one collection feeds.
     pub(crate) fn sinks_for(&self, collection: &str) -> impl Iterator<Item = &SinkRecord> {
         self.sinks
             .iter()
             .filter(move |sink| sink.collection == collection)
     }
 
-    /// What the rows of `collection` owe that do not say it, seen from a replica that serves `routes`. Those are registered, whatever
-    /// was read: that may have been before they were, or somebody may have dropped the collection since.
+    /// Returns the routes registered for `collection`, plus the local `routes`. The snapshot may
+    /// lack those if it predates their registration or the registry was dropped.
     pub(crate) fn registered_routes(&self, collection: &str, routes: &Routes) -> RegisteredRoutes {
         let registered = self.sinks_for(collection).flat_map(|sink| {
             let routes = sink.routes.iter();
@@ -206,18 +201,16 @@ impl RegistrySnapshot {
         }
     }
 
-    /// Whether rows of `collection` owe anything to anybody.
     pub(crate) fn has_sinks(&self, collection: &str) -> bool {
         self.sinks_for(collection).any(|sink| !sink.is_removed())
     }
 
-    /// The registration of a route that rows of `collection` owe; none if they do not owe it.
     pub(crate) fn registration(&self, collection: &str, route: &RouteId) -> Option<&Registration> {
         let mut routes = self.sinks_for(collection).flat_map(|sink| &sink.routes);
         routes.find(|entry| entry.route == *route)
     }
 
-    /// Refuses a sink of `collection` that is registered in the other mode, unless that one is leaving.
+    /// Fails if `sink` is registered with a different ordering mode and has not been removed.
     #[cfg(feature = "sidecar")]
     pub(crate) fn check_mode(&self, collection: &str, sink: &str, is_ordered: bool) -> Result<()> {
         let mode = mode_name(is_ordered);
@@ -233,19 +226,17 @@ impl RegistrySnapshot {
 }
 
 impl SinkRecord {
-    /// Its routes, those too that are leaving.
     pub(crate) fn all_routes(&self) -> impl Iterator<Item = &RouteId> {
         let removed = self.removed.iter().map(|entry| &entry.route);
         self.routes.iter().map(|entry| &entry.route).chain(removed)
     }
 
-    /// Whether rows owe it nothing any more, since it was removed or nobody serves it. Its registration stays until the last row that says otherwise
-    /// was released.
+    /// Returns `true` if all routes were removed or have expired. The record remains until no row
+    /// lists them.
     pub(crate) fn is_removed(&self) -> bool {
         self.routes.is_empty()
     }
 
-    /// Whether it is given its rows in the order of their commits.
     pub(crate) fn is_ordered(&self) -> bool {
         self.mode != mode_name(false)
     }
@@ -258,13 +249,15 @@ impl Registry {
         }
     }
 
-    /// Has rows of `collection` owe these routes to a sink from now on, beside those that others have registered, and says that
-    /// they are served, and for how long rows owe them when nobody does any more. Majority; safe to repeat. Since when the sink has its
-    /// rows: if it is new, since it `began`, or now.
+    /// Registers or renews `routes` of a sink, keeping routes that other instances registered.
+    /// Idempotent.
+    ///
+    /// Returns the sink's start time: the earliest of the stored one, `started_at` and now.
     ///
     /// # Errors
     ///
-    /// [`Error::Setting`] where it is registered in the other mode: what it has been given is remembered in another way.
+    /// [`Error::Setting`] if the sink is registered with a different ordering mode, which tracks
+    /// progress differently.
     pub(crate) async fn register(
         &self,
         collection: &str,
@@ -277,10 +270,10 @@ impl Registry {
         let route_ids = doc! { "$literal": encode_routes(routes) };
         let previous = doc! { "$filter": {
             "input": { "$ifNull": ["$routes", []] },
-            "as": "known",
-            "cond": { "$eq": ["$$known.route", "$$this"] },
+            "as": "existing",
+            "cond": { "$eq": ["$$existing.route", "$$this"] },
         } };
-        let previous = doc! { "$min": { "$map": { "input": previous, "as": "known", "in": "$$known.since" } } };
+        let previous = doc! { "$min": { "$map": { "input": previous, "as": "existing", "in": "$$existing.since" } } };
         let since = doc! { "$ifNull": [previous, "$$NOW"] };
         let entry =
             doc! { "route": "$$this", "at": "$$NOW", "grace": millis(grace), "since": since };
@@ -289,12 +282,12 @@ impl Registry {
             "kind": kind_name(options.kind),
             "since": { "$min": ["$since", started_at, "$$NOW"] },
             "routes": { "$concatArrays": [without("$routes", &route_ids), entries] },
-            "leaving": without("$leaving", &route_ids),
+            "removed": without("$removed", &route_ids),
         } }];
         let is_ordered = options.order.is_some();
-        // In the other mode it is there and does not fit, so that another would be made under its id.
+        // A record with another ordering mode does not match, so the upsert hits a duplicate key.
         let mut filter = id(collection, sink);
-        filter.insert("mode", mode_name(is_ordered));
+        filter.insert("order", mode_name(is_ordered));
         let result = upsert(&self.sinks, "registering a sink", filter, update.clone()).await;
         let document = match result {
             Err(error) if error.is_duplicate() => {
@@ -309,9 +302,9 @@ impl Registry {
         Ok(since.unwrap_or_else(DateTime::now))
     }
 
-    /// Registers a sink by this `update` in place of one in the other mode that is [leaving](Sink::is_leaving). None if that one is not leaving.
-    ///
-    /// A sink that was removed leaves once a replica has released its rows, and the replica that registers this one may be the first since then.
+    /// Replaces the record of a removed sink that had a different ordering mode. Returns `None` if
+    /// that sink still has routes. The old record can remain if no instance has run since the
+    /// removal to purge it.
     async fn replace_removed(
         &self,
         collection: &str,
@@ -321,7 +314,7 @@ impl Registry {
     ) -> Result<Option<Document>> {
         let mut filter = id(collection, sink);
         filter.extend(doc! { "routes": [] });
-        let reset = doc! { "$set": { "mode": mode_name(is_ordered), "since": "$$NOW" } };
+        let reset = doc! { "$set": { "order": mode_name(is_ordered), "since": "$$NOW" } };
         let request = self
             .sinks
             .find_one_and_update(filter, [vec![reset], update].concat())
@@ -334,7 +327,7 @@ impl Registry {
         Ok(document)
     }
 
-    /// Everything that is registered, as a majority has it.
+    /// Reads the whole registry with majority read concern.
     ///
     /// # Errors
     ///
@@ -342,12 +335,12 @@ impl Registry {
     pub(crate) async fn load(&self) -> Result<RegistrySnapshot> {
         let requested_at = BootInstant::now();
         let projection = doc! {
-            "kind": 1, "mode": 1, "routes": 1, "leaving": 1, "since": 1, "paused": 1, "trouble": 1, "failed": 1,
+            "kind": 1, "order": 1, "routes": 1, "removed": 1, "since": 1, "paused": 1, "health": 1, "failure": 1,
             "now": "$$NOW",
         };
         let query = self.sinks.find(doc! {}).projection(projection);
         let query = query.read_concern(ReadConcern::majority());
-        let documents = fetch_all(&self.sinks, "reading which sinks there are", query).await?;
+        let documents = fetch_all(&self.sinks, "reading the sink registry", query).await?;
         let mut snapshot = RegistrySnapshot {
             requested_at,
             ..RegistrySnapshot::default()
@@ -371,7 +364,7 @@ impl Registry {
     }
 
     /// Returns the routes that are registered for one outbox. Much cheaper than
-    /// [`look`](Self::look) in a database with many outboxes.
+    /// [`load`](Self::load) in a database with many outboxes.
     pub(crate) async fn routes(&self, collection: &str) -> Result<Vec<RouteId>> {
         // A range, because a filter on `_id.collection` cannot use the `_id` index.
         let bound = |sink: Bson| doc! { "collection": collection, "sink": sink };
@@ -386,8 +379,7 @@ impl Registry {
         Ok(routes.map(|entry| entry.route).collect())
     }
 
-    /// Takes those of the routes from a sink that nobody has served for their grace: from when everybody has looked again, rows
-    /// owe them no more. Safe to repeat.
+    /// Removes those of `routes` that were not renewed within their grace period. Idempotent.
     pub(crate) async fn expire_routes(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
         let grace = doc! { "$ifNull": ["$$this.grace", millis(DEFAULT_GRACE)] };
         let is_listed = doc! { "$in": ["$$this.route", { "$literal": encode_routes(routes) }] };
@@ -396,7 +388,8 @@ impl Registry {
         self.remove_routes(sink, &keep, false).await
     }
 
-    /// Forgets where a sink was that was removed, and that it is paused if no collection feeds it any more. Should it come back, it begins anew.
+    /// Deletes the start times and cursors of a sink that an operator removed, so that it starts
+    /// over if registered again. Also deletes its pause once it is removed from every outbox.
     pub(crate) async fn reset_sink(&self, sink: &str) -> Result<()> {
         let (snapshot, operation) = (self.load().await?, "removing a sink");
         let is_removed = |sink: &&SinkRecord| {
@@ -423,7 +416,7 @@ impl Registry {
         Ok(result.deleted_count > 0)
     }
 
-    /// Takes those routes from a sink that do not `stay`.
+    /// Replaces the routes that do not match `keep` with tombstones.
     async fn remove_routes(
         &self,
         sink: &SinkRecord,
@@ -431,30 +424,31 @@ impl Registry {
         by_operator: bool,
     ) -> Result<()> {
         let dropped = doc! { "$filter": { "input": "$routes", "cond": { "$not": [keep] } } };
-        let entry = doc! { "route": "$$this.route", "at": "$$NOW", "removed": by_operator };
+        let entry = doc! { "route": "$$this.route", "at": "$$NOW", "byOperator": by_operator };
         let dropped = doc! { "$map": { "input": dropped, "in": entry } };
-        let removed = doc! { "$concatArrays": [{ "$ifNull": ["$leaving", []] }, dropped] };
+        let removed = doc! { "$concatArrays": [{ "$ifNull": ["$removed", []] }, dropped] };
         let fields = doc! {
-            "leaving": removed,
+            "removed": removed,
             "routes": { "$filter": { "input": "$routes", "cond": keep } },
         };
         let update = vec![doc! { "$set": fields }];
         let request = self
             .sinks
             .update_one(id(&sink.collection, &sink.sink), update);
-        timed(&self.sinks, "taking routes from a sink", request)
+        timed(&self.sinks, "removing routes from a sink", request)
             .await
             .map(drop)
     }
 
-    /// Forgets a route that was leaving, once no row owes it any more; and the sink with its last.
+    /// Deletes a route's tombstone, and the sink's record and cursor if nothing else remains. Call
+    /// this only once no row lists the route.
     pub(crate) async fn purge_route(&self, collection: &str, route: &RouteId) -> Result<()> {
-        let (sink, operation) = (&*route.sink, "forgetting a route");
+        let (sink, operation) = (&*route.sink, "purging a removed route");
         let mut filter = id(collection, sink);
-        let pull = doc! { "$pull": { "leaving": { "route": route.to_string() } } };
+        let pull = doc! { "$pull": { "removed": { "route": route.to_string() } } };
         let request = self.sinks.update_one(filter.clone(), pull);
         timed(&self.sinks, operation, request).await?;
-        filter.extend(doc! { "routes": [], "leaving": [] });
+        filter.extend(doc! { "routes": [], "removed": [] });
         if self.delete(operation, filter).await? {
             let cursor = cursors::id_filter(collection, sink);
             self.delete(operation, cursor).await?;
@@ -462,19 +456,19 @@ impl Registry {
         Ok(())
     }
 
-    /// Says what is wrong with a sink as a replica sees it; nothing: that has passed. It counts for as long as [`TROUBLE`].
+    /// Stores the health issues that `instance` observes, or clears them if `reasons` is empty.
     pub(crate) async fn report_issues(
         &self,
         sink: &str,
         instance: &str,
         reasons: &[(IssueScope, Arc<str>)],
     ) -> Result<()> {
-        let id = doc! { "_id": { "trouble": sink } };
-        let operation = "writing down what is wrong with a sink";
+        let id = doc! { "_id": { "health": sink } };
+        let operation = "recording sink health";
         if reasons.is_empty() {
-            // Another replica may have said something since.
+            // Keep a newer report from another instance.
             let mut filter = id;
-            filter.insert("trouble.by", instance);
+            filter.insert("health.instance", instance);
             return self.delete(operation, filter).await.map(drop);
         }
         let encode = |(scope, reason): &(IssueScope, Arc<str>)| {
@@ -482,20 +476,21 @@ impl Registry {
         };
         let reasons: Vec<Bson> = reasons.iter().filter_map(encode).collect();
         let reasons = doc! { "$literal": reasons };
-        let is_same = doc! { "$eq": ["$trouble.reasons", reasons.clone()] };
-        let since = doc! { "$cond": [is_same, "$trouble.since", "$$NOW"] };
-        let health = doc! { "by": instance, "reasons": reasons, "since": since, "at": "$$NOW" };
-        let update = vec![doc! { "$set": { "trouble": health } }];
+        let is_same = doc! { "$eq": ["$health.reasons", reasons.clone()] };
+        let since = doc! { "$cond": [is_same, "$health.since", "$$NOW"] };
+        let health =
+            doc! { "instance": instance, "reasons": reasons, "since": since, "at": "$$NOW" };
+        let update = vec![doc! { "$set": { "health": health } }];
         upsert(&self.sinks, operation, id, update).await.map(drop)
     }
 
-    /// Has nobody deliver to a sink until it is resumed. One that is paused already stays as it is.
+    /// Pauses a sink on all instances. An existing pause is left unchanged.
     pub(crate) async fn pause(&self, sink: &str, pause: &Pause) -> Result<()> {
         let update = doc! { "$setOnInsert": { "paused": {
             "circuit": &pause.circuit,
             "reason": &pause.reason,
             "since": pause.since,
-            "advice": pause.retry_after_seconds.and_then(|seconds| i64::try_from(seconds).ok()),
+            "retryAfter": pause.retry_after_seconds.and_then(|seconds| i64::try_from(seconds).ok()),
         } } };
         let id = doc! { "_id": { "sink": sink } };
         let result = upsert(&self.sinks, "pausing a sink", id, update).await;
@@ -507,25 +502,19 @@ fn encode_routes(routes: &[RouteId]) -> Vec<String> {
     routes.iter().map(RouteId::to_string).collect()
 }
 
-/// How it is spelled whether a sink is given its rows in the order of their commits.
 fn mode_name(is_ordered: bool) -> &'static str {
-    if is_ordered { "ordered" } else { "lanes" }
+    if is_ordered { "commit" } else { "none" }
 }
 
 fn mode_conflict(collection: &str, sink: &str, is_ordered: bool) -> Error {
-    let (requested, registered) = if is_ordered {
-        ("in the order of the commits", "in no order")
-    } else {
-        ("in no order", "in the order of the commits")
-    };
+    let (requested, registered) = (mode_name(is_ordered), mode_name(!is_ordered));
     let expected = format!(
-        "it is to be given rows of {collection} {requested}, and is registered to be given them {registered}; give it another name, or \
-         remove the one that is registered"
+        "its order is {requested:?}, but it is registered for {collection} with order \
+         {registered:?}; rename the sink, or remove the registered one with `toa-outbox sinks remove`"
     );
     Error::setting("sink", "builder", sink, expected)
 }
 
-/// How a kind of sink is spelled.
 pub(crate) fn kind_name(kind: SinkKind) -> &'static str {
     match kind {
         SinkKind::Sink => "sink",
@@ -533,7 +522,6 @@ pub(crate) fn kind_name(kind: SinkKind) -> &'static str {
     }
 }
 
-/// A field of routes less those named.
 fn without(field: &str, routes: &Document) -> Document {
     let keep = doc! { "$not": [{ "$in": ["$$this.route", routes] }] };
     doc! { "$filter": { "input": { "$ifNull": [field, []] }, "cond": keep } }
@@ -543,7 +531,7 @@ fn id(collection: &str, sink: &str) -> Document {
     doc! { "_id": { "collection": collection, "sink": sink } }
 }
 
-/// None if the document says something else, such as that a sink is paused.
+/// Returns `None` for other kinds of registry documents.
 fn parse_sink(document: &Document) -> Option<SinkRecord> {
     let id = document.get_document("_id").ok()?;
     let now = document.get_datetime("now").copied().ok()?;
@@ -555,7 +543,7 @@ fn parse_sink(document: &Document) -> Option<SinkRecord> {
         collection: id.get_str("collection").ok()?.to_owned(),
         sink: id.get_str("sink").ok()?.to_owned(),
         kind,
-        mode: document.get_str("mode").unwrap_or_default().to_owned(),
+        mode: document.get_str("order").unwrap_or_default().to_owned(),
         routes: parse_entries(document, "routes", now, |route, age, entry| Registration {
             route,
             age,
@@ -567,11 +555,11 @@ fn parse_sink(document: &Document) -> Option<SinkRecord> {
                 .copied()
                 .unwrap_or(DateTime::MIN),
         }),
-        removed: parse_entries(document, "leaving", now, |route, age, entry| {
+        removed: parse_entries(document, "removed", now, |route, age, entry| {
             RemovedRegistration {
                 route,
                 age,
-                by_operator: entry.get_bool("removed").unwrap_or(false),
+                by_operator: entry.get_bool("byOperator").unwrap_or(false),
             }
         }),
         since: document
@@ -581,7 +569,6 @@ fn parse_sink(document: &Document) -> Option<SinkRecord> {
     })
 }
 
-/// Those of a list of routes, each with how long ago something was said of it.
 fn parse_entries<T>(
     document: &Document,
     field: &str,
@@ -598,10 +585,10 @@ fn parse_entries<T>(
     values.filter_map(entry).collect()
 }
 
-/// What a replica has said lately to be wrong with a sink.
+/// Returns `None` unless the document is a health report younger than [`ISSUE_TTL`].
 fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
-    let sink = document.get_document("_id").ok()?.get_str("trouble").ok()?;
-    let health = document.get_document("trouble").ok()?;
+    let sink = document.get_document("_id").ok()?.get_str("health").ok()?;
+    let health = document.get_document("health").ok()?;
     let now = document.get_datetime("now").copied().ok()?;
     let at = health.get_datetime("at").copied().ok()?;
     let reasons = health.get_array("reasons").ok()?.iter();
@@ -624,7 +611,7 @@ pub(super) fn get_date(document: &Document, field: &str) -> Option<Date> {
 fn parse_pause(document: &Document) -> Option<(String, Pause)> {
     let sink = document.get_document("_id").ok()?.get_str("sink").ok()?;
     let paused = document.get_document("paused").ok()?;
-    let retry_after = paused.get_i64("advice").ok();
+    let retry_after = paused.get_i64("retryAfter").ok();
     let pause = Pause {
         circuit: paused.get_str("circuit").ok()?.to_owned(),
         reason: paused.get_str("reason").unwrap_or_default().to_owned(),

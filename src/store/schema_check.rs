@@ -35,7 +35,6 @@ pub(crate) enum SchemaDrift {
 }
 
 impl SchemaDrift {
-    /// Tells an operator how to fix the drift.
     pub(crate) fn remedy(&self, collection: &str) -> String {
         let init = format!("toa-outbox init {collection}");
         match self {
@@ -73,7 +72,7 @@ impl Store {
     }
 }
 
-/// Returns the query indexes that have no equivalent in `found`. Names are not compared, because
+/// Returns the query indexes that have no equivalent in `existing`. Names are not compared, because
 /// the server refuses to create an equivalent index under a second name.
 pub(super) fn missing_indexes(existing: &[IndexModel]) -> impl Iterator<Item = IndexModel> {
     let filter = |index: &IndexModel| index.options.clone()?.partial_filter_expression;

@@ -1,27 +1,27 @@
-//! What a row owes, and every way in which that changes: each is one update of that one document.
+//! A row's delivery state and its transitions. Each transition is atomic per row.
 //!
 //! ```js
-//! { _id, lane, pending, event, published: false,             // owes every registered route
-//!   owed: [{ sink, label, due, replays, attempts, error }],  // what is left, once some of it is done or has failed
-//!   dead: [{ sink, label, replays, attempts, error, at }],   // given up; the row is its own dead letter
-//!   publishedAt }                                            // nothing is owed and nothing is dead: the server may reap it
+//! { _id, lane, pending, event,
+//!   published: false,  // without `deliveries`: outstanding on every registered route
+//!   deliveries: [{ sink, label, nextAttemptAt, replays, attempts, error }],  // still outstanding
+//!   dead: [{ sink, label, replays, attempts, error, at }],                   // dead letters
+//!   publishedAt }      // set once nothing is outstanding or dead; the TTL index uses it
 //! ```
 //!
-//! No list is ever empty: it is absent then. `published` is true when nothing is owed, `publishedAt` is there when
-//! nothing is dead either.
+//! Empty arrays are removed. `published` is `true` once nothing is outstanding.
 //!
-//! **Any number of replicas may settle one row at once.** Each update changes only the routes that it is about, whatever the
-//! others have become. A failure counts only for the attempt that it is of, by `replays` and `attempts` as they were when
-//! that began, so that one which comes late undoes nothing; *done* always counts.
+//! Instances may complete the same row concurrently, because an update changes only its own routes.
+//! A failure applies only to the [`Attempt`] it belongs to, so a late one cannot undo newer state.
+//! A success always applies.
 //!
-//! **What is registered was read some time ago.** A row that does not say what it owes, owes every registered route, and
-//! whoever settles it has to know them. A replica that was frozen for an hour does not. So every update says when the
-//! registry was read, and the server refuses it if that is [`FRESH`] ago by its own clock. A refusal looks like a row that
-//! somebody else has settled: nothing matches. The caller tells the two apart by its own clock.
+//! Completing a row without `deliveries` requires knowing every registered route. Such updates
+//! therefore carry the time of the registry snapshot, and match nothing once it is
+//! [`REGISTRY_MAX_AGE`] old by the server's clock. A row that another instance has completed does
+//! not match either, so the caller tells the two cases apart by its own clock.
 //!
-//! **`due`** is when a route may be tried next, in milliseconds since the epoch by the server's clock, and a promise that nobody
-//! else does before. For a route that nobody has tried it is the row's `pending`. A route to an ordered sink has none: its
-//! cursor says what is next.
+//! `nextAttemptAt` is the earliest time at which any instance may attempt the delivery, in Unix
+//! milliseconds of server time. It starts as the row's `pending`. It is absent for deliveries that
+//! an ordered sink's cursor schedules.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,38 +34,35 @@ use crate::model::{
     row::{Date, EventKind, RowId},
 };
 
-/// How long what was read of the registry may be acted upon, by the server's clock.
+/// How long a registry snapshot may be used to complete rows, by the server's clock.
 pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
-    // What takes ten seconds is tried in less than one.
+    // Shortened so that tests can outwait it.
     Duration::from_millis(400)
 } else {
     Duration::from_secs(10)
 };
 
-/// The most that is kept of why something failed, in characters.
 const MAX_ERROR_LEN: usize = 256;
 
-/// Which attempt to deliver a row by one route something is said of. A later one is greater.
+/// Identifies one attempt of a delivery. Later attempts compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub(crate) struct Attempt {
-    /// How often an operator had asked for it to be sent again when it began.
+    /// The number of operator replays before this attempt.
     pub(crate) replays: u32,
-    /// How many had failed since then.
+    /// The number of failed attempts since the last replay.
     pub(crate) attempts: u32,
 }
 
-/// What a row owes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RemainingRoutes {
-    /// Every route that is registered.
     #[default]
     All,
-    /// These; none at all where it is published.
+    /// Only these routes. Empty if the row is published.
     Only(Vec<PendingDelivery>),
 }
 
 impl RemainingRoutes {
-    /// Whether a registered route is owed.
+    /// Returns `true` if `route` is outstanding. Assumes that it is registered.
     pub(crate) fn contains(&self, route: &RouteId) -> bool {
         match self {
             Self::All => true,
@@ -74,17 +71,17 @@ impl RemainingRoutes {
     }
 }
 
-/// A route that a row says it owes.
+/// An entry of a row's `deliveries` array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct PendingDelivery {
     #[serde(flatten)]
     pub(crate) route: RouteId,
-    /// Nobody tries it before, in milliseconds since the epoch; none: it is an ordered sink's.
+    /// In Unix milliseconds. `None` if an ordered sink's cursor schedules the delivery.
     #[serde(serialize_with = "as_date")]
     pub(crate) next_attempt_at: Option<i64>,
     #[serde(flatten)]
     pub(crate) attempt: Attempt,
-    /// Why the last attempt failed.
     pub(crate) error: Option<String>,
 }
 
@@ -92,7 +89,7 @@ fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, 
     millis.map(Date).serialize(serializer)
 }
 
-/// A route by which a row was given up.
+/// An entry of a row's `dead` array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct DeadDelivery {
     #[serde(flatten)]
@@ -100,25 +97,25 @@ pub(crate) struct DeadDelivery {
     #[serde(flatten)]
     pub(crate) attempt: Attempt,
     pub(crate) error: String,
-    /// When it was given up. One that was given up again is another.
+    /// When it was dead-lettered. Distinguishes successive dead letters on the same route.
     #[serde(rename = "deadAt")]
     pub(crate) at: Date,
 }
 
-/// What became of one route of a row, to be written down.
+/// The result of a delivery attempt, to be recorded in the row.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum DeliveryUpdate {
-    /// The sink has it.
     Delivered,
-    /// This attempt failed, and the next one comes after so long.
     Failed {
         attempt: Attempt,
         delay: Duration,
         error: Arc<str>,
     },
-    /// This attempt failed, and was the last.
-    Dead { attempt: Attempt, error: Arc<str> },
-    /// It has to wait, for no fault of its own: nobody tries it for so long. Nothing is counted.
+    Dead {
+        attempt: Attempt,
+        error: Arc<str>,
+    },
+    /// Retry after `delay`, without counting a failed attempt.
     Postponed {
         attempt: Attempt,
         delay: Duration,
@@ -126,18 +123,16 @@ pub(crate) enum DeliveryUpdate {
     },
 }
 
-/// A registered route, as those see it who settle rows.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct RegisteredRoute {
     pub(crate) route: RouteId,
-    /// Whether the order of the commits is kept to its sink.
     pub(crate) is_ordered: bool,
-    /// Whether others may deliver it at once, because it is the writer who says so and does not serve it. Else they wait until
-    /// `pending`.
+    /// Set by a row's writer on routes that it does not serve. Other instances may then deliver
+    /// immediately instead of waiting until `pending`.
     pub(crate) is_remote: bool,
 }
 
-/// All that is registered for a collection, and when the server was asked, in milliseconds since the epoch by its clock.
+/// The routes registered for one outbox as of `read_at` (server time, Unix milliseconds).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegisteredRoutes {
     pub(crate) routes: Vec<RegisteredRoute>,
@@ -145,7 +140,6 @@ pub(crate) struct RegisteredRoutes {
 }
 
 impl RegisteredRoutes {
-    /// The same, as the writer of a row says it: what it does not serve itself need not wait for it.
     pub(crate) fn for_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {
         for registered in &mut self.routes {
             registered.is_remote = !serves(&registered.route);
@@ -154,7 +148,7 @@ impl RegisteredRoutes {
     }
 }
 
-/// One update: which rows, and what it makes of them.
+/// A state change of rows, as a MongoDB filter and update.
 #[derive(Clone)]
 pub(crate) struct Transition {
     pub(super) filter: Document,
@@ -167,7 +161,6 @@ impl Transition {
         &mut self.filter
     }
 
-    /// Its stages, if it is a pipeline.
     pub(crate) fn update_mut(&mut self) -> &mut [Document] {
         match &mut self.update {
             mongodb::options::UpdateModifications::Pipeline(stages) => stages,
@@ -184,8 +177,8 @@ impl Transition {
 }
 
 impl Transition {
-    /// Has rows say what they owe, if they do not yet, changes that, and draws the conclusions. Those that do not say it owe all that
-    /// is `registered`.
+    /// Builds a pipeline that expands a missing `deliveries` to the `registered` routes, applies
+    /// `changes`, and recomputes `published` and `publishedAt`.
     fn new(
         filter: Document,
         registered: &[RegisteredRoute],
@@ -200,13 +193,13 @@ impl Transition {
     }
 }
 
-/// The rows of these ids that owe everything, and have no dead letter, are published: every registered route has them. That is nearly all there is, and costs the server least.
-/// A row that does not match has been settled in part, or is published already: it needs [`settled`].
+/// Marks rows as delivered on every registered route. This cheap update covers the common case.
+/// It skips rows that have `deliveries` or `dead` or are already published; use [`complete`] then.
 pub(crate) fn mark_published(ids: &[RowId], registry: &RegisteredRoutes) -> Transition {
     let filter = doc! {
         "_id": { "$in": encode_ids(ids) },
         "published": false,
-        "owed": null,
+        "deliveries": null,
         "dead": null,
         "$expr": is_fresh(registry.read_at),
     };
@@ -217,7 +210,7 @@ pub(crate) fn mark_published(ids: &[RowId], registry: &RegisteredRoutes) -> Tran
     }
 }
 
-/// What became of some routes of the rows of these ids. Safe to repeat, early, late or twice.
+/// Records the results of some routes. Idempotent, and safe to apply out of order.
 pub(crate) fn complete(
     ids: &[RowId],
     registry: &RegisteredRoutes,
@@ -231,7 +224,7 @@ pub(crate) fn complete(
     if !delivered.is_empty() {
         let is_delivered = doc! { "$in": [entry_key(), delivered] };
         changes.push(doc! { "$set": {
-            "owed": without("$owed", &is_delivered),
+            "deliveries": without("$deliveries", &is_delivered),
             "dead": without("$dead", &is_delivered),
         } });
     }
@@ -243,7 +236,6 @@ pub(crate) fn complete(
     Transition::new(unfinished_filter(ids, registry), &registry.routes, changes)
 }
 
-/// What an attempt that was not taken makes of its route.
 fn failure_stage(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
     Some(match update {
         DeliveryUpdate::Delivered => return None,
@@ -252,8 +244,8 @@ fn failure_stage(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
             delay,
             error,
         } => {
-            let fields = doc! { "due": now_plus(*delay), "error": literal(error) };
-            doc! { "$set": { "owed": update_entries(&matches_attempt(route, *attempt), &fields) } }
+            let fields = doc! { "nextAttemptAt": now_plus(*delay), "error": literal(error) };
+            doc! { "$set": { "deliveries": update_entries(&matches_attempt(route, *attempt), &fields) } }
         }
         DeliveryUpdate::Failed {
             attempt,
@@ -261,11 +253,11 @@ fn failure_stage(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
             error,
         } => {
             let fields = doc! {
-                "due": now_plus(*delay),
+                "nextAttemptAt": now_plus(*delay),
                 "attempts": i64::from(attempt.attempts) + 1,
                 "error": literal(error),
             };
-            doc! { "$set": { "owed": update_entries(&matches_attempt(route, *attempt), &fields) } }
+            doc! { "$set": { "deliveries": update_entries(&matches_attempt(route, *attempt), &fields) } }
         }
         DeliveryUpdate::Dead { attempt, error } => {
             let fields = doc! {
@@ -278,14 +270,13 @@ fn failure_stage(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
     })
 }
 
-/// Routes that nobody serves any more are given up, tried or not, so that they can be replayed.
+/// Dead-letters the deliveries on an orphaned route, attempted or not, so they can be replayed.
 pub(crate) fn dead_letter_orphans(
     ids: &[RowId],
     registry: &RegisteredRoutes,
     route: &RouteId,
 ) -> Transition {
-    let error =
-        doc! { "$ifNull": ["$$this.error", "no replica serves this label of the sink any more"] };
+    let error = doc! { "$ifNull": ["$$this.error", "no instance serves this sink and label"] };
     let fields = doc! {
         "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
         "error": error,
@@ -295,27 +286,26 @@ pub(crate) fn dead_letter_orphans(
     Transition::new(unfinished_filter(ids, registry), &registry.routes, [stage])
 }
 
-/// A dead letter is delivered again, if it is still the one that was looked at.
+/// Makes a dead letter outstanding again, unless it has changed since `dead` was read.
 pub(crate) fn replay(id: &Bson, dead: &DeadDelivery) -> Transition {
     let replays = doc! { "$add": [{ "$ifNull": ["$$this.replays", 0_i64] }, 1_i64] };
-    let entry = doc! { "sink": "$$this.sink", "label": "$$this.label", "due": server_now(), "replays": replays };
+    let entry = doc! { "sink": "$$this.sink", "label": "$$this.label", "nextAttemptAt": server_now(), "replays": replays };
     let is_replayed = matches_route(&dead.route);
     let entries = doc! { "$filter": { "input": "$dead", "cond": is_replayed.clone() } };
     let entries = doc! { "$map": { "input": entries, "in": entry } };
     let change = doc! { "$set": {
-        "owed": { "$concatArrays": ["$owed", entries] },
+        "deliveries": { "$concatArrays": ["$deliveries", entries] },
         "dead": without("$dead", &is_replayed),
     } };
     Transition::new(dead_letter_filter(id, dead), &[], [change])
 }
 
-/// A dead letter is given up for good, if it is still the one that was looked at.
+/// Removes a dead letter, unless it has changed since `dead` was read.
 pub(crate) fn discard(id: &Bson, dead: &DeadDelivery) -> Transition {
     let change = doc! { "$set": { "dead": without("$dead", &matches_route(&dead.route)) } };
     Transition::new(dead_letter_filter(id, dead), &[], [change])
 }
 
-/// Every dead letter of a sink that was given up before a moment is given up for good.
 pub(crate) fn expire_dead(ids: &[Bson], sink: &str, before: DateTime) -> Transition {
     let is_expired = doc! { "$and": [
         { "$eq": ["$$this.sink", { "$literal": sink }] },
@@ -333,13 +323,13 @@ pub(crate) fn reopen(id: &Bson, route: &RouteId) -> Transition {
     let absent = doc! { "$not": { "$elemMatch": { "sink": sink, "label": label } } };
     let filter = doc! {
         "_id": id.clone(),
-        "$or": [{ "published": true }, { "owed": { "$type": "array" } }],
-        "owed": &absent,
+        "$or": [{ "published": true }, { "deliveries": { "$type": "array" } }],
+        "deliveries": &absent,
         "dead": &absent,
     };
     // A completed delivery has no entry, so there is no earlier `replays` to increment.
-    let entry = doc! { "sink": literal(sink), "label": literal(label), "due": server_now(), "replays": 1_i64 };
-    let change = doc! { "$set": { "owed": { "$concatArrays": ["$owed", [entry]] } } };
+    let entry = doc! { "sink": literal(sink), "label": literal(label), "nextAttemptAt": server_now(), "replays": 1_i64 };
+    let change = doc! { "$set": { "deliveries": { "$concatArrays": ["$deliveries", [entry]] } } };
     Transition::new(filter, &[], [change])
 }
 
@@ -350,25 +340,25 @@ pub(crate) fn clear_backoff(id: &Bson, route: &RouteId) -> Transition {
         "sink": &*route.sink,
         "label": &*route.label,
         "error": { "$exists": true },
-        "due": { "$type": "number" },
+        "nextAttemptAt": { "$type": "number" },
     };
-    let filter = doc! { "_id": id.clone(), "published": false, "owed": { "$elemMatch": failed } };
-    let fields = doc! { "due": { "$min": ["$$this.due", server_now()] } };
-    let change = doc! { "$set": { "owed": update_entries(&matches_route(route), &fields) } };
+    let filter =
+        doc! { "_id": id.clone(), "published": false, "deliveries": { "$elemMatch": failed } };
+    let fields = doc! { "nextAttemptAt": { "$min": ["$$this.nextAttemptAt", server_now()] } };
+    let change = doc! { "$set": { "deliveries": update_entries(&matches_route(route), &fields) } };
     Transition::new(filter, &[], [change])
 }
 
-/// A route that was removed is owed no more by these rows, which say that they owe it. What was given up stays. Refused where it may have
-/// been registered again since the registry was `read`.
+/// Drops a removed route from `deliveries`, keeping its dead letters. Does not match if `read_at`
+/// is stale, because the route may have been registered again.
 pub(crate) fn remove_route(ids: &[Bson], route: &RouteId, read_at: i64) -> Transition {
     let has_route = doc! { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } };
-    let filter =
-        doc! { "_id": { "$in": ids.to_vec() }, "owed": has_route, "$expr": is_fresh(read_at) };
-    let change = doc! { "$set": { "owed": without("$owed", &matches_route(route)) } };
+    let filter = doc! { "_id": { "$in": ids.to_vec() }, "deliveries": has_route, "$expr": is_fresh(read_at) };
+    let change = doc! { "$set": { "deliveries": without("$deliveries", &matches_route(route)) } };
     Transition::new(filter, &[], [change])
 }
 
-/// These rows owe a new route besides, whatever has become of them: an ordered sink begins with what the outbox holds.
+/// Makes rows outstanding on `routes`, even if they are published. Backfills a new ordered sink.
 pub(super) fn add_routes(
     ids: &[Bson],
     routes: &[RouteId],
@@ -377,17 +367,18 @@ pub(super) fn add_routes(
     let filter = doc! { "_id": { "$in": ids.to_vec() }, "$expr": is_fresh(registry.read_at) };
     let changes = routes.iter().map(|route| {
         let route_keys = |field: &str| doc! { "$map": { "input": field, "in": entry_key() } };
-        let existing = doc! { "$concatArrays": [route_keys("$owed"), route_keys("$dead")] };
+        let existing = doc! { "$concatArrays": [route_keys("$deliveries"), route_keys("$dead")] };
         let entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
-        let appended = doc! { "$concatArrays": ["$owed", [entry]] };
+        let appended = doc! { "$concatArrays": ["$deliveries", [entry]] };
         let is_other_kind = doc! { "$ne": [is_named(), route.kind() == EventKind::Named] };
         let unchanged = doc! { "$or": [is_other_kind, { "$in": [route_key(route), existing] }] };
-        doc! { "$set": { "owed": { "$cond": [unchanged, "$owed", appended] } } }
+        doc! { "$set": { "deliveries": { "$cond": [unchanged, "$deliveries", appended] } } }
     });
     Transition::new(filter, &registry.routes, changes)
 }
 
-/// Those of which something is owed or dead. `publishedAt` does not tell: somebody may have set a row back by hand and left it.
+/// Matches rows with outstanding or dead deliveries. Ignores `publishedAt`, which an operator who
+/// resets `published` by hand may leave in place.
 fn unfinished_filter(ids: &[RowId], registry: &RegisteredRoutes) -> Document {
     doc! {
         "_id": { "$in": encode_ids(ids) },
@@ -396,13 +387,13 @@ fn unfinished_filter(ids: &[RowId], registry: &RegisteredRoutes) -> Document {
     }
 }
 
-/// Whether the registry was read so lately that it may be acted upon.
 fn is_fresh(read_at: i64) -> Document {
     let until = DateTime::from_millis(read_at.saturating_add(millis(REGISTRY_MAX_AGE)));
     doc! { "$lt": ["$$NOW", until] }
 }
 
-/// Has a row say what it owes: one that does not, owes all that is registered for its kind; or nothing, if it is published.
+/// Turns `deliveries` and `dead` into arrays. A missing `deliveries` becomes the registered routes
+/// for the row's event kind, or an empty array if the row is published.
 fn expand_deliveries(registered: &[RegisteredRoute]) -> Document {
     let all_routes: Vec<Document> = registered.iter().map(new_entry).collect();
     let routes_for = |kind: EventKind| {
@@ -415,16 +406,16 @@ fn expand_deliveries(registered: &[RegisteredRoute]) -> Document {
             { "case": is_named(), "then": routes_for(EventKind::Named) },
             { "case": { "$eq": [{ "$type": "$event.state" }, "object"] }, "then": routes_for(EventKind::Change) },
         ],
-        // It cannot be read, and may become either once it is mended.
+        // A malformed row may turn out to be of either kind once it is repaired.
         "default": all_routes,
     } };
-    // Another writer may have written `dead: false`, which is no list and must not stop the update of all other rows.
+    // Another writer may have stored a non-array such as `dead: false`. It must not fail the batch.
     let array_or =
         |field: &str, default: Bson| doc! { "$cond": [{ "$isArray": field }, field, default] };
-    doc! { "$set": { "owed": array_or("$owed", implicit.into()), "dead": array_or("$dead", Bson::Array(vec![])) } }
+    doc! { "$set": { "deliveries": array_or("$deliveries", implicit.into()), "dead": array_or("$dead", Bson::Array(vec![])) } }
 }
 
-/// Whether the event of a row is a message by name, as it is [read](codec::decode).
+/// Returns an expression that is true for a named event. Must agree with [`codec::decode`].
 fn is_named() -> Document {
     doc! { "$and": [
         { "$eq": [{ "$type": "$event.name" }, "string"] },
@@ -432,12 +423,11 @@ fn is_named() -> Document {
     ] }
 }
 
-/// A route that nobody has tried.
 fn new_entry(registered: &RegisteredRoute) -> Document {
     let route = &registered.route;
     let mut entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
     if !registered.is_ordered {
-        // A `pending` that is no time keeps nobody away, and must not stop the update of all other rows.
+        // An invalid `pending` makes the delivery due now rather than failing the batch.
         let pending = doc! { "$convert": {
             "input": "$pending", "to": "long", "onError": server_now(), "onNull": server_now(),
         } };
@@ -446,55 +436,51 @@ fn new_entry(registered: &RegisteredRoute) -> Document {
         } else {
             pending
         };
-        entry.insert("due", due);
+        entry.insert("nextAttemptAt", due);
     }
     entry
 }
 
-/// What follows from what is owed and dead.
 fn finalize_stages() -> [Document; 2] {
-    let is_complete = doc! { "$eq": [["$owed", "$dead"], [[], []]] };
+    let is_complete = doc! { "$eq": [["$deliveries", "$dead"], [[], []]] };
     let remove_if_empty =
         |field: &str| doc! { "$cond": [{ "$eq": [field, []] }, "$$REMOVE", field] };
     [
         doc! { "$set": {
-            "published": { "$eq": ["$owed", []] },
+            "published": { "$eq": ["$deliveries", []] },
             "publishedAt": { "$cond": [is_complete, "$$NOW", "$$REMOVE"] },
         } },
-        doc! { "$set": { "owed": remove_if_empty("$owed"), "dead": remove_if_empty("$dead") } },
+        doc! { "$set": { "deliveries": remove_if_empty("$deliveries"), "dead": remove_if_empty("$dead") } },
     ]
 }
 
-/// The entries of a list but for those that fit.
 fn without(list: &str, condition: &Document) -> Document {
     doc! { "$filter": { "input": list, "cond": { "$not": [condition.clone()] } } }
 }
 
-/// The entries of `owed`, those that fit with these fields.
 fn update_entries(condition: &Document, fields: &Document) -> Document {
     let merged = doc! { "$mergeObjects": ["$$this", fields.clone()] };
-    doc! { "$map": { "input": "$owed", "in": { "$cond": [condition.clone(), merged, "$$this"] } } }
+    doc! { "$map": { "input": "$deliveries", "in": { "$cond": [condition.clone(), merged, "$$this"] } } }
 }
 
-/// Moves the entries of `owed` that fit to `dead`, with these fields.
 fn move_to_dead(condition: &Document, fields: Document) -> Document {
     let mut dead =
         doc! { "sink": "$$this.sink", "label": "$$this.label", "replays": "$$this.replays" };
     dead.extend(fields);
-    let entries = doc! { "$filter": { "input": "$owed", "cond": condition.clone() } };
+    let entries = doc! { "$filter": { "input": "$deliveries", "cond": condition.clone() } };
     let entries = doc! { "$map": { "input": entries, "in": dead } };
     doc! { "$set": {
-        "owed": without("$owed", condition),
+        "deliveries": without("$deliveries", condition),
         "dead": { "$concatArrays": ["$dead", entries] },
     } }
 }
 
-/// Whether an entry is of this route.
 fn matches_route(route: &RouteId) -> Document {
     doc! { "$eq": [entry_key(), route_key(route)] }
 }
 
-/// Whether an entry is of this route, and not past this attempt. Those to an ordered sink are not counted in the row: its cursor does.
+/// Matches the entry of `route` unless it has advanced past `attempt`. The stored count may be
+/// lower, because an ordered sink counts attempts in its cursor.
 fn matches_attempt(route: &RouteId, attempt: Attempt) -> Document {
     let number = |field: &str| doc! { "$ifNull": [field, 0_i64] };
     doc! { "$and": [
@@ -504,13 +490,13 @@ fn matches_attempt(route: &RouteId, attempt: Attempt) -> Document {
     ] }
 }
 
-/// The dead letter that an operator looked at. Given up again since then, it is another.
+/// Matches on `at` too, so a delivery that was replayed and dead-lettered again does not match.
 fn dead_letter_filter(id: &Bson, dead: &DeadDelivery) -> Document {
     let entry = doc! { "sink": &*dead.route.sink, "label": &*dead.route.label, "at": dead.at };
     doc! { "_id": id.clone(), "dead": { "$elemMatch": entry } }
 }
 
-/// The sink and the label of an entry, whatever somebody has written there.
+/// Returns `[sink, label]` of an entry. Unlike `$concat`, this cannot fail on a non-string.
 fn entry_key() -> Bson {
     vec!["$$this.sink", "$$this.label"].into()
 }
@@ -519,7 +505,7 @@ fn route_key(route: &RouteId) -> Bson {
     doc! { "$literal": [&*route.sink, &*route.label] }.into()
 }
 
-/// Text that is never taken for the name of a field.
+/// Prevents a leading `$` from being parsed as a field path.
 fn literal(text: &str) -> Bson {
     doc! { "$literal": text }.into()
 }
@@ -532,17 +518,16 @@ fn encode_ids(ids: &[RowId]) -> Vec<Bson> {
     ids.iter().map(codec::id).collect()
 }
 
-/// Why something failed, as it is kept: one line, not too long, and the same for all that failed alike. It has no spaces around it: people copy
-/// it to look for rows, and would lose them.
+/// Normalizes an error for storage to one line of at most [`MAX_ERROR_LEN`] characters. It is
+/// trimmed because operators copy it into exact-match filters.
 pub(crate) fn sanitize_error(reason: &str) -> Arc<str> {
     let line = reason.chars().map(|c| if c.is_control() { ' ' } else { c });
     line.take(MAX_ERROR_LEN).collect::<String>().trim().into()
 }
 
-/// What a row says that it owes.
 pub(super) fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'static str> {
-    let problem = "owed is not a list of { sink, label, due, … }";
-    match raw.get("owed").map_err(|_| problem)? {
+    let problem = "deliveries is not an array of { sink, label, ... } documents";
+    match raw.get("deliveries").map_err(|_| problem)? {
         None | Some(RawBsonRef::Null) => Ok(RemainingRoutes::All),
         Some(RawBsonRef::Array(entries)) => entries
             .into_iter()
@@ -554,7 +539,6 @@ pub(super) fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'st
     }
 }
 
-/// By which routes a row was given up.
 pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
     let entries = raw.get_array("dead").into_iter().flatten();
     let entry = |entry: RawBsonRef<'_>| {
@@ -572,7 +556,7 @@ pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
 fn parse_delivery(entry: &RawDocument) -> Option<PendingDelivery> {
     Some(PendingDelivery {
         route: parse_route(entry)?,
-        next_attempt_at: codec::get_i64(entry, "due"),
+        next_attempt_at: codec::get_i64(entry, "nextAttemptAt"),
         attempt: parse_attempt(entry),
         error: entry.get_str("error").ok().map(str::to_owned),
     })

@@ -1,4 +1,4 @@
-//! Says something the first time, and counts it after that.
+//! Throttling of repeated log messages, and tracking of failing tasks.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -6,23 +6,21 @@ use tokio::sync::watch;
 
 use crate::error::Error;
 
-/// How many subjects are remembered. Past it, all are forgotten and may be said once more.
+/// All counts are reset when this many distinct keys are exceeded.
 const MAX_KEYS: usize = 1000;
 
-/// What has been reported already.
 #[derive(Default)]
 pub(crate) struct LogThrottle {
     counts: HashMap<String, u64>,
 }
 
 impl LogThrottle {
-    /// As [`first`](Self::first), of what a server, a driver or a sink says: such texts are compared without what is another each time.
+    /// Like [`log`](Self::log), but keyed by the [`fingerprint`] of an external error message.
     pub(crate) fn log_similar(&mut self, message: &str, emit: impl FnOnce(u64)) {
         self.log(&fingerprint(message), emit);
     }
 
-    /// Calls `say` if `subject` is new, or for each time it has come up ten times as often as when it
-    /// was last said, with how often that was.
+    /// Calls `emit` with the count on the 1st, 10th, 100th, ... occurrence of `key`.
     pub(crate) fn log(&mut self, key: &str, emit: impl FnOnce(u64)) {
         if self.counts.len() >= MAX_KEYS && !self.counts.contains_key(key) {
             self.counts.clear();
@@ -57,8 +55,8 @@ impl TaskErrors {
     }
 }
 
-/// What of a text is the same each time that it is said: without numbers, ids, and what stands in braces, such as a command that the
-/// server quotes with its time.
+/// Strips the parts of an error that vary between occurrences: numbers, ids, and text in braces,
+/// such as a command that the server echoes.
 fn fingerprint(text: &str) -> String {
     let mut depth = 0_usize;
     let stripped = text.chars().filter(|&c| {
@@ -75,7 +73,7 @@ fn fingerprint(text: &str) -> String {
     stable.join(" ")
 }
 
-/// Decimal with or without a unit, hexadecimal, or an id made of that.
+/// Matches decimals with an optional unit, hexadecimal numbers and UUIDs.
 fn is_number(word: &str) -> bool {
     let is_hex = |c: char| c.is_ascii_hexdigit() || c == '-';
     let has_digit = word.contains(|c: char| c.is_ascii_digit());

@@ -1,8 +1,8 @@
-//! What is counted, and when to worry. Only this file names a metric. What reads them is the application's to install
-//! before it opens an outbox: the handles are made then, and those made without a recorder count nothing for ever.
+//! Metric names and handles. The help texts are in `prometheus.rs`.
 //!
-//! Labels are bounded: `component`, `sink` and `label` by what is declared, `kind` by [`Failure`]. Handles are made once a
-//! component and sink, since looking one up by name costs more than all else that is done here for a row.
+//! Handles are cached, because a lookup by name would dominate the per-row cost. The application
+//! must install its recorder before opening an outbox, or they remain no-ops. Label cardinality is
+//! bounded by the configuration.
 
 #[cfg(feature = "sidecar")]
 pub(crate) mod prometheus;
@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 pub(crate) use metrics::Counter;
 use metrics::{Gauge, Histogram, counter, gauge, histogram};
 
-/// Why a message of a row is still owed.
+/// The `kind` label of a failed delivery attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureKind {
-    /// The connection, the channel or the right to the lane ended under it; the message is as good as any.
+    /// The connection, channel or lease was lost during the send.
     Interrupted,
-    /// The exchange or a queue does not take it, or no answer came; or another sink failed.
+    /// The sink failed, refused the message temporarily, or timed out.
     Unavailable,
-    /// It will never be taken, for example because it is too large.
-    Refused,
+    /// The sink rejected the message permanently, for example as too large.
+    Rejected,
     /// The label could not be rendered.
     Render,
 }
@@ -28,29 +28,22 @@ pub(crate) enum FailureKind {
 const KINDS: [(FailureKind, &str); 4] = [
     (FailureKind::Interrupted, "interrupted"),
     (FailureKind::Unavailable, "unavailable"),
-    (FailureKind::Refused, "refused"),
-    (FailureKind::Render, "unrendered"),
+    (FailureKind::Rejected, "rejected"),
+    (FailureKind::Render, "render"),
 ];
 
-/// The handles of one component and one sink.
+/// Delivery metrics of one component and sink.
 pub(crate) struct SinkMetrics {
     labels: Vec<Option<LabelMetrics>>,
-    /// Rows that the tail or a sweep met while this process was at them already, and left alone. Usual; worry when it is as
-    /// much as is published for long: then the interval is too short for the load.
     pub(crate) deduplicated: Counter,
-    marked: Counter,
-    /// Rows that were read and that nobody can publish; again each time one is read. Worry about any: it is never published.
+    completed: Counter,
     pub(crate) malformed: Counter,
     in_flight: Gauge,
     poll_duration: Histogram,
     commit_to_confirm: Histogram,
-    /// Sweeps that were left out, because this replica owned no lane. Some, at a start or while members come and
-    /// go; worry where every replica of a component counts them for more than a minute: then nobody delivers.
     pub(crate) unassigned: Counter,
     lanes: Gauge,
-    /// Messages that failed for themselves and are tried again. Worry when it is a good part of what is published for long.
     pub(crate) retried: Counter,
-    /// Messages that were given up, and whose rows are kept as dead letters. Worry about any.
     pub(crate) dead_lettered: Counter,
 }
 
@@ -61,8 +54,7 @@ struct LabelMetrics {
 }
 
 impl SinkMetrics {
-    /// Those of what `component` owes `sink`, with these labels, in the order in which they are numbered here; none where the
-    /// number is that of another sink's.
+    /// `labels` is indexed by route, with `None` for the routes of other sinks.
     pub(crate) fn new<'a>(
         component: &str,
         sink: &str,
@@ -74,7 +66,7 @@ impl SinkMetrics {
                 .map(|label| Some(LabelMetrics::new(&tags, label?)))
                 .collect(),
             deduplicated: counter!(DEDUPLICATED, &tags),
-            marked: counter!(MARKED, &tags),
+            completed: counter!(COMPLETED, &tags),
             malformed: counter!(MALFORMED, &tags),
             in_flight: gauge!(IN_FLIGHT, &tags),
             poll_duration: histogram!(POLL_DURATION, &tags),
@@ -86,22 +78,19 @@ impl SinkMetrics {
         }
     }
 
-    /// A message of the label with this number was confirmed, and how long after its row was made, by the clocks
-    /// of its writer and of this machine; none if the id does not tell. The age of an ObjectId is in whole seconds.
-    /// Worry when it is zero while there is a backlog.
+    /// Records a delivery. `age` is the milliseconds since the timestamp in the row id, if it has
+    /// one. It includes clock skew, and an `ObjectId` has one-second resolution.
     pub(crate) fn record_published(&self, label: usize, age: Option<i64>) {
         if let Some(Some(counters)) = self.labels.get(label) {
             counters.published.increment(1);
         }
-        // A writer whose clock is ahead would otherwise take seconds off the sum.
+        // The age is negative if the writer's clock is ahead, so clamp it to zero.
         if let Some(age) = age {
             let age = Duration::from_millis(age.try_into().unwrap_or(0));
             self.commit_to_confirm.record(age);
         }
     }
 
-    /// A message was not sent, and will be tried again. Some of [`Failure::Interrupted`], when the broker restarts;
-    /// worry about any other.
     pub(crate) fn record_failed(&self, label: usize, failure: FailureKind) {
         let counters = self.labels.get(label).and_then(Option::as_ref);
         if let Some(counter) = counters.and_then(|counters| counters.failed.get(failure as usize)) {
@@ -109,25 +98,20 @@ impl SinkMetrics {
         }
     }
 
-    /// Rows owe the sink nothing any more, and say so. Worry when it stays behind what is published: then each is sent again
-    /// after a restart.
-    pub(crate) fn record_marked(&self, rows: usize) {
-        self.marked.increment(rows as u64);
+    pub(crate) fn record_completed(&self, rows: usize) {
+        self.completed.increment(rows as u64);
     }
 
-    /// A row is on its way until what is returned is dropped. Worry when it stays at `TOA_OUTBOX_MAX_IN_FLIGHT`.
+    /// Counts a row as in flight until the guard is dropped.
     pub(crate) fn track_in_flight(&self) -> InFlightGuard {
         self.in_flight.increment(1);
         InFlightGuard(self.in_flight.clone())
     }
 
-    /// A cycle lasts until what is returned is dropped. Worry when most take longer than the interval: then the
-    /// backlog is larger than what a cycle carries off.
     pub(crate) fn time_poll(&self) -> Timer {
         Timer(self.poll_duration.clone(), Instant::now())
     }
 
-    /// How many lanes this replica owns. Worry when the sum over all replicas is not 128 for more than a minute.
     pub(crate) fn set_lanes(&self, owned: usize) {
         self.lanes.set(owned as f64);
     }
@@ -145,7 +129,6 @@ impl LabelMetrics {
     }
 }
 
-/// See [`Meters::flying`].
 pub(crate) struct InFlightGuard(Gauge);
 
 impl Drop for InFlightGuard {
@@ -154,7 +137,7 @@ impl Drop for InFlightGuard {
     }
 }
 
-/// Recorded when it is dropped.
+/// Records the elapsed time on drop.
 pub(crate) struct Timer(Histogram, Instant);
 
 impl Drop for Timer {
@@ -163,12 +146,10 @@ impl Drop for Timer {
     }
 }
 
-/// The handles of a connection to the broker.
+/// Metrics of the RabbitMQ connections.
 pub(crate) struct ConnectionMetrics {
     connected: Gauge,
     blocked: Gauge,
-    /// How long after a message was handed over the broker took it. Worry when it grows: the broker, its disk or the network
-    /// is slow.
     pub(crate) publish_latency: Histogram,
 }
 
@@ -181,17 +162,15 @@ impl ConnectionMetrics {
         }
     }
 
-    /// Connections came (1) or went (-1), and likewise those that are blocked. Worry when none is there, or one is
-    /// blocked, for longer than a restart of the broker takes.
+    /// Adds deltas to the numbers of open and blocked connections.
     pub(crate) fn adjust(&self, connected: i8, blocked: i8) {
         self.connected.increment(connected);
         self.blocked.increment(blocked);
     }
 }
 
-/// An exchange came (1) among those that keep their messages waiting, or those that have no queue, or it went (-1). Worry about any:
-/// the first is in the way of its messages, and what goes to the second is lost.
-pub(crate) fn exchange(exchange: &str, is_backoff: bool, delta: i8) {
+/// Adds `delta` to the exchange's backoff gauge, or else to its no-queue gauge.
+pub(crate) fn adjust_exchange(exchange: &str, is_backoff: bool, delta: i8) {
     let name = if is_backoff {
         EXCHANGE_BACKOFF
     } else {
@@ -200,23 +179,18 @@ pub(crate) fn exchange(exchange: &str, is_backoff: bool, delta: i8) {
     gauge!(name, "exchange" => exchange.to_owned()).increment(delta);
 }
 
-/// How many outbox collections there are that cannot be followed. Worry about any: their rows wait.
-pub(crate) fn set_unfollowed(collections: usize) {
-    gauge!(UNFOLLOWED).set(collections as f64);
+pub(crate) fn set_failed_collections(collections: usize) {
+    gauge!(FAILED_COLLECTIONS).set(collections as f64);
 }
 
-/// How many members a group has, this one included. Worry when it is not the number of replicas that run.
-pub(crate) fn members(group: &str, members: usize) {
+pub(crate) fn set_members(group: &str, members: usize) {
     gauge!(MEMBERS, "group" => group.to_owned()).set(members as f64);
 }
 
-/// How old the row is that an ordered sink is at, by the clocks of its writer and of its owner; nothing once it has all. Worry
-/// when it grows: the sink is too slow, or does not take what is next.
 pub(crate) fn set_cursor_lag(component: &str, sink: &str, lag: Duration) {
     gauge!(CURSOR_LAG, &sink_tags(component, sink)).set(lag.as_secs_f64());
 }
 
-/// The labels of what is counted by component and sink.
 fn sink_tags(component: &str, sink: &str) -> [(&'static str, String); 2] {
     [
         ("component", component.to_owned()),
@@ -224,12 +198,10 @@ fn sink_tags(component: &str, sink: &str) -> [(&'static str, String); 2] {
     ]
 }
 
-/// The handles of what waits in one collection, whoever has to publish it.
+/// Backlog gauges of one outbox, across all instances.
 pub(crate) struct BacklogMetrics {
-    /// How many rows wait.
     pub(crate) unpublished: Gauge,
-    /// For how long the oldest row may have been due: while MongoDB does not say, that grows too. **The one to alert on**: it grows
-    /// whatever the fault is. Worry when it exceeds a minute.
+    /// Keeps growing while MongoDB is unreachable, so that it exposes any kind of failure.
     pub(crate) oldest: Gauge,
 }
 
@@ -243,28 +215,20 @@ impl BacklogMetrics {
     }
 }
 
-/// The handle of the rows of one component that the tail took. Worry when it is zero while rows are published: then they wait for a sweep.
 pub(crate) fn streamed_counter(component: &str) -> Counter {
     counter!(STREAMED, "component" => component.to_owned())
 }
 
-/// The tail was opened again, for all components. Some, when MongoDB elects a primary; worry about more than one a
-/// minute.
 pub(crate) fn record_reopen() {
     counter!(REOPENED).increment(1);
 }
 
-/// The handles of what one component owes to a sink that is registered, whoever serves it. All replicas count the same.
+/// Backlog gauges of one component and registered sink. All instances report the same values.
 pub(crate) struct SinkBacklogMetrics {
-    /// How many rows are kept for it. Worry when it grows for minutes.
     pub(crate) outstanding: Gauge,
-    /// For how long the oldest of them has been due. Worry when it exceeds a minute: no row is reaped before its sinks have it.
     pub(crate) oldest: Gauge,
-    /// How many deliveries are tried again.
     pub(crate) retrying: Gauge,
-    /// How many deliveries were given up. Worry about any.
     pub(crate) dead: Gauge,
-    /// Whether it is paused. Worry when it is for longer than is meant.
     pub(crate) paused: Gauge,
     orphaned: Gauge,
     expires_in: Gauge,
@@ -284,15 +248,14 @@ impl SinkBacklogMetrics {
         }
     }
 
-    /// In how long the first of its labels that nobody serves is given up, with all rows that owe it; none: all are served. Worry when
-    /// nobody serves one for longer than a deploy takes.
+    /// Sets the time until the sink's first orphaned route expires, or `None` if it has none.
     pub(crate) fn set_orphaned(&self, expires_in: Option<Duration>) {
         self.orphaned.set(u8::from(expires_in.is_some()));
         self.expires_in
             .set(expires_in.map_or(f64::INFINITY, |remaining| remaining.as_secs_f64()));
     }
 
-    /// It is registered no more.
+    /// Clears the gauges of a sink that is no longer registered.
     pub(crate) fn reset(&self) {
         self.outstanding.set(0);
         self.oldest.set(0);
@@ -308,36 +271,35 @@ const OLDEST: &str = "toa_outbox_oldest_unpublished_seconds";
 const PUBLISHED: &str = "toa_outbox_published_total";
 const FAILED: &str = "toa_outbox_failed_total";
 const DEDUPLICATED: &str = "toa_outbox_duplicates_avoided_total";
-const MARKED: &str = "toa_outbox_marked_total";
+const COMPLETED: &str = "toa_outbox_completed_rows_total";
 const MALFORMED: &str = "toa_outbox_malformed_rows_total";
 const IN_FLIGHT: &str = "toa_outbox_in_flight_rows";
-const POLL_DURATION: &str = "toa_outbox_cycle_duration_seconds";
+const POLL_DURATION: &str = "toa_outbox_poll_duration_seconds";
 const PUBLISH_LATENCY: &str = "toa_outbox_publish_latency_seconds";
 const COMMIT_TO_CONFIRM: &str = "toa_outbox_commit_to_confirm_seconds";
-const UNASSIGNED: &str = "toa_outbox_unassigned_cycles_total";
+const UNASSIGNED: &str = "toa_outbox_unassigned_polls_total";
 const LANES: &str = "toa_outbox_owned_lanes";
 const RETRIED: &str = "toa_outbox_retried_total";
-const DEAD_LETTERED: &str = "toa_outbox_dead_total";
+const DEAD_LETTERED: &str = "toa_outbox_dead_lettered_total";
 const CURSOR_LAG: &str = "toa_outbox_cursor_lag_seconds";
-const SINK_BACKLOG: &str = "toa_outbox_sink_owed_rows";
-const SINK_OLDEST: &str = "toa_outbox_sink_oldest_owed_seconds";
+const SINK_BACKLOG: &str = "toa_outbox_sink_backlog_rows";
+const SINK_OLDEST: &str = "toa_outbox_sink_backlog_age_seconds";
 const RETRYING: &str = "toa_outbox_sink_retrying_deliveries";
 const DEAD: &str = "toa_outbox_sink_dead_deliveries";
 const PAUSED: &str = "toa_outbox_sink_paused";
-const ORPHANED: &str = "toa_outbox_sink_unserved";
-const EXPIRES_IN: &str = "toa_outbox_sink_given_up_seconds";
-const UNFOLLOWED: &str = "toa_outbox_unfollowed_collections";
+const ORPHANED: &str = "toa_outbox_sink_orphaned";
+const EXPIRES_IN: &str = "toa_outbox_sink_orphan_expiry_seconds";
+const FAILED_COLLECTIONS: &str = "toa_outbox_failed_collections";
 const MEMBERS: &str = "toa_outbox_members";
-const STREAMED: &str = "toa_outbox_tail_rows_total";
-const REOPENED: &str = "toa_outbox_tail_reopenings_total";
+const STREAMED: &str = "toa_outbox_change_stream_rows_total";
+const REOPENED: &str = "toa_outbox_change_stream_reconnects_total";
 const CONNECTED: &str = "toa_outbox_connected";
-const EXCHANGE_BACKOFF: &str = "toa_outbox_exchange_resting";
+const EXCHANGE_BACKOFF: &str = "toa_outbox_exchange_backoff";
 const UNBOUND: &str = "toa_outbox_exchange_without_queue";
 const BLOCKED: &str = "toa_outbox_blocked";
 
 #[cfg(test)]
 mod tests {
-    /// What somebody is to watch with.
     const EXAMPLES: [&str; 2] = [
         include_str!("../../examples/deploy/alerts.yaml"),
         include_str!("../../examples/deploy/grafana.json"),
@@ -350,10 +312,8 @@ mod tests {
         for text in EXAMPLES {
             for (start, _) in text.match_indices("toa_outbox_") {
                 let end = text[start..].find(|c| !is_name_char(c));
-                let name = &text[start..start + end.expect("something after it")];
-                // A histogram has buckets.
+                let name = &text[start..start + end.expect("name is followed by a delimiter")];
                 let name = name.strip_suffix("_bucket").unwrap_or(name);
-                // This file alone names them.
                 assert!(
                     include_str!("metrics.rs").contains(&format!("\"{name}\"")),
                     "{name}"

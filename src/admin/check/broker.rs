@@ -1,4 +1,4 @@
-//! The broker: whether it can be reached, and whether the exchanges are ours to use.
+//! Checks broker connectivity and exchange compatibility.
 
 use super::{CheckContext, Findings};
 use crate::{
@@ -14,11 +14,11 @@ impl Findings {
         let settings = &ctx.topology.settings;
         if settings.amqp.is_empty() {
             if ctx.is_broker_unused() {
-                self.ok("broker", "none is configured, messages go to sinks alone")
+                self.ok("broker", "not configured; messages go only to other sinks")
             } else {
                 self.error(
                     "broker",
-                    "nothing says where messages go",
+                    "no broker is configured",
                     "set TOA_OUTBOX_AMQP, or pass --amqp",
                 )
             }
@@ -32,8 +32,8 @@ impl Findings {
                     if connection.connection().status().blocked() {
                         self.warn(
                             &address,
-                            "the broker blocks publications",
-                            "free memory or disk there; what waits goes out after that",
+                            "the broker is blocking publishers",
+                            "free memory or disk space on the broker; delivery then resumes automatically",
                         )
                     } else {
                         self.ok(&address, "connected")
@@ -68,7 +68,7 @@ impl Findings {
         let (mut valid, mut missing) = (0, 0);
         let routes = collections.iter().flat_map(|outbox| &outbox.routes.list);
         let amqp_routes = routes.filter(|route| *route.id.sink == *AMQP);
-        // Messages by name have an exchange of their own each, which is not known before.
+        // Each named event has its own exchange, whose name is not known in advance.
         let static_routes =
             amqp_routes.filter(|route| !route.message_type.exchange.contains(LABEL_PLACEHOLDER));
         for route in static_routes {
@@ -88,8 +88,8 @@ impl Findings {
                 Err(reason) => {
                     self.error(
                         address,
-                        format!("looking at exchange {name}: {reason}"),
-                        "try again",
+                        format!("failed to inspect exchange {name}: {reason}"),
+                        "run the check again",
                     );
                     return;
                 }
@@ -100,7 +100,7 @@ impl Findings {
             self.ok(
                 "exchanges",
                 format!(
-                    "of labels, {valid} stand as they should, {missing} are made with their first message"
+                    "{valid} exist and are compatible, {missing} will be declared on first publish"
                 ),
             );
         }
@@ -108,7 +108,7 @@ impl Findings {
 }
 
 impl CheckContext<'_> {
-    /// Whether messages of all components go to sinks alone, as far as the file and the registry tell.
+    /// Returns `true` if every outbox has a configured or registered sink and none uses the broker.
     fn is_broker_unused(&self) -> bool {
         let has_sinks = !self.topology.sinks.is_empty();
         let is_brokerless = |outbox: &OutboxHandle| {
@@ -120,14 +120,14 @@ impl CheckContext<'_> {
     }
 }
 
-/// By what brokers and systems say.
+/// Chooses a remedy from the text of a connection error.
 fn remedy_for(reason: &str) -> &'static str {
     let contains = |text: &str| reason.to_lowercase().contains(text);
     if contains("access_refused") || contains("login was refused") {
-        "check user and password in the URI"
+        "check the user and password in the URI"
     } else if contains("vhost") || contains("not_allowed") {
-        "check the virtual host in the URI, and this user's permissions on it"
+        "check the virtual host in the URI and the user's permissions on it"
     } else {
-        "check that the broker runs, its host and port, and whether they speak TLS (amqps)"
+        "check that the broker is running, its host and port, and whether it requires TLS (amqps)"
     }
 }

@@ -1,4 +1,4 @@
-//! Each collection: its indexes and rows, who publishes them, and to whom they are owed.
+//! Checks each outbox's schema, rows, instances and sinks.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,10 +18,9 @@ use crate::{
     },
 };
 
-/// For how long a row may wait before that is worth a word.
+/// Rows that have been outstanding for longer trigger a warning.
 const MAX_ROW_AGE: Duration = Duration::from_secs(60);
 
-/// The most waiting rows that are counted.
 const MAX_BACKLOG_ROWS: u64 = 100_000;
 
 impl Findings {
@@ -35,7 +34,7 @@ impl Findings {
                 self.error(&name, error.to_string(), RETRY_HINT);
             }
             if self.0.len() == initial_len {
-                self.ok(&name, "indexes, validator and rows are as they should be");
+                self.ok(&name, "indexes, validator and rows are valid");
             }
             let Some(membership) = membership else {
                 continue;
@@ -46,7 +45,7 @@ impl Findings {
             {
                 self.check_claim(ctx, collection.name(), owner);
             }
-            // What is true of a group is said once, however many collections are its.
+            // Report each group once, even if it serves several collections.
             if reported.insert(delivered_by) {
                 self.check_members(delivered_by, group.as_ref());
             }
@@ -94,36 +93,36 @@ impl Findings {
             self.error(
                 &name,
                 format!(
-                    "{count} rows that {problem}, such as {}",
+                    "{count} rows {problem}, such as {}",
                     faults.examples.join("; ")
                 ),
                 format!(
-                    "see them with `toa-outbox list --state unreadable --component {component}`{remedy}"
+                    "list them with `toa-outbox list --state unreadable --component {component}`{remedy}"
                 ),
             );
         };
         report(
             &unreadable.malformed,
-            "nobody can read",
+            "are malformed",
             &format!(
-                ", mend or delete them, and run `toa-outbox init {outbox}`, which refuses such rows"
+                ", fix or delete them, and run `toa-outbox init {outbox}` to install a validator that rejects such rows"
             ),
         );
         report(
             &unreadable.altered,
-            "were changed after they were written",
-            "; restore or delete them, they are not sent",
+            "were modified after they were written",
+            "; they will not be sent, so restore or delete them",
         );
         report(
             &unreadable.toa_managed,
-            "only Toa can deliver",
-            "; keep Toa running, toa-outbox neither sends nor modifies them",
+            "can only be delivered by Toa",
+            "; keep Toa running, because toa-outbox neither sends nor modifies them",
         );
         if !unreadable.is_complete && unreadable.count() == 0 {
             self.warn(
                 &name,
-                "rows that nobody can read were looked for in vain for 10 s",
-                "look again when less is waiting",
+                "the scan for unreadable rows timed out after 10s without finding any",
+                "run the check again when the backlog is smaller",
             );
         }
         let configured = collection.routes.list.iter().map(|route| route.id.clone());
@@ -140,25 +139,25 @@ impl Findings {
             let RouteId { sink, label } = &route;
             self.error(
                 &name,
-                format!("{count} rows owe {route}, and nobody here knows that route"),
+                format!("{count} rows are outstanding for unknown route {route}"),
                 format!(
-                    "declare its label and run a replica that does, or, if it is gone for good: `toa-outbox sinks remove {sink} --collection {outbox} --label {label}`"
+                    "run a relay that declares this label, or drop the deliveries with `toa-outbox sinks remove {sink} --collection {outbox} --label {label}`"
                 ),
             );
         }
         Ok(())
     }
 
-    /// Whether the collection is delivered in the way this configuration would.
+    /// Reports an error if the collection's current owner would keep a relay with this
+    /// configuration on standby.
     fn check_claim(&mut self, ctx: &CheckContext<'_>, collection: &str, delivered_by: &ClaimOwner) {
         let slot = ctx.topology.settings.slot;
         let expected = match slot {
             Some(slot) => ClaimOwner::StaticSlots(slot.count()),
             None => ClaimOwner::Group(ctx.database.name().to_owned()),
         };
-        // The group of a service that uses the library.
         let library = ClaimOwner::service(ctx.database.name(), collection);
-        // Whoever has no slot of his own is an operator, or would be told by the replica itself.
+        // Without a slot, assume an operator is running the check. A relay logs conflicts itself.
         let is_external =
             *delivered_by == library || matches!(delivered_by, ClaimOwner::StaticSlots(_));
         let is_allowed = slot.is_none() && is_external;
@@ -167,12 +166,13 @@ impl Findings {
         }
         self.error(
             collection,
-            format!("its rows are delivered by {delivered_by}, a replica with these settings ({expected}) would stand by"),
-            format!("if all are to share the rows, {STATIC_SLOT_HINT}; if the others are gone for good, it takes over by itself minutes later"),
+            format!("rows are delivered by {delivered_by}, so a relay with these settings ({expected}) would stay on standby"),
+            format!("to share the rows, {STATIC_SLOT_HINT}; if the current owner has stopped, the relay takes over within minutes"),
         );
     }
 
-    /// Whether somebody serves what is configured here, where somebody publishes at all. Of what is registered it is told with its sink.
+    /// Warns about configured routes that an active group does not serve. `check_sinks` covers
+    /// registered routes.
     fn check_routes(&mut self, ctx: &CheckContext<'_>, collection: &OutboxHandle, group: &Group) {
         let registered = ctx.registry.sinks_for(collection.name());
         let registered: Vec<&RouteId> = registered.flat_map(|sink| sink.all_routes()).collect();
@@ -189,31 +189,33 @@ impl Findings {
         if !orphaned.is_empty() {
             self.warn(
                 &collection.store.name(),
-                format!("no member serves {}", orphaned.join(", ")),
-                "start a replica that is configured as this one is",
+                format!("no instance serves {}", orphaned.join(", ")),
+                "start a relay with this configuration",
             );
         }
     }
 
-    /// Says that rows wait for long, where they do.
     fn check_age(&mut self, name: &str, rows: u64, age: Duration) {
         if age > MAX_ROW_AGE {
             self.warn(
                 name,
-                format!("{rows} rows wait, the oldest for {} s", age.as_secs()),
-                "`toa-outbox list` names them, and `toa-outbox show ID` says what becomes of one",
+                format!(
+                    "{rows} rows are outstanding, the oldest for {}s",
+                    age.as_secs()
+                ),
+                "list them with `toa-outbox list`, and inspect one with `toa-outbox show ID`",
             );
         }
     }
 
     fn check_members(&mut self, delivered_by: Option<&ClaimOwner>, group: Option<&Group>) {
-        let subject = &delivered_by.map_or("replicas".into(), ClaimOwner::to_string);
+        let subject = &delivered_by.map_or("instances".into(), ClaimOwner::to_string);
         let group = match group {
             Some(group) => group,
             None if matches!(delivered_by, Some(ClaimOwner::StaticSlots(_))) => {
                 return self.ok(
                     subject,
-                    "who has which lanes is up to the settings of each replica",
+                    "lanes are assigned by each instance's `slot` setting",
                 );
             }
             None => &Group::default(),
@@ -222,22 +224,22 @@ impl Findings {
             return self.warn(
                 subject,
                 foreign.clone(),
-                "use the version of toa-outbox that the replicas have",
+                "use the same toa-outbox version as the running instances",
             );
         }
         let (members, alive) = (group.members.len(), group.live_count());
         if members == 0 {
             return self.warn(
                 subject,
-                "no replica runs, so nobody delivers",
-                "start one: `toa-outbox run`, or a service with the library",
+                "no relay is running, so no rows are delivered",
+                "run `toa-outbox run`, or start a service that embeds the relay",
             );
         }
         if alive == 0 {
             return self.error(
                 subject,
-                format!("none of its {members} members is alive, so nobody delivers"),
-                "start a replica; if one runs, read its log",
+                format!("none of the {members} instances is alive, so no rows are delivered"),
+                "start a relay, or read its log if one is already running",
             );
         }
         for member in &group.members {
@@ -245,13 +247,13 @@ impl Findings {
             match (member.is_alive, member.has_acknowledged) {
                 (false, _) => self.warn(
                     subject,
-                    format!("{id} is silent, and nobody reads its lanes"),
-                    "the others take them over within three beats; if they do not, read their log",
+                    format!("{id} has stopped sending heartbeats, so its lanes are not polled"),
+                    "other instances take over within three heartbeats; if they do not, read their logs",
                 ),
                 (true, false) => self.warn(
                     subject,
-                    format!("no lane is owned until {id} has let go of its old ones"),
-                    "it takes some ten seconds; look again then",
+                    format!("rebalancing: no lane is owned until {id} releases its previous lanes"),
+                    "run the check again in about ten seconds",
                 ),
                 (true, true) => {}
             }
@@ -259,14 +261,14 @@ impl Findings {
         if !is_serving(group) {
             self.error(
                 subject,
-                "all members are alive and none of them publishes anything, so nobody owns a lane",
-                "read their log: they have had no broker, or could mark nothing, for long",
+                "instances are alive but none is able to deliver, so no lane is owned",
+                "read their logs for a prolonged broker outage or failing row updates",
             );
         }
-        self.ok(subject, format!("{alive} of {members} members are alive"));
+        self.ok(subject, format!("{alive} of {members} instances are alive"));
     }
 
-    /// What is wrong with sinks that rows are owed to.
+    /// Warns about orphaned labels, health issues, pauses, retries and dead letters.
     pub(super) fn check_sinks(&mut self, sinks: &[SinkStatus]) {
         let mut reported = BTreeSet::new();
         let or_more = |truncated: bool| if truncated { "or more " } else { "" };
@@ -276,7 +278,7 @@ impl Findings {
             if let Some(remaining) = sink.dead_in_seconds() {
                 let labels = sink.orphaned_labels();
                 let suffix = or_more(sink.outstanding_more);
-                // Other collections may feed a sink of the same name, whose service is down for a moment.
+                // Limit the command to this collection. Others may still use a sink with this name.
                 let remove = format!(
                     "toa-outbox sinks remove {name} --collection {}",
                     sink.collection
@@ -285,37 +287,37 @@ impl Findings {
                     let commands = labels.iter();
                     let commands = commands.map(|label| format!("{remove} --label {label} --yes"));
                     (
-                        format!("its labels {}", labels.join(", ")),
+                        format!("labels {}", labels.join(", ")),
                         commands.collect::<Vec<_>>().join(" && "),
                     )
                 } else {
-                    ("it".to_owned(), format!("{remove} --yes"))
+                    ("this sink".to_owned(), format!("{remove} --yes"))
                 };
                 self.warn(
                     &subject,
                     format!(
-                        "nobody serves {target}, and {} rows {suffix}are kept for it, which become dead letters in {}",
+                        "no instance serves {target}; {} {suffix}outstanding rows will be dead-lettered in {}",
                         sink.outstanding,
                         format_secs(remaining)
                     ),
-                    format!("start a service that has it; if nobody needs it any more: {remove}"),
+                    format!("start a relay that serves {target} or, if no longer needed, run `{remove}`"),
                 );
             }
             for issue in &sink.issues {
-                // The same is true of all that feed it.
+                // Report each issue once, even if several collections use the sink.
                 if reported.insert(issue.reason.clone()) {
                     let remedy = match issue.scope {
                         IssueScope::Dropping(_) => {
                             "bind a queue, then resend the dropped messages: `toa-outbox replay --sink amqp --state delivered --since TIME`"
                         }
                         IssueScope::Sink | IssueScope::Exchange(_) => {
-                            "mend that; what is owed then goes out by itself"
+                            "fix the cause; delivery then resumes automatically"
                         }
                     };
                     self.warn(&format!("sink {name}"), issue.reason.clone(), remedy);
                 }
             }
-            // A pause is that of a name.
+            // A pause applies to the sink in all collections, so report it once.
             if let Some(pause) = sink
                 .paused
                 .as_ref()
@@ -323,9 +325,9 @@ impl Findings {
             {
                 self.warn(
                     &format!("sink {name}"),
-                    format!("it is paused: {}", pause.reason),
+                    format!("paused: {}", pause.reason),
                     format!(
-                        "when that is over: `toa-outbox sinks resume {name} --circuit {}`",
+                        "resume it with `toa-outbox sinks resume {name} --circuit {}`",
                         pause.circuit
                     ),
                 );
@@ -335,19 +337,19 @@ impl Findings {
                 self.warn(
                     &subject,
                     format!(
-                        "{} {suffix}deliveries have failed and are tried again: {error}",
+                        "{} {suffix}deliveries failed and are being retried: {error}",
                         sink.retrying
                     ),
-                    "mend that; they go out by themselves",
+                    "fix the cause; retries continue automatically",
                 );
             }
             if sink.dead > 0 {
                 let suffix = or_more(sink.dead_more);
                 self.warn(
                     &subject,
-                    format!("{} {suffix}deliveries are dead", sink.dead),
+                    format!("{} {suffix}deliveries are dead-lettered", sink.dead),
                     format!(
-                        "see why with `toa-outbox list --state dead --sink {name}`, mend the cause, and replay or discard them"
+                        "list them with `toa-outbox list --state dead --sink {name}`, fix the cause, then replay or discard them"
                     ),
                 );
             }
@@ -355,7 +357,7 @@ impl Findings {
     }
 }
 
-/// What is wrong as far as that can be seen without looking into the rows.
+/// Returns the warnings and errors that can be derived from `status` without further queries.
 pub(crate) fn quick_check(status: &Status) -> Findings {
     let (mut findings, mut reported) = (Findings::default(), BTreeSet::new());
     for outbox in &status.collections {

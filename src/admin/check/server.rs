@@ -1,4 +1,4 @@
-//! MongoDB: what kind of server it is, what time it has, and what it allows.
+//! Checks MongoDB's topology, clock and privileges.
 
 use mongodb::Database;
 
@@ -11,7 +11,7 @@ use crate::store::{
 };
 
 impl Findings {
-    /// Whether there is a server to ask more of.
+    /// Returns `false` if the server is unreachable.
     pub(super) async fn check_server(&mut self, database: &Database) -> bool {
         let (hello, skew) = match ClockSkew::measure(database).await {
             Ok(reply) => reply,
@@ -25,12 +25,12 @@ impl Findings {
             }
         };
         if hello.supports_transactions() {
-            self.ok("mongodb", "a replica set or a sharded cluster answers")
+            self.ok("mongodb", "connected to a replica set or sharded cluster")
         } else {
             self.error(
                 "mongodb",
-                "this is a standalone server, which has neither transactions nor change streams",
-                "run it as a replica set, one member is enough: mongod --replSet rs0, then rs.initiate()",
+                "a standalone server supports neither transactions nor change streams",
+                "run it as a replica set (one member is enough): mongod --replSet rs0, then rs.initiate()",
             )
         }
         if skew.is_large() {
@@ -43,14 +43,14 @@ impl Findings {
             self.warn(
                 "clock",
                 format!(
-                    "the server's is {seconds:.1} s {direction} this machine's, give or take {} ms",
+                    "the server clock is {seconds:.1}s {direction} the local clock (±{}ms)",
                     skew.margin_ms
                 ),
-                "synchronise both, by NTP for example: rows are due by the server's clock",
+                "synchronize both clocks, for example with NTP; the server clock decides when rows are due",
             );
         } else {
             let millis = skew.offset_ms.abs().max(1);
-            self.ok("clock", format!("within {millis} ms of the server's"));
+            self.ok("clock", format!("within {millis}ms of the server clock"));
         }
         true
     }
@@ -79,7 +79,7 @@ impl Findings {
             results.push(access::ensure_authorized(stream));
         }
         if results.iter().all(Result::is_ok) {
-            self.ok("privileges", "no operation of the relay was refused");
+            self.ok("privileges", "no required privilege is missing");
         }
         for error in results.into_iter().filter_map(Result::err) {
             self.add(Level::Error, "privileges", error.to_string(), None);

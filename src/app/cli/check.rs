@@ -1,4 +1,4 @@
-//! `check`: what is wrong, and how to mend it.
+//! The `check` command.
 
 use std::process::ExitCode;
 
@@ -24,11 +24,11 @@ fn print_findings(findings: &Findings, mut output: Output) -> CliResult {
         let level = match finding.level {
             Level::Ok => colored(AnsiColor::Green, "ok"),
             Level::Warning => colored(AnsiColor::Yellow, "warning"),
-            Level::Error => colored(AnsiColor::Red, "wrong"),
+            Level::Error => colored(AnsiColor::Red, "error"),
         };
         let remedy = finding.remedy.as_ref();
         let remedy = remedy.map_or_else(String::new, |remedy| format!("; {remedy}"));
-        // What a server says may have lines of its own.
+        // Server errors may contain newlines.
         let text = format!("{}: {}{remedy}", finding.subject, finding.message).replace('\n', " ");
         output.print(finding, format_args!("{level}: {text}"))?;
     }

@@ -1,4 +1,4 @@
-//! `completions`: what a shell needs to complete the command line.
+//! The `completions` command.
 
 use clap::CommandFactory;
 use clap_complete::Shell;
@@ -8,8 +8,8 @@ use super::{Cli, failure::CliResult, output::Output};
 pub(super) fn run(shell: Shell) -> CliResult {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "toa-outbox", &mut script);
-    // For bash it calls the commands of a program with a hyphen in its name by two names, one where they are set and
-    // another where they are looked up (clap-rs/clap#6421).
+    // Work around clap-rs/clap#6421: for a binary name with a hyphen, the bash script sets and
+    // looks up subcommands under different names.
     let script = String::from_utf8_lossy(&script);
     let script = script.replace("toa__subcmd__outbox", "toa__outbox");
     Ok(Output::new(false).line(script.trim_end())?)

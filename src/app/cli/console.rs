@@ -1,4 +1,4 @@
-//! `console`: the pages for operators, without a sidecar.
+//! The `console` command: serves the web console without a relay.
 
 use std::net::Ipv4Addr;
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::app::console::Console;
 
-/// Where it is where nothing else is said: beside a sidecar, which has the port before.
+/// One above the sidecar's usual port, so that both can run on the same host.
 const DEFAULT_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9465);
 
 pub(super) async fn run(options: &Options) -> CliResult {
@@ -22,7 +22,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
     let address = configured.unwrap_or_else(|| DEFAULT_ADDRESS.into());
     let listener = bind(&config, address).await?;
     let local_addr = listener.local_addr()?;
-    print_stderr(&format!("the console is at http://{local_addr}/"));
+    print_stderr(&format!("console listening on http://{local_addr}/"));
     let router = Console::new(&database, config.into(), address).router();
     tokio::select! {
         result = axum::serve(listener, router).into_future() => Ok(result?),

@@ -1,4 +1,4 @@
-//! How a command ends other than well.
+//! Command errors, their messages and their exit codes.
 
 use std::{
     io::{self, Write},
@@ -12,22 +12,18 @@ use crate::{
     error::{Error, MAX_TIME_EXPIRED, code},
 };
 
-/// What a command ends with.
 pub(super) type CliResult = Result<(), CliError>;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CliError {
-    /// The crate said why.
     #[error("{}", describe_error(.0))]
     Outbox(#[from] Error),
-    /// What was found cannot be written to standard output.
-    #[error("writing to standard output: {0}")]
+    #[error("failed to write to stdout: {0}")]
     Output(#[from] io::Error),
-    /// A reason of the command's own.
     #[error("{0}")]
     Failed(String),
-    /// The user has read the reason already, in the output or in the log. Only the exit code is left to give.
-    #[error("it has been said")]
+    /// The error was already printed or logged, so only the exit code remains.
+    #[error("error already reported")]
     Reported(ExitCode),
 }
 
@@ -41,11 +37,11 @@ impl From<AdminError> for CliError {
 }
 
 impl CliError {
-    /// Says it on standard error, and what the program ends with.
+    /// Prints the error to stderr and returns the exit code.
     pub(super) fn report(self) -> ExitCode {
         match &self {
             Self::Reported(_) => {}
-            // Nobody reads on: what was asked for has been had.
+            // The reader closed the pipe, as `head` does. That is not a failure.
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 return ExitCode::SUCCESS;
             }
@@ -54,8 +50,7 @@ impl CliError {
         self.exit_code()
     }
 
-    /// Says it as an event of the log, for whoever reads nothing else. Where errors are not logged, it is left to
-    /// [`report`](Self::report).
+    /// Logs the error. If error logging is disabled, leaves it to [`report`](Self::report).
     pub(super) fn log(self) -> Self {
         if !tracing::enabled!(tracing::Level::ERROR) {
             return self;
@@ -64,7 +59,6 @@ impl CliError {
         Self::Reported(self.exit_code())
     }
 
-    /// 2 for what the user can mend in the call or the settings, 1 for what failed.
     fn exit_code(&self) -> ExitCode {
         match self {
             Self::Reported(code) => *code,
@@ -74,23 +68,23 @@ impl CliError {
     }
 }
 
-/// The error and, where it is the server's and says nothing of it, the remedy.
+/// Formats `error`, adding a remedy for common MongoDB errors.
 pub(super) fn describe_error(error: &Error) -> String {
     let Error::Store { source, .. } = error else {
         return error.to_string();
     };
     let remedy = remedy_for(source);
     match source.kind.as_ref() {
-        // The message does not say what was attempted: that has nothing to do with the fault.
+        // Omit the operation, which is irrelevant when no server is reachable.
         ErrorKind::ServerSelection { message, .. } => {
             let servers = server_errors(message);
-            format!("MongoDB cannot be reached: {servers}{remedy}")
+            format!("cannot reach MongoDB: {servers}{remedy}")
         }
         _ => format!("{error}{remedy}"),
     }
 }
 
-/// The address and error of each server in the driver's message; the whole message if it names none.
+/// Extracts each server's address and error from the driver's message, or returns it unchanged.
 fn server_errors(message: &str) -> String {
     let parse_server = |message: &str| {
         let (address, rest) = message.split_once(',')?;
@@ -114,24 +108,22 @@ fn server_errors(message: &str) -> String {
 fn remedy_for(error: &mongodb::error::Error) -> &'static str {
     match error.kind.as_ref() {
         ErrorKind::ServerSelection { .. } | ErrorKind::DnsResolve { .. } | ErrorKind::Io(_) => {
-            "; check hosts, replicaSet and tls in TOA_OUTBOX_MONGODB, and that MongoDB runs there"
+            "; check hosts, replicaSet and tls in TOA_OUTBOX_MONGODB, and that MongoDB is running"
         }
         ErrorKind::Authentication { .. } => {
             "; check user, password and authSource in TOA_OUTBOX_MONGODB"
         }
         ErrorKind::InvalidTlsConfig { .. } => {
-            "; check tlsCAFile and tlsCertificateKeyFile in TOA_OUTBOX_MONGODB: PEM files that can be read"
+            "; check that tlsCAFile and tlsCertificateKeyFile in TOA_OUTBOX_MONGODB are readable PEM files"
         }
         _ => match code(error) {
-            Some(MAX_TIME_EXPIRED) => {
-                "; ask for less: one --component, a lane, or rows by what an index has: _id, or published: false"
-            }
+            Some(MAX_TIME_EXPIRED) => "; narrow the query, for example with --component or row ids",
             _ => "",
         },
     }
 }
 
-/// A line on standard error, if that can be written to.
+/// Prints a line to stderr, ignoring write errors.
 pub(super) fn print_stderr(text: &str) {
     let _ = writeln!(io::stderr(), "toa-outbox: {text}");
 }

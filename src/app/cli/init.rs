@@ -1,4 +1,4 @@
-//! `init`: the collections, their indexes and their validators.
+//! The `init` command.
 
 use clap::Args;
 use serde_json::json;
@@ -19,8 +19,8 @@ use crate::{
 
 /// Create outbox collections with their indexes, retention and validator.
 ///
-/// For a user that may, where the service itself may not. Retention comes from TOA_OUTBOX_RETENTION.
-/// Safe to repeat.
+/// Run it as a privileged user if the service lacks the privileges to do this itself. Retention
+/// comes from TOA_OUTBOX_RETENTION. The command is idempotent.
 #[derive(Args)]
 #[command(after_help = "Example:
   toa-outbox init --mongodb 'mongodb://localhost/tea?replicaSet=rs0' tea_pots_outbox")]
@@ -49,7 +49,7 @@ impl Init {
         }
         if collections.is_empty() {
             return Err(CliError::Failed(format!(
-                "no component is configured and {} has no outbox collection: name one, such as tea_pots_outbox",
+                "no component is configured and database {} has no outbox collection; pass a name such as tea_pots_outbox",
                 database.name()
             )));
         }
@@ -73,7 +73,7 @@ impl Init {
     }
 }
 
-/// Whether a collection is one for rows: on any other the validator would refuse what belongs there.
+/// Rejects names that are not outboxes. The validator would block writes to any other collection.
 fn check_outbox_name(name: &str, config: &Config, database: &str) -> Result<(), Error> {
     let declared = &config.components;
     if declared
@@ -87,11 +87,11 @@ fn check_outbox_name(name: &str, config: &Config, database: &str) -> Result<(), 
         .iter()
         .find(|component| component.entity_collection() == name || component.id() == name);
     let suggestion = suggestion.map_or_else(|| suggest_name(name), Component::outbox_collection);
-    let expected = format!("this is no outbox collection; did you mean {suggestion}?");
+    let expected = format!("not an outbox collection; did you mean {suggestion}?");
     Err(invalid_arg("COLLECTION", name, expected))
 }
 
-/// Made of no more than a name: a connection string in its place is not repeated.
+/// Echoes only plain names, so that a misplaced connection string is not leaked.
 fn suggest_name(name: &str) -> String {
     let is_name_char = |c: char| c.is_alphanumeric() || "_-.".contains(c);
     if !name.is_empty() && name.chars().all(is_name_char) {

@@ -1,4 +1,4 @@
-//! What the process tells while it runs: on standard error, a line each.
+//! Logging setup.
 
 use std::io::IsTerminal;
 
@@ -8,16 +8,14 @@ use tracing_subscriber::{
 
 use crate::app::config::ProcessConfig;
 
-/// Shows what is told from now on, as text for people or a JSON document a line, coloured on a terminal only.
-/// The level may be all that <https://docs.rs/tracing-subscriber/latest/tracing_subscriber/filter/struct.EnvFilter.html>
-/// describes.
+/// Logs text or JSON lines to stderr. The log level uses [`EnvFilter`] syntax.
 pub(super) fn init(config: &ProcessConfig) {
     let builder = fmt()
         .with_env_filter(EnvFilter::new(&config.log_level))
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
     let secret_filter = filter_fn(|metadata| !may_leak_secrets(metadata.target()));
-    // Where an application has its own, that one is kept.
+    // Keep the global subscriber if one is already installed.
     let _ = if config.json_logs {
         builder
             .json()
@@ -30,8 +28,8 @@ pub(super) fn init(config: &ProcessConfig) {
     };
 }
 
-/// Whether a line is from the client of the broker, which repeats what is sent byte by byte, messages and the password. No filter shows it;
-/// what matters of it we say ourselves.
+/// The AMQP client logs raw frames, including payloads and the password, so its events are always
+/// dropped. The AMQP sink logs the relevant errors itself.
 fn may_leak_secrets(target: &str) -> bool {
     target.starts_with("lapin") || target.starts_with("amq_protocol")
 }

@@ -26,8 +26,8 @@ const GENERAL: &str = "General options";
 /// Server selection timeout for the first request to MongoDB.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Global options. Each also has a variable and a file key: --log-level is TOA_OUTBOX_LOG_LEVEL and
-/// log_level.
+/// Global options. Each also has an environment variable and a configuration file key: --log-level
+/// is TOA_OUTBOX_LOG_LEVEL and log_level.
 #[derive(Args, Serialize)]
 pub(super) struct Options {
     /// MongoDB connection string; its path may name the database [TOA_OUTBOX_MONGODB]
@@ -64,17 +64,17 @@ pub(super) struct Options {
     /// Maximum rows in flight per sink; default 1000 [TOA_OUTBOX_MAX_IN_FLIGHT]
     #[arg(long, global = true, value_name = "ROWS", help_heading = RELAY, hide_short_help = true)]
     max_in_flight: Option<String>,
-    /// How long to keep published rows, or `forever`; default 1d for a new outbox, otherwise unchanged [TOA_OUTBOX_RETENTION]
+    /// Retention of published rows, or `forever`; default 1d if not yet set [TOA_OUTBOX_RETENTION]
     #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     retention: Option<String>,
     /// Deliver only by polling, not on commit; default false [TOA_OUTBOX_DEFER]
     #[arg(long, global = true, value_name = "BOOL", help_heading = RELAY, hide_short_help = true,
         num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     defer: Option<String>,
-    /// Deliver only rows where lane % n == i; by default, instances divide the lanes automatically [TOA_OUTBOX_SLOT]
+    /// Deliver only rows where lane % n == i; default automatic assignment [TOA_OUTBOX_SLOT]
     #[arg(long, global = true, value_name = "I/N", help_heading = RELAY, hide_short_help = true)]
     slot: Option<String>,
-    /// Heartbeat interval; an instance loses its lanes after three missed heartbeats; default 2s [TOA_ATOMICITY_INTERVAL]
+    /// Heartbeat interval; leases expire after three misses; default 2s [TOA_ATOMICITY_INTERVAL]
     #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     heartbeat: Option<String>,
     /// Create missing collections and indexes at startup; default true [TOA_OUTBOX_AUTO_MIGRATE]
@@ -84,10 +84,11 @@ pub(super) struct Options {
     /// Configuration file; default toa-outbox.toml, if it exists [TOA_OUTBOX_CONFIG]
     #[arg(long, global = true, value_name = "PATH", help_heading = GENERAL)]
     config: Option<String>,
-    /// Address for the console, health probes and metrics; a bare port binds to loopback [TOA_OUTBOX_LISTEN]
+    /// Address for the console, probes and metrics; a bare port uses loopback [TOA_OUTBOX_LISTEN]
     #[arg(long, global = true, value_name = "ADDR:PORT", help_heading = GENERAL)]
     listen: Option<String>,
-    /// File of console access tokens, with a name, `read` or `write`, and a token on each line [TOA_OUTBOX_CONSOLE_TOKENS]
+    /// Console token file; each line is a name, `read` or `write`, and a token
+    /// [TOA_OUTBOX_CONSOLE_TOKENS]
     #[arg(long, global = true, value_name = "PATH", help_heading = GENERAL, hide_short_help = true)]
     console_tokens: Option<String>,
     /// Show event and message payloads in the console; default true [TOA_OUTBOX_CONSOLE_PAYLOADS]
@@ -99,7 +100,8 @@ pub(super) struct Options {
     /// Log format, text or json; default text [TOA_OUTBOX_LOG_FORMAT]
     #[arg(long, global = true, value_name = "FORMAT", help_heading = GENERAL)]
     log_format: Option<String>,
-    /// Log level (off, error, warn, info, debug, trace) or a filter such as warn,toa_outbox=debug; default info [TOA_OUTBOX_LOG_LEVEL]
+    /// Log level (off, error, warn, info, debug, trace) or a filter such as warn,toa_outbox=debug;
+    /// default info [TOA_OUTBOX_LOG_LEVEL]
     #[arg(long, global = true, value_name = "FILTER", help_heading = GENERAL)]
     log_level: Option<String>,
 }
@@ -203,7 +205,7 @@ impl Config {
         self.setting_error("mongodb", "…", expected)
     }
 
-    /// Builds an error for `key` that says where the key was set.
+    /// Builds an error that includes where `key` was set.
     pub(super) fn setting_error(
         &self,
         key: &str,
@@ -241,7 +243,7 @@ mod tests {
 
     #[test]
     fn documentation_lists_every_setting() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/settings.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md");
         let page = std::fs::read_to_string(path).unwrap();
         let (before, rest) = page.split_once(BEGIN).unwrap();
         let (actual, after) = rest.split_once(END).unwrap();
@@ -249,7 +251,10 @@ mod tests {
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, format!("{before}{BEGIN}{table}{END}{after}")).unwrap();
         } else {
-            assert_eq!(actual, table, "run it again with UPDATE_DOCS=1");
+            assert_eq!(
+                actual, table,
+                "docs/configuration.md is out of date; rerun with UPDATE_DOCS=1"
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Standard output: lines for people, or JSON, one document a line. Nobody reading on is an error, not a panic.
+//! Writes text or JSON Lines to stdout. Unlike `println!`, does not panic on a closed pipe.
 
 use std::{
     fmt::Display,
@@ -11,14 +11,13 @@ use clap::builder::styling::{AnsiColor, Style};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
-/// A column of a table: its name, and what one thing has there.
+/// A table column's heading and cell formatter.
 pub(super) type Column<T> = (&'static str, fn(&T) -> String);
 
-/// Colours are taken out where there is no terminal, or it does not want them.
+/// Locked stdout. Strips colors unless it is a terminal that supports them.
 pub(super) struct Output {
     stream: AutoStream<StdoutLock<'static>>,
     pub(super) is_json: bool,
-    /// Whether the command has more to do than to print, so that it goes on when nobody reads any more.
     ignore_broken_pipe: bool,
 }
 
@@ -31,7 +30,7 @@ impl Output {
         }
     }
 
-    /// Of a command that works or judges, whoever reads it.
+    /// Ignores a closed pipe, for commands whose side effects or exit code still matter.
     pub(super) fn best_effort(is_json: bool) -> Self {
         Self {
             ignore_broken_pipe: true,
@@ -40,7 +39,7 @@ impl Output {
     }
 
     pub(super) fn line(&mut self, text: impl Display) -> io::Result<()> {
-        // Standard output is written line by line, so nothing is left to be flushed.
+        // Stdout is line-buffered, so no flush is needed.
         match writeln!(self.stream, "{text}") {
             Err(error) if self.ignore_broken_pipe && error.kind() == io::ErrorKind::BrokenPipe => {
                 Ok(())
@@ -58,7 +57,7 @@ impl Output {
         items.iter().try_for_each(|item| self.json(item))
     }
 
-    /// One thing, as a document for programs or as text for people.
+    /// Prints `document` in JSON mode, and `text` otherwise.
     pub(super) fn print(
         &mut self,
         document: &impl Serialize,
@@ -71,7 +70,7 @@ impl Output {
         }
     }
 
-    /// The names of columns that [`row`](Self::row) fills, for people only.
+    /// Prints the headings for [`row`](Self::row), but only in text mode on a terminal.
     pub(super) fn header<T>(&mut self, columns: &[Column<T>], widths: &[usize]) -> io::Result<()> {
         if self.is_json || !is_terminal() {
             Ok(())
@@ -80,7 +79,7 @@ impl Output {
         }
     }
 
-    /// One of many that are printed as they come: as a document, or in columns for people and between tabs for programs.
+    /// Prints a streamed row: as JSON, aligned on a terminal, or tab-separated otherwise.
     pub(super) fn row<T: Serialize>(
         &mut self,
         item: &T,
@@ -119,10 +118,9 @@ fn cells<T>(item: &T, columns: &[Column<T>]) -> Vec<String> {
     columns.iter().map(|(_, cell)| cell(item)).collect()
 }
 
-/// How often a bar is drawn while nothing happens.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A bar over so many of something, drawn on a terminal only; zero: nobody knows how many.
+/// Creates a progress bar, drawn only on a terminal. A `total` of zero means unknown.
 pub(super) fn progress_bar(total: u64, unit: &str) -> ProgressBar {
     let total_suffix = if total > 0 { " of {len}" } else { "" };
     let style =
@@ -134,7 +132,6 @@ pub(super) fn progress_bar(total: u64, unit: &str) -> ProgressBar {
     bar
 }
 
-/// Cells side by side, each at least as wide as its column.
 fn align(cells: &[String], widths: &[usize]) -> String {
     let cells = cells.iter().zip(widths);
     let cells: Vec<String> = cells
@@ -147,12 +144,10 @@ fn is_terminal() -> bool {
     io::stdout().is_terminal()
 }
 
-/// A value, or a dash where there is none.
 pub(super) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".into(), |value| value.to_string())
 }
 
-/// Text in a colour that means something.
 pub(super) fn colored(color: AnsiColor, text: &str) -> String {
     let style = Style::new().fg_color(Some(color.into()));
     format!("{style}{text}{style:#}")

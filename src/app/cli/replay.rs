@@ -59,7 +59,7 @@ impl ReplayArgs {
         let ids = filter.ids.clone();
         let mut plan =
             Plan::new(operation, &outboxes.database, &outboxes.collections, filter).await?;
-        // Before running, so that the operator is not left waiting for a canary that cannot arrive.
+        // Warn first, so that the operator does not wait for a canary that cannot be delivered.
         plan.warnings()
             .await?
             .iter()

@@ -66,7 +66,9 @@ const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
     ("REASON", |delivery| {
         let orphaned = delivery.dead_in_seconds.map(format_secs);
         let orphaned = orphaned.map(|remaining| {
-            format!("no replica serves this label, and the message is a dead letter in {remaining}")
+            format!(
+                "no instance serves this label; the delivery will be dead-lettered in {remaining}"
+            )
         });
         Vec::from_iter(delivery.reasons().cloned().chain(orphaned)).join("; ")
     }),

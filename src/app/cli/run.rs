@@ -1,4 +1,4 @@
-//! `run`: the sidecar.
+//! The `run` command: runs the sidecar.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -34,7 +34,6 @@ use crate::{
     telemetry::metrics::prometheus,
 };
 
-/// How long after a signal the same may arrive again.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 
 pub(super) async fn run(options: &Options) -> CliResult {
@@ -44,7 +43,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
     let result = start(&config, &mut signals).await;
     result.map_err(|error| {
         if config.process.json_logs {
-            // Not a line of text among documents.
+            // Keep stderr valid JSON Lines.
             error.log()
         } else {
             error
@@ -54,7 +53,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
 
 async fn start(config: &Arc<Config>, signals: &mut Signals) -> CliResult {
     config.require_sink()?;
-    // First of all: handles of metrics that were made before it count nothing.
+    // Install the recorder first: metric handles created before it are no-ops.
     let http = prepare_http(config).await?;
     let broker = if config.settings.amqp.is_empty() {
         None
@@ -74,14 +73,14 @@ async fn start(config: &Arc<Config>, signals: &mut Signals) -> CliResult {
     result
 }
 
-/// Connects, and says why MongoDB does not answer if it does not soon: the sidecar waits longer for it.
+/// Creates the connection pools. If MongoDB is unreachable, only warns: the sidecar waits longer.
 async fn connect(config: &Config) -> Result<Connections, Error> {
     let (rows, membership) = try_join!(config.connect_lazy(), config.connect_lazy())?;
     let mut sinks = config.sinks.iter();
     let streams = if sinks.any(|sink| sink.options.order.is_some()) {
         config.connect_streams().await?
     } else {
-        // Nobody uses them.
+        // Only ordered sinks use this pool.
         rows.clone()
     };
     if let Err(error) = config.connect().await {
@@ -94,7 +93,6 @@ async fn connect(config: &Config) -> Result<Connections, Error> {
     })
 }
 
-/// From the first look at the database to the last mark.
 async fn run_relay(
     config: &Arc<Config>,
     broker: Option<Amqp>,
@@ -111,7 +109,7 @@ async fn run_relay(
     let configured = config.sinks.iter().map(|sink| sink.name.as_str());
     let sinks: Vec<&str> = broker.iter().map(|_| AMQP).chain(configured).collect();
     let sinks = sinks.join(" ");
-    tracing::info!(version, database = name, sinks, "toa-outbox");
+    tracing::info!(version, database = name, sinks, "starting toa-outbox");
     let relay = async {
         let config = config.clone();
         let open = Sidecar::open(&connections, config, broker, health, has_metrics);
@@ -123,31 +121,30 @@ async fn run_relay(
     };
     tokio::select! {
         result = relay => result,
-        // It never ends by itself.
+        // Never completes.
         () = ping_loop(&database, health) => Ok(()),
     }
 }
 
-/// Runs it until it is told to stop, and drains it.
 async fn run_until_signal(sidecar: &Sidecar, health: &Health, signals: &mut Signals) -> CliResult {
     let result = tokio::select! {
         () = sidecar.run() => Ok(()),
         () = sidecar.report_health() => Err(CliError::Failed(
-            "a loop of the relay died, the log says how; rows are left to other replicas and to the next start".into(),
+            "a relay task stopped unexpectedly (see the log); outstanding rows will be delivered by another instance or after a restart".into(),
         )),
         () = signals.next() => {
-            tracing::info!("stopping; a second signal ends it at once");
+            tracing::info!("shutting down; send a second signal to exit immediately");
             Ok(())
         }
     };
     health.set_draining();
     tokio::select! {
         _ = sidecar.shutdown() => result,
-        () = signals.second() => Err(CliError::Failed("ended by a second signal".into())),
+        () = signals.second() => Err(CliError::Failed("shutdown aborted by a second signal".into())),
     }
 }
 
-/// Takes the address to be asked at, if there is one, and makes what is shown there: the metrics and the console.
+/// If `listen` is set, binds it, installs the metrics recorder and builds the console router.
 async fn prepare_http(
     config: &Arc<Config>,
 ) -> Result<Option<(TcpListener, PrometheusHandle, Router)>, CliError> {
@@ -155,57 +152,56 @@ async fn prepare_http(
         return Ok(None);
     };
     let listener = bind(config, address).await?;
-    let to_error =
-        |error: &dyn std::fmt::Display| CliError::Failed(format!("setting up metrics: {error}"));
+    let to_error = |error: &dyn std::fmt::Display| {
+        CliError::Failed(format!("failed to set up metrics: {error}"))
+    };
     let recorder = prometheus::recorder().map_err(|error| to_error(&error))?;
     let metrics = recorder.handle();
     metrics::set_global_recorder(recorder).map_err(|error| to_error(&error))?;
     prometheus::describe();
     if let Ok(address) = listener.local_addr() {
-        tracing::info!(%address, "shows /livez, /readyz and /metrics");
+        tracing::info!(%address, "serving /livez, /readyz and /metrics");
     }
     let database = config.connect_fail_fast().await?;
     let console = Console::new(&database, config.clone(), address).router();
     Ok(Some((listener, metrics, console)))
 }
 
-/// Takes the address to be asked at. A port that another process has may be free later, so that is no mistake of the
-/// settings.
+/// Binds `address`. Errors that may be transient exit with 1, not as configuration errors.
 pub(super) async fn bind(config: &Config, address: SocketAddr) -> Result<TcpListener, CliError> {
     let result = TcpListener::bind(address).await;
     result.map_err(|error| match error.kind() {
         io::ErrorKind::AddrInUse => CliError::Failed(format!(
-            "listening on {address}: {error}; end who has that port, or choose another by --listen, 0 for any"
+            "failed to listen on {address}: {error}; free the port, or choose another with --listen (0 for any free port)"
         )),
-        // The address of a VPN may come later.
+        // The interface, such as a VPN, may come up later.
         io::ErrorKind::AddrNotAvailable => CliError::Failed(format!(
-            "listening on {address}: {error}; choose an address of this machine by --listen, if it does not come by itself"
+            "failed to listen on {address}: {error}; wait for the interface to come up, or pass a local address to --listen"
         )),
         _ => {
-            let problem = format!("cannot listen there: {error}; choose an address of this machine");
+            let problem = format!("failed to listen: {error}; choose a local address");
             config.setting_error("listen", address.to_string(), problem).into()
         }
     })
 }
 
-/// SIGTERM and SIGINT.
 pub(super) struct Signals(Vec<Signal>);
 
 impl Signals {
-    /// Where the system has no more room for one, the process goes as it would without.
+    /// A signal whose handler cannot be installed keeps its default action.
     pub(super) fn new() -> Self {
         let kinds = [SignalKind::terminate(), SignalKind::interrupt()];
         Self(kinds.into_iter().flat_map(signal).collect())
     }
 
-    /// One that somebody sends after the first. Under `npx`, a single Ctrl-C arrives twice.
+    /// Waits for a second signal. Debounces, because under `npx` a single Ctrl-C arrives twice.
     pub(super) async fn second(&mut self) {
         let deadline = Instant::now() + SIGNAL_DEBOUNCE;
         while timeout_at(deadline, self.next()).await.is_ok() {}
         self.next().await;
     }
 
-    /// Cancel safe.
+    /// Waits for SIGTERM or SIGINT. Cancel safe.
     pub(super) async fn next(&mut self) {
         if self.0.is_empty() {
             std::future::pending::<()>().await;

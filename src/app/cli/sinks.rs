@@ -18,44 +18,45 @@ use crate::admin::{
 
 /// Pause, resume or remove a sink.
 ///
-/// For all replicas at once, and for as long as nothing else is said: it stands in the database, and each replica looks
-/// there every TOA_OUTBOX_INTERVAL.
+/// Changes are stored in the database. Every instance applies them within TOA_OUTBOX_INTERVAL.
 #[derive(Subcommand)]
 #[command(after_help = "Example:
   toa-outbox sinks pause billing --reason 'the ledger is being migrated'")]
 pub(super) enum SinksCommand {
-    /// Have no replica deliver to a sink until it is resumed.
+    /// Pause delivery to a sink.
     ///
-    /// Replicas stop within TOA_OUTBOX_INTERVAL. What the sink is owed is kept, and every row that owes it. One that is paused
-    /// already stays as it is.
+    /// Instances stop within TOA_OUTBOX_INTERVAL. Outstanding rows are kept until the sink is
+    /// resumed. Pausing an already paused sink has no effect.
     #[command(after_help = "Example:
   toa-outbox sinks pause billing --reason 'the ledger is being migrated'")]
     Pause {
-        /// The sink, as `status` prints it
+        /// The sink name, as printed by `status`
         name: String,
-        /// Why, for whoever looks at it later
+        /// The reason, shown by `status` and the console
         #[arg(long, value_name = "TEXT", default_value = "by an operator")]
         reason: String,
     },
-    /// Have replicas deliver to a sink again.
+    /// Resume delivery to a paused sink.
     ///
-    /// Deliveries begin within TOA_OUTBOX_INTERVAL. The command takes the very circuit it was paused by: whoever resumes it has looked why.
-    /// With --max-rows or --max-bytes it stays paused where it is owed more; with --canary, or --max-time, this command waits,
-    /// and pauses it again by the same circuit where nothing of it has been taken, or something is still owed after so long.
+    /// Delivery restarts within TOA_OUTBOX_INTERVAL. The circuit id ensures that you lift only the
+    /// pause you reviewed. The sink stays paused if its backlog exceeds --max-rows or --max-bytes.
+    /// With --canary or --max-time, the command waits, and restores the pause if no message is
+    /// delivered or the backlog does not drain in time.
     #[command(after_help = "Example:
   toa-outbox sinks resume billing --circuit 0190163d8694739b8f0c1d3a9d2b6c11 --canary")]
     Resume {
-        /// The sink, as `status` prints it
+        /// The sink name, as printed by `status`
         name: String,
-        /// The circuit that paused the sink; `status` shows it
+        /// The circuit id of the pause, as printed by `status`
         #[arg(long, value_name = "ID")]
         circuit: String,
         #[command(flatten)]
         limits: Limits,
     },
-    /// Forget a sink that no service has any more, or a label of it, and release what it is owed.
+    /// Remove an unused sink or label, and drop its outstanding deliveries.
     ///
-    /// Rows that owe it alone are published by that. Dead deliveries stay, to be looked at. A service that has the sink registers it again.
+    /// Rows with no other outstanding delivery are marked as published. Dead letters are kept. A
+    /// relay that is still configured with the sink registers it again.
     #[command(after_help = "Example:
   toa-outbox sinks remove billing --dry-run")]
     Remove(RemoveArgs),
@@ -75,7 +76,7 @@ impl SinksCommand {
     }
 }
 
-/// The columns that `status` prints of a sink.
+/// The columns of the sink table in `status`.
 pub(super) const COLUMNS: [Column<SinkStatus>; 10] = [
     ("SINK", |sink| sink.sink.clone()),
     ("COLLECTION", |sink| sink.collection.clone()),
@@ -96,15 +97,14 @@ pub(super) const COLUMNS: [Column<SinkStatus>; 10] = [
     ("REASON", format_reasons),
 ];
 
-/// Whether somebody serves a sink, and all of its labels.
 fn format_state(sink: &SinkStatus) -> String {
     let orphaned = sink.orphaned_labels();
     match (&sink.paused, sink.is_served) {
         (Some(_), _) => "paused".into(),
-        (None, true) if !orphaned.is_empty() => format!("served, but {}", orphaned.join(",")),
+        (None, true) if !orphaned.is_empty() => format!("served, except {}", orphaned.join(",")),
         (None, true) => "served".into(),
         (None, false) => format!(
-            "by nobody, seen {} ago",
+            "orphaned, last seen {} ago",
             format_secs(sink.last_served_seconds)
         ),
     }
@@ -118,20 +118,19 @@ fn format_reasons(sink: &SinkStatus) -> String {
     sink.reasons().map(reason).collect::<Vec<_>>().join("; ")
 }
 
-/// A number, and whether there may be more.
 pub(super) fn format_count(count: u64, truncated: bool) -> String {
     let suffix = if truncated { "+" } else { "" };
     format!("{count}{suffix}")
 }
 
-/// How it came to be, and how it ends.
+/// Describes the sink's pause, if any, with the command that resumes it.
 pub(super) fn format_pause(sink: &SinkStatus) -> Option<String> {
     let (name, pause) = (&sink.sink, sink.paused.as_ref()?);
     let retry_after = pause.retry_after_seconds.map(format_secs);
-    let retry_after = retry_after
-        .map(|duration| format!("; the destination asked to be left alone for {duration}"));
+    let retry_after =
+        retry_after.map(|duration| format!("; the destination asked to retry after {duration}"));
     Some(format!(
-        "{name} is paused since {}: {}{}; to resume it: toa-outbox sinks resume {name} --circuit {}",
+        "{name} has been paused since {}: {}{}; to resume it: toa-outbox sinks resume {name} --circuit {}",
         pause.since,
         pause.reason,
         retry_after.unwrap_or_default(),
@@ -145,9 +144,9 @@ async fn pause(name: &str, reason: &str, options: &Options) -> CliResult {
     let (circuit, reason) = (&pause.circuit, &pause.reason);
     let document = json!({ "sink": name, "circuit": circuit, "reason": reason, "done": is_new });
     let status = if is_new {
-        "paused, replicas stop within TOA_OUTBOX_INTERVAL".to_owned()
+        "paused, instances stop within TOA_OUTBOX_INTERVAL".to_owned()
     } else {
-        format!("was paused already: {reason}")
+        format!("already paused: {reason}")
     };
     let text = format!(
         "{name}: {status}; to resume it: toa-outbox sinks resume {name} --circuit {circuit}"
@@ -160,9 +159,9 @@ async fn resume(name: &str, circuit: &str, limits: &Limits, options: &Options) -
     let stop = CancellationToken::new();
     let is_resumed = sinks::resume(&outboxes, name, circuit, limits, &stop).await?;
     let status = if is_resumed {
-        "resumed, replicas begin within TOA_OUTBOX_INTERVAL"
+        "resumed, delivery restarts within TOA_OUTBOX_INTERVAL"
     } else {
-        "is not paused, nothing to do"
+        "not paused, nothing to do"
     };
     let document = json!({ "sink": name, "done": is_resumed });
     let mut output = Output::best_effort(options.json);
@@ -183,16 +182,16 @@ fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
         format_count(report.outstanding, report.outstanding_more),
         format_count(report.dead, report.dead_more),
     );
-    // Rows are not counted by label.
+    // The count covers all of the sink's labels.
     let qualifier = if args.label.is_some() { "at most " } else { "" };
     let would = if report.done { "" } else { "would be " };
     let dead_status = if args.discard_dead {
         format!("{would}discarded")
     } else {
-        "stay".into()
+        format!("{would}kept")
     };
     format!(
-        "{} of {}: {would}removed, {qualifier}{outstanding} rows {would}released, {dead} dead deliveries {dead_status}",
+        "{} of {}: {would}removed, deliveries of {qualifier}{outstanding} outstanding rows {would}dropped, {dead} dead letters {dead_status}",
         report.sink, report.collection
     )
 }

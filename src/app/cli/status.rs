@@ -1,4 +1,4 @@
-//! `status`: what waits, for how long, and who sees to it.
+//! The `status` command.
 
 use std::collections::BTreeSet;
 
@@ -37,11 +37,8 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         print_tables(&mut output, &report, &failures, &broker)?
     }
     for (collection, reason) in &outboxes.skipped {
-        let document = json!({ "collection": collection, "leftAlone": reason.to_string() });
-        output.print(
-            &document,
-            format_args!("{collection} is left alone: {reason}"),
-        )?;
+        let document = json!({ "collection": collection, "skipReason": reason.to_string() });
+        output.print(&document, format_args!("{collection} is skipped: {reason}"))?;
     }
     Ok(())
 }
@@ -55,20 +52,20 @@ const COMPONENT_COLUMNS: [Column<CollectionStatus>; 7] = [
     ("DELIVERED BY", |outbox| {
         or_dash(outbox.delivered_by.as_ref())
     }),
-    ("REPLICAS", |outbox| {
+    ("INSTANCES", |outbox| {
         match (outbox.instances, outbox.alive) {
-            _ if outbox.incompatible.is_some() => "another version's".into(),
+            _ if outbox.incompatible.is_some() => "incompatible version".into(),
             (Some(instances), Some(alive)) => format!("{alive} of {instances} alive"),
             _ if outbox.delivered_by.is_some() => "static".into(),
-            _ => "nobody".into(),
+            _ => "none".into(),
         }
     }),
 ];
 
 const INSTANCE_COLUMNS: [Column<InstanceStatus>; 5] = [
     ("DELIVERED BY", |instance| instance.group.clone()),
-    ("REPLICA", |instance| {
-        instance.name.clone().unwrap_or_else(|| "nobody".into())
+    ("INSTANCE", |instance| {
+        instance.name.clone().unwrap_or_else(|| "unassigned".into())
     }),
     ("ALIVE", |instance| match instance.name {
         None => "-".into(),
@@ -129,7 +126,7 @@ fn print_tables(
         output.line(line)?;
     }
     if broker.is_empty() {
-        output.line("broker: not asked, neither --amqp nor TOA_OUTBOX_AMQP says where it is")?;
+        output.line("broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it")?;
     }
     for node in broker {
         output.line(format_args!("broker {}: {}", node.address, node.state))?;

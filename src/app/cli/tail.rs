@@ -1,4 +1,4 @@
-//! `tail`: rows as they are written.
+//! The `tail` command.
 
 use clap::Args;
 use mongodb::Database;
@@ -19,16 +19,16 @@ use crate::{
     store::server::Hello,
 };
 
-/// Follow rows live, from now on, until Ctrl-C.
+/// Print rows as they are committed, until Ctrl-C.
 ///
-/// Reads a change stream of its own: nothing is published, and nobody's work is touched.
+/// Uses its own change stream and does not affect delivery.
 #[derive(Args)]
 #[command(after_help = "Example:
   toa-outbox tail --component tea.pots --state --json | jq .state.material")]
 pub(super) struct Tail {
     #[command(flatten)]
     target: Target,
-    /// With the new state of each entity, or the payload of a message by name
+    /// Include each entity's new state, or the payload of a named event
     #[arg(long)]
     state: bool,
 }
@@ -39,7 +39,7 @@ impl Tail {
         let database = config.connect().await?;
         if !Hello::fetch(&database).await?.supports_transactions() {
             return Err(CliError::Failed(format!(
-                "following {}: a standalone server has no change streams; run it as a replica set, one member is enough",
+                "cannot tail {}: a standalone server has no change streams; run it as a replica set (one member is enough)",
                 database.name()
             )));
         }

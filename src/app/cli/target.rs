@@ -1,20 +1,21 @@
-//! Which components a command is about.
+//! The `--component` option.
 
 use clap::Args;
 
 use super::options::Options;
 use crate::{admin::Outboxes, app::config::Config, error::Error, store::other_databases};
 
-/// By default all of them: those that are configured or, where none is, those that have an outbox collection.
+/// The components that a command applies to. Defaults to all declared or discovered ones.
 #[derive(Args, Default)]
 pub(super) struct Target {
-    /// Only this component, such as tea.pots, or this outbox collection; repeat it for several
+    /// Select a component, such as tea.pots, or an outbox collection; can be repeated
     #[arg(long = "component", value_name = "NS.NAME")]
     pub(super) names: Vec<String>,
 }
 
 impl Target {
-    /// The settings, and the collections that are meant. Where there is none, and none is left alone either, the wrong database was asked.
+    /// Loads the configuration and opens the selected outboxes. Fails if the database has none,
+    /// not even skipped ones, since that usually means the wrong database.
     pub(super) async fn open(&self, options: &Options) -> Result<(Config, Outboxes), Error> {
         let config = options.load_config()?;
         let database = &config.connect().await?;
@@ -25,12 +26,16 @@ impl Target {
         let databases = other_databases(database).await;
         let remedy = match databases.as_slice() {
             [] => {
-                "`toa-outbox init NAME` makes one, and so does a service with its first row".into()
+                "create one with `toa-outbox init NAME`, or by writing a first row from a service"
+                    .into()
             }
-            databases => format!("these databases have some: {}", databases.join(", ")),
+            databases => format!(
+                "found outboxes in these databases: {}",
+                databases.join(", ")
+            ),
         };
         let expected = format!("the database has no outbox collection; {remedy}");
-        // The one of the two that the database comes from.
+        // Attribute the error to the setting that named the database.
         let key = if config.layer.values.contains_key("database") {
             "database"
         } else {
@@ -39,7 +44,6 @@ impl Target {
         Err(config.setting_error(key, database.name(), expected))
     }
 
-    /// Whether some are picked out.
     pub(super) fn is_filtered(&self) -> bool {
         !self.names.is_empty()
     }

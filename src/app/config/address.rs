@@ -38,7 +38,6 @@ pub(super) struct AddressKeys<'a> {
     pub(super) expiration: Option<&'a str>,
 }
 
-/// Compiled [`AddressKeys`].
 pub(super) struct AddressTemplates {
     routing_key: Option<Template>,
     priority: Option<Template>,

@@ -167,11 +167,11 @@ mod tests {
 
     /// The documents that contain configuration snippets.
     const PAGES: [&str; 6] = [
-        include_str!("../../../docs/settings.md"),
+        include_str!("../../../docs/configuration.md"),
         include_str!("../../../docs/consuming.md"),
         include_str!("../../../docs/ordering.md"),
         include_str!("../../../docs/sinks.md"),
-        include_str!("../../../docs/growing.md"),
+        include_str!("../../../docs/scaling.md"),
         include_str!("../../../docs/console.md"),
     ];
 

@@ -89,11 +89,9 @@ fn log_filter<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
     })
 }
 
-/// A console access token.
 #[derive(Clone, Debug)]
 pub(crate) struct Token {
     pub(crate) name: String,
-    /// Whether the token grants write access.
     pub(crate) can_write: bool,
     pub(crate) secret: SecretString,
 }

@@ -74,7 +74,7 @@ pub(super) struct SinkTable {
     retry: Option<Retry>,
     #[serde(deserialize_with = "de::positive")]
     max_attempts: Option<u32>,
-    /// A boolean or a [`RateLimit`] table.
+    /// A boolean or a [`RateLimitTable`].
     rate_limit: Option<config::Value>,
     url: Option<SecretString>,
     secret: Option<SecretString>,

@@ -1,4 +1,4 @@
-//! What is done from the pages. An action goes on when its page is closed, can be stopped, and is written down.
+//! Operator actions. Each runs as a cancellable background task and is recorded in the audit log.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -46,22 +46,21 @@ use crate::{
     },
 };
 
-/// For how long a page waits for an action to end, so that what is quick is shown as done.
+/// How long a request waits for its action, so that quick actions appear as already finished.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many dead letters are shown of those that are about to be sent or discarded.
+/// The number of dead letters previewed on the confirmation page.
 const MAX_EXAMPLES: usize = 10;
 
 /// How long a replay waits for the next delivery attempt before it reports its result.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The most dead letters that one action takes. It has them in memory, about 1 KB each, beside what this process delivers.
+/// The row limit of one action. Selected rows are held in memory, at about 1 KB each.
 const MAX_ROWS: u32 = 20_000;
 
-/// What goes on in this process, by the id of the action.
+/// The actions running in this process, by id.
 pub(super) type RunningActions = Mutex<HashMap<String, Arc<Progress>>>;
 
-/// How far an action is.
 #[derive(Default)]
 pub(super) struct Progress {
     total: AtomicU64,
@@ -69,7 +68,6 @@ pub(super) struct Progress {
     stop: CancellationToken,
 }
 
-/// Something that can be done.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ActionKind {
     Replay,
@@ -88,13 +86,12 @@ impl ActionKind {
         }
     }
 
-    /// Whether this action is done to dead letters, and not to a sink.
     fn targets_dead_letters(self) -> bool {
         matches!(self, Self::Replay | Self::Discard)
     }
 
     fn from_fields(fields: &Fields) -> Result<Self, AdminError> {
-        let kind = fields.parse_field("what", |text| match text {
+        let kind = fields.parse_field("action", |text| match text {
             "replay" => Ok(Self::Replay),
             "discard" => Ok(Self::Discard),
             "pause" => Ok(Self::Pause),
@@ -102,20 +99,20 @@ impl ActionKind {
             "retry" => Ok(Self::Retry),
             _ => Err("expected replay, discard, pause, resume or retry".into()),
         });
-        kind?.ok_or_else(|| invalid_arg("what", "", "say what is to be done").into())
+        kind?.ok_or_else(|| invalid_arg("action", "", "this parameter is required").into())
     }
 }
 
-/// The dead letters that something is to be done to. Who means all of them has to say so.
+/// Builds the filter for an action. Matching every dead letter requires an explicit `all`.
 fn action_filter(fields: &Fields) -> Result<Filter, AdminError> {
-    let is_selection = fields.get("only").is_some();
-    if is_selection && fields.get("letter").is_none() {
-        let problem = "No row is selected. Go back and select at least one.";
+    let is_selection = fields.get("selection").is_some();
+    if is_selection && fields.get("dead_letter").is_none() {
+        let problem = "No rows are selected. Go back and select at least one.";
         return Err(AdminError::Failed(problem.into()));
     }
     let filter_keys = [
         "id",
-        "letter",
+        "dead_letter",
         "sink",
         "label",
         "reason",
@@ -123,7 +120,7 @@ fn action_filter(fields: &Fields) -> Result<Filter, AdminError> {
         "all",
     ];
     if filter_keys.iter().all(|name| fields.get(name).is_none()) {
-        let problem = "This would mean every dead letter there is. Name rows, a sink, a label, a reason or a collection, or say all=1.";
+        let problem = "A filter is required. Specify row ids, a sink, a label, a reason or a collection, or pass all=1 to match every dead letter.";
         return Err(AdminError::Failed(problem.into()));
     }
     Ok(Filter {
@@ -132,9 +129,11 @@ fn action_filter(fields: &Fields) -> Result<Filter, AdminError> {
     })
 }
 
-/// Builds a filter for dead letters from the request's fields.
 pub(super) fn dead_letter_filter(fields: &Fields) -> Filter {
-    let dead_letters: Vec<_> = fields.get_all("letter").map(parse_dead_letter).collect();
+    let dead_letters: Vec<_> = fields
+        .get_all("dead_letter")
+        .map(parse_dead_letter)
+        .collect();
     let rows = dead_letters.iter().map(|(_, row, _)| row.as_str());
     Filter {
         ids: fields
@@ -151,7 +150,7 @@ pub(super) fn dead_letter_filter(fields: &Fields) -> Filter {
     }
 }
 
-/// Reads `<collection>|<row>|<sink>/<label>`. A text that is something else fits no dead letter.
+/// Parses `<collection>|<row>|<sink>/<label>`. Malformed input matches no dead letter.
 fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
     let (collection, text) = text.split_once('|').unwrap_or_default();
     let (row, route) = text.rsplit_once('|').unwrap_or_default();
@@ -162,41 +161,39 @@ fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
 fn parse_limits(fields: &Fields) -> Result<Limits, AdminError> {
     let parse_count = |text: &str| {
         let number = text.parse().ok().filter(|&number: &u64| number > 0);
-        number.ok_or_else(|| "expected a number, at least 1".to_owned())
+        number.ok_or_else(|| "expected a positive integer".to_owned())
     };
     Ok(Limits {
-        max_rows: fields.parse_field("most", parse_count)?,
+        max_rows: fields.parse_field("max_rows", parse_count)?,
         canary: fields.get("canary").is_some(),
         approval: fields.parse_field("approval", parse_approval)?,
         ..Limits::default()
     })
 }
 
-/// What an action is about, in words.
+/// Describes the target of an action, for the audit log and the confirmation page.
 fn describe_subject(fields: &Fields) -> String {
     let Filter {
-        ids,
-        dead_letters: letters,
-        ..
+        ids, dead_letters, ..
     } = dead_letter_filter(fields);
-    let rows = match (letters.as_slice(), ids.as_slice()) {
+    let rows = match (dead_letters.as_slice(), ids.as_slice()) {
         ([], []) => None,
         ([], [id]) => Some(format!("row {id}")),
         ([], ids) => Some(format!("{} rows", ids.len())),
         ([(_, row, route)], _) => Some(format!("row {row} to {route}")),
-        (letters, _) => Some(format!("{} dead letters", letters.len())),
+        (selected, _) => Some(format!("{} dead letters", selected.len())),
     };
     let filters = ["sink", "label", "collection", "reason"].into_iter();
     let filters = filters.filter_map(|name| Some(format!("{name} {}", fields.get(name)?)));
     let parts: Vec<String> = rows.into_iter().chain(filters).collect();
     if parts.is_empty() {
-        "everything".into()
+        "all dead letters".into()
     } else {
         parts.join(", ")
     }
 }
 
-/// Begins an action, or stops one that goes on.
+/// Starts an action, or cancels the one whose id is in the `stop` field.
 pub(super) async fn handle_action(
     State(console): State<Arc<Console>>,
     session: Session,
@@ -207,35 +204,35 @@ pub(super) async fn handle_action(
     let result = match session.authorize_write(&headers, &fields) {
         Ok(user) if fields.get("stop").is_some() => stop(&console, user, &fields),
         Ok(user) => start(&console, user, fields).await.map_err(HttpError::from),
-        Err(refusal) => Err(refusal),
+        Err(error) => Err(error),
     };
     let is_json = uri.path().starts_with("/api/");
     match result {
         Ok(id) if is_json => json_response(&json!({ "id": id })),
         Ok(id) => Redirect::to(&url("/actions", [("id", id.as_str())])).into_response(),
-        Err(refusal) if is_json => refusal.into_json(),
-        Err(refusal) => refusal.into_response(),
+        Err(error) if is_json => error.into_json(),
+        Err(error) => error.into_response(),
     }
 }
 
 fn stop(console: &Console, user: &str, fields: &Fields) -> Result<String, HttpError> {
     let id = fields.get_owned("stop").unwrap_or_default();
     let Some(progress) = lock(&console.running).get(&id).cloned() else {
-        let reason = "This action does not go on here. It has ended, or another replica does it.";
+        let reason = "This action has already finished or is running on another instance.";
         return Err(HttpError::new(StatusCode::CONFLICT, reason));
     };
     progress.stop.cancel();
-    tracing::info!(user, id, "console: stopped");
+    tracing::info!(user, id, "console action cancelled");
     Ok(id)
 }
 
-/// Writes down what is done before it is.
+/// Records the action in the audit log, then spawns it. Returns its id.
 async fn start(console: &Arc<Console>, user: &str, fields: Fields) -> Result<String, AdminError> {
     let kind = ActionKind::from_fields(&fields)?;
     let action = AuditEntry {
         id: Uuid::now_v7().simple().to_string(),
         actor: user.to_owned(),
-        action: fields.get_owned("what").unwrap_or_default(),
+        action: fields.get_owned("action").unwrap_or_default(),
         subject: describe_subject(&fields),
         at: DateTime::now(),
         result: None,
@@ -244,7 +241,7 @@ async fn start(console: &Arc<Console>, user: &str, fields: Fields) -> Result<Str
     let (id, progress) = (action.id.clone(), Arc::new(Progress::default()));
     lock(&console.running).insert(id.clone(), progress.clone());
     let task = tokio::spawn(execute(console.clone(), action, kind, fields, progress));
-    // It goes on after that.
+    // The task keeps running after the timeout.
     let _ = timeout(RESPONSE_TIMEOUT, task).await;
     Ok(id)
 }
@@ -270,10 +267,17 @@ async fn execute(
         outcome: result.unwrap_or_else(|error| error.to_string()),
     };
     let (id, user, kind) = (&action.id, action.actor, action.action);
-    let (subject, done, outcome) = (action.subject, completion.affected, &completion.outcome);
-    tracing::info!(user, kind, subject, done, "console: {outcome}");
+    let (subject, affected, outcome) = (action.subject, completion.affected, &completion.outcome);
+    tracing::info!(
+        user,
+        kind,
+        subject,
+        affected,
+        outcome,
+        "console action finished"
+    );
     if let Err(error) = console.audit_log.end(id, &completion).await {
-        tracing::warn!(id, "console: {error}");
+        tracing::warn!(id, %error, "failed to record action result in audit log");
     }
     lock(&console.running).remove(id);
     console.invalidate_caches().await;
@@ -308,9 +312,7 @@ async fn apply(
     let report = |_: &str, _: &RouteId, reason: Option<&SkipReason>| {
         progress.done.fetch_add(1, Ordering::Relaxed);
         if let Some(reason) = reason {
-            *skipped
-                .entry(format!("were skipped: {reason}"))
-                .or_default() += 1;
+            *skipped.entry(format!("skipped: {reason}")).or_default() += 1;
         }
     };
     let result = plan.run(&limits, false, &progress.stop, report).await;
@@ -320,8 +322,8 @@ async fn apply(
 
     let warnings = plan.warnings().await?;
     let mut counts = match kind {
-        ActionKind::Discard => vec![(summary.deliveries, "were discarded")],
-        ActionKind::Retry => vec![(summary.deliveries, "are tried now")],
+        ActionKind::Discard => vec![(summary.deliveries, "discarded")],
+        ActionKind::Retry => vec![(summary.deliveries, "scheduled for immediate retry")],
         _ => {
             let timeout = if warnings.is_empty() {
                 IDLE_TIMEOUT
@@ -330,10 +332,10 @@ async fn apply(
             };
             let outcomes = plan.outcomes(timeout, &progress.stop).await?;
             vec![
-                (outcomes.delivered, "arrived"),
-                (outcomes.retrying, "failed again, and are tried later"),
-                (outcomes.dead, "are dead again"),
-                (outcomes.outstanding, "wait to be sent"),
+                (outcomes.delivered, "delivered"),
+                (outcomes.retrying, "failed and will be retried"),
+                (outcomes.dead, "dead-lettered again"),
+                (outcomes.outstanding, "still outstanding"),
             ]
         }
     };
@@ -342,7 +344,7 @@ async fn apply(
             .iter()
             .map(|(reason, number)| (*number, reason.as_str())),
     );
-    counts.push((summary.remaining, "were left as they were"));
+    counts.push((summary.remaining, "unchanged"));
     counts.retain(|(number, _)| *number > 0);
     let parts = counts
         .iter()
@@ -351,23 +353,23 @@ async fn apply(
     if summary.truncated {
         let max = format_count(MAX_ROWS.into(), false);
         parts.push(format!(
-            "one action covers at most {max} rows; for the others, do it again or narrow the search"
+            "reached the limit of {max} rows per action; repeat the action or narrow the filter"
         ));
     }
     if parts.is_empty() {
-        return Ok("no delivery matched".into());
+        return Ok("no matching deliveries".into());
     }
     Ok(parts.join("; "))
 }
 
 async fn pause_sink(console: &Console, fields: &Fields) -> Result<String, AdminError> {
     let (sink, reason) = (fields.get("sink"), fields.get("reason"));
-    let reason = reason.unwrap_or("by an operator");
+    let reason = reason.unwrap_or("paused by an operator");
     let (pause, is_new) = pause(&console.database, sink.unwrap_or_default(), reason).await?;
     Ok(if is_new {
-        "it is paused: replicas stop within some seconds".into()
+        "sink paused; instances stop delivering within a few seconds".into()
     } else {
-        format!("it was paused already: {}", pause.reason)
+        format!("sink was already paused: {}", pause.reason)
     })
 }
 
@@ -381,13 +383,13 @@ async fn resume_sink(
     let outboxes = console.outboxes().await?;
     let is_resumed = resume(&outboxes, sink, circuit, &limits, &progress.stop).await?;
     Ok(if is_resumed {
-        "it is resumed: replicas begin within some seconds".into()
+        "sink resumed; instances start delivering within a few seconds".into()
     } else {
-        "it was not paused".into()
+        "sink was not paused".into()
     })
 }
 
-/// What would be done, so that somebody can look at it before it is.
+/// The confirmation page, which previews an action without running it.
 pub(super) struct Review {
     kind: ActionKind,
     params: Fields,
@@ -420,7 +422,7 @@ impl View for Review {
         }
         let outboxes = console.outboxes().await?;
         let collections = selected_outboxes(&outboxes, fields);
-        // Dead letters that come while somebody reads this page are left alone.
+        // Exclude deliveries that are dead-lettered after this preview.
         let now = Registry::new(&console.database).load().await?.now();
         review.params = fields.with("until", &Date(now + 1).to_string());
         let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
@@ -446,17 +448,17 @@ impl View for Review {
 
     fn title(&self) -> String {
         match self.kind {
-            ActionKind::Replay => "Send again?",
-            ActionKind::Discard => "Discard for good?",
-            ActionKind::Pause => "Pause?",
-            ActionKind::Resume => "Resume?",
-            ActionKind::Retry => "Try now?",
+            ActionKind::Replay => "Replay dead letters?",
+            ActionKind::Discard => "Discard dead letters?",
+            ActionKind::Pause => "Pause sink?",
+            ActionKind::Resume => "Resume sink?",
+            ActionKind::Retry => "Retry now?",
         }
         .into()
     }
 
     fn to_json(&self) -> Value {
-        json!({ "number": self.count, "more": self.truncated, "examples": self.examples, "notes": self.warnings })
+        json!({ "count": self.count, "truncated": self.truncated, "examples": self.examples, "warnings": self.warnings })
     }
 
     fn render(&self, session: &Session) -> Markup {
@@ -464,41 +466,41 @@ impl View for Review {
         let subject = describe_subject(&self.params);
         let summary = match self.kind {
             ActionKind::Replay => {
-                format!("{number} dead letters are sent to their sinks again: {subject}.")
+                format!("{number} dead letters will be replayed ({subject}).")
             }
-            ActionKind::Discard => format!(
-                "{number} dead letters are deleted, and nobody can send them any more: {subject}."
-            ),
+            ActionKind::Discard => {
+                format!("{number} dead letters will be permanently discarded ({subject}).")
+            }
             ActionKind::Pause => format!(
-                "Nothing is sent to it any more, and {number} rows are kept for it: {subject}."
+                "Delivery will stop, and {number} outstanding rows will be retained ({subject})."
             ),
             ActionKind::Resume => {
-                format!("{number} rows wait for it, and are sent at once: {subject}.")
+                format!("Delivery of {number} outstanding rows will resume ({subject}).")
             }
             ActionKind::Retry => format!(
-                "{number} rows wait for it. Those that have failed are tried now, and not when their next attempt is due: {subject}."
+                "{number} rows are outstanding ({subject}). Failed deliveries will skip their backoff and retry now."
             ),
         };
-        let params = self.params.iter().filter(|(name, _)| *name != "only");
+        let params = self.params.iter().filter(|(name, _)| *name != "selection");
         html! {
             p.lead { (summary) }
-            @for warning in &self.warnings { p.problem { (warning) } }
+            @for warning in &self.warnings { p.error { (warning) } }
             @if self.count == 0 && self.kind.targets_dead_letters() {
-                (empty_state("Nothing fits any more."))
+                (empty_state("No matching dead letters."))
             } @else if session.can_write {
-                form.card method="post" action="/act" {
+                form.card method="post" action="/actions" {
                     (session.csrf_input())
                     (hidden_inputs(params))
                     @if matches!(self.kind, ActionKind::Replay | ActionKind::Resume) { (self.limit_inputs()) }
-                    button.main.danger[self.kind == ActionKind::Discard] { (self.submit_label()) }
-                    " " a.button href=(session.referer.as_deref().unwrap_or("/failures")) { "Leave it" }
+                    button.primary.danger[self.kind == ActionKind::Discard] { (self.submit_label()) }
+                    " " a.button href=(session.referer.as_deref().unwrap_or("/failures")) { "Cancel" }
                 }
             } @else {
-                p { "To do this takes a token with the right to act." }
+                p { "This action requires a write token." }
             }
             @if !self.examples.is_empty() {
-                h2 { "Such as" }
-                (table(&["Row", "Sink and label", "Given up", "Why"], self.examples.iter().map(example_cells)))
+                h2 { "Preview" }
+                (table(&["Row", "Sink and label", "Dead-lettered", "Last error"], self.examples.iter().map(example_cells)))
             }
         }
     }
@@ -508,28 +510,28 @@ impl Review {
     fn submit_label(&self) -> String {
         let number = format_count(self.count, self.truncated);
         match self.kind {
-            ActionKind::Replay => format!("Send {number} again"),
-            ActionKind::Discard => format!("Discard {number} for good"),
+            ActionKind::Replay => format!("Replay {number}"),
+            ActionKind::Discard => format!("Discard {number} permanently"),
             ActionKind::Pause => "Pause".into(),
             ActionKind::Resume => "Resume".into(),
-            ActionKind::Retry => "Try now".into(),
+            ActionKind::Retry => "Retry now".into(),
         }
     }
 
     fn limit_inputs(&self) -> Markup {
         html! {
-            label.check {
+            label.checkbox {
                 input type="checkbox" name="canary" value="1" checked[self.count > 1];
-                " Send one first, and the rest only if that arrives"
+                " Send a canary first, and continue only if it is delivered"
             }
             @if self.kind == ActionKind::Replay {
-                label { "At most" input name="most" inputmode="numeric" placeholder="all" size="8"; }
+                label { "Row limit" input name="max_rows" inputmode="numeric" placeholder="all" size="8"; }
             }
             @if self.count > APPROVAL_THRESHOLD {
                 label { "Approved by"
-                    input name="approval" required placeholder="a ticket, or a name" pattern="\\S+" title="One word, such as OPS-17";
+                    input name="approval" required placeholder="ticket or name" pattern="\\S+" title="One word, such as OPS-17";
                 }
-                p.hint { "More than " (APPROVAL_THRESHOLD) " rows take an approval. It is written down." }
+                p.hint { "Approval is required for more than " (APPROVAL_THRESHOLD) " rows, and is recorded." }
             }
         }
     }
@@ -544,14 +546,13 @@ fn example_cells((id, dead): &(String, DeadDelivery)) -> Vec<Markup> {
     ]
 }
 
-/// Fields that a form carries without showing them.
 pub(super) fn hidden_inputs<'a>(fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> Markup {
     html! {
         @for (name, value) in fields { input type="hidden" name=(name) value=(value); }
     }
 }
 
-/// What operators did, the newest first; or one action.
+/// The audit log, newest first, or the single entry selected by `id`.
 pub(super) struct Actions(Vec<(AuditEntry, Option<Arc<Progress>>)>);
 
 impl View for Actions {
@@ -577,13 +578,13 @@ impl View for Actions {
             let completion = action.result.as_ref();
             json!({
                 "id": action.id,
-                "who": action.actor,
-                "what": action.action,
+                "actor": action.actor,
+                "action": action.action,
                 "subject": action.subject,
                 "at": Date::from(action.at),
-                "goesOn": progress.is_some(),
+                "running": progress.is_some(),
                 "endedAt": completion.map(|completion| Date::from(completion.at)),
-                "done": completion.map(|completion| completion.affected),
+                "affected": completion.map(|completion| completion.affected),
                 "outcome": completion.map(|completion| &completion.outcome),
                 "failed": completion.map(|completion| completion.has_failed),
             })
@@ -601,20 +602,20 @@ impl View for Actions {
                 match (progress, &action.result) {
                     (Some(progress), _) => render_progress(action, progress, session),
                     (None, Some(completion)) => html! {
-                        (badge(if completion.has_failed { "bad" } else { "good" }, if completion.has_failed { "failed" } else { "done" }))
+                        (badge(if completion.has_failed { "bad" } else { "good" }, if completion.has_failed { "failed" } else { "completed" }))
                         " " (completion.outcome)
                     },
                     (None, None) => {
-                        html! { "It goes on in another replica, or its program was stopped." }
+                        html! { "Running on another instance, or interrupted by a shutdown." }
                     }
                 },
             ]
         };
         html! {
             @if self.0.is_empty() {
-                (empty_state("Nobody has done anything from here in the last three months."))
+                (empty_state("No console actions in the last 90 days."))
             } @else {
-                (table(&["When", "Who", "What", "To what", "Result"], self.0.iter().map(cells)))
+                (table(&["Started", "User", "Action", "Target", "Result"], self.0.iter().map(cells)))
             }
         }
     }
@@ -627,9 +628,9 @@ fn render_progress(action: &AuditEntry, progress: &Progress, session: &Session) 
         @if total > 0 {
             progress value=(done) max=(total) {}
             " " (format_count(done, false)) " of " (format_count(total, false))
-        } @else { "It has begun." }
+        } @else { "Running…" }
         @if session.can_write {
-            form.line method="post" action="/act" {
+            form.inline-form method="post" action="/actions" {
                 (session.csrf_input())
                 (hidden_inputs([("stop", action.id.as_str())]))
                 button { "Stop" }

@@ -1,12 +1,11 @@
-//! Who may look, and who may act.
+//! Authentication, authorization and CSRF protection.
 //!
-//! Where only this machine can reach the console, anybody on it may look. Everybody else takes a token from the file of tokens, also through
-//! a proxy on this machine that says so. A browser is given a cookie for it, which every replica with the same file accepts: it holds a name and the time
-//! when it ends, signed with the token itself, and is worth nothing once that is taken out of the file.
+//! A console bound to loopback allows anonymous reads, unless the request has proxy headers or a
+//! non-local `Host` (DNS rebinding). Everything else requires a token from `console_tokens`.
 //!
-//! Another site can have a browser send requests here. They bring no cookie, as that is only sent by a page of ours or with a link that is
-//! followed; and whatever acts must carry a value too that only our pages have. A name that another site points at this machine is
-//! refused, since nobody needs a token to look from here.
+//! Sessions are stateless. The cookie holds the token's name and an expiry time, signed with the
+//! token's secret, so any instance with that token accepts it and removing the token revokes it.
+//! Writes that use the cookie also require a CSRF token and a same-origin request.
 
 use std::sync::Arc;
 
@@ -30,20 +29,17 @@ use super::{
 };
 use crate::{app::config::Token, model::row::now_millis};
 
-/// How long a browser is known, in seconds.
 const SESSION_SECS: i64 = 12 * 3600;
 
-/// The answer to somebody who wants to do something and is not signed in, for example because the [`SESSION`] has ended.
-const SIGNED_OUT_MESSAGE: &str = "Nothing was done: this takes a token with the right to act, and you are not signed in, or not any more. Sign in, and \
-                          do it again.";
+const SIGNED_OUT_MESSAGE: &str = "You are not signed in, or your session expired. Nothing was \
+    changed. Sign in with a write token and try again.";
 
-/// The name of its cookie.
 const COOKIE_NAME: &str = "toa-outbox";
 
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The headers that proxies add to the requests of others.
+/// Headers that identify a request as proxied.
 const PROXY_HEADERS: [&str; 6] = [
     "forwarded",
     "via",
@@ -55,19 +51,19 @@ const PROXY_HEADERS: [&str; 6] = [
 
 pub(super) struct Authenticator {
     tokens: Vec<Token>,
-    /// Whether only this machine can ask.
+    /// Whether the listener is bound to a loopback address.
     is_loopback: bool,
 }
 
-/// Whoever asks.
+/// The identity and permissions of a request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Session {
-    /// None: somebody on this machine.
+    /// The token's name, or `None` for anonymous local access.
     pub(super) name: Option<String>,
     pub(super) can_write: bool,
-    /// What the forms of his pages carry. None where no browser asks.
+    /// Set only for cookie sessions.
     pub(super) csrf_token: Option<String>,
-    /// The page of this console from which he comes, with its search.
+    /// The path and query of the referring console page.
     pub(super) referer: Option<String>,
 }
 
@@ -81,28 +77,25 @@ impl Session {
         }
     }
 
-    /// The field by which a form shows that it is of a page of ours.
     pub(super) fn csrf_input(&self) -> Markup {
-        html! { input type="hidden" name="form" value=[self.csrf_token.as_deref()]; }
+        html! { input type="hidden" name="csrf_token" value=[self.csrf_token.as_deref()]; }
     }
 
-    /// Whether what he sends in a form is his own, and he may act.
+    /// Checks write access, the CSRF token and the origin. Returns the user's name.
     pub(super) fn authorize_write(
         &self,
         headers: &HeaderMap,
         fields: &Fields,
     ) -> Result<&str, HttpError> {
         let is_csrf_valid =
-            self.csrf_token.is_none() || fields.get("form") == self.csrf_token.as_deref();
+            self.csrf_token.is_none() || fields.get("csrf_token") == self.csrf_token.as_deref();
         let reason = match &self.name {
             None => SIGNED_OUT_MESSAGE,
             Some(_) if !self.can_write => {
-                "This takes a token with the right to act. Yours may only look."
+                "This action requires a write token. Your token is read-only."
             }
             Some(name) if is_csrf_valid && is_same_origin(headers) => return Ok(name),
-            Some(_) => {
-                "This request does not come from a page of this console. Nothing was done. Open the page again."
-            }
+            Some(_) => "CSRF check failed. Nothing was changed. Reload the page and try again.",
         };
         Err(HttpError::new(StatusCode::FORBIDDEN, reason))
     }
@@ -137,7 +130,7 @@ impl Authenticator {
         allow_anonymous.then(Session::default)
     }
 
-    /// The token with this secret. How long it takes tells nothing of the others.
+    /// Looks up a token by its secret. Compares HMACs so that timing does not leak secrets.
     fn find_token(&self, secret: &str) -> Option<&Token> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, COOKIE_NAME.as_bytes());
         let tag = hmac::sign(&key, secret.trim().as_bytes());
@@ -147,7 +140,7 @@ impl Authenticator {
         self.tokens.iter().find(matches)
     }
 
-    /// Whose cookie this is, if we made it and it has not ended.
+    /// Returns the session if the cookie has a valid signature and has not expired.
     fn verify_cookie(&self, cookie: &str, now: i64) -> Option<Session> {
         let (payload, _) = cookie.rsplit_once('.')?;
         let (name, expires_at) = payload.split_once('.')?;
@@ -157,7 +150,7 @@ impl Authenticator {
     }
 }
 
-/// A text with a signature that only the token makes.
+/// Returns `<text>.<signature>`.
 fn sign(token: &Token, text: &str) -> String {
     format!("{text}.{}", signature(token, text))
 }
@@ -167,7 +160,6 @@ fn signature(token: &Token, text: &str) -> String {
     hex::encode(hmac::sign(&key, text.as_bytes()))
 }
 
-/// Whether a name is one of this machine, whatever the port.
 fn is_localhost(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.chars().all(|c| c.is_ascii_digit()) => name,
@@ -176,7 +168,7 @@ fn is_localhost(host: &str) -> bool {
     ["localhost", "127.0.0.1", "[::1]"].contains(&name)
 }
 
-/// Whether a browser says that a request comes from a page of ours. Where nothing is said, no browser asks.
+/// Checks `Sec-Fetch-Site` and `Origin`. Non-browser clients send neither, and pass.
 fn is_same_origin(headers: &HeaderMap) -> bool {
     let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let is_same_site = header(SEC_FETCH_SITE).is_none_or(|site| site == "same-origin");
@@ -188,7 +180,7 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
     is_same_site && is_same_host
 }
 
-/// The page of this console on which somebody has followed a link or sent a form; none if that was the login.
+/// Returns the path and query of `Referer`, unless it is another host or the login page.
 fn referer_path(headers: &HeaderMap) -> Option<String> {
     let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let page: Uri = header(REFERER)?.parse().ok()?;
@@ -211,18 +203,17 @@ impl FromRequestParts<Arc<Console>> for Session {
         }
         let target = parts.uri.path_and_query().map_or("/", |path| path.as_str());
         if target.starts_with("/api/") {
-            let reason = "This takes a token: Authorization: Bearer TOKEN";
+            let reason = "authentication required: send `Authorization: Bearer TOKEN`";
             return Err(HttpError::new(StatusCode::UNAUTHORIZED, reason).into_json());
         }
         if parts.method == Method::POST {
-            // The login would lead back to this address, but without what the form says.
+            // Redirecting through the login page would lose the form body.
             return Err(HttpError::new(StatusCode::FORBIDDEN, SIGNED_OUT_MESSAGE).into_response());
         }
-        Err(Redirect::to(&url("/login", [("to", target)])).into_response())
+        Err(Redirect::to(&url("/login", [("next", target)])).into_response())
     }
 }
 
-/// Where somebody says who he is.
 pub(super) async fn login_form(State(console): State<Arc<Console>>, fields: Fields) -> Response {
     render_login(&console, &fields, None)
 }
@@ -231,20 +222,20 @@ fn render_login(console: &Console, fields: &Fields, error: Option<&str>) -> Resp
     let body = html! {
         @if console.auth.tokens.is_empty() {
             div.card.narrow {
-                p { "Nobody can sign in here yet, because the program was started without tokens." }
-                p { "Write a file with a name, the word " code { "read" } " or " code { "act" } ", and a long random token on each line. Name the \
-                     file in the setting " code { "console_tokens" } ", and start the program again." }
+                p { "Sign-in is disabled because no tokens are configured." }
+                p { "Create a file with one line per user: a name, " code { "read" } " or " code { "write" } ", and a long random \
+                    token. Set " code { "console_tokens" } " to its path and restart toa-outbox." }
             }
         } @else {
             form.card.narrow method="post" action="/login" {
                 @if let Some(error) = error {
-                    p.problem role="alert" { (error) }
+                    p.error role="alert" { (error) }
                 }
-                input type="hidden" name="to" value=(fields.get("to").unwrap_or("/"));
-                label { "Your token"
+                input type="hidden" name="next" value=(fields.get("next").unwrap_or("/"));
+                label { "Token"
                     input type="password" name="token" required autofocus autocomplete="current-password";
                 }
-                button.main { "Sign in" }
+                button.primary { "Sign in" }
             }
         }
     };
@@ -263,16 +254,16 @@ pub(super) async fn login(
     let secret = fields.get("token").unwrap_or_default();
     let token = console.auth.find_token(secret);
     let Some(token) = token.filter(|_| is_same_origin(&headers)) else {
-        return render_login(&console, &fields, Some("No one has this token."));
+        return render_login(&console, &fields, Some("Invalid token."));
     };
     let expires_at = now_millis() + SESSION_SECS * 1000;
     let cookie = sign(token, &format!("{}.{expires_at}", token.name));
-    // Only to our own pages, or else another site could have somebody follow a link through here.
-    let target = fields.get("to").filter(|target| {
+    // Allow only local paths, to prevent an open redirect.
+    let target = fields.get("next").filter(|target| {
         target.starts_with('/') && !target.starts_with("//") && !target.contains('\\')
     });
     let redirect = Redirect::to(target.unwrap_or("/"));
-    tracing::info!(who = token.name, "console: signed in");
+    tracing::info!(user = token.name, "console user signed in");
     (
         [(SET_COOKIE, session_cookie(&headers, &cookie, SESSION_SECS))],
         redirect,
@@ -285,7 +276,8 @@ pub(super) async fn logout(headers: HeaderMap) -> Response {
     (clear_cookie, Redirect::to("/")).into_response()
 }
 
-/// A cookie that scripts cannot read. Links that are followed from elsewhere bring it, as those to a row in a chat; forms do not.
+/// Builds the `Set-Cookie` value. `SameSite=Lax` keeps shared links working, but withholds the
+/// cookie from cross-site POSTs.
 fn session_cookie(headers: &HeaderMap, value: &str, seconds: i64) -> String {
     let is_secure = headers
         .get(FORWARDED_PROTO)
@@ -336,7 +328,7 @@ mod tests {
         assert!(remote.is_none());
     }
 
-    /// A proxy such as nginx asks for `localhost` by default, whatever name the browser asked for.
+    /// By default nginx rewrites `Host` to the upstream address, which may be `localhost`.
     #[test]
     fn proxied_request_is_not_local() {
         for name in PROXY_HEADERS {
@@ -365,7 +357,7 @@ mod tests {
         let cookie = sign(anna, "anna.1000");
         let session = auth.verify_cookie(&cookie, 999).unwrap();
         assert!(session.can_write && session.csrf_token.is_some());
-        assert!(auth.verify_cookie(&cookie, 1000).is_none(), "it has ended");
+        assert!(auth.verify_cookie(&cookie, 1000).is_none(), "expired");
         let extended = cookie.replace("1000", "2000");
         assert!(auth.verify_cookie(&extended, 999).is_none());
         assert!(
@@ -380,7 +372,7 @@ mod tests {
         let search = path_of("http://console:1/rows?state=dead&sink=shop");
         assert_eq!(search.as_deref(), Some("/rows?state=dead&sink=shop"));
         for other in [
-            "http://console:1/login?to=%2Freview",
+            "http://console:1/login?next=%2Freview",
             "http://evil.example/rows",
             "/rows",
         ] {
@@ -394,7 +386,7 @@ mod tests {
         let auth = authenticator(false);
         let anna = auth.verify_cookie(&sign(&auth.tokens[0], "anna.1000"), 0);
         let anna = anna.unwrap();
-        let form = Fields::parse(&format!("form={}", anna.csrf_token.as_ref().unwrap()));
+        let form = Fields::parse(&format!("csrf_token={}", anna.csrf_token.as_ref().unwrap()));
         let same_origin = [(HOST, "console:1"), (ORIGIN, "http://console:1")];
         assert!(
             anna.authorize_write(&headers(same_origin.clone()), &form)

@@ -1,4 +1,4 @@
-//! Answers of the database that many pages share.
+//! A cache for query results that pages share.
 
 use std::{
     sync::Arc,
@@ -7,14 +7,12 @@ use std::{
 
 use tokio::sync::Mutex;
 
-/// How long an answer is kept at least.
 const MIN_TTL: Duration = Duration::from_secs(1);
 
-/// An answer is kept for so many times as long as it took: no more than a twentieth of the time is spent on asking.
+/// The TTL as a multiple of the load time, which limits loading to about 5% of the time.
 const TTL_FACTOR: u32 = 20;
 
-/// The last answer of the database, and until when pages are given it again. A page that asks while another one does waits for the same
-/// answer, so ten open pages cost as much as one.
+/// A value with an expiry time. Concurrent callers share a single load.
 pub(super) struct Cached<T>(Mutex<Option<(Arc<T>, Instant)>>);
 
 impl<T> Default for Cached<T> {
@@ -24,7 +22,7 @@ impl<T> Default for Cached<T> {
 }
 
 impl<T> Cached<T> {
-    /// The last answer while it is new; otherwise the one to `asked`, which is not polled before.
+    /// Returns the cached value, polling `load` only if the value is missing or expired.
     pub(super) async fn get<E>(
         &self,
         load: impl Future<Output = Result<T, E>>,
@@ -43,7 +41,6 @@ impl<T> Cached<T> {
         Ok(value)
     }
 
-    /// Has the next one ask again.
     pub(super) async fn invalidate(&self) {
         *self.0.lock().await = None;
     }
@@ -66,8 +63,8 @@ mod tests {
     async fn errors_are_not_cached() {
         let cached = Cached::default();
         assert_eq!(
-            cached.get(async { Err::<u8, _>("away") }).await,
-            Err("away")
+            cached.get(async { Err::<u8, _>("unavailable") }).await,
+            Err("unavailable")
         );
         assert_eq!(*cached.get(async { Ok::<_, ()>(1) }).await.unwrap(), 1);
     }

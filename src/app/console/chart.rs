@@ -1,4 +1,4 @@
-//! Small charts that the server draws.
+//! Server-rendered SVG charts.
 
 use maud::{Markup, html};
 
@@ -8,7 +8,7 @@ use crate::admin::history::MinuteStats;
 const WIDTH: usize = 600;
 const HEIGHT: f64 = 80.0;
 
-/// A bar for each minute; where it has no value, a gap. Each says what it is to who points at it.
+/// Renders one bar per minute, with a tooltip. Minutes without a value leave a gap.
 pub(super) fn bars(
     title: &str,
     minutes: &[MinuteStats],
@@ -20,7 +20,7 @@ pub(super) fn bars(
     let width = WIDTH as f64 / minutes.len().max(1) as f64;
     let height = |value: f64| {
         if max > 0.0 {
-            // What is there at all can be seen.
+            // Keep small nonzero values visible.
             (value / max * HEIGHT).max(if value > 0.0 { 1.0 } else { 0.0 })
         } else {
             0.0
@@ -29,7 +29,7 @@ pub(super) fn bars(
     let last = values()
         .next_back()
         .map_or_else(|| "-".into(), &format_value);
-    let summary = format!("{title}: {last} now, {} at most", format_value(max));
+    let summary = format!("{title}: latest {last}, peak {}", format_value(max));
     html! {
         figure.chart {
             figcaption { (title) strong { (last) } }
@@ -44,7 +44,7 @@ pub(super) fn bars(
             }
             p.scale {
                 @if let Some(first) = minutes.first() { span { (relative_time(first.at)) } }
-                span { "at most " (format_value(max)) }
+                span { "peak " (format_value(max)) }
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Why deliveries fail, the largest number first: one look tells one bad message from a destination that is gone.
+//! The Failures page: failed deliveries grouped by error, largest group first.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -39,64 +39,64 @@ impl View for Failures {
     fn render(&self, session: &Session) -> Markup {
         html! {
             @if self.0.is_empty() {
-                (empty_state("Nothing has failed, and nothing is paused."))
+                (empty_state("No failed deliveries or paused sinks."))
             } @else {
-                p.lead { "Deliveries that failed for the same reason are one line. Open a number to see its rows, and to send them again." }
-                (table(&["Deliveries", "Sink", "Why", "Look at", "Labels", "Since", ""], self.0.iter().map(|group| cells(group, session))))
+                p.lead { "Failed deliveries are grouped by error. Select a count to view or replay its rows." }
+                (table(&["Deliveries", "Sink", "Error", "Likely cause", "Labels", "Since", ""], self.0.iter().map(|group| cells(group, session))))
             }
         }
     }
 }
 
 fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
-    let join = |join: &BTreeSet<String>| join.iter().cloned().collect::<Vec<_>>().join(", ");
+    let join = |names: &BTreeSet<String>| names.iter().cloned().collect::<Vec<_>>().join(", ");
     let reason = &group.reason;
     vec![
         html! {
-            a.number href=(rows_url(group)) { (format_count(reason.deliveries, group.truncated)) } " "
-            @if reason.is_dead { (badge("bad", "dead")) } @else { (badge("warn", "wait")) }
+            a.count href=(rows_url(group)) { (format_count(reason.deliveries, group.truncated)) } " "
+            @if reason.is_dead { (badge("bad", "dead")) } @else { (badge("warn", "outstanding")) }
         },
         html! { (reason.sink) br; small { (join(&group.components)) } },
         html! { strong { (reason.error) } },
         match group.likely_cause {
             LikelyCause::Destination => {
-                html! { strong { "the destination" } br; small { "does not take them" } }
+                html! { strong { "Destination" } br; small { "not accepting messages" } }
             }
             LikelyCause::Message => {
-                html! { strong { "the messages" } br; small { "others arrive" } }
+                html! { strong { "Message" } br; small { "other messages are delivered" } }
             }
-            LikelyCause::Unknown => html! { "both" br; small { "too little was sent to tell" } },
+            LikelyCause::Unknown => {
+                html! { "Unknown" br; small { "not enough recent deliveries" } }
+            }
         },
         html! { (join(&reason.labels)) },
         html! { @match reason.since { Some(since) => (relative_time(since)), None => "-" } },
         html! {
             @if session.can_write && reason.is_dead {
-                a.button href=(replay_url(reason)) { "Send again …" }
+                a.button href=(replay_url(reason)) { "Replay …" }
             } @else if session.can_write {
-                a.button href=(url("/review", [("what", "retry"), ("sink", reason.sink.as_str())])) { "Try now …" }
+                a.button href=(url("/review", [("action", "retry"), ("sink", reason.sink.as_str())])) { "Retry now …" }
             }
         },
     ]
 }
 
-/// Where somebody is asked whether all of them are to be sent again.
 fn replay_url(reason: &FailureStats) -> String {
     let fields = [
-        ("what", "replay"),
+        ("action", "replay"),
         ("sink", &reason.sink),
         ("reason", &reason.error),
     ];
     url("/review", fields)
 }
 
-/// Where the rows of a failure are listed.
 fn rows_url(group: &FailureSummary) -> String {
     let reason = &group.reason;
     let state = match reason.is_dead {
         true => "dead",
-        // What a sink does not take at all says nothing of it.
-        false if group.is_blocked => "waiting",
-        false => "failing",
+        // A sink-wide failure is not recorded in the rows, so list the whole backlog.
+        false if group.is_blocked => "outstanding",
+        false => "retrying",
     };
     let fields = [
         ("sink", reason.sink.as_str()),

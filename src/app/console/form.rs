@@ -1,4 +1,4 @@
-//! What stands in the address bar, or in a form.
+//! Query string and form parameters.
 
 use axum::{
     extract::{FromRequest, Request, rejection::StringRejection},
@@ -8,7 +8,7 @@ use form_urlencoded::Serializer;
 
 use crate::admin::{AdminError, invalid_arg};
 
-/// Names and values in their order. A name may come more than once.
+/// Ordered name-value pairs. Names may repeat, and blank values are dropped.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fields(Vec<(String, String)>);
 
@@ -19,7 +19,6 @@ impl Fields {
         Self(non_empty.collect())
     }
 
-    /// The value of a field, if it was filled in.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         let mut fields = self.iter();
         fields.find_map(|(key, value)| (key == name).then_some(value))
@@ -29,7 +28,7 @@ impl Fields {
         self.get(name).map(str::to_owned)
     }
 
-    /// The same as `read` has it.
+    /// Parses an optional field. The error of `parse` describes the expected input.
     pub(super) fn parse_field<T>(
         &self,
         name: &str,
@@ -52,20 +51,18 @@ impl Fields {
         fields.map(|(name, value)| (name.as_str(), value.trim()))
     }
 
-    /// The same with another value for one of them.
+    /// Returns a copy in which `value` replaces all values of `name`.
     pub(super) fn with(&self, name: &str, value: &str) -> Self {
         let others = self.0.iter().filter(|(key, _)| key != name).cloned();
         let pair = (name.to_owned(), value.to_owned());
         Self(others.chain([pair]).collect())
     }
 
-    /// The address of a page that is asked for with these.
     pub(super) fn url(&self, path: &str) -> String {
         url(path, self.iter())
     }
 }
 
-/// The address of a page with these fields.
 pub(super) fn url<'a>(path: &str, fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let query = Serializer::new(String::new()).extend_pairs(fields).finish();
     if query.is_empty() {
@@ -109,7 +106,7 @@ mod tests {
         };
         let fields = Fields::parse("page=2&older=x");
         assert_eq!(fields.parse_field("page", number).unwrap(), Some(2));
-        assert_eq!(fields.parse_field("most", number).unwrap(), None);
+        assert_eq!(fields.parse_field("max_rows", number).unwrap(), None);
         let error = fields.parse_field("older", number).unwrap_err().to_string();
         let expected = "older (argument): \"x\" cannot be used: expected 1 to 9";
         assert_eq!(error, expected);

@@ -1,4 +1,4 @@
-//! Rows as they are committed, for everybody who looks at the same time by one change stream. It ends with the last who does.
+//! The Live page. All viewers share one change stream, which closes when the last one disconnects.
 
 use std::{
     convert::Infallible,
@@ -34,14 +34,15 @@ use crate::{
     model::lock::lock,
 };
 
-/// How often those who look are told, and of how many rows at a time: nobody reads more.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The maximum number of rows per flush. Further rows are only counted.
 const MAX_ROWS: usize = 20;
 
-/// How much somebody with a slow connection may be behind before he misses some.
+/// The number of flushes that a slow client can lag behind before it misses some.
 const CHANNEL_CAPACITY: usize = 16;
 
-/// The page; its script asks for [`rows`].
+/// An empty table that the page's script fills from [`stream_rows`].
 pub(super) struct Live;
 
 impl View for Live {
@@ -57,8 +58,8 @@ impl View for Live {
 
     fn render(&self, _: &Session) -> Markup {
         html! {
-            p.lead { "Rows appear here as services commit them, the newest first. The list stays empty until then." }
-            noscript { p.problem { "This page needs its script. The command " code { "toa-outbox tail" } " shows the same." } }
+            p.lead { "New rows appear here as they are committed, newest first." }
+            noscript { p.error { "This page requires JavaScript. Use " code { "toa-outbox tail" } " instead." } }
             table {
                 thead { tr { th scope="col" { "Row" } th scope="col" { "Collection" } th scope="col" { "Lane" } th scope="col" { "Due" } } }
                 tbody data-live="/live/rows" {}
@@ -67,18 +68,17 @@ impl View for Live {
     }
 }
 
-/// The browsers that show the live page; none while nobody looks. The task that sends them rows has the only sender, so their streams end
-/// with it.
+/// The broadcast task holds the only strong sender, so client streams end when the task does.
 pub(super) type Subscribers = Mutex<Option<WeakSender<Arc<str>>>>;
 
-/// Lines of the table, as they come.
+/// Streams HTML table rows as server-sent events.
 pub(super) async fn stream_rows(State(console): State<Arc<Console>>, _: Session) -> Response {
     let events = stream::unfold(subscribe(&console), async |mut events| {
         loop {
             return match events.recv().await {
                 Ok(line) => Some((Ok::<_, Infallible>(Event::default().data(&*line)), events)),
                 Err(RecvError::Lagged(_)) => continue,
-                // The browser asks again.
+                // The browser's `EventSource` reconnects.
                 Err(RecvError::Closed) => None,
             };
         }
@@ -88,7 +88,7 @@ pub(super) async fn stream_rows(State(console): State<Arc<Console>>, _: Session)
         .into_response()
 }
 
-/// Joins those who look already, or begins to follow.
+/// Subscribes to the broadcast task, starting it if necessary.
 fn subscribe(console: &Arc<Console>) -> Receiver<Arc<str>> {
     let mut shared = lock(&console.subscribers);
     if let Some(sender) = shared.as_ref().and_then(WeakSender::upgrade) {
@@ -99,13 +99,12 @@ fn subscribe(console: &Arc<Console>) -> Receiver<Arc<str>> {
     let console = console.clone();
     tokio::spawn(async move {
         if let Err(error) = broadcast_rows(&console, &sender).await {
-            tracing::warn!("console: {error}");
+            tracing::warn!(%error, "console live stream failed");
         }
     });
     receiver
 }
 
-/// Tells all who look, until nobody does.
 async fn broadcast_rows(console: &Console, sender: &Sender<Arc<str>>) -> Result<()> {
     let outboxes = console.outboxes().await?;
     let watch_all = console.config.components.is_empty();
@@ -118,7 +117,7 @@ async fn broadcast_rows(console: &Console, sender: &Sender<Arc<str>>) -> Result<
             None => {}
         }
         if last_flush.elapsed() >= FLUSH_INTERVAL && !rows.is_empty() {
-            // Those who look may have gone just now.
+            // Fails only if the last subscriber has just disconnected.
             let _ = sender.send(render_rows(&rows, omitted).into());
             rows.clear();
             (omitted, last_flush) = (0, Instant::now());
@@ -127,11 +126,10 @@ async fn broadcast_rows(console: &Console, sender: &Sender<Arc<str>>) -> Result<
     Ok(())
 }
 
-/// The newest first, as the page has them.
 fn render_rows(rows: &[CommittedRow], omitted: u64) -> String {
     let markup = html! {
         @if omitted > 0 {
-            tr { td colspan="4" { "and " (format_count(omitted, false)) " others" } }
+            tr { td colspan="4" { "and " (format_count(omitted, false)) " more" } }
         }
         @for row in rows.iter().rev() {
             tr {

@@ -1,4 +1,4 @@
-//! Whether all is well, how much waits, and why.
+//! The Overview page: health findings, backlog and recent throughput.
 
 use std::sync::Arc;
 
@@ -34,10 +34,10 @@ impl View for Overview {
         let history = console.history.clone();
         if !history.is_complete() {
             let history = history.clone();
-            // The next time the page is drawn, it has what was found.
+            // Load in the background. A later auto-refresh shows the result.
             tokio::spawn(async move {
                 if let Err(error) = history.refresh(&outboxes.collections).await {
-                    tracing::debug!("reading the last hour: {error}");
+                    tracing::debug!(%error, "failed to load delivery history");
                 }
             });
         }
@@ -50,7 +50,7 @@ impl View for Overview {
 
     fn to_json(&self) -> Value {
         json!({
-            "wrong": quick_check(&self.status).0,
+            "findings": quick_check(&self.status).0,
             "collections": self.status.collections,
             "sinks": self.status.sinks,
             "lastHour": self.history.snapshot(),
@@ -67,20 +67,20 @@ impl View for Overview {
             (history_charts(&self.history.snapshot()))
             h2 { "Sinks" }
             @if sinks.is_empty() {
-                (empty_state("No sink is registered yet. A replica registers its sinks when it starts."))
+                (empty_state("No sinks are registered. Each instance registers its sinks at startup."))
             } @else {
                 (table(&sinks::COLUMNS, sinks.iter().map(sinks::cells)))
             }
             h2 { "Collections" }
             @if collections.is_empty() {
-                (empty_state("There is no outbox collection yet. It appears with the first row of a service."))
+                (empty_state("No outbox collections yet. One appears when a service writes its first row."))
             } @else {
-                (table(&["Collection", "Waiting", "Oldest", "Published", "Replicas"], collections.iter().map(outbox_cells)))
+                (table(&["Collection", "Unpublished", "Oldest", "Published", "Instances"], collections.iter().map(outbox_cells)))
             }
             @let instances = instance_statuses(collections);
             @if !instances.is_empty() {
-                h2 { "Replicas" }
-                (table(&["Delivered by", "Replica", "State", "Lanes of 128", "Waiting"], instances.iter().map(instance_cells)))
+                h2 { "Instances" }
+                (table(&["Group", "Instance", "State", "Lanes (of 128)", "Unpublished"], instances.iter().map(instance_cells)))
             }
         }
     }
@@ -89,11 +89,11 @@ impl View for Overview {
 fn render_findings(findings: &Findings) -> Markup {
     let has_level = |level| findings.0.iter().any(|finding| finding.level == level);
     html! {
-        section.verdict.good[findings.0.is_empty()].bad[has_level(Level::Error)] aria-live="polite" {
+        section.findings.good[findings.0.is_empty()].bad[has_level(Level::Error)] aria-live="polite" {
             @match findings.0.len() {
-                0 => strong { "All is well." },
-                1 => strong { "One thing needs a look." },
-                number => strong { (number) " things need a look." },
+                0 => strong { "No issues found." },
+                1 => strong { "1 issue needs attention." },
+                number => strong { (number) " issues need attention." },
             }
             @if !findings.0.is_empty() {
                 ul {
@@ -104,13 +104,13 @@ fn render_findings(findings: &Findings) -> Markup {
                         }
                     }
                 }
-                a href="/failures" { "See what failed, and why" }
+                a href="/failures" { "View failures" }
             }
         }
     }
 }
 
-/// A text in which commands stand between backticks.
+/// Renders text between backticks as `<code>`.
 fn render_code_spans(text: &str) -> Markup {
     html! {
         @for (index, part) in text.split('`').enumerate() {
@@ -119,7 +119,6 @@ fn render_code_spans(text: &str) -> Markup {
     }
 }
 
-/// The figures that one looks at first, each with the page that explains it.
 fn stat_tiles(status: &Status) -> Markup {
     let Status {
         collections, sinks, ..
@@ -136,14 +135,14 @@ fn stat_tiles(status: &Status) -> Markup {
     let dead_more = sinks.iter().any(|sink| sink.dead_more);
     let tile = |href: &str, name: &str, value: String, is_bad: bool| {
         html! {
-            a.figure.bad[is_bad] href=(href) { span { (name) } strong { (value) } }
+            a.stat-tile.bad[is_bad] href=(href) { span { (name) } strong { (value) } }
         }
     };
     html! {
-        div.figures {
-            (tile("/rows", "Rows waiting", format_count(unpublished, truncated), false))
-            (tile("/rows", "The oldest waits for", oldest.map_or_else(|| "-".into(), format_secs), oldest > Some(60)))
-            (tile("/failures", "Tried again", format_count(retrying, retrying_more), retrying > 0))
+        div.stat-tiles {
+            (tile("/rows", "Unpublished rows", format_count(unpublished, truncated), false))
+            (tile("/rows", "Oldest unpublished row", oldest.map_or_else(|| "-".into(), format_secs), oldest > Some(60)))
+            (tile("/failures", "Retrying", format_count(retrying, retrying_more), retrying > 0))
             (tile("/rows?state=dead", "Dead letters", format_count(dead, dead_more), dead > 0))
         }
     }
@@ -154,8 +153,8 @@ fn history_charts(minutes: &[MinuteStats]) -> Markup {
     let delays = |minute: &MinuteStats| minute.delay_millis.map(|millis| millis as f64);
     html! {
         div.charts {
-            (chart::bars("Rows done a minute", minutes, rows, |rows| format_count(rows as u64, false)))
-            (chart::bars("Time until every sink has a row", minutes, delays, format_delay))
+            (chart::bars("Rows delivered per minute", minutes, rows, |rows| format_count(rows as u64, false)))
+            (chart::bars("Median delivery latency", minutes, delays, format_delay))
         }
     }
 }
@@ -175,15 +174,15 @@ fn outbox_cells(outbox: &CollectionStatus) -> Vec<Markup> {
     };
     vec![
         html! { (outbox.component) },
-        html! { a href=(rows_url("waiting")) { (format_count(outbox.unpublished, outbox.unpublished_more)) } },
+        html! { a href=(rows_url("outstanding")) { (format_count(outbox.unpublished, outbox.unpublished_more)) } },
         html! { (outbox.format_oldest().unwrap_or_else(|| "-".into())) },
-        html! { a href=(rows_url("published")) { (outbox.published.map_or_else(|| "show".into(), |rows| format_count(rows, false))) } },
+        html! { a href=(rows_url("delivered")) { (outbox.published.map_or_else(|| "view".into(), |rows| format_count(rows, false))) } },
         match (&outbox.incompatible, outbox.alive, outbox.instances) {
-            (Some(_), ..) => badge("warn", "another version's"),
+            (Some(_), ..) => badge("warn", "incompatible version"),
             (None, Some(alive), Some(total)) if alive == total && total > 0 => html! { (alive) },
             (None, Some(alive), Some(total)) => badge("bad", &format!("{alive} of {total} alive")),
             _ if outbox.delivered_by.is_some() => html! { "fixed slots" },
-            _ => badge("bad", "nobody"),
+            _ => badge("bad", "none"),
         },
     ]
 }
@@ -191,11 +190,11 @@ fn outbox_cells(outbox: &CollectionStatus) -> Vec<Markup> {
 fn instance_cells(instance: &InstanceStatus) -> Vec<Markup> {
     vec![
         html! { (instance.group) },
-        html! { code { (instance.name.as_deref().unwrap_or("nobody")) } },
+        html! { code { (instance.name.as_deref().unwrap_or("unassigned")) } },
         match (&instance.name, instance.alive) {
             (None, _) => html! { "-" },
             (Some(_), true) => badge("good", "alive"),
-            (Some(_), false) => badge("bad", "silent"),
+            (Some(_), false) => badge("bad", "unresponsive"),
         },
         html! { (instance.format_lanes()) },
         html! { (format_count(instance.unpublished, false)) },

@@ -1,4 +1,4 @@
-//! One row: what it says, what became of it, and what each sink receives.
+//! The row detail page: the event, its deliveries and its rendered messages.
 
 use maud::{Markup, html};
 use serde_json::Value;
@@ -20,7 +20,7 @@ use crate::admin::{
     },
 };
 
-/// The rows that an id may mean: one, as a rule.
+/// The rows that match an id. There is usually one.
 pub(super) struct Row {
     id: String,
     rows: Vec<RowDetails>,
@@ -32,7 +32,7 @@ impl View for Row {
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
         let id = fields.get_owned("id");
-        let id = id.ok_or_else(|| invalid_arg("id", "", "expected the id of a row"))?;
+        let id = id.ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes().await?;
         let rows = row_details(&outboxes, &id).await?;
         let show_payloads = console.config.process.console_payloads;
@@ -61,15 +61,15 @@ impl View for Row {
     fn render(&self, session: &Session) -> Markup {
         html! {
             @if self.rows.is_empty() {
-                (empty_state("There is no such row. One that every sink has is kept for some time only, by default for a day."))
+                (empty_state("Row not found. Delivered rows are deleted after the retention period, one day by default."))
             }
             @for row in &self.rows {
                 (render_summary(row))
-                h2 { "What became of it" }
-                (table(&["Sink", "Label", "State", "When", "Why", ""], row.routes.iter().map(|(delivery, _)| delivery_cells(delivery, self.actions(row, delivery, session)))))
+                h2 { "Deliveries" }
+                (table(&["Sink", "Label", "State", "Time", "Details", ""], row.routes.iter().map(|(delivery, _)| delivery_cells(delivery, self.actions(row, delivery, session)))))
                 @match self.show_payloads {
                     true => (render_event(row)),
-                    false => (empty_state("What is in events and messages is not shown here: console_payloads is off.")),
+                    false => (empty_state("Payloads are hidden because console_payloads is disabled.")),
                 }
             }
         }
@@ -77,7 +77,7 @@ impl View for Row {
 }
 
 impl Row {
-    /// What can be done about a delivery that is dead: it is sent again at once, and discarded after another question.
+    /// Renders the buttons for a dead letter. Replay is immediate; discard asks for confirmation.
     fn actions(&self, row: &RowDetails, delivery: &Delivery, session: &Session) -> Markup {
         let fields = [
             ("id", self.id.as_str()),
@@ -87,11 +87,11 @@ impl Row {
         ];
         html! {
             @if delivery.state == DeliveryState::Dead && session.can_write {
-                form.line method="post" action="/act" {
+                form.inline-form method="post" action="/actions" {
                     (session.csrf_input())
                     (hidden_inputs(fields))
-                    button name="what" value="replay" { "Send again" }
-                    a.button href=(url("/review", fields.into_iter().chain([("what", "discard")]))) { "Discard …" }
+                    button name="action" value="replay" { "Replay" }
+                    a.button href=(url("/review", fields.into_iter().chain([("action", "discard")]))) { "Discard …" }
                 }
             }
         }
@@ -100,10 +100,10 @@ impl Row {
 
 fn render_summary(row: &RowDetails) -> Markup {
     html! {
-        dl.facts {
+        dl.metadata {
             div { dt { "Collection" } dd { (row.namespace) } }
             @if let Some(written_at) = row.written_at {
-                div { dt { "Written" } dd { (relative_time(written_at)) } }
+                div { dt { "Created" } dd { (relative_time(written_at)) } }
             }
             @if let Some(lane) = row.row.get("lane") {
                 div { dt { "Lane" } dd { (lane) } }
@@ -113,21 +113,21 @@ fn render_summary(row: &RowDetails) -> Markup {
             }
         }
         @if let Some(problem) = &row.problem {
-            p.problem { "Nobody can send this row: " (problem) }
+            p.error { "This row is unreadable and cannot be delivered: " (problem) }
         }
     }
 }
 
 fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
     let state = match delivery.state {
-        DeliveryState::Delivered => badge("good", "done"),
-        DeliveryState::Outstanding => badge("warn", "waits"),
+        DeliveryState::Delivered => badge("good", "delivered"),
+        DeliveryState::Outstanding => badge("warn", "outstanding"),
         DeliveryState::Dead => badge("bad", "dead"),
-        DeliveryState::Skipped => badge("plain", "not for it"),
+        DeliveryState::Skipped => badge("plain", "skipped"),
     };
     let orphan_note = delivery.dead_in_seconds.map(|remaining| {
         let remaining = format_secs(remaining);
-        format!("No replica has this label. The message becomes a dead letter in {remaining}.")
+        format!("No instance serves this label. The delivery will be dead-lettered in {remaining}.")
     });
     vec![
         html! { (delivery.route.sink) },
@@ -151,18 +151,17 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
     ]
 }
 
-/// What has changed, and what each sink receives.
 fn render_event(row: &RowDetails) -> Markup {
     html! {
         @match (row.changes(), row.row.get("event")) {
             (Some(changes), _) => {
-                h2 { "What changed" }
-                @if changes.is_empty() { (empty_state("Nothing: before and after are the same.")) }
+                h2 { "Changes" }
+                @if changes.is_empty() { (empty_state("No fields changed.")) }
                 @else { (table(&["Field", "Before", "After"], changes.iter().map(change_cells))) }
             }
-            // A message by a name of its own is no change of a record.
+            // A named event has no before and after state to compare.
             (None, Some(event)) => {
-                h2 { "What it says" }
+                h2 { "Event" }
                 pre.card { (format!("{event:#}")) }
             }
             (None, None) => {}
@@ -170,20 +169,20 @@ fn render_event(row: &RowDetails) -> Markup {
         h2 { "Messages" }
         @for (delivery, rendered) in &row.routes { (render_message(delivery, rendered)) }
         details {
-            summary { "The row as it is stored" }
+            summary { "Raw row" }
             pre { (format!("{:#}", row.row)) }
         }
     }
 }
 
-fn change_cells(change_cells: &FieldChange) -> Vec<Markup> {
+fn change_cells(change: &FieldChange) -> Vec<Markup> {
     let value = |value: &Option<Value>| {
         html! { @match value { Some(value) => code { (value) }, None => "-" } }
     };
     vec![
-        html! { (change_cells.field) },
-        value(&change_cells.before),
-        value(&change_cells.after),
+        html! { (change.field) },
+        value(&change.before),
+        value(&change.after),
     ]
 }
 
@@ -196,8 +195,8 @@ fn render_message(delivery: &Delivery, rendered: &Rendered) -> Markup {
                 pre { (format!("{:#}", body_json(message))) }
                 pre { (format!("{:#}", amqp_properties(message))) }
             },
-            Rendered::Failed(problem) => p.problem { (name) " cannot be made: " (problem) },
-            Rendered::Unknown => p { (name) ": this program does not know the label, and cannot show its message." },
+            Rendered::Failed(problem) => p.error { (name) " failed to render: " (problem) },
+            Rendered::Unknown => p { (name) ": cannot render the message because this instance has no such label configured." },
             Rendered::Filtered | Rendered::Hidden => {}
         }
     }

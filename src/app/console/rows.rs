@@ -1,4 +1,4 @@
-//! Rows that are looked for. The search stands in the address bar.
+//! The Rows page: row search, with the filter in the query string.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -29,23 +29,23 @@ pub(super) struct Rows {
     params: Fields,
     outboxes: Arc<Outboxes>,
     sinks: BTreeSet<String>,
-    /// Whether it may be asked what is in events.
+    /// Whether event contents may be shown and searched.
     show_payloads: bool,
-    /// Which page of them it is, counted from zero.
+    /// Zero-based.
     page_index: usize,
     filter: Filter,
     page: Page,
 }
 
-/// How the states of a row are called in the address bar, and on the page.
+/// The `state` parameter value, display name and filter of each state. The first is the default.
 const STATES: [(&str, &str, StateFilter); 4] = [
-    ("waiting", "waiting", StateFilter::Outstanding),
-    ("failing", "waiting, and says why", StateFilter::Retrying),
-    ("dead", "dead letter", StateFilter::Dead),
-    ("published", "published", StateFilter::Delivered),
+    ("outstanding", "Outstanding", StateFilter::Outstanding),
+    ("retrying", "Retrying", StateFilter::Retrying),
+    ("dead", "Dead", StateFilter::Dead),
+    ("delivered", "Delivered", StateFilter::Delivered),
 ];
 
-/// The collections that are meant, all unless one is named.
+/// Returns the outbox named by the `collection` parameter, or all outboxes if it is absent.
 pub(super) fn selected_outboxes<'a>(outboxes: &'a Outboxes, fields: &Fields) -> &'a [OutboxHandle] {
     let collections = &outboxes.collections;
     let Some(name) = fields.get("collection") else {
@@ -72,7 +72,8 @@ impl View for Rows {
         Ok(Self {
             params: fields.clone(),
             outboxes,
-            // A sink that was removed may still have dead letters. If it were missing here, the next search would be for those of all sinks.
+            // A removed sink may still have dead letters. Keep it in the dropdown, or the next
+            // search would silently cover all sinks.
             sinks: registry
                 .sinks
                 .into_iter()
@@ -102,21 +103,21 @@ impl View for Rows {
     }
 }
 
-/// Which page is asked for, counted from zero. A page beyond the last one is refused, since a script would take an empty one for the end of all rows.
+/// Returns the zero-based page index. A page beyond [`MAX_PAGES`] is an error, because API clients
+/// would mistake an empty page for the end of the results.
 fn parse_page(fields: &Fields) -> Result<usize, AdminError> {
     let parse = |text: &str| {
         let number = text.parse().ok();
         let number = number.filter(|number| (1..=MAX_PAGES).contains(number));
         number.ok_or_else(|| {
             format!(
-                "expected 1 to {MAX_PAGES}; to see other rows, narrow the search, or run `toa-outbox list --limit 0`"
+                "expected 1 to {MAX_PAGES}; for more rows, narrow the search or run `toa-outbox list --limit 0`"
             )
         })
     };
     Ok(fields.parse_field("page", parse)?.unwrap_or(1) - 1)
 }
 
-/// What is looked for, as the address bar says it.
 fn parse_filter(fields: &Fields, show_payloads: bool) -> Result<Filter, AdminError> {
     let state = fields.get("state").unwrap_or(STATES[0].0);
     let entry = STATES.iter().find(|(name, ..)| *name == state);
@@ -133,7 +134,7 @@ fn parse_filter(fields: &Fields, show_payloads: bool) -> Result<Filter, AdminErr
     if *kind == StateFilter::Dead {
         return Ok(filter);
     }
-    filter.until = fields.parse_field("older", parse::timestamp)?;
+    filter.until = fields.parse_field("older_than", parse::timestamp)?;
     filter.condition = field_condition(fields).filter(|_| show_payloads);
     if *kind == StateFilter::Delivered {
         (filter.sink, filter.reason) = (None, None);
@@ -143,7 +144,7 @@ fn parse_filter(fields: &Fields, show_payloads: bool) -> Result<Filter, AdminErr
     Ok(filter)
 }
 
-/// A field of the event, which may be of any type that looks like the text.
+/// Matches an event field against every BSON value that the input text could represent.
 fn field_condition(fields: &Fields) -> Option<Document> {
     let (name, value) = (fields.get("field")?, fields.get("value")?);
     Some(doc! { format!("event.{name}"): { "$in": id_candidates(value) } })
@@ -162,20 +163,19 @@ impl Rows {
                 label { "Collection" (self.dropdown("collection", Some("all"), collections)) }
                 label { "Sink" (self.dropdown("sink", Some("all"), sinks)) }
                 label { "Label" input name="label" value=[param("label")] placeholder="created" size="9"; }
-                label { "Waits for more than" input name="older" value=[param("older")] placeholder="5m" size="6"; }
+                label { "Older than" input name="older_than" value=[param("older_than")] placeholder="5m" size="6"; }
                 @if self.show_payloads && param("state") != Some("dead") {
-                    label { "Field of the event" input name="field" value=[param("field")] placeholder="payload.country" size="14"; }
-                    label { "is" input name="value" value=[param("value")] placeholder="de" size="12"; }
+                    label { "Event field" input name="field" value=[param("field")] placeholder="payload.country" size="14"; }
+                    label { "Equals" input name="value" value=[param("value")] placeholder="de" size="12"; }
                 }
                 @if let Some(reason) = param("reason") {
                     label.wide { "Reason" input name="reason" value=(reason); }
                 }
-                button.main { "Search" }
+                button.primary { "Search" }
             }
         }
     }
 
-    /// One of several values, or `none` of them.
     fn dropdown<'a>(
         &self,
         name: &str,
@@ -198,36 +198,35 @@ impl Rows {
     }
 
     fn render_rows(&self, page: &Page) -> Markup {
-        let is_published = self.params.get("state") == Some("published");
+        let is_delivered = self.params.get("state") == Some("delivered");
         html! {
             @if self.params.get("field").is_some() {
-                p.lead { "Fields are looked for in the newest " (SCAN_WINDOW) " rows of each collection that fit the rest of the search." }
+                p.lead { "The field filter scans only the newest " (SCAN_WINDOW) " rows per collection that match the other filters." }
             }
-            @if self.params.get("state") == Some("failing") {
-                p.lead { "They are looked for among " (SCAN_WINDOW) " rows of each collection." }
+            @if self.params.get("state") == Some("retrying") {
+                p.lead { "This search scans at most " (SCAN_WINDOW) " rows per collection." }
             }
-            @if is_published && self.has_any_param(&["sink", "label", "reason"]) {
-                p.lead { "Published rows are not searched by sink, label or reason. These fit the rest of the search." }
+            @if is_delivered && self.has_any_param(&["sink", "label", "reason"]) {
+                p.lead { "The sink, label and reason filters are ignored for delivered rows." }
             }
             @if page.rows.is_empty() {
-                (empty_state("No row fits."))
+                (empty_state("No matching rows."))
             } @else {
-                (table(&["Row", "Collection", "State", "Owed to"], page.rows.iter().map(cells)))
+                (table(&["Row", "Collection", "State", "Undelivered routes"], page.rows.iter().map(cells)))
             }
             (self.pagination(page.has_more))
         }
     }
 
-    /// Links to the pages before and after this one.
     fn pagination(&self, has_more: bool) -> Markup {
         let (index, is_last) = (self.page_index, self.page_index + 1 == MAX_PAGES);
         let page_url = |page: usize| self.params.with("page", &page.to_string()).url("/rows");
         html! {
-            nav.turn aria-label="More rows" {
+            nav.pagination aria-label="Pagination" {
                 @if index > 0 { a href=(page_url(index)) rel="prev" { "Previous" } }
                 @if has_more && !is_last { a href=(page_url(index + 2)) rel="next" { "Next" } }
             }
-            @if has_more && is_last { (empty_state("There are more. Narrow the search to see them.")) }
+            @if has_more && is_last { (empty_state("More rows match. Narrow the search to see them.")) }
         }
     }
 
@@ -238,14 +237,19 @@ impl Rows {
                 .iter()
                 .filter_map(|name| Some((*name, self.params.get(name)?)))
         };
-        let bulk_url = |action| url("/review", filters().chain([("what", action), ("all", "1")]));
+        let bulk_url = |action| {
+            url(
+                "/review",
+                filters().chain([("action", action), ("all", "1")]),
+            )
+        };
         let cells = |(item, dead): (&RowMatch, &DeadDelivery)| {
             let id = &item.row.id;
             let key = format!("{}|{id}|{}", item.collection, dead.route);
             vec![
                 html! {
                     @if session.can_write {
-                        input type="checkbox" name="letter" value=(key)
+                        input type="checkbox" name="dead_letter" value=(key)
                             aria-label={ "Select " (id) " to " (dead.route) };
                         " "
                     }
@@ -258,7 +262,13 @@ impl Rows {
             ]
         };
         let listing = table(
-            &["Row", "Collection", "Sink and label", "Given up", "Why"],
+            &[
+                "Row",
+                "Collection",
+                "Sink and label",
+                "Dead-lettered",
+                "Last error",
+            ],
             page.rows
                 .iter()
                 .flat_map(|item| {
@@ -269,20 +279,20 @@ impl Rows {
                 .map(cells),
         );
         html! {
-            @if self.has_any_param(&["older", "field"]) {
-                p.lead { "Dead letters are not searched by their age or their fields. These fit the rest of the search." }
+            @if self.has_any_param(&["older_than", "field"]) {
+                p.lead { "The age and event field filters are ignored for dead letters." }
             }
             @if page.rows.is_empty() {
-                (empty_state("No dead letter fits."))
+                (empty_state("No matching dead letters."))
             } @else if session.can_write {
                 form method="post" action="/review" {
                     (hidden_inputs(filters()))
-                    input type="hidden" name="only" value="selected";
+                    input type="hidden" name="selection" value="1";
                     div.actions {
-                        button name="what" value="replay" { "Send selected again …" }
-                        button name="what" value="discard" { "Discard selected …" }
-                        a.button href=(bulk_url("replay")) { "Send all that fit again …" }
-                        a.button href=(bulk_url("discard")) { "Discard all that fit …" }
+                        button name="action" value="replay" { "Replay selected …" }
+                        button name="action" value="discard" { "Discard selected …" }
+                        a.button href=(bulk_url("replay")) { "Replay all matching …" }
+                        a.button href=(bulk_url("discard")) { "Discard all matching …" }
                     }
                     (listing)
                 }
@@ -301,7 +311,7 @@ pub(super) fn row_link(row: &str) -> Markup {
 fn cells(item: &RowMatch) -> Vec<Markup> {
     let row = &item.row;
     let state = match (row.published_at, row.pending) {
-        (Some(at), _) => html! { (badge("good", "done")) " " (relative_time(at)) },
+        (Some(at), _) => html! { (badge("good", "delivered")) " " (relative_time(at)) },
         (None, _) if row.is_published => badge("bad", "dead"),
         (None, Some(due)) => html! { "due " (relative_time(due)) },
         (None, None) => badge("bad", "unreadable"),
@@ -310,7 +320,7 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
         html! {
             (row_link(&row.id))
             @if let Some(name) = &row.name {
-                p { (name) @if let Some(key) = &row.key { " of " (key) } }
+                p { (name) @if let Some(key) = &row.key { ", key " (key) } }
             }
         },
         html! { (item.component) },

@@ -1,4 +1,4 @@
-//! Sinks: what each is owed and why it waits; to pause and resume one.
+//! The Sinks page: backlog and health per sink, with pause and resume controls.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -41,7 +41,7 @@ impl View for Sinks {
         }
         html! {
             @if by_name.is_empty() {
-                (empty_state("No sink is registered yet. A replica registers its sinks when it starts."))
+                (empty_state("No sinks are registered. Each instance registers its sinks at startup."))
             }
             @for (name, sinks) in by_name {
                 section.card id={ "sink-" (name) } {
@@ -61,11 +61,11 @@ fn resume_form(name: &str, pause: &Pause, session: &Session) -> Markup {
     html! {
         p { "Paused " (relative_time(pause.since)) ": " (pause.reason) }
         @if let Some(seconds) = pause.retry_after_seconds {
-            p { "Its destination asked to be left alone for " (seconds) " s." }
+            p { "The destination asked to retry after " (seconds) " s." }
         }
         @if session.can_write {
             form action="/review" {
-                (hidden_inputs([("what", "resume"), ("sink", name), ("circuit", &pause.circuit)]))
+                (hidden_inputs([("action", "resume"), ("sink", name), ("circuit", &pause.circuit)]))
                 button { "Resume …" }
             }
         }
@@ -75,10 +75,10 @@ fn resume_form(name: &str, pause: &Pause, session: &Session) -> Markup {
 fn pause_form(name: &str, session: &Session) -> Markup {
     html! {
         @if session.can_write && name != AMQP {
-            form.line method="post" action="/act" {
+            form.inline-form method="post" action="/actions" {
                 (session.csrf_input())
-                (hidden_inputs([("what", "pause"), ("sink", name)]))
-                label { "Pause it, because" input name="reason" placeholder="the shop moves" size="30" required; }
+                (hidden_inputs([("action", "pause"), ("sink", name)]))
+                label { "Pause reason" input name="reason" placeholder="planned maintenance" size="30" required; }
                 button { "Pause" }
             }
         }
@@ -90,14 +90,14 @@ pub(super) const COLUMNS: [&str; 9] = [
     "Collection",
     "Labels",
     "State",
-    "Owed",
+    "Outstanding",
     "Oldest",
-    "Tried again",
+    "Retrying",
     "Dead",
-    "Why",
+    "Issues",
 ];
 
-/// What one sink is owed by one collection, under [`COLUMNS`].
+/// Renders the status of one sink in one collection, in the order of [`COLUMNS`].
 pub(super) fn cells(sink: &SinkStatus) -> Vec<Markup> {
     let rows_url = |state: &str| {
         let fields = [
@@ -112,14 +112,14 @@ pub(super) fn cells(sink: &SinkStatus) -> Vec<Markup> {
         html! { (sink.collection) },
         html! { (sink.labels.join(", ")) },
         state_badge(sink),
-        html! { a href=(rows_url("waiting")) { (format_count(sink.outstanding, sink.outstanding_more)) } },
+        html! { a href=(rows_url("outstanding")) { (format_count(sink.outstanding, sink.outstanding_more)) } },
         html! {
             @match &sink.oldest {
                 Some(oldest) => a href=(url("/row", [("id", oldest.row.as_str())])) { (format_millis(oldest.age.max(0))) },
                 None => "-",
             }
         },
-        html! { a href=(rows_url("failing")) { (format_count(sink.retrying, sink.retrying_more)) } },
+        html! { a href=(rows_url("retrying")) { (format_count(sink.retrying, sink.retrying_more)) } },
         html! { a href=(rows_url("dead")) { (format_count(sink.dead, sink.dead_more)) } },
         render_reasons(sink),
     ]
@@ -129,13 +129,13 @@ fn state_badge(sink: &SinkStatus) -> Markup {
     let is_down = sink.issues.iter().any(|issue| !issue.is_partial());
     match (&sink.paused, sink.is_served) {
         (Some(_), _) => badge("warn", "paused"),
-        (None, false) => badge("bad", "nobody serves it"),
-        (None, true) if !sink.orphaned.is_empty() => badge("warn", "served in part"),
-        (None, true) if is_down => badge("bad", "takes nothing"),
+        (None, false) => badge("bad", "orphaned"),
+        (None, true) if !sink.orphaned.is_empty() => badge("warn", "partly orphaned"),
+        (None, true) if is_down => badge("bad", "unavailable"),
         (None, true) if sink.dead > 0 => badge("bad", "has dead letters"),
-        (None, true) if sink.retrying > 0 => badge("warn", "tries again"),
-        (None, true) if !sink.issues.is_empty() => badge("warn", "works in part"),
-        (None, true) => badge("good", "works"),
+        (None, true) if sink.retrying > 0 => badge("warn", "retrying"),
+        (None, true) if !sink.issues.is_empty() => badge("warn", "degraded"),
+        (None, true) => badge("good", "healthy"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! One question with two answers: a page, and JSON.
+//! The [`View`] trait, the page layout and shared HTML helpers.
 
 use std::sync::Arc;
 
@@ -25,11 +25,11 @@ use crate::{
     model::row::now_millis,
 };
 
-/// Nothing but what this program itself sends; no frames, and no scripts or styles within a page.
+/// Allows same-origin resources only, and forbids framing and inline scripts or styles.
 const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// The pages by their addresses, as they are named at the top of each.
+/// Navigation entries, as path and title.
 const PAGES: [(&str, &str); 6] = [
     ("/", "Overview"),
     ("/failures", "Failures"),
@@ -39,9 +39,9 @@ const PAGES: [(&str, &str); 6] = [
     ("/actions", "Actions"),
 ];
 
-/// What is asked for by an address.
+/// A query result that renders as both an HTML page and JSON.
 pub(super) trait View: Sized + Send {
-    /// The page that it belongs to.
+    /// The path of the navigation entry to highlight.
     const PAGE: &str;
 
     fn load(
@@ -49,7 +49,6 @@ pub(super) trait View: Sized + Send {
         fields: &Fields,
     ) -> impl Future<Output = Result<Self, AdminError>> + Send;
 
-    /// The name of its page, unless it has one of its own.
     fn title(&self) -> String {
         let page = PAGES.iter().find(|(path, _)| *path == Self::PAGE);
         page.map_or_else(String::new, |(_, name)| (*name).to_owned())
@@ -59,13 +58,13 @@ pub(super) trait View: Sized + Send {
 
     fn to_json(&self) -> Value;
 
-    /// After how many seconds the page is to be drawn again; none: it stays as it is.
+    /// The auto-refresh interval, or `None` to disable it.
     fn refresh_secs(&self) -> Option<u32> {
         None
     }
 }
 
-/// A view at two addresses.
+/// Serves `V` as HTML at `path` and as JSON at `api`.
 pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Arc<Console>> {
     let json = async |State(console): State<Arc<Console>>, _: Session, fields: Fields| {
         let view = V::load(&console, &fields).await;
@@ -77,7 +76,7 @@ pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Ar
         .route(api, get(json))
 }
 
-/// The page of a view. A form posts what may not fit into an address: proxies refuse addresses of more than 8 KB.
+/// Renders `V` as a page. Also handles POST, since proxies reject URLs longer than about 8 KB.
 pub(super) async fn page_handler<V: View>(
     State(console): State<Arc<Console>>,
     session: Session,
@@ -98,7 +97,7 @@ pub(super) fn json_response(value: &Value) -> Response {
     (headers, format!("{value}\n")).into_response()
 }
 
-/// A whole page. Without a visitor, nobody knows yet who that is.
+/// Wraps `body` in a full page. Navigation is omitted without a session.
 pub(super) fn layout(
     session: Option<&Session>,
     current_path: &str,
@@ -117,7 +116,7 @@ pub(super) fn layout(
                 script src="/script.js" defer {}
             }
             body {
-                a.skip href="#main" { "Skip to the content" }
+                a.skip-link href="#main" { "Skip to content" }
                 header {
                     a.brand href="/" { "toa-outbox" }
                     @if let Some(session) = session {
@@ -126,8 +125,8 @@ pub(super) fn layout(
                                 a href=(path) aria-current=[(path == current_path).then_some("page")] { (name) }
                             }
                         }
-                        form.find action="/row" role="search" {
-                            input type="search" name="id" placeholder="Row id" aria-label="Find a row by its id" required;
+                        form.row-search action="/row" role="search" {
+                            input type="search" name="id" placeholder="Row id" aria-label="Find a row by id" required;
                         }
                         (user_menu(session))
                     }
@@ -151,16 +150,15 @@ pub(super) fn layout(
 fn user_menu(session: &Session) -> Markup {
     html! {
         @match &session.name {
-            Some(name) => form.who method="post" action="/logout" {
-                span title=(if session.can_write { "may act" } else { "may only look" }) { (name) }
-                button.quiet { "Sign out" }
+            Some(name) => form.user-menu method="post" action="/logout" {
+                span title=(if session.can_write { "Read and write access" } else { "Read-only access" }) { (name) }
+                button.subtle { "Sign out" }
             },
-            None => a.who href="/login" { "Sign in to act" },
+            None => a.user-menu href="/login" { "Sign in" },
         }
     }
 }
 
-/// Why something that was asked for is not shown, or was not done.
 pub(super) struct HttpError {
     status: StatusCode,
     reason: String,
@@ -174,13 +172,8 @@ impl HttpError {
         }
     }
 
-    /// For a program that asks.
     pub(super) fn into_json(self) -> Response {
-        (
-            self.status,
-            json_response(&json!({ "problem": self.reason })),
-        )
-            .into_response()
+        (self.status, json_response(&json!({ "error": self.reason }))).into_response()
     }
 }
 
@@ -198,20 +191,20 @@ impl From<AdminError> for HttpError {
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let body = html! {
-            p.problem role="alert" { (self.reason) }
+            p.error role="alert" { (self.reason) }
             @if self.status == StatusCode::FORBIDDEN { p { a href="/login" { "Sign in" } } }
-            p { a href="/" { "Go to the overview" } }
+            p { a href="/" { "Back to overview" } }
         };
         let title = match self.status {
-            StatusCode::BAD_GATEWAY => "MongoDB does not answer as it should",
-            StatusCode::FORBIDDEN => "You may not do this",
-            _ => "This cannot be done",
+            StatusCode::BAD_GATEWAY => "Database error",
+            StatusCode::FORBIDDEN => "Access denied",
+            _ => "Request failed",
         };
         (self.status, layout(None, "", title, &body)).into_response()
     }
 }
 
-/// A table that becomes a list of cards on a narrow screen.
+/// Renders a table. The `data-label` attributes let it collapse into cards on narrow screens.
 pub(super) fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<Markup>>) -> Markup {
     html! {
         table {
@@ -231,7 +224,7 @@ pub(super) fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<Markup>
     }
 }
 
-/// A number as people read it, and whether there are more.
+/// Formats a count with thousands separators, and a `+` suffix if it is a lower bound.
 pub(super) fn format_count(number: u64, truncated: bool) -> String {
     let digits = number.to_string();
     let groups = digits.as_bytes().rchunks(3).rev();
@@ -240,7 +233,7 @@ pub(super) fn format_count(number: u64, truncated: bool) -> String {
     format!("{}{suffix}", groups.join("\u{202f}"))
 }
 
-/// A moment by how long ago it was, or is to come, with the exact time for who asks.
+/// Renders "5m ago" or "in 5m", with the exact time as a tooltip.
 pub(super) fn relative_time(date: Date) -> Markup {
     let millis = now_millis() - date.0;
     html! {
@@ -257,14 +250,12 @@ pub(super) fn format_attempts(number: u32) -> String {
     }
 }
 
-/// A word in a colour that means something.
 pub(super) fn badge(kind: &str, text: &str) -> Markup {
     html! { span class={ "badge " (kind) } { (text) } }
 }
 
-/// What is shown where there is nothing.
 pub(super) fn empty_state(text: &str) -> Markup {
-    html! { p.nothing { (text) } }
+    html! { p.empty-state { (text) } }
 }
 
 #[cfg(test)]

@@ -8,13 +8,11 @@ use std::net::SocketAddr;
 use super::*;
 use crate::{sink::amqp::ExchangeIssue, telemetry::metrics::prometheus::recorder};
 
-/// A broker that takes messages.
 fn broker_up() -> ConnectionState {
     let since = Instant::now();
     ConnectionState::Connected { since }
 }
 
-/// A server, and what it knows.
 struct TestServer {
     address: SocketAddr,
     health: Health,
@@ -36,7 +34,9 @@ impl TestServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let recorder = recorder().unwrap();
-        metrics::with_local_recorder(&recorder, || crate::telemetry::metrics::members("tea", 3));
+        metrics::with_local_recorder(&recorder, || {
+            crate::telemetry::metrics::set_members("tea", 3)
+        });
         let stop = CancellationToken::new();
         let task = serve(
             listener,
@@ -55,7 +55,6 @@ impl TestServer {
         }
     }
 
-    /// All is well with both servers.
     async fn healthy() -> Self {
         let server = Self::start().await;
         server.broker.send_replace(broker_up());
@@ -67,7 +66,7 @@ impl TestServer {
         self.request(&format!("GET {path} HTTP/1.1\r\n")).await
     }
 
-    /// The status and everything that came.
+    /// Returns the status code and the raw response.
     async fn request(&self, head: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         let request = format!("{head}Host: here\r\nConnection: close\r\n\r\n");
@@ -86,11 +85,11 @@ async fn live_but_not_ready_at_startup() {
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 503);
     assert!(
-        response.contains("broker: NOT OK: away for 0 s: not connected yet\n"),
+        response.contains("broker: failed: disconnected for 0 s: not connected yet\n"),
         "{response}"
     );
     assert!(
-        response.contains("mongodb: NOT OK: silent for 0 s: not asked yet\n"),
+        response.contains("mongodb: failed: unreachable for 0 s: not checked yet\n"),
         "{response}"
     );
 }
@@ -98,15 +97,15 @@ async fn live_but_not_ready_at_startup() {
 #[tokio::test]
 async fn ready_without_owning_lanes() {
     let server = TestServer::healthy().await;
-    server.health.set_lanes(Err("a spare"));
+    server.health.set_lanes(Err("standby"));
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 200);
     assert!(
-        response.contains("\r\n\r\nbroker: ok: connected\nmongodb: ok: answers\n"),
+        response.contains("\r\n\r\nbroker: ok: connected\nmongodb: ok: reachable\n"),
         "{response}"
     );
     assert!(
-        response.ends_with("lanes: ok: none: a spare\n"),
+        response.ends_with("lanes: ok: none: standby\n"),
         "{response}"
     );
     assert!(
@@ -126,7 +125,7 @@ async fn not_ready_during_outage_or_drain() {
         reason: "low on memory".into(),
     };
     for (broker, expected) in [
-        (down, "away for 70 s: refused"),
+        (down, "disconnected for 70 s: refused"),
         (blocked, "blocked: low on memory"),
     ] {
         server.broker.send_replace(broker);
@@ -148,7 +147,6 @@ async fn not_ready_during_outage_or_drain() {
     assert_eq!(server.get("/livez").await.0, 200);
 }
 
-/// An exchange is mended at the broker, and the others work.
 #[tokio::test]
 async fn exchange_issue_warns_but_stays_ready() {
     let server = TestServer::healthy().await;
@@ -159,23 +157,23 @@ async fn exchange_issue_warns_but_stays_ready() {
         retains: retained,
     };
     server.exchanges.send_replace(ExchangeIssues::from([
-        ("tea.cups".into(), issue("it has no queue", false)),
-        ("tea.pots".into(), issue("a queue refused it", true)),
+        ("tea.cups".into(), issue("no queue is bound", false)),
+        ("tea.pots".into(), issue("rejected by a queue", true)),
     ]));
     let (status, response) = server.get("/readyz").await;
-    let expected = "exchanges: warning: tea.cups for 70 s: it has no queue, its messages are dropped; tea.pots for 70 s: a queue refused it";
+    let expected = "exchanges: warning: tea.cups for 70 s: no queue is bound, its messages are dropped; tea.pots for 70 s: rejected by a queue";
     assert!(status == 200 && response.contains(expected), "{response}");
 }
 
 #[tokio::test]
 async fn ready_while_any_outbox_is_attached() {
     let server = TestServer::healthy().await;
-    let problems = ["tea_cups_outbox is not followed: no right".to_owned()];
-    for (followed, status, expected) in [
-        (0, 503, "collections: NOT OK: tea_cups_outbox"),
+    let problems = ["tea_cups_outbox: permission denied".to_owned()];
+    for (attached, status, expected) in [
+        (0, 503, "collections: failed: tea_cups_outbox"),
         (1, 200, "collections: warning: tea_cups_outbox"),
     ] {
-        server.health.set_collections(followed, &problems);
+        server.health.set_collections(attached, &problems);
         let (actual, response) = server.get("/readyz").await;
         assert!(
             actual == status && response.contains(expected),
@@ -189,11 +187,11 @@ async fn ready_while_any_outbox_is_attached() {
 #[tokio::test]
 async fn liveness_fails_and_names_dead_task() {
     let server = TestServer::healthy().await;
-    server.health.set_dead_task("the pump");
-    server.health.set_dead_task("the marker");
+    server.health.set_dead_task("pump");
+    server.health.set_dead_task("completer");
     let (status, response) = server.get("/livez").await;
     assert!(
-        status == 500 && response.contains("the pump died"),
+        status == 500 && response.contains("pump died"),
         "{response}"
     );
 }
@@ -209,7 +207,7 @@ async fn checks_are_json_when_accepted() {
     assert!(head.contains("content-type: application/json"), "{head}");
     let body: serde_json::Value = serde_json::from_str(body).unwrap();
     assert_eq!(body["ok"], true);
-    assert_eq!(body["checks"]["lanes"]["says"], "64 of 128");
+    assert_eq!(body["checks"]["lanes"]["message"], "64 of 128");
     assert_eq!(body["checks"]["mongodb"]["ok"], true);
 }
 
@@ -230,7 +228,6 @@ async fn serves_metrics_and_rejects_unknown_routes() {
     assert_eq!(server.request("POST /livez HTTP/1.1\r\n").await.0, 405);
 }
 
-/// Neither a connection that is kept nor one that never finishes asking holds it up.
 #[tokio::test]
 async fn shutdown_is_not_blocked_by_open_connections() {
     let server = TestServer::healthy().await;

@@ -15,7 +15,7 @@ use crate::{
 /// Fails if the sidecar could not run against `database`.
 pub(super) async fn check(database: &Database, settings: &Settings) -> Result<()> {
     if !Hello::fetch(database).await?.supports_transactions() {
-        let reason = "has no transactions and no change streams";
+        let reason = "supports neither transactions nor change streams";
         return Err(Error::standalone(database, reason));
     }
     access::check_shared(database).await?;

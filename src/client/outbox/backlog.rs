@@ -1,4 +1,4 @@
-//! Enforces [`Settings::ceiling`](crate::Settings::ceiling) on writes.
+//! Enforces [`Settings::backlog_limit`](crate::Settings::backlog_limit) on writes.
 //!
 //! The backlog is estimated as the last count from the database plus what this process has written
 //! since. Writes trigger the counts, so an idle outbox runs no queries.
@@ -45,10 +45,6 @@ impl BacklogLimiter {
     }
 
     /// Adds a row of `size` bytes to the estimate, recounting first if it is stale. Cancel safe.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Ceiling`] if the row would exceed the limit.
     pub(super) async fn admit(&self, size: usize) -> Result<()> {
         let weight = self.limit.weight(size);
         let is_stale = || lock(&self.estimate).is_stale(weight, Instant::now());

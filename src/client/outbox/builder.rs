@@ -1,4 +1,4 @@
-//! From what is declared to an outbox that runs.
+//! Configures sinks and handlers, and starts an [`Outbox`].
 
 use std::{
     collections::{HashMap, HashSet},
@@ -43,10 +43,9 @@ use crate::{
     },
 };
 
-/// After how many attempts a handler is given up on a message.
 const MAX_HANDLER_ATTEMPTS: u32 = 10;
 
-/// What an outbox is made of; see [`Outbox::builder`]. Once it is open, its sinks are what they are.
+/// Configures an [`Outbox`]; see [`Outbox::builder`]. Sinks cannot be changed after opening.
 pub struct Builder {
     database: Database,
     component: Component,
@@ -55,20 +54,16 @@ pub struct Builder {
     amqp: Option<Amqp>,
     sinks: Vec<SinkSpec>,
     handlers: Vec<HandlerSpec>,
-    /// Tells each handler that handles a message once what it writes with, when the outbox is open. The outbox has the handler, so the
-    /// handler must not have the outbox.
+    /// Passes the opened outbox to `consume_once` handlers. Weak, because the outbox owns them.
     context: watch::Sender<Option<(Weak<Inner>, Inbox)>>,
 }
 
-/// A handler in the service, not started yet.
 struct HandlerSpec {
-    /// That of its sink.
     name: Arc<str>,
     pattern: String,
     handler: Handler,
 }
 
-/// A sink of the application's own, not started yet.
 struct SinkSpec {
     name: Arc<str>,
     patterns: Vec<String>,
@@ -90,22 +85,24 @@ impl Builder {
         }
     }
 
-    /// With a connection to the broker that may be shared by several outboxes. Without, the outbox has one of its own;
-    /// or none, where there are other sinks and no broker in its settings.
+    /// Uses a RabbitMQ connection that can be shared between outboxes.
+    ///
+    /// By default the outbox opens its own, unless it has other sinks and no [`Settings::amqp`].
     #[cfg(feature = "amqp")]
     pub fn amqp(mut self, amqp: &Amqp) -> Self {
         self.amqp = Some(amqp.clone());
         self
     }
 
-    /// With a sink of the application's own under a name of 1 to 100 letters, digits or `. _ - @`, and what it is given: the
-    /// messages of those labels that fit one of the patterns, which are as in [`Outbox::subscribe`]. Whether the broker's
-    /// consumers want a label too ([`Settings::events`]) is of no meaning here.
+    /// Adds a sink for the messages that match any of `patterns`, as in [`Outbox::subscribe`].
     ///
-    /// What a row owes to a sink is remembered under its name: under another name it is another sink. Opening registers it: rows
-    /// are owed to it from when every live replica has seen that, within an [interval](Settings::interval), whether any replica has it
-    /// at the moment or not. It is delivered to by all replicas at once, each in its lanes, in no order. At most [`Settings::max_in_flight`] rows are on
-    /// their way to it, whatever the other sinks do.
+    /// `name` is 1 to 100 ASCII letters, digits or `. _ - @`. Delivery state is stored under it, so
+    /// renaming a sink creates a new one. [`Settings::events`] does not apply.
+    ///
+    /// Opening registers the sink. Every instance sees that within one
+    /// [interval](Settings::interval), and then keeps rows for it even while no instance serves it.
+    /// Instances deliver concurrently and in no order, with up to [`Settings::max_in_flight`] rows
+    /// in flight per sink.
     pub fn sink(
         self,
         name: impl Into<String>,
@@ -115,8 +112,7 @@ impl Builder {
         self.sink_with(name, patterns, sink, SinkOptions::default())
     }
 
-    /// As [`sink`](Self::sink), to be treated in another way than usual: with another policy, or
-    /// [in the order of the commits](SinkOptions::ordered).
+    /// Adds a sink like [`sink`](Self::sink), with options such as a retry policy or ordering.
     pub fn sink_with(
         mut self,
         name: impl Into<String>,
@@ -133,17 +129,18 @@ impl Builder {
         self
     }
 
-    /// With a handler in this service, for the messages whose label or [name](crate::Event::named) fits the pattern: a sink under that name. Several
-    /// handlers may have one name, for labels of their own; of two whose patterns fit one name, the first gets the message.
+    /// Adds an in-process handler for the messages that match `pattern`.
     ///
-    /// Handlers are isolated from each other: one that fails, panics or takes longer than [`Settings::sink_timeout`] has that
-    /// message tried again, and is dead after 10 attempts; all others go on. Up to 100 messages are handled at a time under one name, in no order,
-    /// those of one row too. A message may come again; [`consume_once`](Self::consume_once) is for handlers that must not do a thing twice. It must
-    /// not block its thread.
+    /// Handlers with the same `name` form one sink and must not share a label. If several match a
+    /// [named event](crate::Event::named), the first one receives it. Each name handles up to 100
+    /// messages concurrently and in no order, so handlers must not block the thread.
     ///
-    /// A consumer whose code is gone must not keep rows for ever: when no replica has had it for
-    /// [`Settings::consumer_grace`], it is owed nothing more, and what it was owed is dead: it stays in its rows, as any dead letter
-    /// does. One that comes back is given what is committed from then on, and the rest by a replay alone.
+    /// If a handler fails, panics or exceeds [`Settings::sink_timeout`], only that message is
+    /// retried, and it is dead-lettered after 10 attempts. Messages may be redelivered; use
+    /// [`consume_once`](Self::consume_once) to deduplicate them.
+    ///
+    /// If no instance runs the handler for [`Settings::consumer_grace`], it is unregistered and its
+    /// outstanding messages are dead-lettered. If it returns, older messages need a replay.
     ///
     /// ```no_run
     /// # use toa_outbox::{Component, Outbox, Result, Settings};
@@ -152,7 +149,7 @@ impl Builder {
     /// let pots = Component::new("tea", "pots");
     /// let pots = Outbox::builder(&database, pots, Settings::from_env()?)
     ///     .consume("billing", "tea.pots.created", async |message| {
-    ///         bill(message.row()).await?;
+    ///         bill(message.row_id()).await?;
     ///         Ok(())
     ///     })
     ///     .open()
@@ -178,10 +175,11 @@ impl Builder {
         self
     }
 
-    /// As [`consume`](Self::consume), with a handler whose effect happens once, whatever comes again. What it writes commits together with the note
-    /// that the message is handled, in the [inbox](Inbox) of the database, and so does what it emits.
-    /// Handlers that change one and the same record at a time conflict, and are called again a little later. A handler whose transaction
-    /// cannot commit within [`Settings::transaction_timeout`] has failed, unless MongoDB is away.
+    /// Adds a handler like [`consume`](Self::consume) whose database writes take effect only once.
+    ///
+    /// Its writes and events commit together with an [`Inbox`] record of the message. Write
+    /// conflicts are retried. Failing to commit within [`Settings::transaction_timeout`] counts as
+    /// a failed attempt, unless MongoDB is unreachable.
     ///
     /// ```no_run
     /// # use toa_outbox::{Component, Event, Outbox, Result, Settings};
@@ -192,7 +190,7 @@ impl Builder {
     ///     .consume_once("billing", "shop.orders.placed", move |tx, message| {
     ///         let bills = bills.clone();
     ///         Box::pin(async move {
-    ///             let bill = bson::doc! { "order": message.entity() };
+    ///             let bill = bson::doc! { "order": message.entity_id() };
     ///             bills.insert_one(&bill).session(tx.session()).await?;
     ///             tx.emit(Event::named("billed", bill)).await?;
     ///             Ok(())
@@ -248,21 +246,21 @@ impl Builder {
         })
     }
 
-    /// Opens the outbox: creates the collection of its rows and the indexes where they are missing, and starts the relay. A
-    /// broker that cannot be reached is no error. Must be called within a tokio runtime.
+    /// Creates the outbox collection and indexes if needed, and starts the relay.
+    ///
+    /// Must be called within a Tokio runtime. An unreachable broker is retried in the background.
     ///
     /// # Errors
     ///
-    /// [`Error::Component`] and [`Error::Setting`] for what cannot be used, names and patterns of sinks included,
-    /// [`Error::Unfit`] for an [ordered](SinkOptions::ordered) sink on a standalone server,
-    /// [`Error::Store`] if MongoDB cannot be reached or refuses, for example because the user lacks
-    /// a privilege.
+    /// - [`Error::Component`] or [`Error::Setting`] if the configuration is invalid.
+    /// - [`Error::Unsupported`] for an ordered sink or `consume_once` on a standalone server.
+    /// - [`Error::Store`] if MongoDB is unreachable or the user lacks a privilege.
     pub async fn open(mut self) -> Result<Outbox> {
         self.settings.validate("builder")?;
         self.group_handlers()?;
         let routes = self.build_routes()?;
         let is_transactional = Hello::fetch(&self.database).await?.supports_transactions();
-        // Only handlers that handle a message once wait to be told.
+        // Only `consume_once` handlers subscribe to the context.
         let inbox = match self.context.receiver_count() {
             0 => None,
             _ => Some(Inbox::open(&self.database).await?),
@@ -275,7 +273,7 @@ impl Builder {
         Ok(self.build(routes, is_transactional, mode, inbox))
     }
 
-    /// The handlers of one name become one sink.
+    /// Combines the handlers that share a name into one sink.
     fn group_handlers(&mut self) -> Result<()> {
         let component = &self.component;
         let mut consumers: Vec<(Arc<str>, Consumer)> = Vec::new();
@@ -307,9 +305,9 @@ impl Builder {
             };
             if let Some((existing, _)) = handlers.iter().find(overlaps) {
                 let expected = format!(
-                    "expected a pattern of other labels than {existing:?}, which has a handler under this name"
+                    "overlaps the pattern {existing:?} of another handler with the same name"
                 );
-                let setting = format!("consumer {name:?}");
+                let setting = format!("consumer.{name}.pattern");
                 return Err(Error::setting(setting, "builder", pattern, expected));
             }
             handlers.push((pattern, handler));
@@ -323,7 +321,7 @@ impl Builder {
                 options: SinkOptions {
                     retry: RetryPolicy::backoff().max_attempts(MAX_HANDLER_ATTEMPTS),
                     kind: SinkKind::Consumer,
-                    // A second more than its handlers have, so that it can say which one was too late.
+                    // The extra second lets the consumer report which handler timed out.
                     timeout: Some(
                         self.settings
                             .sink_timeout
@@ -340,7 +338,7 @@ impl Builder {
         Store::new(&self.database, &self.component.outbox_collection())
     }
 
-    /// To the broker first, if there is one, then to each sink.
+    /// Lists the broker's routes first, then those of the other sinks.
     fn build_routes(&self) -> Result<Routes> {
         self.validate()?;
         let has_broker = !self.settings.amqp.is_empty();
@@ -364,8 +362,8 @@ impl Builder {
         for SinkSpec { name, patterns, .. } in &self.sinks {
             let problem = match name_error(name) {
                 Some(problem) => Some(problem),
-                None if !names.insert(name) => Some("there is another of that name"),
-                None if patterns.is_empty() => Some("expected at least one pattern of labels"),
+                None if !names.insert(name) => Some("duplicate sink name"),
+                None if patterns.is_empty() => Some("expected at least one event pattern"),
                 None => None,
             };
             if let Some(problem) = problem {
@@ -373,7 +371,7 @@ impl Builder {
             }
             for pattern in patterns {
                 if let Some(problem) = self.component.pattern_error(pattern) {
-                    let setting = format!("sink {name:?}, patterns");
+                    let setting = format!("sink.{name}.patterns");
                     return Err(Error::setting(setting, "builder", pattern, problem));
                 }
             }
@@ -381,7 +379,6 @@ impl Builder {
         Ok(())
     }
 
-    /// One for each sink that is owed something.
     fn build_workers(&mut self, routes: &Routes) -> Result<Workers> {
         let mut workers = Workers::default();
         if !routes.for_sink(AMQP).is_empty() {
@@ -395,7 +392,7 @@ impl Builder {
                 "amqp",
                 "builder",
                 "…",
-                "messages to RabbitMQ need the feature `amqp` of this crate; add it, or name other sinks and no broker",
+                "RabbitMQ needs the `amqp` feature; enable it, or unset `amqp` and add another sink",
             ));
         }
         for spec in self.sinks.drain(..) {
@@ -404,7 +401,7 @@ impl Builder {
         Ok(workers)
     }
 
-    /// Registers the routes and starts the relay. Where a pattern was made wider, the routes that it had before are served too.
+    /// Registers the routes and starts the relay. A widened pattern also serves its earlier routes.
     async fn start_relay(&mut self, mut routes: Routes) -> Result<(Arc<Routes>, Mode)> {
         let store = self.store();
         let registry = Registry::new(&self.database);
@@ -415,11 +412,11 @@ impl Builder {
         if !is_consumed {
             tracing::info!(
                 component = self.component.id(),
-                "no sink wants the events of this component, here or in another replica: the service writes rows some seconds after one is \
-                 registered; if `toa-outbox run` is to send them, declare a [[component]] for it there"
+                "no sink is registered, so no rows are written until one is; to deliver with \
+                 `toa-outbox run`, declare a [[component]] in its configuration"
             );
         }
-        // Whoever delivers the rows sees to their collection.
+        // Without sinks, leave creating the collection to the relay that registers the first one.
         if self.settings.auto_migrate && is_consumed {
             store.ensure_schema(self.settings.retention).await?;
         }
@@ -435,16 +432,16 @@ impl Builder {
         )
         .await?;
         let routes = Arc::new(routes);
-        // After it is registered itself, so that whoever has registered meanwhile is known too.
+        // Reload after registering, to include sinks that other instances registered meanwhile.
         let cache = RegistryCache::open(registry).await?;
         if self.settings.defer {
             tracing::info!(
                 component = self.component.id(),
-                "TOA_OUTBOX_DEFER: nothing is sent as it is committed; rows are looked for once an interval"
+                "TOA_OUTBOX_DEFER is set, so rows are delivered by polling instead of on commit"
             );
         }
         let membership = if routes.list.is_empty() {
-            // A member without routes would only make the other replicas share the lanes anew.
+            // Joining without routes would only cause a needless rebalance.
             Membership::none()
         } else {
             Membership::for_outbox(
@@ -460,7 +457,6 @@ impl Builder {
             relay.start_gauges(false);
         }
         let mut collections = relay.attach(vec![(store, routes.clone())]).await;
-        // One component, one collection.
         let mode = Mode::Relayed(Box::new(relay), collections.swap_remove(0));
         Ok((routes, mode))
     }
@@ -469,15 +465,15 @@ impl Builder {
         let mut sinks = self.sinks.iter();
         if let Some(spec) = sinks.find(|spec| spec.options.order.is_some()) {
             let reason = format!(
-                "has no change stream, which sink {:?} needs for its order",
+                "has no change streams, which the ordered sink {:?} needs",
                 spec.name
             );
             return Err(Error::standalone(&self.database, &reason));
         }
         tracing::warn!(
             component = self.component.id(),
-            "a standalone server has no transactions: events are published by the operation itself \
-             and are lost if it dies in between; run MongoDB as a replica set, one member is enough"
+            "standalone server has no transactions, so events are published inline and a crash can \
+             lose them; run MongoDB as a replica set (one member is enough)"
         );
         let (workers, _shutdown_guard) = self.build_workers(&routes)?.detach();
         Ok((
@@ -521,12 +517,13 @@ impl Builder {
     }
 }
 
-/// Whether another message may fare better, where one could not be handled.
+/// Returns `true` if the failure is specific to this message rather than a database outage.
 async fn is_handler_error(error: &BoxError, has_run: bool, inbox: &Inbox) -> bool {
-    // If the transaction did commit, the inbox has its note, and the handler is not called again.
+    // Safe to retry: if the commit succeeded, the inbox skips the redelivery.
     if matches!(error.downcast_ref(), Some(Error::OutcomeUnknown { .. })) {
         return false;
     }
-    // MongoDB ends each transaction of a handler that hides an error of the driver, or that changes a record outside the transaction too.
+    // Persistent transient errors with MongoDB reachable mean that the handler swallows a driver
+    // error, or conflicts with its own write outside the transaction.
     transient_label(error.as_ref()) != Some(true) || has_run && inbox.is_reachable().await
 }

@@ -1,7 +1,6 @@
-//! A transaction with everything that the drivers' rules ask for around it.
+//! The transaction retry loop, following MongoDB's convenient transactions API.
 //!
-//! The rules are those of the drivers' convenient API for transactions: an error labelled transient runs
-//! the body again, an unknown outcome of the commit repeats the commit alone, both within a deadline.
+//! Until the deadline, a transient error retries the body and an unknown result retries the commit.
 //! <https://github.com/mongodb/specifications/blob/master/source/transactions-convenient-api/transactions-convenient-api.md>
 
 use std::{
@@ -29,33 +28,29 @@ use crate::{
     store::primary,
 };
 
-/// How often a body is run again although its error does not tell why the server ended the transaction.
+/// Retry limit for a body whose error hides why the server aborted the transaction.
 const MAX_UNKNOWN_RETRIES: u32 = 5;
 
-/// A session for transactions. If its owner is dropped in a transaction, the [guard](TransactionGuard) still has the session, and ends that.
+/// A session shared with [`TransactionGuard`], which aborts the transaction on cancellation.
 pub(crate) type Session = OwnedMutexGuard<ClientSession>;
 
-/// Starts a session. `collection` is named in errors.
+/// Starts a session. `collection` is only used in errors.
 pub(crate) async fn start_session(client: &Client, collection: &str) -> Result<Session> {
     let result = client.start_session().await;
     let session = result.map_err(|error| Error::store("starting a session", collection, error))?;
-    // Nobody else has it yet.
     Ok(Arc::new(Mutex::new(session)).lock_owned().await)
 }
 
-/// What the body of a transaction works with.
+/// The state passed to a transaction body.
 pub(crate) trait TransactionContext {
     fn session(&mut self) -> &mut Session;
 
-    /// The body runs, for the first time or again.
+    /// Called before each attempt.
     fn reset(&mut self) {}
 }
 
-/// Runs `body` until it has succeeded and is committed, by a majority, or the time is over. `collection` is named in errors.
-///
-/// # Errors
-///
-/// What the body returned, and what keeps the transaction from being started or committed.
+/// Runs `body` and commits it with majority write concern, retrying until `timeout`.
+/// `collection` is `<database>.<collection>`.
 pub(crate) async fn run_transaction<C, T, E, F, M>(
     collection: &str,
     timeout: Duration,
@@ -118,7 +113,7 @@ where
     result
 }
 
-/// Ends the transaction if this is dropped before the transaction is over, as when a web service drops the request of a client that has gone.
+/// Aborts the transaction in the background if its future is dropped.
 struct TransactionGuard {
     session: Arc<Mutex<ClientSession>>,
     collection: String,
@@ -128,7 +123,7 @@ struct TransactionGuard {
 
 impl Drop for TransactionGuard {
     fn drop(&mut self) {
-        // Without a runtime, nobody can ask the server to end it. The server does so by itself after a minute.
+        // Without a runtime, the server aborts the transaction itself after a minute.
         if !self.is_finished
             && let Ok(runtime) = Handle::try_current()
         {
@@ -139,14 +134,14 @@ impl Drop for TransactionGuard {
     }
 }
 
-/// Ends a transaction whose body was dropped.
+/// Aborts a cancelled transaction.
 ///
-/// The driver aborts it only if the server has answered its first operation. If that operation was still on its way, the server carries it out all
-/// the same, and keeps its locks for a minute. So the session begins another transaction, for which the server ends the one before.
+/// The driver skips the abort if the first operation is still in flight, so the server would hold
+/// its locks for a minute. Starting another transaction on the session makes the server abort it.
 async fn abort_dropped(session: Arc<Mutex<ClientSession>>, collection: String, timeout: Duration) {
-    // Its owner is dropped after the guard, and has the session until then.
+    // Waits for the session's owner, which is dropped after the guard.
     let mut session = session.lock().await;
-    // This fails if the commit was on its way, or if there is no transaction.
+    // Fails if the commit was already sent or there is no transaction.
     if session.abort_transaction().await.is_err() {
         return;
     }
@@ -158,7 +153,7 @@ async fn abort_dropped(session: Arc<Mutex<ClientSession>>, collection: String, t
         .database(database)
         .collection::<Document>(name);
     if begin(&collection, timeout, &mut session).await.is_ok() {
-        // For the server, a transaction begins with its first operation, whatever comes of that.
+        // The server starts a transaction only on its first operation, even a failed one.
         let query = rows.find_one(doc! { "_id": null });
         let _ = query.session(&mut *session).await;
         abort(&mut session).await;
@@ -167,18 +162,18 @@ async fn abort_dropped(session: Arc<Mutex<ClientSession>>, collection: String, t
 
 async fn begin(collection: &str, timeout: Duration, session: &mut ClientSession) -> Result<()> {
     let mut majority = WriteConcern::majority();
-    // Without a limit, the server answers a commit only once a majority has it, however long that is away.
+    // Without a timeout, the commit blocks for as long as no majority is available.
     majority.w_timeout = Some(timeout);
     let action = session
         .start_transaction()
-        // A transaction reads from the primary only, whatever the connection string says.
+        // Transactions must read from the primary, so override the client's read preference.
         .selection_criteria(primary())
         .write_concern(majority);
     let store_error = |error| Error::store("starting a transaction", collection, error);
     action.await.map_err(store_error)
 }
 
-/// Commits, and repeats the commit while its outcome is unknown.
+/// Commits, retrying while the outcome is unknown.
 async fn commit_with_retry(
     collection: &str,
     timeout: Duration,
@@ -202,17 +197,17 @@ async fn commit_with_retry(
     }
 }
 
-/// Explicitly, since a session that is dropped aborts only some time later, and its locks with it.
+/// Aborts explicitly, because a dropped session releases its locks only later.
 async fn abort(session: &mut ClientSession) {
-    // The server aborts by itself what it can no longer be told to.
+    // If this fails, the server times the transaction out.
     if let Err(error) = session.abort_transaction().await {
-        tracing::debug!(%error, "aborting a transaction");
+        tracing::debug!(%error, "failed to abort transaction");
     }
 }
 
-/// Aborts, and says whether the server had ended the transaction already, as it does when one of its commands fails.
+/// Aborts, and returns `true` if the server had already done so after a failed command.
 async fn abort_and_check(session: &mut ClientSession) -> bool {
-    // The driver's own method keeps the answer to itself.
+    // `abort_transaction` discards the server's reply, so send the command directly.
     let admin = session.client().database("admin");
     let command = admin.run_command(doc! { "abortTransaction": 1 });
     let result = command.session(&mut *session).await;
@@ -237,7 +232,6 @@ pub(super) fn transient_label(error: &(dyn StdError + 'static)) -> Option<bool> 
     }
 }
 
-/// Attempts with growing pauses within a deadline.
 struct RetryBackoff {
     deadline: Instant,
     delays: backon::ExponentialBackoff,
@@ -258,7 +252,7 @@ impl RetryBackoff {
         }
     }
 
-    /// Waits for the next attempt; false if the deadline has passed.
+    /// Sleeps until the next attempt, or returns `false` if it would start after the deadline.
     async fn wait(&mut self) -> bool {
         let delay = self.delays.next().unwrap_or_default();
         if Instant::now() + delay >= self.deadline {

@@ -1,4 +1,4 @@
-//! Changes of one entity that produce their event by themselves.
+//! Helpers that change one entity and emit its event in a single transaction.
 
 use std::time::Duration;
 
@@ -12,26 +12,26 @@ use crate::{
     store::primary,
 };
 
-/// How often a change is attempted on a state that others keep changing.
+/// Attempts per change before a version conflict is returned to the caller.
 const MAX_ATTEMPTS: u32 = 32;
 
-/// The version an entity is created with; each change adds one.
 const INITIAL_VERSION: i64 = 1;
 
 const VERSION_FIELD: &str = "_version";
 const DELETED_FIELD: &str = "_deleted";
 
 impl Outbox {
-    /// Inserts an entity and emits its event. `_version` is set to 1, and `_id` to a new ObjectId where
-    /// there is none. Returns the state as it was stored.
+    /// Inserts an entity, emits its change event, and returns the stored state.
     ///
-    /// The first call also creates the entity collection if it is missing, unless
-    /// [`auto_migrate`](crate::Settings::auto_migrate) is off. Concurrent calls wait for that step before their
-    /// transaction timeout starts. If it fails, the insert creates the collection instead.
+    /// Sets `_version` to 1, and `_id` to a new `ObjectId` if it is missing. `input` is stored with
+    /// the event; see [`Event::input`](crate::Event::input).
+    ///
+    /// With [`auto_migrate`](crate::Settings::auto_migrate), the first call also creates the entity
+    /// collection. Concurrent calls wait for that before their transaction timeout starts.
     ///
     /// # Errors
     ///
-    /// As [`transaction`](Self::transaction); an entity with the same `_id` is an [`Error::Driver`].
+    /// See [`transaction`](Self::transaction). A duplicate `_id` is an [`Error::Driver`].
     pub async fn create(&self, mut state: Document, input: impl Into<Bson>) -> Result<Document> {
         let id = state
             .remove("_id")
@@ -66,18 +66,16 @@ impl Outbox {
         let _ = tokio::time::timeout(inner.settings.transaction_timeout, create).await;
     }
 
-    /// Reads the entity with this `_id`, changes its state, and writes it back unless others have changed
-    /// it meanwhile, in which case it is read and changed again, a bounded number of times. Returns the new
-    /// state.
+    /// Modifies an entity with optimistic locking, emits the change, and returns the new state.
     ///
-    /// `change` is given the state, and the trailers of the event: what it puts there goes to labels and is
-    /// never stored in the entity. It may be called several times. `_id` and `_version` are kept whatever
-    /// it does to them.
+    /// `update` receives the state and the event's [trailers](crate::Event::trailers), which are
+    /// not stored in the entity. Its changes to `_id` and `_version` are ignored. After a version
+    /// conflict, the entity is read again and `update` runs again, for up to 32 attempts.
     ///
     /// # Errors
     ///
-    /// As [`transaction`](Self::transaction), [`Error::NotFound`], and [`Error::Conflict`] if others were
-    /// faster every time.
+    /// Returns [`Error::NotFound`], [`Error::Conflict`] if every attempt conflicts, or an error
+    /// from `update` or [`transaction`](Self::transaction).
     pub async fn transit<F>(
         &self,
         id: impl Into<Bson>,
@@ -108,8 +106,7 @@ impl Outbox {
         Err(self.conflict(&id))
     }
 
-    /// Writes the entity and emits. One that was there is replaced only if it is still at the version that the change starts from; whether
-    /// it was.
+    /// Writes the entity and emits `change`. Returns `false` on a version conflict.
     async fn save(&self, change: Change) -> Result<bool> {
         let filter = change.origin.as_ref().map(version_filter);
         let document = self.encode_document("the state", &change.state)?;
@@ -131,14 +128,14 @@ impl Outbox {
         .await
     }
 
-    /// Applies update operators to the one entity that `filter` finds, and emits the event with the state
-    /// before and after, as the write itself saw them. Adds one to `_version`. An assignment has no
-    /// trailers. Returns the new state.
+    /// Applies MongoDB update operators to one entity matching `filter` and returns the new state.
+    ///
+    /// Increments `_version` and emits the exact states before and after, without trailers.
     ///
     /// # Errors
     ///
-    /// As [`transaction`](Self::transaction), [`Error::NotFound`] if nothing fits the filter, and
-    /// [`Error::Conflict`] if others were faster every time.
+    /// Returns [`Error::NotFound`] if nothing matches, [`Error::Conflict`] if every attempt
+    /// conflicts, or an error from [`transaction`](Self::transaction).
     pub async fn assign(
         &self,
         filter: Document,
@@ -173,8 +170,8 @@ impl Outbox {
         Err(self.conflict(&filter.into()))
     }
 
-    /// Updates the entity at the version it was read at, so that what was read is what the write replaced, and emits. None if there is no such
-    /// entity, or it changed in between.
+    /// Updates the entity only at the version just read, so that the event's `origin` is exact.
+    /// Returns `None` if the entity is missing or has changed.
     async fn try_assign(
         &self,
         filter: Document,
@@ -187,7 +184,7 @@ impl Outbox {
             let Some(origin) = query.await? else {
                 return Ok(None);
             };
-            // `$` in the update stands for the element that the filter finds, so the filter is needed here as well.
+            // Keep the caller's filter, which the positional `$` operator depends on.
             let mut versioned = filter.clone();
             versioned.extend(version_filter(&origin));
             let action = entities
@@ -207,19 +204,19 @@ impl Outbox {
         .await
     }
 
-    /// Sets `_deleted` of the entity with this `_id` to the current date and emits its event. The document
-    /// stays. Returns the new state.
+    /// Soft-deletes an entity by setting `_deleted` to the current date, emits the change, and
+    /// returns the new state.
     ///
     /// # Errors
     ///
-    /// As [`assign`](Self::assign); an entity that is deleted already is [`Error::NotFound`].
+    /// See [`assign`](Self::assign). An already deleted entity is an [`Error::NotFound`].
     pub async fn terminate(&self, id: impl Into<Bson>, input: impl Into<Bson>) -> Result<Document> {
         let filter = doc! { "_id": id.into(), DELETED_FIELD: { "$in": [null, false] } };
         let update = doc! { "$set": { DELETED_FIELD: DateTime::now() } };
         self.assign(filter, update, input).await
     }
 
-    /// Reads from the primary, whatever the connection string prefers: a secondary may not have yet what was just written.
+    /// Always reads from the primary, because a secondary may lag behind recent writes.
     async fn find(&self, filter: Document) -> Result<Option<Document>> {
         let query = self.inner.entities.find_one(filter);
         Ok(query.selection_criteria(primary()).await?)
@@ -240,7 +237,7 @@ impl Outbox {
         }
     }
 
-    /// What is about to be written, refused before there is a transaction if BSON cannot hold it.
+    /// Called before the transaction starts, so that invalid values fail early.
     fn encode_document(
         &self,
         subject: &'static str,
@@ -250,7 +247,7 @@ impl Outbox {
     }
 }
 
-/// The filter of an entity as it is in `state`; one that never had a version matches as well.
+/// Matches the entity at the version in `state`. A missing version matches as `null`.
 fn version_filter(state: &Document) -> Document {
     let version = state.get(VERSION_FIELD).cloned().unwrap_or(Bson::Null);
     doc! { "_id": state.get("_id").cloned().unwrap_or(Bson::Null), VERSION_FIELD: version }

@@ -1,4 +1,4 @@
-//! What a service says, and how it is to be written.
+//! [`Event`], and deduplication of events with a caller-supplied id.
 
 use std::time::SystemTime;
 
@@ -17,10 +17,10 @@ use crate::{
     store::decode,
 };
 
-/// What a service says in its own transaction: that an entity changed, or a message by a name of its own.
+/// An event to write to the outbox: either an entity change or a named payload.
 ///
-/// Records and payloads are anything that `serde` can serialize, a [`Document`] too. What cannot be written is an [`Error::Unencodable`] once the
-/// event is [emitted](crate::Transaction::emit).
+/// States and payloads can be any [`Serialize`] type, including [`Document`]. Encoding errors are
+/// returned as [`Error::Unencodable`] when the event is [emitted](crate::Transaction::emit).
 ///
 /// ```
 /// use toa_outbox::Event;
@@ -34,9 +34,8 @@ use crate::{
 /// ```
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// What it says, or why that cannot be written.
+    /// Errors are deferred until the event is emitted.
     pub(super) content: Result<EventData, String>,
-    /// The id that was chosen for its row.
     pub(super) id: Option<RowId>,
     not_before: Option<SystemTime>,
 }
@@ -48,17 +47,19 @@ impl From<Change> for Event {
 }
 
 impl Event {
-    /// An entity that did not exist before.
+    /// Creates the change event of a new entity.
     ///
-    /// In types of your own, use [`bson::Uuid`]: the driver stores a `uuid::Uuid` as binary data, and the event has it as text. Set `_id`
-    /// before you insert the entity, or the event has none.
+    /// Set `_id` before inserting the entity, or the event has no entity id. Use [`bson::Uuid`] for
+    /// UUIDs: the driver stores a `uuid::Uuid` as binary, but the event would hold a string.
     pub fn created(state: impl Serialize) -> Self {
         Self::from_content(
             to_document("the state", state).map(|state| Change::created(state).into()),
         )
     }
 
-    /// A change of an entity from `origin` to `state`. What [`created`](Self::created) says of ids is true of both.
+    /// Creates a change event from the previous state (`origin`) and the new one.
+    ///
+    /// The notes on ids in [`created`](Self::created) apply to both.
     pub fn changed(origin: impl Serialize, state: impl Serialize) -> Self {
         let origin = to_document("the origin", origin);
         let state = to_document("the state", state);
@@ -66,18 +67,18 @@ impl Event {
         Self::from_content(content)
     }
 
-    /// A message as it is. It needs no label: its name stands where the messages of changes have theirs, so that `placed` of the component
-    /// `shop.orders` goes to the exchange `shop.orders.placed`, and to every sink with a pattern that fits `shop.orders.placed`. At most 128 letters without
-    /// blanks, stars and slashes.
+    /// Creates a named event, whose payload is published unchanged.
+    ///
+    /// The name acts as the label: `placed` in the component `shop.orders` goes to the exchange
+    /// `shop.orders.placed` and to sinks with a matching pattern. It must have 1 to 128 characters
+    /// and no whitespace, `*` or `/`.
     pub fn named(name: impl Into<String>, payload: impl Serialize) -> Self {
         let name = name.into();
         if let Some(problem) = event_name_error(&name) {
-            return Self::from_content(Err(format!(
-                "the name of a message cannot be {name:?}: {problem}"
-            )));
+            return Self::from_content(Err(format!("invalid event name {name:?}: {problem}")));
         }
         let payload = bson::serialize_to_bson(&payload);
-        let payload = payload.map_err(|error| format!("the payload of {name}: {error}"));
+        let payload = payload.map_err(|error| format!("invalid payload of {name}: {error}"));
         Self::from_content(payload.map(|payload| {
             EventData::Named(NamedEvent {
                 name,
@@ -96,7 +97,7 @@ impl Event {
         }
     }
 
-    /// Which entity a message by name is about. Of a change, that is the `_id` of its state anyway.
+    /// Sets the entity id of a named event. Ignored for changes, which use the state's `_id`.
     pub fn key(mut self, key: impl Into<Bson>) -> Self {
         if let Ok(EventData::Named(named)) = &mut self.content {
             named.key = key.into();
@@ -104,7 +105,7 @@ impl Event {
         self
     }
 
-    /// With the input of the operation that made the change, for the labels to look at. A message by name has none.
+    /// Attaches the input of the operation for labels to use. Ignored for named events.
     pub fn input(mut self, input: impl Into<Bson>) -> Self {
         if let Ok(EventData::Change(change)) = &mut self.content {
             change.input = input.into();
@@ -112,7 +113,7 @@ impl Event {
         self
     }
 
-    /// With what the operation attached to the change, for the labels to look at. A message by name has none.
+    /// Attaches metadata about the change for labels to use. Ignored for named events.
     pub fn trailers(mut self, trailers: impl Into<Bson>) -> Self {
         if let Ok(EventData::Change(change)) = &mut self.content {
             change.trailers = trailers.into();
@@ -120,9 +121,10 @@ impl Event {
         self
     }
 
-    /// With a header that every message of it carries, to RabbitMQ and to all other sinks: a tenant, or `traceparent`, by which
-    /// consumers go on with the trace of this operation. A text, a number or a boolean; anything else is sent as its JSON, and null to nobody. One that
-    /// was there by the same name is replaced.
+    /// Sets a header, such as a tenant or `traceparent`, on every message of this event.
+    ///
+    /// Replaces any header with the same name. Null is omitted, and values other than strings,
+    /// numbers and booleans are sent as JSON.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bson>) -> Self {
         if let Ok(content) = &mut self.content {
             content.headers_mut().insert(name.into(), value.into());
@@ -130,9 +132,11 @@ impl Event {
         self
     }
 
-    /// Under this id, which says that it is the same event: where the row is there already, and holds the same event
-    /// whatever the order of its fields, nothing is written. For as long as the row is kept; see
-    /// [`Settings::retention`](crate::Settings::retention).
+    /// Sets the row id, which acts as an idempotency key while the row is
+    /// [retained](crate::Settings::retention).
+    ///
+    /// If the row exists with the same event, ignoring headers and field order, nothing is written.
+    /// If its event differs, emitting fails with [`Error::IdTaken`].
     pub fn id(self, id: RowId) -> Self {
         Self {
             id: Some(id),
@@ -140,9 +144,9 @@ impl Event {
         }
     }
 
-    /// To be published at this time and not before, by whoever delivers its lane then. At most an
-    /// [interval](crate::Settings::interval) later while all is well. Past, it is of no meaning. A sink to which the order of the
-    /// commits is kept is given it in that order, and does not wait.
+    /// Schedules delivery for `time`, normally within one [interval](crate::Settings::interval).
+    ///
+    /// A time in the past has no effect. Ordered sinks ignore the schedule and keep commit order.
     pub fn not_before(self, time: SystemTime) -> Self {
         Self {
             not_before: Some(time),
@@ -150,13 +154,12 @@ impl Event {
         }
     }
 
-    /// When it is due, in milliseconds since the epoch, where that is still to come.
+    /// Returns `not_before` in Unix milliseconds if it is in the future.
     pub(super) fn delayed_until(&self) -> Option<i64> {
         let since_epoch = self
             .not_before?
             .duration_since(SystemTime::UNIX_EPOCH)
             .ok()?;
-        // A later time than that does not come.
         let due_at = millis(since_epoch);
         (due_at > now_millis()).then_some(due_at)
     }
@@ -164,12 +167,11 @@ impl Event {
 
 fn to_document(subject: &str, value: impl Serialize) -> Result<Document, String> {
     bson::serialize_to_document(&value)
-        .map_err(|error| format!("{subject} is no document: {error}"))
+        .map_err(|error| format!("{subject} is not a document: {error}"))
 }
 
 impl Outbox {
-    /// What is there already of a row whose id the caller has chosen. Looked for first, since inserting it a second time
-    /// would abort the caller's transaction.
+    /// Looks up a caller-supplied id first, because a duplicate key would abort the transaction.
     pub(super) async fn find_duplicate(
         &self,
         session: &mut ClientSession,
@@ -181,7 +183,7 @@ impl Outbox {
             return Ok(None);
         };
         match decode(&stored) {
-            // The call that wrote it sees to its publication.
+            // The original writer publishes it.
             Ok(row) if is_same_event(&row.event, event) => Ok(Some(StagedRow {
                 row,
                 publish_now: false,
@@ -195,10 +197,9 @@ impl Outbox {
     }
 }
 
-/// Whatever the order of fields, in which writers differ. A number of another type is another value.
+/// Compares events, ignoring headers and field order. Numbers of different BSON types differ.
 fn is_same_event(a: &EventData, b: &EventData) -> bool {
     let encode = canonical::encode_without_headers;
-    // What BSON cannot hold is not stored.
     matches!((encode(a), encode(b)), (Ok(a), Ok(b)) if a == b)
 }
 
@@ -241,11 +242,11 @@ mod tests {
             "null": null, "list": [1, "a", { "deep": true }],
         };
         let Ok(EventData::Change(change)) = Event::created(&document).content else {
-            panic!("it is a change");
+            panic!("expected a change event");
         };
         assert_eq!(change.state, document);
         let Ok(EventData::Named(named)) = Event::named("placed", &document).content else {
-            panic!("it is a message by name");
+            panic!("expected a named event");
         };
         assert_eq!(named.payload, document.into());
     }
@@ -253,8 +254,8 @@ mod tests {
     #[test]
     fn invalid_event_reports_reason() {
         for (event, expected) in [
-            (Event::created(7), "the state is no document"),
-            (Event::named("order placed", 7), "it has a blank"),
+            (Event::created(7), "the state is not a document"),
+            (Event::named("order placed", 7), "invalid event name"),
         ] {
             let error = event.header("a", 1).content.unwrap_err();
             assert!(error.contains(expected), "{error}");

@@ -1,4 +1,4 @@
-//! A transaction of the caller's, which writes the rows of its events.
+//! Transactions that commit application writes together with outbox rows.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,55 +16,55 @@ use crate::{
     relay::standalone,
 };
 
-/// What the body of [`Outbox::transaction`] works with.
+/// The handle passed to the body of [`Outbox::transaction`].
 pub struct Transaction {
     outbox: Outbox,
     session: Session,
-    /// The ids of the rows, the same every time the body is repeated.
+    /// Reused when the body is retried, so that rows keep their ids.
     row_ids: Vec<RowId>,
-    /// How many rows this run of the body has emitted.
+    /// Events emitted in the current attempt.
     emitted: usize,
-    /// Whether it finishes a message of another row. The ceiling refuses none of its events, or that row would never leave.
+    /// Set for `consume_once` handlers, which must be able to emit for a full backlog to drain.
     pub(super) bypass_limit: bool,
-    /// With the outbox that publishes each.
     staged: Vec<(Outbox, StagedRow)>,
-    /// What is published inline, where no rows are kept.
+    /// Rows to publish inline on a standalone server.
     inline_rows: Vec<(Outbox, Row)>,
 }
 
 impl Transaction {
-    /// The driver's session; pass it to every operation that belongs to the transaction.
+    /// Returns the session, which must be passed to every operation in the transaction.
     pub fn session(&mut self) -> &mut ClientSession {
         &mut self.session
     }
 
-    /// The database of the outbox.
+    /// Returns the outbox's database.
     pub fn database(&self) -> &Database {
         &self.outbox.inner.database
     }
 
-    /// The collection of the entities.
+    /// Returns the component's entity collection.
     pub fn entities(&self) -> Collection<Document> {
         self.outbox.inner.entities.clone()
     }
 
-    /// Writes the row of `event` in this transaction. It is published once the commit has returned.
+    /// Writes `event` to the outbox in this transaction. It is published after the commit.
     ///
     /// # Errors
     ///
-    /// [`Error::TooLarge`], [`Error::Unencodable`] and [`Error::Ceiling`] before anything is sent; [`Error::Store`] after,
-    /// which the body must return for the transaction to be retried. [`Error::IdTaken`] if there is another event under the
-    /// id that was chosen. On a standalone server, [`Error::Unfit`] for an event that is to be published later.
+    /// - [`Error::TooLarge`], [`Error::Unencodable`] or [`Error::BacklogFull`] before the insert.
+    /// - [`Error::IdTaken`] if a different event has the same [id](Event::id).
+    /// - [`Error::Store`] if MongoDB fails. Return it from the body so that it can be retried.
+    /// - [`Error::Unsupported`] for a [scheduled](Event::not_before) event on a standalone server.
     pub async fn emit(&mut self, event: impl Into<Event>) -> Result<()> {
         let outbox = self.outbox.clone();
         self.emit_to(&outbox, event).await
     }
 
-    /// The same for an event of another component, whose outbox was opened with the same [`Client`](mongodb::Client).
+    /// Writes `event` to another outbox, which must use the same [`Client`](mongodb::Client).
     ///
     /// # Errors
     ///
-    /// As [`emit`](Self::emit).
+    /// See [`emit`](Self::emit).
     pub async fn emit_to(&mut self, outbox: &Outbox, event: impl Into<Event>) -> Result<()> {
         let event = event.into();
         let index = self.emitted;
@@ -81,7 +81,7 @@ impl Transaction {
                     .extend(staged.map(|staged| (outbox.clone(), staged)));
             }
             Mode::Inline { .. } if event.delayed_until().is_some() => {
-                let reason = "keeps no row that could be published later";
+                let reason = "stores no rows, so events cannot be scheduled";
                 return Err(Error::standalone(&outbox.inner.database, reason));
             }
             Mode::Inline { .. } => {
@@ -99,7 +99,6 @@ impl TransactionContext for Transaction {
         &mut self.session
     }
 
-    /// What an earlier run wrote is gone, and is held no longer.
     fn reset(&mut self) {
         self.staged.clear();
         self.emitted = 0;
@@ -107,16 +106,14 @@ impl TransactionContext for Transaction {
 }
 
 impl Outbox {
-    /// Runs `body` in a transaction and publishes the rows it emitted once the commit has returned.
+    /// Runs `body` in a transaction and publishes its events after the commit.
     ///
-    /// The body may be run several times, until it succeeds or the [time](crate::Settings::transaction_timeout) is over, so it must have no effects outside the transaction. Rows keep their ids when it is
-    /// repeated. The commit has majority write concern whatever the connection string says. On any error
-    /// the transaction is aborted explicitly; a panic of the body is passed on after that. Dropped before
-    /// it resolves, the transaction is aborted in the background, unless the commit was on its way.
+    /// The body may be retried until the [timeout](crate::Settings::transaction_timeout), so it
+    /// must have no side effects outside the transaction. Rows keep their ids across retries. The
+    /// commit always uses majority write concern. An error or panic aborts the transaction.
     ///
-    /// The body owns what it captures (`async move`): the compiler cannot yet see that the future of an
-    /// async closure that borrows its surroundings may move between threads, and refuses it within
-    /// `tokio::spawn` as "not general enough" (rust-lang/rust#96865).
+    /// Use an `async move` closure. One that borrows fails to compile inside `tokio::spawn` with
+    /// "not general enough" (rust-lang/rust#96865).
     ///
     /// The body may return any [error type](AsStdError) that converts from [`Error`]. It is retried
     /// after a transient error, such as a write conflict or an election, so a custom error should
@@ -127,7 +124,7 @@ impl Outbox {
     /// Create the collections that the body inserts into beforehand. Concurrent transactions that
     /// create the same collection conflict, and may time out on a busy server.
     ///
-    /// On a standalone server there are no transactions: the body runs once, and what it did stays done if it fails.
+    /// On a standalone server, the body runs once and is not rolled back if it fails.
     ///
     /// ```no_run
     /// # use bson::doc;
@@ -144,9 +141,12 @@ impl Outbox {
     ///
     /// # Errors
     ///
-    /// What the body returned; [`Error::Store`] if the transaction cannot be started or committed;
-    /// [`Error::OutcomeUnknown`] if the commit was repeated until the deadline without an answer;
-    /// on a standalone server [`Error::NotPublished`].
+    /// Returns the body's error, [`Error::Store`] if the transaction cannot start or commit,
+    /// [`Error::OutcomeUnknown`], or [`Error::NotPublished`] on a standalone server.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future aborts the transaction in the background, unless the commit was sent.
     pub async fn transaction<T, E, F, M>(&self, mut body: F) -> Result<T, E>
     where
         F: AsyncFnMut(&mut Transaction) -> Result<T, E>,
@@ -176,8 +176,7 @@ impl Outbox {
     }
 }
 
-/// Publishes these rows and waits until the sinks have all of their messages. One that fails keeps
-/// none of the others back; the first failure is told.
+/// Delivers all rows concurrently, waits for every result, and returns the first error.
 async fn publish_inline(rows: Vec<(Outbox, Row)>, timeout: Duration) -> Result<()> {
     let deadline = tokio::time::Instant::now() + timeout;
     let sends = rows.into_iter().map(|(outbox, row)| async move {

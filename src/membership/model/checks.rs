@@ -1,6 +1,6 @@
-//! The protocol as it is, against everything that may go wrong: never two owners, and always an owner soon after.
+//! Model checks of safety (no two owners) and liveness (bounded recovery).
 //!
-//! `SOAK=1` goes further, to two million states a run, and belongs in a release build.
+//! `SOAK=1` explores deeper scenarios. Run it in a release build.
 
 use super::super::Request;
 use super::explore::{Limits, Report, explore};
@@ -27,22 +27,21 @@ const ALL_FAULTS: &[Fault] = &[
     Drop,
 ];
 
-/// Beats until every lane has an owner, from any state, once nothing goes wrong any more.
+/// The maximum heartbeat intervals from the last fault until every lane has an owner.
 const MAX_RECOVERY: u32 = 8;
 
 #[derive(Clone, Copy)]
 pub struct Scenario {
     pub variant: Mutation,
     pub nodes: usize,
-    /// How many of them are settled members at the beginning; whoever is not may start at any moment, and whoever
-    /// crashed may start once more.
+    /// The size of the initial stable group. Other nodes start at any time. Each may restart once.
     pub members: u8,
     pub max_faults: u8,
     pub heartbeats: u32,
     pub faults: &'static [Fault],
     pub hints: bool,
     pub any_dump: bool,
-    /// Requests of which a copy is still on its way at the beginning.
+    /// Selects setup requests of which a duplicate stays in flight.
     pub duplicate: fn(&Request) -> bool,
     pub max_states: usize,
     pub sample_every: u64,
@@ -106,14 +105,14 @@ impl Scenario {
             .recovery
             .map(|steps| f64::from(steps) / f64::from(HEARTBEAT_TICKS));
         println!(
-            "{name}: {} states, depth {}, {:.1?}, all {}; slowest recovery {recovery:?} beats of {} tried",
+            "{name}: states={} depth={} elapsed={:.1?} complete={} max_recovery_heartbeats={recovery:?} sampled={}",
             report.states, report.depth, report.elapsed, report.complete, report.sampled
         );
         assert_eq!(report.violation, None, "two owners");
-        assert_eq!(report.stuck, None, "no owner in time");
+        assert_eq!(report.stuck, None, "lanes stayed unowned for too long");
         assert!(
             report.complete || soak(false, true),
-            "the run was cut short"
+            "exploration hit the state limit"
         );
     }
 }
@@ -128,37 +127,37 @@ fn soak<T>(short: T, long: T) -> T {
 
 #[test]
 fn one_instance_cold_start() {
-    Scenario::new(1, 0, 2, soak(5, 10), ALL_FAULTS).verify("one replica from nothing");
+    Scenario::new(1, 0, 2, soak(5, 10), ALL_FAULTS).verify("one instance, cold start");
 }
 
 #[test]
 fn two_instances_cold_start() {
-    Scenario::new(2, 0, soak(0, 1), soak(8, 6), ALL_FAULTS).verify("two replicas from nothing");
+    Scenario::new(2, 0, soak(0, 1), soak(8, 6), ALL_FAULTS).verify("two instances, cold start");
 }
 
 #[test]
 fn two_members_two_faults() {
-    Scenario::new(2, 2, 2, soak(3, 5), ALL_FAULTS).verify("two settled replicas, two troubles");
+    Scenario::new(2, 2, 2, soak(3, 5), ALL_FAULTS).verify("two members, two faults");
 }
 
 #[test]
 fn two_members_long_run() {
-    Scenario::new(2, 2, 1, soak(7, 12), ALL_FAULTS).verify("two settled replicas, one trouble");
+    Scenario::new(2, 2, 1, soak(7, 12), ALL_FAULTS).verify("two members, one fault");
 }
 
 #[test]
 fn second_instance_joins() {
-    Scenario::new(2, 1, soak(1, 2), soak(5, 4), ALL_FAULTS).verify("a second replica joins");
+    Scenario::new(2, 1, soak(1, 2), soak(5, 4), ALL_FAULTS).verify("a second instance joins");
 }
 
 #[test]
 fn three_members_one_fault() {
-    Scenario::new(3, 3, 1, soak(3, 5), ALL_FAULTS).verify("three settled replicas");
+    Scenario::new(3, 3, 1, soak(3, 5), ALL_FAULTS).verify("three members");
 }
 
 #[test]
 fn third_instance_joins() {
-    Scenario::new(3, 2, soak(0, 1), soak(6, 3), ALL_FAULTS).verify("a third replica joins");
+    Scenario::new(3, 2, soak(0, 1), soak(6, 3), ALL_FAULTS).verify("a third instance joins");
 }
 
 #[test]
@@ -167,24 +166,24 @@ fn change_notifications() {
         hints: true,
         ..Scenario::new(2, 2, 1, soak(3, 6), ALL_FAULTS)
     };
-    scenario.verify("two settled replicas with hints");
+    scenario.verify("two members with hints");
 }
 
 #[test]
 fn routes_change() {
     Scenario::new(2, 2, 2, soak(4, 8), &[Withdraw, Delay, Crash])
-        .verify("two replicas, routes withdrawn");
+        .verify("two instances, routes withdrawn");
 }
 
 #[test]
 fn restored_backup() {
-    Scenario::new(2, 2, 2, soak(3, 6), &[Pause, Restore]).verify("two replicas, an older document");
+    Scenario::new(2, 2, 2, soak(3, 6), &[Pause, Restore]).verify("two instances, restored backup");
 }
 
 #[test]
 fn restored_backup_after_join() {
     Scenario::new(2, 1, soak(1, 2), soak(4, 5), &[Pause, Restore, LateReply])
-        .verify("a join, an older document");
+        .verify("a join, restored backup");
 }
 
 #[test]
@@ -193,5 +192,5 @@ fn replayed_acks_after_drop() {
         duplicate: |request| matches!(request, Request::Create(_) | Request::Ack { .. }),
         ..Scenario::new(3, 2, 1, soak(2, 4), &[Drop])
     };
-    scenario.verify("copies of old acks, and a drop");
+    scenario.verify("replayed acks after a drop");
 }

@@ -1,4 +1,4 @@
-//! Breadth first over every world within reach of the rules.
+//! Breadth-first search of all reachable states.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
@@ -10,20 +10,20 @@ pub struct Report {
     pub states: usize,
     pub depth: usize,
     pub elapsed: Duration,
-    /// Everything within the rules was seen.
+    /// Whether every reachable state was visited.
     pub complete: bool,
-    /// The shortest way to two owners.
+    /// The shortest trace that leads to two owners.
     pub violation: Option<Vec<Action>>,
-    /// The most half beats any sampled state needed until every lane was owned; none when one was not in the bound.
+    /// The longest recovery of any sampled state, in ticks, or `None` if one exceeded the bound.
     pub recovery: Option<u32>,
-    /// The way to a state that did not recover.
+    /// A trace to a state that did not recover.
     pub stuck: Option<Vec<Action>>,
     pub sampled: usize,
 }
 
 pub struct Limits {
     pub max_states: usize,
-    /// Check the recovery of one state in so many; 0: of none.
+    /// Checks recovery from one in this many states. Zero disables the check.
     pub sample_every: u64,
     pub max_recovery: u32,
 }
@@ -105,7 +105,7 @@ fn fingerprint(world: &World) -> u64 {
     hasher.finish()
 }
 
-/// A quick hash; a million states in 64 bits do not meet.
+/// A fast 64-bit hash. Collisions are negligible for a few million states.
 struct FastHasher(u64);
 
 impl FastHasher {
@@ -150,7 +150,7 @@ impl Hasher for FastHasher {
     }
 }
 
-/// The set holds prints: they are hashed already.
+/// Passes through state fingerprints, which are already hashes.
 #[derive(Default)]
 struct IdentityHasher(u64);
 

@@ -1,4 +1,4 @@
-//! One process: the protocol, and a host that works on whatever it owns for as long as it may.
+//! A modelled process: the protocol, and a worst-case host that uses every lane as long as it may.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use super::super::{Input, Output, Protocol, Response, Route, Routes, Timing};
 use super::store::{Envelope, Mutation, mutate_request, mutate_response};
 use crate::model::lane::LANES;
 
-/// Lanes as bits, per route.
+/// A lane bitmask per route.
 pub type Lanes = Vec<(Route, u128)>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Instance {
     pub protocol: Protocol,
-    /// Everything handed out and not let go since the host last stood down.
+    /// The lanes used since the last drain.
     held_lanes: Lanes,
-    /// An order to stand down that the host has not carried out yet.
+    /// The id of the pending revocation.
     pub draining: Option<u64>,
     mutation: Mutation,
 }
@@ -43,7 +43,7 @@ impl Instance {
         }
     }
 
-    /// One step, and what the host does at once about it; what is to be sent is returned.
+    /// Steps the protocol, applies its outputs, and returns the request to send.
     pub fn step(&mut self, now: BootInstant, input: Input) -> Option<SentRequest> {
         let mut sent = None;
         let mut inputs = vec![self.mutate_input(input)];
@@ -125,7 +125,7 @@ impl Instance {
         self.draining = None;
     }
 
-    /// The host hands over something in every lane it owns, at every chance it gets.
+    /// Starts work in every owned lane.
     fn work(&mut self, now: BootInstant) {
         for (route, lanes) in self.owned(now) {
             match self.held_lanes.iter_mut().find(|(held, _)| *held == route) {
@@ -135,7 +135,7 @@ impl Instance {
         }
     }
 
-    /// What it may start at this moment.
+    /// Returns the lanes in which a send may start at `now`.
     pub fn owned(&self, now: BootInstant) -> Lanes {
         let Ok(ownership) = self.protocol.assignment() else {
             return Vec::new();
@@ -155,7 +155,7 @@ impl Instance {
             .collect()
     }
 
-    /// What it may have in flight at this moment: let go, or cut by the clock, whichever came first.
+    /// Returns the lanes that may have work in flight at `now`: neither drained nor aborted.
     pub fn held(&self, now: BootInstant) -> Lanes {
         let ignores_deadline =
             self.mutation == Mutation::IgnoreDeadline && self.protocol.assignment().is_ok();
@@ -191,7 +191,7 @@ impl Instance {
     }
 }
 
-/// The same lane of one route in two hands.
+/// Returns a route on which two instances hold the same lane.
 pub fn find_overlap<'a>(holdings: impl Iterator<Item = Lanes> + 'a) -> Option<Route> {
     let mut merged: Lanes = Vec::new();
     for (route, lanes) in holdings.flatten() {
@@ -204,7 +204,7 @@ pub fn find_overlap<'a>(holdings: impl Iterator<Item = Lanes> + 'a) -> Option<Ro
     None
 }
 
-/// Every lane of every route in somebody's hand.
+/// Returns `true` if every lane of every route is held.
 pub fn covers_all<'a>(routes: &Routes, holdings: impl Iterator<Item = Lanes> + 'a) -> bool {
     let merged: Vec<(Route, u128)> = holdings.flatten().collect();
     routes.iter().all(|route| {

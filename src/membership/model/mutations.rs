@@ -1,4 +1,4 @@
-//! What each rule is for: without it, two owners.
+//! Mutation tests: removing a protocol rule must lead to two owners.
 
 use super::super::Request;
 use super::checks::Scenario;
@@ -6,7 +6,7 @@ use super::store::Mutation;
 use super::world::Fault::{Delay, StaleReply};
 use super::world::Fault::{Drop, Duplicate, Leave, Pause, Restore, SlowDrain};
 
-/// Finds the two owners, and finds none where nothing is broken.
+/// Asserts that the scenario finds a violation with the mutation, and none without it.
 fn assert_caught(mutation: Mutation, scenario: Scenario) {
     let scenario = Scenario {
         sample_every: 0,
@@ -19,7 +19,7 @@ fn assert_caught(mutation: Mutation, scenario: Scenario) {
     .explore();
     assert_eq!(
         baseline.violation, None,
-        "the sound protocol is broken here too"
+        "the unmodified protocol also fails this scenario"
     );
     let report = Scenario {
         variant: mutation,
@@ -28,7 +28,7 @@ fn assert_caught(mutation: Mutation, scenario: Scenario) {
     .explore();
     let steps = report.violation.as_ref().map(Vec::len);
     println!(
-        "{mutation:?}: caught after {} states in {:.1?}, {steps:?} steps: {:?} (sound: {} states, all {})",
+        "{mutation:?}: caught after {} states in {:.1?}, {steps:?} steps: {:?} (baseline: {} states, complete={})",
         report.states, report.elapsed, report.violation, baseline.states, baseline.complete
     );
     assert!(report.violation.is_some(), "{mutation:?} was not caught");
@@ -100,8 +100,7 @@ fn catches_ignored_deadline() {
     );
 }
 
-/// Two documents that count alike: A and B own by one, it is dropped, a copy of A's creation makes the other, C joins
-/// it as B had joined the first, and a copy of A's old ack says there that A has stood down for C.
+/// After a drop, duplicates of A's create and ack stabilise a new epoch 2 while B owns the old one.
 #[test]
 fn catches_epoch_without_nonce() {
     let duplicate = |request: &Request| matches!(request, Request::Create(_) | Request::Ack { .. });
@@ -114,8 +113,7 @@ fn catches_epoch_without_nonce() {
     );
 }
 
-/// The protocol as it was at first: A pauses, a dump is taken, B evicts A and owns everything, the dump is restored, A wakes and
-/// finds the very epoch it owned.
+/// A pauses and B evicts it. A backup is restored, and A wakes to find its old epoch stable.
 #[test]
 fn catches_ignored_lease_expiry() {
     assert_caught(
@@ -145,8 +143,7 @@ fn catches_short_lease() {
     assert_caught(Mutation::ShortLease, Scenario::new(2, 2, 1, 6, &[Pause]));
 }
 
-/// Not promised, and here to say so: a dump in which everybody had fallen silent, restored after all of them were
-/// replaced, has no member left that knows better.
+/// Demonstrates a documented limitation: no member of the backup is left to detect the rollback.
 #[test]
 fn restore_without_surviving_member_is_unsafe() {
     let report = Scenario {
@@ -161,6 +158,6 @@ fn restore_without_surviving_member_is_unsafe() {
     );
     assert!(
         report.violation.is_some(),
-        "then it is covered after all: say so in the essay"
+        "this case is now safe; update \"Not covered\" in src/membership.rs"
     );
 }

@@ -1,5 +1,4 @@
-//! Long random histories of many replicas in real-valued time: clocks of unequal speed, every message with a delay
-//! of its own.
+//! Randomised simulation of large groups, with clock drift and per-message delays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,30 +11,29 @@ use super::store::{Envelope, Mutation, apply, apply_stale, has_survivor};
 
 pub const HEARTBEAT: Duration = Duration::from_secs(2);
 
-/// What befalls the group; the index picks a seat, whatever sits there.
+/// An injected event. The index selects a node.
 #[derive(Clone, Copy, Debug)]
 pub enum Event {
     Start(usize),
     Crash(usize),
     Leave(usize),
     Pause(usize, Duration),
-    /// The store is out of reach for one.
+    /// Partitions one node from the store.
     Isolate(usize, Duration),
     /// There is no primary.
     Down(Duration),
     Drop,
     Dump,
     Restore,
-    /// Serves the routes of this bit set from now on.
+    /// Sets the node's routes from a bitmask.
     SetRoutes(usize, u8),
-    /// Its clock jumped.
     ClockJump(usize),
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct FaultRates {
-    /// Of a thousand messages: lost, doubled, slow (up to three seconds), answered with an error although applied,
-    /// applied by a primary that loses it again.
+    /// Fault rates per thousand messages: lost, duplicated, delayed by up to 3 s, applied but
+    /// reported as failed, and applied by a stale primary that rolls it back.
     pub lost: u64,
     pub duplicated: u64,
     pub slow: u64,
@@ -51,14 +49,14 @@ pub const NO_FAULTS: FaultRates = FaultRates {
     stale: 0,
 };
 
-/// Who sits or sat in a seat: its replica after so many starts.
+/// Identifies one process by its node and restart count.
 #[derive(Clone, Copy)]
 struct Process {
     node: usize,
     generation: u32,
 }
 
-/// What happens some time later. Requests and their replies go by their number, drains by that of the order.
+/// A future event. Requests and replies carry a request id, drains a revocation id.
 enum Scheduled {
     Wake(Process, BootInstant),
     Request(Process, u64, Box<Envelope>),
@@ -70,7 +68,7 @@ enum Scheduled {
 struct Node {
     instance: Option<Instance>,
     generation: u32,
-    /// This clock: `offset + rate * now`.
+    /// The node's clock reads `offset + rate * now`.
     offset: Duration,
     rate: f64,
     paused_until: Duration,
@@ -88,10 +86,9 @@ pub struct Sim {
     dump: Option<(Duration, Option<GroupState>)>,
     down_until: Duration,
     nodes: Vec<Node>,
-    /// By when it happens; at one time, in the order in which it was put there.
+    /// Ordered by time, then by insertion.
     queue: BTreeMap<(Duration, u64), Scheduled>,
     sequence: u64,
-    /// The longest a host takes to stand down.
     pub max_drain_ms: u64,
     pub events: usize,
 }
@@ -125,7 +122,7 @@ impl Sim {
         }
     }
 
-    /// Runs until then; the lane that got two owners on the way.
+    /// Runs until `until`. Fails if a lane ever has two owners.
     pub fn run(&mut self, until: Duration) -> Result<(), String> {
         while let Some(next) = self.queue.first_entry()
             && next.key().0 <= until
@@ -175,7 +172,7 @@ impl Sim {
         }
     }
 
-    /// As in the essay: older than a lease, and somebody in it still is there.
+    /// Restores the backup if it is older than one lease and has a surviving member.
     fn restore(&mut self) {
         let Some((at, Some(dump))) = &self.dump else {
             return;
@@ -207,7 +204,7 @@ impl Sim {
         self.send_input(i, Input::Tick);
     }
 
-    /// An input to a process that may be asleep: then it has to be lost, which only ever happens to events here.
+    /// Delivers an input, or drops it if the process is paused.
     fn send_input(&mut self, i: usize, input: Input) {
         if self.nodes[i].paused_until <= self.now {
             self.step(i, |instance, at| instance.step(at, input));
@@ -305,7 +302,7 @@ impl Sim {
         }
         match event {
             Scheduled::Wake(Process { node, .. }, at) => {
-                // Only the last wake a replica asked for counts.
+                // Ignore superseded timers.
                 if self.nodes[node]
                     .instance
                     .as_ref()
@@ -366,7 +363,7 @@ impl Sim {
         }
     }
 
-    /// From here on nothing goes wrong: beats until every lane of every route that is served has an owner.
+    /// Stops all faults and returns the heartbeat intervals until every served lane has an owner.
     pub fn recover(&mut self, heartbeats: u32) -> Result<f64, String> {
         self.faults = NO_FAULTS;
         self.down_until = self.now;
@@ -383,7 +380,7 @@ impl Sim {
             self.run(self.now + HEARTBEAT / 10)?;
         }
         Err(format!(
-            "not whole after {heartbeats} beats: {:#?}",
+            "lanes still unowned after {heartbeats} heartbeats: {:#?}",
             self.doc
         ))
     }
@@ -415,7 +412,7 @@ impl Sim {
         )
     }
 
-    /// Owners, spares, and requests sent so far.
+    /// Returns the numbers of owners, spares and requests sent.
     pub fn stats(&self) -> (usize, usize, usize) {
         let count_where = |predicate: fn(&Assignment) -> bool| {
             self.live()
@@ -429,7 +426,7 @@ impl Sim {
         )
     }
 
-    /// The most and the least lanes of a route that an owner has.
+    /// Returns the largest and smallest number of lanes per owner of a route.
     pub fn share_range(&self) -> (u32, u32) {
         let lanes = |(node, instance): (&Node, &Instance)| {
             instance
@@ -458,7 +455,7 @@ fn routes_from_bits(bits: u8) -> Routes {
     )
 }
 
-/// Chance that a seed repeats.
+/// A deterministic random number generator.
 struct Rng(u64);
 
 impl Rng {
@@ -477,7 +474,7 @@ impl Rng {
         self.below(1000) < per_mille
     }
 
-    /// Mostly short, at times up to `most` milliseconds.
+    /// Returns a random duration of up to `max_ms`, skewed towards zero.
     fn skewed(&mut self, max_ms: u64) -> Duration {
         let fraction = self.below(1000) as f64 / 1000.0;
         Duration::from_secs_f64(fraction.powi(4) * max_ms as f64 / 1000.0)

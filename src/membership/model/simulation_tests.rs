@@ -76,7 +76,7 @@ fn runner(cases: u32, shrinks: u32) -> TestRunner {
     TestRunner::new(config)
 }
 
-/// `CASES` says how many.
+/// Set `CASES` to override the number of histories.
 #[test]
 fn random_histories() {
     let default_cases = if std::env::var_os("SOAK").is_some() {
@@ -97,11 +97,11 @@ fn random_histories() {
         Ok(())
     });
     let (max, steps) = worst.get();
-    println!("{cases} histories, {steps} events, slowest recovery {max} beats");
+    println!("{cases} histories, {steps} events, slowest recovery {max} heartbeats");
     result.unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// The histories are rough enough to tell.
+/// Checks that the random histories are harsh enough to catch protocol mutations.
 #[test]
 fn random_histories_catch_mutations() {
     for mutation in [
@@ -146,14 +146,14 @@ fn scales_to_140_instances() {
     assert_eq!((owners, spares), (128, 12));
     run(&mut sim, 10);
     let writes = sim.stats().2 - before;
-    println!("140 replicas wrote {writes} times in 10 beats");
+    println!("140 instances wrote {writes} times in 10 heartbeats");
     (2..140).for_each(|i| sim.inject(Event::Leave(i)));
     run(&mut sim, 15);
     println!("2: {:?}, events {}", sim.stats(), sim.events);
     assert!(sim.is_covered());
 }
 
-/// A group of that many in which nothing is in flight when it has to stand down.
+/// Returns a stable group whose members drain instantly.
 fn stable_group(nodes: usize, members: usize, seed: u64) -> Sim {
     let mut sim = Sim::new(nodes, seed, NO_FAULTS, Mutation::Correct);
     sim.max_drain_ms = 5;
@@ -164,7 +164,7 @@ fn stable_group(nodes: usize, members: usize, seed: u64) -> Sim {
     sim
 }
 
-/// Seconds from now on until every lane is owned, after it was not; none when it always was.
+/// Returns the seconds until all lanes are owned again, or zero if there was no gap.
 fn unowned_seconds(sim: &mut Sim) -> f64 {
     let from = sim.now;
     let mut last = from;
@@ -199,7 +199,7 @@ fn takeover_time_is_bounded() {
         "slowest of 30: join {join:.2} s, leave {leave:.2} s, crash {crash:.2} s, drop {dropped:.2} s"
     );
     assert!(join < 1.0 && leave < 1.0);
-    // A lease by the slower clock, a beat, and what a few round trips take.
+    // One lease on the slowest clock, plus one heartbeat and a few round trips.
     assert!(crash < 4.3 * heartbeat);
     assert!(dropped < 6.0 * heartbeat);
 }
@@ -217,7 +217,7 @@ fn election_evicts_no_member() {
             max = max.max(unowned_seconds(&mut sim));
             assert_eq!(sim.members(), before, "evicted after {duration} s");
         }
-        println!("an election of {duration} s: whole again within {max:.2} s");
+        println!("an election of {duration} s: recovered within {max:.2} s");
         assert!(max < 2.0 * HEARTBEAT.as_secs_f64());
     }
 }

@@ -1,40 +1,40 @@
-//! The store the model believes in: `request.rs` taken literally, and every way of getting it wrong.
+//! An in-memory store that implements `request.rs`, with optional protocol mutations.
 
 use std::time::Duration;
 
 use super::super::{Epoch, GroupState, Member, Request, Response, Routes, UniqueId};
 
-/// What is broken, on purpose. Each has an execution with two owners, and a test that finds it.
+/// A deliberate protocol bug. Each has a test that finds two owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mutation {
     Correct,
-    /// A reply passes for one in which every member has seen the epoch.
+    /// Members do not wait for their peers to acknowledge an epoch.
     NoWaitForAcks,
-    /// An eviction does not look at the beat, and a lapse is forgotten: renewing after one covers for the beat.
+    /// Eviction ignores the heartbeat counter. Also disables renewal, which would mask the bug.
     EvictUnconditionally,
-    /// An ack sets whatever epoch the document has.
+    /// An ack applies to the current epoch instead of the one it names.
     AckCurrent,
-    /// A beat that finds no member puts one there.
+    /// A heartbeat inserts its member if it is missing.
     HeartbeatUpserts,
-    /// What a primary shows before a majority has it passes for written.
+    /// Writes count as successful without a majority.
     Unacknowledged,
-    /// A beat writes the value it counted to itself.
+    /// A heartbeat sets the counter instead of incrementing it.
     AbsoluteHeartbeat,
-    /// A creation sets `seen`.
+    /// Creating the group also sets `ackedEpoch`.
     CreatorAcks,
-    /// A creator does not wait.
+    /// The creator acknowledges without waiting one lease.
     CreatorSkipsWait,
-    /// The host asks what it was last told and not what time it is.
+    /// The host uses its last assignment without checking the deadline.
     IgnoreDeadline,
-    /// Epochs are numbers only.
+    /// Epochs are compared by number only.
     NoNonce,
-    /// The epoch one lapsed in is taken up again, however long ago.
+    /// A member resumes its epoch after an expiry instead of renewing it.
     IgnoreExpiry,
-    /// The own beat may go back.
+    /// A member accepts a regression of its own heartbeat counter.
     HeartbeatRegresses,
-    /// The host says "drained" and is not.
+    /// The host reports `Drained` while work is still in flight.
     DrainedTooEarly,
-    /// Others evict at the moment in which the owner stops, and not a beat later.
+    /// Peers evict as soon as the owner stops sending, without the safety margin.
     ShortLease,
 }
 
@@ -47,11 +47,11 @@ impl Mutation {
     }
 }
 
-/// A request on its way.
+/// An in-flight request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Envelope {
     pub request: Request,
-    /// For `AbsoluteBeat`: what the sender believes its next beat to be.
+    /// The counter value that [`Mutation::AbsoluteHeartbeat`] writes.
     pub next_heartbeat: u64,
     pub routes: Routes,
 }
@@ -83,7 +83,7 @@ pub fn apply(stored: &mut Option<GroupState>, envelope: &Envelope, mutation: Mut
     }
 }
 
-/// What a primary answers that has lost its majority: it applies the request, shows that, and loses it again.
+/// Returns the reply of a stale primary, which applies the request and later rolls it back.
 pub fn apply_stale(
     stored: &Option<GroupState>,
     envelope: &Envelope,
@@ -96,7 +96,7 @@ pub fn apply_stale(
     }
 }
 
-/// Whether somebody who is in the dump still is in the document. Where one of the two is missing, nobody is missed.
+/// Returns `true` if the backup and the document share a member, or either does not exist.
 pub fn has_survivor(dump: Option<&GroupState>, document: Option<&GroupState>) -> bool {
     let (Some(dump), Some(document)) = (dump, document) else {
         return true;
@@ -207,7 +207,7 @@ fn remove(document: &mut GroupState, id: &UniqueId, nonce: &UniqueId) {
     document.epoch = document.epoch.successor(nonce.clone());
 }
 
-/// What a broken replica makes of its own request before it leaves.
+/// Applies the mutation to an outgoing request.
 pub fn mutate_request(mut request: Request, mutation: Mutation) -> Request {
     if mutation == Mutation::NoNonce
         && let Request::Create(GroupState {
@@ -224,7 +224,7 @@ pub fn mutate_request(mut request: Request, mutation: Mutation) -> Request {
     request
 }
 
-/// What a broken replica reads into a reply.
+/// Applies the mutation to an incoming response.
 pub fn mutate_response(response: Response, me: Option<&Member>, mutation: Mutation) -> Response {
     let Response::Written(mut document) = response else {
         return response;
@@ -236,7 +236,7 @@ pub fn mutate_response(response: Response, me: Option<&Member>, mutation: Mutati
             Mutation::CreatorSkipsWait if member.acked_epoch.is_none() => {
                 member.acked_epoch = Some(Epoch {
                     number: 0,
-                    nonce: "hurry".into(),
+                    nonce: "placeholder".into(),
                 });
             }
             Mutation::HeartbeatRegresses if me.is_some_and(|me| me.id == member.id) => {

@@ -1,8 +1,7 @@
-//! A few replicas, one store and the network between them, in steps of half a beat.
+//! The model checker's state: a few instances, a store and a network, in ticks of half a heartbeat.
 //!
-//! What goes well is free and at once; what goes wrong (a request held back, doubled or answered by a stale primary,
-//! a reply held back, a pause, a crash, a dropped document ...) costs one of a few troubles. Whatever was held back
-//! may arrive at any later moment, or never, for nothing. All orders of what is free are explored.
+//! Normal actions take no time, and all their interleavings are explored. Each fault uses one unit
+//! of a small budget. A delayed message may arrive at any later time, or never.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,7 +29,7 @@ pub struct World {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Node {
     pub instance: Option<Rc<Instance>>,
-    /// How many processes have sat here, and how many still may.
+    /// The number of processes started on this node so far.
     starts: u8,
     starts_left: u8,
     paused: bool,
@@ -56,7 +55,7 @@ enum Payload {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Start(u8),
-    /// The request is applied and answered; a reply held back arrives.
+    /// Applies and answers a request, or delivers a delayed reply.
     Deliver(u8),
     Drain(u8),
     Notify(u8),
@@ -64,23 +63,22 @@ pub enum Action {
     Elect,
     Advance,
     Dump,
-    /// With the index of the request or of the seat that it befalls; 0 for those that befall the store.
+    /// Holds the index of the affected message or node, or 0 for store faults.
     Fault(Fault, u8),
 }
 
-/// What a run may meet.
+/// The parameters of one exploration.
 #[derive(Clone, Debug)]
 pub struct Rules {
     pub variant: Mutation,
     pub timing: Timing,
     pub routes: Routes,
-    /// What `Withdraw` leaves of the routes.
+    /// The routes that remain after [`Fault::Withdraw`].
     pub reduced_routes: Routes,
     pub until: u32,
     pub hints: bool,
-    /// Also restore a dump of whose members none is left in the document. Not covered by the protocol.
+    /// Also restores backups without a surviving member, which the protocol does not tolerate.
     pub any_dump: bool,
-    /// Which troubles there are.
     pub faults: &'static [Fault],
 }
 
@@ -130,7 +128,6 @@ impl World {
         0..u8::try_from(self.nodes.len()).unwrap_or(u8::MAX)
     }
 
-    /// A request not yet applied, or a reply whose reader can read.
     fn can_deliver(&self, message: &Message) -> bool {
         let node = &self.nodes[usize::from(message.node)];
         match message.payload {
@@ -362,7 +359,7 @@ impl World {
         }
     }
 
-    /// Nothing when nobody is left to read the answer.
+    /// Applies a request. Returns `None` if its sender has exited.
     fn apply(&mut self, message: &Message, rules: &Rules) -> Option<Response> {
         let Payload::Request(envelope) = &message.payload else {
             return None;
@@ -439,7 +436,7 @@ impl World {
         }
     }
 
-    // ---- the laws
+    // Invariants
 
     fn instances(&self) -> impl Iterator<Item = &Instance> {
         self.nodes
@@ -452,12 +449,12 @@ impl World {
             .map(|instance| instance.held(self.moment()))
     }
 
-    /// A lane in two hands, in flight or to be started.
+    /// Returns `true` if two instances hold the same lane, which violates safety.
     pub fn has_overlap(&self) -> bool {
         find_overlap(self.held()).is_some()
     }
 
-    /// Every lane is owned by somebody.
+    /// Returns `true` if every lane has an owner.
     pub fn is_covered(&self, routes: &Routes) -> bool {
         covers_all(
             routes,
@@ -466,8 +463,8 @@ impl World {
         )
     }
 
-    /// From here on nothing goes wrong any more: after how many half beats is every lane owned? None when not within
-    /// `bound`, or when nobody is left to own any.
+    /// Returns the fault-free ticks until every lane is owned or no instance remains. Returns
+    /// `None` on a safety violation or after `max_ticks`.
     pub fn recovery_time(&self, rules: &Rules, max_ticks: u32) -> Option<u32> {
         let mut world = self.clone();
         world.fault_budget = 0;
@@ -500,8 +497,8 @@ impl World {
         None
     }
 
-    /// Lets everything go well until every lane is owned and nothing is on its way: a state to start from. Of the
-    /// requests that `double` picks a copy stays behind.
+    /// Starts `count` instances and runs without faults until every lane is owned. Requests that
+    /// match `duplicate` leave a delayed copy in flight.
     pub fn stabilize(mut self, count: u8, rules: &Rules, duplicate: fn(&Request) -> bool) -> World {
         let fault_budget = std::mem::replace(&mut self.fault_budget, u8::MAX);
         let rules = Rules {
@@ -525,7 +522,7 @@ impl World {
         }
         assert!(
             self.is_covered(&rules.routes),
-            "a fault-free group does not settle: {self:#?}"
+            "a fault-free group did not stabilise: {self:#?}"
         );
         self.fault_budget = fault_budget;
         self
@@ -535,7 +532,7 @@ impl World {
         matches!(&self.messages[usize::from(i)].payload, Payload::Request(envelope) if duplicate(&envelope.request))
     }
 
-    /// What happens at once when nothing goes wrong.
+    /// Returns the next action that needs neither a fault nor the passing of time.
     fn next_action(&self) -> Option<Action> {
         let ready = |message: &Message| !message.delayed && self.can_deliver(message);
         let message = self
@@ -551,7 +548,7 @@ impl World {
     }
 }
 
-/// What a look at the document calls news: not a beat.
+/// Returns the parts of the document whose change triggers a hint. Heartbeats are excluded.
 pub fn change_key(
     document: &GroupState,
 ) -> (super::super::Epoch, Vec<Option<super::super::Epoch>>) {

@@ -36,7 +36,6 @@ pub(crate) const KEYS: [&str; 23] = [
     "config",
 ];
 
-/// Returns the name of the variable that sets `key`.
 pub(crate) fn var_name(key: &str) -> String {
     match key {
         "heartbeat" => "TOA_ATOMICITY_INTERVAL".to_owned(),
@@ -44,7 +43,6 @@ pub(crate) fn var_name(key: &str) -> String {
     }
 }
 
-/// Returns the key that the variable `name` sets.
 pub(crate) fn key_for_var(name: &str) -> Option<&'static str> {
     KEYS.into_iter().find(|key| var_name(key) == name)
 }

@@ -18,7 +18,6 @@ pub(crate) struct Layer {
     pub(crate) origins: HashMap<String, Origin>,
 }
 
-/// Where a value was set.
 pub(crate) struct Origin {
     /// The key, variable or flag as the user wrote it.
     pub(crate) name: String,
@@ -93,7 +92,6 @@ impl Layer {
         }
     }
 
-    /// Builds an error for the setting at `path`, named as the user wrote it.
     pub(crate) fn error(&self, path: &str, value: &str, problem: impl Into<String>) -> Error {
         let name = self.origins.get(path).map_or(path, |origin| &origin.name);
         Error::setting(name, self.location(path), mask_uris(value), problem)
@@ -115,7 +113,6 @@ impl Layer {
     }
 }
 
-/// Joins two key paths, either of which may be empty.
 pub(crate) fn join(table: &str, key: &str) -> String {
     format!("{table}.{key}").trim_matches('.').to_owned()
 }
@@ -148,7 +145,6 @@ fn describe(error: ConfigError) -> (String, String) {
     }
 }
 
-/// Describes an unknown setting, suggesting the closest `known` name if there is one.
 pub(crate) fn unknown_name<S: Borrow<str>>(name: &str, known: &[S]) -> String {
     let distance = |known: &&str| strsim::damerau_levenshtein(known, name);
     match known.iter().map(S::borrow).min_by_key(distance) {

@@ -1,7 +1,6 @@
 //! Masks credentials in connection strings.
 
-/// The parameters whose values are shown. Of all others, those that hold passwords and tokens among
-/// them, only the names are.
+/// Query parameters that are safe to show. All other values are masked.
 const SAFE_PARAMS: [&str; 12] = [
     "appName",
     "authMechanism",
@@ -17,12 +16,12 @@ const SAFE_PARAMS: [&str; 12] = [
     "heartbeat",
 ];
 
-/// `text` with every URI in it bereft of credentials: `mongodb://…@host/tea?replicaSet=rs0`.
+/// Masks the credentials of every URI in `text`, as in `mongodb://…@host/shop?replicaSet=rs0`.
 pub(crate) fn mask_uris(text: &str) -> String {
     let mut uris: Vec<String> = Vec::new();
     for word in text.split(' ') {
         match uris.last_mut() {
-            // A password may have a space that nobody encoded.
+            // A password can contain an unescaped space.
             Some(uri) if !word.contains("://") => *uri = format!("{uri} {word}"),
             _ => uris.push(word.to_owned()),
         }
@@ -35,7 +34,7 @@ fn mask_uri(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else {
         return text.to_owned();
     };
-    // The last one counts: a password with an @ that nobody encoded must not be shown in part.
+    // Split at the last `@`, because a password can contain an unescaped one.
     let (credentials, rest) = match rest.rsplit_once('@') {
         Some((_, rest)) => ("…@", rest),
         None => ("", rest),

@@ -1,9 +1,9 @@
-//! Replicas that settle the same rows at random, with the real settler and a real server.
+//! Randomized test of several completers that update the same rows on a real server.
 //!
-//! Their updates arrive late, some long after the registry was read, and some twice. Sinks accept, fail and reject; operators replay
-//! and discard; a sink is registered while rows are written. At the end each row is held against what the sinks were really given.
+//! Updates are delayed and duplicated, sinks fail, operators replay and discard, and a new sink
+//! registers midway. Each row is then compared with what the sinks accepted.
 //!
-//! `STORM=60 SEED=7 cargo test --lib storm -- --nocapture` runs for a minute, with another order of things.
+//! For a longer run: `STORM=60 SEED=7 cargo test --lib concurrent_completions -- --nocapture`.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -34,28 +34,26 @@ use crate::{
 const COLLECTION: &str = "pots_outbox";
 const INSTANCES: u64 = 5;
 
-/// What is wrong on purpose, to see that the test finds it.
+/// A deliberately injected bug that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Defect {
     None,
-    /// The server does not ask when the registry was read.
+    /// The server does not check the age of the registry snapshot.
     NoTimeCheck,
-    /// A failure counts whatever attempt the route is at.
+    /// A failure is recorded even if it belongs to an earlier attempt.
     NoAttempts,
 }
 
-/// What happened, by the sinks and operators themselves.
+/// The ground truth, as recorded by the sinks and operators.
 #[derive(Default)]
 struct History {
     accepted: HashSet<(String, RouteId)>,
     discarded: HashSet<(String, RouteId)>,
-    /// When each attempt began.
+    /// The start time of each attempt, by attempt number.
     started: HashMap<u64, Instant>,
-    /// When each row and route was replayed last.
     replayed: HashMap<(String, RouteId), Instant>,
-    /// When each row was written.
     inserted: Vec<(String, Instant)>,
-    /// From when on every row owes the new route.
+    /// Rows inserted after this time must reach the new sink.
     registered_at: Option<Instant>,
     violations: HashMap<&'static str, Vec<String>>,
 }
@@ -78,7 +76,7 @@ struct Simulation {
     defect: Defect,
 }
 
-/// What carries updates to the server: late, and some of them once more.
+/// Delays every update and duplicates some.
 fn flaky_network(
     defect: Defect,
     rows: Collection<Document>,
@@ -124,7 +122,7 @@ fn inject_defect(mut transition: Transition, defect: Defect) -> Transition {
     transition
 }
 
-/// Every comparison of `replays` and `attempts` holds.
+/// Replaces every comparison of `replays` or `attempts` with `true`.
 fn strip_checks(value: Bson) -> Bson {
     let is_attempt_check = |operands: &Bson| {
         let first = operands.as_array().and_then(|pair| pair.first());
@@ -162,7 +160,7 @@ fn routes(sinks: &[&str]) -> Routes {
     routes
 }
 
-/// Settles rows as the workers of one replica would have them settled.
+/// Simulates the workers of one instance, feeding a real completer.
 async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&str]) {
     let mut rng = StdRng::seed_from_u64(seed * 100 + number);
     let rows: Collection<Document> = sim.database.collection(COLLECTION);
@@ -209,8 +207,8 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
     let mut stale = cache.snapshot();
     while !sim.stop.load(Relaxed) {
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..4))).await;
-        // While a sink is registered, all act on what they knew now and then, as one does that was frozen. Always would be too much: an update
-        // that the server refuses is repeated until the registry was read anew.
+        // Sometimes use a stale snapshot while the new sink registers, like a frozen process.
+        // Always doing so would livelock, since a refused update is retried until it is fresh.
         match sim.is_frozen.load(Relaxed) {
             true if rng.random_bool(0.1) => cache.inject_stale(stale.clone()),
             true => {}
@@ -242,7 +240,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
                 }
             }),
         }
-        // The defects are seen best by rows that are done at once, or by those that fail.
+        // `NoTimeCheck` shows on rows that succeed at once, `NoAttempts` on rows that fail.
         let succeeds = rng.random_bool(match sim.defect {
             Defect::NoTimeCheck => 0.6,
             Defect::None | Defect::NoAttempts => 0.4,
@@ -269,7 +267,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
 }
 
 impl Simulation {
-    /// What one sink makes of one message; none: it was not tried.
+    /// Simulates one send. Returns `None` if it was not attempted.
     fn send(
         &self,
         id: &str,
@@ -331,7 +329,6 @@ impl Simulation {
         }
     }
 
-    /// Replays some dead letters, and discards others.
     async fn run_operator(&self, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
         let store = Store::new(&self.database, COLLECTION);
@@ -366,7 +363,7 @@ impl Simulation {
         }
     }
 
-    /// A dead letter says which attempt was the last. One from before it was replayed must not have undone that.
+    /// Checks that an attempt from before a replay did not dead-letter the delivery again.
     fn check_replay(&self, key: &(String, RouteId), letter: &DeadDelivery) {
         let mut history = self.history.lock().unwrap();
         let started = letter
@@ -378,14 +375,11 @@ impl Simulation {
         if let (Some(started), Some(replayed)) = (started, replayed)
             && started < replayed
         {
-            history.violation(
-                "a replay was undone by an attempt from before it",
-                format!("{key:?}"),
-            );
+            history.violation("replay undone by an earlier attempt", format!("{key:?}"));
         }
     }
 
-    /// Holds every row against what the sinks accepted.
+    /// Compares every row with the history and returns the violations.
     async fn verify(&self) -> HashMap<&'static str, Vec<String>> {
         let rows = self.database.collection::<bson::RawDocumentBuf>(COLLECTION);
         let documents: Vec<bson::RawDocumentBuf> = rows
@@ -414,10 +408,10 @@ impl Simulation {
             let dead = state::parse_dead(row);
             let is_done = is_published && dead.is_empty();
             if is_done != row.get_datetime("publishedAt").is_ok() {
-                history.violation("publishedAt does not say whether all is done", &id);
+                history.violation("publishedAt disagrees with the delivery state", &id);
             }
             if !is_published && remaining == RemainingRoutes::Only(Vec::new()) {
-                history.violation("nobody finds the row", &id);
+                history.violation("unpublished row has no deliveries", &id);
             }
             let is_late = history
                 .registered_at
@@ -429,7 +423,7 @@ impl Simulation {
                 let is_dead = dead.iter().any(|dead| dead.route == route.id);
                 let is_outstanding = remaining.contains(&route.id);
                 if is_accepted && (is_dead || is_outstanding && remaining != RemainingRoutes::All) {
-                    history.violation("accepted, and still owed or dead", format!("{key:?}"));
+                    history.violation("accepted but still outstanding or dead", format!("{key:?}"));
                 }
                 if !is_accepted && !is_outstanding && !is_dead && !history.discarded.contains(&key)
                 {
@@ -457,7 +451,7 @@ async fn simulate(seconds: f64, seed: u64, defect: Defect) -> HashMap<&'static s
         defect,
     });
     let base = ["hook", "ware", "amqp2"];
-    // Registered before any row is written.
+    // Register the sinks before any row is written.
     let registry = Registry::new(&sim.database);
     for sink in base {
         let route_ids = routes(&[sink]).ids(RouteSet::all());
@@ -474,7 +468,7 @@ async fn simulate(seconds: f64, seed: u64, defect: Defect) -> HashMap<&'static s
             .unwrap();
     }
     let duration = Duration::from_secs_f64(seconds);
-    let replicas = (0..INSTANCES).map(|number| run_instance(sim.clone(), number, seed, &base));
+    let instances = (0..INSTANCES).map(|number| run_instance(sim.clone(), number, seed, &base));
     let late_joiner = async {
         tokio::time::sleep(duration / 5).await;
         sim.is_frozen.store(true, Relaxed);
@@ -490,14 +484,14 @@ async fn simulate(seconds: f64, seed: u64, defect: Defect) -> HashMap<&'static s
         sim.stop.store(true, Relaxed);
     };
     tokio::join!(
-        join_all(replicas),
+        join_all(instances),
         late_joiner,
         unfreeze,
         sim.run_writer(),
         sim.run_operator(seed),
         stop
     );
-    // Copies that are still on their way.
+    // Wait for delayed duplicate updates.
     tokio::time::sleep(REGISTRY_MAX_AGE * 3).await;
     let attempts = sim.attempts.load(Relaxed);
     let violations = sim.verify().await;
@@ -505,7 +499,7 @@ async fn simulate(seconds: f64, seed: u64, defect: Defect) -> HashMap<&'static s
         .iter()
         .map(|(kind, examples)| (kind, examples.len(), examples.first()))
         .collect();
-    println!("{defect:?}, seed {seed}: {attempts} attempts; wrong: {summary:?}");
+    println!("{defect:?}, seed {seed}: {attempts} attempts; violations: {summary:?}");
     violations
 }
 
@@ -522,15 +516,11 @@ async fn concurrent_completions_lose_no_delivery() {
     assert!(violations.is_empty(), "{violations:?}");
 }
 
-/// The test would find it, were one of the two rules missing.
 #[tokio::test(flavor = "multi_thread")]
 async fn simulation_detects_injected_defects() {
     for (defect, expected) in [
         (Defect::NoTimeCheck, "lost"),
-        (
-            Defect::NoAttempts,
-            "a replay was undone by an attempt from before it",
-        ),
+        (Defect::NoAttempts, "replay undone by an earlier attempt"),
     ] {
         let mut seeds = 1..=5;
         let detects = async |seed| simulate(6.0, seed, defect).await.contains_key(expected);
@@ -538,6 +528,6 @@ async fn simulation_detects_injected_defects() {
         while let (false, Some(seed)) = (found, seeds.next()) {
             found = detects(seed).await;
         }
-        assert!(found, "{defect:?} was not noticed");
+        assert!(found, "{defect:?} was not detected");
     }
 }

@@ -1,4 +1,4 @@
-//! What the settler does while MongoDB takes its time.
+//! Completer tests against a real MongoDB server, with slow or blocked updates.
 
 use bson::{Document, doc};
 use futures::FutureExt;
@@ -12,22 +12,20 @@ use crate::{
     support::{row, shared_mongo, unique},
 };
 
-/// A collection with this row, and its store.
 async fn outbox_with(row: Document) -> (Collection<Document>, Store) {
     let client = shared_mongo().await.client().await;
-    let database = client.database(&unique("settler"));
+    let database = client.database(&unique("completer"));
     let rows = database.collection("pots_outbox");
     rows.insert_one(row).await.unwrap();
     (rows, Store::new(&database, "pots_outbox"))
 }
 
-/// One for a collection without rows, and the rows that are in flight.
 async fn completer(wrap_store: impl FnOnce(Store) -> Store) -> (Completer, Arc<InFlight>) {
     let database = shared_mongo()
         .await
         .client()
         .await
-        .database(&unique("settler"));
+        .database(&unique("completer"));
     let pots = Component::new("tea", "pots").labels([Label::created()]);
     let mut routes = pots.broker_routes(Some(&[])).unwrap();
     let hook_routes = pots.sink_routes(&"hook".into(), &["*".into()]);
@@ -47,7 +45,7 @@ async fn completer(wrap_store: impl FnOnce(Store) -> Store) -> (Completer, Arc<I
     (completer, in_flight)
 }
 
-/// So many rows are taken, and accepted by their sink.
+/// Claims `rows` new rows and reports them as delivered.
 fn deliver(rows: usize, in_flight: &Arc<InFlight>, sender: &mpsc::UnboundedSender<Completion>) {
     let attempts = Attempts::first(RouteSet::single(0));
     for _ in 0..rows {
@@ -59,7 +57,7 @@ fn deliver(rows: usize, in_flight: &Arc<InFlight>, sender: &mpsc::UnboundedSende
     }
 }
 
-/// Else sources would go on for as long as an update takes, and all that was answered would pile up.
+/// Otherwise a slow update would apply no backpressure, and completions would pile up.
 #[tokio::test]
 async fn completions_during_update_count_as_unwritten() {
     let hang = |_: Transition| std::future::pending::<Transition>().boxed();
@@ -137,14 +135,14 @@ async fn stream_update_keeps_pump_claim() {
     task.abort();
 }
 
-/// A busy collection always has rows that were just written, and owe every route that is registered.
+/// A busy outbox always has new rows, which are outstanding for every registered route.
 #[tokio::test]
 async fn orphaned_route_expires_under_constant_writes() {
     let (rows, store) = outbox_with(row(doc! { "material": "clay" })).await;
     let (completer, _) = completer(|_| store).await;
     let snapshot = completer.registry.snapshot();
     let mut registrations = snapshot.registered_routes("pots_outbox", &completer.routes);
-    // So that the server does not refuse the update where this test is slow.
+    // Keep the snapshot fresh even if the test runs slowly.
     registrations.read_at += 60_000;
     let route = &completer.routes.list[0].id;
     let registry = Registry::new(&rows.client().database(&rows.namespace().db));
@@ -161,7 +159,7 @@ async fn orphaned_route_expires_under_constant_writes() {
     assert_eq!(rows.count_documents(filter).await.unwrap(), 1);
 }
 
-/// Writes down that the row `x` is done by the first route.
+/// Marks the first route of row `x` as delivered.
 async fn complete(completer: &Completer) {
     let outcome = RowOutcome {
         done: RouteSet::single(0),
@@ -170,16 +168,16 @@ async fn complete(completer: &Completer) {
     let row = [RowId::Text("x".into())];
     let result = completer.complete(&row, &outcome);
     let result = tokio::time::timeout(Duration::from_secs(10), result).await;
-    assert!(result.is_ok(), "the update is repeated for ever");
+    assert!(result.is_ok(), "update was retried indefinitely");
 }
 
 #[tokio::test]
 async fn slow_update_is_not_repeated() {
     let mut row = row(doc! { "material": "clay" });
     let deliveries = ["hook", "other"].map(|sink| doc! { "sink": sink, "label": "created" });
-    row.extend(doc! { "_id": "x", "owed": deliveries.to_vec() });
+    row.extend(doc! { "_id": "x", "deliveries": deliveries.to_vec() });
     let (rows, store) = outbox_with(row).await;
-    // Longer than what was read of the registry may be acted upon.
+    // Make the update outlast the registry snapshot's maximum age.
     let slow_down = |mut update: Transition| {
         let sleep = "function() { sleep(500); return true; }";
         update.filter_mut().insert("$where", sleep);
@@ -187,11 +185,11 @@ async fn slow_update_is_not_repeated() {
     };
     let (completer, _) = completer(|_| store.with_interceptor(Arc::new(slow_down))).await;
     complete(&completer).await;
-    let filter = doc! { "owed.sink": { "$eq": "other", "$ne": "hook" } };
+    let filter = doc! { "deliveries.sink": { "$eq": "other", "$ne": "hook" } };
     assert_eq!(rows.count_documents(filter).await.unwrap(), 1);
 }
 
-/// Else it would keep all rows that are written with it from being settled.
+/// Otherwise the row would block every other row in its batch.
 #[tokio::test]
 async fn row_with_malformed_dead_field_completes() {
     let mut row = row(doc! { "material": "clay" });

@@ -33,7 +33,7 @@ fn single(route: usize, attempts: u32) -> Attempts {
     result
 }
 
-/// Takes whatever is free of these, as somebody whose read has just begun.
+/// Claims the free routes through a new read.
 fn claim(in_flight: &Arc<InFlight>, name: &str, attempts: &Attempts) -> RouteSet {
     let read = in_flight.begin_read();
     in_flight.claim(&id(name), attempts, Source::Pump(&read), true, |free| free)
@@ -58,14 +58,18 @@ fn route_is_claimed_only_once() {
     assert!(!in_flight.mark_sent(&id("a"), first.routes, RouteSet::default()));
     assert!(
         claim(&in_flight, "a", &attempts).is_empty(),
-        "it is not written yet"
+        "outcome not written yet"
     );
     let second = single(SECOND, 0).routes;
     assert!(
         in_flight.mark_sent(&id("a"), second, second),
-        "the last worker"
+        "no route is still being sent"
     );
-    assert_eq!(claim(&in_flight, "a", &attempts), second, "it was left");
+    assert_eq!(
+        claim(&in_flight, "a", &attempts),
+        second,
+        "unattempted route is released"
+    );
 }
 
 #[test]
@@ -77,7 +81,7 @@ fn stale_read_cannot_reclaim_written_row() {
     complete(&in_flight, "a", &first);
     let claim_from = |source| in_flight.claim(&id("a"), &first, source, true, |free| free);
     assert!(claim_from(Source::Pump(&early_read)).is_empty());
-    // Another attempt of the same route is not the one that was written.
+    // A later attempt of the same route can be claimed.
     let retry = single(FIRST, 1);
     assert_eq!(
         in_flight.claim(&id("a"), &retry, Source::Pump(&early_read), true, |free| {
@@ -89,7 +93,7 @@ fn stale_read_cannot_reclaim_written_row() {
     drop(early_read);
     assert!(
         lock(&in_flight.state).rows.is_empty(),
-        "nobody can bring it any more"
+        "row is evicted after the last read ends"
     );
 }
 
@@ -115,7 +119,7 @@ fn listener_skips_polled_rows_until_fence() {
     let first = single(FIRST, 0);
     let claim_streamed =
         |name: &str| in_flight.claim(&id(name), &first, Source::Listener, true, |free| free);
-    assert!(claim_streamed("a").is_empty(), "there is none");
+    assert!(claim_streamed("a").is_empty(), "no listener is open");
     in_flight.open_listener();
     claim(&in_flight, "a", &first);
     complete(&in_flight, "a", &first);
@@ -129,7 +133,7 @@ fn listener_skips_polled_rows_until_fence() {
     complete(&in_flight, "c", &first);
     assert!(
         lock(&in_flight.state).rows.is_empty(),
-        "it does not bring a row twice"
+        "streamed row is evicted without a fence"
     );
 }
 
@@ -145,7 +149,7 @@ fn lagging_listener_is_refused_until_next_fence() {
     let claim_streamed = || in_flight.claim(&id("0"), &first, Source::Listener, true, |free| free);
     assert!(lock(&in_flight.state).rows.is_empty() && claim_streamed().is_empty());
     in_flight.clear_fence();
-    assert!(claim_streamed().is_empty(), "that fence stood before");
+    assert!(claim_streamed().is_empty(), "fence predates the overflow");
     assert!(in_flight.set_fence());
     in_flight.clear_fence();
     assert_eq!(claim_streamed(), first.routes);

@@ -1,16 +1,16 @@
-//! Who may deliver a route of a collection: the group that asks first, or the replicas with static slots of one count.
+//! Route claims, which give each route of an outbox to one group or one set of static slots.
 //!
 //! ```js
-//! { _id: { collection }, claims: [{ route: 'amqp/created', by: { group: 'tea' }, service: false, until: <date> }, …] }
+//! { _id: { collection },
+//!   claims: [{ route: 'amqp/created', owner: { group: 'tea' }, service: false, expiresAt }] }
 //! ```
 //!
-//! `service` says whether the service that writes the rows has claimed the route. Its static slots go by the same name as those of sidecars.
+//! The first claimant wins each route, so a service and sidecars can deliver different routes of
+//! one outbox. `service` marks claims by the service that writes the rows, since `owner` cannot
+//! distinguish its static slots from a sidecar's.
 //!
-//! Other groups get only the routes that nobody has claimed. So a service delivers the labels and sinks that only it has, beside sidecars that
-//! deliver the rest, and the other way round.
-//!
-//! Each replica renews the claims to all that it serves. So if a group is gone, or serves a route no longer, another group has the route some
-//! minutes later. A replica that could not renew its claims lets go of the routes before that, by its own clock.
+//! Claims expire unless renewed. An instance that cannot renew releases its routes before then,
+//! by its own clock.
 
 use std::{
     collections::BTreeSet,
@@ -39,22 +39,21 @@ use crate::{
     telemetry::log::{LogThrottle, TaskErrors},
 };
 
-/// How long one of them may take.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many collections are asked for at once.
+/// The maximum number of concurrent claim requests.
 const CONCURRENCY: usize = 16;
 
-/// Beats after which a replica asks again for routes that others have.
+/// Heartbeat intervals between attempts to claim routes that have another owner.
 const RETRY_HEARTBEATS: u32 = 5;
 
-/// Beats after which it renews its claims.
+/// Heartbeat intervals between renewals.
 const RENEW_HEARTBEATS: u32 = 30;
 
-/// Beats after which it lets go of routes whose claims it could not renew.
+/// Heartbeat intervals without a renewal after which this instance releases its routes.
 const RELEASE_HEARTBEATS: u32 = 75;
 
-/// Beats after which a claim ends that was not renewed.
+/// Heartbeat intervals without a renewal after which another owner may claim a route.
 const EXPIRY_HEARTBEATS: u32 = 90;
 
 impl ClaimOwner {
@@ -65,7 +64,7 @@ impl ClaimOwner {
     }
 }
 
-/// The routes of this replica, and which of them its group may deliver.
+/// Acquires and renews the claims for this instance's routes.
 pub(super) struct RouteClaims {
     client: Arc<ClaimClient>,
     requests: mpsc::UnboundedReceiver<ClaimRequest>,
@@ -73,35 +72,31 @@ pub(super) struct RouteClaims {
     in_flight: Option<BoxFuture<'static, Vec<ClaimResult>>>,
 }
 
-/// Collections that are to be delivered from here, and what is dropped once their routes were asked for.
+/// Outboxes to claim routes for, and a guard that is dropped after the first attempt.
 pub(super) type ClaimRequest = (Vec<Arc<LaneSubscriber>>, DropGuard);
 
-/// The routes of a collection that this replica's group may deliver from now on.
+/// The routes of an outbox that this instance's group has claimed.
 #[derive(Clone)]
 pub(super) struct Grant {
     pub(super) subscriber: Arc<LaneSubscriber>,
     pub(super) routes: RouteSet,
-    /// Ends when the replica has to let go of them because the claims were not renewed.
+    /// Expires if the claims are not renewed in time.
     pub(super) deadline: Arc<SharedDeadline>,
 }
 
-/// A grant, and when its claims are to be renewed.
 struct Renewal {
     grant: Grant,
-    /// When the replica asks again.
     renew_at: BootInstant,
 }
 
-/// A collection whose routes were asked for, and what the server said.
 struct ClaimResult {
     subscriber: Arc<LaneSubscriber>,
     sent_at: BootInstant,
-    /// None where the server did not say.
+    /// `None` if the request failed.
     routes: Option<RouteSet>,
 }
 
 impl RouteClaims {
-    /// Routes are claimed on behalf of `me`.
     pub(super) fn new(
         collection: Collection<Document>,
         owner: ClaimOwner,
@@ -123,9 +118,9 @@ impl RouteClaims {
         }
     }
 
-    /// The grants that have changed; none where an empty list of collections came. Cancel safe.
+    /// Waits for changed grants. An empty request yields an empty list. Cancel safe.
     pub(super) async fn next(&mut self) -> Vec<Grant> {
-        // Timers stand still while a machine is suspended, and the clock does not.
+        // Wake at least once per heartbeat, because timers stop during system suspend.
         let heartbeat = self.client.heartbeat;
         loop {
             let expired = self.expire();
@@ -191,7 +186,7 @@ impl RouteClaims {
         self.in_flight = Some(future.boxed());
     }
 
-    /// Takes note of what the server said, and returns the grant if that has changed it.
+    /// Schedules the next renewal and returns the grant if it changed.
     fn apply(&mut self, result: ClaimResult) -> Option<Grant> {
         let ClaimResult {
             subscriber,
@@ -201,13 +196,13 @@ impl RouteClaims {
         let mut renewals = self.renewals.iter();
         let existing =
             renewals.position(|renewal| Arc::ptr_eq(&renewal.grant.subscriber, &subscriber));
-        // A replica that serves nothing is a member all the same.
+        // Report an outbox without routes once, so that the instance still joins its group.
         let is_empty_and_new = existing.is_none() && subscriber.routes.is_empty();
         let index = existing.unwrap_or_else(|| {
             let grant = Grant {
                 subscriber,
                 routes: RouteSet::default(),
-                // The wall clock has no say.
+                // Ignore wall clock jumps.
                 deadline: SharedDeadline::new(Duration::MAX),
             };
             self.renewals.push(Renewal {
@@ -218,7 +213,7 @@ impl RouteClaims {
         });
         let (renewal, heartbeat) = (&mut self.renewals[index], self.client.heartbeat);
         let expires_at = sent_at + heartbeat * RELEASE_HEARTBEATS;
-        // An answer that came after a long suspension says what was true before it.
+        // Discard a response that is already stale, for example after a long suspension.
         let Some(routes) = routes.filter(|_| BootInstant::now() < expires_at) else {
             renewal.renew_at = BootInstant::now() + heartbeat;
             return None;
@@ -239,7 +234,6 @@ impl RouteClaims {
         (is_empty_and_new || previous != routes).then(|| renewal.grant.clone())
     }
 
-    /// Lets go of the routes whose claims were not renewed for too long.
     fn expire(&mut self) -> Vec<Grant> {
         let now = ClockSample::now();
         let mut expired = Vec::new();
@@ -253,7 +247,6 @@ impl RouteClaims {
     }
 }
 
-/// Asks MongoDB for routes, in the name of this replica.
 struct ClaimClient {
     collection: Collection<Document>,
     owner: ClaimOwner,
@@ -263,10 +256,9 @@ struct ClaimClient {
 }
 
 impl ClaimClient {
-    /// The routes that are ours, claiming those that nobody has; none where the server does not say. What keeps us from the others is reported.
+    /// Returns the routes granted to this owner, or `None` if the request failed.
     async fn acquire(&self, subscriber: &LaneSubscriber) -> Option<RouteSet> {
         if subscriber.routes.is_empty() {
-            // A replica that delivers nothing must not keep the collection from others.
             return Some(RouteSet::default());
         }
         let namespace = self.collection.namespace().to_string();
@@ -280,8 +272,7 @@ impl ClaimClient {
             match claims.owner_by_name(&subscriber.claim_name(route)) {
                 Some(owner) if *owner == self.owner => granted.insert(route),
                 owner => {
-                    other_owners
-                        .insert(owner.map_or("someone unknown".into(), ClaimOwner::to_string));
+                    other_owners.insert(owner.map_or("unknown".into(), ClaimOwner::to_string));
                 }
             }
         }
@@ -291,7 +282,6 @@ impl ClaimClient {
         Some(granted)
     }
 
-    /// Says which routes others deliver.
     fn log_standby(
         &self,
         subscriber: &LaneSubscriber,
@@ -304,22 +294,23 @@ impl ClaimClient {
         let expiry_secs = (self.heartbeat * EXPIRY_HEARTBEATS).as_secs();
         if granted.is_empty() {
             self.warn(&format!(
-                "rows of {collection} are delivered by {other_owners}, this replica is set to {owner} and stands by until they have been gone for {expiry_secs} s; \
-                 if all are to share the rows, {STATIC_SLOT_HINT}",
+                "standing by: {collection} is claimed by {other_owners}, but this instance uses \
+                 {owner}; it takes over if the claim is not renewed for {expiry_secs}s; to share \
+                 the outbox, {STATIC_SLOT_HINT}",
             ))
         } else {
             let denied = subscriber.all_routes().difference(granted).iter();
             let denied: Vec<String> = denied.map(|route| subscriber.route_name(route)).collect();
             self.warn(&format!(
-                    "rows of {collection} are delivered by others ({other_owners}) to {}, and by this replica for its other labels and sinks; it takes \
-                     over when the others have been gone for {expiry_secs} s",
-                    denied.join(", "),
-                ));
+                "some routes of {collection} are claimed by {other_owners}: {}; this instance \
+                 delivers the rest and takes over if the claims are not renewed for {expiry_secs}s",
+                denied.join(", "),
+            ));
         }
     }
 
-    /// Renews the claims to the routes, claims those that are free or whose claim has ended, and says who has which. Other claims stay, also if they
-    /// have ended: they say who delivered a route last.
+    /// Atomically renews our claims, acquires free or expired ones, and returns all claims. Other
+    /// expired claims are kept as a record of the last owner.
     async fn claim(&self, subscriber: &LaneSubscriber) -> mongodb::error::Result<Claims> {
         let id = doc! { "_id": { "collection": &subscriber.collection } };
         let routes = 0..subscriber.routes.len();
@@ -327,18 +318,18 @@ impl ClaimClient {
         let names = doc! { "$literal": names.into_iter().collect::<Vec<_>>() };
         let owner = doc! { "$literal": bson::serialize_to_bson(&self.owner)? };
         let expires_at = doc! { "$add": ["$$NOW", millis(self.heartbeat * EXPIRY_HEARTBEATS)] };
-        let is_ours = doc! { "$eq": ["$$this.by", &owner] };
+        let is_ours = doc! { "$eq": ["$$this.owner", &owner] };
         let is_free_or_ours = doc! { "$and": [
             { "$in": ["$$this.route", &names] },
-            { "$or": [&is_ours, { "$lte": ["$$this.until", "$$NOW"] }] },
+            { "$or": [&is_ours, { "$lte": ["$$this.expiresAt", "$$NOW"] }] },
         ] };
-        // Another member of the group may have longer beats, and renews less often.
-        let later_expiry = doc! { "$max": ["$$this.until", &expires_at] };
-        // Only a sidecar has several collections, which a prefix tells apart.
+        // Never shorten a claim: a peer with a longer heartbeat interval renews less often.
+        let later_expiry = doc! { "$max": ["$$this.expiresAt", &expires_at] };
+        // Only sidecars use a route prefix.
         let service = subscriber.prefix.is_empty();
-        // A service and sidecars may share static slots. What the first of them said stays.
+        // A service and sidecars can share static slots. Keep the first claimant's flag.
         let service_flag = doc! { "$cond": [is_ours, "$$this.service", service] };
-        let renewed = doc! { "by": &owner, "service": service_flag, "until": later_expiry };
+        let renewed = doc! { "owner": &owner, "service": service_flag, "expiresAt": later_expiry };
         let renewed = doc! { "$mergeObjects": ["$$this", renewed] };
         let renewed = doc! { "$map": {
             "input": { "$ifNull": ["$claims", []] }, "as": "this",
@@ -347,7 +338,7 @@ impl ClaimClient {
         let is_new = doc! { "$not": [{ "$in": ["$$this", "$claims.route"] }] };
         let added = doc! { "$filter": { "input": names, "as": "this", "cond": is_new } };
         let claim =
-            doc! { "route": "$$this", "by": owner, "service": service, "until": expires_at };
+            doc! { "route": "$$this", "owner": owner, "service": service, "expiresAt": expires_at };
         let added = doc! { "$map": { "input": added, "as": "this", "in": claim } };
         let update = vec![
             doc! { "$set": { "claims": renewed } },
@@ -360,9 +351,9 @@ impl ClaimClient {
             .return_document(ReturnDocument::After)
             .write_concern(WriteConcern::majority())
             .into_future();
-        // The driver has no limit of its own, and all that come later wait for this answer.
+        // The driver has no timeout of its own, and later claims wait for this one.
         let response = tokio::time::timeout(CLAIM_TIMEOUT, request).await;
-        let timeout_error = || mongodb::error::Error::custom("no answer within 10 s".to_owned());
+        let timeout_error = || mongodb::error::Error::custom("timed out after 10s".to_owned());
         let response = response.unwrap_or_else(|_| Err(timeout_error()))?;
         Ok(Claims::from_document(&response.unwrap_or_default()))
     }

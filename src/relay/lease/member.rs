@@ -1,8 +1,7 @@
-//! A member of a group: does in MongoDB and in this process what the protocol says.
+//! Runs the membership protocol against MongoDB.
 //!
-//! One loop, its own task, with requests of its own that last at most a beat: the work of the relay cannot keep it
-//! waiting. It shares the connection pool of the database it was given; where that is so busy that a beat finds no
-//! connection in time, ownership lapses.
+//! The loop has its own task, so delivery work cannot block it. It does share the database's
+//! connection pool: if the pool is exhausted, heartbeats time out and the lease expires.
 
 mod log;
 mod requests;
@@ -32,36 +31,32 @@ use crate::store::members;
 use log::MembershipLog;
 use requests::RequestRunner;
 
-/// The most members that look for each other's changes between beats: what they read in all grows with the square of the
-/// group. Beyond, changes are seen with the next beat.
+/// Larger groups do not poll for changes between heartbeats, because the total data read grows
+/// quadratically with the group size.
 const MAX_HINT_MEMBERS: usize = 32;
 
-/// Where a group is, and how it is connected with the rest of the process.
+/// The group's location, and the channels to the rest of the relay.
 pub(super) struct GroupHandle {
     pub(super) id: String,
     pub(super) collection: Collection<Document>,
     pub(super) heartbeat: Duration,
-    /// Told when lanes come or go.
+    /// Notified when lane ownership changes.
     pub(super) assigned: watch::Sender<()>,
     pub(super) revocations: mpsc::UnboundedSender<Revocation>,
     pub(super) unhealthy: watch::Receiver<UnhealthySinks>,
 }
 
-/// This replica, as a member of its group.
 pub(super) struct GroupMember {
     group: GroupHandle,
     grants: Vec<Grant>,
-    /// Whether lanes were given to collections since the grants changed.
+    /// Whether the current grants have been published to the subscribers.
     is_applied: bool,
-    /// The routes that are granted.
     granted: Routes,
-    /// The same, by sink.
     routes_by_sink: BTreeMap<Arc<str>, BTreeSet<Route>>,
     protocol: Protocol,
     timing: Timing,
-    /// The sinks whose lanes it leaves to others because it can do nothing with them.
+    /// Unhealthy sinks whose lanes are left to other members.
     yielded: BTreeSet<Arc<str>>,
-    /// What is owned, of which epoch.
     held: Option<(Epoch, Arc<SharedDeadline>)>,
     acks: (mpsc::UnboundedSender<u64>, mpsc::UnboundedReceiver<u64>),
     requests: RequestRunner,
@@ -90,14 +85,14 @@ impl GroupMember {
         }
     }
 
-    /// Is a member from when it has something to deliver until it is told to leave, and then until it has left or two beats
-    /// have passed; whoever cannot wait so long ends it, and leaves the rest to the lease.
+    /// Joins after the first grant and runs until `leave` is cancelled. Leaving takes at most two
+    /// heartbeat intervals. If the task is aborted instead, peers evict the member.
     pub(super) async fn run(mut self, mut claims: RouteClaims, leave: CancellationToken) {
         tokio::select! {
             grants = claims.next() => self.apply_grants(grants),
             () = leave.cancelled() => return,
         }
-        // From here on, silence counts.
+        // Time spent waiting for the first grant does not count as time without a reply.
         self.requests.last_reply = BootInstant::now();
         let mut hints = None;
         let mut leave_by = None;
@@ -125,7 +120,7 @@ impl GroupMember {
         self.release();
     }
 
-    /// Serves what is granted from now on, and no longer what was granted of the same collections before.
+    /// Replaces the previous grants of the same outboxes.
     fn apply_grants(&mut self, grants: Vec<Grant>) {
         for grant in grants {
             self.grants
@@ -149,7 +144,6 @@ impl GroupMember {
         self.log.route_count = self.granted.len();
     }
 
-    /// Looks at the group for as long as it is small. In a large one that would cost more than the time it saves.
     fn update_hints(&self, hints: &mut Option<BoxStream<'static, ()>>) {
         let members = self
             .protocol
@@ -163,7 +157,7 @@ impl GroupMember {
         }
     }
 
-    /// At most a quarter of a beat: timers stand still where a machine is suspended, and the clock does not.
+    /// Caps the delay, because timers stop during system suspend while the lease clock runs on.
     fn next_delay(&self) -> Duration {
         let next = self.protocol.next_tick().duration_since(BootInstant::now());
         next.min(self.timing.heartbeat / 4)
@@ -208,7 +202,7 @@ impl GroupMember {
         }
     }
 
-    /// Nothing may be started from here on, so the right ends first.
+    /// Invalidates the deadline first, so that no send starts during the drain.
     fn revoke(&mut self, id: u64, abort: bool) {
         self.release();
         let revocation = Revocation {
@@ -216,7 +210,7 @@ impl GroupMember {
             id,
             acks: self.acks.0.clone(),
         };
-        // The relay hears orders for as long as this loop lives.
+        // The relay keeps the receiver for as long as this loop runs.
         let _ = self.group.revocations.send(revocation);
     }
 
@@ -246,7 +240,7 @@ impl GroupMember {
         self.group.assigned.send_replace(());
     }
 
-    /// What this member has of a route. Of those to an ordered sink it has all or none: a row is given to it as a whole.
+    /// All routes to an ordered sink share one slot, because that sink receives whole rows.
     fn slot(
         &self,
         ownership: &Ownership,
@@ -256,7 +250,7 @@ impl GroupMember {
         if !subscriber.ordered.contains(route) {
             return ownership.slot(&subscriber.route_name(route));
         }
-        // That of the epoch which is owned.
+        // Ownership was derived from this document, so the epochs match.
         let snapshot = self.protocol.group()?;
         let sink = format!("{}{}/", subscriber.prefix, subscriber.routes[route].sink);
         snapshot.sink_slot(self.protocol.member_id()?, &sink)
@@ -272,10 +266,10 @@ impl GroupMember {
         }
     }
 
-    /// Leaves the lanes of a sink to others while this replica can do nothing for it and another can.
+    /// Withdraws the routes of unhealthy sinks that a peer serves, which starts a new epoch.
     fn update_routes(&mut self, reading: ClockSample) {
         for (sink, yields) in self.yield_changes() {
-            self.log.serving(&sink, !yields);
+            self.log.on_serving(&sink, !yields);
             if yields {
                 self.yielded.insert(sink)
             } else {
@@ -294,7 +288,7 @@ impl GroupMember {
         }
     }
 
-    /// The sinks of which it is not as before whether their lanes are left to others.
+    /// Returns the sinks whose yield state must change, each with its new state.
     fn yield_changes(&self) -> Vec<(Arc<str>, bool)> {
         let unhealthy = self.group.unhealthy.borrow().clone();
         let (snapshot, member_id) = (self.protocol.group(), self.protocol.member_id());
@@ -311,9 +305,10 @@ impl GroupMember {
     }
 }
 
-/// Whether a member that can do nothing for a sink, of these `routes`, leaves its lanes to others; none: as it is. It does
-/// where another can. Where none can, the first member takes them back, so that two that gave them up to each other do
-/// not take turns.
+/// Decides whether to yield an unhealthy sink's `routes`; `None` keeps the current state.
+///
+/// A member yields if a peer serves any of them. Otherwise only the first member resumes, so that
+/// two unhealthy members do not pass the lanes back and forth.
 fn should_yield(
     snapshot: &membership::GroupState,
     member_id: &str,
@@ -333,7 +328,7 @@ fn should_yield(
     is_first.then_some(false)
 }
 
-/// A name for this start of this process, and one an operator can make something of.
+/// Returns an id that is unique to this process start and recognisable in logs.
 fn process_id() -> String {
     let system = rustix::system::uname();
     let host = system.nodename().to_string_lossy();
@@ -378,7 +373,7 @@ mod tests {
         let first = group(&[("a", &["r"]), ("b", &[])]);
         assert_eq!(yields(&first, "a"), Some(false));
         assert_eq!(yields(&first, "b"), Some(true));
-        let other = group(&[("a", &["r"]), ("b", &["of another sink"])]);
+        let other = group(&[("a", &["r"]), ("b", &["unrelated"])]);
         assert_eq!(yields(&other, "a"), Some(false));
     }
 }

@@ -1,7 +1,8 @@
-//! Since when nobody has said that a route is served, as far as this replica could have heard it.
+//! Decides when an orphaned route may expire.
 //!
-//! How long ago it was said last is no proof that nobody serves it: nobody can say so while MongoDB is away, and a registry that was restored
-//! says what was true when it was copied. So whoever still serves it has the time to say so before anything is given up.
+//! An old registration does not prove that a route is orphaned: renewals fail during a MongoDB
+//! outage, and a restored backup has old timestamps. So this instance must also have seen the route
+//! stay overdue for a full renewal interval.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -12,17 +13,14 @@ use crate::{
     store::registry::{Registration, RegistrySnapshot},
 };
 
-/// The routes that this replica has heard nothing of for so long that whoever serves them should have said so again.
 #[derive(Default)]
 pub(super) struct ExpiryTracker {
-    /// When this replica read the registry last.
     observed_at: Option<Instant>,
-    /// When this replica first saw that a route is overdue, by the collection and the route.
+    /// When this instance first saw each (collection, route) overdue for renewal.
     overdue_since: HashMap<(String, RouteId), Instant>,
 }
 
 impl ExpiryTracker {
-    /// Takes note of what is registered now.
     pub(super) fn observe(&mut self, snapshot: &RegistrySnapshot, now: Instant) {
         let previous = std::mem::take(&mut self.overdue_since);
         let gap = self
@@ -35,8 +33,7 @@ impl ExpiryTracker {
                 .filter(|registration| registration.needs_renewal())
             {
                 let key = (sink.collection.clone(), registration.route.clone());
-                // The registry could not be read for `away`. Where that was long, those who serve the route could not speak either, and the count
-                // begins anew.
+                // Restart the timer after a long gap, since renewals may have failed during it too.
                 let since = previous.get(&key).filter(|_| gap < registration.grace / 2);
                 let since = since.copied().unwrap_or(now);
                 self.overdue_since.insert(key, since);
@@ -45,8 +42,7 @@ impl ExpiryTracker {
         self.observed_at = Some(now);
     }
 
-    /// Whether a route of `collection` may be given up: its grace is over, and this replica has listened for long enough since to hear of anybody who
-    /// serves it.
+    /// Returns `true` if the grace period is over and the route was seen overdue for long enough.
     pub(super) fn is_expired(
         &self,
         collection: &str,
@@ -69,7 +65,6 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// A route that somebody served so many minutes ago, with a grace of fifteen.
     fn registration(minutes_ago: u32) -> Registration {
         Registration {
             route: RouteId::new("billing", "created"),
@@ -84,7 +79,7 @@ mod tests {
             collection: "pots".into(),
             sink: "billing".into(),
             kind: SinkKind::Consumer,
-            mode: "lanes".into(),
+            mode: "none".into(),
             routes: vec![registration(minutes_ago)],
             removed: Vec::new(),
             since: DateTime::MIN,
@@ -110,7 +105,7 @@ mod tests {
     fn outage_delays_expiry() {
         let (mut tracker, start) = (ExpiryTracker::default(), Instant::now());
         tracker.observe(&snapshot(6), start);
-        // MongoDB was away for twenty minutes; and a replica that has just begun knows as little.
+        // A 20-minute MongoDB outage. A newly started instance is in the same position.
         for (minute, expected) in [(20, false), (24, false), (25, true)] {
             let now = start + MINUTE * minute;
             tracker.observe(&snapshot(minute + 6), now);
@@ -121,7 +116,7 @@ mod tests {
         tracker.observe(&snapshot(0), now);
         assert!(
             !tracker.is_expired("pots", &registration(60), now),
-            "it is served"
+            "route was renewed"
         );
     }
 }

@@ -1,12 +1,12 @@
-//! Follows the rows of other writers as they are committed.
+//! Streams the rows of other writers to the dispatchers as they are committed.
 //!
-//! The rows are the truth; the change stream only makes them early. So nothing is remembered of where it was: it is opened
-//! from now, and then sweeps find what was committed before. Whatever ends it, a lost history, an event
-//! over 16 MB, an election, silence, it is opened anew, at most once a second, and the sweeps cover the gap.
+//! The change stream only reduces latency, so it keeps no resume token. It always opens at the
+//! current time, and the pumps find earlier rows. After any error (lost history, an event over
+//! 16 MB, an election, a timeout) it reopens, at most once per second.
 //!
-//! A row that was swept and published comes here too, later. For the [rows in flight](super::super::in_flight) to know when they may
-//! forget it, the tail sets fences: a point in the order of all commits. Once an event after it comes by, or the stream has read up to it,
-//! the tail has passed all that was committed before.
+//! The stream also yields rows that a pump has already delivered, so the in-flight set must
+//! remember them. A *fence* is a cluster time after those rows' commits. Once the stream passes
+//! the fence, they can be evicted.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -34,50 +34,46 @@ use crate::{
     },
 };
 
-/// The least time from one opening to the next.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A tail that lags by less keeps up.
+/// The listener counts as caught up while its lag is below this.
 const LAG_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// The least time from one fence to the next.
 const FENCE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct ChangeListener {
     pub(crate) database: Database,
     pub(crate) dispatchers: Dispatchers,
-    /// Told when lanes come or go.
+    /// Changes whenever lanes are assigned or revoked.
     pub(crate) assigned: watch::Receiver<()>,
-    /// Told when a row comes of a collection that is not known.
+    /// Notified of inserts into an outbox that is not attached.
     pub(crate) discovery: Arc<Notify>,
-    /// Whether every outbox collection is followed, known or not.
+    /// Whether to watch unattached outboxes too.
     pub(crate) all_outboxes: bool,
     pub(crate) log_throttle: LogThrottle,
 }
 
 impl ChangeListener {
-    /// Ends only by being dropped.
     pub(crate) async fn run(mut self) {
         loop {
             self.run_once().await;
         }
     }
 
-    /// The life of one stream.
     async fn run_once(&mut self) {
         self.assigned.mark_unchanged();
         let lanes = self.lanes();
         if lanes.is_empty() {
-            // Nobody tells of lanes whose term had run out and was extended after all.
+            // Use a timeout, because renewing an expired lease sends no notification.
             if let Ok(Err(_)) = tokio::time::timeout(REOPEN_INTERVAL, self.assigned.changed()).await
             {
-                // The sender lives as long as the membership is kept; without it nothing is ever owned again.
+                // The membership task has ended, so no lane will be assigned again.
                 std::future::pending::<()>().await;
             }
             return;
         }
         let reopen_at = Instant::now() + REOPEN_INTERVAL;
-        // Before the stream is opened: what is written from here on it may bring.
+        // Start tracking before opening the stream, which may yield any row written from now on.
         self.dispatchers.set_listening(true);
         let guard = ListenGuard(self.dispatchers.clone());
         let result = self.listen(&lanes).await;
@@ -87,7 +83,7 @@ impl ChangeListener {
                 tracing::warn!(
                     %error,
                     count,
-                    "the change stream ended and is opened anew; rows that it has not brought are swept"
+                    "change stream failed, reopening; polling covers the gap"
                 );
             });
             metrics::record_reopen();
@@ -95,14 +91,13 @@ impl ChangeListener {
         }
     }
 
-    /// The lanes that any collection has.
     fn lanes(&self) -> Vec<u8> {
         let dispatchers = self.dispatchers.list().into_iter();
         let lanes = dispatchers.flat_map(|dispatcher| dispatcher.lanes.lanes().list());
         Vec::from_iter(lanes.collect::<BTreeSet<u8>>())
     }
 
-    /// Until the lanes are others than when it began, or an error.
+    /// Dispatches inserts until the lane assignment changes or the stream fails.
     async fn listen(&mut self, lanes: &[u8]) -> Result<()> {
         let outboxes = self.dispatchers.list().into_iter().map(|dispatcher| {
             let outbox = WatchedOutbox {
@@ -119,8 +114,8 @@ impl ChangeListener {
             Collections::Only(outboxes.keys().cloned().collect())
         };
         let mut stream = InsertStream::open(&self.database, &collections, lanes).await?;
-        tracing::debug!(lanes = lanes.len(), "the change stream is open");
-        // Sweeps find all that was committed before.
+        tracing::debug!(lanes = lanes.len(), "change stream opened");
+        // The pumps find the rows committed before the stream opened.
         self.dispatchers.progress.mark_caught_up();
         self.wake_pumps();
         let mut fences = FenceTracker::default();
@@ -129,7 +124,7 @@ impl ChangeListener {
             let started = Instant::now();
             let event = tokio::select! {
                 biased;
-                // Without a sender nothing is owned.
+                // Also resolves if the sender is dropped, in which case no lanes are owned.
                 _ = self.assigned.changed() => return Ok(()),
                 event = stream.next() => event?,
             };
@@ -157,7 +152,6 @@ impl ChangeListener {
         }
     }
 
-    /// Has the sweeps of all collections begin at once.
     fn wake_pumps(&self) {
         for dispatcher in self.dispatchers.list() {
             dispatcher.timer.wake();
@@ -165,7 +159,7 @@ impl ChangeListener {
     }
 }
 
-/// While it exists, what the tail may still bring is remembered. The tail may be dropped on the way, too.
+/// Stops tracking rows for the listener on drop, including when the task is cancelled.
 struct ListenGuard(Dispatchers);
 
 impl Drop for ListenGuard {
@@ -175,19 +169,17 @@ impl Drop for ListenGuard {
     }
 }
 
-/// How far the tail has come, so that sweeps leave to it what it will bring soon.
+/// The listener's position, which lets pumps skip rows that the stream will yield soon.
 #[derive(Default)]
 pub(in super::super) struct StreamProgress(Mutex<ProgressState>);
 
-/// What the tail has brought last, and which collection keeps it busy.
 #[derive(Default)]
 struct ProgressState {
-    /// The place of the last row in the order of all commits, and when the tail came there; none: the tail has brought all there is, or there
-    /// is no tail.
+    /// The last event's cluster time and when it arrived. `None` if caught up or not listening.
     last_commit: Option<(Timestamp, Instant)>,
-    /// The collection that takes most of the tail's time, and by how much more than the others, up to [`LAG`].
+    /// The outbox that uses most of the listener's time, and its lead, up to [`LAG_THRESHOLD`].
     busiest: (String, Duration),
-    /// Whether a sweep has left rows to the tail since the tail had last brought all.
+    /// Whether a pump has deferred rows to the listener since it last caught up.
     has_deferred: bool,
 }
 
@@ -196,13 +188,12 @@ impl StreamProgress {
         lock(&self.0).last_commit = commit_time.map(|commit_time| (commit_time, Instant::now()));
     }
 
-    /// The tail has brought all there is. Returns whether sweeps have left rows to it: those that it could not hand over wait for a sweep.
+    /// Returns `true` if the pumps should run, to find deferred rows that were not dispatched.
     fn mark_caught_up(&self) -> bool {
         self.set_position(None);
         std::mem::take(&mut lock(&self.0).has_deferred)
     }
 
-    /// The tail took so long to read a row of a collection and to hand it over.
     fn record_time(&self, collection: &str, elapsed: Duration) {
         let (busiest, lead) = &mut lock(&self.0).busiest;
         if busiest == collection {
@@ -214,10 +205,11 @@ impl StreamProgress {
         }
     }
 
-    /// Until when rows of a collection are left to sweeps, in milliseconds since the epoch; none: all of them are.
+    /// Returns the time up to which a pump should poll, in Unix milliseconds. `None` is no limit.
     ///
-    /// A tail that lags will bring what comes after that, so a sweep that took it too would only have the server read it twice. But one that
-    /// lags for an interval may stand still, or be busy with another collection, and nobody else is to wait with that one.
+    /// A lagging listener will yield the later rows, so polling would read them twice. Once it lags
+    /// by a full interval, the cutoff applies only to the busiest outbox, and only while the stream
+    /// advances. A stalled or busy listener therefore cannot delay other outboxes.
     pub(super) fn poll_cutoff(
         &self,
         collection: &str,
@@ -226,7 +218,7 @@ impl StreamProgress {
     ) -> Option<i64> {
         let mut progress = lock(&self.0);
         let (commit_time, updated_at) = progress.last_commit?;
-        // To the end of that second: what the tail has passed and could not hand over, a sweep alone finds again.
+        // Round up: only a poll can find rows that the listener passed but could not dispatch.
         let cutoff = (i64::from(commit_time.time) + 1) * 1000;
         let lag = Duration::from_millis(u64::try_from(now - cutoff).ok()?);
         let is_advancing = updated_at.elapsed() < LAG_THRESHOLD;
@@ -237,22 +229,22 @@ impl StreamProgress {
     }
 }
 
-/// A collection, as it was when the stream was opened.
 struct WatchedOutbox {
     dispatcher: Arc<Dispatcher>,
-    /// What was owned then. A row leaves by this right or not at all: in between, others may have published it.
+    /// The leases held when the stream opened. A newer lease must not be used, because another
+    /// instance may have delivered the row in between.
     lanes: Lanes,
     streamed: Counter,
 }
 
 impl WatchedOutbox {
-    /// Hands over a row if it is due, and ours. What cannot go now is left to a sweep.
+    /// Dispatches a row if it is due and in an owned lane. Otherwise leaves it to the pump.
     async fn dispatch(&self, inserted: &InsertEvent) {
         let dispatcher = &self.dispatcher;
         let Some((row, remaining)) = inserted.row().and_then(|raw| dispatcher.decode(raw)) else {
             return;
         };
-        // Clocks of writers differ a little.
+        // The writer's clock may be slightly ahead.
         if let Ok(delay @ 1..) =
             u64::try_from(row.pending.saturating_sub(dispatcher.registry.now()))
         {
@@ -270,17 +262,15 @@ impl WatchedOutbox {
     }
 }
 
-/// Where what is in flight was parted last, for as long as the tail has not passed it.
 #[derive(Default)]
 struct FenceTracker {
     active: Option<Timestamp>,
-    /// When it was last looked whether there is reason for one.
     checked_at: Option<Instant>,
 }
 
 impl FenceTracker {
-    /// Sets one where something is written and none stands. It is not looked for with every row: that takes the lock of
-    /// each collection. Those that were taken up after the stream was opened are fenced too, for what they sweep.
+    /// Sets a fence if one is needed and none is active. Throttled, because it locks every outbox's
+    /// in-flight set. Outboxes attached after the stream opened need fences for their polled rows.
     async fn refresh(&mut self, database: &Database, dispatchers: &Dispatchers) -> Result<()> {
         let is_recent = self
             .checked_at
@@ -294,13 +284,12 @@ impl FenceTracker {
             needs_fence |= dispatcher.in_flight.set_fence();
         }
         if needs_fence {
-            // Asked after they were parted, so that it comes after all of the one side.
+            // Read the time after `set_fence`, so that it is later than every fenced row.
             self.active = Some(operation_time(database).await?);
         }
         Ok(())
     }
 
-    /// Takes the fence down once the tail [has passed](is_past) it; whether it has.
     fn clear_if_passed(
         &mut self,
         event: Option<&InsertEvent>,
@@ -317,7 +306,7 @@ impl FenceTracker {
 mod tests {
     use super::*;
 
-    /// Where the server is busy, or a shard is quiet, the stream may bring nothing and be behind.
+    /// With a busy server or an idle shard, the stream can be empty and still behind.
     #[test]
     fn fence_stays_until_stream_reaches_it() {
         let at = |time| Timestamp { time, increment: 1 };
@@ -333,7 +322,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn listener_without_lanes_rechecks_periodically() {
-        // Nobody has to be there: it asks the server nothing.
+        // No server is needed, because the listener sends no request.
         let client = mongodb::Client::with_uri_str("mongodb://localhost").await;
         let (_sender, assigned) = watch::channel(());
         let mut listener = ChangeListener {
@@ -373,25 +362,25 @@ mod tests {
             time: 100,
             increment: 7,
         });
-        assert_eq!(cutoff(103_000), None, "there is no tail");
+        assert_eq!(cutoff(103_000), None, "no listener");
         progress.set_position(commit_time);
-        assert_eq!(cutoff(100_500), None, "it keeps up");
-        assert_eq!(cutoff(101_900), None, "it keeps up");
+        assert_eq!(cutoff(100_500), None, "no lag");
+        assert_eq!(cutoff(101_900), None, "lag below threshold");
         assert_eq!(cutoff(103_000), Some(101_000));
         for _ in 0..10 {
             progress.record_time("pots", Duration::from_millis(20));
             progress.record_time("cups", Duration::from_millis(10));
         }
-        assert_eq!(cutoff(109_000), Some(101_000), "it is busy with this one");
+        assert_eq!(cutoff(109_000), Some(101_000), "this outbox is busiest");
         progress.record_time("cups", Duration::from_secs(1));
         assert_eq!(cutoff(103_000), Some(101_000));
-        assert_eq!(cutoff(109_000), None, "it is busy with another");
+        assert_eq!(cutoff(109_000), None, "another outbox is busiest");
         progress.record_time("pots", 2 * LAG_THRESHOLD);
         assert_eq!(cutoff(109_000), Some(101_000));
         tokio::time::advance(LAG_THRESHOLD).await;
-        assert_eq!(cutoff(109_000), None, "it stands still");
-        assert!(progress.mark_caught_up(), "sweeps have left rows to it");
-        assert_eq!(cutoff(103_000), None, "it has brought all there is");
+        assert_eq!(cutoff(109_000), None, "listener stalled");
+        assert!(progress.mark_caught_up(), "rows were deferred");
+        assert_eq!(cutoff(103_000), None, "listener caught up");
         assert!(!progress.mark_caught_up());
     }
 }

@@ -1,27 +1,19 @@
-//! Gives an ordered sink the rows of a collection in the order of their commits, from one replica at a time.
+//! Delivers the rows of one outbox to an ordered sink in commit order, from one instance at a time.
 //!
-//! ```text
-//!   not the owner ──► takes over the cursor ──► pin ──► backlog ──► stream
-//!         ▲                                 (what the outbox holds)   │ lost history: what is still owed, from a new start
-//!         └────── its lease has ended, or another took over ◄─────────┘
-//! ```
+//! The cursor's phases are snapshot, backlog and stream. Rows that predate the sink are delivered
+//! in id order. Later rows follow the change stream, which, unlike paging by id, cannot miss a
+//! transaction that commits late with an older id.
 //!
-//! **The order** is that of the change stream: a transaction that commits late with an older id is not passed over, as it would be by
-//! whoever pages through ids. What was committed before the sink began is in no stream; that comes by id.
-//!
-//! **No hole.** `start`, a time before the sink was registered, parts the two: what was committed before it is in the outbox when it is
-//! pinned, and what was committed after it the stream brings, whatever has become of it. What is in both comes twice only if its
-//! order was not that of the commits, or the owner changes in between.
-//!
-//! **What the stream does not bring**, such as a row that could not be read and was mended later, [is found](reader) and gets a `due`. From
-//! then on it is delivered as what is tried again to any sink: by a sweep, and in no order. The owner sweeps all lanes for it.
-//!
-//! **One owner** at a time: to an ordered sink all rows are of [one lane](crate::relay::lease). Its lease ends before another begins, and a
-//! hand-over waits for the batch that is [on its way](InFlight::in_order). Should there be two owners all the same, the epoch of the cursor lets
-//! only the later one save.
-//!
-//! **Written first.** A batch is delivered, the settler writes down what became of its rows, and then the cursor moves past them. The other
-//! way round, a crash in between would leave rows owed that nobody delivers any more; this way it repeats a batch.
+//! - **No gaps.** The cursor's `start` precedes the sink's registration. The snapshot covers the
+//!   rows committed before it and the stream covers the rest. A row in both is delivered twice only
+//!   if id order differed from commit order, or if the owner changed in between.
+//! - **Missed rows**, such as a malformed row that was fixed later, are found by the [reader] and
+//!   get a `nextAttemptAt`. The owner's pump then delivers them like any retry, out of order.
+//! - **One owner.** An ordered sink has a single [lane](crate::relay::lease). Leases do not
+//!   overlap, and a rebalance waits for the batch in flight. If there are two owners anyway, the
+//!   cursor's epoch lets only the newer one save.
+//! - **Outcomes are written before the cursor advances.** A crash in between repeats a batch. In
+//!   the opposite order, it would leave outstanding rows behind the cursor.
 
 mod bisection;
 mod reader;
@@ -64,16 +56,15 @@ use crate::{
 };
 use bisection::{Action, BatchPlan, BatchStatus, Bisection};
 
-/// How long after something failed it is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How often an owner looks whether its lease has ended: nobody tells where the clock ends it.
+/// Lease expiry sends no notification, so the owner polls for it.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often the cursor is saved while nothing is committed, so that the history it needs is not lost.
+/// How often to save an idle cursor, so that its resume token stays within the oplog.
 const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// An ordered sink of one collection.
+/// Delivery from one outbox to one ordered sink.
 #[derive(Clone)]
 pub(in super::super) struct OrderedStream {
     dispatcher: Arc<Dispatcher>,
@@ -83,14 +74,13 @@ pub(in super::super) struct OrderedStream {
     cursors: CursorStore,
 }
 
-/// Why a replica delivers no more for now.
 #[derive(Debug)]
 enum StopReason {
-    /// It is to stop, or its lease has ended.
+    /// The relay is shutting down or the lease has ended.
     Cancelled,
-    /// Another has taken over the cursor.
+    /// Another instance has taken over the cursor.
     Superseded,
-    /// The stream does not go on from where it was.
+    /// The change stream cannot resume from the saved position.
     HistoryLost(String),
     Failed(Error),
 }
@@ -101,34 +91,33 @@ impl From<Error> for StopReason {
     }
 }
 
-/// What comes next in the order of the commits, and what became of it so far.
+/// A queued row and its delivery progress.
 struct Item {
-    /// In which phase it was read. The cursor is in that phase once all up to here is settled.
+    /// The phase it was read in. The cursor enters this phase once it advances past the item.
     phase: Phase,
-    /// None where the stream has brought nothing, and moved on.
+    /// `None` if the item only reports stream progress.
     row: Option<RowId>,
-    /// Where the stream goes on after it; none in a backlog.
+    /// The resume token after this item. `None` in the backlog phase.
     token: Option<Bson>,
-    /// The messages that the sink does not have yet, and the routes that each is for.
+    /// Messages not yet delivered, each with the routes it covers.
     unsent: Vec<(RouteSet, Message)>,
-    /// What the sink, or who made the messages, said of the other routes.
+    /// Final results for the other routes, from the sink or from rendering.
     results: Vec<(usize, Attempt, SendResult)>,
-    /// Why it can neither be delivered nor given up.
+    /// Why the row can be neither delivered nor dead-lettered.
     blocked: Option<String>,
-    /// How many of the messages that are left have failed together, and why.
+    /// The number of messages in the last failed batch, and the error.
     last_failure: (usize, String),
-    /// When it was made, in milliseconds since the epoch.
+    /// In Unix milliseconds.
     created_at: Option<i64>,
-    /// What its event is; none where that could not be read.
+    /// `None` if the row could not be decoded.
     event: Option<EventKey>,
-    /// Until when it is new; none: it is not, or was tried.
+    /// Until when the row counts as live traffic. `None` for backlog rows and after a failure.
     live_until: Option<Instant>,
-    /// Rows that the stream has passed by now, and that may owe something still.
+    /// Rows that the stream has passed by this point and that may still be outstanding.
     passed_rows: Vec<RowId>,
 }
 
 impl OrderedStream {
-    /// None for a sink to which no order is kept.
     pub(in super::super) fn new(
         dispatcher: &Arc<Dispatcher>,
         sink: &Arc<SinkHandle>,
@@ -142,11 +131,11 @@ impl OrderedStream {
         })
     }
 
-    /// Delivers whenever this replica is the owner.
+    /// Delivers whenever this instance owns the sink's lane.
     pub(in super::super) async fn run(self, stop: CancellationToken) {
         let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
         let mut log_throttle = LogThrottle::default();
-        // Not only the owner does this: until it is agreed who that is, the server may reap much of what the outbox holds.
+        // Every instance snapshots, because retention could delete rows before an owner is chosen.
         let snapshot = self.cursors.snapshot(self.routes());
         if let Some(Err(error)) = stop.run_until_cancelled(snapshot).await {
             self.log_stop(&StopReason::Failed(error), &mut log_throttle);
@@ -181,7 +170,7 @@ impl OrderedStream {
         &self.dispatcher.routes
     }
 
-    /// The row that is next was made then; none: the sink has all.
+    /// Records the age of the next undelivered row, or zero if there is none.
     fn record_lag(&self, created_at: Option<i64>) {
         let age = created_at.map_or(0, |created_at| now_millis() - created_at);
         let age = Duration::from_millis(age.try_into().unwrap_or(0));
@@ -191,7 +180,7 @@ impl OrderedStream {
     fn log_stop(&self, stop_reason: &StopReason, log_throttle: &mut LogThrottle) {
         let message = match stop_reason {
             StopReason::Cancelled => return,
-            StopReason::Superseded => "another replica has taken over its cursor".to_owned(),
+            StopReason::Superseded => "another instance took over the cursor".to_owned(),
             StopReason::HistoryLost(reason) => reason.clone(),
             StopReason::Failed(error) => error.to_string(),
         };
@@ -201,13 +190,14 @@ impl OrderedStream {
                 collection,
                 sink,
                 count,
-                "{message}; the ordered sink goes on from where it was saved last"
+                error = message,
+                "ordered delivery interrupted, resuming from the saved cursor"
             );
         });
     }
 }
 
-/// A replica that delivers to the sink, for as long as its lease lasts.
+/// Ownership of an ordered sink for the duration of one lease.
 struct Owner<'a> {
     stream: &'a OrderedStream,
     deadline: LeaseDeadline,
@@ -218,7 +208,7 @@ impl Owner<'_> {
     async fn run(&self, log_throttle: &mut LogThrottle) -> Result<(), StopReason> {
         let mut cursor = self.take_over().await?;
         while cursor.phase == Phase::Snapshot {
-            // It may take long, and by then the cursor may be another's.
+            // A snapshot can be slow, so check the lease and acquire the cursor again afterwards.
             let snapshot = self.stream.cursors.snapshot(self.stream.routes());
             let result = self.stop.run_until_cancelled(snapshot).await;
             result.ok_or(StopReason::Cancelled)??;
@@ -244,28 +234,27 @@ impl Owner<'_> {
                     collection = self.stream.dispatcher.store.name(),
                     sink = self.stream.driver.name(),
                     phase = ?cursor.phase,
-                    "an ordered sink is given its rows by this replica"
+                    "acquired the cursor of an ordered sink"
                 );
                 return Ok(cursor);
             }
-            // Someone has deleted it. To begin anew is a repetition, and anything less might be a loss.
+            // The cursor was deleted. Starting over repeats rows, but never loses any.
             let start = change_stream::operation_time_for(&self.stream.dispatcher.store).await?;
             self.stream.cursors.create(start, false).await?;
         }
     }
 
-    /// Goes on with what is still owed, by id, and then with what is committed from now on.
+    /// Resets the cursor to deliver the outstanding rows in id order, then stream from now.
     async fn restart(&self, cursor: &mut Cursor, reason: &str) -> Result<(), StopReason> {
         tracing::error!(
             collection = self.stream.dispatcher.store.name(),
             sink = self.stream.driver.name(),
             reason,
-            "the change stream does not go on from where this ordered sink was, its history is lost; the sink is given what it is \
-             still owed in the order of ids, which is not that of the commits, and then what is committed from now on"
+            "change stream history lost, delivering outstanding rows in id order before resuming commit order"
         );
         let cursors = &self.stream.cursors;
         let start = change_stream::operation_time_for(&self.stream.dispatcher.store).await?;
-        // Acknowledged by a majority, so that what was committed before the start can be read from here on.
+        // This majority write makes every commit before `start` visible to the next read.
         check_saved(cursors.restart(cursor, start, None).await?)?;
         let upper = cursors.max_id().await?;
         check_saved(cursors.restart(cursor, start, upper).await?)
@@ -279,7 +268,7 @@ impl Owner<'_> {
         }
     }
 
-    /// Waits for something, and tells meanwhile how old the row is that is next.
+    /// Awaits `future` while updating the lag metric. Fails on shutdown or lease expiry.
     async fn wait<T>(
         &self,
         created_at: Option<i64>,
@@ -298,12 +287,12 @@ impl Owner<'_> {
         }
     }
 
-    /// Has the settler write this, and waits until it has.
+    /// Sends completions to the completer and waits until they are written.
     async fn complete(&self, completions: Vec<Completion>) -> Result<(), StopReason> {
         let acks = completions.into_iter().map(|mut completion| {
             let (ack, receiver) = oneshot::channel();
             completion.ack = Some(ack);
-            // The settler outlives who tells it.
+            // The completer outlives its senders.
             let _ = self.stream.sink.completions.send(completion);
             receiver
         });
@@ -311,20 +300,20 @@ impl Owner<'_> {
         result.map(drop).map_err(|_| StopReason::Cancelled)
     }
 
-    /// Takes care of those of these rows, all of which the stream has passed, that still owe something to the sink.
+    /// Skips or reschedules rows that the stream has passed but that are still outstanding.
     async fn complete_passed(&self, rows: &[RowId], phase: Phase) -> Result<(), StopReason> {
         let sink_routes = self.stream.sink.routes;
         let (cursors, routes) = (&self.stream.cursors, self.stream.routes().ids(sink_routes));
         let outstanding = cursors.filter_outstanding(rows, &routes).await?;
         let completions = outstanding.iter().map(|(row, is_readable)| {
             let update = match phase {
-                // The sink begins now, and the row was committed before.
+                // The row predates a sink that is configured to start now.
                 Phase::Skip if *is_readable => DeliveryUpdate::Delivered,
-                // A sweep finds the row, since it is due at once. One that cannot be read has to be mended first.
+                // Due immediately, so the pump delivers it (a malformed row only once it is fixed).
                 _ => DeliveryUpdate::Postponed {
                     attempt: Attempt::default(),
                     delay: Duration::ZERO,
-                    error: "it could not be delivered when the change stream brought it".into(),
+                    error: "not delivered by the change stream".into(),
                 },
             };
             let mut completion = Completion::new(row, Attempts::first(sink_routes));
@@ -337,7 +326,6 @@ impl Owner<'_> {
     }
 }
 
-/// Whether the cursor was still this owner's when it was saved.
 fn check_saved(saved: bool) -> Result<(), StopReason> {
     if saved {
         Ok(())
@@ -346,17 +334,15 @@ fn check_saved(saved: bool) -> Result<(), StopReason> {
     }
 }
 
-/// Delivers what is read, batch after batch.
 struct DeliveryLoop<'a> {
     owner: &'a Owner<'a>,
     cursor: &'a mut Cursor,
     log_throttle: &'a mut LogThrottle,
-    /// Read ahead, by a task of its own.
     items: mpsc::Receiver<Item>,
     reader_task: JoinSet<Result<(), StopReason>>,
     queue: VecDeque<Item>,
     bisection: Bisection,
-    /// When the next batch goes, full or not.
+    /// When to send the next batch even if it is not full.
     flush_at: Option<Instant>,
     saved_at: Instant,
 }
@@ -385,7 +371,6 @@ impl<'a> DeliveryLoop<'a> {
         }
     }
 
-    /// Delivers until something ends it.
     async fn run(mut self) -> Result<(), StopReason> {
         loop {
             self.fill().await?;
@@ -396,11 +381,11 @@ impl<'a> DeliveryLoop<'a> {
         }
     }
 
-    /// Takes in what is read by now. Waits where there is nothing, or a batch has time to become full.
+    /// Queues prefetched items until a batch is full, or is non-empty and due.
     async fn fill(&mut self) -> Result<(), StopReason> {
         let batch_size = self.owner.stream.order.batch_size;
         loop {
-            // One more than goes at once, to tell who is to blame.
+            // Queue one row more than a batch, to use as a probe.
             while self.queue.len() <= batch_size
                 && let Ok(item) = self.items.try_recv()
             {
@@ -425,46 +410,45 @@ impl<'a> DeliveryLoop<'a> {
             match self.owner.wait(created_at, recv).await? {
                 None => {}
                 Some(Some(item)) => self.push(item),
-                // What was read before the end is finished first.
+                // The reader has ended. Deliver the queued items first.
                 Some(None) if !self.queue.is_empty() => return Ok(()),
                 Some(None) => return Err(self.stop_reason().await),
             }
         }
     }
 
-    /// Queues what was read. The stream may bring a row of the backlog again: while that row waits here, it would pass for its own neighbour.
+    /// Queues an item unless its row is already queued. The stream may repeat a backlog row, which
+    /// must not become its own probe.
     fn push(&mut self, item: Item) {
         if item.row.is_none() || self.queue.iter().all(|queued| queued.row != item.row) {
             self.queue.push_back(item);
         }
     }
 
-    /// Why nothing more is read.
     async fn stop_reason(&mut self) -> StopReason {
         match self.reader_task.join_next().await {
             Some(Ok(Err(reason))) => reason,
             Some(Err(error)) => std::panic::resume_unwind(error.into_panic()),
-            // The reader ends without an error only when nobody takes what it reads.
+            // The reader returns `Ok` only after the receiver is dropped.
             Some(Ok(Ok(()))) | None => StopReason::Cancelled,
         }
     }
 
-    /// Delivers what is next, and does what follows from how it went.
     async fn send_next(&mut self) -> Result<(), StopReason> {
         let stream = self.owner.stream;
         let range = self.next_range();
         if range.is_empty() {
-            // The rows behind the first have nothing for the sink. They make room for one that has.
+            // Remove complete rows behind the head to make room for a probe.
             if self.queue.get(1).is_some_and(Item::is_complete) {
                 return self.complete_from(1).await;
             }
-            // No other row will come.
+            // The reader has ended, so no probe will arrive.
             if self.items.is_closed() && self.items.is_empty() {
                 return Err(self.stop_reason().await);
             }
         }
         let (rows, messages) = self.build_batch(range.clone());
-        // Counted before the lease is looked at: whoever ends that sees what is on its way.
+        // Track the batch before checking the lease, so that a concurrent revocation sees it.
         let guard = stream.dispatcher.in_flight.track_ordered(rows.len());
         let (started, generation) = (Instant::now(), stream.driver.abort_epoch());
         self.owner.check_lease()?;
@@ -480,14 +464,14 @@ impl<'a> DeliveryLoop<'a> {
                 }
                 Err(BatchError::Paused) => {
                     drop(guard);
-                    // Rows before the first that has something for the sink do not wait with it.
+                    // Complete the leading rows that have nothing to send before waiting.
                     self.complete_from(0).await?;
                     return self
                         .owner
                         .wait(self.head_created_at(), stream.driver.resumed())
                         .await;
                 }
-                // Of several rows perhaps one alone is to blame, and has to be found before it is given up.
+                // A rejected multi-row batch is bisected instead, to dead-letter only the bad row.
                 Err(BatchError::Rejected(reason))
                     if rows.len() == 1
                         || messages.len() == 1
@@ -513,7 +497,7 @@ impl<'a> DeliveryLoop<'a> {
         let (status, reason) = if rows.is_empty() {
             (
                 BatchStatus::NoProbe,
-                "it failed, and there is no other row yet to tell whether it is to blame".into(),
+                "delivery failed, waiting for another row to tell a bad row from an outage".into(),
             )
         } else {
             self.apply_outcomes(rows.clone(), outcomes)
@@ -527,10 +511,10 @@ impl<'a> DeliveryLoop<'a> {
             self.dead_letter_head(attempts);
         }
         self.complete_from(0).await?;
-        // After one that was cut there is more.
+        // If the batch was truncated, send the rest without lingering.
         self.flush_at = (rows.len() == range.len()).then_some(started + stream.order.interval);
         match action {
-            // Of a pause the log says enough.
+            // A pause has no delay or new failure, and is logged elsewhere.
             Action::Wait(delay, failures) if !delay.is_zero() || failures > prior_failures => {
                 self.report_blocked(failures, &reason).await?;
                 drop(guard);
@@ -542,7 +526,7 @@ impl<'a> DeliveryLoop<'a> {
             }
             Action::Wait(..) => Ok(()),
             Action::Continue | Action::DeadLetter(_) => {
-                // If something is left of the first row, its failures are counted anew, unless others are tried to see whether it is to blame.
+                // Reset the head's failure count, unless a probe is about to test it.
                 if !self.bisection.is_probing() {
                     self.cursor.failure = None;
                 }
@@ -551,8 +535,8 @@ impl<'a> DeliveryLoop<'a> {
         }
     }
 
-    /// Waits for another row, which can show whether the first one is to blame, but not beyond `again`. Either way, the first one is tried next: it
-    /// failed some time ago, and the destination may work again.
+    /// Waits until a probe row arrives or `retry_at` passes. Either way the head is retried first,
+    /// because the sink may have recovered.
     async fn wait_for_probe(&mut self, retry_at: Instant) -> Result<(), StopReason> {
         let batch_size = self.owner.stream.order.batch_size;
         loop {
@@ -576,13 +560,13 @@ impl<'a> DeliveryLoop<'a> {
         }
     }
 
-    /// How often the row at this place in the queue has failed alone, whoever was the owner.
+    /// Returns the failure count that the cursor stores for the row at `index`.
     fn failures(&self, index: usize) -> u32 {
         let row = self.queue.get(index).and_then(|item| item.row.as_ref());
         row.map_or(0, |row| self.cursor.failures(row))
     }
 
-    /// Which rows are to be delivered; none where there is no next.
+    /// Returns the queue range to send next. It is empty if a probe is needed but none is queued.
     fn next_range(&self) -> Range<usize> {
         match self.bisection.plan(self.failures(0)) {
             BatchPlan::Head(size) => 0..self.unblocked().take(size).count(),
@@ -590,7 +574,7 @@ impl<'a> DeliveryLoop<'a> {
         }
     }
 
-    /// The next row after the first that has something for the sink; none where there is none.
+    /// Returns the first row after the head that has unsent messages, or an empty range.
     fn probe_range(&self) -> Range<usize> {
         let position = self
             .unblocked()
@@ -599,12 +583,10 @@ impl<'a> DeliveryLoop<'a> {
         position.map_or(0..0, |index| index + 1..index + 2)
     }
 
-    /// The rows before the first whose messages cannot be made.
     fn unblocked(&self) -> impl Iterator<Item = &Item> {
         self.queue.iter().take_while(|item| item.blocked.is_none())
     }
 
-    /// As many of these rows as the sink is given together, and their messages.
     fn build_batch(&self, rows: Range<usize>) -> (Range<usize>, Vec<Message>) {
         let attempt = self.failures(rows.start) + 1;
         let now = Instant::now();
@@ -621,8 +603,9 @@ impl<'a> DeliveryLoop<'a> {
         (rows.start..rows.start + count, messages)
     }
 
-    /// Takes in what the sink said of the messages of these rows, in their order. What it has is not delivered again, whatever becomes of
-    /// the rest. How it went with what is left, and why.
+    /// Applies one outcome per message and returns the batch's status and error.
+    ///
+    /// A delivered message is not sent again, even if the rest of the batch failed.
     fn apply_outcomes(
         &mut self,
         rows: Range<usize>,
@@ -641,7 +624,7 @@ impl<'a> DeliveryLoop<'a> {
         let mut outcomes = outcomes.into_iter();
         for item in self.queue.range_mut(rows) {
             for (routes, message) in std::mem::take(&mut item.unsent) {
-                // There is none of what did not go with the others.
+                // Messages that did not fit in the batch have no outcome.
                 let (Some(outcome), Some(row)) = (outcomes.next(), &item.row) else {
                     item.unsent.push((routes, message));
                     continue;
@@ -666,7 +649,7 @@ impl<'a> DeliveryLoop<'a> {
             }
         }
         match worst {
-            // Those that were accepted show that the destination works. Nothing goes past the first that was not.
+            // The sink is up, since it accepted some rows. Delivery stops at the first failed row.
             BatchStatus::Failed | BatchStatus::Rejected if !is_single && any_delivered => {
                 (BatchStatus::Partial, reason)
             }
@@ -674,7 +657,6 @@ impl<'a> DeliveryLoop<'a> {
         }
     }
 
-    /// Gives up what failed of the first row.
     fn dead_letter_head(&mut self, attempts: u32) {
         if let Some(head) = self.queue.front_mut() {
             let (count, reason) = head.last_failure.clone();
@@ -689,8 +671,8 @@ impl<'a> DeliveryLoop<'a> {
         }
     }
 
-    /// Has it written what became of the rows from this place in the queue on, as far as all of them is settled. If they are the first, the
-    /// cursor moves past them.
+    /// Writes and dequeues the consecutive complete items from index `start`. Advances the cursor
+    /// past them if `start` is 0.
     async fn complete_from(&mut self, start: usize) -> Result<(), StopReason> {
         let stream = self.owner.stream;
         let items = self.queue.range(start..);
@@ -701,7 +683,7 @@ impl<'a> DeliveryLoop<'a> {
             .filter_map(|item| item.to_completion(stream));
         self.owner.complete(completions.collect()).await?;
         for item in &mut completed {
-            // A row that still waits here is delivered from here.
+            // Rows that are still queued will be delivered in order.
             item.passed_rows.retain(|row| {
                 self.queue
                     .iter()
@@ -736,7 +718,7 @@ impl<'a> DeliveryLoop<'a> {
             match cursors.save(self.cursor, row, token).await {
                 Ok(saved) => return check_saved(saved),
                 Err(error) => {
-                    tracing::warn!(%error, "the cursor of an ordered sink could not be saved, which is repeated")
+                    tracing::warn!(%error, "cannot save the cursor of an ordered sink, retrying")
                 }
             }
             self.owner.check_lease()?;
@@ -744,7 +726,7 @@ impl<'a> DeliveryLoop<'a> {
         }
     }
 
-    /// The first row can neither be delivered nor given up. Waits a while, and looks whether somebody has mended or deleted it.
+    /// Waits, then reloads the blocked head row in case it was fixed or deleted.
     async fn reload_blocked(&mut self, reason: &str) -> Result<(), StopReason> {
         self.report_blocked(0, reason).await?;
         self.owner
@@ -769,37 +751,37 @@ impl<'a> DeliveryLoop<'a> {
         Ok(())
     }
 
-    /// Tells why what is next is not taken: the log, and with the cursor whoever asks.
+    /// Logs why the head row is stuck and stores the reason in the cursor for operators.
     async fn report_blocked(&mut self, failures: u32, reason: &str) -> Result<(), StopReason> {
         let stream = self.owner.stream;
         let Some(row) = self.queue.front().and_then(|head| head.row.as_ref()) else {
             return Ok(());
         };
-        self.log_throttle.log(&format!("{row} {failures}: {reason}"), |_| {
-            tracing::warn!(
-                collection = stream.dispatcher.store.name(),
-                sink = stream.driver.name(),
-                %row,
-                failures,
-                reason,
-                "an ordered sink did not take what is next, and those behind it wait; it stays in the outbox"
-            );
-        });
+        self.log_throttle
+            .log(&format!("{row} {failures}: {reason}"), |_| {
+                tracing::warn!(
+                    collection = stream.dispatcher.store.name(),
+                    sink = stream.driver.name(),
+                    %row,
+                    failures,
+                    reason,
+                    "ordered delivery is blocked on a row, later rows are waiting"
+                );
+            });
         let save = stream
             .cursors
             .record_failure(self.cursor, row, failures, reason);
         check_saved(save.await?)
     }
 
-    /// Waits until there is room for what is next.
     async fn wait_rate_limit(&mut self, ready_at: Instant) -> Result<(), StopReason> {
         if ready_at > Instant::now() {
             let sink = self.owner.stream.driver.name();
-            self.log_throttle.log("held back", |count| {
+            self.log_throttle.log("rate limited", |count| {
                 tracing::info!(
                     sink,
                     count,
-                    "an ordered sink waits for room: after an outage its safety lets no more of the backlog go in a minute"
+                    "ordered sink reached its rate limit, delaying the backlog"
                 );
             });
         }
@@ -808,13 +790,11 @@ impl<'a> DeliveryLoop<'a> {
             .await
     }
 
-    /// When the row was made that is next.
     fn head_created_at(&self) -> Option<i64> {
         self.queue.front()?.created_at
     }
 }
 
-/// What a verdict says of a message, and of the destination.
 fn classify(outcome: Outcome) -> (BatchStatus, SendResult) {
     match outcome {
         Outcome::Delivered | Outcome::Duplicate => (BatchStatus::Delivered, SendResult::Delivered),
@@ -856,7 +836,6 @@ impl Item {
         }
     }
 
-    /// Notes what the sink said of a message.
     fn record(&mut self, routes: RouteSet, attempt: Attempt, result: &SendResult) {
         let results = routes.iter().map(|route| (route, attempt, result.clone()));
         self.results.extend(results);
@@ -866,9 +845,8 @@ impl Item {
         self.unsent.is_empty() && self.blocked.is_none()
     }
 
-    /// What is left of it, for this attempt.
     fn messages(&self, attempt: u32, now: Instant) -> impl Iterator<Item = Message> {
-        // An earlier owner may have tried it.
+        // `attempt` also counts failures under previous owners.
         let is_live = attempt == 1 && self.live_until.is_some_and(|until| now < until);
         self.unsent.iter().map(move |(_, message)| Message {
             attempt,
@@ -877,7 +855,6 @@ impl Item {
         })
     }
 
-    /// What is written of its row, if anything is.
     fn to_completion(&self, stream: &OrderedStream) -> Option<Completion> {
         let row = self.row.as_ref().filter(|_| !self.results.is_empty())?;
         let mut completion = Completion::new(row, Attempts::default());
@@ -891,8 +868,8 @@ impl Item {
     }
 }
 
-/// How many of these rows go together, by how many messages they have, and how many messages that is, where so many fit: whole rows, or of
-/// one that is too much by itself a part.
+/// Returns how many rows and messages fit in a batch of `max_messages`. A row is split only if it
+/// exceeds the limit on its own.
 fn fit_rows(row_sizes: impl Iterator<Item = usize>, max_messages: usize) -> (usize, usize) {
     let (mut count, mut messages) = (0, 0);
     for row_size in row_sizes {
@@ -917,7 +894,7 @@ mod tests {
             (&[2, 2, 2], 2, (1, 2)),
             (&[2, 2, 2], 1, (1, 1)),
             (&[3, 1], 2, (1, 2)),
-            // Those without a message go along.
+            // Rows without messages use no space.
             (&[0, 1, 0, 1], 1, (3, 1)),
             (&[0, 2], 1, (2, 1)),
             (&[0, 0], 0, (2, 0)),

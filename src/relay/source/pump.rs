@@ -1,11 +1,7 @@
-//! Finds what was left behind: rows that nobody has published though they are due, and routes that are due again.
+//! Polls an outbox for due rows and due retries.
 //!
-//! There is one sweep for the rows of a collection that owe everything, and one for what each sink is still owed of the others, so that
-//! a sink that is slow holds up no other. Each reads by an index of its own, which has what is due and nothing else, and reads nothing
-//! while there is nobody to give it to.
-//!
-//! Each batch is a [read](super::super::in_flight::InFlight::read) of its own, which lasts until the next batch has been handed over, too: a document
-//! that did not fit into a batch comes first in the next, as it was when that batch was read.
+//! Each outbox has one pump for new rows and one per sink for partially delivered rows, so a slow
+//! sink delays no other. Each pump has its own index, and reads nothing while its sinks are down.
 
 use std::{
     mem,
@@ -31,22 +27,18 @@ use crate::{
     telemetry::log::TaskErrors,
 };
 
-/// The least time from one sweep to the next that nobody asked for.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// One of the sweeps of a collection.
 pub(in super::super) struct Pump {
     pub(in super::super) dispatcher: Arc<Dispatcher>,
-    /// The sink for which it finds rows that owe it something, once some of their routes are done or have failed. None: it finds the rows that
-    /// owe everything.
+    /// The sink whose partially delivered or failed rows to poll. `None` polls new rows.
     pub(in super::super) sink: Option<Arc<str>>,
     pub(in super::super) batch_size: u32,
-    /// Where the last one was cut short, so that no lane starves.
+    /// The lane at which the last poll was interrupted. Resuming there prevents starvation.
     pub(in super::super) start_lane: u8,
 }
 
-/// Sweeps whenever there may be something to find: each interval, and sooner where something has happened. Sweeps never overlap. Ends only by
-/// being dropped.
+/// Polls every interval, and earlier when woken, until cancelled. Polls never overlap.
 pub(in super::super) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
     let (dispatcher, workers): (_, Vec<Arc<Worker>>) = {
         let pump = pump.lock().await;
@@ -79,7 +71,7 @@ pub(in super::super) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
             () = sleep_until_opt(wake_at) => {}
             _ = scheduled.changed() => continue,
         }
-        // Whatever has happened by now, this sweep sees.
+        // This poll covers every wakeup received so far.
         polled_at = tokio::time::Instant::now();
         wakeups.mark_unchanged();
         lanes.mark_unchanged();
@@ -92,7 +84,6 @@ pub(in super::super) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
 }
 
 impl Pump {
-    /// Polls once, and sets or clears this pump's entry in `errors`.
     async fn poll(&mut self, errors: &TaskErrors) {
         let started = Instant::now();
         let task = format!("poll {} {:?}", self.dispatcher.store.name(), self.sink);
@@ -100,7 +91,7 @@ impl Pump {
             Ok(rows) => {
                 errors.set(&task, None);
                 if rows > 0 {
-                    tracing::debug!(rows, sink = self.sink.as_deref(), took = ?started.elapsed(), "swept");
+                    tracing::debug!(rows, sink = self.sink.as_deref(), took = ?started.elapsed(), "polled due rows");
                 }
             }
             Err(error) => {
@@ -123,8 +114,6 @@ impl Pump {
     }
 
     /// Dispatches every due row in the owned lanes and returns the number of rows.
-    ///
-    /// Starts at the lane where the previous poll was interrupted.
     pub(in super::super) async fn run_once(&mut self) -> Result<u64> {
         let _timer = self.sinks().next().map(|sink| sink.metrics.time_poll());
         let lanes = self.dispatcher.lanes.restrict(self.routes()).lanes();
@@ -162,8 +151,8 @@ impl Pump {
     async fn dispatch(&self, lanes: &[u8], leases: &Lanes) -> Result<(u64, Option<u8>)> {
         let (dispatcher, mut rows) = (&self.dispatcher, 0);
         let in_flight = &dispatcher.in_flight;
-        // Announced before the first batch is asked for. The documents of a batch may be as they were when the batch
-        // before it was read: they count as brought by the `earlier` read.
+        // Begin the reads before querying. A document that did not fit in one batch is returned
+        // unchanged in the next, so each batch is attributed to the previous batch's read.
         let (mut previous_read, mut current_read) =
             (in_flight.begin_read(), in_flight.begin_read());
         let mut batches = self.query_due(lanes).await?;
@@ -176,7 +165,7 @@ impl Pump {
                 let has_capacity = dispatcher.wait_capacity(self.routes()).await;
                 let is_valid = previous_read.is_valid();
                 let Some(lease) = lease.filter(|_| has_capacity && is_valid) else {
-                    // The read began too long ago. The rows are read again at once, and not after the interval.
+                    // The read is too old to deduplicate against, so poll again immediately.
                     if !is_valid {
                         dispatcher.timer.wake();
                     }
@@ -191,7 +180,6 @@ impl Pump {
         Ok((rows, None))
     }
 
-    /// Asks for the rows in these lanes that are due.
     async fn query_due(&self, lanes: &[u8]) -> Result<BatchCursor> {
         let dispatcher = &self.dispatcher;
         let (store, now) = (&dispatcher.store, dispatcher.registry.now());
@@ -214,7 +202,6 @@ impl Pump {
     }
 }
 
-/// Resolves when the sink of one of them takes everything again. Cancel safe.
 async fn any_available(availability: &mut [watch::Receiver<Availability>]) {
     while !availability.is_empty() {
         let changes = availability

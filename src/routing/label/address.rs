@@ -1,33 +1,31 @@
-//! How a message is addressed on RabbitMQ.
+//! RabbitMQ exchange types and message addresses.
 
 use std::{fmt, time::Duration};
 
 use bson::{Bson, Document};
 
-/// The type of an exchange, which decides what its queues get.
+/// The type of a RabbitMQ exchange, which determines how it routes messages to queues.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Deserialize, serde::Serialize,
 )]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum ExchangeType {
-    /// Every queue gets every message. The default.
+    /// Routes every message to every bound queue. The default.
     #[default]
     Fanout,
-    /// A queue gets what fits its pattern of routing keys.
+    /// Routes by routing key pattern.
     Topic,
-    /// A queue gets what has its routing key.
+    /// Routes by exact routing key.
     Direct,
-    /// A queue gets what has its headers.
+    /// Routes by message headers.
     Headers,
-    /// Each message goes to one queue, the same for equal routing keys. The broker needs the plugin
-    /// `rabbitmq_consistent_hash_exchange`.
+    /// Routes to one queue by routing key hash. Requires `rabbitmq_consistent_hash_exchange`.
     #[serde(rename = "x-consistent-hash")]
     ConsistentHash,
 }
 
 impl ExchangeType {
-    /// As the protocol calls it, and the configuration file.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Fanout => "fanout",
@@ -45,7 +43,7 @@ impl fmt::Display for ExchangeType {
     }
 }
 
-/// The part of a message's address on RabbitMQ that depends on the message: routing key, headers, priority and expiration.
+/// The routing key, headers, priority and expiration of one RabbitMQ message.
 ///
 /// ```
 /// use toa_outbox::{Address, Component, ExchangeType};
@@ -67,7 +65,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// With this routing key, of at most 255 bytes. An exchange of the type fanout takes no notice of it.
+    /// Creates an address with a routing key of at most 255 bytes. Fanout exchanges ignore the key.
     pub fn key(key: impl Into<String>) -> Self {
         Self {
             key: key.into(),
@@ -75,19 +73,19 @@ impl Address {
         }
     }
 
-    /// With a header besides those of the event and of the component, which it replaces. A null is left out.
+    /// Sets a header, overriding the event's and the component's. Null values are omitted.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bson>) -> Self {
         self.headers.insert(name.into(), value.into());
         self
     }
 
-    /// With a priority, for queues that were declared with `x-max-priority`.
+    /// Sets the priority, which applies to queues declared with `x-max-priority`.
     pub fn priority(mut self, priority: u8) -> Self {
         self.priority = Some(priority);
         self
     }
 
-    /// Dropped by a queue in which it has waited for so long, in whole milliseconds.
+    /// Sets the TTL after which a queue drops the message, truncated to milliseconds.
     pub fn expires_after(mut self, ttl: Duration) -> Self {
         self.expiration = Some(ttl);
         self

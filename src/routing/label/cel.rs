@@ -1,45 +1,34 @@
-//! Conditions and payloads of a configuration file, in the [Common Expression Language][cel].
+//! Label conditions and payloads in the [Common Expression Language](https://cel.dev).
 //!
-//! Expressions see the change: `origin`, `state`, `trailers`, `input`, `headers`; of a message that was sent by name, `payload`, `key` and
-//! `headers`. Of a change, `payload` is its `state`, and `key` the `_id` of that. A payload that is a plain path, such as `state` or
-//! `state._id`, carries what stands there as it is, and so do the plain paths in the map, the list and the choice
-//! (`a ? b : c`) a payload is made of; their order of fields stays, too. What is computed with becomes a value of CEL
-//! first, and of BSON again afterwards:
+//! A change provides `origin`, `state`, `trailers`, `input` and `headers`, plus `payload` (its
+//! `state`) and `key` (`state._id`). A named event provides `payload`, `key` and `headers`.
 //!
-//! | BSON | CEL | and back |
+//! A plain path such as `state._id` keeps its BSON type and field order, even inside a map, list or
+//! conditional. Computed values are converted to CEL and back:
+//!
+//! | BSON | CEL | Back to BSON |
 //! | --- | --- | --- |
-//! | document | map; keys in no order | document, keys in alphabetical order; a key that is a number or a boolean becomes text |
+//! | document | unordered map | document with sorted keys, converted to strings |
 //! | array | list | array |
 //! | string, symbol, code | string | string |
 //! | int32, int64 | int | int64 |
-//! | | uint | int64; too large is an error |
+//! | | uint | int64, or an error on overflow |
 //! | double | double | double |
 //! | boolean | bool | boolean |
 //! | null, undefined, DBPointer | null | null |
-//! | date | timestamp; beyond the years 1–9999 an int, milliseconds since the epoch | date, in milliseconds |
+//! | date | timestamp; int (Unix ms) outside the years 1–9999 | date, to the millisecond |
 //! | ObjectId | string, 24 hexadecimal digits | string |
 //! | UUID (binary subtype 4) | string, hyphenated | string |
 //! | other binary | bytes | binary subtype 0 |
-//! | decimal128 | string; `double(state.price) > 9.5` compares it | string |
+//! | decimal128 | string; compare with `double(state.price) > 9.5` | string |
 //! | timestamp | map `{'t': seconds, 'i': ordinal}` | document |
 //! | regular expression | string `/pattern/options` | string |
 //! | min key, max key | string | string |
 //! | | optional | its value, or null |
 //! | | duration, type | an error: use `string(…)` |
 //!
-//! **What is missing is an error**, not null, and so is a field of `origin` where `origin` is null. A label whose
-//! expression fails cannot be rendered: its row waits, and the log says why. So ask first:
-//!
-//! ```cel
-//! origin != null && has(origin.temperature) && has(state.temperature) && state.temperature > origin.temperature
-//! ```
-//!
-//! `&&` and `||` look at their left side first. `{'at': has(state.place) ? state.place : null}` is a payload that does
-//! without the field.
-//!
-//! Only what an expression mentions is converted: of `state.temperature` that number, not the whole of `state`.
-//!
-//! [cel]: https://cel.dev
+//! A missing field, or a field of a null `origin`, is an error that fails the delivery. Guard such
+//! fields: `origin != null && has(origin.size) && origin.size > 1`.
 
 mod expression;
 mod payload;
@@ -59,11 +48,7 @@ use self::{
 use super::{ConditionFn, PayloadFn};
 use crate::model::row::EventData;
 
-/// A condition: true or false for every change.
-///
-/// # Errors
-///
-/// What is wrong with the text, as a phrase.
+/// Compiles a boolean expression. A constant one is evaluated now, to report errors early.
 pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> {
     let expression = parse(text)?;
     if let Some(value) = eval_constant(&expression)? {
@@ -76,11 +61,7 @@ pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> 
     }))
 }
 
-/// A payload: any value for every change.
-///
-/// # Errors
-///
-/// What is wrong with the text, as a phrase.
+/// Compiles a payload expression. A constant one is evaluated now, to report errors early.
 pub(crate) fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
     let expression = parse(text)?;
     eval_constant(&expression)?;
@@ -94,7 +75,7 @@ fn as_bool(value: &Bson) -> Result<bool, String> {
     match value {
         Bson::Boolean(value) => Ok(*value),
         other => Err(format!(
-            "expected true or false, the expression makes {:?}; compare it with something",
+            "expected true or false, found {:?}; compare it with a value",
             other.element_type()
         )),
     }

@@ -1,4 +1,4 @@
-//! How a payload becomes bytes.
+//! Payload serialization.
 
 use std::ops::RangeInclusive;
 
@@ -8,24 +8,22 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use crate::error::BoxError;
 
-/// The encoding of message bodies, per component.
+/// The encoding of a component's message bodies.
 ///
-/// [`Json`](Self::Json) and [`MessagePack`](Self::MessagePack) render BSON plainly, for consumers that know
-/// nothing of it:
+/// [`Json`](Self::Json) and [`MessagePack`](Self::MessagePack) map BSON types to plain values:
 ///
 /// | BSON | JSON | MessagePack |
 /// | --- | --- | --- |
-/// | document, array, string, boolean, null | the same | the same |
+/// | document, array, string, boolean, null | native type | native type |
 /// | int32, int64 | number, all 64 bits | integer |
-/// | double | number, a whole one without a fraction; `null` when not finite | float |
-/// | ObjectId | 24 hexadecimal digits | the same |
-/// | UUID (binary subtype 4) | hyphenated text | the same |
+/// | double | number, with no fraction if integral; `null` if not finite | float |
+/// | ObjectId | 24 hexadecimal digits | as in JSON |
+/// | UUID (binary subtype 4) | hyphenated string | as in JSON |
 /// | other binary | base64 | bytes |
-/// | date | RFC 3339 in UTC, milliseconds; beyond the years 0–9999 milliseconds since the epoch as a number | the same |
-/// | decimal128 | its text | the same |
-/// | timestamp | `{ "t": seconds, "i": ordinal }` | the same |
-/// | regular expression | `/pattern/options` | the same |
-/// | symbol, code, min key, max key | text | the same |
+/// | date | RFC 3339 in UTC; Unix milliseconds outside the years 0–9999 | as in JSON |
+/// | timestamp | `{ "t": seconds, "i": ordinal }` | as in JSON |
+/// | regular expression | `/pattern/options` | as in JSON |
+/// | decimal128, symbol, code, min key, max key | string | string |
 /// | undefined, DBPointer | `null` | nil |
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -41,12 +39,11 @@ pub enum Encoding {
     /// MessagePack, `application/msgpack`.
     #[serde(rename = "msgpack")]
     MessagePack,
-    /// The document as BSON, `application/bson`. Payloads that are no documents cannot be rendered.
+    /// BSON, `application/bson`. Rendering fails if the payload is not a document.
     Bson,
 }
 
 impl Encoding {
-    /// As the configuration file calls it.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Json => "json",
@@ -57,7 +54,7 @@ impl Encoding {
         }
     }
 
-    /// The content type of a body, without parameters: consumers compare it exactly.
+    /// Returns the content type. It has no parameters, because consumers compare it exactly.
     pub fn content_type(self) -> &'static str {
         match self {
             Self::Json | Self::RelaxedJson | Self::CanonicalJson => "application/json",
@@ -73,7 +70,7 @@ impl Encoding {
             (Self::MessagePack, value) => Ok(rmp_serde::to_vec(&PlainValue(value))?),
             (Self::RelaxedJson | Self::CanonicalJson, value) => self.encode_extended(value.clone()),
             (Self::Bson, _) => {
-                Err("BSON can carry a document only: change payload or encoding".into())
+                Err("BSON encoding requires a document; change the payload or encoding".into())
             }
         }
     }
@@ -89,7 +86,6 @@ impl Encoding {
         }
     }
 
-    /// As Extended JSON, canonical or relaxed.
     fn encode_extended(self, value: Bson) -> Result<Vec<u8>, BoxError> {
         let json = match self {
             Self::CanonicalJson => value.into_canonical_extjson(),
@@ -116,7 +112,7 @@ pub(crate) fn to_text(value: &Bson) -> Result<String, BoxError> {
     })
 }
 
-/// A value for consumers that know nothing of BSON. JSON is human-readable to serde, MessagePack is not.
+/// Serializes BSON as plain values. `is_human_readable` distinguishes JSON from MessagePack.
 struct PlainValue<'a>(&'a Bson);
 
 struct PlainDocument<'a>(&'a Document);
@@ -143,7 +139,7 @@ impl Serialize for PlainValue<'_> {
             Bson::Boolean(value) => serializer.serialize_bool(*value),
             Bson::Int32(value) => serializer.serialize_i32(*value),
             Bson::Int64(value) => serializer.serialize_i64(*value),
-            // JavaScript has one type of numbers, and stores large whole ones as doubles.
+            // JavaScript drivers store large integers as doubles.
             Bson::Double(value)
                 if serializer.is_human_readable()
                     && value.fract() == 0.0
@@ -180,10 +176,10 @@ impl Serialize for PlainValue<'_> {
     }
 }
 
-/// Below this, a double has every whole number.
+/// 2^53. A double represents every smaller integer exactly.
 const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_992.0;
 
-/// The years 0 to 9999, which is what RFC 3339 can tell; in milliseconds since the epoch.
+/// The years 0 to 9999 that RFC 3339 can represent, in Unix milliseconds.
 const RFC3339_RANGE: RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
 
 #[cfg(test)]
@@ -228,7 +224,7 @@ mod tests {
     fn message_pack_round_trips() {
         let body = Encoding::MessagePack.encode_document(&sample()).unwrap();
         let value: serde_json::Value = rmp_serde::from_slice(&body).unwrap_or_default();
-        // Bytes are the one thing JSON's model cannot take from MessagePack.
+        // `serde_json::Value` cannot represent MessagePack bytes.
         assert!(value.is_null());
         let mut document = sample();
         document.remove("bytes");

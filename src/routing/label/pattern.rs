@@ -1,4 +1,4 @@
-//! Patterns of what is published: `tea.pots.created`, `tea.pots.*`, `*.deleted`. What stands before the last part is the component.
+//! Event patterns such as `shop.orders.*`, matched against `<component>.<label>`.
 
 use wildmatch::WildMatchPattern;
 
@@ -8,18 +8,16 @@ pub(crate) fn matches(pattern: &str, name: &str) -> bool {
     WildMatchPattern::<'*', { char::MAX }>::new(pattern).matches(name)
 }
 
-/// Which names fit a pattern that begin in a certain way.
+/// How many of the names under a prefix a pattern matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Coverage<'p> {
     None,
-    /// This rest alone.
+    /// Only the name with this suffix.
     Exact(&'p str),
     Partial,
-    /// Whatever comes after it.
     All,
 }
 
-/// Which names fit `pattern` that begin with `start` and go on.
 pub(crate) fn coverage<'p>(pattern: &'p str, prefix: &str) -> Coverage<'p> {
     if !pattern.contains('*') {
         let rest = pattern.strip_prefix(prefix).filter(|rest| !rest.is_empty());
@@ -32,7 +30,7 @@ pub(crate) fn coverage<'p>(pattern: &'p str, prefix: &str) -> Coverage<'p> {
     }
 }
 
-/// Returns the patterns that are left of `pattern` after matching `prefix`.
+/// Returns the patterns that remain of `pattern` after matching `prefix`.
 ///
 /// A non-empty `name` matches one of them exactly if `prefix + name` matches `pattern`. There can
 /// be several, because a `*` may end inside the prefix or after it: stripping `shop.orders.` from
@@ -63,7 +61,7 @@ pub(crate) fn strip_prefix<'p>(pattern: &'p str, prefix: &str) -> Vec<&'p str> {
     minimal
 }
 
-/// A pattern as it is, and without the stars that it begins with: they may stand for nothing.
+/// Returns `pattern` with and without its leading stars, which can match the empty string.
 fn expand_star(pattern: &str) -> Vec<&str> {
     let rest = pattern.trim_start_matches('*');
     if rest.len() == pattern.len() {

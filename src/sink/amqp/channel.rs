@@ -1,4 +1,4 @@
-//! A confirming channel that is opened anew when it ends.
+//! A publisher-confirm channel that is reopened on demand.
 
 use std::{
     future::poll_fn,
@@ -17,34 +17,32 @@ use tokio_util::sync::CancellationToken;
 use super::envelope::Envelope;
 use crate::model::lock::lock;
 
-/// The least time between two openings: a channel the broker keeps closing is not a loop.
+/// Minimum time between opens, to avoid a tight loop if the broker keeps closing the channel.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct ChannelSlot {
     current: Mutex<Option<Arc<ConfirmChannel>>>,
-    /// When it was last opened; held while it is opened.
+    /// Time of the last open. The lock also serializes opening.
     opened_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
-/// A channel in confirm mode.
 pub(super) struct ConfirmChannel {
     pub(super) channel: Channel,
-    /// Held while a publication is polled; see [`ConfirmChannel::publish`].
+    /// Held while a publish is polled. See [`ConfirmChannel::publish`].
     publish_lock: Mutex<()>,
-    /// Cancelled when nothing on it will be answered any more.
+    /// Cancelled when no more confirms are expected on this channel.
     pub(super) retired: CancellationToken,
 }
 
 impl ConfirmChannel {
     /// Publishes and waits for the confirm.
     ///
-    /// The client numbers a publication and queues its frames in two steps. Two threads that publish at
-    /// once can therefore number in one order and queue in the other, and each gets the answer to the
-    /// other's message: a nack taken for an ack, and a row lost. Both steps are in the first poll, so
-    /// publications are polled one at a time.
+    /// lapin assigns the delivery tag and queues the frames in two steps, both in the first poll.
+    /// Concurrent publishes could interleave and receive each other's confirms, losing a nacked
+    /// message, so polls are serialized.
     pub(super) async fn publish(&self, envelope: &Envelope) -> Result<Confirmation, lapin::Error> {
-        // Always, so that the broker says when nobody gets it; what that means is for others to say.
+        // Always set `mandatory`, so that unroutable messages are detected even if not retried.
         let options = BasicPublishOptions {
             mandatory: true,
             immediate: false,
@@ -66,7 +64,7 @@ impl ConfirmChannel {
 }
 
 impl ChannelSlot {
-    /// The open channel, opening it where there is none. Cancel safe.
+    /// Returns the current channel, opening one if needed. Cancel safe.
     pub(super) async fn open(
         &self,
         connection: &Connection,
@@ -96,13 +94,13 @@ impl ChannelSlot {
         Ok(confirm_channel)
     }
 
-    /// Gives up an opening on which an answer stays away: everything on it counts as not sent.
+    /// Abandons a channel after a confirm timeout. Its unconfirmed messages count as undelivered.
     pub(super) fn retire(&self, confirm_channel: &Arc<ConfirmChannel>) {
         lock(&self.current).take_if(|current| Arc::ptr_eq(current, confirm_channel));
         confirm_channel.retired.cancel();
     }
 
-    /// The same of whatever is open.
+    /// Retires the current channel, if any.
     pub(super) fn close(&self) {
         if let Some(confirm_channel) = lock(&self.current).take() {
             confirm_channel.retired.cancel();

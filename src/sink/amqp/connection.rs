@@ -1,4 +1,4 @@
-//! One connection, and the socket under it.
+//! Broker URIs, connection setup and socket teardown.
 
 use std::{
     io,
@@ -24,31 +24,28 @@ use crate::{
     sink::connect::connect_any,
 };
 
-/// How long name look-up, TCP, TLS and the AMQP handshake may take together.
+/// Covers DNS, TCP, TLS and the AMQP handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a connection that is being closed in good order may take to say so.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The heartbeat where the URI names none, in seconds: a half-open link is noticed within twice that.
+/// Default heartbeat. A half-open connection is detected within two heartbeats.
 const HEARTBEAT_SECS: u16 = 10;
 
-/// The largest frame where the URI names none, in bytes: what RabbitMQ has by default. The client sets aside 64 times as much as is agreed on, and a
-/// broker may have no limit.
+/// RabbitMQ's default frame size in bytes. A bound is required because lapin allocates 64 times the
+/// negotiated size, and a broker may advertise no limit.
 const DEFAULT_FRAME_MAX: u32 = 131_072;
 
-/// The least that a RabbitMQ asks for; before 4.1 it was half as much.
+/// The smallest frame size that RabbitMQ accepts (4096 before version 4.1).
 const MIN_FRAME_MAX: u32 = 8192;
 
-/// A broker to connect to.
 pub(crate) struct Node {
     uri: AMQPUri,
-    /// The same for all nodes.
     certificates: Arc<Certificates>,
 }
 
 impl Node {
-    /// Those of the settings. Refuses what cannot be used, before anything is connected.
+    /// Validates the configured URIs and certificates without connecting.
     pub(crate) fn from_settings(settings: &Settings) -> Result<Vec<Self>> {
         let uris = &settings.amqp;
         let invalid = |origin: &'static str, value: &str, expected: &str| {
@@ -92,31 +89,31 @@ impl Node {
 fn parse(uri: &str) -> Result<AMQPUri, &'static str> {
     let plain = uri.strip_prefix("amqp://");
     let Some(address) = plain.or_else(|| uri.strip_prefix("amqps://")) else {
-        return Err("its scheme is neither amqp nor amqps");
+        return Err("the scheme must be amqp or amqps");
     };
     let end = address.find(['/', '?', '#']).unwrap_or(address.len());
     let (authority, rest) = address.split_at(end);
-    // With a /, ? or # in the password, the parser takes the user for the host, and the beginning of the password for the port.
+    // An unescaped `/`, `?` or `#` in the password would be parsed as part of `host:port`.
     if rest.contains('@') {
         return Err("special characters in user and password have to be percent-encoded");
     }
     let ipv6 = ipv6_host(authority);
-    // What the parser says may repeat the URI, and with it the password.
+    // Discard the parser's error, which may contain the password.
     let mut uri: AMQPUri = uri.parse().map_err(
-        |_| "it cannot be read; percent-encode what is special in user, password and vhost",
+        |_| "malformed URI; percent-encode special characters in the user, password and vhost",
     )?;
-    // The parser knows no IPv6 addresses, and puts localhost in their place.
+    // The parser replaces IPv6 addresses with localhost.
     if let Some(address) = ipv6 {
         uri.authority.host = address.to_owned();
     }
     uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
-    // Zero is no limit.
+    // Zero means unlimited.
     let frame = uri.query.frame_max.filter(|&bytes| bytes > 0);
     uri.query.frame_max = frame.or(Some(DEFAULT_FRAME_MAX));
     Ok(uri)
 }
 
-/// The IPv6 address of the host, without its brackets; none if the host is given in another way.
+/// Returns the host without brackets if it is an IPv6 address.
 fn ipv6_host(authority: &str) -> Option<&str> {
     let (_, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (address, _) = host.strip_prefix('[')?.split_once(']')?;
@@ -127,7 +124,7 @@ fn is_secure(uri: &AMQPUri) -> bool {
     uri.scheme == AMQPScheme::AMQPS
 }
 
-/// A URI without credentials.
+/// Formats a URI without credentials.
 fn address(uri: &AMQPUri) -> String {
     let authority = &uri.authority;
     let host = if authority.host.contains(':') {
@@ -138,12 +135,12 @@ fn address(uri: &AMQPUri) -> String {
     format!("{}://{host}:{}/{}", uri.scheme, authority.port, uri.vhost)
 }
 
-/// Why there is no connection, and what to do about it.
+/// Describes a connection error and suggests a fix.
 fn describe_error(error: &lapin::Error, node: &Node) -> String {
     let wrong_protocol = || {
         format!(
-            "what answers speaks neither AMQP nor, if the scheme is amqps, TLS: {error}; check the port in TOA_OUTBOX_AMQP: \
-             amqp has 5672 and amqps 5671 by default"
+            "the server does not speak AMQP (or TLS, for amqps): {error}; check the port in TOA_OUTBOX_AMQP: \
+             the default is 5672 for amqp and 5671 for amqps"
         )
     };
     let hint = match error.kind() {
@@ -151,18 +148,19 @@ fn describe_error(error: &lapin::Error, node: &Node) -> String {
         ErrorKind::IOError(cause) => match tls::describe_error(cause) {
             Some(reason) => return format!("TLS: {reason}"),
             None if cause.kind() == io::ErrorKind::InvalidData => return wrong_protocol(),
-            // A broker ends the connection without a word where it cannot agree on the size of a frame.
+            // The broker disconnects without an error if frame size negotiation fails.
             None if node.uri.query.frame_max < Some(MIN_FRAME_MAX)
                 && is_disconnect(cause.kind()) =>
             {
-                "a broker does so that refuses the frame_max in TOA_OUTBOX_AMQP: RabbitMQ takes no less than 8192, leave it out"
+                "the broker may have refused frame_max in TOA_OUTBOX_AMQP: remove it or set it to at least 8192"
             }
-            // In TLS 1.3 a client is refused after it has begun to write: what the broker says of it may be lost in a reset.
+            // TLS 1.3 rejects a client certificate after the client starts writing, so a reset can
+            // hide the alert.
             None if is_secure(&node.uri) && is_disconnect(cause.kind()) => {
-                "a broker does so too that does not accept what this client shows, see TOA_OUTBOX_AMQP_CERT and \
+                "the broker may have rejected the client certificate; check TOA_OUTBOX_AMQP_CERT and \
                  TOA_OUTBOX_AMQP_KEY"
             }
-            None => "check host and port in TOA_OUTBOX_AMQP, and that the broker runs",
+            None => "check host and port in TOA_OUTBOX_AMQP, and that the broker is running",
         },
         ErrorKind::ProtocolError(reply) => match reply.kind() {
             AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) => {
@@ -178,7 +176,6 @@ fn describe_error(error: &lapin::Error, node: &Node) -> String {
     format!("{error}; {hint}")
 }
 
-/// Whether the other side ended the connection.
 fn is_disconnect(kind: io::ErrorKind) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     matches!(
@@ -187,11 +184,10 @@ fn is_disconnect(kind: io::ErrorKind) -> bool {
     )
 }
 
-/// A connection that can be cut.
+/// A broker connection that is aborted on drop.
 ///
-/// Futures dropped in the client may still be written to the socket later, minutes later on a blocked
-/// connection. So the link keeps a second handle of the socket: once that is shut down, nothing can
-/// leave. Dropping the link cuts it.
+/// lapin can still write a cancelled publish, minutes later on a blocked connection. Shutting down
+/// a duplicate socket handle guarantees that nothing more is sent.
 pub(crate) struct BrokerConnection {
     connection: Connection,
     pub(super) socket: Arc<Socket>,
@@ -199,17 +195,17 @@ pub(crate) struct BrokerConnection {
     pub(super) address: String,
 }
 
-/// The second handle. The socket is cut when this is dropped.
+/// The duplicate socket handle. Dropping it aborts the connection.
 #[derive(Default)]
 pub(super) struct Socket(Mutex<Option<TcpStream>>);
 
 impl BrokerConnection {
-    /// Connects to a node, or says why that fails and what to do about it.
+    /// Connects to a node. The error includes a suggested fix.
     pub(super) async fn open(node: &Node) -> Result<Self, String> {
-        // Dropped on the way, it cuts what is half open.
+        // If this future is cancelled, dropping the socket aborts the half-open connection.
         let socket = Arc::<Socket>::default();
         let tls = is_secure(&node.uri).then(|| node.certificates.load());
-        // They were in order at the start.
+        // The files were valid at startup but may have changed since.
         let tls = tls.transpose().map_err(|error| error.to_string())?;
         let connecting = connect(node.uri.clone(), tls, Arc::downgrade(&socket));
         match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
@@ -220,7 +216,7 @@ impl BrokerConnection {
             }),
             Ok(Err(error)) => Err(describe_error(&error, node)),
             Err(_) => Err(format!(
-                "no answer within {} s: check the port in TOA_OUTBOX_AMQP: it has to speak AMQP and, if the scheme is amqps, TLS",
+                "timed out after {}s; check that the port in TOA_OUTBOX_AMQP serves AMQP (over TLS, for amqps)",
                 CONNECT_TIMEOUT.as_secs()
             )),
         }
@@ -230,10 +226,10 @@ impl BrokerConnection {
         &self.connection
     }
 
-    /// Ends the connection in good order.
+    /// Closes the connection gracefully.
     pub(crate) async fn close(&self) {
         let close = self.connection.close(200, "bye".into());
-        // Past the time, or with an error, it is cut all the same.
+        // On timeout or error, dropping the socket still aborts the connection.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
     }
 }
@@ -245,13 +241,12 @@ impl Drop for Socket {
 }
 
 impl Socket {
-    /// The system lets go of what it still holds, whoever else has the socket: nothing of it is sent, only
-    /// a reset.
+    /// Resets the connection and discards unsent data, even while lapin holds the socket.
     pub(super) fn abort(&self) {
         let socket = lock(&self.0).take();
         if let Some(socket) = socket {
-            // Errors say that it is cut already. Where a connection cannot be dissolved, it is ended in good
-            // order, and the reset comes once the client has let go of it.
+            // Errors mean that the socket is already closed. Without `AF_UNSPEC` support, fall back
+            // to a shutdown, followed by a reset when lapin drops its handle.
             let _ = rustix::net::connect_unspec(&socket);
             let _ = socket.shutdown(Shutdown::Both);
             let _ = TcpSocket::from_std_stream(socket).set_zero_linger();
@@ -290,13 +285,12 @@ async fn connect(
     .await
 }
 
-/// Keeps what the client's own thread tells out of every log: frame by frame, the password among them, and each message that is
-/// returned with its body. What matters of it we say ourselves.
+/// Disables tracing on lapin's I/O thread, which logs passwords and returned message bodies.
 fn silence_lapin_logs() {
-    // It connects in the thread in which it goes on to read and write. Any other is the application's.
+    // lapin connects on its I/O thread. Any other thread belongs to the application.
     if std::thread::current().name() == Some("lapin-io-loop") {
         let guard = tracing::dispatcher::set_default(&Dispatch::none());
-        // For as long as the thread lives.
+        // Keep tracing disabled for the lifetime of the thread.
         std::mem::forget(guard);
     }
 }
@@ -312,7 +306,7 @@ mod tests {
         assert_eq!(uri.query.heartbeat, Some(HEARTBEAT_SECS));
     }
 
-    /// The client would ask the system for 137 GB, and the process would be aborted.
+    /// Without a bound, lapin would allocate 137 GB and abort the process.
     #[test]
     fn frame_max_is_always_bounded() {
         let frame = |uri: &str| parse(uri).unwrap().query.frame_max;

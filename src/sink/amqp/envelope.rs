@@ -1,4 +1,4 @@
-//! A message as the protocol carries it.
+//! Converts messages to their AMQP representation.
 
 use bson::Bson;
 use lapin::{
@@ -14,32 +14,31 @@ use crate::{
     },
 };
 
-/// What is given to a channel for one message.
 pub(super) struct Envelope {
     pub(super) exchange: ShortString,
     pub(super) exchange_type: ExchangeType,
     pub(super) key: ShortString,
     pub(super) properties: BasicProperties,
-    /// Whether it counts as sent only if a queue takes it.
+    /// If `true`, the message is delivered only once it is routed to a queue.
     pub(super) is_mandatory: bool,
     /// Whether this is the first attempt, made right after the commit.
     pub(super) is_live: bool,
     /// Starts at 1 and grows with each rejection of this message.
     pub(super) attempt: u32,
     pub(super) body: Vec<u8>,
-    /// Within which it may be given to a channel.
+    /// The message must not be published after this deadline.
     pub(super) deadline: LeaseDeadline,
     pub(super) identity: MessageKey,
 }
 
-/// Row and label of a message. It is recognised by them if the broker returns it, and suspected by them if the broker cannot take it.
+/// Row id and label, used to match returns and to track suspects.
 pub(super) type MessageKey = (String, String);
 
-/// RabbitMQ takes these headers for lists of more routing keys, and closes the channel for any other value.
+/// RabbitMQ reads these as lists of routing keys, and closes the channel on any other value.
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
 
-/// RabbitMQ decodes headers with this prefix as binary AMQP 1.0 sections when it writes to a stream,
-/// and closes the connection if that fails.
+/// When writing to a stream, RabbitMQ decodes headers with this prefix as binary AMQP 1.0
+/// sections, and closes the connection if that fails.
 const AMQP_1_0_PREFIX: &str = "x-amqp-1.0-";
 
 /// RabbitMQ closes the connection if a stream receives anything but a string in this header. It
@@ -47,22 +46,21 @@ const AMQP_1_0_PREFIX: &str = "x-amqp-1.0-";
 const STREAM_FILTER: &str = "x-stream-filter-value";
 const MAX_STREAM_FILTER_BYTES: usize = 4096;
 
-/// The longest time after which RabbitMQ lets a message expire, in milliseconds.
+/// The largest message TTL that RabbitMQ accepts.
 const MAX_EXPIRATION_MS: u128 = u32::MAX as u128;
 
-/// What is left of a frame for everything but a message's headers: four short strings and a few numbers.
+/// Frame bytes reserved for properties other than headers: four short strings and a few numbers.
 const FRAME_OVERHEAD: usize = 2048;
 
 impl Envelope {
-    /// Fails where a name is longer than the protocol's short strings, or the headers do not fit the one
-    /// frame they have to, of at most `frame` bytes: that is the row's problem. The broker would answer
-    /// the latter by closing the connection.
+    /// Fails if a name exceeds 255 bytes, the expiration is too long, or the headers are invalid or
+    /// do not fit in one frame. Oversized headers would make the broker close the connection.
     pub(super) fn new(message: Message, frame_max: usize) -> Result<Self, String> {
         let route = &message.message_type;
         let short = |field: &str, text: &str| {
             ShortString::try_new(text).map_err(|_| {
                 format!(
-                    "{field} is {} bytes long, AMQP carries at most 255; shorten it, or delete the row",
+                    "{field} is {} bytes long, but AMQP allows at most 255; shorten it, or delete the row",
                     text.len()
                 )
             })
@@ -74,19 +72,19 @@ impl Envelope {
         });
         for (name, value) in entries {
             if let Some((value, length)) = encode_header(name, value)? {
-                // A type and a length besides.
+                // Six bytes cover the type tag and the length prefixes.
                 size += name.len() + length + 6;
-                headers.insert(short("a header's name", name)?, value);
+                headers.insert(short("a header name", name)?, value);
             }
         }
         let max_size = frame_max - FRAME_OVERHEAD;
         if size > max_size {
             return Err(format!(
-                "its headers have {size} bytes, at most {max_size} fit a frame of this connection"
+                "headers are {size} bytes, but the connection's frame size allows at most {max_size}"
             ));
         }
         let mut properties = BasicProperties::default()
-            .with_message_id(short("the row's id", &message.row_id)?)
+            .with_message_id(short("the row id", &message.row_id)?)
             .with_type(short("the label", &route.label)?)
             .with_app_id(short("the component", &route.component)?)
             .with_content_type(route.encoding.content_type().into())
@@ -103,7 +101,7 @@ impl Envelope {
             let millis = expiration.as_millis();
             if millis > MAX_EXPIRATION_MS {
                 return Err(format!(
-                    "it expires after {} days, RabbitMQ takes at most 49; shorten it, and replay the row",
+                    "expiration is {} days, but RabbitMQ allows at most 49; shorten it and replay the row",
                     expiration.as_secs() / 86_400
                 ));
             }
@@ -124,10 +122,10 @@ impl Envelope {
     }
 }
 
-/// A header as AMQP has it, and the bytes of its value; none for a null. What AMQP has no type for goes as its JSON.
+/// Returns the AMQP value and its size, or `None` for null. Unsupported types are sent as JSON.
 fn encode_header(name: &str, value: &Bson) -> Result<Option<(AMQPValue, usize)>, String> {
     let as_text = || {
-        let text = to_text(value).map_err(|error| format!("a header: {error}"))?;
+        let text = to_text(value).map_err(|error| format!("cannot encode header: {error}"))?;
         let length = text.len();
         if name == STREAM_FILTER && (length > MAX_STREAM_FILTER_BYTES || text.contains('\0')) {
             return Err(format!(

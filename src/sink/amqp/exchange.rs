@@ -263,8 +263,8 @@ impl Exchange {
             state.backoff.on_ack(now) && state.keep_issue_until.is_none_or(|until| until <= now);
         if is_healthy && state.issue.is_some() {
             self.set_issue(&mut state, None);
-            state.log_throttle.log("recovered", |times| {
-                tracing::info!(exchange = self.name, times, "exchange recovered");
+            state.log_throttle.log("recovered", |count| {
+                tracing::info!(exchange = self.name, count, "exchange recovered");
             });
         }
     }
@@ -384,13 +384,13 @@ impl Exchange {
         };
         self.set_issue(state, Some(issue));
         let exchange = &*self.name;
-        state.log_throttle.log(reason, |times| {
+        state.log_throttle.log(reason, |count| {
             if retains {
-                tracing::warn!(exchange, reason, times, "publish failed, retrying later");
+                tracing::warn!(exchange, reason, count, "publish failed, retrying later");
             } else {
                 tracing::warn!(
                     reason,
-                    times,
+                    count,
                     "exchange {exchange} has no queue, messages are dropped; bind a queue, or set \
                      `mandatory` to keep them"
                 );
@@ -402,7 +402,7 @@ impl Exchange {
         let previous = std::mem::replace(&mut state.issue, issue.clone());
         for (issue, change) in [(&previous, -1), (&issue, 1)] {
             if let Some(issue) = issue {
-                metrics::exchange(&self.name, issue.retains, change);
+                metrics::adjust_exchange(&self.name, issue.retains, change);
             }
         }
         self.issues.send_modify(|issues| match issue {

@@ -1,15 +1,13 @@
-//! Messages that count as sent only if a queue takes them go in rounds: publish many, wait for their confirms, then judge.
+//! Publishes mandatory messages in batches, so that returns can be matched to their messages.
 //!
-//! The client attaches the oldest waiting return to whichever confirm completes next, so neither the
-//! confirm that carries a return nor one that carries none says anything about its own message. But the
-//! broker sends a return before the confirm of the same message, confirms what it returns at once and in
-//! this order, and each confirm takes one waiting return with it. So when no confirm is on its way, every
-//! return of a message that was acked is attached to some confirm, and can be matched by its own message.
+//! lapin attaches the oldest pending return to whichever confirm completes next, so one confirm
+//! does not show whether its own message was routed. However, the broker sends each return before
+//! its confirm and confirms returned messages immediately, in order. Once no confirm is in transit,
+//! every return for an acked message has therefore been seen.
 //!
-//! That is so when all confirms of a round have come, or when none has come for a while: then a queue
-//! hangs, and what waits for it keeps the channel. The next round has another, since a return of one would
-//! be attached to a confirm of the other. If a message is given up without its confirm, returns may be
-//! lost with that, and an ack says nothing any more.
+//! That holds when the whole batch is confirmed, or when confirms stop because a queue is stalled.
+//! A stalled batch keeps its channel, and the next one opens another so that their returns do not
+//! mix. If a publish ends without a confirm, a return may be lost and the acks cannot be trusted.
 
 use std::{
     collections::HashSet,
@@ -27,23 +25,21 @@ use super::{
 };
 use crate::model::lock::lock;
 
-/// A round is judged when no confirm has come for twice this time. Twice, since a process that was frozen finds the first over when it goes on, but has
-/// not seen yet what came meanwhile.
+/// A batch is evaluated after two consecutive timeouts without a confirm. The second one lets a
+/// process that was suspended read the confirms that arrived in the meantime.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The messages of one exchange, and the channel they go on.
+/// Batches the mandatory messages of one exchange.
 #[derive(Default)]
 pub(super) struct MandatoryBatcher {
-    /// The messages of the next round, and who waits for what becomes of them.
     pending: Mutex<Vec<PendingPublish>>,
-    /// The channel of the next round. Held while a round is on it.
+    /// The channel for the next batch. Locked while a batch uses it.
     slot: Arc<tokio::sync::Mutex<ChannelSlot>>,
 }
 
 type PendingPublish = (Arc<Envelope>, oneshot::Sender<PublishResult>);
 
 impl MandatoryBatcher {
-    /// Publishes with the next round.
     pub(super) async fn publish(
         &self,
         session: &Arc<Session>,
@@ -57,15 +53,15 @@ impl MandatoryBatcher {
             outcome = &mut outcome => return outcome.unwrap_or(PublishResult::Interrupted),
             slot = self.slot.clone().lock_owned() => {
                 let batch = std::mem::take(&mut *lock(&self.pending));
-                // It goes on if this message is given up.
+                // Spawned so that the batch survives cancellation of this future.
                 tokio::spawn(publish_batch(batch, slot, session.clone(), channels.clone()));
             }
         }
-        // It is in this round, or in one before.
+        // The message is in this batch or an earlier one.
         outcome.await.unwrap_or(PublishResult::Interrupted)
     }
 
-    /// Gives up the channel, if no round is on it.
+    /// Closes the channel unless a batch is using it.
     pub(super) fn close(&self) {
         if let Ok(slot) = self.slot.try_lock() {
             slot.close();
@@ -73,7 +69,6 @@ impl MandatoryBatcher {
     }
 }
 
-/// Publishes a round, and answers for its messages.
 async fn publish_batch(
     batch: Vec<PendingPublish>,
     mut slot_guard: OwnedMutexGuard<ChannelSlot>,
@@ -92,7 +87,7 @@ async fn publish_batch(
             session.sink.monitor.timeout(IDLE_TIMEOUT).await;
         }
     };
-    // Kept for the whole round: a return may come with another message's confirm, seconds before its own.
+    // Kept for the whole batch, because a return can arrive seconds before its own confirm.
     let mut returned = HashSet::new();
     while !in_flight.is_empty() {
         let mut completed = Vec::new();
@@ -105,13 +100,13 @@ async fn publish_batch(
             completed.push(entry);
         }
         if !in_flight.is_empty() {
-            // The next round begins, on a new channel.
+            // Let the next batch start on a new channel.
             drop(slot_guard.take());
         }
         let all_resolved = completed.iter().all(|entry| is_resolved(&entry.2));
         for (envelope, reply, outcome) in completed {
             let is_returned = returned.contains(&envelope.identity);
-            // Nobody waits any more where the answer is refused.
+            // The caller may have been cancelled.
             let _ = reply.send(final_result(outcome, is_returned, all_resolved));
         }
     }
@@ -121,7 +116,7 @@ async fn publish_batch(
     }
 }
 
-/// Its confirm has come, or there will be none because it was never sent.
+/// Returns `true` if the message was confirmed or was never published.
 fn is_resolved(outcome: &PublishResult) -> bool {
     matches!(
         outcome,
@@ -137,7 +132,7 @@ fn final_result(outcome: PublishResult, is_returned: bool, all_resolved: bool) -
     }
 }
 
-/// The message that a confirm brought back, which need not be its own, but was published to the same exchange.
+/// Returns the key of the return attached to a confirm, which may belong to another message.
 fn returned_key(outcome: &PublishResult) -> Option<MessageKey> {
     let (PublishResult::Acked(Some(message)) | PublishResult::Nacked(Some(message))) = outcome
     else {

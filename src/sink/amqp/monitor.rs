@@ -1,4 +1,4 @@
-//! Tells how the connection is, to whoever asks and to the metrics, and how long an answer of the broker stays away.
+//! Tracks connection state for health checks and metrics, and provides timeouts that respect it.
 
 use std::time::{Duration, Instant};
 
@@ -6,23 +6,21 @@ use tokio::sync::watch;
 
 use crate::telemetry::metrics::ConnectionMetrics;
 
-/// How long a connection may take before it is worth a word.
+/// How long the connection may be down before it is reported as a health issue.
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
-/// How the connection to the broker is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionState {
-    /// It takes messages.
-    Connected { since: Instant },
-    /// It is there and takes none for the moment; what is in flight waits.
+    Connected {
+        since: Instant,
+    },
+    /// The broker sent `connection.blocked`. In-flight messages wait.
     Blocked {
-        /// What the broker said.
         reason: String,
     },
-    /// There is none.
     Disconnected {
         since: Instant,
-        /// Why the last one ended, or why the last attempt failed. Without credentials.
+        /// The last disconnect or connect error, without credentials.
         reason: String,
     },
 }
@@ -39,7 +37,7 @@ impl ConnectionMonitor {
             reason: "not connected yet".into(),
         };
         let metrics = ConnectionMetrics::new();
-        // So that they are there before the first connection is.
+        // Register the gauges before the first connection.
         metrics.adjust(0, 0);
         Self {
             state: watch::Sender::new(initial),
@@ -47,15 +45,15 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Why no message can be sent, if that is so for longer than it takes to connect.
+    /// Describes why publishing is impossible, ignoring disconnects shorter than the grace period.
     pub(super) fn health_issue(&self) -> Option<String> {
         match &*self.state.borrow() {
             ConnectionState::Connected { .. } => None,
             ConnectionState::Blocked { reason } => {
-                Some(format!("RabbitMQ blocks publications: {reason}"))
+                Some(format!("RabbitMQ is blocking publishers: {reason}"))
             }
             ConnectionState::Disconnected { since, reason } => (since.elapsed() > CONNECT_GRACE)
-                .then(|| format!("there is no connection to RabbitMQ: {reason}")),
+                .then(|| format!("not connected to RabbitMQ: {reason}")),
         }
     }
 
@@ -69,7 +67,7 @@ impl ConnectionMonitor {
         self.set_state(ConnectionState::Blocked { reason });
     }
 
-    /// Away since the first time it is said in a row.
+    /// Consecutive calls keep the time of the first disconnect.
     pub(super) fn on_disconnected(&self, reason: String) {
         let since = match &*self.state.borrow() {
             ConnectionState::Disconnected { since, .. } => *since,
@@ -79,7 +77,7 @@ impl ConnectionMonitor {
     }
 
     fn set_state(&self, next: ConnectionState) {
-        // How many connections there are, and how many are blocked.
+        // Gauge values: (connected, blocked).
         let counts = |state: &ConnectionState| match state {
             ConnectionState::Connected { .. } => (1, 0),
             ConnectionState::Blocked { .. } => (1, 1),
@@ -90,7 +88,8 @@ impl ConnectionMonitor {
         self.metrics.adjust(up - was_up, blocked - was_blocked);
     }
 
-    /// For how long an answer to what was asked then has stayed away. No time passes while the broker takes nothing that is written.
+    /// Returns the time since `start` or since the connection last became usable, whichever is
+    /// shorter. Returns zero while blocked or disconnected.
     pub(super) fn elapsed(&self, start: Instant) -> Duration {
         match &*self.state.borrow() {
             ConnectionState::Connected { since } => {
@@ -103,7 +102,7 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Resolves once an answer to what is asked now has stayed away for so long. Cancel safe.
+    /// Sleeps until the connection has been usable for `duration` without a break. Cancel safe.
     pub(super) async fn timeout(&self, duration: Duration) {
         let (start, mut remaining) = (Instant::now(), duration);
         while !remaining.is_zero() {
@@ -124,9 +123,11 @@ mod tests {
         monitor.on_connected();
         assert!(matches!(*state.borrow(), ConnectionState::Connected { .. }));
         monitor.on_blocked("low on memory");
-        monitor.on_disconnected("it was killed".into());
+        monitor.on_disconnected("connection reset".into());
         let first_since = match &*state.borrow() {
-            ConnectionState::Disconnected { since, reason } if reason == "it was killed" => *since,
+            ConnectionState::Disconnected { since, reason } if reason == "connection reset" => {
+                *since
+            }
             other => panic!("{other:?}"),
         };
         monitor.on_disconnected("refused".into());

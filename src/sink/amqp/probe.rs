@@ -1,4 +1,4 @@
-//! Looks at a broker once, and changes nothing on it.
+//! Read-only checks of brokers and exchanges.
 
 use std::time::Duration;
 
@@ -12,25 +12,18 @@ use lapin::{
 use super::{BrokerConnection, Node, exchange::declare};
 use crate::{error::Result, model::settings::Settings, routing::label::address::ExchangeType};
 
-/// How long the broker may take over an exchange.
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What stands under the name of an exchange.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ExchangeStatus {
-    /// As it is declared before use.
     Compatible,
-    /// Nothing; it is made with the first message.
+    /// The exchange will be declared on the first publish.
     Missing,
-    /// One of another type or with other properties, or one that this user has no right to.
+    /// The exchange has a different type or properties, or the user lacks permission.
     Refused(String),
 }
 
-/// Tries each node of the settings once: its address, and the connection or why there is none.
-///
-/// # Errors
-///
-/// [`Error::Setting`](crate::Error::Setting) if there is no URI or one of them is none.
+/// Connects once to each node and returns its address and result. Fails on invalid settings.
 pub(crate) async fn connect_all(
     settings: &Settings,
 ) -> Result<Vec<(String, Result<BrokerConnection, String>)>> {
@@ -39,7 +32,7 @@ pub(crate) async fn connect_all(
     Ok(nodes.iter().map(Node::address).zip(brokers).collect())
 }
 
-/// Looks at one exchange. Fails where the connection does.
+/// Checks an exchange without creating it. Fails on a connection error or timeout.
 pub(crate) async fn check_exchange(
     broker: &BrokerConnection,
     name: &str,
@@ -47,13 +40,13 @@ pub(crate) async fn check_exchange(
 ) -> Result<ExchangeStatus, String> {
     let Ok(name) = ShortString::try_new(name) else {
         return Ok(ExchangeStatus::Refused(
-            "AMQP carries names of at most 255 bytes".into(),
+            "exchange name exceeds the AMQP limit of 255 bytes".into(),
         ));
     };
     let declared = async {
-        // A refusal closes the channel, so each exchange has one of its own.
+        // A refused declaration closes the channel, so use one channel per exchange.
         let channel = broker.connection().create_channel().await?;
-        // One that is there already is not made by declaring it, only compared.
+        // The passive declaration checks existence. The second one compares the properties.
         declare(&channel, name.clone(), exchange_type, true).await?;
         declare(&channel, name, exchange_type, false).await
     };
@@ -69,6 +62,6 @@ pub(crate) async fn check_exchange(
             },
             _ => Err(error.to_string()),
         },
-        Err(_) => Err(format!("no answer within {} s", DECLARE_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("timed out after {}s", DECLARE_TIMEOUT.as_secs())),
     }
 }

@@ -1,8 +1,7 @@
-//! TLS: whose certificates are believed, and which one is shown.
+//! TLS configuration for AMQP connections.
 //!
-//! The files are read at the start, where a mistake is found by whoever makes it, and again for each
-//! connection: one that was renewed is used from the next connection on, and one that was renewed badly is an
-//! error of that connection, which is tried again.
+//! Files are validated at startup and reloaded for each connection, so renewals need no restart. An
+//! invalid renewal fails that connection attempt, which is retried.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -16,16 +15,15 @@ use crate::{
 
 const CA_VAR: &str = "TOA_OUTBOX_AMQP_CA";
 
-/// The files of the settings.
 pub(super) struct Certificates {
-    /// Who signs the broker's; none: whom the system believes.
+    /// Trusted CA certificates. `None` uses the system roots.
     ca: Option<PemFile>,
-    /// What is shown to the broker, and its private key.
+    /// Client certificate and private key.
     client_auth: Option<(PemFile, PemFile)>,
 }
 
 impl Certificates {
-    /// Refuses what cannot be used, and certificates for a connection that would not be secured by them.
+    /// Fails if a file is invalid, or if files are configured but no URI uses `amqps`.
     pub(super) fn new(settings: &Settings, is_secure: bool) -> Result<Self> {
         let pem =
             |name, path: &Option<PathBuf>| Some(PemFile::new(name, "settings", path.clone()?));
@@ -35,16 +33,20 @@ impl Certificates {
         if let Some(file) = [&ca, &cert, &key].into_iter().flatten().next()
             && !is_secure
         {
-            return Err(file.invalid("no URI of TOA_OUTBOX_AMQP begins with amqps://"));
+            return Err(file.invalid("certificates require an amqps:// URI in TOA_OUTBOX_AMQP"));
         }
         let client_auth = match (cert, key) {
             (Some(cert), Some(key)) => Some((cert, key)),
             (None, None) => None,
             (Some(cert), None) => {
-                return Err(cert.invalid("set TOA_OUTBOX_AMQP_KEY too, to its private key"));
+                return Err(
+                    cert.invalid("also set TOA_OUTBOX_AMQP_KEY to the matching private key")
+                );
             }
             (None, Some(key)) => {
-                return Err(key.invalid("set TOA_OUTBOX_AMQP_CERT too, to its certificate"));
+                return Err(
+                    key.invalid("also set TOA_OUTBOX_AMQP_CERT to the matching certificate")
+                );
             }
         };
         let certificates = Self { ca, client_auth };
@@ -54,7 +56,7 @@ impl Certificates {
         Ok(certificates)
     }
 
-    /// As the files are now.
+    /// Builds a TLS configuration from the current file contents.
     pub(super) fn load(&self) -> Result<Arc<ClientConfig>> {
         let builder = config_builder(CA_VAR, self.ca.as_ref())?;
         let config = match &self.client_auth {
@@ -63,7 +65,7 @@ impl Certificates {
                 .with_client_auth_cert(cert.certificates()?, key.key()?)
                 .map_err(|error| {
                     key.invalid(format!(
-                        "expected the private key, the one of TOA_OUTBOX_AMQP_CERT: {error}"
+                        "expected the private key that matches TOA_OUTBOX_AMQP_CERT: {error}"
                     ))
                 })?,
         };
@@ -71,37 +73,37 @@ impl Certificates {
     }
 }
 
-/// What the two sides do not accept of each other, and what to do about it. None if the error is another's, or if what answers does not speak TLS at
-/// all.
+/// Describes a TLS error and suggests a fix. Returns `None` for other errors, or if the peer does
+/// not speak TLS.
 pub(super) fn describe_error(error: &io::Error) -> Option<String> {
     let error: &rustls::Error = error.get_ref()?.downcast_ref()?;
     Some(match error {
         rustls::Error::InvalidMessage(_) => return None,
         rustls::Error::InvalidCertificate(problem) => match problem {
-            // The latter, if an authority of the same name is believed.
+            // `BadSignature` occurs if a different CA with the same name is trusted.
             CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
-                "{error}; set TOA_OUTBOX_AMQP_CA to the certificates that sign the broker's"
+                "{error}; set TOA_OUTBOX_AMQP_CA to the CA that issued the broker's certificate"
             ),
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-                format!("{error}; connect by a name its certificate is for")
+                format!("{error}; use a host name listed in the broker's certificate")
             }
-            // Without the time it is now, which would make each attempt another fault.
+            // Omit rustls's text, whose timestamp would defeat log throttling.
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                "the broker's certificate has expired; renew it, or set the clock".into()
+                "the broker's certificate has expired; renew it or check the system clock".into()
             }
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                "the broker's certificate is not valid yet; set the clock".into()
+                "the broker's certificate is not valid yet; check the system clock".into()
             }
-            _ => format!("{error}; mend the broker's certificate"),
+            _ => format!("{error}; fix the broker's certificate"),
         },
         rustls::Error::AlertReceived(alert) if is_client_cert_alert(*alert) => format!(
-            "{error}: the broker does not accept what this client shows; see TOA_OUTBOX_AMQP_CERT and TOA_OUTBOX_AMQP_KEY"
+            "{error}: the broker rejected the client certificate; check TOA_OUTBOX_AMQP_CERT and TOA_OUTBOX_AMQP_KEY"
         ),
         _ => error.to_string(),
     })
 }
 
-/// Whether a broker says this of what a client shows, or of what it does not show.
+/// Returns `true` if the alert can indicate a missing or rejected client certificate.
 fn is_client_cert_alert(alert: Alert) -> bool {
     matches!(
         alert,
@@ -155,7 +157,7 @@ mod tests {
     fn accepts_pkcs8_and_sec1_keys() {
         let (dir, (cert, key)) = (TestDir::new(), self_signed());
         let der = key.serialize_der();
-        // PKCS#8 wraps the SEC1 form of a P-256 key, which comes last and has 109 bytes without its curve.
+        // A P-256 PKCS#8 key ends with its SEC1 form, which is 109 bytes without the curve.
         let sec1 = STANDARD.encode(&der[der.len() - 109..]);
         let sec1 =
             format!("-----BEGIN EC PRIVATE KEY-----\n{sec1}\n-----END EC PRIVATE KEY-----\n");
@@ -193,8 +195,8 @@ mod tests {
         let cases = [
             (ca(Some("/no/such/file".into())), "_CA", "No such file"),
             (ca(Some("/".into())), "_CA", "directory"),
-            (ca(empty.clone()), "_CA", "there is none in it"),
-            (ca(key_file.clone()), "_CA", "there is none in it"),
+            (ca(empty.clone()), "_CA", "none found in the file"),
+            (ca(key_file.clone()), "_CA", "none found in the file"),
             (ca(dir.file("torn", truncated)), "_CA", "BadEncoding"),
             (
                 client_auth(cert_file.clone(), None),
@@ -209,17 +211,17 @@ mod tests {
             (
                 client_auth(empty.clone(), key_file),
                 "_CERT",
-                "there is none in it",
+                "none found in the file",
             ),
             (
                 client_auth(cert_file.clone(), empty),
                 "_KEY",
-                "there is none in it",
+                "none found in the file",
             ),
             (
                 client_auth(cert_file.clone(), dir.file("secret", secret)),
                 "_KEY",
-                "damaged",
+                "malformed",
             ),
             (
                 client_auth(cert_file, dir.file("other", other.serialize_pem())),
@@ -257,7 +259,7 @@ mod tests {
         let certificates = Certificates::new(&settings, true).unwrap();
         let (_, other) = self_signed();
         dir.file("key", other.serialize_pem());
-        assert!(certificates.load().is_err(), "half of it was renewed");
+        assert!(certificates.load().is_err(), "the key no longer matches");
         dir.file("key", key.serialize_pem());
         assert!(certificates.load().is_ok());
     }

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use super::*;
 use crate::{Unavailable, model::clock::LeaseDeadline, sink::fixtures};
 
-/// A destination that does what `act` says of a batch of numbers, and notes what it was given.
+/// Records each batch as message numbers and returns the result of `respond`.
 struct MockSink<A> {
     respond: A,
     calls: Arc<Mutex<Vec<Vec<usize>>>>,
@@ -33,7 +33,7 @@ where
     }
 
     fn batch_len(&self, batch: &[Message]) -> usize {
-        assert!(self.max_batch > 0, "a defect");
+        assert!(self.max_batch > 0, "simulated bug");
         self.max_batch.min(batch.len() + 1)
     }
 }
@@ -85,13 +85,12 @@ impl Fixture {
         Self { driver, calls }
     }
 
-    /// The same of messages that are not new.
     async fn deliver_backlog(&self, numbers: std::ops::Range<usize>) -> Vec<SendResult> {
         let messages = backlog(numbers).into_iter();
         join_all(messages.map(|message| self.driver.deliver(message))).await
     }
 
-    /// What is answered for so many messages that come at once, in their order.
+    /// Sends `count` messages concurrently and returns their results in order.
     async fn deliver(&self, count: usize) -> Vec<SendResult> {
         join_all((0..count).map(|number| self.driver.deliver(message(number)))).await
     }
@@ -109,7 +108,6 @@ fn accepted(batch: &[usize]) -> Result<Vec<Outcome>, BoxError> {
     Ok(vec![Outcome::Delivered; batch.len()])
 }
 
-/// What was said of a message that was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Failure {
     Throttled,
@@ -164,7 +162,7 @@ async fn bisection_isolates_the_failing_message() {
     let passed = parts.iter().filter(|part| !part.contains(&37));
     assert!(
         passed.flatten().all(|number| seen.insert(*number)),
-        "one was given twice: {parts:?}"
+        "duplicate delivery: {parts:?}"
     );
 }
 
@@ -239,7 +237,7 @@ async fn throttled_message_does_not_block_others() {
     assert!(fixture.is_up());
 }
 
-/// A firewall refuses each batch with this message in it.
+/// Simulates a firewall that blocks any batch containing one particular message.
 #[tokio::test(start_paused = true)]
 async fn message_that_throttles_batches_is_deferred() {
     let fixture = Fixture::new(async |batch: Vec<usize>| {
@@ -310,20 +308,20 @@ async fn fully_rejected_batch_is_bisected() {
 
 #[tokio::test(start_paused = true)]
 async fn panic_miscount_and_timeout_are_failures() {
-    let panics = Fixture::new(async |_| panic!("a defect"));
+    let panics = Fixture::new(async |_| panic!("simulated bug"));
     assert!(
         matches!(&panics.deliver(1).await[..], [SendResult::Retry(reason)] if reason.contains("panic"))
     );
     let miscounts = Fixture::new(async |_| Ok(Vec::new()));
     let results = miscounts.deliver(1).await;
     assert!(
-        matches!(&results[..], [SendResult::Retry(reason)] if reason.contains("0 answers for 1"))
+        matches!(&results[..], [SendResult::Retry(reason)] if reason.contains("0 outcomes for 1"))
     );
     let hangs = Fixture::new(async |_| std::future::pending().await);
     let start = tokio::time::Instant::now();
     let results = hangs.deliver(1).await;
     assert!(
-        matches!(&results[..], [SendResult::Retry(reason)] if reason.contains("no answer within 30s"))
+        matches!(&results[..], [SendResult::Retry(reason)] if reason.contains("timed out after 30s"))
     );
     assert_eq!(start.elapsed(), Duration::from_secs(30));
 }
@@ -332,7 +330,7 @@ async fn panic_miscount_and_timeout_are_failures() {
 async fn abort_cancels_in_flight_and_queued() {
     let fixture = Fixture::new(async |_| std::future::pending().await);
     let (start, abort) = (tokio::time::Instant::now(), async {
-        // Until the first batch is under way.
+        // Wait for the first batch to be in flight.
         tokio::time::sleep(Duration::from_secs(1)).await;
         fixture.driver.abort();
     });
@@ -340,7 +338,7 @@ async fn abort_cancels_in_flight_and_queued() {
     assert_eq!(failures(&results), [Some(Failure::Throttled); 150]);
     assert_eq!(start.elapsed(), Duration::from_secs(1));
     assert_eq!(fixture.calls().len(), 1);
-    assert!(fixture.is_up(), "it is not the sink that failed");
+    assert!(fixture.is_up(), "an abort must not cause backoff");
 }
 
 #[tokio::test(start_paused = true)]
@@ -360,7 +358,7 @@ struct Bomb;
 
 impl Drop for Bomb {
     fn drop(&mut self) {
-        panic!("a defect");
+        panic!("simulated bug");
     }
 }
 
@@ -374,7 +372,7 @@ async fn panic_on_drop_is_contained() {
         fixture.wait_up().await;
         let results = fixture.deliver(1).await;
         assert!(
-            matches!(&results[..], [SendResult::Retry(reason)] if reason.contains("no answer within"))
+            matches!(&results[..], [SendResult::Retry(reason)] if reason.contains("timed out after"))
         );
     }
 }
@@ -453,7 +451,7 @@ async fn outage_sends_canary_with_optional_approval() {
                 if is_available {
                     accepted(&batch)
                 } else {
-                    Err(Unavailable::new("nobody").into())
+                    Err(Unavailable::new("unreachable").into())
                 }
             }
         };
@@ -524,7 +522,7 @@ async fn direct_sends_share_the_rate_limit() {
     );
     assert!(
         driver.send_batch(&[message(9)], 0).await.is_ok(),
-        "it is new"
+        "live messages bypass the limit"
     );
     tokio::time::sleep(minute).await;
     assert!(driver.send_batch(&backlog(6..9), 0).await.is_ok());
@@ -568,7 +566,7 @@ async fn direct_sends_wait_for_canary_approval() {
     );
 }
 
-/// Another replica has seen the same outage, and was told to pause.
+/// Another instance saw the same outage and paused the sink.
 #[tokio::test(start_paused = true)]
 async fn resume_clears_outage_on_other_instances() {
     for limit in [
@@ -616,7 +614,7 @@ fn failed() -> Outcome {
 async fn whole_batch_failure_counts_no_attempts() {
     let fixture = Fixture::new(async |batch: Vec<usize>| Ok(vec![failed(); batch.len()]));
     let results = fixture.deliver(100).await;
-    assert_eq!(fixture.calls().len(), 1, "it is not asked again in parts");
+    assert_eq!(fixture.calls().len(), 1, "the batch must not be bisected");
     let is_counted = |result: &SendResult| !matches!(result, SendResult::Throttled { .. });
     assert!(!results.iter().any(is_counted), "{results:?}");
     assert!(!fixture.is_up());
@@ -646,7 +644,7 @@ async fn handler_failures_count_per_message() {
     let fixture = Fixture::with_options(&handler_options(), respond, usize::MAX);
     let start = Instant::now();
     let results = fixture.deliver(100).await;
-    assert_eq!(fixture.calls().len(), 100, "no handler is asked twice");
+    assert_eq!(fixture.calls().len(), 100, "each message is handled once");
     let is_counted = |result: &SendResult| matches!(result, SendResult::Retry { .. });
     assert!(results.iter().all(is_counted), "{results:?}");
     fixture.wait_up().await;

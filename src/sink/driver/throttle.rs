@@ -1,15 +1,10 @@
-//! When a sink is given what is not new, and how much of it: as its [`Safety`] says.
+//! Applies a sink's [`RateLimit`] to its backlog. The caller passes in the time.
 //!
-//! ```text
-//!   trusted ── not there, or failed twice ──► lost
-//!      ▲                                       │
-//!      └── a canary is accepted, or an operator resumes the sink
-//! ```
+//! Messages committed while the destination was healthy are *fresh* and are never limited, so a
+//! slow sink catches up at its own pace. When a sink reopens, only the last minute stays fresh.
 //!
-//! **What was committed while the destination took messages is fresh**, whichever way it comes, and is not limited: a sink that is given more
-//! than it can take for a while catches up at its own speed. Each time it opens again, that begins anew, with the last minute before.
-//!
-//! It has no clock: it is told the time.
+//! The circuit opens if the destination is unreachable or two first attempts fail in a row. It
+//! closes when a canary is delivered or an operator resumes the sink.
 
 use tokio::time::Instant;
 
@@ -19,42 +14,36 @@ use crate::{
     sink::BatchError,
 };
 
-/// Why a sink is paused after its canary.
-const PAUSED_AFTER_CANARY: &str = "it accepted the first message after an outage, and the rest of the backlog waits for an operator";
+const PAUSED_AFTER_CANARY: &str =
+    "canary delivered after an outage; the remaining backlog needs operator approval";
 
-/// Why it is paused before it has one.
-pub(super) const PAUSED_AFTER_OUTAGE: &str =
-    "there was an outage, and the backlog waits for an operator";
+pub(super) const PAUSED_AFTER_OUTAGE: &str = "the backlog needs operator approval after an outage";
 
-/// Messages that were committed so long before the sink opened are fresh, too; in milliseconds. It is the window of the limits, so no more is sent
-/// without them than was written in that time.
+/// Messages committed this long before the sink opened are still fresh. This equals the rate limit
+/// window, so at most one window of writes bypasses the limit.
 const FRESH_WINDOW_MS: i64 = WINDOW.as_millis() as i64;
 
-/// What is known of the destination, and what was sent to it lately.
 pub(super) struct Throttle {
-    /// Whether there is a safety. If not, all messages are fresh.
+    /// If `false`, every message is fresh.
     is_limited: bool,
     window: SlidingWindow,
     circuit: CircuitState,
-    /// Messages that were committed since then are fresh; in milliseconds since the epoch.
+    /// Messages committed at or after this Unix time in milliseconds are fresh.
     fresh_since: i64,
-    /// When there is room for more of a backlog.
+    /// When the rate limit next has capacity for the backlog.
     throttled_until: Option<Instant>,
 }
 
-/// What is thought of the destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CircuitState {
-    /// It takes what it is given.
     Closed,
-    /// A delivery has failed since it took something. One message may be to blame itself; if the next one fails too, it is an outage.
+    /// One delivery failed, possibly because of the message. A second failure opens the circuit.
     Suspect,
-    /// There was an outage.
     Open,
 }
 
 impl Throttle {
-    /// For a destination that opens `now`, in milliseconds since the epoch. Without a safety nothing is limited.
+    /// `now` is Unix time in milliseconds, as is every `i64` time in this module.
     pub(super) fn new(rate_limit: Option<RateLimit>, now: i64) -> Self {
         Self {
             is_limited: rate_limit.is_some(),
@@ -65,7 +54,7 @@ impl Throttle {
         }
     }
 
-    /// A message is fresh if it comes from its writer, or was committed while the destination took messages and has not failed.
+    /// Returns `true` for a live message, or a recent first attempt while the sink is healthy.
     pub(super) fn is_fresh(&self, message: &Message) -> bool {
         let is_healthy = matches!(self.circuit, CircuitState::Closed | CircuitState::Suspect);
         let is_first = message.attempt == 1 && !message.is_replay;
@@ -78,7 +67,8 @@ impl Throttle {
         messages.iter().all(|message| self.is_fresh(message))
     }
 
-    /// How many of these may go together, at least one: what is new goes with nothing else, and a canary alone.
+    /// Returns how many leading messages to send together, at least one. Fresh and backlog messages
+    /// never share a batch, and a canary is sent alone.
     pub(super) fn batch_len(&self, messages: &[Message]) -> usize {
         let mut runs = messages.chunk_by(|a, b| self.is_fresh(a) == self.is_fresh(b));
         let run = runs.next().unwrap_or_default();
@@ -96,7 +86,7 @@ impl Throttle {
         run.iter().take_while(fits).count().max(1)
     }
 
-    /// Whether these may leave, and if so, they have been counted. Where an operator decides that, the sink is to be [paused](Fault::Paused).
+    /// Reserves capacity for a batch. On [`BatchError::Paused`], the caller must pause the sink.
     pub(super) fn admit(&mut self, now: Instant, messages: &[Message]) -> Result<(), BatchError> {
         if self.all_fresh(messages) {
             return Ok(());
@@ -110,14 +100,14 @@ impl Throttle {
         }
         let bytes: u64 = messages.iter().map(body_size).sum();
         let max_bytes = self.window.limit.batch_bytes();
-        // They were put together before it was known that they are limited.
+        // The batch was built before the limit applied, so the caller must rebuild it.
         if messages.len() > 1 && (is_outage || bytes > max_bytes) {
             return Err(BatchError::RateLimited(now));
         }
         if bytes > max_bytes {
             return Err(BatchError::Rejected(format!(
-                "not sent: {bytes} bytes, over the {max_bytes} that its safety lets go at once of a backlog; raise batch_bytes, or make the \
-                 payload of the label smaller"
+                "not sent: {bytes} bytes, over the rate limit of {max_bytes} bytes per batch; raise batch_bytes or make the \
+                 payload smaller"
             )));
         }
         self.window.reserve(now, bytes).map_err(|retry_at| {
@@ -126,7 +116,7 @@ impl Throttle {
         })
     }
 
-    /// The destination was not there: nothing of these was sent.
+    /// Opens the circuit and releases the capacity reserved for the unsent batch.
     pub(super) fn on_unavailable(&mut self, messages: &[Message]) {
         if !self.all_fresh(messages) {
             self.window.release_last();
@@ -134,7 +124,7 @@ impl Throttle {
         self.on_outage();
     }
 
-    /// The message failed alone, or with all that went with it. That it does again is no news.
+    /// Records a failure of the batch that starts with `message`. Only first attempts count.
     pub(super) fn on_failure(&mut self, message: &Message) {
         if message.attempt > 1 {
             return;
@@ -145,13 +135,11 @@ impl Throttle {
         }
     }
 
-    /// It was found out otherwise that the destination is down.
     pub(super) fn on_outage(&mut self) {
         self.circuit = CircuitState::Open;
     }
 
-    /// The message was accepted `now`, in milliseconds since the epoch. If that is for an operator to see before any other follows, why the
-    /// sink is to be paused.
+    /// Records a delivery. Returns a pause reason if it was a canary that needs approval.
     pub(super) fn on_success(&mut self, message: &Message, now: i64) -> Option<&'static str> {
         match self.circuit {
             CircuitState::Closed | CircuitState::Suspect => self.circuit = CircuitState::Closed,
@@ -167,24 +155,21 @@ impl Throttle {
         None
     }
 
-    /// The sink takes messages again `now`, in milliseconds since the epoch, or another replica delivered until now. Nobody knows what happened
-    /// before, so there may be a backlog.
+    /// Treats messages older than the window as backlog after a reopen or takeover.
     pub(super) fn reset_fresh_window(&mut self, now: i64) {
         self.fresh_since = self.fresh_since.max(now - FRESH_WINDOW_MS);
     }
 
-    /// An operator resumes the sink `now`, in milliseconds since the epoch.
     pub(super) fn on_resume(&mut self, now: i64) {
         self.circuit = CircuitState::Closed;
         self.reset_fresh_window(now);
     }
 
-    /// Until when there is no room for a backlog; none: there is.
     pub(super) fn throttled_until(&self) -> Option<Instant> {
         self.throttled_until
     }
 
-    /// Whether there is room again is tried, if it is time.
+    /// Clears an expired rate limit delay.
     pub(super) fn wake(&mut self, now: Instant) {
         self.throttled_until = self.throttled_until.filter(|&until| now < until);
     }

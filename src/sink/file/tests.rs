@@ -20,7 +20,7 @@ fn path(dir: &TempDir) -> PathBuf {
     dir.path().join("events.jsonl")
 }
 
-/// The rows of a file, each line of which is JSON.
+/// Returns the row ids in a file, asserting that every line is valid JSON.
 fn rows(path: &Path) -> Vec<String> {
     let text = fs::read_to_string(path).unwrap();
     assert!(text.is_empty() || text.ends_with('\n'), "{text:?}");
@@ -102,7 +102,7 @@ async fn locked_file_fails_after_timeout() {
     let error = JsonLines::open(path(&dir)).await.err().unwrap().to_string();
     assert!(start.elapsed() >= LOCK_TIMEOUT);
     assert!(
-        error.contains("events.jsonl") && error.contains("another process has it"),
+        error.contains("events.jsonl") && error.contains("locked by another process"),
         "{error}"
     );
     drop(first);
@@ -127,10 +127,10 @@ async fn rotation_drops_the_oldest_file() {
     drop(sink);
     let sink = JsonLines::open(path(&dir)).await.unwrap().rotate(300, 2);
     append(&sink, &messages(8..9)).await;
-    assert_eq!(file("1"), ["6", "7"], "how long it is was not forgotten");
+    assert_eq!(file("1"), ["6", "7"], "the size survives reopening");
 }
 
-/// As where it was renamed, and there was no place for a new one.
+/// The same state results if rotation renames the file but fails to create a new one.
 #[tokio::test]
 async fn deleted_file_is_recreated_without_rotating() {
     let dir = TempDir::new().unwrap();
@@ -169,7 +169,7 @@ async fn full_disk_fails_the_batch() {
     assert!(error.to_string().contains("No space left"), "{error}");
 }
 
-/// The write before was given up, and goes on.
+/// Simulates a cancelled write that is still running.
 #[tokio::test]
 async fn hung_write_makes_sink_unavailable() {
     let dir = TempDir::new().unwrap();

@@ -1,4 +1,4 @@
-//! What a request carries: messages as JSON, our own or that of CloudEvents, or one message as it is.
+//! Request bodies: a JSON batch, CloudEvents, or a single raw payload.
 
 use crate::{
     error::BoxError,
@@ -10,30 +10,26 @@ use crate::{
     sink::json::ObjectWriter,
 };
 
-/// By which a consumer goes on with a trace. <https://www.w3.org/TR/trace-context/>
+/// Trace propagation headers. See <https://www.w3.org/TR/trace-context/>.
 const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
 
-/// In which form messages are sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BodyFormat {
-    /// One message a request.
     pub(super) is_single: bool,
-    /// As CloudEvents.
     pub(super) is_cloud_events: bool,
 }
 
-/// The body of a request.
 #[derive(Debug)]
 pub(super) struct RequestBody {
     pub(super) bytes: Vec<u8>,
     pub(super) media_type: &'static str,
-    /// How many messages it carries.
+    /// The number of messages in the body.
     pub(super) count: usize,
 }
 
 impl BodyFormat {
-    /// Those of the messages, from the first on and at least that one, that fit into a request of `most` bytes. What an
-    /// operator sends again does not go with what is new: one header tells of all.
+    /// Encodes as many leading messages as fit in `max_bytes`, at least one. Replays are not mixed
+    /// with other messages, because `toa-delivery` applies to the whole request.
     pub(super) fn encode(
         self,
         messages: &[Message],
@@ -62,7 +58,7 @@ impl BodyFormat {
             } else {
                 encode_plain(message)?
             };
-            // With a comma or the bracket at the end.
+            // Two bytes cover the comma and the closing bracket.
             if count > 0 && bytes.len() + object.len() + 2 > max_bytes {
                 break;
             }
@@ -86,7 +82,7 @@ impl BodyFormat {
     }
 }
 
-/// What is said of a message beside a body that is sent as it is.
+/// Returns the metadata headers that accompany a raw payload.
 pub(super) fn headers(message: &Message) -> Result<Vec<(&str, String)>, BoxError> {
     let entity = String::from_utf8(Encoding::Json.encode(message.entity_id())?)?;
     let mut headers = vec![
@@ -100,8 +96,8 @@ pub(super) fn headers(message: &Message) -> Result<Vec<(&str, String)>, BoxError
     Ok(headers)
 }
 
-/// Those headers of its event that a request may have: `traceparent`, `tracestate`, `baggage`, and what begins with `x-`. No other, as a row
-/// must not decide how a request is read, or as whom it is sent.
+/// Returns the event's trace headers and `x-` headers. Others are dropped, so that a row cannot
+/// control request framing or authentication.
 fn event_headers(message: &Message) -> Result<Vec<(&str, String)>, BoxError> {
     let is_safe = |name: &str| {
         let prefix = name.get(..2);

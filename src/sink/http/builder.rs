@@ -1,4 +1,4 @@
-//! What an HTTP sink is made of.
+//! Configuration and validation for the webhook sink.
 
 use std::{fmt, fs, path::PathBuf, sync::Mutex, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{
     sink::tls::{PemFile, config_builder},
 };
 
-/// What an HTTP sink is made of; see [`Http::builder`].
+/// A builder for [`Http`], created by [`Http::builder`].
 #[must_use]
 pub struct HttpBuilder {
     url: String,
@@ -37,65 +37,70 @@ impl HttpBuilder {
         }
     }
 
-    /// Signs requests with this. With the prefix `whsec_` the rest is base64, else it is taken as it is. This or
-    /// [`secret_file`](Self::secret_file) is required, the later call counts.
+    /// Sets the signing secret. A `whsec_` prefix marks it as base64; otherwise it is used as is.
+    ///
+    /// Either this or [`secret_file`](Self::secret_file) is required. The last call wins.
     pub fn secret(mut self, secret: impl Into<String>) -> Self {
         self.secret = Some(Secret::Text(secret.into()));
         self
     }
 
-    /// As [`secret`](Self::secret), with what is in a file, less the line break at its end. It is read once, by
-    /// [`build`](Self::build).
+    /// Reads the [`secret`](Self::secret) from a file, ignoring a trailing newline.
+    ///
+    /// The file is read once, by [`build`](Self::build).
     pub fn secret_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.secret = Some(Secret::File(path.into()));
         self
     }
 
-    /// Believes those who sign with the certificates in this PEM file, instead of those the system believes. It is read anew
-    /// for each connection.
+    /// Trusts the CA certificates in this PEM file instead of the system roots.
+    ///
+    /// The file is reloaded for each connection.
     pub fn ca(mut self, path: impl Into<PathBuf>) -> Self {
         self.ca = Some(path.into());
         self
     }
 
-    /// How long a request may take, connecting included, until its answer has been read. More than zero, and at most 10
-    /// seconds, which is the default.
+    /// Sets the request timeout, which includes connecting and reading the response.
+    ///
+    /// It must be greater than zero and at most 10 seconds, which is the default.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Sends each message in a request of its own.
+    /// Sends one message per request instead of batching.
     pub fn single(mut self) -> Self {
         self.format.is_single = true;
         self
     }
 
-    /// Sends CloudEvents 1.0 in JSON: an array of them, or with [`single`](Self::single) one in structured mode.
+    /// Sends CloudEvents 1.0 JSON: batched, or in structured mode with [`single`](Self::single).
     pub fn cloud_events(mut self) -> Self {
         self.format.is_cloud_events = true;
         self
     }
 
-    /// The sink. Connects to nothing.
+    /// Builds the sink without connecting.
     ///
     /// # Errors
     ///
-    /// [`Error::Setting`](crate::Error::Setting) for what is missing or cannot be used, of which no secret and no path of
-    /// the URL is shown.
+    /// Returns [`Error::Setting`](crate::Error::Setting) if a setting is missing or invalid. The
+    /// error never contains the secret or the URL path.
     pub fn build(self) -> Result<Http> {
         let endpoint = Endpoint::parse(&self.url)?;
         let key = self.key()?;
         if self.timeout.is_zero() || self.timeout > REQUEST_TIMEOUT {
             let value = format!("{:?}", self.timeout);
-            let expected = format!("expected more than zero, and at most {REQUEST_TIMEOUT:?}");
+            let expected =
+                format!("expected a duration greater than zero and at most {REQUEST_TIMEOUT:?}");
             return Err(invalid_setting("timeout", &value, &expected));
         }
         let ca = self.ca.map(|path| PemFile::new("ca", "http sink", path));
         if endpoint.is_secure {
             config_builder("ca", ca.as_ref())?;
         } else if let Some(ca) = &ca {
-            return Err(ca.invalid("the URL does not begin with https://"));
+            return Err(ca.invalid("`ca` requires an https:// URL"));
         }
         Ok(Http {
             endpoint,
@@ -112,13 +117,13 @@ impl HttpBuilder {
             None => Err(invalid_setting(
                 "secret",
                 "",
-                "expected a secret, or a file of one by secret_file: requests are signed with it",
+                "set `secret` or `secret_file`, because requests are signed",
             )),
             Some(Secret::Text(secret)) => SigningKey::parse("secret", secret),
             Some(Secret::File(path)) => {
                 let text = fs::read_to_string(path).map_err(|error| {
                     let expected =
-                        format!("the file cannot be read: {error}; check its path and permissions");
+                        format!("cannot read the file: {error}; check its path and permissions");
                     invalid_setting("secret_file", &path.display().to_string(), &expected)
                 })?;
                 let line = text.strip_suffix('\n').unwrap_or(&text);
@@ -128,13 +133,13 @@ impl HttpBuilder {
     }
 }
 
-/// Without the URL, which has not been taken apart yet, and without the secret.
+/// Omits the secret and the URL, which may contain a token.
 impl fmt::Debug for HttpBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HttpBuilder")
             .field("ca", &self.ca)
             .field("timeout", &self.timeout)
-            .field("form", &self.format)
+            .field("format", &self.format)
             .finish_non_exhaustive()
     }
 }
@@ -183,7 +188,7 @@ mod tests {
             (
                 builder().ca(file("ca", "hunter2")),
                 "ca",
-                "there is none in it",
+                "none found in the file",
             ),
             (plain.ca("/no/such"), "ca", "https://"),
         ] {

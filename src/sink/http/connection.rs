@@ -1,7 +1,7 @@
-//! One connection to a destination, and one request on it.
+//! An HTTP/1.1 client connection.
 //!
-//! Nothing runs beside a delivery: the connection is driven by whoever awaits an answer on it, and whoever drops that ends
-//! the connection too. So nothing leaves after a delivery was given up.
+//! There is no background task. The request future drives the connection, so nothing more is sent
+//! once a delivery is cancelled.
 
 use std::{
     io,
@@ -28,10 +28,10 @@ use tokio_rustls::TlsConnector;
 use super::endpoint::Endpoint;
 use crate::sink::connect::connect_any;
 
-/// How much of an answer's body is read. A body that is longer has no meaning.
+/// Longer response bodies are ignored.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
-/// How much of an answer's head is read; one that is longer is no answer.
+/// A longer response head fails the request.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -40,11 +40,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 pub(super) struct Connection {
     sender: SendRequest<Full<Bytes>>,
     driver: http1::Connection<TokioIo<Box<dyn Duplex>>, Full<Bytes>>,
-    /// Whether there was an answer on it before, so that the other side may end it for having been idle.
+    /// Whether a request has completed, after which the server may close the connection as idle.
     pub(super) is_reused: bool,
 }
 
-/// What was answered, with no body if there was too much of it.
+/// A response whose body is `None` if it exceeded [`MAX_RESPONSE_BYTES`].
 pub(super) type BufferedResponse = Response<Option<Bytes>>;
 
 impl Connection {
@@ -77,18 +77,18 @@ impl Connection {
         })
     }
 
-    /// Whether it takes a request: the other side may have closed it meanwhile.
+    /// Returns `true` if the connection can send another request.
     pub(super) async fn is_open(&mut self) -> bool {
         tokio::select! {
-            // First, so that it learns of the end before it is asked.
+            // Poll the driver first, so that it detects a closed connection.
             biased;
             _ = &mut self.driver => false,
             ready = self.sender.ready() => ready.is_ok(),
         }
     }
 
-    /// Sends a request and awaits the answer to it, for as long as it takes. After an error, and after an answer that was
-    /// too long, the connection is of no use any more.
+    /// Sends a request and reads the response, without a timeout. The connection cannot be reused
+    /// after an error or an oversized response.
     pub(super) async fn round_trip(
         &mut self,
         request: Request<Full<Bytes>>,
@@ -101,7 +101,7 @@ impl Connection {
         let result = tokio::select! {
             biased;
             result = &mut request_future => result,
-            // What came until then is still there to be read.
+            // The connection closed, but a buffered response may still be readable.
             _ = &mut self.driver => request_future.await,
         };
         self.is_reused |= result.is_ok();
@@ -109,8 +109,8 @@ impl Connection {
     }
 }
 
-/// What is read of a TLS stream, which may end without `close_notify`, since the HTTP server of Python sends none. An answer without a length is
-/// complete when the stream ends, as it is without TLS. An answer that is shorter than its length is still an error.
+/// Treats a missing TLS `close_notify` as a normal EOF, because Python's HTTP server omits it. A
+/// body shorter than its `Content-Length` is still an error.
 struct LenientTls<T>(T);
 
 impl<T: AsyncRead + Unpin> AsyncRead for LenientTls<T> {
@@ -134,18 +134,20 @@ async fn read_response(response: Response<Incoming>) -> hyper::Result<BufferedRe
         Ok(body) => Some(body.to_bytes()),
         Err(error) => match error.downcast::<hyper::Error>() {
             Ok(error) => return Err(*error),
-            // Any other error than that of the connection is that of the limit.
+            // The only other error is exceeding the size limit.
             Err(_) => None,
         },
     };
     Ok(Response::from_parts(head, body))
 }
 
-/// Why there is no answer, in our own words.
+/// Describes a request error without quoting the response.
 pub(super) fn describe_error(error: &hyper::Error) -> &'static str {
     match error {
-        error if error.is_incomplete_message() => "the connection ended before the answer did",
-        error if error.is_parse() => "what the destination answered is no HTTP/1.1",
-        _ => "the connection broke before the answer was whole",
+        error if error.is_incomplete_message() => {
+            "the connection closed before the response was complete"
+        }
+        error if error.is_parse() => "the response is not valid HTTP/1.1",
+        _ => "the connection failed before the response was complete",
     }
 }

@@ -1,4 +1,4 @@
-//! Where requests go.
+//! Webhook URL parsing.
 
 use hyper::{
     Uri,
@@ -8,7 +8,7 @@ use hyper::{
 use super::invalid_setting;
 use crate::error::Result;
 
-/// A URL taken apart. Its path and query are shown to nobody: many destinations keep a token there.
+/// A parsed URL. The path and query are never displayed, because they often contain a token.
 pub(super) struct Endpoint {
     pub(super) is_secure: bool,
     pub(super) authority: Authority,
@@ -17,9 +17,8 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     pub(super) fn parse(url: &str) -> Result<Self> {
-        let expected =
-            "expected http:// or https://, a host, and perhaps a port, a path and a query";
-        // No part of what cannot be read: any may be a secret.
+        let expected = "expected a URL such as https://host[:port][/path][?query] (or http://)";
+        // Omit the URL from errors, since any part of it may be secret.
         let invalid = |expected: &str| invalid_setting("url", "…", expected);
         let parts = url
             .parse::<Uri>()
@@ -32,7 +31,7 @@ impl Endpoint {
         };
         if authority.as_str().contains('@') {
             return Err(invalid(
-                "expected no user and no password in it; requests are signed by the secret",
+                "the URL must not contain credentials; requests are signed with the secret",
             ));
         }
         let is_secure = scheme == Scheme::HTTPS;
@@ -47,7 +46,7 @@ impl Endpoint {
         })
     }
 
-    /// As it is connected to, an IPv6 address without its brackets.
+    /// Returns the host, without brackets for an IPv6 address.
     pub(super) fn host(&self) -> &str {
         let host = self.authority.host();
         host.strip_prefix('[')
@@ -60,12 +59,11 @@ impl Endpoint {
         self.authority.port_u16().unwrap_or(default)
     }
 
-    /// What is asked for of the host.
     pub(super) fn target(&self) -> Uri {
         self.path.clone().into()
     }
 
-    /// What may be shown of it.
+    /// Returns the scheme, host and port, which are safe to log.
     pub(super) fn address(&self) -> String {
         let scheme = if self.is_secure { "https" } else { "http" };
         format!("{scheme}://{}", self.authority)

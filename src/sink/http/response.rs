@@ -1,6 +1,6 @@
-//! What an answer means for each message: the disposition that its body has for it, else its status.
+//! Maps a response to outcomes. A disposition in the body takes precedence over the status.
 //!
-//! Reasons are our own words and a number. What a destination writes may be anything, of anyone, and is kept nowhere.
+//! Reasons never quote the response, which is untrusted and may contain sensitive data.
 
 use std::{
     collections::HashMap,
@@ -14,11 +14,7 @@ use serde_json::{Map, Value};
 use super::connection::BufferedResponse;
 use crate::{model::pause::is_valid_circuit, sink::Outcome};
 
-/// What becomes of each message of a request, in the order of their `ids`.
-///
-/// # Errors
-///
-/// Why the request failed, where nobody knows whether one message is to blame.
+/// Returns an outcome for each of `ids`, or an error if the batch should be bisected.
 pub(super) fn classify(
     response: &BufferedResponse,
     ids: &[String],
@@ -28,7 +24,7 @@ pub(super) fn classify(
     let fallback = status_outcome(response, now);
     let mut by_id = match parse_dispositions(body, ids) {
         Some(by_id) => by_id,
-        // It may have said that it did not take them.
+        // An invalid disposition may have been meant as a refusal, so do not trust the 2xx.
         None if fallback == Ok(Outcome::Delivered) => return Err(INVALID_DISPOSITION.into()),
         None => HashMap::new(),
     };
@@ -42,10 +38,9 @@ pub(super) fn classify(
         .collect())
 }
 
-/// Why a request failed that the destination answered with a 2xx.
-const INVALID_DISPOSITION: &str = "the disposition in the destination's answer cannot be understood: its word, an id or retry_after is wrong";
+const INVALID_DISPOSITION: &str =
+    "invalid disposition in the response: check its value, ids and retry_after";
 
-/// What becomes of the message of this id.
 #[derive(Deserialize)]
 struct NamedDisposition {
     id: String,
@@ -53,7 +48,7 @@ struct NamedDisposition {
     disposition: Disposition,
 }
 
-/// What becomes of a message. Whatever else stands there has no meaning.
+/// The receiver's result for a message. Unknown fields are ignored.
 #[derive(Deserialize)]
 struct Disposition {
     disposition: DispositionKind,
@@ -71,7 +66,7 @@ enum DispositionKind {
     Paused,
 }
 
-/// What the body says of messages, by their ids: of all that were sent, of some, or of none. None if it has a disposition that cannot be understood.
+/// Returns the outcomes in the body by message id, or `None` if a disposition is invalid.
 fn parse_dispositions(body: &[u8], ids: &[String]) -> Option<HashMap<String, Outcome>> {
     let Ok(mut body) = serde_json::from_slice::<Map<String, Value>>(body) else {
         return Some(HashMap::new());
@@ -83,7 +78,7 @@ fn parse_dispositions(body: &[u8], ids: &[String]) -> Option<HashMap<String, Out
         let by_id: HashMap<_, _> = sent
             .map(|entry| (entry.id, entry.disposition.into_outcome()))
             .collect();
-        // It names none twice, and none that was not sent.
+        // Duplicate or unknown ids invalidate the list.
         return (by_id.len() == count).then_some(by_id);
     }
     if !body.contains_key("disposition") {
@@ -98,18 +93,18 @@ impl Disposition {
     fn into_outcome(self) -> Outcome {
         let delay = self.retry_after.filter(|&seconds| seconds > 0);
         let delay = delay.map(Duration::from_secs);
-        let reason = |kind: &str| format!("the destination answered that it is {kind}");
+        let reason = |kind: &str| format!("the destination returned disposition `{kind}`");
         match self.disposition {
             DispositionKind::Accepted => Outcome::Delivered,
             DispositionKind::Duplicate => Outcome::Duplicate,
             DispositionKind::Rejected => Outcome::Reject(reason("rejected")),
-            DispositionKind::Retry if delay.is_none() => Outcome::Retry(reason("to be sent again")),
+            DispositionKind::Retry if delay.is_none() => Outcome::Retry(reason("retry")),
             DispositionKind::Retry => Outcome::Throttled {
-                reason: reason("to be sent again") + long_delay_hint(delay),
+                reason: reason("retry") + long_delay_hint(delay),
                 retry_after: delay,
             },
             DispositionKind::Paused => Outcome::Pause {
-                reason: reason("to be paused"),
+                reason: reason("paused"),
                 circuit: self.circuit.filter(|id| is_valid_circuit(id)),
                 retry_after: delay,
             },
@@ -117,12 +112,14 @@ impl Disposition {
     }
 }
 
-/// What the status says of every message alike.
 fn status_outcome(response: &BufferedResponse, now: SystemTime) -> Result<Outcome, String> {
     let status = response.status().as_u16();
     let retry_after = response.headers().get(RETRY_AFTER);
     let delay = retry_after.and_then(|text| parse_retry_after(text.to_str().ok()?, now));
-    let reason = format!("the destination answered {status}{}", status_hint(status));
+    let reason = format!(
+        "the destination returned HTTP {status}{}",
+        status_hint(status)
+    );
     match status {
         200..=299 => Ok(Outcome::Delivered),
         410 => Ok(Outcome::Pause {
@@ -130,12 +127,12 @@ fn status_outcome(response: &BufferedResponse, now: SystemTime) -> Result<Outcom
             circuit: None,
             retry_after: delay,
         }),
-        // No message is to blame, whatever it says of the time.
+        // These never count as an attempt, with or without `Retry-After`.
         429 | 503 => Ok(Outcome::Throttled {
             reason: reason + long_delay_hint(delay),
             retry_after: delay,
         }),
-        // A redirect as well: whoever is told of another place may decide whether to go there, we do not.
+        // Includes redirects, which are never followed because the target may be untrusted.
         ..=399 | 401 | 403 | 404 | 407 | 408 | 425 => Ok(Outcome::Throttled {
             reason,
             retry_after: None,
@@ -145,37 +142,33 @@ fn status_outcome(response: &BufferedResponse, now: SystemTime) -> Result<Outcom
     }
 }
 
-/// From how long a rest on, whoever has repaired the destination would wonder why no messages come.
+/// Delays of at least this length are mentioned in the reason, to explain why the sink is idle.
 const LONG_DELAY: Duration = Duration::from_secs(60);
 
-/// The reason ends with this if the destination has asked for a long rest. The time is not in it: with another text each second, the same trouble
-/// would look like a new one.
+/// Returns a suffix for the reason. It omits the duration, so that the health issue stays stable.
 fn long_delay_hint(delay: Option<Duration>) -> &'static str {
     match delay {
         Some(delay) if delay >= LONG_DELAY => {
-            ", and wants nothing for a while; restart the replica to try at once"
+            " and requested a long delay; restart the instance to retry now"
         }
         _ => "",
     }
 }
 
-/// What an operator may do about it.
 fn status_hint(status: u16) -> &'static str {
     match status {
-        300..=399 => {
-            ", which is not followed; set the URL to where it leads, if that is to be trusted"
-        }
-        401 | 403 => "; check that both sides have the same secret, and their clocks the time",
+        300..=399 => "; redirects are not followed, so update the URL if you trust the target",
+        401 | 403 => "; check that both sides have the same secret and synchronized clocks",
         404 => "; check the URL",
-        407 => "; a proxy stands before it, let requests pass",
-        410 => "; it is no longer there, check the URL and resume the sink",
+        407 => "; a proxy requires authentication, configure it to allow these requests",
+        410 => "; the endpoint is gone, check the URL and resume the sink",
         408 | 425 | 429 => "",
-        400..=499 => "; it will not take this message, and its own log says why",
+        400..=499 => "; the message was rejected, see the destination's logs",
         _ => "",
     }
 }
 
-/// How long `Retry-After` says to wait: a positive whole number of seconds, or a date to come.
+/// Parses `Retry-After` as a positive number of seconds or a future HTTP date.
 fn parse_retry_after(text: &str, now: SystemTime) -> Option<Duration> {
     let delay = if text.bytes().all(|byte| byte.is_ascii_digit()) {
         Duration::from_secs(text.parse().ok()?)
@@ -199,7 +192,7 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(784_111_777)
     }
 
-    /// What becomes of two messages, the same of both.
+    /// Classifies a response for two messages and asserts that their outcomes match.
     fn outcome_for(status: u16, retry_after: Option<&str>, body: &str) -> Result<Outcome, String> {
         let response = Response::builder().status(status);
         let response = match retry_after {
@@ -305,11 +298,11 @@ mod tests {
             let Ok(Outcome::Throttled { reason, .. }) = outcome else {
                 panic!("{outcome:?}")
             };
-            assert!(reason.contains("wants nothing for a while"), "{reason}");
+            assert!(reason.contains("requested a long delay"), "{reason}");
         }
         for short in [None, Some("5")] {
             let output = format!("{:?}", outcome_for(503, short, ""));
-            assert!(!output.contains("wants nothing"), "{output}");
+            assert!(!output.contains("long delay"), "{output}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! What a destination knows a message by, and by what it knows that it comes from us: Standard Webhooks.
+//! Request ids and signatures, as specified by Standard Webhooks.
 //!
 //! <https://github.com/standard-webhooks/standard-webhooks/blob/main/spec/standard-webhooks.md>
 
@@ -12,10 +12,9 @@ use crate::{
     routing::{cloud_event::message_id, message::Message},
 };
 
-/// What a secret begins with that is written in base64.
 const BASE64_PREFIX: &str = "whsec_";
 
-/// Signs requests. It has no `Debug`: nobody is to see it.
+/// Deliberately does not implement `Debug`, to keep the key out of logs.
 pub(super) struct SigningKey(hmac::Key);
 
 impl SigningKey {
@@ -24,7 +23,7 @@ impl SigningKey {
         let invalid = |expected| invalid_setting(name, "…", expected);
         let bytes = match secret.strip_prefix(BASE64_PREFIX) {
             Some(text) => STANDARD.decode(text).map_err(|_| {
-                invalid("expected base64 after whsec_; a secret that is no base64 goes without")
+                invalid("expected base64 after whsec_; omit the prefix for a plain-text secret")
             })?,
             None => secret.as_bytes().to_vec(),
         };
@@ -44,7 +43,7 @@ impl SigningKey {
     }
 }
 
-/// The identity of a batch: the same whenever the same messages are in it, in any order.
+/// Returns an id that depends only on the batch's message ids, regardless of their order.
 pub(super) fn batch_id(batch: &[Message]) -> String {
     let mut ids: Vec<String> = batch.iter().map(message_id).collect();
     ids.sort_unstable();

@@ -1,4 +1,4 @@
-//! One delivery after the other to a server that misbehaves.
+//! Tests the webhook sink against a misbehaving server.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use super::*;
 use crate::{
     routing::label::Encoding,
     sink::fixtures::{encoded_message, message},
-    support::{Reply as Says, Request, WebhookServer},
+    support::{Reply, Request, WebhookServer},
 };
 
 const SECRET: &str = "whsec_aHVudGVyMg==";
 
-/// Long enough on a busy machine, short enough to be waited for.
+/// Long enough for a loaded machine, but short enough to keep timeout tests fast.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn builder(server: &WebhookServer) -> HttpBuilder {
@@ -39,14 +39,14 @@ async fn send(http: &Http, batch: &[Message]) -> Result<Vec<Outcome>, String> {
     })
 }
 
-/// What the server's answer to one message means.
-async fn outcome_for(reply: Says) -> Outcome {
+/// Returns the outcome of sending one message to a server that responds with `reply`.
+async fn outcome_for(reply: Reply) -> Outcome {
     let server = WebhookServer::start().await;
     server.respond_with(move |_| reply.clone());
     let http = builder(&server).timeout(SHORT_TIMEOUT).build().unwrap();
     match send(&http, &messages(1)).await {
         Ok(mut outcomes) => outcomes.remove(0),
-        // As whoever delivers takes it of a message alone.
+        // The driver treats an error for a single message as `Retry`.
         Err(reason) => Outcome::Retry(reason),
     }
 }
@@ -138,21 +138,21 @@ async fn responses_map_to_outcomes() {
         let time = SystemTime::now() + Duration::from_secs(seconds);
         httpdate::fmt_http_date(time)
     };
-    let late = Says::Delayed(SHORT_TIMEOUT / 3, Box::new(Says::status(200)));
+    let late = Reply::Delayed(SHORT_TIMEOUT / 3, Box::new(Reply::status(200)));
     assert_eq!(outcome_for(late).await, Outcome::Delivered);
-    let outcome = outcome_for(Says::with_header(429, "retry-after", "30")).await;
+    let outcome = outcome_for(Reply::with_header(429, "retry-after", "30")).await;
     assert_eq!(retry_after_secs(&outcome), Some(30));
-    let outcome = outcome_for(Says::with_header(503, "Retry-After", date_in(100))).await;
+    let outcome = outcome_for(Reply::with_header(503, "Retry-After", date_in(100))).await;
     assert!(
         (90..=100).contains(&retry_after_secs(&outcome).unwrap()),
         "{outcome:?}"
     );
     for (status, value) in [(429, "0"), (429, "-1"), (503, "soon")] {
-        let outcome = outcome_for(Says::with_header(status, "retry-after", value)).await;
+        let outcome = outcome_for(Reply::with_header(status, "retry-after", value)).await;
         assert_eq!(retry_after_secs(&outcome), None, "{status} {value}");
     }
     for status in [409, 413, 400, 422] {
-        let outcome = outcome_for(Says::body(status, "hunter2")).await;
+        let outcome = outcome_for(Reply::body(status, "hunter2")).await;
         let Outcome::Reject(reason) = outcome else {
             panic!("{status}: {outcome:?}")
         };
@@ -162,10 +162,10 @@ async fn responses_map_to_outcomes() {
         );
     }
     for status in [401, 403, 404] {
-        let outcome = outcome_for(Says::status(status)).await;
+        let outcome = outcome_for(Reply::status(status)).await;
         assert_eq!(retry_after_secs(&outcome), None, "{status}");
     }
-    let outcome = outcome_for(Says::status(500)).await;
+    let outcome = outcome_for(Reply::status(500)).await;
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
 }
 
@@ -184,7 +184,7 @@ async fn status_410_pauses_with_optional_circuit() {
             None,
         ),
     ] {
-        let paused = outcome_for(Says::body(410, body)).await;
+        let paused = outcome_for(Reply::body(410, body)).await;
         assert_eq!(retry_after_secs(&paused), delay);
         let Outcome::Pause {
             circuit, reason, ..
@@ -200,12 +200,15 @@ async fn status_410_pauses_with_optional_circuit() {
 #[tokio::test]
 async fn incomplete_response_is_a_failure() {
     for (reply, reason) in [
-        (Says::Truncated(200), "before the answer was whole"),
-        (Says::Close, "the connection ended before"),
-        (Says::Reset, "the connection"),
-        (Says::Garbage, "no HTTP"),
-        (Says::Hang, "within 300ms"),
-        (Says::Trickle, "within 300ms"),
+        (
+            Reply::Truncated(200),
+            "failed before the response was complete",
+        ),
+        (Reply::Close, "the connection closed before"),
+        (Reply::Reset, "the connection"),
+        (Reply::Garbage, "not valid HTTP"),
+        (Reply::Hang, "within 300ms"),
+        (Reply::Trickle, "within 300ms"),
     ] {
         let failed = outcome_for(reply.clone()).await;
         let Outcome::Retry(actual) = &failed else {
@@ -218,21 +221,27 @@ async fn incomplete_response_is_a_failure() {
 #[tokio::test]
 async fn endless_response_is_classified_by_status() {
     let start = Instant::now();
-    assert_eq!(outcome_for(Says::Endless(200)).await, Outcome::Delivered);
+    assert_eq!(outcome_for(Reply::Endless(200)).await, Outcome::Delivered);
     assert!(matches!(
-        outcome_for(Says::Endless(400)).await,
+        outcome_for(Reply::Endless(400)).await,
         Outcome::Reject(_)
     ));
-    assert!(start.elapsed() < SHORT_TIMEOUT, "nobody waited for the end");
+    assert!(
+        start.elapsed() < SHORT_TIMEOUT,
+        "reading stops at the size limit"
+    );
 }
 
 #[tokio::test]
 async fn oversized_disposition_is_ignored() {
     let long = format!(r#"{}{{"disposition":"retry"}}"#, " ".repeat(64 * 1024));
-    assert_eq!(outcome_for(Says::body(200, long)).await, Outcome::Delivered);
+    assert_eq!(
+        outcome_for(Reply::body(200, long)).await,
+        Outcome::Delivered
+    );
     let padded = format!(r#"{}{{"disposition":"rejected"}}"#, " ".repeat(60 * 1024));
     assert!(matches!(
-        outcome_for(Says::body(200, padded)).await,
+        outcome_for(Reply::body(200, padded)).await,
         Outcome::Reject(_)
     ));
 }
@@ -242,7 +251,7 @@ async fn redirects_are_not_followed() {
     let (server, other) = (WebhookServer::start().await, WebhookServer::start().await);
     for status in [301, 302, 303, 307, 308] {
         for location in [server.url("/other"), other.url("/in"), "/other".into()] {
-            server.respond_with(move |_| Says::with_header(status, "location", location.clone()));
+            server.respond_with(move |_| Reply::with_header(status, "location", location.clone()));
             let outcomes = send(&builder(&server).build().unwrap(), &messages(1)).await;
             assert!(matches!(outcomes.unwrap()[..], [Outcome::Throttled { .. }]));
         }
@@ -267,7 +276,7 @@ async fn connect_failure_is_unavailable_and_omits_path() {
             .unwrap()
     };
     let secure = server.url("/hunter2").replace("http:", "https:");
-    // It speaks no TLS.
+    // The server does not speak TLS.
     let text = send(&http_to(secure), &messages(2)).await.unwrap_err();
     assert!(
         text.starts_with("unreachable: ") && !text.contains("hunter2"),
@@ -300,7 +309,7 @@ async fn closed_idle_connection_is_replaced() {
     let http = builder(&server).build().unwrap();
     for round in 1..=20 {
         send(&http, &messages(1)).await.unwrap();
-        // Ends the connections.
+        // Restarting closes all connections.
         server.stop().await;
         server.restart().await;
         assert_eq!(server.connections(), round);
@@ -308,13 +317,13 @@ async fn closed_idle_connection_is_replaced() {
     assert_eq!(server.requests().len(), 20);
 }
 
-/// A firewall has forgotten the connection, and drops what is sent on it.
+/// Simulates a firewall that silently drops an idle connection.
 #[tokio::test]
 async fn long_idle_connection_is_not_reused() {
     let server = WebhookServer::start().await;
     server.respond_with(|request| match request.index {
-        0 => Says::status(204),
-        _ => Says::Hang,
+        0 => Reply::status(204),
+        _ => Reply::Hang,
     });
     let http = builder(&server).timeout(SHORT_TIMEOUT).build().unwrap();
     send(&http, &messages(1)).await.unwrap();
@@ -330,19 +339,19 @@ async fn long_idle_connection_is_not_reused() {
 async fn failed_batch_is_left_for_bisection() {
     let server = WebhookServer::start().await;
     let http = builder(&server).timeout(SHORT_TIMEOUT).build().unwrap();
-    for reply in [Says::status(500), Says::Reset, Says::Hang] {
+    for reply in [Reply::status(500), Reply::Reset, Reply::Hang] {
         server.respond_with(move |_| reply.clone());
         send(&http, &messages(2)).await.unwrap_err();
     }
-    server.respond_with(|_| Says::status(400));
+    server.respond_with(|_| Reply::status(400));
     let rejected = send(&http, &messages(2)).await.unwrap();
     assert!(matches!(
         rejected[..],
         [Outcome::Reject(_), Outcome::Reject(_)]
     ));
-    // These speak of the destination: halves would fare no better.
+    // These statuses apply to the destination, so they are not errors to bisect.
     for status in [401, 429, 503, 302] {
-        server.respond_with(move |_| Says::status(status));
+        server.respond_with(move |_| Reply::status(status));
         let outcomes = send(&http, &messages(2)).await.unwrap();
         assert!(matches!(
             outcomes[..],
@@ -401,12 +410,12 @@ async fn oversized_message_is_rejected_without_sending() {
 #[tokio::test]
 async fn dropped_send_closes_the_connection() {
     let server = WebhookServer::start().await;
-    server.respond_with(|_| Says::Hang);
+    server.respond_with(|_| Reply::Hang);
     let http = builder(&server).build().unwrap();
     let batch = messages(1);
     let dropped = tokio::time::timeout(SHORT_TIMEOUT, http.send(&batch)).await;
     assert!(dropped.is_err());
-    server.respond_with(|_| Says::status(200));
+    server.respond_with(|_| Reply::status(200));
     send(&http, &messages(1)).await.unwrap();
     assert_eq!((server.requests().len(), server.connections()), (2, 2));
 }

@@ -1,4 +1,4 @@
-//! Why deliveries failed: those that did alike are counted together.
+//! Groups failed deliveries by sink and error.
 
 use std::collections::BTreeSet;
 
@@ -8,28 +8,26 @@ use serde::{Serialize, Serializer};
 use super::super::{Store, backlog::RowFilter, codec, timed};
 use crate::{error::Result, model::row::Date};
 
-/// The most reasons that are told apart in one collection.
+/// The maximum number of groups per outbox and state.
 const MAX_REASONS: i64 = 100;
 
-/// Deliveries to one sink that failed alike, or wait for the same reason.
+/// The failed or postponed deliveries to one sink that have the same error.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct FailureStats {
     pub(crate) sink: String,
     #[serde(rename = "reason")]
     pub(crate) error: String,
-    /// Whether they were given up; otherwise they are still owed.
     #[serde(rename = "state", serialize_with = "serialize_state")]
     pub(crate) is_dead: bool,
     pub(crate) deliveries: u64,
-    /// Whether a message was tried and failed. Otherwise the destination only asked to wait.
+    /// `false` if the deliveries were only postponed, without a failed attempt.
     #[serde(skip)]
     pub(crate) was_attempted: bool,
     pub(crate) labels: BTreeSet<String>,
-    /// When the first of them was given up, or since when the sink takes nothing.
+    /// The time of the earliest dead letter, or the start of the sink's outage.
     pub(crate) since: Option<Date>,
-    /// When the last of them was given up, if they were.
     pub(crate) last: Option<Date>,
-    /// The row of one of them.
+    /// The id of an example row.
     pub(crate) row: Option<String>,
 }
 
@@ -38,11 +36,14 @@ fn serialize_state<S: Serializer>(is_dead: &bool, serializer: S) -> Result<S::Ok
 }
 
 impl Store {
-    /// Why deliveries of the first `most` rows failed that have failed ones, or were given up.
+    /// Groups the failures in up to `max_rows` dead-lettered and `max_rows` outstanding rows.
     pub(crate) async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
         let query = async {
             let mut failures = Vec::new();
-            for (kind, field) in [(RowFilter::AnyDead, "dead"), (RowFilter::Partial, "owed")] {
+            for (kind, field) in [
+                (RowFilter::AnyDead, "dead"),
+                (RowFilter::Partial, "deliveries"),
+            ] {
                 let groups = self
                     .run_pipeline(kind, &pipeline(field, max_rows), None)
                     .await?;
@@ -53,11 +54,10 @@ impl Store {
             }
             Ok(failures)
         };
-        timed(&self.rows, "looking for what failed", query).await
+        timed(&self.rows, "reading failure statistics", query).await
     }
 }
 
-/// Those of the first `most` rows that are listed in `field` and have failed, by sink and reason, the largest group first.
 fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
     let path = |name: &str| format!("${field}.{name}");
     vec![

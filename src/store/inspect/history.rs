@@ -1,4 +1,4 @@
-//! When rows were done.
+//! Queries on when rows were published.
 
 use bson::{DateTime, Document, RawDocument, RawDocumentBuf, doc};
 use mongodb::options::Hint;
@@ -9,20 +9,17 @@ use super::super::{
 };
 use crate::error::Result;
 
-/// How many of them are looked at.
 const MAX_ROWS: usize = 500;
 
-/// The first of the rows that were done within some time.
 #[derive(Debug, Default)]
 pub(crate) struct PublishHistory {
-    /// When each was, in milliseconds since the epoch, and how long that took; none if its id does not tell when it was written.
+    /// Each row's publication time and latency, in milliseconds. The latency is `None` if the id
+    /// has no timestamp.
     pub(crate) rows: Vec<(i64, Option<i64>)>,
-    /// Whether there were more.
     pub(crate) has_more: bool,
 }
 
 impl Store {
-    /// The rows that were done from one moment until another, as far as they are kept. None where no index tells.
     pub(crate) async fn published_between(&self, from: i64, until: i64) -> Result<PublishHistory> {
         let [from, until] = [from, until].map(DateTime::from_millis);
         let range = doc! { "$gte": from, "$lt": until };
@@ -38,7 +35,7 @@ impl Store {
         })
     }
 
-    /// When a row was last done for good, because every sink that it was owed to has it. None where no index tells.
+    /// Returns the latest `publishedAt`, or `None` if there is none or it is not indexed.
     pub(crate) async fn last_published_at(&self) -> Result<Option<DateTime>> {
         let rows = self.find_published(doc! { "$exists": true }, -1, 1).await?;
         Ok(rows

@@ -1,16 +1,15 @@
-//! An `_id` as an operator reads and types it.
+//! Converts between a row's `_id` and its text form.
 
 use bson::{Bson, RawBsonRef, RawDocument};
 
 use super::super::codec;
 
-/// The `_id` as an operator can type it; see [`ids`].
 pub(super) fn display_id(raw: &RawDocument) -> String {
     let id = raw.get("_id").ok().flatten();
     codec::display_value(id.unwrap_or(RawBsonRef::Null))
 }
 
-/// Every `_id` that may be meant by a text.
+/// Returns every BSON value that `text` may denote as an `_id`.
 pub(crate) fn id_candidates(text: &str) -> Vec<Bson> {
     let mut ids = vec![Bson::from(text)];
     if let Ok(uuid) = uuid::Uuid::try_parse(text) {

@@ -1,4 +1,4 @@
-//! Rows that nobody will publish.
+//! Finds rows that can never be delivered.
 
 use std::time::{Duration, Instant};
 
@@ -15,19 +15,14 @@ use crate::{
     store::Store,
 };
 
-/// How long one who counts looks for them.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Past this many, one who counts is told "at least".
+/// The scan stops after this many rows, so the counts are then lower bounds.
 pub(crate) const MAX_UNREADABLE: u64 = 1000;
-/// How many are named.
 const MAX_EXAMPLES: usize = 3;
 
-/// Rows of one kind that nobody will publish.
 #[derive(Debug, Default)]
 pub(crate) struct InvalidRows {
-    /// At most [`MOST_COUNTED`].
     pub(crate) rows: u64,
-    /// What is wrong with the first few.
     pub(crate) examples: Vec<String>,
 }
 
@@ -40,16 +35,14 @@ impl InvalidRows {
     }
 }
 
-/// Those that were found.
 #[derive(Debug, Default)]
 pub(crate) struct UnreadableReport {
-    /// Of another form than rows are.
     pub(crate) malformed: InvalidRows,
-    /// Changed after they were written.
+    /// Rows whose event does not match its digest.
     pub(crate) altered: InvalidRows,
     /// Rows that only Toa can deliver.
     pub(crate) toa_managed: InvalidRows,
-    /// Whether there was time for all of them.
+    /// `false` if the scan timed out or reached [`MAX_UNREADABLE`].
     pub(crate) is_complete: bool,
 }
 
@@ -60,18 +53,18 @@ impl UnreadableReport {
 }
 
 impl Store {
-    /// Where rows may be that nobody can publish, as far as the server can tell, and the index that has them. Those that say neither
-    /// that they are published nor that they are not are in none: they are looked for where `everywhere` is asked for.
+    /// Returns filters for possibly undeliverable rows, each with its index. No index covers rows
+    /// whose `published` is not a boolean, so they are included only with `full_scan`.
     pub(super) fn suspect_filters(&self, full_scan: bool) -> Vec<(Document, Option<&'static str>)> {
         let uuid = |byte: u8| bson::Uuid::from_bytes([byte; 16]);
-        // Binary values are compared by length, then by subtype: between these two there are UUIDs alone.
+        // Binary values sort by length, then subtype, so this range contains only UUIDs.
         let is_uuid = doc! { "_id": { "$gte": uuid(0), "$lte": uuid(255) } };
         let mut conditions = vec![
             doc! { "$nor": [migrate::validator()] },
             doc! { "$and": [{ "_id": { "$type": "binData" } }, { "$nor": [is_uuid] }] },
             doc! { "pending": { "$in": [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] } },
             doc! { codec::OUTSTANDING_FIELD: { "$type": "array" } },
-            // The server cannot tell whether it is the right one.
+            // Only the client can verify a digest.
             doc! { codec::DIGEST_FIELD: { "$ne": null } },
         ];
         if self.require_digest {
@@ -82,7 +75,7 @@ impl Store {
             filter.insert("$or", conditions.clone());
             (filter, Some(kind.index()))
         });
-        // Less than any date, or more: an index is asked for that, and not for a type.
+        // "Not a date" as a negated range, which can use the index, unlike a negated `$type`.
         let undated = doc! { "$not": { "$gte": bson::DateTime::MIN } };
         let incomplete = doc! { "published": true, "publishedAt": undated, "dead": null };
         let mut filters = unpublished.to_vec();
@@ -93,8 +86,8 @@ impl Store {
         filters
     }
 
-    /// How many rows nobody can publish, and what is wrong with the first few. `is_guarded` says that the collection takes none that say
-    /// neither that they are published nor that they are not.
+    /// Counts undeliverable rows and collects examples. `has_validator` avoids a collection scan,
+    /// because the validator rejects a non-boolean `published`.
     pub(crate) async fn scan_unreadable(&self, has_validator: bool) -> Result<UnreadableReport> {
         let started = Instant::now();
         let mut report = UnreadableReport::default();
@@ -102,7 +95,7 @@ impl Store {
             for (filter, index) in self.suspect_filters(!has_validator) {
                 let options = FindOptions::builder().max_time(SCAN_TIMEOUT).build();
                 let mut rows = self.open_cursor(filter, index, options).await?;
-                let operation = "looking for rows that nobody can publish";
+                let operation = "scanning for unreadable rows";
                 while timed(&self.rows, operation, rows.advance()).await? {
                     if started.elapsed() > SCAN_TIMEOUT || report.count() >= MAX_UNREADABLE {
                         return Ok(false);
@@ -133,7 +126,6 @@ impl Store {
         Ok(report)
     }
 
-    /// Why nobody will ever publish this row.
     pub(crate) fn diagnose(&self, raw: &RawDocument) -> Option<String> {
         state_problem(raw).or_else(|| {
             let malformed = self.decode(raw).err()?;
@@ -141,21 +133,21 @@ impl Store {
         })
     }
 
-    /// The routes beside `known` that rows say they owe, with how many rows.
+    /// Returns up to 20 routes that rows list but that are not in `known`, with their row counts.
     pub(crate) async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
         let known: Vec<String> = known.iter().map(RouteId::to_string).collect();
-        let route = doc! { "$concat": ["$owed.sink", "/", "$owed.label"] };
+        let route = doc! { "$concat": ["$deliveries.sink", "/", "$deliveries.label"] };
         let stages = [
-            doc! { "$unwind": "$owed" },
+            doc! { "$unwind": "$deliveries" },
             doc! { "$group": { "_id": route, "rows": { "$sum": 1_i64 } } },
             doc! { "$match": { "_id": { "$nin": known, "$type": "string" } } },
             doc! { "$sort": { "_id": 1 } },
             doc! { "$limit": 20 },
         ];
         let query = self.run_pipeline(RowFilter::Partial, &stages, Some(SCAN_TIMEOUT));
-        let operation = "looking for rows owed to unknown routes";
+        let operation = "scanning for unregistered routes";
         let groups = match timed(&self.rows, operation, query).await {
-            // Nothing is said of what is not known.
+            // Best effort: report nothing if the scan times out.
             Err(error) if error.has_code(MAX_TIME_EXPIRED) => Vec::new(),
             result => result?,
         };
@@ -167,22 +159,22 @@ impl Store {
     }
 }
 
-/// What keeps a row from being looked for.
+/// Returns the problem that hides a row from polling, if there is one.
 fn state_problem(raw: &RawDocument) -> Option<String> {
     let has_dead = raw.get_array("dead").is_ok();
     let problem = match (raw.get_bool("published"), raw.get_datetime("publishedAt")) {
-        (Err(_), _) => "published is neither true nor false, so nobody looks for it",
+        (Err(_), _) => "published is not a boolean, so the row is never polled",
         (Ok(true), Err(_)) if !has_dead => {
-            "published without a date in publishedAt, so it is neither published nor reaped"
+            "published is true but publishedAt is not a date, so the row is never delivered or deleted"
         }
         _ if raw
-            .get_array("owed")
+            .get_array("deliveries")
             .is_ok_and(|deliveries| deliveries.is_empty()) =>
         {
-            "owed is an empty list, so nobody looks for it"
+            "deliveries is an empty array, so the row is never polled"
         }
         _ if raw.get_f64("lane").is_ok_and(|lane| lane.fract() != 0.0) => {
-            "lane is not a whole number, so nobody looks for it"
+            "lane is not an integer, so the row is never polled"
         }
         _ => return None,
     };

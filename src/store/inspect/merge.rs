@@ -1,17 +1,15 @@
-//! What several queries bring, in one order.
+//! A k-way merge of sorted streams.
 
 use futures::{TryStreamExt, stream::BoxStream};
 
 use crate::error::Result;
 
-/// Says where an item is in the order: the least comes first.
 type SortKey<'a, T> = Box<dyn Fn(&T) -> Option<i64> + Send + Sync + 'a>;
 
-/// What several streams bring, as one. Each of them is in that order already, so only the next item of each is in memory.
+/// Merges streams that are each sorted by the same key, buffering one item per stream.
 pub(crate) struct MergedStream<'a, T> {
     sources: Vec<Source<'a, T>>,
     sort_key: SortKey<'a, T>,
-    /// How many more may come.
     remaining: u64,
 }
 
@@ -21,7 +19,6 @@ struct Source<'a, T> {
 }
 
 impl<'a, T> MergedStream<'a, T> {
-    /// At most `limit` items, those with the least `place` first.
     pub(crate) async fn new(
         streams: Vec<BoxStream<'a, Result<T>>>,
         sort_key: impl Fn(&T) -> Option<i64> + Send + Sync + 'a,
@@ -39,7 +36,7 @@ impl<'a, T> MergedStream<'a, T> {
         })
     }
 
-    /// The next item. Not cancel safe.
+    /// Returns the next item. Not cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<T>> {
         let active = self
             .sources

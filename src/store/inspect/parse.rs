@@ -1,4 +1,4 @@
-//! Arguments of a command that are more than words.
+//! Parsers for command-line values.
 
 use std::time::Duration;
 
@@ -6,7 +6,6 @@ use bson::{DateTime, Document};
 
 use crate::model::row::now_millis;
 
-/// Parses a duration such as `500ms`, `90s` or `1h 30m`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).ok();
     duration
@@ -14,18 +13,17 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| format!("expected a duration such as 5m, not {text:?}"))
 }
 
-/// A moment: as RFC 3339 has it, or a span before now.
+/// Parses an RFC 3339 time, or a duration that is subtracted from now.
 pub(crate) fn timestamp(text: &str) -> Result<DateTime, String> {
     if let Ok(age) = duration(text) {
         let millis = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
         return Ok(DateTime::from_millis(now_millis().saturating_sub(millis)));
     }
     DateTime::parse_rfc3339_str(text).map_err(|_| {
-        format!("expected a time such as 2026-01-31T09:00:00Z, or how long ago it is, such as 2h, not {text:?}")
+        format!("expected a time such as 2026-01-31T09:00:00Z or an age such as 2h, not {text:?}")
     })
 }
 
-/// A filter as the shell of MongoDB takes it, in Extended JSON.
 pub(crate) fn filter(text: &str) -> Result<Document, String> {
     let expected = |problem: String| {
         format!(
@@ -36,7 +34,7 @@ pub(crate) fn filter(text: &str) -> Result<Document, String> {
         Ok(serde_json::Value::Object(map)) => {
             Document::try_from(map).map_err(|error| expected(error.to_string()))
         }
-        Ok(_) => Err(expected("this is no object".into())),
+        Ok(_) => Err(expected("not a JSON object".into())),
         Err(error) => Err(expected(error.to_string())),
     }
 }

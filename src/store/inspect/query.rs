@@ -25,7 +25,6 @@ use crate::{
 /// The number of rows that a [bounded](Filter::is_bounded) query examines per index.
 pub(crate) const SCAN_WINDOW: usize = 10_000;
 
-/// The server-side time limit of a bounded query.
 const BOUNDED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Rows per cursor batch. Bounds memory use when a listing has no limit.
@@ -66,7 +65,8 @@ pub(crate) struct Filter {
     /// Only deliveries whose last error is exactly this text
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
-    /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such as 2h)
+    /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such
+    /// as 2h)
     #[arg(long, value_name = "TIME", value_parser = parse::timestamp)]
     pub(crate) since: Option<DateTime>,
     /// Only rows that became due, dead or delivered before this time
@@ -87,12 +87,11 @@ pub(crate) struct Filter {
     /// If not empty, only these dead letters, each as collection, row id and route.
     #[arg(skip)]
     pub(crate) dead_letters: Vec<(String, String, RouteId)>,
-    /// Caps the cost of a console page by examining only [`WINDOW`] rows where no index helps.
+    /// Caps the cost of a console page by examining only [`SCAN_WINDOW`] rows where no index helps.
     #[arg(skip)]
     pub(crate) is_bounded: bool,
 }
 
-/// A row that matched a [`Filter`].
 #[derive(Serialize)]
 pub(crate) struct RowMatch {
     pub(crate) component: String,
@@ -121,7 +120,6 @@ struct Scan {
 }
 
 impl Filter {
-    /// Returns the selected state: by default any for named ids, and otherwise outstanding.
     pub(crate) fn state(&self) -> StateFilter {
         self.state.unwrap_or(if self.ids.is_empty() {
             StateFilter::Outstanding
@@ -130,19 +128,16 @@ impl Filter {
         })
     }
 
-    /// Returns the maximum number of rows, if there is one.
     pub(crate) fn max_rows(&self) -> Option<u32> {
         (self.limit > 0 && self.ids.is_empty()).then_some(self.limit)
     }
 
-    /// Returns `true` if a delivery on `route` with this last error is selected.
     pub(crate) fn matches(&self, route: &RouteId, error: Option<&str>) -> bool {
         self.sink.as_ref().is_none_or(|sink| **sink == *route.sink)
             && (self.labels.is_empty() || self.labels.iter().any(|label| **label == *route.label))
             && (self.reason.is_none() || self.reason.as_deref() == error)
     }
 
-    /// Returns the selected dead letters of a row.
     pub(crate) fn dead_deliveries<'a>(
         &'a self,
         matched: &'a RowMatch,
@@ -159,7 +154,6 @@ impl Filter {
         })
     }
 
-    /// Returns the key by which the scans of a query are merged, lowest first.
     pub(crate) fn sort_key(&self, row: &RowSummary) -> Option<i64> {
         let sign = if self.newest { -1 } else { 1 };
         if self.state() == StateFilter::Dead {
@@ -168,7 +162,6 @@ impl Filter {
         Some(row.published_at.or(row.pending)?.0.saturating_mul(sign))
     }
 
-    /// Returns the time range as a condition on `field`, or an empty document if there is none.
     fn time_range(&self, field: &str) -> Document {
         let bounds = [("$gte", self.since), ("$lt", self.until)].into_iter();
         let bounds = bounds.filter_map(|(operator, time)| {
@@ -236,7 +229,7 @@ impl Filter {
             .sink
             .as_deref()
             .map_or(RowFilter::Partial, RowFilter::OutstandingFor);
-        let partial = by_pending(partial, elem_match("owed", &entry));
+        let partial = by_pending(partial, elem_match("deliveries", &entry));
         let is_implied = feeds_sink && self.reason.is_none();
         let unfinished = |residual: Document| {
             [RowFilter::Partial, RowFilter::Dead].map(|kind| by_pending(kind, residual.clone()))
@@ -263,7 +256,7 @@ impl Filter {
                 scans.push(delivered);
                 if self.sink.is_some() {
                     scans.extend(unfinished(
-                        doc! { "$nor": [elem_match("owed", &entry), elem_match("dead", &entry)] },
+                        doc! { "$nor": [elem_match("deliveries", &entry), elem_match("dead", &entry)] },
                     ));
                 }
             }
@@ -274,7 +267,7 @@ impl Filter {
             }
             StateFilter::All => {
                 scans.extend(unfinished(
-                    doc! { "$or": [elem_match("owed", &entry), elem_match("dead", &entry)] },
+                    doc! { "$or": [elem_match("deliveries", &entry), elem_match("dead", &entry)] },
                 ));
             }
             StateFilter::Unreadable => {
@@ -348,7 +341,8 @@ impl Filter {
 }
 
 impl Store {
-    /// Returns the rows that match `filter`, as streams that are each in [`Filter::sort_key`] order.
+    /// Returns the rows that match `filter`, as streams that are each sorted by
+    /// [`Filter::sort_key`].
     pub(crate) async fn query(
         &self,
         component: &str,
@@ -377,7 +371,6 @@ impl Store {
         Ok(streams)
     }
 
-    /// Turns a cursor into a stream with a timeout on each read.
     fn stream_rows(
         &self,
         cursor: mongodb::Cursor<bson::RawDocumentBuf>,

@@ -25,28 +25,27 @@ impl fmt::Display for ClaimOwner {
     }
 }
 
-/// How replicas with static slots and others come to share rows.
+/// Advice for instances whose slot settings conflict.
 pub(crate) const STATIC_SLOT_HINT: &str =
-    "give each replica a TOA_OUTBOX_SLOT=i/n of its own, with one n for all, or none of them any";
+    "set a distinct TOA_OUTBOX_SLOT=i/n with the same n on every instance, or unset it on all";
 
-/// The claims to the routes of a collection. Those that hold come before those that have ended.
+/// The route claims of one outbox, live claims first.
 #[derive(Debug)]
 pub(crate) struct Claims(Vec<Claim>);
 
-/// A group, or replicas with static slots, that deliver a route or did so last.
 #[derive(Debug)]
 struct Claim {
     /// The route, or `<sink>/` for all routes to an ordered sink.
     route: String,
     owner: ClaimOwner,
-    /// Whether that is the service that writes the rows.
+    /// Whether the owner is the service that writes the rows.
     is_embedded: bool,
     is_expired: bool,
 }
 
 impl Claims {
     pub(crate) fn from_document(document: &Document) -> Self {
-        // Where it says no time, those that were asked for have just begun.
+        // The reply to a claim request has no `now`. The requested claims in it are all live.
         let now = document.get_datetime("now").copied();
         let now = now.unwrap_or(DateTime::MIN);
         let claims = document.get_array("claims").into_iter().flatten();
@@ -54,9 +53,11 @@ impl Claims {
             let claim = claim.as_document()?;
             Some(Claim {
                 route: claim.get_str("route").ok()?.to_owned(),
-                owner: bson::deserialize_from_bson(claim.get("by")?.clone()).ok()?,
+                owner: bson::deserialize_from_bson(claim.get("owner")?.clone()).ok()?,
                 is_embedded: claim.get_bool("service").unwrap_or(false),
-                is_expired: claim.get_datetime("until").is_ok_and(|until| *until <= now),
+                is_expired: claim
+                    .get_datetime("expiresAt")
+                    .is_ok_and(|until| *until <= now),
             })
         };
         let mut claims: Vec<Claim> = claims.filter_map(claim).collect();
@@ -64,30 +65,28 @@ impl Claims {
         Self(claims)
     }
 
-    /// Whether the service that writes the rows has all of them, or had them last.
+    /// Returns `true` if all claims, live or expired, belong to the service that writes the rows.
     pub(crate) fn all_embedded(&self) -> bool {
         !self.0.is_empty() && self.0.iter().all(|claim| claim.is_embedded)
     }
 
-    /// Whether any of them holds.
     pub(crate) fn any_live(&self) -> bool {
         self.0.first().is_some_and(|claim| !claim.is_expired)
     }
 
-    /// The owner of the claim that has this name, if it holds.
+    /// Returns the owner of the live claim with this name.
     pub(crate) fn owner_by_name(&self, name: &str) -> Option<&ClaimOwner> {
         let mut claims = self.0.iter().filter(|claim| !claim.is_expired);
         let claim = claims.find(|claim| claim.route == name)?;
         Some(&claim.owner)
     }
 
-    /// Who delivers a route.
     pub(crate) fn owner(&self, route: &RouteId) -> Option<&ClaimOwner> {
         self.owner_by_name(&route.to_string())
             .or_else(|| self.owner_by_name(&format!("{}/", route.sink)))
     }
 
-    /// The owners of all claims, those whose claims hold before the others.
+    /// Returns the distinct owners, those with live claims first.
     pub(crate) fn owners(&self) -> Vec<&ClaimOwner> {
         let mut owners = Vec::new();
         for claim in &self.0 {
@@ -99,7 +98,7 @@ impl Claims {
     }
 }
 
-/// The collection and who delivers its rows, if that is what a document says that has the server's time in `now`.
+/// Parses a claims document into the outbox name and its claims. `now` must hold the server time.
 pub(crate) fn parse(document: &Document) -> Option<(String, Claims)> {
     let id = document.get_document("_id").ok()?;
     let collection = id.get_str("collection").ok()?;
@@ -115,7 +114,7 @@ mod tests {
     #[test]
     fn expired_claim_only_reports_last_owner() {
         let at = DateTime::from_millis;
-        let claim = |route: &str, owner: &str, until| doc! { "route": route, "by": { "group": owner }, "until": at(until) };
+        let claim = |route: &str, owner: &str, until| doc! { "route": route, "owner": { "group": owner }, "expiresAt": at(until) };
         let document = |claims: Vec<Document>| doc! { "_id": { "collection": "pots" }, "now": at(5), "claims": claims };
         let group = |id: &str| ClaimOwner::Group(id.into());
         let expired = claim("amqp/sync", "gone", 5);

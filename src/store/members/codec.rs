@@ -1,14 +1,14 @@
-//! The group's document, and each request on it, as MongoDB has them. Only this file knows their fields.
+//! Encodes membership requests as MongoDB commands and decodes their replies.
 //!
 //! ```js
 //! { _id: 'tea.tea_pots_outbox', protocol: 1, epoch: { number: 7, nonce: '…' },
-//!   members: [ { id: 'host-4711-9f3c….1', beat: 42, seen: { number: 7, nonce: '…' }, routes: ['amqp/created', …],
-//!                lease: 6000,          // how long it may own lanes after a sign of life, in ms
-//!                at: ISODate('…') } ] } // when it gave the last one; for whoever only looks, since members trust no clock
+//!   members: [{ id: 'host-4711-9f3c….1', heartbeat: 42, ackedEpoch: { number: 7, nonce: '…' },
+//!               routes: ['amqp/created', …],
+//!               lease: 6000,                   // milliseconds
+//!               heartbeatAt: ISODate('…') }] } // for status reports; the protocol ignores it
 //! ```
 //!
-//! Commands are run as they are, so that nothing is repeated, read from elsewhere or judged on the way: a reply with a
-//! write-concern error is no reply.
+//! Raw commands bypass the driver's retries, read preference and error handling.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -20,7 +20,6 @@ use crate::membership::{
 };
 use crate::model::clock::millis;
 
-/// The command of a request.
 pub(crate) fn command(
     collection: &str,
     group: &str,
@@ -28,7 +27,6 @@ pub(crate) fn command(
     timeout: Duration,
 ) -> Document {
     let timeout = millis(timeout);
-    // What a change looks for, beside the group and its protocol, and what it does.
     let (filter, update): (_, Bson) = match request {
         Request::Read => {
             return doc! {
@@ -45,14 +43,14 @@ pub(crate) fn command(
         }
         Request::Join { member, nonce } => {
             let id = &*member.id;
-            // The epoch it makes depends on the one it finds, and its own `seen` on that.
+            // A pipeline, because `ackedEpoch` must equal the epoch that this update computes.
             let member = doc! {
                 "id": { "$literal": id },
-                "beat": 0_i64,
-                "seen": "$epoch",
+                "heartbeat": 0_i64,
+                "ackedEpoch": "$epoch",
                 "routes": { "$literal": encode_routes(&member.routes) },
                 "lease": millis(member.lease),
-                "at": "$$NOW",
+                "heartbeatAt": "$$NOW",
             };
             let number = doc! { "$add": ["$epoch.number", 1_i64] };
             let stages = vec![
@@ -62,11 +60,11 @@ pub(crate) fn command(
             (doc! { "members.id": { "$ne": id } }, stages.into())
         }
         Request::Heartbeat { id } => {
-            let update = doc! { "$inc": { "members.$.beat": 1_i64 }, "$currentDate": { "members.$.at": true } };
+            let update = doc! { "$inc": { "members.$.heartbeat": 1_i64 }, "$currentDate": { "members.$.heartbeatAt": true } };
             (doc! { "members.id": &**id }, update.into())
         }
         Request::Ack { id, epoch } => {
-            let update = doc! { "$set": { "members.$.seen": encode_epoch(epoch) } };
+            let update = doc! { "$set": { "members.$.ackedEpoch": encode_epoch(epoch) } };
             (
                 with_epoch(epoch, doc! { "members.id": &**id }),
                 update.into(),
@@ -93,8 +91,7 @@ pub(crate) fn command(
             epoch,
             nonce,
         } => {
-            let filter =
-                doc! { "members": { "$elemMatch": { "id": &**id, "beat": to_i64(*heartbeat) } } };
+            let filter = doc! { "members": { "$elemMatch": { "id": &**id, "heartbeat": to_i64(*heartbeat) } } };
             let update = doc! {
                 "$pull": { "members": { "id": &**id } },
                 "$set": { "epoch": encode_epoch(&epoch.successor(nonce.clone())) },
@@ -118,13 +115,13 @@ pub(crate) fn command(
     )
 }
 
-/// Makes the document of a group. It is an update, since an insert cannot ask the server for its time. A group that exists has a protocol: the
-/// update does not match it, and fails as an insert would.
+/// Uses an upsert because an insert cannot read the server time. The filter never matches an
+/// existing group, so the upsert then fails with a duplicate key.
 fn create_command(collection: &str, group: &str, document: &membership::GroupState) -> Document {
     let mut document = document.encode();
     let members = doc! { "$map": {
         "input": { "$literal": document.remove("members") },
-        "in": { "$mergeObjects": ["$$this", { "at": "$$NOW" }] },
+        "in": { "$mergeObjects": ["$$this", { "heartbeatAt": "$$NOW" }] },
     } };
     let stages = vec![
         doc! { "$set": { "protocol": PROTOCOL_VERSION, "epoch": { "$literal": document.remove("epoch") } } },
@@ -137,7 +134,7 @@ fn create_command(collection: &str, group: &str, document: &membership::GroupSta
     }
 }
 
-/// A command that counts once a majority has it. The server gives up first, so that it is known that the write was done.
+/// `wtimeout` is shorter than the client timeout, so an unreplicated write is reported as such.
 fn majority_write(mut command: Document, timeout: i64) -> Document {
     command.extend(doc! {
         "maxTimeMS": timeout,
@@ -151,20 +148,19 @@ fn with_epoch(epoch: &Epoch, mut filter: Document) -> Document {
     filter
 }
 
-/// Why a request has no reply that counts.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RequestError {
-    /// The server did it, and no majority has said so.
+    /// The primary applied the write, but a majority did not acknowledge it.
     #[error("not acknowledged by a majority: {0}")]
     Unacknowledged(Document),
     #[error("{0}")]
     Failed(String),
-    /// This member is silent for a while.
+    /// The member has paused its requests so that peers evict it.
     #[error("not sent")]
     NotSent,
 }
 
-/// What the server's reply to `request` means.
+/// A write concern error fails the request, even if the reply contains a document.
 pub(crate) fn parse_response(
     request: &Request,
     reply: &Document,
@@ -183,7 +179,9 @@ fn parse_reply(request: &Request, reply: &Document) -> Result<Response, String> 
             let Some(document) = batch.first() else {
                 return Ok(Response::Missing);
             };
-            let document = document.as_document().ok_or("a document that is none")?;
+            let document = document
+                .as_document()
+                .ok_or("the group is not a document")?;
             match protocol_version(document)? {
                 version if version == u64::from(PROTOCOL_VERSION) => {
                     Ok(Response::Found(decode(document)?))
@@ -200,10 +198,10 @@ fn parse_reply(request: &Request, reply: &Document) -> Result<Response, String> 
                 Some(error) if matches!(error.get_i32("code"), Ok(DUPLICATE_KEY)) => {
                     Ok(Response::Unmatched)
                 }
-                Some(error) => Err(format!("refused: {error}")),
+                Some(error) => Err(format!("failed to create the group: {error}")),
             }
         }
-        // All others change a document that is there.
+        // All other requests use `findAndModify`.
         _ => match reply.get("value") {
             Some(Bson::Document(document)) => Ok(Response::Written(decode(document)?)),
             _ => Ok(Response::Unmatched),
@@ -214,9 +212,9 @@ fn parse_reply(request: &Request, reply: &Document) -> Result<Response, String> 
 impl membership::GroupState {
     fn encode(&self) -> Document {
         let members = self.members.iter().map(|member| {
-            let mut document = doc! { "id": &*member.id, "beat": to_i64(member.heartbeat) };
+            let mut document = doc! { "id": &*member.id, "heartbeat": to_i64(member.heartbeat) };
             if let Some(acked) = &member.acked_epoch {
-                document.insert("seen", encode_epoch(acked));
+                document.insert("ackedEpoch", encode_epoch(acked));
             }
             document.insert("routes", encode_routes(&member.routes));
             document.insert("lease", millis(member.lease));
@@ -228,7 +226,6 @@ impl membership::GroupState {
 
 pub(crate) fn decode(document: &Document) -> Result<membership::GroupState, String> {
     let members = document.get_array("members").map_err(decode_error)?;
-    // Every group has a version.
     protocol_version(document)?;
     Ok(membership::GroupState {
         epoch: parse_epoch(document.get_document("epoch").map_err(decode_error)?)?,
@@ -236,14 +233,14 @@ pub(crate) fn decode(document: &Document) -> Result<membership::GroupState, Stri
     })
 }
 
-/// The ids of the members that have given a sign of life within their lease, by the server's clock. One whose time was removed by hand
-/// counts as alive.
+/// Returns the ids of members whose last heartbeat is within their lease at server time `now`.
+/// A member without `heartbeatAt` counts as alive.
 pub(crate) fn live_members(group: &Document, now: DateTime) -> BTreeSet<String> {
     let members = group.get_array("members").into_iter().flatten();
     let live_id = |member: &Bson| {
         let member = member.as_document()?;
         let lease = Duration::from_millis(get_u64(member, "lease").unwrap_or(0));
-        let heartbeat_at = member.get_datetime("at");
+        let heartbeat_at = member.get_datetime("heartbeatAt");
         let is_alive = heartbeat_at.map_or(true, |heartbeat_at| {
             now.saturating_duration_since(*heartbeat_at) < lease
         });
@@ -253,32 +250,30 @@ pub(crate) fn live_members(group: &Document, now: DateTime) -> BTreeSet<String> 
     members.filter_map(live_id).collect()
 }
 
-fn parse_member(parse_member: &Bson) -> Result<Member, String> {
-    let member = parse_member
-        .as_document()
-        .ok_or("a member that is no document")?;
+fn parse_member(member: &Bson) -> Result<Member, String> {
+    let member = member.as_document().ok_or("a member is not a document")?;
     let routes = member.get_array("routes").map_err(decode_error)?.iter();
-    let acked = match member.get("seen") {
+    let acked = match member.get("ackedEpoch") {
         None | Some(Bson::Null) => None,
         Some(Bson::Document(acked)) => Some(parse_epoch(acked)?),
-        Some(_) => return Err("seen is no document".into()),
+        Some(_) => return Err("`ackedEpoch` is not a document".into()),
     };
     Ok(Member {
         id: get_name(member, "id")?,
-        heartbeat: get_u64(member, "beat")?,
+        heartbeat: get_u64(member, "heartbeat")?,
         acked_epoch: acked,
         routes: routes
-            .map(|route| Ok(route.as_str().ok_or("a route that is no string")?.into()))
+            .map(|route| Ok(route.as_str().ok_or("a route is not a string")?.into()))
             .collect::<Result<_, String>>()
             .map(std::sync::Arc::new)?,
         lease: Duration::from_millis(get_u64(member, "lease")?),
     })
 }
 
-fn parse_epoch(parse_epoch: &Document) -> Result<Epoch, String> {
+fn parse_epoch(epoch: &Document) -> Result<Epoch, String> {
     Ok(Epoch {
-        number: get_u64(parse_epoch, "number")?,
-        nonce: get_name(parse_epoch, "nonce")?,
+        number: get_u64(epoch, "number")?,
+        nonce: get_name(epoch, "nonce")?,
     })
 }
 
@@ -290,7 +285,6 @@ fn encode_routes(routes: &Routes) -> Vec<&str> {
     routes.iter().map(|route| &**route).collect()
 }
 
-/// Counters do not come near the limit.
 fn to_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
@@ -302,24 +296,23 @@ fn get_name(document: &Document, field: &str) -> Result<UniqueId, String> {
         .map_err(decode_error)
 }
 
-/// The version of the text that a group keeps to.
 pub(crate) fn protocol_version(group: &Document) -> Result<u64, String> {
     get_u64(group, "protocol")
 }
 
-/// A number of any type: someone may have edited the document by hand.
+/// Accepts doubles and both integer types, in case the document was edited by hand.
 fn get_u64(document: &Document, field: &str) -> Result<u64, String> {
     let number = match document.get(field) {
         Some(Bson::Int32(number)) => i64::from(*number),
         Some(Bson::Int64(number)) => *number,
         Some(Bson::Double(number)) => *number as i64,
-        _ => return Err(format!("{field} is no number")),
+        _ => return Err(format!("`{field}` is not a number")),
     };
-    u64::try_from(number).map_err(|_| format!("{field} is negative"))
+    u64::try_from(number).map_err(|_| format!("`{field}` is negative"))
 }
 
 fn decode_error(error: bson::error::Error) -> String {
-    format!("not a document of this group: {error}")
+    format!("malformed group document: {error}")
 }
 
 #[cfg(test)]
@@ -365,9 +358,9 @@ mod tests {
         group().members.remove(0)
     }
 
-    /// The filter, beside group and protocol, and the update of a change.
+    /// Returns a write's filter, without `_id` and `protocol`, and its update.
     fn write_parts(request: &Request) -> (Document, Bson) {
-        let mut command = command("outbox_slots", "g", request, SECOND);
+        let mut command = command("outbox_members", "g", request, SECOND);
         let mut filter = command.get_document("query").unwrap().clone();
         filter.remove("_id");
         filter.remove("protocol");
@@ -408,7 +401,7 @@ mod tests {
             Request::Leave { id, nonce },
         ];
         for write in writes {
-            let command = command("outbox_slots", "g", &write, SECOND);
+            let command = command("outbox_members", "g", &write, SECOND);
             let query = command.get_document("query").unwrap();
             assert_eq!(query.get_str("_id").unwrap(), "g", "{write:?}");
             assert!(query.contains_key("protocol"), "{write:?}");
@@ -420,7 +413,7 @@ mod tests {
         }
     }
 
-    /// Every part of a filter keeps some other write, or an old copy of this one, from doing harm.
+    /// The filters make concurrent, delayed and duplicated writes harmless.
     #[test]
     fn writes_filter_on_their_preconditions() {
         let (id, nonce): (UniqueId, UniqueId) = ("a.1".into(), "x.2".into());
@@ -438,7 +431,7 @@ mod tests {
             id: id.clone(),
             epoch: current.clone(),
         };
-        let fields = doc! { "members.$.seen": { "number": 2_i64, "nonce": "x.1" } };
+        let fields = doc! { "members.$.ackedEpoch": { "number": 2_i64, "nonce": "x.1" } };
         assert_eq!(
             write_parts(&ack),
             (filter_with(by_id.clone()), doc! { "$set": fields }.into())
@@ -462,12 +455,11 @@ mod tests {
             epoch: current,
             nonce: nonce.clone(),
         };
-        let filter = doc! { "members": { "$elemMatch": { "id": "a.1", "beat": 5_i64 } } };
+        let filter = doc! { "members": { "$elemMatch": { "id": "a.1", "heartbeat": 5_i64 } } };
         let update = doc! { "$pull": { "members": { "id": "a.1" } }, "$set": { "epoch": next } };
         assert_eq!(write_parts(&evict), (filter_with(filter), update.into()));
 
-        let heartbeat =
-            doc! { "$inc": { "members.$.beat": 1_i64 }, "$currentDate": { "members.$.at": true } };
+        let heartbeat = doc! { "$inc": { "members.$.heartbeat": 1_i64 }, "$currentDate": { "members.$.heartbeatAt": true } };
         assert_eq!(
             write_parts(&Request::Heartbeat { id }),
             (by_id, heartbeat.into())
@@ -481,7 +473,7 @@ mod tests {
         let literal = format!("{:?}", doc! { "$literal": route_names });
         assert!(
             format!("{stages:?}").contains(&literal),
-            "a $ in a name is a letter: {stages:?}"
+            "a `$` in a route name must be escaped: {stages:?}"
         );
     }
 

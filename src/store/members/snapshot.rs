@@ -1,4 +1,4 @@
-//! Who shares the lanes at the moment, as far as one can tell who only reads.
+//! A read-only view of groups and route claims, for reporting and discovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,49 +24,46 @@ use crate::{
     },
 };
 
-/// Everything in the collection of the groups.
 #[derive(Debug)]
 pub(crate) struct MembershipSnapshot {
     database: String,
     groups: BTreeMap<String, Result<StoredGroup, String>>,
-    /// By outbox collection, who delivers its rows.
+    /// Keyed by outbox collection.
     claims: BTreeMap<String, Claims>,
 }
 
-/// A group as it is spelled, and which of its members live.
+/// A group document and the ids of its live members.
 type StoredGroup = (GroupState, BTreeSet<String>);
 
-/// The replicas that share lanes, as one outbox collection sees them: of their routes those to it, by the names its
-/// rows know them by.
+/// A group's members, with their routes limited to one outbox and stripped of its prefix.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     pub(crate) members: Vec<Member>,
-    /// Whether everybody has stood down for the present epoch, so that lanes are owned.
+    /// Whether all members have acknowledged the current epoch. Lanes are owned only then.
     pub(crate) is_stable: bool,
-    /// Why the document says nothing to this version.
+    /// Why the group document could not be decoded.
     pub(crate) parse_error: Option<String>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) id: String,
-    /// Whether the member has given a sign of life within its lease.
+    /// Whether the member's last heartbeat is within its lease.
     pub(crate) is_alive: bool,
-    /// Whether it has stood down for the present epoch.
+    /// Whether the member has acknowledged the current epoch.
     pub(crate) has_acknowledged: bool,
-    /// Whether it serves anything, of this collection or of another.
+    /// Whether the member serves a route of any outbox.
     pub(crate) is_serving: bool,
     pub(crate) routes: BTreeSet<String>,
-    /// Those it would own for some route once everybody has acknowledged.
+    /// The lanes that the member owns on at least one route once the group is stable.
     pub(crate) lanes: Vec<u8>,
 }
 
 impl MembershipSnapshot {
-    /// Reads all groups, and who delivers which collection.
     pub(crate) async fn load(database: &Database) -> Result<Self> {
         let collection: Collection<bson::Document> = database.collection(COLLECTION);
         let query = async {
-            // The server says what time it is, since it also wrote when each member gave its last sign of life.
+            // Compare with the server's clock, which also wrote the timestamps.
             let pipeline = vec![doc! { "$addFields": { "now": "$$NOW" } }];
             let cursor = collection
                 .aggregate(pipeline)
@@ -77,7 +74,7 @@ impl MembershipSnapshot {
         };
         let documents = query.await.map_err(|error| {
             Error::store(
-                "reading who delivers",
+                "reading group membership",
                 collection.namespace().to_string(),
                 error,
             )
@@ -110,23 +107,23 @@ impl MembershipSnapshot {
         claims.map_or_else(Vec::new, Claims::owners)
     }
 
-    /// Whether only the service that writes the rows of a collection delivers them, or did so last.
+    /// Returns `true` if only the service that writes the outbox relays it, or last did.
     pub(crate) fn is_embedded(&self, collection: &str) -> bool {
         let claims = self.claims.get(collection);
         claims.is_some_and(Claims::all_embedded)
     }
 
-    /// The first that [`who_delivers`](Self::who_delivers) names; none: nobody has delivered yet.
+    /// Returns the first of the [`claim_owners`](Self::claim_owners).
     pub(crate) fn primary_owner(&self, collection: &str) -> Option<&ClaimOwner> {
         self.claim_owners(collection).first().copied()
     }
 
-    /// Whether a replica that is set up in another way would have to stand by: others deliver rows of the collection, or did so minutes ago.
+    /// Returns `true` if any route of the outbox has a live claim.
     pub(crate) fn is_claimed(&self, collection: &str) -> bool {
         self.claims.get(collection).is_some_and(Claims::any_live)
     }
 
-    /// The replicas that deliver the rows of a collection, but for those with static slots.
+    /// Merges all groups with claims on the outbox. Instances with static slots are not included.
     pub(crate) fn group_for(&self, collection: &str) -> Option<Group> {
         let groups = self
             .claim_owners(collection)
@@ -135,7 +132,7 @@ impl MembershipSnapshot {
                 let ClaimOwner::Group(id) = owner else {
                     return None;
                 };
-                // The group of a whole database is shared by its components.
+                // A database-wide group prefixes its routes with the collection name.
                 let prefix = route_prefix(*id == self.database, collection);
                 Some(match self.groups.get(id)? {
                     Ok((group, alive)) => Group::new(group, alive, &prefix),
@@ -148,7 +145,7 @@ impl MembershipSnapshot {
         groups.reduce(Group::merge)
     }
 
-    /// Whether a route of a collection is delivered by replicas with static slots: nobody tells whether they live.
+    /// Returns `true` if instances with static slots, whose liveness is unknown, deliver the route.
     #[cfg(feature = "sidecar")]
     pub(crate) fn has_static_slots(&self, collection: &str, route: &RouteId) -> bool {
         let claims = self.claims.get(collection);
@@ -160,7 +157,7 @@ impl MembershipSnapshot {
 }
 
 impl Group {
-    /// With one that has claimed what this one does not deliver. Nobody owns a lane in one that is not settled.
+    /// Merges two groups that deliver different routes. An unstable group owns no lanes.
     fn merge(mut self, mut other: Self) -> Self {
         for group in [&mut self, &mut other] {
             if !group.is_stable {
@@ -196,19 +193,18 @@ impl Group {
         }
     }
 
-    /// The members that own a lane, each for a route of its own: they may know different ones.
+    /// Returns the owners of `lane`. Different routes can have different owners.
     pub(crate) fn owners(&self, lane: u8) -> impl Iterator<Item = &Member> {
         let members = self.members.iter().filter(|_| self.is_stable);
         members.filter(move |member| member.lanes.contains(&lane))
     }
 
-    /// Every route that some member serves.
     pub(crate) fn routes(&self) -> BTreeSet<&str> {
         let routes = self.members.iter().flat_map(|member| &member.routes);
         routes.map(String::as_str).collect()
     }
 
-    /// Whether a live member serves this route.
+    /// Returns `true` if a live member serves `route`.
     pub(crate) fn serves(&self, route: &RouteId) -> bool {
         self.members.iter().any(|member| member.serves(route))
     }
@@ -219,7 +215,6 @@ impl Group {
 }
 
 impl Member {
-    /// Whether the member lives and serves this route.
     pub(crate) fn serves(&self, route: &RouteId) -> bool {
         self.is_alive && self.routes.contains(&route.to_string())
     }
@@ -272,7 +267,7 @@ mod tests {
     #[test]
     fn member_with_expired_lease_is_dead() {
         let now = DateTime::from_millis(100_000);
-        let member = |id: &str, age: i64| doc! { "id": id, "lease": 6000, "at": DateTime::from_millis(100_000 - age) };
+        let member = |id: &str, age: i64| doc! { "id": id, "lease": 6000, "heartbeatAt": DateTime::from_millis(100_000 - age) };
         let new = doc! { "id": "new" };
         let group = doc! { "members": [member("a", 100), member("b", 7000), new] };
         let alive = ["a", "new"].map(str::to_owned);

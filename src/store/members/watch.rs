@@ -1,9 +1,7 @@
-//! A look at the document every now and then, which says when it is worth asking by a write. It proves nothing: without it
-//! everything takes up to a beat longer.
+//! Polls the group document for changes between heartbeats.
 //!
-//! Not a change stream, which would tell at once: for that the server reads the whole of its oplog, for each replica and for
-//! each of these streams. Beside a busy outbox it examined as much again for that as for the rows. To find one document by its id
-//! takes next to nothing.
+//! This only speeds up rebalancing; safety does not depend on it. A change stream would be faster,
+//! but each one makes the server scan the whole oplog, which is costly next to a busy outbox.
 
 use std::time::Duration;
 
@@ -14,14 +12,13 @@ use mongodb::Collection;
 use super::codec;
 use crate::{membership::PROTOCOL_VERSION, store::primary, telemetry::log::LogThrottle};
 
-/// Looks within a beat, while all members agree.
+/// Polls per heartbeat interval while the group is stable.
 const STABLE_POLLS: u32 = 4;
 
-/// While they do not: what one does the others wait for.
+/// Polls per heartbeat interval during a rebalance.
 const REBALANCE_POLLS: u32 = 40;
 
-/// Yields with the first look, and whenever the document has changed since the last by more than a beat, which alone is no
-/// news.
+/// Yields after the first poll, and whenever the document changes in more than its heartbeats.
 pub(crate) fn watch(
     collection: Collection<Document>,
     group: String,
@@ -45,9 +42,8 @@ struct GroupWatcher {
     collection: Collection<Document>,
     group: String,
     heartbeat: Duration,
-    /// What was seen last; the inner one is none while there is no such document.
+    /// `None` before the first poll, `Some(None)` if the document does not exist.
     last: Option<Option<Document>>,
-    /// Until the next look.
     delay: Duration,
     log_throttle: LogThrottle,
 }
@@ -56,7 +52,7 @@ impl GroupWatcher {
     async fn changed(&mut self) {
         loop {
             tokio::time::sleep(self.delay).await;
-            // Long enough for a server that is slow; it gives up first.
+            // Longer than `max_time`, so that the server normally times out first.
             let result = tokio::time::timeout(self.heartbeat * 2, self.load()).await;
             match result {
                 Ok(Ok(document)) => {
@@ -73,7 +69,7 @@ impl GroupWatcher {
                     }
                 }
                 Ok(Err(error)) => self.log_failure(&error.kind.to_string()),
-                Err(_) => self.log_failure("no answer in time"),
+                Err(_) => self.log_failure("timed out"),
             }
         }
     }
@@ -81,29 +77,28 @@ impl GroupWatcher {
     async fn load(&self) -> mongodb::error::Result<Option<Document>> {
         self.collection
             .find_one(doc! { "_id": &self.group })
-            .projection(doc! { "members.beat": 0 })
+            .projection(doc! { "members.heartbeat": 0 })
             .max_time(self.heartbeat)
             .selection_criteria(primary())
             .await
     }
 
-    /// The server quotes the command, which is another each time.
+    /// Throttles on a fixed key, because server errors quote the command and so differ each time.
     fn log_failure(&mut self, reason: &str) {
         self.delay = self.heartbeat;
         let group = &self.group;
-        self.log_throttle.log("look", |count| {
+        self.log_throttle.log("poll", |count| {
             tracing::debug!(
                 group,
                 reason,
                 count,
-                "cannot look at the group; its changes are seen with the next beat"
+                "failed to poll the group, changes will be noticed at the next heartbeat"
             );
         });
     }
 }
 
-/// Whether nothing is to be waited for: every member has seen the epoch, or the group is of another protocol. Only the pace
-/// depends on it.
+/// Returns `true` unless a rebalance is in progress. Affects only the polling rate.
 fn is_stable(group: &Document) -> bool {
     if codec::protocol_version(group) != Ok(PROTOCOL_VERSION.into()) {
         return true;
@@ -112,7 +107,7 @@ fn is_stable(group: &Document) -> bool {
     let members = group.get_array("members").map_or(&[][..], Vec::as_slice);
     members.iter().all(|member| {
         let member = member.as_document();
-        member.is_some_and(|member| member.get("seen") == epoch)
+        member.is_some_and(|member| member.get("ackedEpoch") == epoch)
     })
 }
 
@@ -123,15 +118,18 @@ mod tests {
     #[test]
     fn group_is_stable_once_all_ack_epoch() {
         let group = |acked: [i64; 2]| {
-            let members = acked.map(|number| doc! { "seen": { "number": number } });
+            let members = acked.map(|number| doc! { "ackedEpoch": { "number": number } });
             doc! { "protocol": PROTOCOL_VERSION, "epoch": { "number": 7_i64 }, "members": members.to_vec() }
         };
         assert!(is_stable(&group([7, 7])));
         assert!(!is_stable(&group([7, 6])));
         let mut created = group([7, 7]);
-        created.insert("members", vec![doc! { "id": "without seen" }]);
+        created.insert("members", vec![doc! { "id": "creator" }]);
         assert!(!is_stable(&created));
         created.insert("protocol", PROTOCOL_VERSION + 1);
-        assert!(is_stable(&created), "of another protocol");
+        assert!(
+            is_stable(&created),
+            "other protocol versions count as stable"
+        );
     }
 }

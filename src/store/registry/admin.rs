@@ -1,4 +1,4 @@
-//! What an operator does with sinks.
+//! Registry operations for operator commands.
 
 use std::time::Duration;
 
@@ -11,7 +11,6 @@ use super::{
 use crate::{error::Result, model::sink::SinkKind};
 
 impl RegistrySnapshot {
-    /// What was said lately to be wrong with a sink of a collection.
     pub(crate) fn issues(
         &self,
         collection: &str,
@@ -23,7 +22,7 @@ impl RegistrySnapshot {
         })
     }
 
-    /// Adds a route that rows say they owe and that nobody has registered.
+    /// Adds a route that rows list but that is not registered. Changes only this snapshot.
     pub(crate) fn add_orphan(&mut self, collection: &str, route: RouteId) {
         let is_match =
             |sink: &&mut SinkRecord| sink.collection == collection && sink.sink == *route.sink;
@@ -49,21 +48,20 @@ impl RegistrySnapshot {
 }
 
 impl Registry {
-    /// Writes down by whose leave a sink is resumed, or given again what it did not take. Majority; safe to repeat.
     pub(crate) async fn approve(&self, sink: &str, circuit: &str, approval: &str) -> Result<()> {
         let id = doc! { "_id": { "approval": approval, "sink": sink, "circuit": circuit } };
         let update = vec![doc! { "$set": { "at": "$$NOW" } }];
-        let result = upsert(&self.sinks, "writing down an approval", id, update).await;
+        let result = upsert(&self.sinks, "recording an approval", id, update).await;
         result.map(drop)
     }
 
-    /// Ends the pause of a sink, if it is by this circuit; whether it was. Replicas see it when they look next. Majority.
+    /// Deletes the sink's pause if its id is `circuit`, and returns `true` if it did.
     pub(crate) async fn resume(&self, sink: &str, circuit: &str) -> Result<bool> {
         let filter = doc! { "_id": { "sink": sink }, "paused.circuit": circuit };
         self.delete("resuming a sink", filter).await
     }
 
-    /// Has new rows owe these routes no more. What others say that they owe is released by whoever serves the collection, in a minute.
+    /// Unregisters `routes`. A relay drops their outstanding deliveries about a minute later.
     pub(crate) async fn remove(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
         let keep =
             doc! { "$not": [{ "$in": ["$$this.route", { "$literal": encode_routes(routes) }] }] };

@@ -1,4 +1,4 @@
-//! Remembers when a `start = "now"` sink first ran.
+//! Records when a `start = "now"` sink first ran.
 //!
 //! A discovering sidecar registers a sink for an outbox only when it finds a row there. Without
 //! this record, a restart before that row would count as the first start and skip it.
@@ -8,7 +8,6 @@ use bson::{Bson, DateTime, Document, doc};
 use super::{Registry, upsert};
 use crate::error::Result;
 
-/// The state of the database when a sink first ran.
 pub(crate) struct FirstStart {
     /// By the server's clock.
     pub(crate) at: DateTime,

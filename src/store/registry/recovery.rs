@@ -1,8 +1,8 @@
-//! Puts back registrations that somebody has deleted, or overwritten with an older copy of the collection: a sink that is away could not
-//! register again, and rows would be done without it.
+//! Restores registrations that were lost because the registry was deleted or restored from a
+//! backup. An offline sink cannot register again, so rows would be completed without it.
 //!
-//! A route is removed in two steps, and every replica that settles rows of its collection looks in between. So one that sees it vanish at once
-//! knows that nobody has removed it.
+//! A regular removal leaves a tombstone for long enough that every running instance sees it. A
+//! route that disappears without one was therefore lost.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use super::{
 };
 use crate::{error::Result, model::clock::BootInstant};
 
-/// The members of a replica set have clocks of their own. By so much, a route may seem to have been served earlier than was read before.
+/// How far a renewal time may appear to go back due to clock skew between replica set members.
 const MAX_SKEW: Duration = Duration::from_secs(10);
 
 impl RegistrySnapshot {
-    /// The sinks that were registered `before`, with those of their routes that are missing now though nobody has removed them.
+    /// Returns the sinks of `previous` that have lost routes, each with only those routes.
     pub(crate) fn missing_since(&self, previous: &Self) -> Vec<SinkRecord> {
         let is_recent =
             BootInstant::now().duration_since(previous.requested_at) < PROPAGATION_DELAY;
@@ -40,7 +40,7 @@ impl RegistrySnapshot {
         previous.sinks.iter().filter_map(missing).collect()
     }
 
-    /// Whether the registry has gone back since `before`: it is empty, or names an earlier time at which a route was served.
+    /// Returns `true` if the registry is empty, or a renewal time is earlier than in `previous`.
     fn is_rolled_back(&self, previous: &Self) -> bool {
         let regressed = |sink: &SinkRecord| {
             sink.routes.iter().any(|old| {
@@ -53,14 +53,14 @@ impl RegistrySnapshot {
         self.sinks.is_empty() || previous.sinks.iter().any(regressed)
     }
 
-    /// When somebody last said that a route is served, in milliseconds since the epoch.
     fn renewed_at(&self, entry: &Registration) -> i64 {
         self.read_at.saturating_sub(millis(entry.age))
     }
 }
 
 impl Registry {
-    /// Registers these routes of a sink as they were `known`, beside what is registered of it now. Majority; safe to repeat.
+    /// Adds the routes of `sink` that are neither registered nor removed, with their renewal times
+    /// from `snapshot`. Idempotent.
     pub(crate) async fn restore(
         &self,
         snapshot: &RegistrySnapshot,
@@ -77,18 +77,18 @@ impl Registry {
         let routes: Vec<Document> = sink.routes.iter().map(encode).collect();
         let or_empty = |field: &str| doc! { "$ifNull": [field, []] };
         let existing =
-            doc! { "$concatArrays": [or_empty("$routes.route"), or_empty("$leaving.route")] };
+            doc! { "$concatArrays": [or_empty("$routes.route"), or_empty("$removed.route")] };
         let is_missing = doc! { "$not": [{ "$in": ["$$this.route", existing] }] };
         let missing = doc! { "$filter": { "input": { "$literal": routes }, "cond": is_missing } };
         let update = vec![doc! { "$set": {
             "kind": { "$ifNull": ["$kind", kind_name(sink.kind)] },
-            "mode": { "$ifNull": ["$mode", &sink.mode] },
+            "order": { "$ifNull": ["$order", &sink.mode] },
             "since": { "$ifNull": ["$since", sink.since] },
             "routes": { "$concatArrays": [or_empty("$routes"), missing] },
-            "leaving": or_empty("$leaving"),
+            "removed": or_empty("$removed"),
         } }];
         let id = id(&sink.collection, &sink.sink);
-        let result = upsert(&self.sinks, "putting back a sink", id, update).await;
+        let result = upsert(&self.sinks, "restoring a sink registration", id, update).await;
         result.map(drop)
     }
 }
@@ -103,13 +103,13 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// A registry that was read so long `ago`. Each sink had been served so many minutes before that.
+    /// Builds a snapshot read `age` ago from pairs of sink name and minutes since renewal.
     fn snapshot(sinks: &[(&str, u32)], age: Duration) -> RegistrySnapshot {
         let sink = |(name, minutes): &(&str, u32)| SinkRecord {
             collection: "pots".into(),
             sink: (*name).into(),
             kind: SinkKind::Sink,
-            mode: "lanes".into(),
+            mode: "none".into(),
             routes: vec![Registration {
                 route: RouteId::new(name, "created"),
                 age: MINUTE * *minutes,
@@ -150,7 +150,7 @@ mod tests {
             by_operator: true,
         }];
         current.sinks.push(removed);
-        assert_eq!(missing(&current, &previous), [""; 0], "somebody removes it");
+        assert_eq!(missing(&current, &previous), [""; 0], "has a tombstone");
     }
 
     #[test]

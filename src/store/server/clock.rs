@@ -1,23 +1,23 @@
-//! By how much the clocks of two machines differ.
+//! Measures the clock skew between this host and the MongoDB server.
 
 use mongodb::Database;
 
 use super::Hello;
 use crate::{error::Result, model::row::now_millis};
 
-/// By how much clocks may differ before rows are read too early or too late for anyone to notice.
+/// Above this skew, rows become due noticeably early or late.
 const MAX_SKEW_MS: i64 = 1000;
 
-/// The server's clock less ours, in milliseconds.
+/// The server's clock minus the local clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClockSkew {
     pub(crate) offset_ms: i64,
-    /// Half of the round trip: what it may be wrong by.
+    /// The measurement's margin of error: half the round-trip time.
     pub(crate) margin_ms: i64,
 }
 
 impl ClockSkew {
-    /// Asks twice: the first answer may have waited for a connection. The second is returned too, for all else that it says.
+    /// Times the second of two `hello` commands, since the first may wait for a connection.
     pub(crate) async fn measure(database: &Database) -> Result<(Hello, Self)> {
         Hello::fetch(database).await?;
         let sent = now_millis();
@@ -34,7 +34,6 @@ impl ClockSkew {
         }
     }
 
-    /// Whether it is large, whatever the network did to the measurement.
     pub(crate) fn is_large(self) -> bool {
         self.offset_ms.abs() - self.margin_ms > MAX_SKEW_MS
     }
@@ -49,7 +48,7 @@ mod tests {
         assert!(!ClockSkew::estimate(0, 2500, 5000).is_large());
         assert!(
             !ClockSkew::estimate(0, 5000, 5000).is_large(),
-            "the answer may have come at once"
+            "the round-trip time explains the offset"
         );
         assert!(!ClockSkew::estimate(0, 900, 2).is_large());
         assert!(

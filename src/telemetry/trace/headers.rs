@@ -1,4 +1,4 @@
-//! The headers of an event, as OpenTelemetry reads and writes them.
+//! OpenTelemetry context propagation through event headers.
 
 use bson::{Bson, Document};
 use opentelemetry::{
@@ -33,8 +33,8 @@ impl Extractor for Headers<&Document> {
     }
 }
 
-/// Adds the current trace to the headers of an event: that of the current span of `tracing`, or of OpenTelemetry itself. Headers that the service
-/// has chosen stay.
+/// Adds the context of the current `tracing` span, or else the current OpenTelemetry context.
+/// Existing headers are never overwritten.
 pub(crate) fn inject(headers: &mut Document) {
     if headers.contains_key(TRACEPARENT) {
         return;
@@ -53,7 +53,7 @@ pub(crate) fn inject(headers: &mut Document) {
     }
 }
 
-/// Runs a handler as a part of the trace of its message.
+/// Runs `future` in a span whose parent is extracted from `headers`.
 pub(crate) fn in_trace<F: Future>(
     headers: &Document,
     label: &str,
@@ -64,7 +64,7 @@ pub(crate) fn in_trace<F: Future>(
     let parent = TraceContextPropagator::new().extract(&headers);
     let parent = BaggagePropagator::new().extract_with_context(&parent, &headers);
     let span = tracing::info_span!("handle", otel.kind = "consumer", label, row);
-    // Fails where the service does not export the spans of `tracing`. The context is there all the same.
+    // Fails if `tracing` spans are not exported. `with_context` still propagates the parent.
     let _ = span.set_parent(parent.clone());
     future.instrument(span).with_context(parent)
 }

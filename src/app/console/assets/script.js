@@ -1,61 +1,60 @@
-// The pages work without this. It draws them again while somebody looks, follows rows live, and knows two keys.
+// Progressive enhancement: auto-refresh, live rows and keyboard shortcuts.
 'use strict'
 
-// A page says after how many seconds it is drawn again. That waits while somebody is about to do something, or has gone to a link with the
-// keyboard, since he would have to begin at the top again.
+// Skip the refresh in a hidden tab, or if it would discard the user's input or keyboard focus.
 const isBusy = () =>
   document.hidden ||
   document.querySelector('main :is(input:focus, select:focus, button:focus, a:focus-visible, input:checked, details[open])') !== null ||
   [...document.querySelectorAll('main input')].some((field) => field.value !== field.defaultValue)
 
-const redraw = async () => {
-  const shown = document.querySelector('[data-refresh]')
-  if (!shown) return
+const refresh = async () => {
+  const current = document.querySelector('[data-refresh]')
+  if (!current) return
   if (!isBusy()) {
     try {
-      const answer = await fetch(location.href)
-      // The session has ended, and this is the login. Loaded again, the page asks for the token.
-      if (answer.redirected) return location.reload()
-      const page = new DOMParser().parseFromString(await answer.text(), 'text/html')
-      const fresh = page.querySelector('[data-refresh]')
-      if (fresh && !isBusy()) shown.replaceWith(fresh)
-      document.body.classList.toggle('stale', !fresh)
+      const response = await fetch(location.href)
+      // A redirect means that the session expired. Reload to show the login form.
+      if (response.redirected) return location.reload()
+      const page = new DOMParser().parseFromString(await response.text(), 'text/html')
+      const updated = page.querySelector('[data-refresh]')
+      if (updated && !isBusy()) current.replaceWith(updated)
+      document.body.classList.toggle('stale', !updated)
     } catch {
       document.body.classList.add('stale')
     }
   }
-  later()
+  scheduleRefresh()
 }
 
-const later = () => {
-  const shown = document.querySelector('[data-refresh]')
-  if (shown) setTimeout(redraw, shown.dataset.refresh * 1000)
+const scheduleRefresh = () => {
+  const current = document.querySelector('[data-refresh]')
+  if (current) setTimeout(refresh, current.dataset.refresh * 1000)
 }
 
-const follow = (table) => {
-  const rows = new EventSource(table.dataset.live)
-  rows.onmessage = ({ data }) => {
+const streamRows = (table) => {
+  const source = new EventSource(table.dataset.live)
+  source.onmessage = ({ data }) => {
     table.insertAdjacentHTML('afterbegin', data)
     while (table.rows.length > 200) table.deleteRow(-1)
   }
-  rows.onopen = () => document.body.classList.remove('stale')
-  rows.onerror = () => document.body.classList.add('stale')
+  source.onopen = () => document.body.classList.remove('stale')
+  source.onerror = () => document.body.classList.add('stale')
 }
 
-// A slash goes to the search for a row, and x selects all that are listed.
-const keys = (event) => {
+// "/" focuses the row search, and "x" toggles the selection of all listed rows.
+const handleShortcut = (event) => {
   if (event.target.closest('input, select, textarea') || event.ctrlKey || event.metaKey || event.altKey) return
   if (event.key === '/') {
     event.preventDefault()
-    document.querySelector('.find input')?.focus()
+    document.querySelector('.row-search input')?.focus()
   }
   if (event.key === 'x') {
-    const boxes = [...document.querySelectorAll('td input[type=checkbox]')]
-    const all = boxes.some((box) => !box.checked)
-    boxes.forEach((box) => (box.checked = all))
+    const checkboxes = [...document.querySelectorAll('td input[type=checkbox]')]
+    const selectAll = checkboxes.some((checkbox) => !checkbox.checked)
+    checkboxes.forEach((checkbox) => (checkbox.checked = selectAll))
   }
 }
 
-later()
-document.addEventListener('keydown', keys)
-document.querySelectorAll('[data-live]').forEach(follow)
+scheduleRefresh()
+document.addEventListener('keydown', handleShortcut)
+document.querySelectorAll('[data-live]').forEach(streamRows)

@@ -1,4 +1,4 @@
-//! What a member tells the operator: debug while all is well, info on a change, warn when something was lost.
+//! Logs membership events: changes at info level, lost ownership and failures as warnings.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,13 @@ use crate::{
 
 pub(super) struct MembershipLog {
     group: String,
-    /// How many routes there are.
     pub(super) route_count: usize,
-    /// Under which id lanes were owned last.
+    /// The member id under which lanes were last owned.
     owner: Option<UniqueId>,
-    /// Until when something is held, as it was said last.
+    /// The last logged abort deadline.
     held_until: Option<BootInstant>,
     log_throttle: LogThrottle,
-    /// What was said last of the assignment: the epoch whose lanes are owned, or why none are.
+    /// The last logged epoch or idle reason.
     last_state: Option<Result<Epoch, IdleReason>>,
 }
 
@@ -34,7 +33,6 @@ impl MembershipLog {
         }
     }
 
-    /// Of each request; a fault the first time, then counted.
     pub(super) fn on_response(
         &mut self,
         request: &Request,
@@ -42,8 +40,8 @@ impl MembershipLog {
     ) {
         let group = &*self.group;
         let error = match outcome {
-            Ok(_) => return tracing::trace!(group, ?request, ?outcome, "asked"),
-            // It was said when the silence began.
+            Ok(_) => return tracing::trace!(group, ?request, ?outcome, "membership request done"),
+            // Already logged by `on_muted`.
             Err(RequestError::NotSent) => return,
             Err(error) => error,
         };
@@ -52,13 +50,12 @@ impl MembershipLog {
                 group,
                 %error,
                 count,
-                "a request on outbox_slots failed; without it, lanes are lost. The user needs find, insert and update \
-                 there, and the primary has to answer within a beat (TOA_ATOMICITY_INTERVAL)"
+                "membership request failed; check that the user has find, insert and update on \
+                 outbox_members and that the primary responds within TOA_ATOMICITY_INTERVAL"
             );
         });
     }
 
-    /// Of what is owned, each time the protocol says so.
     pub(super) fn on_assignment(
         &mut self,
         assignment: &Assignment,
@@ -70,9 +67,9 @@ impl MembershipLog {
             self.owner = member_id.cloned();
         }
         let group = &*self.group;
-        let member_id = member_id.map_or("nobody", |member_id| member_id);
+        let member_id = member_id.map_or("none", |member_id| member_id);
         let state = assignment.clone().map(|ownership| ownership.epoch);
-        // A spare says so once, however often those change of whom it is one: it has nothing to lose.
+        // A spare has no lanes to lose, so do not log every rebalance.
         let was_spare = self.last_state == Some(Err(IdleReason::Spare));
         let is_notable = matches!(
             state,
@@ -81,18 +78,18 @@ impl MembershipLog {
         if self.last_state.as_ref() == Some(&state) || (was_spare && !is_notable) {
             return;
         }
-        metrics::members(group, members);
+        metrics::set_members(group, members);
         let slots = match assignment {
             Ok(ownership) => self.format_slots(ownership),
             Err(_) => String::new(),
         };
-        // By the clock that all processes of a machine share, so that what they own can be compared.
+        // All processes on a machine share this clock, so their ownership periods can be compared.
         let now = now.0.as_nanos() as u64;
-        tracing::debug!(group, member_id, now, slots, "its lanes change");
+        tracing::debug!(group, member_id, now, slots, "lane assignment changed");
         match assignment {
             Ok(ownership) => {
                 let epoch = ownership.epoch.number;
-                tracing::info!(group, member_id, slots, epoch, members, "owns lanes");
+                tracing::info!(group, member_id, slots, epoch, members, "acquired lanes");
             }
             Err(reason) => self.on_unassigned(*reason, member_id),
         }
@@ -102,54 +99,49 @@ impl MembershipLog {
     fn on_unassigned(&self, reason: IdleReason, member_id: &str) {
         let group = &*self.group;
         match reason {
-            IdleReason::Joining => tracing::debug!(group, member_id, "owns nothing: joining"),
+            IdleReason::Joining => tracing::debug!(group, member_id, "no lanes: joining the group"),
             IdleReason::Waiting => tracing::info!(
                 group,
                 member_id,
-                "owns nothing yet: it is the first replica, and waits some seconds in case others are still at work"
+                "no lanes: created the group, waiting for earlier leases to expire"
             ),
             IdleReason::Rebalancing => tracing::info!(
                 group,
                 member_id,
-                "owns nothing for now: the members changed, and not all have let go of their lanes"
+                "no lanes: rebalancing, waiting for all members to acknowledge"
             ),
             IdleReason::Draining => {
-                tracing::info!(
-                    group,
-                    member_id,
-                    "owns nothing for now: letting go of its lanes"
-                );
+                tracing::info!(group, member_id, "no lanes: draining in-flight deliveries");
             }
             IdleReason::LeaseExpired => tracing::warn!(
                 group,
                 member_id,
-                "owns nothing: it cannot know whether it still does, no sign of life was acknowledged in time; it delivers again \
-                 when MongoDB answers"
+                "no lanes: lease expired, polling resumes when MongoDB acknowledges a heartbeat"
             ),
             IdleReason::NoRoutes => tracing::info!(
                 group,
                 member_id,
-                "owns nothing for now: none of its sinks takes messages, or there is no outbox yet; another line of this log says which"
+                "no lanes: no routes to serve (no available sink or no outbox yet)"
             ),
             IdleReason::Spare => tracing::info!(
                 group,
                 member_id,
-                "owns nothing: it is a spare, 128 other members come before it; it still publishes what it writes itself"
+                "no lanes: 128 other members own them all, delivering only local writes"
             ),
             IdleReason::Incompatible(version) => tracing::error!(
                 group,
                 member_id,
                 version,
-                "owns nothing: the group speaks another version of the protocol; it joins once no member of that \
-                 version is left and its document is gone"
+                "no lanes: the group uses another protocol version; stop its members and delete \
+                 its document from outbox_members"
             ),
             IdleReason::Left => {
-                tracing::info!(group, member_id, "owns nothing any more: left the group")
+                tracing::info!(group, member_id, "no lanes: left the group")
             }
         }
     }
 
-    /// Of what is still in hand, lanes that are owned or rows of lanes that were, each time it may be for longer.
+    /// Logs changes of the abort deadline, which also applies while draining.
     pub(super) fn on_hold(&mut self, until: Option<BootInstant>, now: BootInstant) {
         let Some(member_id) = self.owner.as_deref() else {
             return;
@@ -159,10 +151,10 @@ impl MembershipLog {
         match until {
             Some(until) if previous != Some(until) => {
                 let until = until.0.as_nanos() as u64;
-                tracing::debug!(group, member_id, now, until, "holds its lanes");
+                tracing::debug!(group, member_id, now, until, "lease extended");
             }
             None if previous.is_some() => {
-                tracing::debug!(group, member_id, now, "let go of its lanes")
+                tracing::debug!(group, member_id, now, "released lanes")
             }
             Some(_) | None => {}
         }
@@ -171,32 +163,31 @@ impl MembershipLog {
     pub(super) fn on_muted(&self) {
         tracing::warn!(
             group = &*self.group,
-            "writes are done and no majority acknowledges them: silent for a while, so that others may have its lanes"
+            "membership writes are not reaching a majority, pausing heartbeats so peers can take over"
         );
     }
 
     pub(super) fn on_clock_jump(&self) {
         tracing::warn!(
             group = &*self.group,
-            "the wall clock ran ahead by a beat: was this machine stopped? Its lanes are given up until the others agree"
+            "wall clock jumped ahead (host suspended?), releasing lanes until the group rebalances"
         );
     }
 
-    /// Of leaving the lanes of a sink to those who can work on them.
-    pub(super) fn serving(&self, sink: &str, serving: bool) {
+    pub(super) fn on_serving(&self, sink: &str, serving: bool) {
         let group = &*self.group;
         if serving {
-            tracing::info!(group, sink, "takes lanes again")
+            tracing::info!(group, sink, "reclaiming lanes for sink")
         } else {
             tracing::warn!(
                 group,
                 sink,
-                "cannot publish or mark, and another can: its lanes are theirs meanwhile"
+                "cannot deliver or record deliveries, yielding lanes to other instances"
             )
         }
     }
 
-    /// `1/3` where that goes for every route, else each slot with its routes.
+    /// Formats one slot (`1/3`) if it applies to all routes, or else each slot with its routes.
     fn format_slots(&self, ownership: &Ownership) -> String {
         let mut slots: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for (route, slot) in ownership.slots.iter() {

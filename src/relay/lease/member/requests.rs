@@ -1,4 +1,4 @@
-//! Requests on their way, and what becomes of them.
+//! Executes membership requests with a timeout.
 
 use bson::Document;
 use futures::{
@@ -19,15 +19,14 @@ pub(super) struct RequestRunner {
     collection: Collection<Document>,
     group: String,
     timing: Timing,
-    /// Those that the protocol waits for no longer end soon after.
+    /// May include requests that the protocol has abandoned. They time out shortly after.
     in_flight: FuturesUnordered<BoxFuture<'static, FinishedRequest>>,
-    /// When the last reply came that counts.
+    /// When the last successful reply arrived.
     pub(super) last_reply: BootInstant,
-    /// Before this, nothing is sent.
+    /// Until this time, requests fail without being sent.
     muted_until: BootInstant,
 }
 
-/// What came of a request.
 struct FinishedRequest {
     id: u64,
     request: Request,
@@ -65,9 +64,7 @@ impl RequestRunner {
             let outcome = match result {
                 Ok(Ok(reply)) => codec::parse_response(&request, &reply),
                 Ok(Err(error)) => Err(RequestError::Failed(error.kind.to_string())),
-                Err(_) => Err(RequestError::Failed(format!(
-                    "no answer within {timeout:?}"
-                ))),
+                Err(_) => Err(RequestError::Failed(format!("timed out after {timeout:?}"))),
             };
             FinishedRequest {
                 id,
@@ -78,10 +75,10 @@ impl RequestRunner {
         self.in_flight.push(future.boxed());
     }
 
-    /// What came of a request; none while none is on its way. Cancel safe.
+    /// Waits for the next response, or returns `None` if no request is in flight. Cancel safe.
     ///
-    /// Whoever writes and gets no acknowledgement for it is alive in the eyes of the others and owns nothing: nobody
-    /// would have its lanes. After a lease of that it falls silent, for long enough to be evicted.
+    /// A member whose writes are applied but never reach a majority looks alive yet owns nothing,
+    /// which strands its lanes. After one lease of that, it stops sending so that it is evicted.
     pub(super) async fn next(&mut self, log: &mut MembershipLog) -> Option<(u64, Response)> {
         let finished = self.in_flight.next().await?;
         log.on_response(&finished.request, &finished.outcome);

@@ -1,79 +1,66 @@
-//! How much an ordered sink is given at a time, and what follows from how it went. It decides, and delivers nothing.
+//! Batch sizing and poison row detection for ordered sinks. Performs no I/O.
 //!
-//! ```text
-//!   a batch ── failed ──► half of it ── … ──► the first alone ── failed too often ──► the next one alone
-//!      ▲                                             ▲                                     │        │
-//!      └── twice as much ◄── accepted                └── the destination is down ◄── failed ┘        └ accepted ──► the first is given up
-//! ```
+//! A failed batch is halved until only the head row is left, and a delivered batch doubles the
+//! size. Once the head exhausts its attempts, the next row is sent alone as a *probe*. If the probe
+//! succeeds, the head is dead-lettered. If it fails, the sink is assumed to be down. Two adjacent
+//! poison rows therefore look like an outage and block the sink until one of them is fixed.
 //!
-//! If the next row is accepted, the destination works, so the first one is to blame. If it fails too, that shows nothing: two bad rows next
-//! to each other look like an outage, and hold up the sink until one of them is mended. Nobody can tell them apart, and a wait is recoverable.
-//!
-//! Where nothing is given up, nobody has to be found to blame: a batch is tried until it is accepted.
-//!
-//! How often the first row has failed alone is kept with the cursor. So a bad row is found however often owners come and go.
+//! A policy without dead letters never probes and retries until the sink accepts. The cursor stores
+//! the head's failure count, so the count survives a change of owner.
 
 use std::time::Duration;
 
 use crate::model::retry::{OrderOptions, RetryDecision, RetryPolicy};
 
-/// How often in a row something has to fail before the destination is thought to be down, where no other row tells.
+/// Consecutive failures or throttles that indicate an outage when no probe can confirm it.
 const OUTAGE_THRESHOLD: u32 = 2;
 
 pub(super) struct Bisection {
     order: OrderOptions,
     policy: RetryPolicy,
-    /// How many rows are given at a time.
     batch_size: usize,
-    /// How often in a row the destination was not there.
     outage_streak: u32,
-    /// How often in a row it asked to be left alone.
     throttle_streak: u32,
     is_down: bool,
-    /// How often the first row has failed alone, if the next one is to show whether the first is to blame.
+    /// The head's failure count. `Some` only while probing.
     head_failures: Option<u32>,
 }
 
-/// What is to be delivered.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum BatchPlan {
-    /// Up to so many rows, from the first on.
+    /// Send up to this many rows, starting at the head.
     Head(usize),
-    /// The next after the first that has something to deliver, alone.
+    /// Send only the first row after the head that has messages.
     Probe,
 }
 
-/// How it went. The greater says more of what is to be done.
+/// The result of sending a batch. The greatest status among its messages takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum BatchStatus {
-    /// Nothing of it is left to be delivered.
     Delivered,
-    /// There was no next row.
+    /// No row was available as a probe.
     NoProbe,
-    /// The destination will never take it; of a batch, perhaps because of one row.
+    /// A permanent failure, possibly caused by a single row.
     Rejected,
     Failed,
-    /// Some rows were accepted, and the first that was not has failed beside them.
+    /// Some rows were delivered and others failed.
     Partial,
-    /// The destination was not there.
     Unavailable,
-    /// It wants to be left alone for so long.
     Throttled(Duration),
 }
 
-/// What is to be done about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Continue,
-    /// For so long; and how often the first row has failed alone by now, or where nothing is halved, how often it has failed at all.
+    /// Wait for this long. Also carries the head's updated failure count.
     Wait(Duration, u32),
-    /// The first row is given up after so many attempts.
+    /// Dead-letter the head, which has had this many attempts.
     DeadLetter(u32),
 }
 
 impl Bisection {
     pub(super) fn new(order: OrderOptions, policy: RetryPolicy) -> Self {
-        // Where something may be given up, it has to be found.
+        // Dead-lettering requires isolating the bad row.
         let bisect = order.bisect || policy.dead_letters();
         Self {
             batch_size: order.batch_size,
@@ -86,27 +73,25 @@ impl Bisection {
         }
     }
 
-    /// Which rows the sink is given next, if the first one has failed alone as often as `failures` says.
+    /// Chooses the next batch, given the head's failure count.
     pub(super) fn plan(&self, failures: u32) -> BatchPlan {
         match self.head_failures {
             Some(_) => BatchPlan::Probe,
-            // A row that has failed alone is tried alone until the sink accepts it or it is given up.
+            // A row that failed alone is retried alone until it is delivered or dead-lettered.
             None if failures > 0 && self.order.bisect => BatchPlan::Head(1),
             None => BatchPlan::Head(self.batch_size),
         }
     }
 
-    /// Whether another row is tried next, to see whether the first is to blame.
     pub(super) fn is_probing(&self) -> bool {
         self.head_failures.is_some()
     }
 
-    /// Whether the destination is down, as far as the last outcome tells.
     pub(super) fn is_down(&self) -> bool {
         self.is_down
     }
 
-    /// What is done next, after the `outcome` of a delivery of so many `rows`. The first of them had failed alone as often as `failures` says.
+    /// Records a batch's result and returns the next action. `failures` is the head's prior count.
     pub(super) fn record(&mut self, status: BatchStatus, rows: usize, failures: u32) -> Action {
         if status != BatchStatus::Unavailable {
             self.outage_streak = 0;
@@ -138,7 +123,7 @@ impl Bisection {
             BatchStatus::Failed | BatchStatus::Rejected if rows > 1 && self.order.bisect => {
                 self.batch_size = rows / 2
             }
-            // What is rejected alone is given up by then.
+            // A row that was rejected alone has already been dead-lettered by the caller.
             BatchStatus::Failed | BatchStatus::Partial => {
                 return self.on_failure(status, failures + 1);
             }
@@ -150,7 +135,7 @@ impl Bisection {
         Action::Continue
     }
 
-    /// The first row has failed alone so often by now, or the batch has where nothing is halved.
+    /// Handles a failure of the head alone, or of the whole batch if bisection is off.
     fn on_failure(&mut self, status: BatchStatus, failures: u32) -> Action {
         let cannot_probe = status == BatchStatus::Failed && !self.policy.dead_letters();
         self.is_down |= cannot_probe && failures >= OUTAGE_THRESHOLD;
@@ -170,7 +155,7 @@ impl Bisection {
     fn on_probe(&mut self, status: BatchStatus, failures: u32) -> Action {
         match status {
             BatchStatus::Delivered => Action::DeadLetter(failures),
-            // For itself, so it says nothing of the first; another may.
+            // A rejected probe proves nothing about the head, so probe with the next row.
             BatchStatus::Rejected => {
                 self.head_failures = Some(failures);
                 Action::Continue

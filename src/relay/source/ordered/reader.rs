@@ -1,10 +1,9 @@
-//! Reads ahead what an ordered sink is given, and makes messages of it: what it is owed by id, or the change stream.
+//! Prefetches and renders the rows of an ordered sink: the backlog, then the change stream.
 //!
-//! **What the stream has passed.** Some rows owe something to the sink that the stream will not bring, or not again: one that could not be
-//! read at first, one of a label that no replica knew then, one that somebody set back by hand, and where the sink begins now all that was
-//! there before. To find them, it reads each interval which rows owe something to the sink, and asks the server for a point in the order
-//! of all commits. Once the stream is past that point, it has brought those of them that it ever will; whoever delivers takes care of what is
-//! still owed then.
+//! The stream misses some outstanding rows: those that were malformed, had an unknown label, were
+//! reset by hand, or predate a sink that starts now. To find them, the reader lists the outstanding
+//! rows every interval and then reads the cluster time as a fence. Once the stream passes the
+//! fence, the delivery loop handles the listed rows that are still outstanding.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -26,18 +25,17 @@ use crate::{
     telemetry::metrics::FailureKind,
 };
 
-/// How long after its commit a row is new. As long as the window of what is not: who takes over from an owner that died gives what came
-/// meanwhile without a limit, and it is no more than was written in a minute.
+/// How long after its commit a row is live, and so exempt from the rate limit. This equals the rate
+/// limit window, so a takeover sends at most one minute of writes unthrottled.
 const LIVE_WINDOW: Duration = Duration::from_secs(60);
 
-/// The clocks of services and MongoDB may differ by so many milliseconds before a row is given to the sink twice.
+/// Clock skew between writers and MongoDB beyond which a backlog row may be delivered twice.
 const MAX_SKEW_MS: i64 = 60_000;
 
-/// The most rows that are remembered because the stream may bring them again.
 const MAX_DEDUP_ROWS: usize = 100_000;
 
 impl OrderedStream {
-    /// Reads the backlog, if the cursor is there, and then the stream, until nobody wants more.
+    /// Reads the backlog, if any, and then the stream, until the receiver is dropped.
     pub(super) async fn read(
         self,
         mut cursor: Cursor,
@@ -69,7 +67,6 @@ impl OrderedStream {
         self.read_stream(cursor, dedup, &deadline, &items).await
     }
 
-    /// Passes over what is `given` already.
     async fn read_stream(
         &self,
         mut cursor: Cursor,
@@ -96,7 +93,7 @@ impl OrderedStream {
             .map_err(|error| classify(error, false))?;
         let route_ids = self.routes().ids(self.sink.routes);
         let (mut scan, mut next_scan) = (self.cursors.scan_outstanding(&route_ids), Instant::now());
-        // What owed something when the point was asked for that the stream is to pass.
+        // Outstanding rows, and the fence that was read after listing them.
         let mut fenced: Option<(Vec<RowId>, Timestamp)> = None;
         loop {
             if fenced.is_none() && next_scan <= Instant::now() {
@@ -106,10 +103,10 @@ impl OrderedStream {
                     }
                     result => {
                         match result {
-                            // Rows that were there before owe nothing more to a sink that begins now.
+                            // The scan is complete, which ends the `Skip` phase.
                             Ok(_) => cursor.phase = Phase::Stream,
                             Err(error) => {
-                                tracing::debug!(%error, "what an ordered sink is owed is looked for anew");
+                                tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
                             }
                         }
                         (scan, next_scan) = (
@@ -121,7 +118,7 @@ impl OrderedStream {
             }
             let inserted = match stream.next().await {
                 Ok(inserted) => inserted,
-                // The collection was dropped, or renamed.
+                // The stream closes if the collection is dropped or renamed.
                 Err(error) => return Err(classify(error, stream.is_closed)),
             };
             let position = stream.cluster_time();
@@ -159,7 +156,6 @@ impl OrderedStream {
         }
     }
 
-    /// What a row has for the sink.
     pub(super) fn build_item(
         &self,
         phase: Phase,
@@ -168,16 +164,16 @@ impl OrderedStream {
         deadline: &LeaseDeadline,
     ) -> Item {
         let mut item = Item::new(phase, row_id(raw), token);
-        let (meters, dead_letters) = (&self.sink.metrics, self.policy().dead_letters());
+        let (metrics, dead_letters) = (&self.sink.metrics, self.policy().dead_letters());
         let (row, remaining) = match self.dispatcher.store.decode(raw) {
             Ok(decoded) => decoded,
-            // It goes on without the row, which is found when it is mended; what has no id of ours never can be.
+            // Skip the row. The scan finds it once it is fixed, unless its id is unsupported.
             Err(malformed) if dead_letters || item.row.is_none() || malformed.is_toa_managed => {
                 self.dispatcher.report_malformed(&malformed);
                 return item;
             }
             Err(malformed) => {
-                meters.malformed.increment(1);
+                metrics.malformed.increment(1);
                 item.blocked = Some(malformed.to_string());
                 return item;
             }
@@ -186,7 +182,7 @@ impl OrderedStream {
         (item.created_at, item.event) = (Some(row.created_at()), Some(event));
         let (row, full_row) = (Arc::new(row), self.order.full_event);
         let position: Option<Arc<str>> = item.token.as_ref().and_then(position).map(Arc::from);
-        // What it owes at a time of its own a sweep delivers.
+        // The pump handles deliveries that have a `nextAttemptAt`.
         let outstanding = self
             .dispatcher
             .outstanding(&row, &remaining, |due_at| due_at.is_none());
@@ -204,7 +200,7 @@ impl OrderedStream {
                     add_message(&mut item.unsent, index, message);
                 }
                 Err(error) => {
-                    meters.record_failed(index, FailureKind::Render);
+                    metrics.record_failed(index, FailureKind::Render);
                     let reason = format!("label {}: {error}", route.id.label);
                     if dead_letters {
                         item.results.push(first_result(SendResult::Reject(reason)))
@@ -218,12 +214,11 @@ impl OrderedStream {
     }
 }
 
-/// Rows that the sink was given from the backlog, each with its place there. The stream may bring them again, since they were written as the sink
-/// began.
+/// Backlog rows that were written around the cursor's start, which the stream may repeat.
 #[derive(Default)]
 struct SnapshotDedup {
     positions: HashMap<RowId, usize>,
-    /// The place of the last row that the stream has brought.
+    /// The backlog position of the last row that the stream repeated.
     last_position: usize,
 }
 
@@ -234,8 +229,10 @@ impl SnapshotDedup {
         }
     }
 
-    /// Whether the sink need not have this row again, which the stream brings next. The backlog came in the order of the ids. From the first row on that
-    /// was committed in another order, or is not among them, the sink is given everything as it was committed, so that the last state is right.
+    /// Returns `true` if the stream's next row can be skipped because the backlog included it.
+    ///
+    /// Deduplication ends at the first row that is new or out of id order. From there the sink
+    /// receives every row in commit order, so that its final state is correct.
     fn is_duplicate(&mut self, row: &RowId) -> bool {
         match self.positions.remove(row) {
             Some(position) if position >= self.last_position => {
@@ -250,12 +247,13 @@ impl SnapshotDedup {
     }
 }
 
-/// Where it is in the order of all commits, as text.
+/// Returns the resume token's `_data` string, which sorts in commit order.
 fn position(token: &Bson) -> Option<&str> {
     token.as_document()?.get_str("_data").ok()
 }
 
-/// Until when a row that was committed then is new, if it is; `now` is the time of the server, in milliseconds since the epoch.
+/// Returns the end of the row's live window, unless it has passed. `now` is the server time in Unix
+/// milliseconds.
 fn live_until(now: i64, commit_time: Timestamp) -> Option<Instant> {
     let age_ms = u64::try_from(now - i64::from(commit_time.time) * 1000).unwrap_or(0);
     let remaining = LIVE_WINDOW.checked_sub(Duration::from_millis(age_ms));
@@ -289,6 +287,6 @@ mod tests {
         let at = |time| Timestamp { time, increment: 1 };
         assert!(live_until(1_000_000, at(990)).is_some());
         assert!(live_until(1_050_000, at(990)).is_none());
-        assert!(live_until(1_000_000, at(1001)).is_some(), "clocks differ");
+        assert!(live_until(1_000_000, at(1001)).is_some(), "clock skew");
     }
 }

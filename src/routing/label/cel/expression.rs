@@ -1,4 +1,4 @@
-//! One expression over an event.
+//! Parses and evaluates a CEL expression.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -15,16 +15,15 @@ use cel::{
 use super::{scope, value};
 use crate::model::row::{Change, EventData};
 
-/// The longest text, in bytes, and the most levels of nesting. Parser and evaluation recurse, and the stack of a
-/// worker is small: the text is parsed on a stack of its own, and what is nested deeper is never evaluated.
+// Parsing and evaluation recurse, and worker stacks are small. To avoid an overflow, limit the
+// length in bytes, parse on a thread with a large stack, and reject deep nesting.
 const MAX_LEN: usize = 8192;
 const MAX_DEPTH: usize = 32;
 const PARSER_STACK_SIZE: usize = 256 << 20;
 
-/// The longest that is repeated of what went wrong: CEL shows whole values.
+/// In characters. CEL errors can include entire values.
 const MAX_ERROR_LEN: usize = 200;
 
-/// The standard library of CEL.
 pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| Arc::new(Env::stdlib()));
 
 pub(super) fn parse(text: &str) -> Result<IdedExpr, String> {
@@ -34,9 +33,9 @@ pub(super) fn parse(text: &str) -> Result<IdedExpr, String> {
     let thread = thread::Builder::new().stack_size(PARSER_STACK_SIZE);
     thread::scope(|scope| {
         let handle = thread.spawn_scoped(scope, || parse_and_check(text));
-        let handle = handle.map_err(|error| format!("no thread to read it: {error}"))?;
+        let handle = handle.map_err(|error| format!("failed to start the CEL parser: {error}"))?;
         let parsed = handle.join();
-        parsed.unwrap_or_else(|_| Err("the parser failed on it; write it in another way".into()))
+        parsed.unwrap_or_else(|_| Err("the CEL parser panicked; rewrite the expression".into()))
     })
 }
 
@@ -46,14 +45,13 @@ fn parse_and_check(text: &str) -> Result<IdedExpr, String> {
     let depth = scope::depth(&parsed);
     if depth > MAX_DEPTH {
         return Err(format!(
-            "expected at most {MAX_DEPTH} levels, these are {depth}"
+            "expected at most {MAX_DEPTH} levels of nesting, found {depth}"
         ));
     }
     scope::check_names(&parsed)?;
     Ok(parsed)
 }
 
-/// What an expression makes, if that does not depend on the event; none if it does.
 pub(super) fn eval_constant(expression: &IdedExpr) -> Result<Option<Bson>, String> {
     if scope::references_event(expression) {
         return Ok(None);
@@ -70,9 +68,8 @@ pub(super) fn evaluate(expression: &IdedExpr, event: &EventData) -> Result<Bson,
     value::to_bson(result.as_ref())
 }
 
-/// The event, to CEL. It asks for the longest name first, `state.pot.size` before `state.pot` and `state`, so that only
-/// what is mentioned is converted. A name that leads nowhere is left to CEL, which asks for a shorter one and finds
-/// out what is missing.
+/// CEL tries the longest path first (`state.a.b`, then `state.a`), so only referenced values are
+/// converted. On `None`, it falls back to a shorter path and reports the missing field.
 impl VariableResolver for EventData {
     fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
         Some(CowVal::Owned(match FieldRef::from_path(self, name)? {
@@ -82,22 +79,19 @@ impl VariableResolver for EventData {
     }
 }
 
-/// Something in an event.
 pub(super) enum FieldRef<'a> {
     Value(&'a Bson),
-    /// A variable that is a document.
     Document(&'a Document),
 }
 
 impl<'a> FieldRef<'a> {
-    /// What a path with dots leads to, variable first; none where it leads nowhere.
     pub(super) fn from_path(event: &'a EventData, path: &str) -> Option<Self> {
         let mut names = path.split('.');
         let variable = Self::variable(event, names.next()?)?;
         names.try_fold(variable, Self::field)
     }
 
-    /// The same of a path in an expression; none if that is no plain path.
+    /// Like [`from_path`](Self::from_path), but also returns `None` for anything but a plain path.
     pub(super) fn from_expr(event: &'a EventData, path: &Expr) -> Option<Self> {
         match path {
             Expr::Ident(name) => Self::variable(event, name),
@@ -122,7 +116,7 @@ impl<'a> FieldRef<'a> {
             (_, "key") => Self::Value(event.entity_id()),
             (_, "headers") => Self::Document(event.headers()),
             (EventData::Named(named), "payload") => Self::Value(&named.payload),
-            // Of a change, too, so that one routing key serves both kinds.
+            // `payload` aliases `state`, so one template works for changes and named events.
             (EventData::Change(change), "state" | "payload") => Self::Document(&change.state),
             (EventData::Change(change), "origin") => match &change.origin {
                 Some(origin) => Self::Document(origin),
@@ -135,7 +129,6 @@ impl<'a> FieldRef<'a> {
     }
 }
 
-/// The first complaint of the parser, on one line.
 fn format_parse_error(errors: &ParseErrors) -> String {
     match errors.errors.first() {
         Some(error) => {

@@ -1,4 +1,4 @@
-//! Payloads: what is computed in them, and what is carried as it is.
+//! Payload evaluation.
 
 use bson::{Bson, Document};
 use cel::{
@@ -12,8 +12,8 @@ use super::{
 };
 use crate::model::row::EventData;
 
-/// What a payload makes of an event. The maps, lists and choices it is made of are taken apart, so that what is not computed keeps its
-/// type and its order.
+/// Evaluates maps, lists and conditionals outside CEL, so that plain paths inside them keep their
+/// BSON type and field order.
 pub(super) fn eval_payload(payload: &IdedExpr, event: &EventData) -> Result<Bson, String> {
     match &payload.expr {
         Expr::Map(map) => match literal_fields(map) {
@@ -25,7 +25,7 @@ pub(super) fn eval_payload(payload: &IdedExpr, event: &EventData) -> Result<Bson
                 if document.len() == fields.len() {
                     Ok(document.into())
                 } else {
-                    // CEL refuses a repeated key.
+                    // Let CEL report the duplicate key.
                     evaluate(payload, event)
                 }
             }
@@ -36,7 +36,6 @@ pub(super) fn eval_payload(payload: &IdedExpr, event: &EventData) -> Result<Bson
             let values: Result<Vec<Bson>, String> = values.collect();
             values.map(Bson::Array)
         }
-        // `condition ? then : otherwise`.
         Expr::Call(call) if call.func_name == operators::CONDITIONAL => {
             let condition = as_bool(&evaluate(&call.args[0], event)?)?;
             eval_payload(&call.args[if condition { 1 } else { 2 }], event)
@@ -44,13 +43,12 @@ pub(super) fn eval_payload(payload: &IdedExpr, event: &EventData) -> Result<Bson
         other => match FieldRef::from_expr(event, other) {
             Some(FieldRef::Value(value)) => Ok(value.clone()),
             Some(FieldRef::Document(document)) => Ok(document.clone().into()),
-            // It is computed, or a path that leads nowhere: CEL knows what to say of that.
+            // A computed value, or a missing field that CEL will report.
             None => evaluate(payload, event),
         },
     }
 }
 
-/// Those of a map whose keys are texts.
 fn literal_fields(map: &MapExpr) -> Option<Vec<(&str, &IdedExpr)>> {
     let mut fields: Vec<(&str, &IdedExpr)> = Vec::new();
     for entry in &map.entries {

@@ -1,4 +1,4 @@
-//! What an expression mentions, found before it is ever evaluated.
+//! Static analysis of the names that an expression references.
 
 use cel::{
     Context, ExecutionError, Value,
@@ -8,35 +8,31 @@ use cel::{
 use super::expression::STDLIB;
 use crate::model::row::EVENT_FIELDS;
 
-/// In front of the names of functions: `optional.of(…)`.
 const OPTIONAL_NAMESPACE: &str = "optional";
 
-/// Refuses names that are neither variables of an event nor anything of CEL's.
 pub(super) fn check_names(expression: &IdedExpr) -> Result<(), String> {
     let refs = References::new(expression);
-    // First, as a misspelt `map` leaves its variable without meaning as well.
+    // Check functions first, because a misspelled `map` also leaves its variable unbound.
     if let Some(name) = refs.functions.iter().find(|name| !is_function(name)) {
         return Err(format!(
-            "there is no function {name}, or not with so many arguments; there are those of CEL's standard library"
+            "unknown function {name}, or wrong number of arguments; expected a function from the CEL standard library"
         ));
     }
     let is_unknown = |name: &&&str| !EVENT_FIELDS.contains(*name) && !is_type(name);
     match refs.variables.iter().find(is_unknown) {
         Some(name) => Err(format!(
-            "there is no variable {name}; there are {}; a text stands in quotes: '{name}'",
+            "unknown variable {name}; expected one of {}, or a quoted string: '{name}'",
             EVENT_FIELDS.join(", ")
         )),
         None => Ok(()),
     }
 }
 
-/// Whether what it makes depends on the event.
 pub(super) fn references_event(expression: &IdedExpr) -> bool {
     let variables = References::new(expression).variables;
     variables.iter().any(|name| EVENT_FIELDS.contains(name))
 }
 
-/// Levels of nesting.
 pub(super) fn depth(expression: &IdedExpr) -> usize {
     1 + children(expression)
         .into_iter()
@@ -47,7 +43,7 @@ pub(super) fn depth(expression: &IdedExpr) -> usize {
 
 #[derive(Default)]
 struct References<'e> {
-    /// Free ones: not those that `map`, `all` and the like bring with them.
+    /// Free variables, excluding those bound by macros such as `map` and `all`.
     variables: Vec<&'e str>,
     functions: Vec<&'e str>,
     bound: Vec<&'e str>,
@@ -74,7 +70,7 @@ impl<'e> References<'e> {
                 }
             }
             Expr::Comprehension(comprehension) => {
-                // What it goes through, and what it begins with, do not see its variables.
+                // The range and the initial value are outside the comprehension's scope.
                 children.drain(..2).for_each(|child| self.visit(child));
                 self.bound.extend([
                     comprehension.iter_var.as_str(),
@@ -89,7 +85,7 @@ impl<'e> References<'e> {
     }
 }
 
-/// What an expression is made of, in the order in which it is written.
+/// Returns the direct subexpressions in source order.
 fn children(expression: &IdedExpr) -> Vec<&IdedExpr> {
     match &expression.expr {
         Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => Vec::new(),
@@ -120,7 +116,7 @@ fn is_type(name: &str) -> bool {
     is_declared(Expr::Ident(name.to_owned()))
 }
 
-/// Operators are no names.
+/// Also returns `true` for operators, whose names do not start with a letter.
 fn is_function(name: &str) -> bool {
     if !name.starts_with(|first: char| first.is_alphabetic()) {
         return true;
@@ -139,7 +135,7 @@ fn is_function(name: &str) -> bool {
         .any(|target| is_declared(call(target)))
 }
 
-/// CEL cannot be asked what it has; it says so when it evaluates what it has not.
+/// The `cel` crate cannot list its declarations, so probe by evaluating `expr`.
 fn is_declared(expr: Expr) -> bool {
     let context = Context::with_env(STDLIB.clone());
     let result = Value::resolve_val(&IdedExpr { id: 0, expr }, &context).map(|_| ());

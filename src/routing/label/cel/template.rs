@@ -1,4 +1,4 @@
-//! A text with expressions in braces: `orders.{state.country}`.
+//! String templates with CEL expressions in braces, such as `orders.{state.country}`.
 
 use bson::Bson;
 use cel::IdedExpr;
@@ -13,32 +13,25 @@ use crate::{
     routing::{label::to_text, message::Message},
 };
 
-/// A text in which expressions stand in braces. Each is evaluated for the message that is sent.
 pub(crate) struct Template(Vec<Segment>);
 
-/// Is not known before the message, where that is sent by name.
+/// Resolved per message, because the name of a named event is unknown at parse time.
 const LABEL: &str = "label";
 
 enum Segment {
     Literal(String),
-    /// The label of the message.
     Label,
-    Expression {
-        source: String,
-        expr: IdedExpr,
-    },
+    Expression { source: String, expr: IdedExpr },
 }
 
 impl Template {
-    /// With `names` filled in where they stand in braces.
+    /// Substitutes `placeholders` and parses the result.
     ///
-    /// # Errors
-    ///
-    /// What is wrong with the text, as a phrase. One that is an expression without braces would be sent as it stands, so it is refused.
+    /// Rejects an expression without braces, which would otherwise be sent as a literal.
     pub(crate) fn parse(source: &str, placeholders: &[(&str, &str)]) -> Result<Self, String> {
         if !source.contains('{') && is_expression(source) {
             return Err(format!(
-                "this is an expression, and would be sent as it stands; put it in braces: {{{source}}}"
+                "this expression would be sent as a literal; put it in braces: {{{source}}}"
             ));
         }
         let expanded = placeholders
@@ -50,10 +43,10 @@ impl Template {
         while let Some(start) = rest.find(['{', '}']) {
             let (literal, from_brace) = rest.split_at(start);
             if from_brace.starts_with('}') {
-                return Err(format!("{source:?} has a }} without its {{"));
+                return Err(format!("unmatched }} in {source:?}"));
             }
             let end = find_closing_brace(from_brace)
-                .ok_or_else(|| format!("{source:?} has a {{ without its }}"))?;
+                .ok_or_else(|| format!("unclosed {{ in {source:?}"))?;
             if !literal.is_empty() {
                 segments.push(Segment::Literal(literal.to_owned()));
             }
@@ -73,7 +66,6 @@ impl Template {
         Ok(Self(segments))
     }
 
-    /// The text, where it is the same for every message.
     pub(crate) fn as_literal(&self) -> Option<&str> {
         match &self.0[..] {
             [Segment::Literal(text)] => Some(text),
@@ -81,11 +73,7 @@ impl Template {
         }
     }
 
-    /// One expression alone keeps its type, anything else is a text.
-    ///
-    /// # Errors
-    ///
-    /// What is missing or fails in this message, as a phrase.
+    /// Evaluates to a string, unless the template is a single expression, which keeps its type.
     pub(crate) fn eval(&self, message: &Message) -> Result<Bson, String> {
         match &self.0[..] {
             [segment] => segment.eval(message),
@@ -93,11 +81,7 @@ impl Template {
         }
     }
 
-    /// The same as a text, in which nothing may be missing.
-    ///
-    /// # Errors
-    ///
-    /// As [`value`](Self::value), and where a part is null.
+    /// Evaluates to a string. Fails if any expression is null.
     pub(crate) fn render(&self, message: &Message) -> Result<String, String> {
         self.0
             .iter()
@@ -129,7 +113,6 @@ impl Segment {
     }
 }
 
-/// What to write where a plain path leads nowhere in an event; none if something else is wrong.
 fn missing_field_hint(source: &str, event: &EventData) -> Option<String> {
     let is_path = |c: char| c.is_alphanumeric() || "_.".contains(c);
     let (variable, path) = source.split_once('.')?;
@@ -138,7 +121,7 @@ fn missing_field_hint(source: &str, event: &EventData) -> Option<String> {
     }
     if FieldRef::from_path(event, variable).is_none() {
         return Some(format!(
-            "`{variable}` is part of a change, and this message was sent by name; write {{payload.{path}}}, which is there for both"
+            "`{variable}` is not available in named events; write {{payload.{path}}}, which also works for changes"
         ));
     }
     FieldRef::from_path(event, source).is_none().then(|| {
@@ -146,7 +129,7 @@ fn missing_field_hint(source: &str, event: &EventData) -> Option<String> {
     })
 }
 
-/// Where the brace at the beginning is closed, past those within it and those in quotes.
+/// Finds the brace that closes the leading one, skipping nested and quoted braces.
 fn find_closing_brace(text: &str) -> Option<usize> {
     let (mut depth, mut quote, mut is_escaped) = (0_usize, None, false);
     for (index, c) in text.char_indices() {
@@ -165,7 +148,7 @@ fn find_closing_brace(text: &str) -> Option<usize> {
     None
 }
 
-/// Whether somebody meant a text to be evaluated: it mentions the event, or is in quotes of its own. A single word may be just that.
+/// Returns `true` if `source` is quoted or references the event. A single word is a literal.
 fn is_expression(source: &str) -> bool {
     let is_word = source.chars().all(char::is_alphanumeric);
     let uses_event = |expr: IdedExpr| scope::references_event(&expr);

@@ -1,5 +1,3 @@
-//! What expressions make of events, and which are refused.
-
 use bson::{Binary, DateTime, Document, Timestamp, doc, oid::ObjectId, spec::BinarySubtype};
 
 use super::*;
@@ -38,7 +36,7 @@ fn eval_condition(text: &str) -> Result<bool, String> {
 fn eval_payload(text: &str) -> Result<Bson, String> {
     let payload = compile_payload(text)?;
     let result = payload(&change().into()).map_err(|error| error.to_string());
-    result.map(|value| value.expect("a payload of its own"))
+    result.map(|value| value.expect("expected a custom payload"))
 }
 
 #[test]
@@ -168,17 +166,17 @@ fn invalid_expression_gives_one_line_error() {
         ("state.\ntemperature > )", "line 2, column"),
         (
             "sate.temperature > 1",
-            "no variable sate; there are origin, state",
+            "unknown variable sate; expected one of origin, state",
         ),
-        ("state.cups.all(cup, cap.size > 1)", "no variable cap"),
+        ("state.cups.all(cup, cap.size > 1)", "unknown variable cap"),
         (
             "state.tags.exists(t, t == 'a') && t == 'a'",
-            "no variable t",
+            "unknown variable t",
         ),
-        ("length(state.tags) == 1", "no function length"),
-        ("state.tags.length() == 1", "no function length"),
-        ("state.tags.map(tag)", "no function map"),
-        ("optional.off(1)", "no function off"),
+        ("length(state.tags) == 1", "unknown function length"),
+        ("state.tags.length() == 1", "unknown function length"),
+        ("state.tags.map(tag)", "unknown function map"),
+        ("optional.off(1)", "unknown function off"),
         ("has(state)", "line 1"),
         ("'hot'", "true or false"),
         ("1 + 1", "true or false"),
@@ -190,7 +188,7 @@ fn invalid_expression_gives_one_line_error() {
     }
 }
 
-/// On the small stack of a test's thread, like that of a worker.
+/// Test threads have a small stack, like runtime workers.
 #[test]
 fn deep_nesting_does_not_overflow_stack() {
     let nested = |open: &str, close: &str, depth: usize| {

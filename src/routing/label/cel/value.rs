@@ -1,4 +1,4 @@
-//! BSON to CEL and back; the table is in the module above.
+//! Conversion between BSON and CEL values. See the table in the parent module.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -85,7 +85,7 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
     }
     let cel_type = value.get_type();
     Ok(match Value::try_from(value) {
-        // A type would be its name.
+        // A CEL type also converts to a string, so check the kind.
         Ok(Value::String(text)) if cel_type.kind() == Kind::String => {
             Arc::unwrap_or_clone(text).into()
         }
@@ -106,13 +106,13 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
             let kind = cel_type.name().rsplit('.').next();
             let kind = kind.unwrap_or_default().to_lowercase();
             return Err(format!(
-                "a {kind} cannot be published; make a text of it: string(…)"
+                "a {kind} cannot be published; convert it with string(…)"
             ));
         }
     })
 }
 
-/// The order of a map is another one in every process; a repeated message has to be the same one.
+/// Sorts the keys, because map order varies by process and a redelivery must have the same body.
 fn to_document(map: &CelMap<'_>) -> Result<Document, String> {
     let mut entries: Vec<(String, &BoxVal<'_>)> = map
         .inner()

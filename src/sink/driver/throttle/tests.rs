@@ -8,14 +8,13 @@ use crate::{
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// More than a minute after the rows of all other messages here were made, in milliseconds since the epoch.
+/// Unix time in milliseconds, more than a minute after the fixture rows were created.
 const START: i64 = 1_800_000_000_000;
 
 fn limit(batch_bytes: u64, requests: u64, canary: u64) -> RateLimit {
     RateLimit::new(batch_bytes, requests, 1000, canary).unwrap()
 }
 
-/// New, or of a backlog, of so many bytes.
 fn sized(is_live: bool, bytes: usize) -> Message {
     Message {
         is_live,
@@ -51,7 +50,7 @@ fn batch_bytes_limit_is_enforced() {
     assert_eq!(throttle.batch_len(&messages[2..]), 1);
     assert_eq!(throttle.batch_len(&messages[3..]), 1);
     let Err(BatchError::Rejected(reason)) = throttle.admit(now, &messages[3..]) else {
-        panic!("it leaves")
+        panic!("expected a rejection")
     };
     assert!(
         reason.contains("11 bytes") && reason.contains("batch_bytes"),
@@ -60,7 +59,7 @@ fn batch_bytes_limit_is_enforced() {
     assert_eq!(throttle.admit(now, &messages[..2]), Ok(()));
 }
 
-/// A sweep brings what there was no place for when it was written.
+/// Covers rows that the pump finds because no permit was free at commit time.
 #[test]
 fn recent_messages_are_fresh_until_failure() {
     let created_at = |at: i64| {
@@ -93,10 +92,10 @@ fn recent_messages_are_fresh_until_failure() {
     assert_eq!(
         freshness(&throttle),
         [false; 3],
-        "it waited for the outage to end"
+        "messages from before the recovery are backlog"
     );
     assert!(throttle.is_fresh(&created_at(START + 1)));
-    // Somebody paused it for an hour.
+    // Simulate a one-hour pause.
     throttle.reset_fresh_window(START + 3_600_000);
     assert!(!throttle.is_fresh(&created_at(START + 1)));
     assert!(throttle.is_fresh(&created_at(START + 3_540_000)));
@@ -139,7 +138,7 @@ fn canary_success_releases_backlog() {
     assert_eq!(
         throttle.batch_len(&backlog(5)),
         1,
-        "what is new opens nothing"
+        "a live message is not a canary"
     );
     assert_eq!(throttle.on_success(&backlog(1)[0], START), None);
     assert_eq!(throttle.batch_len(&backlog(5)), 5);

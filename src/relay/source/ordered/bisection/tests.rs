@@ -10,11 +10,11 @@ fn commit_order() -> Bisection {
     Bisection::new(OrderOptions::COMMIT, options.retry)
 }
 
-/// A destination with rows it does not take, and outages that begin and end while nothing is sent.
+/// A sink with poison rows, and outages that start and end only between sends.
 struct FakeSink {
     failing: BTreeSet<usize>,
     rejected: BTreeSet<usize>,
-    /// How many waits it is up and down for, by turns.
+    /// Lengths of alternating up and down periods, counted in waits.
     phases: Vec<usize>,
     waits: usize,
     accepted: Vec<usize>,
@@ -44,11 +44,11 @@ impl FakeSink {
     }
 }
 
-/// Delivers so many rows; which were given up.
+/// Delivers `count` rows and returns the dead-lettered ones.
 fn run(bisection: &mut Bisection, sink: &mut FakeSink, count: usize) -> BTreeSet<usize> {
     let mut queue: Vec<usize> = (0..count).collect();
     let mut dead = BTreeSet::new();
-    // The first row that failed alone, and how often.
+    // The head row and its failure count.
     let mut failed = (0, 0);
     for _ in 0..100_000 {
         let Some(&head) = queue.first() else {
@@ -65,7 +65,7 @@ fn run(bisection: &mut Bisection, sink: &mut FakeSink, count: usize) -> BTreeSet
         } else {
             sink.send(&queue[range.clone()])
         };
-        // What is rejected alone is given up by whoever delivers.
+        // Like the delivery loop, dead-letter a row that is rejected alone.
         if status == BatchStatus::Rejected && range.len() == 1 {
             dead.insert(queue.remove(range.start));
         }
@@ -76,7 +76,7 @@ fn run(bisection: &mut Bisection, sink: &mut FakeSink, count: usize) -> BTreeSet
         }
         queue.retain(|row| sink.accepted.last() < Some(row) || !sink.accepted.contains(row));
     }
-    panic!("it does not come to an end: {queue:?}");
+    panic!("delivery did not terminate: {queue:?}");
 }
 
 proptest! {
@@ -86,14 +86,14 @@ proptest! {
         rejected in prop::collection::btree_set(0..400_usize, 0..6),
         phases in prop::collection::vec(1..9_usize, 0..6),
     ) {
-        // Two rows next to each other that both fail are taken for an outage.
+        // Avoid adjacent failing rows, which look like an outage.
         let failing: BTreeSet<_> = failing.into_iter().map(|row| row * 2).collect();
         let successor = |row: &usize| (row + 1..).find(|row| !rejected.contains(row) || failing.contains(row));
         prop_assume!(failing.iter().all(|row| successor(row).is_none_or(|row| !failing.contains(&row))));
         let rejected: BTreeSet<_> = rejected.difference(&failing).copied().collect();
         let bad: BTreeSet<_> = failing.union(&rejected).copied().collect();
         let mut sink = FakeSink { failing, rejected, phases, waits: 0, accepted: Vec::new() };
-        // The last one has no next, and is accepted.
+        // The last row has no probe after it, so it is never a poison row.
         let dead = run(&mut commit_order(), &mut sink, 401);
         let good: Vec<usize> = (0..401).filter(|row| !bad.contains(row)).collect();
         prop_assert_eq!(&dead, &bad);
@@ -183,7 +183,7 @@ fn audit_never_bisects_or_dead_letters() {
         assert!(matches!(action, Action::Wait(..)), "{action:?}");
     }
     let Action::Wait(max_delay, _) = bisection.record(BatchStatus::Failed, 1, 60) else {
-        panic!("given up");
+        panic!("expected `Action::Wait`");
     };
     assert_eq!(max_delay, Duration::from_secs(30));
 }
@@ -212,7 +212,7 @@ fn detects_sink_outage() {
         ),
         [false, false, false, true]
     );
-    // Five times alone, and then the next.
+    // The head fails five times, then the probe fails.
     assert_eq!(
         down_states(&mut commit_order(), &[BatchStatus::Failed; 6]),
         [false, false, false, false, false, true]
@@ -227,6 +227,6 @@ fn detects_sink_outage() {
     assert_eq!(
         down_states(&mut audit, &[BatchStatus::Rejected; 3]),
         [false; 3],
-        "that is the row's"
+        "a rejection is not an outage"
     );
 }
