@@ -86,6 +86,7 @@ pub(crate) struct Relay {
     /// Cancelled once all delivery tasks have ended.
     drained: CancellationToken,
     /// Cancelled when a task panics, which also shuts the relay down.
+    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     pub(crate) crashed: CancellationToken,
     _stop_guard: DropGuard,
     finished: Shared<BoxFuture<'static, ShutdownReport>>,
@@ -287,6 +288,7 @@ impl Relay {
     /// Starts one change listener for all outboxes, including those attached later.
     ///
     /// With `all_outboxes`, an insert into an unattached outbox notifies `discovery`.
+    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     pub(crate) fn start_listener(
         &self,
         database: &Database,

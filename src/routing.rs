@@ -1,5 +1,6 @@
 //! Selects the routes of an event and renders a message for each.
 
+#[cfg(any(feature = "amqp", feature = "http"))]
 pub(crate) mod cloud_event;
 pub(crate) mod component;
 pub(crate) mod label;

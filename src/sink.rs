@@ -7,6 +7,7 @@
 #[cfg(feature = "amqp")]
 pub(crate) mod amqp;
 mod attempt;
+#[cfg(any(feature = "amqp", feature = "http"))]
 mod connect;
 mod driver;
 pub(crate) mod file;
@@ -18,6 +19,7 @@ pub(crate) mod http;
 mod json;
 mod limit;
 pub(crate) mod stdout;
+#[cfg(any(feature = "amqp", feature = "http"))]
 mod tls;
 
 use std::time::Duration;

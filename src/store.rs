@@ -57,11 +57,13 @@ pub(crate) use discover::{
 };
 pub use migrate::init;
 #[cfg(feature = "sidecar")]
+pub(crate) use state::DeadDelivery;
+#[cfg(feature = "sidecar")]
 pub(crate) use state::PendingDelivery;
 #[cfg(test)]
 pub(crate) use state::REGISTRY_MAX_AGE;
 pub(crate) use state::{
-    Attempt, DeadDelivery, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
+    Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
 };
 
 /// The client-side timeout of one request. `maxTimeMS` is unsuitable because it accumulates over
@@ -121,6 +123,7 @@ impl Store {
         self
     }
 
+    #[cfg(feature = "sidecar")]
     pub(crate) fn require_digest(mut self, require_digest: bool) -> Self {
         self.require_digest = require_digest;
         self

@@ -19,7 +19,9 @@ use std::{
     time::Duration,
 };
 
-use bson::{Bson, DateTime, RawDocument};
+#[cfg(feature = "sidecar")]
+use bson::Bson;
+use bson::{DateTime, RawDocument};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
@@ -31,6 +33,8 @@ use super::{
     registry::RegistryCache,
     worker::SinkHandle,
 };
+#[cfg(feature = "sidecar")]
+use crate::store::DeadDelivery;
 use crate::{
     error::Result,
     model::{
@@ -40,7 +44,7 @@ use crate::{
     },
     routing::routes::{RouteSet, Routes, matches_name},
     store::{
-        DeadDelivery, DeliveryUpdate, RegisteredRoutes, Store,
+        DeliveryUpdate, RegisteredRoutes, Store,
         registry::Registry,
         retry_delays,
         state::{self, RegisteredRoute},
@@ -521,11 +525,13 @@ impl Batch {
 }
 
 /// Schedules a dead letter for redelivery. Returns `false` if it changed since it was read.
+#[cfg(feature = "sidecar")]
 pub(crate) async fn replay(store: &Store, row: &Bson, dead: &DeadDelivery) -> Result<bool> {
     Ok(store.apply(state::replay(row, dead)).await? > 0)
 }
 
 /// Discards a dead letter permanently. Returns `false` if it changed since it was read.
+#[cfg(feature = "sidecar")]
 pub(crate) async fn discard(store: &Store, row: &Bson, dead: &DeadDelivery) -> Result<bool> {
     Ok(store.apply(state::discard(row, dead)).await? > 0)
 }

@@ -78,6 +78,7 @@ impl Membership {
     }
 
     /// Creates a membership in the group shared by all outboxes of `database`.
+    #[cfg(feature = "sidecar")]
     pub(crate) fn for_database(settings: &Settings, database: &Database) -> Self {
         Self::new(settings, database, database.name().to_owned(), true)
     }

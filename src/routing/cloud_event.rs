@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use bson::{Bson, DateTime};
+use bson::Bson;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
 
@@ -38,7 +38,11 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
         ("type".into(), kind.into()),
     ];
     attrs.extend(subject(message)?.map(|subject| ("subject".into(), subject.into())));
-    attrs.extend(time(message).map(|time| ("time".into(), time.into())));
+    attrs.extend(
+        message
+            .rfc3339_time()
+            .map(|time| ("time".into(), time.into())),
+    );
     attrs.extend([
         ("toarow".into(), message.row_id().into()),
         ("toalabel".into(), message.label().into()),
@@ -74,13 +78,6 @@ fn subject(message: &Message) -> Result<Option<String>, BoxError> {
     }
 }
 
-pub(crate) fn time(message: &Message) -> Option<String> {
-    let millis = i64::try_from(message.timestamp()?)
-        .ok()?
-        .checked_mul(1000)?;
-    DateTime::from_millis(millis).try_to_rfc3339_string().ok()
-}
-
 pub(crate) fn delivery_kind(message: &Message) -> &'static str {
     if message.is_replay() {
         "replay"
@@ -96,6 +93,7 @@ pub(crate) fn escape(text: &str) -> String {
 }
 
 /// Like [`escape`], but keeps spaces and `%`, for header values that are already encoded.
+#[cfg(feature = "http")]
 pub(crate) fn escape_controls(text: &str) -> String {
     utf8_percent_encode(text, CONTROLS).to_string()
 }

@@ -1,7 +1,9 @@
 //! Component declarations and the routes derived from them.
 
+#[cfg(feature = "sidecar")]
+use std::collections::HashMap;
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::Arc,
 };
@@ -23,6 +25,7 @@ use crate::{
 
 const MAX_LABELS: usize = 64;
 
+#[cfg(feature = "sidecar")]
 const MAX_TYPO_DISTANCE: usize = 2;
 
 /// An entity collection, its outbox, and the events published from it.
@@ -264,6 +267,7 @@ impl Component {
 
     /// Returns the broker routes, filtered by [`events`](crate::Settings::events), followed by the
     /// routes of each sink.
+    #[cfg(feature = "sidecar")]
     pub(crate) fn all_routes<'a>(
         &self,
         has_broker: bool,
@@ -329,6 +333,7 @@ impl Component {
     }
 
     /// Suggests a label for a likely typo. Only a hint, since the pattern may match a named event.
+    #[cfg(feature = "sidecar")]
     pub(crate) fn suggest_label(&self, pattern: &str) -> Option<String> {
         let id = self.id();
         let Coverage::Exact(name) = pattern::coverage(pattern, &format!("{id}.")) else {

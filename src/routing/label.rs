@@ -18,6 +18,7 @@ use crate::{
 use address::{Address, ExchangeType};
 
 pub use encoding::Encoding;
+#[cfg(any(feature = "amqp", feature = "http"))]
 pub(crate) use encoding::to_text;
 
 type ConditionFn = dyn Fn(&EventData) -> Result<bool, BoxError> + Send + Sync;

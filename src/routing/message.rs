@@ -2,15 +2,14 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use bson::{Bson, Document};
+use bson::{Bson, DateTime, Document};
 use serde::de::DeserializeOwned;
 
-use super::{
-    cloud_event::attributes,
-    label::{
-        Encoding,
-        address::{Address, ExchangeType},
-    },
+#[cfg(feature = "amqp")]
+use super::cloud_event::attributes;
+use super::label::{
+    Encoding,
+    address::{Address, ExchangeType},
 };
 use crate::{
     error::BoxError,
@@ -66,6 +65,11 @@ impl Message {
         u64::try_from(self.row.created_at() / 1000).ok()
     }
 
+    pub(crate) fn rfc3339_time(&self) -> Option<String> {
+        let millis = i64::try_from(self.timestamp()?).ok()?.checked_mul(1000)?;
+        DateTime::from_millis(millis).try_to_rfc3339_string().ok()
+    }
+
     /// Returns the event's headers, without those that the component adds for RabbitMQ.
     pub fn headers(&self) -> &Document {
         self.row.event.headers()
@@ -96,6 +100,7 @@ impl Message {
     }
 
     /// Merges the event, component, address and CloudEvents headers. Later ones take precedence.
+    #[cfg(feature = "amqp")]
     pub(crate) fn amqp_headers(&self) -> Result<Document, BoxError> {
         let mut headers = self.headers().clone();
         let component_headers = self.message_type.headers.iter();
@@ -151,6 +156,7 @@ impl Message {
 
 /// Prefix of the AMQP headers that carry CloudEvents attributes.
 /// <https://github.com/cloudevents/spec/blob/main/cloudevents/bindings/amqp-protocol-binding.md>
+#[cfg(feature = "amqp")]
 const CLOUD_EVENTS_PREFIX: &str = "cloudEvents:";
 
 pub(crate) const LABEL_PLACEHOLDER: &str = "{label}";

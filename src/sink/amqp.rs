@@ -34,9 +34,11 @@ use monitor::ConnectionMonitor;
 use session::Session;
 
 pub(crate) use connection::{BrokerConnection, Node};
+pub(crate) use exchange::ExchangeIssue;
+#[cfg(feature = "sidecar")]
+pub(crate) use exchange::ExchangeIssues;
 #[cfg(feature = "sidecar")]
 pub(crate) use exchange::declare_hint;
-pub(crate) use exchange::{ExchangeIssue, ExchangeIssues};
 #[cfg(feature = "sidecar")]
 pub(crate) use monitor::ConnectionState;
 
@@ -124,6 +126,7 @@ impl Amqp {
     }
 
     /// Subscribes to the set of exchanges that are failing or have no queue.
+    #[cfg(feature = "sidecar")]
     pub(crate) fn exchange_issues(&self) -> watch::Receiver<ExchangeIssues> {
         self.shared.exchanges.issues.subscribe()
     }

@@ -147,6 +147,7 @@ impl Http {
     }
 
     /// Returns the scheme, host and port, which are safe to log.
+    #[cfg(feature = "sidecar")]
     pub(crate) fn address(&self) -> String {
         self.endpoint.address()
     }

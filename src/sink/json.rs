@@ -3,7 +3,7 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Serialize;
 
-use crate::routing::{cloud_event::time, message::Message};
+use crate::routing::message::Message;
 use crate::{error::BoxError, routing::label::Encoding};
 
 /// Encodes one newline-terminated JSON object per message.
@@ -14,7 +14,7 @@ pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
         line.add("row", message.row_id())?;
         line.add("label", message.label())?;
         line.add("component", message.component())?;
-        line.add("time", time(message))?;
+        line.add("time", message.rfc3339_time())?;
         line.add_entity(message)?;
         line.add_headers(message)?;
         line.add_body(message, "body", "body")?;

@@ -2,17 +2,20 @@
 
 use std::{fs, path::PathBuf, sync::Arc};
 
+#[cfg(feature = "amqp")]
+use rustls::pki_types::{PrivateKeyDer, pem};
 use rustls::{
     ClientConfig, ConfigBuilder, RootCertStore,
     client::WantsClientCert,
     crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, PrivateKeyDer, pem, pem::PemObject},
+    pki_types::{CertificateDer, pem::PemObject},
 };
 use rustls_platform_verifier::BuilderVerifierExt;
 
 use crate::error::{Error, Result};
 
 const EXPECTED_CERTS: &str = "expected a PEM file of certificates";
+#[cfg(feature = "amqp")]
 const EXPECTED_KEY: &str =
     "expected a PEM file of a private key (unencrypted PKCS#8, SEC1 or PKCS#1)";
 
@@ -40,6 +43,7 @@ impl PemFile {
         }
     }
 
+    #[cfg(feature = "amqp")]
     pub(super) fn key(&self) -> Result<PrivateKeyDer<'static>> {
         let text = self.read(EXPECTED_KEY)?;
         PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {

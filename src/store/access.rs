@@ -11,6 +11,7 @@ use crate::error::{Result, UNAUTHORIZED};
 
 #[derive(Clone, Copy)]
 pub(crate) enum WriteKind {
+    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     Update,
     Upsert,
     Remove,

@@ -1,6 +1,8 @@
 //! Bounded, index-backed counts of outstanding and dead-lettered rows.
 
-use std::{collections::BTreeMap, time::Duration};
+#[cfg(feature = "sidecar")]
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bson::{Document, RawDocument, RawDocumentBuf, doc};
 use futures::TryStreamExt;
@@ -27,6 +29,7 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 /// has to pass over many deleted index entries.
 const OLDEST_TIMEOUT: Duration = Duration::from_secs(1);
 
+#[cfg(feature = "sidecar")]
 const LANE_CONCURRENCY: usize = 8;
 
 const SAMPLE_SIZE: u64 = 1000;
@@ -43,6 +46,7 @@ pub(crate) enum RowFilter<'a> {
     Dead,
     DeadFor(&'a str),
     /// With a dead letter, whether or not other deliveries are outstanding.
+    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     AnyDead,
 }
 
@@ -121,6 +125,7 @@ impl BacklogStats {
 }
 
 #[derive(Debug, Default)]
+#[cfg(feature = "sidecar")]
 pub(crate) struct LaneBacklog {
     pub(crate) unpublished: u64,
     pub(crate) due: u64,
@@ -237,6 +242,7 @@ impl Store {
         Ok(get_u64(&totals, "dead"))
     }
 
+    #[cfg(feature = "sidecar")]
     pub(crate) async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
         let query = self.aggregate_totals(kind, max, size_group(), None);
         let totals = timed(&self.rows, "measuring the backlog size", query).await?;

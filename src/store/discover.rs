@@ -1,7 +1,9 @@
 //! Discovers the outboxes of a database. The name is not enough: an unrelated collection may be
 //! called `mail_outbox`, and must never be indexed or modified.
 
-use bson::{Document, RawDocument, doc};
+#[cfg(feature = "sidecar")]
+use bson::RawDocument;
+use bson::{Document, doc};
 use futures::{StreamExt, TryStreamExt, stream};
 use mongodb::{Database, results::CollectionSpecification};
 
@@ -24,6 +26,7 @@ const SYSTEM_DATABASES: [&str; 3] = ["admin", "config", "local"];
 const MAX_DATABASES: usize = 100;
 
 /// A collection that is named like an outbox.
+#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
 pub(crate) struct Candidate {
     pub(crate) component: Component,
     pub(crate) is_empty: bool,
@@ -106,6 +109,7 @@ impl Candidate {
 /// # Errors
 ///
 /// [`Error::Store`] if the collections cannot be listed or read.
+#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
 pub(crate) async fn discover(
     database: &Database,
     is_known: impl Fn(&str) -> bool,
@@ -233,6 +237,7 @@ async fn sample_contents(database: &Database, name: &str) -> Result<Contents> {
     Ok(contents)
 }
 
+#[cfg(feature = "sidecar")]
 pub(crate) fn is_row(document: &RawDocument) -> bool {
     let mut fields = migrate::REQUIRED_FIELDS.into_iter();
     fields.all(|field| matches!(document.get(field), Ok(Some(_))))

@@ -2,6 +2,7 @@
 
 pub(crate) mod claims;
 pub(crate) mod codec;
+#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
 pub(crate) mod snapshot;
 pub(crate) mod watch;
 

@@ -49,6 +49,7 @@ impl SchemaDrift {
 
 impl Store {
     /// Returns all drift of this outbox. A `retention` of `None` accepts the current one.
+    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     pub(crate) async fn drift(&self, retention: Option<Retention>) -> Result<Vec<SchemaDrift>> {
         let query = async {
             let name = bson::doc! { "name": self.rows.name() };

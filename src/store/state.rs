@@ -91,6 +91,7 @@ fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, 
 
 /// An entry of a row's `dead` array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg(feature = "sidecar")]
 pub(crate) struct DeadDelivery {
     #[serde(flatten)]
     pub(crate) route: RouteId,
@@ -287,6 +288,7 @@ pub(crate) fn dead_letter_orphans(
 }
 
 /// Makes a dead letter outstanding again, unless it has changed since `dead` was read.
+#[cfg(feature = "sidecar")]
 pub(crate) fn replay(id: &Bson, dead: &DeadDelivery) -> Transition {
     let replays = doc! { "$add": [{ "$ifNull": ["$$this.replays", 0_i64] }, 1_i64] };
     let entry = doc! { "sink": "$$this.sink", "label": "$$this.label", "nextAttemptAt": server_now(), "replays": replays };
@@ -301,6 +303,7 @@ pub(crate) fn replay(id: &Bson, dead: &DeadDelivery) -> Transition {
 }
 
 /// Removes a dead letter, unless it has changed since `dead` was read.
+#[cfg(feature = "sidecar")]
 pub(crate) fn discard(id: &Bson, dead: &DeadDelivery) -> Transition {
     let change = doc! { "$set": { "dead": without("$dead", &matches_route(&dead.route)) } };
     Transition::new(dead_letter_filter(id, dead), &[], [change])
@@ -318,6 +321,7 @@ pub(crate) fn expire_dead(ids: &[Bson], sink: &str, before: DateTime) -> Transit
 
 /// Makes a completed delivery outstanding again, leaving the row's other deliveries as they are.
 /// Does not match if the delivery is outstanding or dead.
+#[cfg(feature = "sidecar")]
 pub(crate) fn reopen(id: &Bson, route: &RouteId) -> Transition {
     let (sink, label) = (&*route.sink, &*route.label);
     let absent = doc! { "$not": { "$elemMatch": { "sink": sink, "label": label } } };
@@ -335,6 +339,7 @@ pub(crate) fn reopen(id: &Bson, route: &RouteId) -> Transition {
 
 /// Makes a failed delivery due now. Does not match a delivery that was never attempted, which
 /// keeps its schedule, or one that an ordered sink's cursor schedules.
+#[cfg(feature = "sidecar")]
 pub(crate) fn clear_backoff(id: &Bson, route: &RouteId) -> Transition {
     let failed = doc! {
         "sink": &*route.sink,
@@ -491,6 +496,7 @@ fn matches_attempt(route: &RouteId, attempt: Attempt) -> Document {
 }
 
 /// Matches on `at` too, so a delivery that was replayed and dead-lettered again does not match.
+#[cfg(feature = "sidecar")]
 fn dead_letter_filter(id: &Bson, dead: &DeadDelivery) -> Document {
     let entry = doc! { "sink": &*dead.route.sink, "label": &*dead.route.label, "at": dead.at };
     doc! { "_id": id.clone(), "dead": { "$elemMatch": entry } }
@@ -539,6 +545,7 @@ pub(super) fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'st
     }
 }
 
+#[cfg(feature = "sidecar")]
 pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
     let entries = raw.get_array("dead").into_iter().flatten();
     let entry = |entry: RawBsonRef<'_>| {

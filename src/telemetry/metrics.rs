@@ -147,12 +147,14 @@ impl Drop for Timer {
 }
 
 /// Metrics of the RabbitMQ connections.
+#[cfg(feature = "amqp")]
 pub(crate) struct ConnectionMetrics {
     connected: Gauge,
     blocked: Gauge,
     pub(crate) publish_latency: Histogram,
 }
 
+#[cfg(feature = "amqp")]
 impl ConnectionMetrics {
     pub(crate) fn new() -> Self {
         Self {
@@ -170,6 +172,7 @@ impl ConnectionMetrics {
 }
 
 /// Adds `delta` to the exchange's backoff gauge, or else to its no-queue gauge.
+#[cfg(feature = "amqp")]
 pub(crate) fn adjust_exchange(exchange: &str, is_backoff: bool, delta: i8) {
     let name = if is_backoff {
         EXCHANGE_BACKOFF
@@ -179,6 +182,7 @@ pub(crate) fn adjust_exchange(exchange: &str, is_backoff: bool, delta: i8) {
     gauge!(name, "exchange" => exchange.to_owned()).increment(delta);
 }
 
+#[cfg(feature = "sidecar")]
 pub(crate) fn set_failed_collections(collections: usize) {
     gauge!(FAILED_COLLECTIONS).set(collections as f64);
 }
@@ -275,6 +279,7 @@ const COMPLETED: &str = "toa_outbox_completed_rows_total";
 const MALFORMED: &str = "toa_outbox_malformed_rows_total";
 const IN_FLIGHT: &str = "toa_outbox_in_flight_rows";
 const POLL_DURATION: &str = "toa_outbox_poll_duration_seconds";
+#[cfg(feature = "amqp")]
 const PUBLISH_LATENCY: &str = "toa_outbox_publish_latency_seconds";
 const COMMIT_TO_CONFIRM: &str = "toa_outbox_commit_to_confirm_seconds";
 const UNASSIGNED: &str = "toa_outbox_unassigned_polls_total";
@@ -289,13 +294,18 @@ const DEAD: &str = "toa_outbox_sink_dead_deliveries";
 const PAUSED: &str = "toa_outbox_sink_paused";
 const ORPHANED: &str = "toa_outbox_sink_orphaned";
 const EXPIRES_IN: &str = "toa_outbox_sink_orphan_expiry_seconds";
+#[cfg(feature = "sidecar")]
 const FAILED_COLLECTIONS: &str = "toa_outbox_failed_collections";
 const MEMBERS: &str = "toa_outbox_members";
 const STREAMED: &str = "toa_outbox_change_stream_rows_total";
 const REOPENED: &str = "toa_outbox_change_stream_reconnects_total";
+#[cfg(feature = "amqp")]
 const CONNECTED: &str = "toa_outbox_connected";
+#[cfg(feature = "amqp")]
 const EXCHANGE_BACKOFF: &str = "toa_outbox_exchange_backoff";
+#[cfg(feature = "amqp")]
 const UNBOUND: &str = "toa_outbox_exchange_without_queue";
+#[cfg(feature = "amqp")]
 const BLOCKED: &str = "toa_outbox_blocked";
 
 #[cfg(test)]

@@ -98,6 +98,7 @@ impl Encoding {
 /// Formats a value for a header or routing key: a string unquoted, anything else as JSON.
 ///
 /// JSON has no non-finite numbers, so they become `NaN`, `Infinity` and `-Infinity`.
+#[cfg(any(feature = "amqp", feature = "http"))]
 pub(crate) fn to_text(value: &Bson) -> Result<String, BoxError> {
     match value {
         Bson::String(text) => return Ok(text.clone()),

@@ -3,7 +3,7 @@
 use crate::{
     error::BoxError,
     routing::{
-        cloud_event::{attributes, escape, escape_controls, message_id, time},
+        cloud_event::{attributes, escape, escape_controls, message_id},
         label::{Encoding, to_text},
         message::Message,
     },
@@ -91,7 +91,7 @@ pub(super) fn headers(message: &Message) -> Result<Vec<(&str, String)>, BoxError
         ("toa-component", escape(message.component())),
         ("toa-entity", escape(&entity)),
     ];
-    headers.extend(time(message).map(|time| ("toa-time", time)));
+    headers.extend(message.rfc3339_time().map(|time| ("toa-time", time)));
     headers.extend(event_headers(message)?);
     Ok(headers)
 }
@@ -117,7 +117,7 @@ fn encode_plain(message: &Message) -> Result<Vec<u8>, BoxError> {
     object.add("label", message.label())?;
     object.add("component", message.component())?;
     object.add_entity(message)?;
-    object.add("time", time(message))?;
+    object.add("time", message.rfc3339_time())?;
     object.add("attempt", message.attempt())?;
     object.add("content_type", message.content_type())?;
     object.add_headers(message)?;
