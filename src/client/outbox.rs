@@ -126,17 +126,23 @@ impl Outbox {
     ///
     /// Prefer [`transaction`](Self::transaction) unless you manage transactions yourself. After the
     /// commit, pass the result to [`publish`](Self::publish). If it is dropped instead, a later
-    /// poll delivers the row. Returns `None` on a standalone server or if no sink is registered.
+    /// poll delivers the row. Returns `None` if no sink is registered.
     ///
     /// # Errors
     ///
     /// Abort the transaction after [`Error::TooLarge`], [`Error::Unencodable`],
     /// [`Error::BacklogFull`] or [`Error::Store`]. It may continue after [`Error::IdTaken`].
+    ///
+    /// Returns [`Error::Unsupported`] on a standalone server, which stores no rows.
     pub async fn append(
         &self,
         session: &mut ClientSession,
         event: impl Into<Event>,
     ) -> Result<Option<StagedRow>> {
+        if let Mode::Inline { .. } = self.inner.mode {
+            let reason = "has no transactions, so `append` cannot store the event";
+            return Err(Error::standalone(&self.inner.database, reason));
+        }
         self.write_row(session, event.into(), RowId::new(), false)
             .await
     }
