@@ -71,10 +71,9 @@ impl Outboxes {
                 }
             }
         } else {
-            let undeclared_names = undeclared_outboxes(database, &components)
-                .await?
-                .into_iter();
-            skipped.extend(undeclared_names.map(|collection| (collection, SkipReason::Undeclared)));
+            for collection in undeclared_outboxes(database, &components).await? {
+                skipped.push((collection, SkipReason::Undeclared));
+            }
         }
         if !only.is_empty() {
             retain_named(&mut components, &mut skipped, only, database)?;
@@ -105,20 +104,17 @@ fn retain_named(
         let ids: Vec<String> = components.iter().map(Component::id).collect();
         let expected = match (skip, ids.as_slice()) {
             (Some((_, reason)), _) => format!("the collection is skipped: {reason}"),
-            (None, []) => {
-                let database = database.name();
-                format!("database {database} has no outbox collection")
-            }
+            (None, []) => format!("database {} has no outbox collection", database.name()),
             (None, ids) => format!("unknown component; expected one of {}", ids.join(", ")),
         };
         return Err(invalid_arg("--component", unknown, expected));
     }
     components.retain(|component| only.iter().any(|name| has_name(component, name)));
-    skipped.retain(|(collection, _)| {
-        components
-            .iter()
-            .any(|component| component.outbox_collection() == *collection)
-    });
+    let retained: Vec<_> = components
+        .iter()
+        .map(Component::outbox_collection)
+        .collect();
+    skipped.retain(|(collection, _)| retained.contains(collection));
     Ok(())
 }
 

@@ -79,7 +79,7 @@ pub enum Error {
 
     /// The transaction body aborted with an application error. See [`Error::abort`].
     #[error("transaction aborted: {0}")]
-    Aborted(Box<dyn StdError + Send + Sync>),
+    Aborted(BoxError),
 
     /// The commit was not acknowledged before the timeout. If it succeeded, its rows are delivered.
     #[error(
@@ -179,7 +179,7 @@ impl Error {
     /// Creates an [`Error::Aborted`], which aborts the transaction when its body returns it.
     ///
     /// The body is not retried, unless `reason` or one of its sources is a transient driver error.
-    pub fn abort(reason: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+    pub fn abort(reason: impl Into<BoxError>) -> Self {
         Self::Aborted(reason.into())
     }
 

@@ -88,29 +88,30 @@ mod support;
 #[cfg(test)]
 extern crate self as toa_outbox;
 
-pub use client::inbox::{Inbox, InboxMessage};
-pub use client::outbox::{
-    Builder, Event, Outbox, StagedRow, Subscription, SubscriptionEvent, Transaction,
+pub use client::{
+    inbox::{Inbox, InboxMessage},
+    outbox::{Builder, Event, Outbox, StagedRow, Subscription, SubscriptionEvent, Transaction},
 };
-pub use error::BoxError;
-pub use error::{AsStdError, Error, Result};
-pub use model::backlog_limit::BacklogLimit;
-pub use model::lane::{LANES, Slot};
-pub use model::retention::Retention;
-pub use model::row::{Change, RowId};
-pub use model::settings::Settings;
+pub use error::{AsStdError, BoxError, Error, Result};
 pub use model::{
+    backlog_limit::BacklogLimit,
+    lane::{LANES, Slot},
     rate_limit::RateLimit,
+    retention::Retention,
     retry::{RetryPolicy, SinkOptions},
+    row::{Change, RowId},
+    settings::Settings,
 };
 pub use relay::ShutdownReport;
-pub use routing::component::Component;
-pub use routing::label::{
-    Encoding, Label,
-    address::{Address, ExchangeType},
+pub use routing::{
+    component::Component,
+    label::{
+        Encoding, Label,
+        address::{Address, ExchangeType},
+    },
+    message::Message,
+    redact::Redact,
 };
-pub use routing::message::Message;
-pub use routing::redact::Redact;
 #[cfg(feature = "amqp")]
 pub use sink::amqp::Amqp;
 #[cfg(feature = "http")]

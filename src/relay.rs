@@ -48,7 +48,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::{
     error::Result,
     model::{lock::lock, settings::Settings},
-    relay::lease::{Leases, Membership},
     routing::routes::Routes,
     store::Store,
     telemetry::log::{LogThrottle, TaskErrors},
@@ -57,6 +56,7 @@ use completer::{Completer, PumpTimer};
 use dispatcher::{Dispatcher, routes_to};
 use gauges::Gauges;
 use in_flight::InFlight;
+use lease::{Leases, Membership};
 use rebalance::Rebalance;
 use registry::{RegistryCache, RegistryMaintainer};
 use source::{
@@ -188,7 +188,7 @@ impl Relay {
         let total = self.dispatchers.list().len() + components.len();
         let (mut outboxes, mut subscribers) = (Vec::new(), Vec::new());
         for (store, routes) in components {
-            let (lanes, subscriber) = self.leases.subscribe(store.collection(), &routes);
+            let (ownership, subscriber) = self.leases.subscribe(store.collection(), &routes);
             subscribers.push(subscriber);
             self.registry.attach(store.collection());
             let timer = Arc::<PumpTimer>::default();
@@ -226,7 +226,7 @@ impl Relay {
                 Arc::new(Dispatcher {
                     store: store.clone(),
                     routes: routes.clone(),
-                    lanes: lanes.restrict(routes_to(&sinks)),
+                    lanes: ownership.restrict(routes_to(&sinks)),
                     registry: self.registry.clone(),
                     in_flight: in_flight.clone(),
                     sinks,
@@ -387,11 +387,11 @@ impl Dispatchers {
     }
 
     /// Starts or stops tracking rows for the change listener, also in outboxes attached later.
-    fn set_listening(&self, is_open: bool) {
+    fn set_listening(&self, is_listening: bool) {
         let mut inner = lock(&self.inner);
-        inner.is_listening = is_open;
+        inner.is_listening = is_listening;
         for dispatcher in &inner.dispatchers {
-            if is_open {
+            if is_listening {
                 dispatcher.in_flight.open_listener()
             } else {
                 dispatcher.in_flight.close_listener()

@@ -39,11 +39,11 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     error::{Error, Result, code},
-    model::route::RouteId,
     model::{
         clock::millis,
         lane::LANES,
         lock::lock,
+        route::RouteId,
         row::{Row, RowId},
     },
     telemetry::log::LogThrottle,
@@ -56,15 +56,13 @@ pub(crate) use discover::{
     Candidate, SkipReason, discover, is_row, other_databases, undeclared_outboxes,
 };
 pub use migrate::init;
-#[cfg(feature = "sidecar")]
-pub(crate) use state::DeadDelivery;
-#[cfg(feature = "sidecar")]
-pub(crate) use state::PendingDelivery;
 #[cfg(test)]
 pub(crate) use state::REGISTRY_MAX_AGE;
 pub(crate) use state::{
     Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
 };
+#[cfg(feature = "sidecar")]
+pub(crate) use state::{DeadDelivery, PendingDelivery};
 
 /// The client-side timeout of one request. `maxTimeMS` is unsuitable because it accumulates over
 /// the life of a cursor, and would abort a long drain.
@@ -219,13 +217,9 @@ impl Store {
             delivery.insert("nextAttemptAt", doc! { "$lte": now });
         } else {
             // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
-            delivery.insert(
-                "$or",
-                vec![
-                    doc! { "nextAttemptAt": { "$lte": now } },
-                    doc! { "nextAttemptAt": null },
-                ],
-            );
+            let due =
+                bson::bson!([{ "nextAttemptAt": { "$lte": now } }, { "nextAttemptAt": null }]);
+            delivery.insert("$or", due);
         }
         let filter = doc! {
             "published": false,
@@ -282,13 +276,13 @@ impl Store {
         index: &str,
         options: AggregateOptions,
     ) -> Result<Cursor<RawDocumentBuf>, DriverError> {
-        let query = with_hint(Some(index), |hint| {
+        with_hint(Some(index), |hint| {
             let mut options = options.clone();
             options.hint = hint;
             let rows = self.rows.aggregate(stages.to_vec()).with_options(options);
             rows.with_type::<RawDocumentBuf>()
-        });
-        query.await
+        })
+        .await
     }
 
     /// Returns a batch of rows that are outstanding on `route`, and `true` if there may be more.
@@ -306,10 +300,8 @@ impl Store {
         let (mut matches, mut has_more) = (Vec::new(), false);
         for filter in [Some(explicit), is_registered.then_some(implicit)] {
             let Some(filter) = filter else { continue };
-            let query = self
-                .rows
-                .find(codec::exclude_toa_managed(filter))
-                .limit(BATCH_SIZE);
+            let filter = codec::exclude_toa_managed(filter);
+            let query = self.rows.find(filter).limit(BATCH_SIZE);
             let to_entry = |row: RawDocumentBuf| Some((codec::read_row_id(&row)?, extract(&row)));
             let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
             let rows = timed(&self.rows, "querying outstanding rows", query).await?;
@@ -337,11 +329,8 @@ impl Store {
     }
 
     async fn find_ids(&self, filter: Document) -> Result<Vec<Bson>> {
-        let query = self
-            .rows
-            .find(codec::exclude_toa_managed(filter))
-            .limit(BATCH_SIZE);
-        let query = query.projection(doc! { "_id": 1 });
+        let query = self.rows.find(codec::exclude_toa_managed(filter));
+        let query = query.limit(BATCH_SIZE).projection(doc! { "_id": 1 });
         let rows = fetch_all(&self.rows, "querying row ids", query).await?;
         Ok(rows.iter().filter_map(|row| codec::raw_id(row)).collect())
     }
@@ -353,12 +342,10 @@ impl Store {
             Some(interceptor) => interceptor(transition).await,
             None => transition,
         };
+        let filter = codec::exclude_toa_managed(transition.filter);
         let request = self
             .rows
-            .update_many(
-                codec::exclude_toa_managed(transition.filter),
-                transition.update,
-            )
+            .update_many(filter, transition.update)
             .hint(Hint::Keys(doc! { "_id": 1 }))
             .write_concern(WriteConcern::majority());
         let result = timed(&self.rows, "updating delivery state", request).await?;

@@ -9,9 +9,8 @@ pub(crate) use collections::quick_check;
 use mongodb::Database;
 use serde::Serialize;
 
-use super::{OutboxHandle, Outboxes, sinks::sink_statuses};
+use super::{OutboxHandle, Outboxes, Topology, sinks::sink_statuses};
 use crate::{
-    admin::Topology,
     error::{Error, Result},
     store::{
         SkipReason,
@@ -69,11 +68,8 @@ pub(crate) async fn check(
         if only.is_empty() {
             findings.check_patterns(&ctx);
         }
-        ctx.membership = findings.ok_or_report(
-            database,
-            COLLECTION,
-            MembershipSnapshot::load(database).await,
-        );
+        let membership = MembershipSnapshot::load(database).await;
+        ctx.membership = findings.ok_or_report(database, COLLECTION, membership);
         let registry = Registry::new(database).load().await;
         let registry = findings.ok_or_report(database, "outbox_sinks", registry);
         ctx.registry = registry.unwrap_or_default();
@@ -155,14 +151,11 @@ impl Findings {
         result: Result<T>,
     ) -> Option<T> {
         let name = format!("{}.{collection}", database.name());
-        let report = |error: Error| {
-            self.error(
-                &name,
-                error.to_string(),
-                "grant the `find` privilege on this collection",
-            )
-        };
-        result.map_err(report).ok()
+        if let Err(error) = &result {
+            let remedy = "grant the `find` privilege on this collection";
+            self.error(&name, error.to_string(), remedy);
+        }
+        result.ok()
     }
 
     /// Warns about event variables and patterns that match nothing. Typos are otherwise silent.

@@ -86,12 +86,9 @@ pub(crate) async fn failure_groups(
 
 /// Returns the pause and the sink-wide issues that block `sink`. Rows do not record these.
 fn blocking_reasons(sink: &SinkStatus) -> Vec<FailureStats> {
-    let paused = sink.paused.iter();
-    let paused = paused.map(|pause| {
-        (
-            format!("sink is paused: {}", pause.reason),
-            Some(pause.since),
-        )
+    let paused = sink.paused.iter().map(|pause| {
+        let reason = format!("sink is paused: {}", pause.reason);
+        (reason, Some(pause.since))
     });
     let issues = sink.issues.iter().filter(|issue| !issue.is_partial());
     let issues = issues.map(|issue| (issue.reason.clone(), issue.since));
@@ -112,13 +109,14 @@ fn blocking_reasons(sink: &SinkStatus) -> Vec<FailureStats> {
 fn likely_cause(reason: &FailureStats, last_delivered: Option<DateTime>, now: i64) -> LikelyCause {
     // Retrying deliveries do not record when they failed, so assume it was just now.
     let last = reason.last.map_or(now, |last| last.0);
-    let is_healthy = last_delivered
-        .is_some_and(|last_delivered| last_delivered.timestamp_millis() > last - RECENT_WINDOW_MS);
-    match reason.deliveries {
-        _ if !reason.was_attempted => LikelyCause::Destination,
-        _ if is_healthy => LikelyCause::Message,
-        2.. => LikelyCause::Destination,
-        _ => LikelyCause::Unknown,
+    let is_healthy =
+        last_delivered.is_some_and(|at| at.timestamp_millis() > last - RECENT_WINDOW_MS);
+    if reason.was_attempted && is_healthy {
+        LikelyCause::Message
+    } else if !reason.was_attempted || reason.deliveries > 1 {
+        LikelyCause::Destination
+    } else {
+        LikelyCause::Unknown
     }
 }
 
@@ -144,11 +142,8 @@ impl FailureSummary {
 fn merge_groups(groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
     let mut merged: Vec<FailureSummary> = Vec::new();
     for group in groups {
-        match merged
-            .iter_mut()
-            .find(|existing| existing.matches(&group.reason))
-        {
-            Some(existing) => existing.merge(group),
+        match merged.iter_mut().find(|seen| seen.matches(&group.reason)) {
+            Some(seen) => seen.merge(group),
             None => merged.push(group),
         }
     }

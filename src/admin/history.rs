@@ -53,19 +53,14 @@ impl History {
         };
         let start = window_start(now_millis());
         lock(&self.minutes).retain(|at, _| *at >= start);
-        for at in (0..WINDOW_MINUTES)
-            .rev()
-            .map(|index| start + index * MINUTE_MS)
-        {
+        for index in (0..WINDOW_MINUTES).rev() {
+            let at = start + index * MINUTE_MS;
             if lock(&self.minutes).contains_key(&at) {
                 continue;
             }
             let (mut rows, mut delays) = (0, Vec::new());
-            for collection in collections {
-                let sample = collection
-                    .store
-                    .published_between(at, at + MINUTE_MS)
-                    .await?;
+            for outbox in collections {
+                let sample = outbox.store.published_between(at, at + MINUTE_MS).await?;
                 rows += estimate_rows(&sample, MINUTE_MS);
                 delays.extend(sample.rows.iter().filter_map(|(_, delay)| *delay));
             }

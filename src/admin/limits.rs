@@ -55,8 +55,7 @@ impl Limits {
 }
 
 pub(crate) fn parse_approval(text: &str) -> Result<String, String> {
-    let is_allowed = |c: char| c.is_ascii_graphic();
-    if (1..=MAX_APPROVAL_LEN).contains(&text.len()) && text.chars().all(is_allowed) {
+    if (1..=MAX_APPROVAL_LEN).contains(&text.len()) && text.chars().all(|c| c.is_ascii_graphic()) {
         Ok(text.to_owned())
     } else {
         Err(format!(

@@ -19,8 +19,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::route::RouteId,
-    model::settings::mask_uris,
+    model::{route::RouteId, settings::mask_uris},
     relay::completer,
     store::{
         DeadDelivery, Store,
@@ -152,7 +151,9 @@ impl<'a> Plan<'a> {
             }
         }
         // A removed sink can still have dead letters, so its name is checked only if none matched.
-        if let Some(sink) = filter.sink.as_ref().filter(|_| items.is_empty()) {
+        if items.is_empty()
+            && let Some(sink) = &filter.sink
+        {
             require_sink(sink, &registry, database)?;
         }
         Ok(Self {
@@ -251,10 +252,9 @@ impl<'a> Plan<'a> {
         if let Some(approval) = &limits.approval {
             let steps = self.items.iter().flat_map(|item| &item.steps);
             let sinks: BTreeSet<&str> = steps.map(|(route, _)| &*route.sink).collect();
+            let registry = Registry::new(self.database);
             for sink in sinks {
-                Registry::new(self.database)
-                    .approve(sink, "replay", approval)
-                    .await?;
+                registry.approve(sink, "replay", approval).await?;
             }
         }
         Ok(())
@@ -292,10 +292,8 @@ impl<'a> Plan<'a> {
         let membership = MembershipSnapshot::load(self.database).await?;
         let mut warnings = BTreeSet::new();
         for (collection, route) in routes {
-            let (sink, group) = (
-                &route.sink,
-                membership.group_for(collection).unwrap_or_default(),
-            );
+            let sink = &route.sink;
+            let group = membership.group_for(collection).unwrap_or_default();
             let registration = self.registry.registration(collection, route);
             if let Some(pause) = self.registry.paused.get(&**sink) {
                 let reason = &pause.reason;
@@ -318,11 +316,8 @@ impl<'a> Plan<'a> {
         idle_timeout: Duration,
         stop: &CancellationToken,
     ) -> Result<Outcomes> {
-        let mut pending: Vec<&PlanItem<'_>> = self
-            .items
-            .iter()
-            .filter(|item| !item.changed.is_empty())
-            .collect();
+        let changed = self.items.iter().filter(|item| !item.changed.is_empty());
+        let mut pending: Vec<_> = changed.collect();
         pending.sort_by_key(|item| item.store.collection());
         let (mut total, mut last_progress) = (Outcomes::default(), Instant::now());
         while !pending.is_empty() && !stop.is_cancelled() && last_progress.elapsed() < idle_timeout
@@ -378,13 +373,11 @@ fn plan_steps(
     let (row, state) = (&stored.row, filter.state());
     let selects =
         |candidate| [candidate, StateFilter::All, StateFilter::Unreadable].contains(&state);
-    let registered = registry
+    let routes: BTreeSet<&RouteId> = registry
         .sinks_for(&stored.collection)
-        .flat_map(|sink| &sink.routes);
-    let registered = registered
+        .flat_map(|sink| &sink.routes)
         .map(|registration| &registration.route)
-        .filter(|route| route.kind() == stored.kind);
-    let routes: BTreeSet<&RouteId> = registered
+        .filter(|route| route.kind() == stored.kind)
         .chain(row.unfinished().map(|(_, route, _)| route))
         .collect();
     let step = |route: &RouteId| match row.state(route) {
@@ -394,22 +387,19 @@ fn plan_steps(
             let is_orphaned = operation == Operation::Replay
                 && registry.registration(&stored.collection, route).is_none()
                 && registry.sinks_named(&route.sink).next().is_some();
-            is_selected.then(|| {
-                if is_orphaned {
-                    Step::Skip(SkipReason::Orphaned)
-                } else {
-                    Step::Dead(dead.clone())
-                }
-            })
+            let step = if is_orphaned {
+                Step::Skip(SkipReason::Orphaned)
+            } else {
+                Step::Dead(dead.clone())
+            };
+            is_selected.then_some(step)
         }
         RouteState::Outstanding(entry) => {
             let has_failed = entry.error.is_some();
             let is_selected =
                 selects(StateFilter::Outstanding) || state == StateFilter::Retrying && has_failed;
-            let is_backing_off = has_failed
-                && entry
-                    .next_attempt_at
-                    .is_some_and(|retry_at| retry_at > registry.now());
+            let is_backing_off =
+                has_failed && entry.next_attempt_at.is_some_and(|at| at > registry.now());
             let step = if is_backing_off {
                 Step::ClearBackoff
             } else {
@@ -429,17 +419,16 @@ fn plan_steps(
             (is_selected && filter.matches(route, None)).then_some(Step::Resend)
         }
     };
-    let problem = stored
-        .problem
-        .as_ref()
-        .filter(|_| operation == Operation::Replay);
-    let unreadable = || problem.map(|problem| Step::Skip(SkipReason::Unreadable(problem.clone())));
-    let steps = routes
-        .into_iter()
-        .filter_map(|route| Some((route.clone(), step(route)?)));
-    steps
-        .map(|(route, step)| (route, unreadable().unwrap_or(step)))
-        .collect()
+    let plan_route = |route: &RouteId| {
+        let mut step = step(route)?;
+        if operation == Operation::Replay
+            && let Some(problem) = &stored.problem
+        {
+            step = Step::Skip(SkipReason::Unreadable(problem.clone()));
+        }
+        Some((route.clone(), step))
+    };
+    routes.into_iter().filter_map(plan_route).collect()
 }
 
 /// Waits until the replayed deliveries of `item` are delivered, or `stop` is cancelled.
@@ -449,11 +438,9 @@ async fn await_canary(
     stop: &CancellationToken,
 ) -> Result<(), AdminError> {
     let started = Instant::now();
+    let ids = std::slice::from_ref(&item.stored_id);
     while !stop.is_cancelled() {
-        let rows = item
-            .store
-            .summaries(std::slice::from_ref(&item.stored_id))
-            .await?;
+        let rows = item.store.summaries(ids).await?;
         let outcomes = Outcomes::default().add(item, rows.first());
         let problem = match outcomes.last_error {
             Some(error) => format!("was dead-lettered again: {error}"),

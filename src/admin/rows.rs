@@ -23,7 +23,7 @@ use crate::{
     },
     routing::message::Message,
     store::{
-        Attempt,
+        Attempt, DeadDelivery, PendingDelivery,
         inspect::{
             Filter, MergedStream, RouteState, RowMatch, RowSummary, SCAN_WINDOW, id_candidates,
         },
@@ -45,11 +45,8 @@ pub(crate) async fn search<'a: 'f, 'f>(
                 .sinks_for(collection.name())
                 .any(|sink| sink.sink == *name && !sink.is_removed())
         });
-        for stream in collection
-            .store
-            .query(&collection.component.id(), filter, feeds_sink)
-            .await?
-        {
+        let (store, component) = (&collection.store, collection.component.id());
+        for stream in store.query(&component, filter, feeds_sink).await? {
             streams.push(stream.map_ok(move |row| (collection, row)).boxed());
         }
     }
@@ -154,28 +151,19 @@ impl Delivery {
         }
     }
 
-    fn from_pending(pending: &crate::store::PendingDelivery) -> Self {
-        let error = pending.error.as_deref();
+    fn from_pending(pending: &PendingDelivery) -> Self {
+        let (state, error) = (DeliveryState::Outstanding, pending.error.as_deref());
         Self {
             next_attempt_at: pending.next_attempt_at.map(Date),
-            ..Self::new(
-                &pending.route,
-                DeliveryState::Outstanding,
-                pending.attempt,
-                error,
-            )
+            ..Self::new(&pending.route, state, pending.attempt, error)
         }
     }
 
-    fn from_dead(dead: &crate::store::DeadDelivery) -> Self {
+    fn from_dead(dead: &DeadDelivery) -> Self {
+        let error = Some(dead.error.as_str());
         Self {
             dead_at: Some(dead.at),
-            ..Self::new(
-                &dead.route,
-                DeliveryState::Dead,
-                dead.attempt,
-                Some(&dead.error),
-            )
+            ..Self::new(&dead.route, DeliveryState::Dead, dead.attempt, error)
         }
     }
 
@@ -246,12 +234,12 @@ fn describe_row(
             let registration = registry.registration(name, &route);
             let mut delivery = delivery_status(&summary, &route, &rendered, registration);
             delivery.issue = find_issue(&delivery, &rendered, registry, name);
-            let registration =
-                registration.filter(|_| delivery.state == DeliveryState::Outstanding);
-            let orphan = registration.and_then(|registration| {
-                OrphanedLabel::detect(registration, name, &group, membership)
-            });
-            delivery.dead_in_seconds = orphan.map(|orphan| orphan.dead_in_seconds);
+            if delivery.state == DeliveryState::Outstanding
+                && let Some(registration) = registration
+            {
+                let orphan = OrphanedLabel::detect(registration, name, &group, membership);
+                delivery.dead_in_seconds = orphan.map(|orphan| orphan.dead_in_seconds);
+            }
             deliveries.push((delivery, rendered));
         }
     }
@@ -259,9 +247,7 @@ fn describe_row(
         component: collection.component.id(),
         namespace: collection.store.name(),
         collection: name.to_owned(),
-        written_at: decoded
-            .as_ref()
-            .and_then(|row| row.id.timestamp_millis().map(Date)),
+        written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         row: match Document::try_from(raw) {
             Ok(row) => Bson::Document(row).into_relaxed_extjson(),
             Err(error) => Value::String(format!("unreadable BSON: {error}")),
@@ -279,11 +265,7 @@ fn find_issue(
     collection: &str,
 ) -> Option<String> {
     let is_outstanding = delivery.state == DeliveryState::Outstanding;
-    let paused = registry
-        .paused
-        .get(&*delivery.route.sink)
-        .filter(|_| is_outstanding);
-    if let Some(pause) = paused {
+    if is_outstanding && let Some(pause) = registry.paused.get(&*delivery.route.sink) {
         return Some(format!("sink is paused: {}", pause.reason));
     }
     let exchange = match rendered {
@@ -304,26 +286,19 @@ fn candidate_routes(
     row: &RowSummary,
     registry: &RegistrySnapshot,
 ) -> Vec<RouteId> {
-    let registered = registry
+    let registered: BTreeSet<&RouteId> = registry
         .sinks_for(collection.name())
-        .flat_map(|sink| &sink.routes);
-    let registered: BTreeSet<&RouteId> =
-        registered.map(|registration| &registration.route).collect();
+        .flat_map(|sink| &sink.routes)
+        .map(|registration| &registration.route)
+        .collect();
     let configured = collection.routes.list.iter().map(|route| &route.id);
     // The registry takes precedence over the local configuration.
     let configured = configured.filter(|route| registered.is_empty() || registered.contains(route));
     let configured: Vec<&RouteId> = configured.collect();
-    let pending = row
-        .outstanding
-        .iter()
-        .flatten()
-        .map(|pending| &pending.route);
-    let dead = row.dead.iter().map(|dead| &dead.route);
-    let others: BTreeSet<&RouteId> = registered.into_iter().chain(pending).chain(dead).collect();
-    let others = others
-        .into_iter()
-        .filter(|route| !configured.contains(route));
-    configured.iter().copied().chain(others).cloned().collect()
+    let mut others = registered;
+    others.extend(row.unfinished().map(|(_, route, _)| route));
+    others.retain(|route| !configured.contains(route));
+    configured.into_iter().chain(others).cloned().collect()
 }
 
 /// Renders `row` for a route. Falls back to the same label on another sink, since the resulting
@@ -430,22 +405,22 @@ pub(crate) fn amqp_exchange<'a>(delivery: &Delivery, message: &'a Message) -> Op
 
 /// Returns the message's properties under their AMQP names.
 pub(crate) fn amqp_properties(message: &Message) -> Value {
-    let (route, address) = (&message.message_type, message.address.as_deref());
+    let (message_type, address) = (&message.message_type, message.address.as_deref());
     let headers = message.amqp_headers().unwrap_or_default();
     let headers = Bson::Document(headers).into_relaxed_extjson();
     json!({
         "message_id": message.row_id,
-        "type": route.label,
-        "app_id": route.component,
-        "content_type": route.encoding.content_type(),
+        "type": message_type.label,
+        "app_id": message_type.component,
+        "content_type": message_type.encoding.content_type(),
         "timestamp": message.timestamp(),
         "delivery_mode": 2,
-        "exchange_type": route.exchange_type.name(),
+        "exchange_type": message_type.exchange_type.name(),
         "routing_key": address.map_or("", |address| &address.key),
         "priority": address.and_then(|address| address.priority),
         "expiration": address.and_then(|address| address.expiration.map(|ttl| ttl.as_millis())),
         "headers": headers,
-        "mandatory": route.mandatory,
+        "mandatory": message_type.mandatory,
     })
 }
 

@@ -30,7 +30,9 @@ use crate::{
         backlog::{BacklogStats, OldestRow, RowFilter},
         inspect::RouteState,
         members::snapshot::{Group, MembershipSnapshot},
-        registry::{self, HealthIssue, RENEW_INTERVAL, Registration, Registry, RegistrySnapshot},
+        registry::{
+            self, HealthIssue, RENEW_INTERVAL, Registration, Registry, RegistrySnapshot, SinkRecord,
+        },
     },
 };
 
@@ -98,12 +100,14 @@ pub(crate) async fn sink_statuses(
     membership: &MembershipSnapshot,
     snapshot: &RegistrySnapshot,
 ) -> Result<Vec<SinkStatus>> {
-    let queries = collections.iter();
-    let queries: Vec<_> = queries
+    let queries: Vec<_> = collections
+        .iter()
         .map(|outbox| outbox_sinks(outbox, membership, snapshot))
         .collect();
-    let results = stream::iter(queries).buffered(CONCURRENCY);
-    results.try_concat().await
+    stream::iter(queries)
+        .buffered(CONCURRENCY)
+        .try_concat()
+        .await
 }
 
 async fn outbox_sinks(
@@ -112,8 +116,7 @@ async fn outbox_sinks(
     snapshot: &RegistrySnapshot,
 ) -> Result<Vec<SinkStatus>> {
     let registered = snapshot.sinks_for(collection.name());
-    let registered = registered.filter(|sink| !sink.is_removed());
-    let registered: Vec<&registry::SinkRecord> = registered.collect();
+    let registered: Vec<_> = registered.filter(|sink| !sink.is_removed()).collect();
     let mut sinks = Vec::new();
     if registered.is_empty() {
         return Ok(sinks);
@@ -127,19 +130,14 @@ async fn outbox_sinks(
             store.count_dead(&sink.sink, MAX_COUNT)
         )?;
         outstanding.merge(unattempted.clone());
-        sinks.push(SinkStatus::new(
-            sink,
-            membership,
-            snapshot,
-            outstanding,
-            dead,
-        ));
+        let status = SinkStatus::new(sink, membership, snapshot, outstanding, dead);
+        sinks.push(status);
     }
     Ok(sinks)
 }
 
 /// Counts the rows outstanding for `sink`, including new rows unless the sink was removed.
-async fn sink_backlog(store: &Store, sink: &registry::SinkRecord) -> Result<BacklogStats> {
+async fn sink_backlog(store: &Store, sink: &SinkRecord) -> Result<BacklogStats> {
     let mut outstanding = store
         .backlog_stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT)
         .await?;
@@ -151,7 +149,7 @@ async fn sink_backlog(store: &Store, sink: &registry::SinkRecord) -> Result<Back
 
 impl SinkStatus {
     fn new(
-        sink: &registry::SinkRecord,
+        sink: &SinkRecord,
         membership: &MembershipSnapshot,
         snapshot: &RegistrySnapshot,
         outstanding: BacklogStats,
@@ -168,11 +166,7 @@ impl SinkStatus {
             let mut routes = routes.iter();
             routes.any(|registration| member.serves(&registration.route))
         });
-        let last_seen = sink
-            .routes
-            .iter()
-            .map(|registration| registration.age)
-            .min();
+        let last_seen = routes.iter().map(|registration| registration.age).min();
         Self {
             sink: sink.sink.clone(),
             collection: sink.collection.clone(),
@@ -207,10 +201,7 @@ impl SinkStatus {
     }
 
     pub(crate) fn orphaned_labels(&self) -> Vec<&str> {
-        self.orphaned
-            .iter()
-            .map(|orphan| orphan.label.as_str())
-            .collect()
+        self.orphaned.iter().map(|orphan| &*orphan.label).collect()
     }
 
     /// Returns the known reasons why deliveries are delayed, each with its start time if recorded.
@@ -222,12 +213,10 @@ impl SinkStatus {
         let orphaned = self.orphaned.iter().map(|orphan| {
             let remaining = format_secs(orphan.dead_in_seconds);
             let label = &orphan.label;
-            (
-                format!(
-                    "no instance serves label {label}; its deliveries will be dead-lettered in {remaining}"
-                ),
-                None,
-            )
+            let reason = format!(
+                "no instance serves label {label}; its deliveries will be dead-lettered in {remaining}"
+            );
+            (reason, None)
         });
         let failed = self.error.iter().map(|error| (error.clone(), None));
         paused.chain(issues).chain(failed).chain(orphaned)
@@ -307,15 +296,12 @@ pub(crate) async fn pause(
     let requested = Pause::new(None, reason.take(MAX_REASON_LEN).collect(), None);
     registry.pause(name, &requested).await?;
     // Read it back, because a concurrent pause may have won.
-    match registry.load().await?.paused.remove(name) {
-        Some(pause) => {
-            let is_new = pause.circuit == requested.circuit;
-            Ok((pause, is_new))
-        }
-        None => Err(AdminError::Failed(format!(
-            "{name}: paused, but immediately resumed by another process"
-        ))),
-    }
+    let Some(pause) = registry.load().await?.paused.remove(name) else {
+        let message = format!("{name}: paused, but immediately resumed by another process");
+        return Err(AdminError::Failed(message));
+    };
+    let is_new = pause.circuit == requested.circuit;
+    Ok((pause, is_new))
 }
 
 /// Resumes a sink that was paused with the id `circuit`. Returns `false` if it was not paused.
@@ -382,7 +368,7 @@ pub(crate) async fn resume(
 
 struct Resumption<'a> {
     registry: Registry,
-    sinks: Vec<(Store, registry::SinkRecord)>,
+    sinks: Vec<(Store, SinkRecord)>,
     pause: Pause,
     name: &'a str,
     stop: &'a CancellationToken,
@@ -398,19 +384,18 @@ impl Resumption<'_> {
                 .first_by_lane(RowFilter::OutstandingFor(&sink.sink))
                 .await?;
             rows.extend(store.first_by_lane(RowFilter::New).await?);
-            let collection = collections
+            let outbox = collections
                 .iter()
                 .find(|outbox| outbox.name() == sink.collection);
             let mut canaries = Vec::new();
             for raw in store.find_by_ids(&rows).await? {
-                let has_message = match (collection, store.decode(&raw)) {
-                    (Some(collection), Ok((row, _))) => {
+                let has_message = match (outbox, store.decode(&raw)) {
+                    (Some(outbox), Ok((row, _))) => {
                         let row = Arc::new(row);
-                        let render_route = |registration: &Registration| {
-                            render(collection, &row, &registration.route)
-                        };
-                        let mut rendered = sink.routes.iter().map(render_route);
-                        rendered.any(|rendered| !matches!(rendered, Rendered::Filtered))
+                        sink.routes
+                            .iter()
+                            .map(|registration| render(outbox, &row, &registration.route))
+                            .any(|rendered| !matches!(rendered, Rendered::Filtered))
                     }
                     // The routes are not configured locally, so assume that a message is rendered.
                     (None, Ok(_)) => true,
@@ -432,10 +417,7 @@ impl Resumption<'_> {
         let mut has_dead = false;
         for ((store, sink), rows) in self.sinks.iter().zip(canaries) {
             for row in store.summaries(rows).await? {
-                let mut states = sink
-                    .routes
-                    .iter()
-                    .map(|registration| row.state(&registration.route));
+                let mut states = sink.routes.iter().map(|entry| row.state(&entry.route));
                 // Nothing is sent during a pause, so a newer dead letter dates from this resume.
                 let is_dead =
                     |state| matches!(state, RouteState::Dead(dead) if dead.at > self.pause.since);
@@ -459,9 +441,8 @@ impl Resumption<'_> {
     async fn check_limits(&self, limits: &Limits, backlog: &BacklogStats) -> Result<()> {
         limits.check_approval(backlog.rows, "toa-outbox status")?;
         let truncated = is_truncated(backlog.rows);
-        if let Some(max) = limits
-            .max_rows
-            .filter(|&max| backlog.rows > max || truncated)
+        if let Some(max) = limits.max_rows
+            && (backlog.rows > max || truncated)
         {
             let expected = format!(
                 "the sink stays paused because at least {} rows are outstanding",
@@ -665,7 +646,7 @@ impl RemoveArgs {
     }
 
     /// Returns the routes of `sink` that these arguments select.
-    fn routes(&self, sink: &registry::SinkRecord) -> Vec<RouteId> {
+    fn routes(&self, sink: &SinkRecord) -> Vec<RouteId> {
         let label = self.label.as_deref();
         let is_selected = |route: &&RouteId| {
             self.includes(&sink.collection) && label.is_none_or(|label| *route.label == *label)

@@ -40,17 +40,13 @@ impl RowTail {
         watch_all: bool,
         with_state: bool,
     ) -> Result<Self> {
-        let (database, outbox_iter) = (&outboxes.database, outboxes.collections.iter());
-        let components: Vec<_> = outbox_iter.map(|outbox| outbox.component.clone()).collect();
+        let (database, handles) = (&outboxes.database, outboxes.collections.iter());
+        let components: Vec<_> = handles.map(|outbox| outbox.component.clone()).collect();
         let collections = if watch_all {
             Collections::All
         } else {
-            Collections::Only(
-                components
-                    .iter()
-                    .map(Component::outbox_collection)
-                    .collect(),
-            )
+            let names = components.iter().map(Component::outbox_collection);
+            Collections::Only(names.collect())
         };
         Ok(Self {
             stream: InsertStream::open_all(database, &collections, with_state).await?,

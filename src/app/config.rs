@@ -11,8 +11,8 @@ pub(crate) mod sinks;
 
 use serde::{Deserialize, Deserializer, de::IntoDeserializer};
 
-use crate::admin::Topology;
 use crate::{
+    admin::Topology,
     error::Result,
     model::settings::{Settings, env, layer::Layer},
     routing::component::Component,

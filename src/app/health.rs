@@ -53,16 +53,18 @@ toa-outbox
 /metrics  Prometheus metrics
 ";
 
+type BrokerState = (
+    watch::Receiver<ConnectionState>,
+    watch::Receiver<ExchangeIssues>,
+);
+
 /// A shared handle to the health state of this process.
 #[derive(Clone)]
 pub(crate) struct Health(Arc<HealthState>);
 
 struct HealthState {
     /// `None` if no broker is configured.
-    broker: Option<(
-        watch::Receiver<ConnectionState>,
-        watch::Receiver<ExchangeIssues>,
-    )>,
+    broker: Option<BrokerState>,
     /// The last ping result. An error holds the start of the outage and the latest cause.
     mongodb: Mutex<Result<(), (Instant, String)>>,
     /// Readiness checks that the sidecar reports through the `set_*` methods.
@@ -72,12 +74,7 @@ struct HealthState {
 
 impl Health {
     /// Starts live, but not ready until MongoDB responds and the broker, if any, is connected.
-    pub(crate) fn new(
-        broker: Option<(
-            watch::Receiver<ConnectionState>,
-            watch::Receiver<ExchangeIssues>,
-        )>,
-    ) -> Self {
+    pub(crate) fn new(broker: Option<BrokerState>) -> Self {
         Self(Arc::new(HealthState {
             broker,
             mongodb: Mutex::new(Err((Instant::now(), "not checked yet".into()))),
@@ -145,11 +142,10 @@ impl Health {
     fn liveness(&self) -> Check {
         match self.0.dead_task.get() {
             None => Check::new(Status::Ok, "tasks", "running"),
-            Some(name) => Check::new(
-                Status::Failed,
-                "tasks",
-                format!("{name} died; restart this process"),
-            ),
+            Some(name) => {
+                let message = format!("{name} died; restart this process");
+                Check::new(Status::Failed, "tasks", message)
+            }
         }
     }
 
@@ -179,20 +175,17 @@ impl Health {
     fn exchange_check(&self) -> Option<Check> {
         let (_, issues) = self.0.broker.as_ref()?;
         let issues = issues.borrow();
-        let message = issues.iter().map(|(exchange, issue)| {
+        let messages = issues.iter().map(|(exchange, issue)| {
             let drops = if issue.retains {
                 ""
             } else {
                 ", its messages are dropped"
             };
-            format!(
-                "{exchange} {}: {}{drops}",
-                format_elapsed(issue.since),
-                issue.reason
-            )
+            let elapsed = format_elapsed(issue.since);
+            format!("{exchange} {elapsed}: {}{drops}", issue.reason)
         });
-        let message: Vec<String> = message.collect();
-        (!message.is_empty()).then(|| Check::new(Status::Warning, "exchanges", message.join("; ")))
+        let message = messages.collect::<Vec<_>>().join("; ");
+        (!message.is_empty()).then(|| Check::new(Status::Warning, "exchanges", message))
     }
 
     fn mongodb_check(&self) -> Check {
@@ -294,31 +287,23 @@ async fn upkeep(metrics: &PrometheusHandle) {
 }
 
 fn routes(health: Health, metrics: PrometheusHandle) -> Router {
+    let scrape = async move || response(PROMETHEUS_TEXT, metrics.render());
     Router::new()
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
-        .route(
-            "/metrics",
-            get(async move || response(PROMETHEUS_TEXT, metrics.render())),
-        )
+        .route("/metrics", get(scrape))
         .fallback(async || (StatusCode::NOT_FOUND, response(TEXT, NOT_FOUND_BODY)))
         .with_state(health)
 }
 
 async fn livez(State(health): State<Health>, headers: HeaderMap) -> Response {
-    respond(
-        &[health.liveness()],
-        &headers,
-        StatusCode::INTERNAL_SERVER_ERROR,
-    )
+    let checks = [health.liveness()];
+    respond(&checks, &headers, StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 async fn readyz(State(health): State<Health>, headers: HeaderMap) -> Response {
-    respond(
-        &health.readiness(),
-        &headers,
-        StatusCode::SERVICE_UNAVAILABLE,
-    )
+    let checks = health.readiness();
+    respond(&checks, &headers, StatusCode::SERVICE_UNAVAILABLE)
 }
 
 /// Responds with one line per check, or with JSON if the client accepts it.
@@ -340,12 +325,8 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
         return (status, response(JSON, format!("{body}\n"))).into_response();
     }
     let line = |check: &Check| {
-        format!(
-            "{}: {}: {}\n",
-            check.name,
-            check.status.as_str(),
-            check.message
-        )
+        let status = check.status.as_str();
+        format!("{}: {status}: {}\n", check.name, check.message)
     };
     let lines: String = checks.iter().map(line).collect();
     (status, response(TEXT, lines)).into_response()

@@ -45,7 +45,6 @@ use crate::{
     },
     telemetry::{log::LogThrottle, metrics},
 };
-use preflight::check;
 
 /// The number of outboxes prepared concurrently.
 const CONCURRENCY: usize = 16;
@@ -91,15 +90,15 @@ impl Sidecar {
         let database = &connections.rows;
         let settings = &config.settings;
         settings.validate("settings")?;
-        let discover = config.components.is_empty();
-        check(database, settings).await?;
+        let is_discovering = config.components.is_empty();
+        preflight::check(database, settings).await?;
         let mut workers = Workers::default();
         if let Some(amqp) = &broker {
             workers.add_broker(amqp);
         }
         for sink in &config.sinks {
-            let transport = sink.target.open().await?;
-            workers.add_sink(&sink.name, transport, sink.options.clone(), settings);
+            let opened = sink.target.open().await?;
+            workers.add_sink(&sink.name, opened, sink.options.clone(), settings);
         }
         let membership = Membership::for_database(settings, &connections.membership);
         let registry = Registry::new(database);
@@ -119,7 +118,7 @@ impl Sidecar {
             config,
         };
         sidecar.relay.start_registry();
-        if discover {
+        if is_discovering {
             sidecar.attach_discovered(started_at).await?
         } else {
             sidecar.attach_declared().await?
@@ -129,7 +128,7 @@ impl Sidecar {
         } else {
             sidecar
                 .relay
-                .start_listener(database, &sidecar.new_outbox, discover)
+                .start_listener(database, &sidecar.new_outbox, is_discovering)
         }
         if has_metrics {
             sidecar.relay.start_gauges(true);
@@ -147,11 +146,8 @@ impl Sidecar {
             sleep(MIN_DISCOVERY_INTERVAL).await;
             // With no outbox attached, there is no change stream to announce the first one.
             if !self.relay.dispatchers.list().is_empty() {
-                let remaining = self
-                    .config
-                    .settings
-                    .interval
-                    .saturating_sub(MIN_DISCOVERY_INTERVAL);
+                let interval = self.config.settings.interval;
+                let remaining = interval.saturating_sub(MIN_DISCOVERY_INTERVAL);
                 let _ = timeout(remaining, self.new_outbox.notified()).await;
             }
             let is_attached = |name: &str| lock(&self.attached).contains(name);
@@ -261,10 +257,8 @@ impl Sidecar {
         }
         self.attach(prepared).await;
         // Best effort: the user may lack the privilege to inspect other collections.
-        for name in undeclared_outboxes(&self.database, declared)
-            .await
-            .unwrap_or_default()
-        {
+        let undeclared = undeclared_outboxes(&self.database, declared).await;
+        for name in undeclared.unwrap_or_default() {
             tracing::warn!("skipping collection {name}: {}", SkipReason::Undeclared);
         }
         Ok(())
@@ -282,12 +276,8 @@ impl Sidecar {
             let result = self.prepare(&component, snapshot).await;
             (component.outbox_collection(), result)
         };
-        let results: Vec<_> = stream::iter(components)
-            .map(prepare)
-            .buffered(CONCURRENCY)
-            .collect()
-            .await;
-        for (name, result) in results {
+        let results = stream::iter(components).map(prepare).buffered(CONCURRENCY);
+        for (name, result) in results.collect::<Vec<_>>().await {
             match result {
                 Ok(entry) => {
                     lock(&self.attached).insert(name);

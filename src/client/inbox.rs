@@ -208,7 +208,8 @@ impl Inbox {
         E: From<Error> + AsStdError<M>,
     {
         let key = dedup_key(consumer, message)?;
-        let mut session = start_session(self.records.client(), &self.namespace()).await?;
+        let namespace = self.namespace();
+        let mut session = start_session(self.records.client(), &namespace).await?;
         let inbox = self.clone();
         // `async move` keeps the future spawnable; see `Outbox::transaction`.
         let mut body = async move |session: &mut Session| {
@@ -218,13 +219,7 @@ impl Inbox {
                 Ok(None)
             }
         };
-        run_transaction(
-            &self.namespace(),
-            TRANSACTION_TIMEOUT,
-            &mut session,
-            &mut body,
-        )
-        .await
+        run_transaction(&namespace, TRANSACTION_TIMEOUT, &mut session, &mut body).await
     }
 
     /// Records the message in the session's transaction. Returns `false` for a duplicate.

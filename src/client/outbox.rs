@@ -66,7 +66,6 @@ struct Inner {
     entities_created: OnceCell<()>,
     store: Store,
     routes: Arc<Routes>,
-    is_transactional: bool,
     mode: Mode,
     /// `None` if the backlog is unlimited.
     limiter: Option<BacklogLimiter>,
@@ -233,12 +232,9 @@ impl Outbox {
         if inner.routes.list.is_empty() {
             return Err(invalid("this outbox routes no events to any sink"));
         }
-        let relay = match &inner.mode {
-            Mode::Relayed(relay, _) => relay,
-            Mode::Inline { .. } => {
-                let reason = "has no change streams, which subscriptions need";
-                return Err(Error::standalone(&inner.database, reason));
-            }
+        let Mode::Relayed(relay, _) = &inner.mode else {
+            let reason = "has no change streams, which subscriptions need";
+            return Err(Error::standalone(&inner.database, reason));
         };
         inner.subscriptions.subscribe(inner, pattern, relay).await
     }
@@ -332,15 +328,13 @@ impl Outbox {
     fn build_row(&self, event: EventData, id: RowId, not_before: Option<i64>) -> Row {
         let settings = &self.inner.settings;
         let gap = millis(settings.gap());
-        let (lane, gap) = match &self.inner.mode {
+        let (lane, delay) = match &self.inner.mode {
             Mode::Relayed(relay, collection) => {
                 let dispatcher = &collection.dispatcher;
                 let publish_now =
                     !settings.defer && dispatcher.can_deliver(&event) && !relay.is_stopping();
-                (
-                    dispatcher.lanes.pick_lane(),
-                    if publish_now { gap } else { 0 },
-                )
+                let delay = if publish_now { gap } else { 0 };
+                (dispatcher.lanes.pick_lane(), delay)
             }
             // Inline rows are never stored, so these values are unused.
             Mode::Inline { .. } => (0, gap),
@@ -348,7 +342,7 @@ impl Outbox {
         Row {
             id,
             lane,
-            pending: not_before.unwrap_or_else(|| now_millis().saturating_add(gap)),
+            pending: not_before.unwrap_or_else(|| now_millis().saturating_add(delay)),
             event,
         }
     }

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use super::document::{Epoch, Route};
-use super::request::Request;
-use crate::model::clock::BootInstant;
-use crate::model::lane::Slot;
+use super::{
+    document::{Epoch, Route},
+    request::Request,
+};
+use crate::model::{clock::BootInstant, lane::Slot};
 
 /// The lanes that the host owns, or why it owns none. An assignment expires without notice, so the
 /// host must check `until` before every send.

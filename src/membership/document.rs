@@ -1,9 +1,11 @@
 //! The group document and the slot assignment derived from it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
-use std::sync::Arc;
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::Arc,
+    time::Duration,
+};
 
 use crate::model::lane::{LANES, Slot};
 

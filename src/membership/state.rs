@@ -1,11 +1,12 @@
 //! A member's view of its group, and the requests that follow from it.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use super::document::{Epoch, GroupState, Member, Routes, UniqueId};
-use super::request::Request;
-use super::timing::Timing;
+use super::{
+    document::{Epoch, GroupState, Member, Routes, UniqueId},
+    request::Request,
+    timing::Timing,
+};
 use crate::model::clock::BootInstant;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

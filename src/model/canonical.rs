@@ -7,8 +7,6 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN};
 
 use crate::model::row::EventData;
 
-pub(crate) type Digest = [u8; SHA256_OUTPUT_LEN];
-
 /// Encodes an event with its headers. Fails on invalid BSON, such as a key with a null character.
 pub(crate) fn encode_event(event: &EventData) -> Result<Vec<u8>, bson::error::Error> {
     let mut fields = event.clone().into_document();
@@ -28,8 +26,8 @@ pub(crate) fn encode_value(value: &Bson) -> Result<Vec<u8>, bson::error::Error> 
     encode_document(&doc! { "value": value })
 }
 
-pub(crate) fn digest(bytes: &[u8]) -> Digest {
-    let mut digest = Digest::default();
+pub(crate) fn digest(bytes: &[u8]) -> [u8; SHA256_OUTPUT_LEN] {
+    let mut digest = [0; SHA256_OUTPUT_LEN];
     digest.copy_from_slice(ring::digest::digest(&SHA256, bytes).as_ref());
     digest
 }

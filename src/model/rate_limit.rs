@@ -77,12 +77,8 @@ impl RateLimit {
         canary: u64,
     ) -> Result<Self> {
         let invalid = |name: &str, value: u64, expected: &str| {
-            Err(Error::setting(
-                name,
-                "rate_limit",
-                value.to_string(),
-                expected,
-            ))
+            let value = value.to_string();
+            Err(Error::setting(name, "rate_limit", value, expected))
         };
         for (name, value) in [
             ("batch_bytes", batch_bytes),

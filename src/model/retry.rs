@@ -73,9 +73,7 @@ impl RetryPolicy {
     pub fn schedule(delays: impl IntoIterator<Item = Duration>) -> Self {
         let delays: Vec<Duration> = delays.into_iter().collect();
         Self {
-            max_attempts: u32::try_from(delays.len())
-                .unwrap_or(u32::MAX)
-                .saturating_add(1),
+            max_attempts: u32::try_from(delays.len() + 1).unwrap_or(u32::MAX),
             strategy: Strategy::Schedule(delays),
             retention: None,
         }

@@ -319,13 +319,13 @@ mod tests {
             ("TOA_ATOMICITY_INTERVAL", "2m"),
         ] {
             let text = error(name, value);
-            assert!(text.contains(&format!("{name} (environment)")), "{text}");
+            assert!(text.contains(&format!("`{name}` (environment)")), "{text}");
             assert!(text.contains("expected"), "{text}");
         }
     }
 
     #[test]
-    fn check_rejects_out_of_range_values_set_in_code() {
+    fn validate_rejects_out_of_range_values_set_in_code() {
         let rejects = |change: fn(&mut Settings)| {
             let mut settings = Settings::default();
             change(&mut settings);

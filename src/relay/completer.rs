@@ -256,10 +256,12 @@ impl Completer {
         loop {
             let is_drained = drained.is_cancelled() && receiver.is_empty();
             let is_flushing = is_drained || *self.flush_rx.borrow_and_update();
-            let (partial_linger, batch_linger) = match is_flushing {
-                true => (Duration::ZERO, Duration::ZERO),
-                false if batch.is_awaited => (PARTIAL_LINGER, AWAITED_LINGER),
-                false => (PARTIAL_LINGER, self.linger),
+            let (partial_linger, batch_linger) = if is_flushing {
+                (Duration::ZERO, Duration::ZERO)
+            } else if batch.is_awaited {
+                (PARTIAL_LINGER, AWAITED_LINGER)
+            } else {
+                (PARTIAL_LINGER, self.linger)
             };
             if let Some(completions) = batch.take_due(partial_linger, batch_linger) {
                 let mut write = pin!(self.write(completions));
@@ -352,10 +354,8 @@ impl Completer {
             // The rows now list their unattempted routes, so the per-sink pumps can find them.
             self.timer.wake();
         }
-        for ack in completions
-            .into_iter()
-            .filter_map(|completion| completion.ack)
-        {
+        let completions = completions.into_iter();
+        for ack in completions.filter_map(|completion| completion.ack) {
             // The stream may have stopped in the meantime.
             let _ = ack.send(());
         }
@@ -391,10 +391,10 @@ impl Completer {
         }
         self.errors.set(&task, None);
         for (_, update) in &outcome.failures {
-            if let DeliveryUpdate::Failed { delay: after, .. }
-            | DeliveryUpdate::Postponed { delay: after, .. } = update
+            if let DeliveryUpdate::Failed { delay, .. } | DeliveryUpdate::Postponed { delay, .. } =
+                update
             {
-                self.timer.wake_after(*after);
+                self.timer.wake_after(*delay);
             }
         }
         refused
@@ -407,10 +407,7 @@ impl Completer {
         if outcome.by_writer {
             registrations = registrations.for_writer(|route| self.routes.index_of(route).is_some());
         }
-        let mut registered = registrations
-            .routes
-            .iter()
-            .map(|registered| &registered.route);
+        let mut registered = registrations.routes.iter().map(|entry| &entry.route);
         if outcome.failures.is_empty() && registered.all(|route| self.is_done(outcome, route)) {
             let published = self
                 .store
@@ -547,18 +544,15 @@ pub(crate) async fn expire_route(
     registrations: &RegisteredRoutes,
     registry: &Registry,
 ) -> Result<bool> {
-    let mut registered = registrations.routes.iter();
-    let is_registered = registered.any(|registered| registered.route == *route);
+    let registered = || registrations.routes.iter().map(|entry| &entry.route);
+    let is_known = |route: &RouteId| registered().any(|known| known == route);
+    let is_registered = is_known(route);
     let is_skippable = |raw: &RawDocument| {
         let Ok((row, remaining)) = store.decode(raw) else {
             return false;
         };
         let has_other = |name: &str| {
-            let mut others = registrations
-                .routes
-                .iter()
-                .map(|registered| &registered.route);
-            others.any(|other| {
+            registered().any(|other| {
                 let is_other = other != route && other.sink == route.sink;
                 is_other && matches_name(other, name) && remaining.contains(other)
             })
@@ -574,12 +568,6 @@ pub(crate) async fn expire_route(
         .await?;
     // A route registered since `registrations` was read may need these rows, so start over.
     let current = registry.routes(store.collection()).await?;
-    let is_known = |route: &RouteId| {
-        registrations
-            .routes
-            .iter()
-            .any(|entry| entry.route == *route)
-    };
     if !current.iter().all(is_known) {
         return Ok(true);
     }

@@ -158,10 +158,9 @@ impl Dispatcher {
                     continue;
                 }
                 let worker = &sink.worker;
-                let permit = worker
-                    .is_available(is_new)
-                    .then(|| worker.limit.try_acquire(is_new));
-                if let Some(permit) = permit.flatten() {
+                if worker.is_available(is_new)
+                    && let Some(permit) = worker.limit.try_acquire(is_new)
+                {
                     claimed = claimed.union(routes);
                     permits.push((sink, routes, permit));
                 }
@@ -243,9 +242,9 @@ impl Dispatcher {
     }
 
     pub(super) fn report_malformed(&self, malformed: &Malformed) {
-        self.sinks
-            .iter()
-            .for_each(|sink| sink.metrics.malformed.increment(1));
+        for sink in &self.sinks {
+            sink.metrics.malformed.increment(1);
+        }
         let mut log_throttle = lock(&self.log_throttle);
         if malformed.is_toa_managed {
             // Toa writes every row this way, so throttle the log per outbox and not per row.

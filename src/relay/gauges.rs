@@ -101,11 +101,8 @@ impl Gauges {
             let result = count_backlog(&dispatcher, &snapshot).await;
             (dispatcher, result)
         });
-        let mut counts = pin!(
-            counts
-                .buffer_unordered(CONCURRENCY)
-                .take_until(sleep(COUNT_TIMEOUT))
-        );
+        let counts = counts.buffer_unordered(CONCURRENCY);
+        let mut counts = pin!(counts.take_until(sleep(COUNT_TIMEOUT)));
         while let Some((dispatcher, result)) = counts.next().await {
             match result {
                 Ok((total, sinks)) => self.record(&dispatcher, &total, sinks, &snapshot),
@@ -113,11 +110,8 @@ impl Gauges {
             }
         }
         let mut is_complete = true;
-        for gauges in self
-            .outboxes
-            .values()
-            .filter(|gauges| gauges.updated_at < started)
-        {
+        let outboxes = self.outboxes.values();
+        for gauges in outboxes.filter(|gauges| gauges.updated_at < started) {
             is_complete = false;
             // Assume that the oldest row is still there, or that new rows have arrived.
             let elapsed = gauges.updated_at.elapsed();
@@ -160,12 +154,8 @@ impl Gauges {
             }
             is_registered
         });
-        for SinkBacklog {
-            sink,
-            outstanding,
-            dead,
-        } in sinks
-        {
+        for backlog in sinks {
+            let (sink, outstanding) = (backlog.sink, backlog.outstanding);
             let name = &sink.sink;
             let metrics = || SinkBacklogMetrics::new(dispatcher.routes.component(), name);
             let (metrics, age) = gauges
@@ -176,7 +166,7 @@ impl Gauges {
             metrics.outstanding.set(outstanding.rows as f64);
             metrics.oldest.set(*age);
             metrics.retrying.set(outstanding.failed as f64);
-            metrics.dead.set(dead as f64);
+            metrics.dead.set(backlog.dead as f64);
             metrics
                 .paused
                 .set(u8::from(snapshot.paused.contains_key(name)));
@@ -211,13 +201,11 @@ async fn count_backlog<'a>(
     let mut sinks = Vec::new();
     for sink in snapshot.sinks_for(store.collection()) {
         let name = &sink.sink;
-        let mut outstanding = match partial.rows {
-            0 => BacklogStats::default(),
-            _ => {
-                store
-                    .backlog_stats(RowFilter::OutstandingFor(name), MAX_SINK_ROWS)
-                    .await?
-            }
+        let mut outstanding = if partial.rows == 0 {
+            BacklogStats::default()
+        } else {
+            let filter = RowFilter::OutstandingFor(name);
+            store.backlog_stats(filter, MAX_SINK_ROWS).await?
         };
         // A row without `deliveries` is outstanding for every registered sink.
         if !sink.is_removed() {

@@ -310,9 +310,9 @@ impl InFlight {
     pub(crate) fn close_listener(&self) {
         let mut state = lock(&self.state);
         let written = state.listener.take().unwrap_or_default().written;
-        written
-            .iter()
-            .for_each(|(written_at, id)| state.remove(*written_at, id));
+        for (written_at, id) in written {
+            state.remove(written_at, &id);
+        }
     }
 
     /// Places a fence after the rows written so far. Returns `true` if the listener must pass it.
@@ -339,9 +339,9 @@ impl InFlight {
         }
         let fenced = std::mem::take(&mut listener.fenced);
         let expired: Vec<_> = listener.written.drain(..fenced).collect();
-        expired
-            .iter()
-            .for_each(|(written_at, id)| state.remove(*written_at, id));
+        for (written_at, id) in expired {
+            state.remove(written_at, &id);
+        }
     }
 
     pub(crate) fn leased_routes(&self) -> RouteSet {
@@ -407,11 +407,11 @@ impl InFlightEntry {
 impl Counts {
     /// Applies `update` to every counter that includes `entry`.
     fn update(&mut self, entry: &InFlightEntry, update: impl Fn(&mut usize)) {
-        let is_sent = !entry.sending.is_empty();
+        let is_sending = !entry.sending.is_empty();
         let is_unwritten = !entry.unwritten.is_empty();
         let counters = [
-            (is_sent, &mut self.sending),
-            (entry.leased && is_sent, &mut self.sending_leased),
+            (is_sending, &mut self.sending),
+            (entry.leased && is_sending, &mut self.sending_leased),
             (is_unwritten, &mut self.unwritten),
             (entry.leased && is_unwritten, &mut self.unwritten_leased),
             (entry.is_polled && is_unwritten, &mut self.unwritten_polled),
@@ -466,16 +466,13 @@ impl State {
                 _ => self.remove(written_at, &id),
             }
         }
-        if let Some(listener) = self
-            .listener
-            .as_mut()
-            .filter(|listener| listener.written.len() > capacity)
+        if let Some(listener) = &mut self.listener
+            && listener.written.len() > capacity
         {
             (listener.lag, listener.fenced) = (Lag::Behind, 0);
-            let evicted = std::mem::take(&mut listener.written);
-            evicted
-                .iter()
-                .for_each(|(written_at, id)| self.remove(*written_at, id));
+            for (written_at, id) in std::mem::take(&mut listener.written) {
+                self.remove(written_at, &id);
+            }
         }
     }
 

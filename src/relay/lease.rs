@@ -241,9 +241,7 @@ impl Grant {
     /// Computes the owned lanes from one slot per route. For an ordered sink, the owner of
     /// [`ordered_lane`] gets all lanes.
     fn owned_lanes(&self, slots: &[Option<Slot>], deadline: LeaseDeadline) -> Lanes {
-        let Self {
-            subscriber, routes, ..
-        } = self;
+        let (subscriber, routes) = (&self.subscriber, self.routes);
         let owns = |route: usize, lane: u8| {
             let lane = if subscriber.ordered.contains(route) {
                 ordered_lane(&subscriber.collection, &subscriber.routes[route].sink)

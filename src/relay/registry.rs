@@ -26,7 +26,12 @@ use super::{
 use crate::{
     error::Result,
     model::{
-        clock::ticker, lock::lock, pause::Pause, route::RouteId, settings::Settings, sink::SinkKind,
+        clock::ticker,
+        lock::lock,
+        pause::Pause,
+        route::RouteId,
+        settings::Settings,
+        sink::{IssueScope, SinkKind},
     },
     routing::routes::Routes,
     sink::SinkDriver,
@@ -162,6 +167,8 @@ impl RegistryCache {
     }
 }
 
+type HealthIssues = Vec<(IssueScope, Arc<str>)>;
+
 pub(super) struct RegistryMaintainer {
     cache: Arc<RegistryCache>,
     dispatchers: Dispatchers,
@@ -171,7 +178,7 @@ pub(super) struct RegistryMaintainer {
     pruned_at: Instant,
     instance_id: String,
     /// The health issues last stored for each sink, and when.
-    reported: HashMap<Arc<str>, (Vec<(crate::model::sink::IssueScope, Arc<str>)>, Instant)>,
+    reported: HashMap<Arc<str>, (HealthIssues, Instant)>,
     expiry: ExpiryTracker,
 }
 
@@ -285,19 +292,15 @@ impl RegistryMaintainer {
             if is_current {
                 continue;
             }
-            if let Err(error) = self
-                .cache
-                .registry
-                .report_issues(sink, &self.instance_id, &issues)
-                .await
-            {
+            let (registry, instance) = (&self.cache.registry, &self.instance_id);
+            if let Err(error) = registry.report_issues(sink, instance, &issues).await {
                 tracing::debug!(%error, "cannot store sink health issues");
                 continue;
             }
             if issues.is_empty() {
-                drop(self.reported.remove(sink))
+                self.reported.remove(sink);
             } else {
-                drop(self.reported.insert(sink.clone(), (issues, Instant::now())))
+                self.reported.insert(sink.clone(), (issues, Instant::now()));
             }
         }
     }
@@ -398,7 +401,7 @@ impl RegistryMaintainer {
                 continue;
             };
             let retention = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
-            let cutoff = bson::DateTime::from_millis(self.cache.now().saturating_sub(retention));
+            let cutoff = DateTime::from_millis(self.cache.now().saturating_sub(retention));
             for dispatcher in self.dispatchers.list() {
                 if !dispatcher.routes.for_sink(&worker.name).is_empty() {
                     prune_dead(&dispatcher.store, &worker.name, cutoff).await?;

@@ -63,24 +63,16 @@ async fn deliver_to(
         }
         let (mut retries, mut delay) = (attempts.restrict(completion.unattempted()), RETRY_DELAY);
         for (route, update) in completion.outcome.failures {
-            let (increment, after, error) = match update {
+            let (increment, retry_after, error) = match update {
                 DeliveryUpdate::Delivered => continue,
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),
-                DeliveryUpdate::Postponed {
-                    delay: after,
-                    error,
-                    ..
-                } => (0, after, error),
-                DeliveryUpdate::Failed {
-                    delay: after,
-                    error,
-                    ..
-                } => (1, after, error),
+                DeliveryUpdate::Postponed { delay, error, .. } => (0, delay, error),
+                DeliveryUpdate::Failed { delay, error, .. } => (1, delay, error),
             };
             let mut attempt = attempts.get(route);
             attempt.attempts += increment;
             *last_error = error.to_string();
-            delay = delay.max(after);
+            delay = delay.max(retry_after);
             retries.add(route, attempt);
         }
         attempts = retries;

@@ -20,7 +20,6 @@ use super::{
     completer::{Completion, EventKey},
     in_flight::Attempts,
 };
-use crate::model::sink::IssueScope;
 use crate::{
     error::BoxError,
     model::{
@@ -28,6 +27,7 @@ use crate::{
         retry::{RetryDecision, RetryPolicy, SinkOptions},
         row::{EventData, Row, RowId, now_millis},
         settings::Settings,
+        sink::IssueScope,
     },
     relay::lease::Lease,
     routing::{
@@ -158,10 +158,8 @@ impl Worker {
     }
 
     pub(super) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
-        let scoped = self.transport.health_issues();
-        let scoped = scoped
-            .into_iter()
-            .map(|(scope, reason)| (scope, sanitize_error(&reason)));
+        let scoped = self.transport.health_issues().into_iter();
+        let scoped = scoped.map(|(scope, reason)| (scope, sanitize_error(&reason)));
         let sink_issue = lock(&self.issue).clone();
         let sink_issue = sink_issue.map(|reason| (IssueScope::Sink, reason));
         sink_issue.into_iter().chain(scoped).collect()
@@ -294,10 +292,10 @@ impl SinkHandle {
             SendResult::Delivered => drop(lock(&worker.issue).take()),
             SendResult::Throttled {
                 reason,
-                retry_after: backoff,
+                retry_after,
             } => {
                 // `Transport::health_issues` already reports the backoff of a single exchange.
-                if backoff.is_none() || worker.driver.is_some() {
+                if retry_after.is_none() || worker.driver.is_some() {
                     *lock(&worker.issue) = Some(sanitize_error(reason));
                 }
                 // Debug level, because the sink logs the cause itself.
@@ -377,10 +375,10 @@ fn to_update(result: SendResult, attempt: Attempt, policy: &RetryPolicy) -> Opti
         SendResult::Delivered => return Some(DeliveryUpdate::Delivered),
         SendResult::Throttled {
             reason,
-            retry_after: backoff,
+            retry_after,
         } => {
             let error = sanitize_error(&reason);
-            return backoff.map(|delay| DeliveryUpdate::Postponed {
+            return retry_after.map(|delay| DeliveryUpdate::Postponed {
                 attempt,
                 delay,
                 error,

@@ -38,11 +38,8 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
         ("type".into(), kind.into()),
     ];
     attrs.extend(subject(message)?.map(|subject| ("subject".into(), subject.into())));
-    attrs.extend(
-        message
-            .rfc3339_time()
-            .map(|time| ("time".into(), time.into())),
-    );
+    let time = message.rfc3339_time();
+    attrs.extend(time.map(|time| ("time".into(), time.into())));
     attrs.extend([
         ("toarow".into(), message.row_id().into()),
         ("toalabel".into(), message.label().into()),

@@ -347,45 +347,35 @@ impl Component {
 
     fn label_route(&self, sink: &Arc<str>, label: &Label) -> Route {
         let address = label.address.as_ref().or(self.address.as_ref());
-        Route::new(
-            sink,
-            Some(label.clone()),
-            address,
-            self.label_message_type(label),
-        )
+        let message_type = self.label_message_type(label);
+        Route::new(sink, Some(label.clone()), address, message_type)
     }
 
     /// Builds a route for named events. `label` [encodes its pattern](NAMED_PREFIX).
     fn named_route(&self, sink: &Arc<str>, label: &str) -> Route {
         let message_type = MessageType {
             label: label.to_owned(),
-            ..self.base_message_type(
-                &self.message_defaults.exchange,
-                self.message_defaults.exchange_type,
-            )
+            ..self.base_message_type(None)
         };
         Route::new(sink, None, self.address.as_ref(), message_type)
     }
 
     fn label_message_type(&self, label: &Label) -> MessageType {
-        let exchange = label
-            .exchange
-            .as_ref()
-            .unwrap_or(&self.message_defaults.exchange);
-        let exchange_type = label
-            .exchange_type
-            .unwrap_or(self.message_defaults.exchange_type);
-        self.base_message_type(exchange, exchange_type)
-            .with_label(label.name())
+        self.base_message_type(Some(label)).with_label(label.name())
     }
 
-    fn base_message_type(&self, exchange: &str, exchange_type: ExchangeType) -> MessageType {
+    /// Applies the overrides of `label`, if any, and expands all placeholders except `{label}`.
+    fn base_message_type(&self, label: Option<&Label>) -> MessageType {
+        let defaults = &self.message_defaults;
+        let exchange = label.and_then(|label| label.exchange.as_ref());
+        let exchange = exchange.unwrap_or(&defaults.exchange);
         let exchange = exchange.replace("{namespace}", &self.namespace);
+        let exchange_type = label.and_then(|label| label.exchange_type);
         MessageType {
             component: self.id(),
             exchange: exchange.replace("{name}", &self.name),
-            exchange_type,
-            ..self.message_defaults.clone()
+            exchange_type: exchange_type.unwrap_or(defaults.exchange_type),
+            ..defaults.clone()
         }
     }
 
@@ -394,16 +384,10 @@ impl Component {
         &self,
         declared: &mut BTreeMap<String, ExchangeType>,
     ) -> Option<String> {
-        let named_type = self.base_message_type(
-            &self.message_defaults.exchange,
-            self.message_defaults.exchange_type,
-        );
-        let named_type =
-            Some(named_type).filter(|named| !named.exchange.contains(LABEL_PLACEHOLDER));
-        let types = self
-            .labels
-            .iter()
-            .map(|label| self.label_message_type(label));
+        let named_type = Some(self.base_message_type(None))
+            .filter(|named| !named.exchange.contains(LABEL_PLACEHOLDER));
+        let labels = self.labels.iter();
+        let types = labels.map(|label| self.label_message_type(label));
         types.chain(named_type).find_map(|message| {
             let (exchange, kind) = (message.exchange, message.exchange_type);
             let existing = *declared.entry(exchange.clone()).or_insert(kind);

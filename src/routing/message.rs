@@ -109,10 +109,8 @@ impl Message {
         headers.extend(address_headers.map(|(name, value)| (name.clone(), value.clone())));
         if self.message_type.cloud_events {
             for (name, value) in attributes(self)? {
-                headers.insert(
-                    format!("{CLOUD_EVENTS_PREFIX}{name}"),
-                    Bson::try_from(value)?,
-                );
+                let name = format!("{CLOUD_EVENTS_PREFIX}{name}");
+                headers.insert(name, Bson::try_from(value)?);
             }
         }
         Ok(headers)

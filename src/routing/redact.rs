@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use bson::{Bson, Document};
+use bson::{Bson, Document, error::Result};
 use ring::hmac;
 
 use crate::model::{
@@ -92,16 +92,13 @@ impl Redact {
     /// Returns the path of the first invalid rule, and the reason.
     pub(crate) fn find_invalid(rules: &[Self]) -> Option<(&str, String)> {
         for (index, rule) in rules.iter().enumerate() {
-            let problem = rule.error().map(str::to_owned).or_else(|| {
-                let earlier = rules[..index]
-                    .iter()
-                    .find(|earlier| earlier.overlaps(rule))?;
-                Some(format!(
-                    "it overlaps with {:?}; remove one of the two rules",
-                    earlier.path
-                ))
-            });
-            if let Some(problem) = problem {
+            if let Some(problem) = rule.error() {
+                return Some((&rule.path, problem.to_owned()));
+            }
+            if let Some(Self { path, .. }) =
+                rules[..index].iter().find(|other| other.overlaps(rule))
+            {
+                let problem = format!("it overlaps with {path:?}; remove one of the two rules");
                 return Some((&rule.path, problem));
             }
         }
@@ -134,12 +131,9 @@ impl Redact {
 
     /// Returns `true` if a path of one rule equals or contains a path of the other.
     fn overlaps(&self, other: &Self) -> bool {
-        self.paths().iter().any(|a| {
-            other
-                .paths()
-                .iter()
-                .any(|b| a.iter().zip(b).all(|(a, b)| a == b))
-        })
+        let is_nested = |a: &[&str], b: &[&str]| a.starts_with(b) || b.starts_with(a);
+        let (paths, others) = (self.paths(), other.paths());
+        paths.iter().any(|a| others.iter().any(|b| is_nested(a, b)))
     }
 
     fn paths(&self) -> Vec<Vec<&str>> {
@@ -153,10 +147,7 @@ impl Redact {
         vec![path, mirror]
     }
 
-    pub(crate) fn apply(
-        rules: &[Self],
-        mut event: EventData,
-    ) -> Result<EventData, bson::error::Error> {
+    pub(crate) fn apply(rules: &[Self], mut event: EventData) -> Result<EventData> {
         for rule in rules {
             for path in rule.paths() {
                 rule.method.redact(&mut event, &path)?;
@@ -167,7 +158,7 @@ impl Redact {
 }
 
 impl Method {
-    fn redact(&self, event: &mut EventData, path: &[&str]) -> Result<(), bson::error::Error> {
+    fn redact(&self, event: &mut EventData, path: &[&str]) -> Result<()> {
         let (part, path) = (path[0], &path[1..]);
         let value = match (event, part) {
             (event, "headers") => return self.redact_document(event.headers_mut(), path),
@@ -191,11 +182,7 @@ impl Method {
         }
     }
 
-    fn redact_document(
-        &self,
-        document: &mut Document,
-        path: &[&str],
-    ) -> Result<(), bson::error::Error> {
+    fn redact_document(&self, document: &mut Document, path: &[&str]) -> Result<()> {
         match path {
             // Validation allows only `headers` as a whole document, and only for removal.
             [] => document.clear(),
@@ -209,7 +196,7 @@ impl Method {
         Ok(())
     }
 
-    fn redact_value(&self, value: &mut Bson, path: &[&str]) -> Result<(), bson::error::Error> {
+    fn redact_value(&self, value: &mut Bson, path: &[&str]) -> Result<()> {
         if !path.is_empty() {
             return match value {
                 Bson::Document(document) => self.redact_document(document, path),

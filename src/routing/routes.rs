@@ -238,12 +238,11 @@ impl Routes {
                 && self.index_of(route).is_none()
                 && self.list.len() < RouteSet::CAPACITY
             {
-                let adopted = Route {
+                self.list.push(Route {
                     id: route.clone(),
                     label: None,
                     ..wider.clone()
-                };
-                self.list.push(adopted);
+                });
             }
         }
     }
@@ -276,11 +275,7 @@ impl Routes {
         match event {
             EventData::Named(named) => !matches_name(route, &named.name),
             EventData::Change(_) => {
-                let mut same_label = self
-                    .list
-                    .iter()
-                    .filter(|other| other.id.label == route.label);
-                let first = same_label.next();
+                let first = self.list.iter().find(|other| other.id.label == route.label);
                 first.is_some_and(|route| matches!(route.matches(event), Ok(false)))
             }
         }

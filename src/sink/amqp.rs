@@ -27,23 +27,23 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Availability, InFlightLimit, SendResult, Transport};
-use crate::routing::message::Message;
-use crate::{error::Result, model::settings::Settings, telemetry::log::LogThrottle};
+use crate::{
+    error::Result,
+    model::{settings::Settings, sink::IssueScope},
+    routing::message::Message,
+    telemetry::log::LogThrottle,
+};
 use exchange::Exchanges;
 use monitor::ConnectionMonitor;
 use session::Session;
 
 pub(crate) use connection::{BrokerConnection, Node};
+#[cfg(all(test, feature = "sidecar"))]
 pub(crate) use exchange::ExchangeIssue;
 #[cfg(feature = "sidecar")]
-pub(crate) use exchange::ExchangeIssues;
-#[cfg(feature = "sidecar")]
-pub(crate) use exchange::declare_hint;
+pub(crate) use exchange::{ExchangeIssues, declare_hint};
 #[cfg(feature = "sidecar")]
 pub(crate) use monitor::ConnectionState;
-
-/// Suffix of the health issue for an exchange that drops unroutable messages.
-pub(crate) const DROPPED_SUFFIX: &str = "its messages are dropped";
 
 /// Minimum time between connections, to avoid a tight reconnect loop.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -153,31 +153,20 @@ impl Transport for Amqp {
         self.shared.availability.subscribe()
     }
 
-    fn health_issues(&self) -> Vec<(super::IssueScope, String)> {
+    fn health_issues(&self) -> Vec<(IssueScope, String)> {
         let issues = self.shared.exchanges.issues.borrow();
-        let entries = issues.iter().map(
-            |(
-                exchange,
-                ExchangeIssue {
-                    reason, retains, ..
-                },
-            )| {
-                if *retains {
-                    (
-                        super::IssueScope::Exchange(exchange.clone()),
-                        format!("exchange {exchange}: {reason}"),
-                    )
-                } else {
-                    (
-                        super::IssueScope::Dropping(exchange.clone()),
-                        format!("exchange {exchange}: {reason}, {DROPPED_SUFFIX}"),
-                    )
-                }
-            },
-        );
+        let entries = issues.iter().map(|(exchange, issue)| {
+            let text = format!("exchange {exchange}: {}", issue.reason);
+            if issue.retains {
+                (IssueScope::Exchange(exchange.clone()), text)
+            } else {
+                let text = format!("{text}, its messages are dropped");
+                (IssueScope::Dropping(exchange.clone()), text)
+            }
+        });
         // Exchange issues are stale while the connection is down.
         match self.shared.monitor.health_issue() {
-            Some(issue) => vec![(super::IssueScope::Sink, issue)],
+            Some(issue) => vec![(IssueScope::Sink, issue)],
             None => entries.collect(),
         }
     }
@@ -215,11 +204,7 @@ impl Shared {
             if stop.is_cancelled() {
                 return;
             }
-            tracing::warn!(
-                address,
-                reason = reason,
-                "lost the connection to the broker"
-            );
+            tracing::warn!(address, reason, "lost the connection to the broker");
             let delay = tokio::time::sleep_until(reconnect_at);
             let _ = stop.run_until_cancelled(delay).await;
         }

@@ -15,10 +15,8 @@ pub(super) async fn connect_any<T, F>(
 where
     F: Future<Output = io::Result<T>>,
 {
-    let (stagger, deadline) = (
-        timeout / addresses.len().max(1) as u32,
-        Instant::now() + timeout,
-    );
+    let stagger = timeout / addresses.len().max(1) as u32;
+    let deadline = Instant::now() + timeout;
     let mut last_error = io::Error::other("the host name resolved to no addresses");
     let (mut addresses, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
     loop {

@@ -31,17 +31,18 @@ use super::{
 };
 use crate::{
     error::BoxError,
-    model::{clock::sleep_until_opt, lock::lock, row::now_millis, settings::Settings},
-    telemetry::log::LogThrottle,
-};
-use crate::{
     model::{
+        clock::sleep_until_opt,
+        lock::lock,
         pause::{Pause, PauseState},
         rate_limit::RateLimit,
         retry::SinkOptions,
+        row::now_millis,
+        settings::Settings,
         sink::SinkKind,
     },
     routing::message::Message,
+    telemetry::log::LogThrottle,
 };
 
 const MAX_BATCH_SIZE: usize = 100;

@@ -15,8 +15,10 @@ use std::{
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{Outcome, Sink, Unavailable, json::encode_lines};
-use crate::error::{BoxError, Error, Result};
-use crate::routing::message::Message;
+use crate::{
+    error::{BoxError, Error, Result},
+    routing::message::Message,
+};
 
 /// How long to wait for another process to release the lock file.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,10 +8,9 @@ use futures::{
 };
 
 use super::{Outcome, Sink, Unavailable};
-use crate::routing::message::Message;
 use crate::{
     error::{BoxError, Error},
-    routing::label::pattern,
+    routing::{label::pattern, message::Message},
     telemetry::trace,
 };
 

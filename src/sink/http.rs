@@ -33,10 +33,7 @@ use super::{
 };
 use crate::{
     error::{BoxError, Error, Result},
-    model::lock::lock,
-};
-use crate::{
-    model::rate_limit::RateLimit,
+    model::{lock::lock, rate_limit::RateLimit},
     routing::{
         cloud_event::{delivery_kind, message_id},
         message::Message,

@@ -3,8 +3,10 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Serialize;
 
-use crate::routing::message::Message;
-use crate::{error::BoxError, routing::label::Encoding};
+use crate::{
+    error::BoxError,
+    routing::{label::Encoding, message::Message},
+};
 
 /// Encodes one newline-terminated JSON object per message.
 pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {

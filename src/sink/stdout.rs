@@ -9,8 +9,7 @@ use std::{
 use tokio::sync::Mutex;
 
 use super::{Outcome, Sink, Unavailable, json::encode_lines};
-use crate::error::BoxError;
-use crate::routing::message::Message;
+use crate::{error::BoxError, routing::message::Message};
 
 /// A [`Sink`] that writes to standard output in the [`JsonLines`](crate::JsonLines) format.
 ///
@@ -78,7 +77,7 @@ fn write(writer: &mut impl Write, remainder: &mut Vec<u8>, lines: &[u8]) -> io::
     result
 }
 
-fn write_error(error: impl std::fmt::Display) -> Unavailable {
+fn write_error(error: impl fmt::Display) -> Unavailable {
     Unavailable::new(format!(
         "cannot write to standard output: {error}; unblock the reader, or restart this process with \
          a new reader"

@@ -55,9 +55,8 @@ impl AuditLog {
         let _ = self.0.create_index(index).await;
         let entries = self.0.clone_with_type::<AuditEntry>();
         let request = entries.insert_one(entry);
-        timed(&self.0, "writing an audit log entry", request)
-            .await
-            .map(drop)
+        timed(&self.0, "writing an audit log entry", request).await?;
+        Ok(())
     }
 
     pub(crate) async fn end(&self, id: &str, result: &AuditResult) -> Result<()> {
@@ -65,18 +64,14 @@ impl AuditLog {
             let update = doc! { "$set": { "result": bson::serialize_to_bson(result)? } };
             self.0.update_one(doc! { "_id": id }, update).await
         };
-        timed(&self.0, "updating an audit log entry", request)
-            .await
-            .map(drop)
+        timed(&self.0, "updating an audit log entry", request).await?;
+        Ok(())
     }
 
     pub(crate) async fn list(&self, id: Option<&str>) -> Result<Vec<AuditEntry>> {
         let filter = id.map_or_else(Document::new, |id| doc! { "_id": id });
-        let query = self
-            .0
-            .find(filter)
-            .sort(doc! { "at": -1 })
-            .limit(MAX_ENTRIES);
+        let newest_first = doc! { "at": -1 };
+        let query = self.0.find(filter).sort(newest_first).limit(MAX_ENTRIES);
         let documents = fetch_all(&self.0, "reading the audit log", query).await?;
         let entries = documents.into_iter().map(bson::deserialize_from_document);
         Ok(entries.filter_map(Result::ok).collect())

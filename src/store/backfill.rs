@@ -18,8 +18,11 @@ use super::{
     state::{self, RegisteredRoutes},
     timed, timed_with,
 };
-use crate::model::route::RouteId;
-use crate::{error::Result, model::row::RowId, routing::routes::Routes};
+use crate::{
+    error::Result,
+    model::{route::RouteId, row::RowId},
+    routing::routes::Routes,
+};
 
 /// Rows per snapshot transaction. Kept small because the transaction blocks their completion.
 const BATCH_SIZE: usize = 1000;
@@ -38,10 +41,8 @@ impl CursorStore {
     /// a slower one therefore cannot reopen rows that the sink has received since.
     pub(crate) async fn snapshot(&self, routes: &Routes) -> Result<()> {
         let query = self.cursors.find_one(self.snapshot_filter());
-        if timed(&self.cursors, SNAPSHOT_OPERATION, query)
-            .await?
-            .is_none()
-        {
+        let cursor = timed(&self.cursors, SNAPSHOT_OPERATION, query).await?;
+        if cursor.is_none() {
             return Ok(());
         }
         let sink_routes = routes.ids(routes.for_sink(&self.sink));
@@ -106,10 +107,8 @@ impl CursorStore {
         loop {
             let snapshot = registry.load().await?;
             let registrations = snapshot.registered_routes(self.outbox.collection(), routes);
-            match self
-                .try_snapshot_batch(ids, sink_routes, &registrations)
-                .await
-            {
+            let attempt = self.try_snapshot_batch(ids, sink_routes, &registrations);
+            match attempt.await {
                 Err(error) if error.is_transient() => {
                     tokio::time::sleep(delays.next().unwrap_or_default()).await;
                 }
@@ -162,12 +161,10 @@ impl CursorStore {
             Some(max_id) => doc! { "phase": "backlog", "maxId": max_id },
             None => doc! { "phase": "stream" },
         };
-        let request = self
-            .cursors
-            .update_one(self.snapshot_filter(), doc! { "$set": fields });
-        timed(&self.cursors, SNAPSHOT_OPERATION, request)
-            .await
-            .map(drop)
+        let update = doc! { "$set": fields };
+        let request = self.cursors.update_one(self.snapshot_filter(), update);
+        timed(&self.cursors, SNAPSHOT_OPERATION, request).await?;
+        Ok(())
     }
 
     pub(crate) async fn max_id(&self) -> Result<Option<Bson>> {

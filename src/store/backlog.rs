@@ -176,11 +176,8 @@ impl Store {
                 oldest: first.and_then(|first| OldestRow::from_row(first, "id", now)),
             };
             if rows >= max && matches!(kind, RowFilter::New) {
-                let oldest = self.find_oldest(now).await?;
-                stats.merge(BacklogStats {
-                    oldest,
-                    ..BacklogStats::default()
-                });
+                let oldest = stats.oldest.into_iter().chain(self.find_oldest(now).await?);
+                stats.oldest = oldest.min_by_key(|oldest| oldest.since);
             }
             Ok(stats)
         };
@@ -223,12 +220,8 @@ impl Store {
         let query = lanes
             .buffered(LANE_CONCURRENCY)
             .try_filter_map(async |row| Ok(row.as_deref().and_then(codec::raw_id)));
-        timed(
-            &self.rows,
-            "reading the first row of each lane",
-            query.try_collect(),
-        )
-        .await
+        let operation = "reading the first row of each lane";
+        timed(&self.rows, operation, query.try_collect()).await
     }
 
     pub(crate) async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
@@ -282,10 +275,8 @@ impl Store {
 
     async fn count(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
         let group = doc! { "_id": null, "rows": { "$sum": 1 } };
-        let totals = self
-            .aggregate_totals(kind, max, group, Some(COUNT_TIMEOUT))
-            .await?;
-        Ok(get_u64(&totals, "rows"))
+        let query = self.aggregate_totals(kind, max, group, Some(COUNT_TIMEOUT));
+        Ok(get_u64(&query.await?, "rows"))
     }
 
     async fn aggregate_totals(

@@ -87,13 +87,8 @@ impl InsertStream {
         let event = doc! { "$cond": [has_event, { "$literal": {} }, "$$REMOVE"] };
         let strip_payload =
             (!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } });
-        Self::open_with(
-            database,
-            database.watch(),
-            insert_filter(collections),
-            strip_payload,
-        )
-        .await
+        let filter = insert_filter(collections);
+        Self::open_with(database, database.watch(), filter, strip_payload).await
     }
 
     /// Watches unpublished rows inserted into one outbox. Ends if the collection is dropped.
@@ -169,13 +164,9 @@ impl InsertStream {
         let data = token.as_document()?.get_str("_data").ok()?;
         // `_data` is hex: the timestamp type byte 0x82, then 4 bytes each of time and increment.
         let hex = data.strip_prefix("82")?;
-        let parse_u32 = |offset: usize| {
-            let digits = hex.get(offset..offset + 8)?;
-            u32::from_str_radix(digits, 16).ok()
-        };
         Some(Timestamp {
-            time: parse_u32(0)?,
-            increment: parse_u32(8)?,
+            time: u32::from_str_radix(hex.get(..8)?, 16).ok()?,
+            increment: u32::from_str_radix(hex.get(8..16)?, 16).ok()?,
         })
     }
 

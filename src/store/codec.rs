@@ -34,10 +34,8 @@ pub(super) fn is_toa_managed(raw: &RawDocument) -> bool {
 
 /// Restricts a filter to the rows that we may modify. Every update of rows goes through this.
 pub(super) fn exclude_toa_managed(mut filter: Document) -> Document {
-    filter.insert(
-        OUTSTANDING_FIELD,
-        bson::doc! { "$not": { "$type": "array" } },
-    );
+    let not_array = bson::doc! { "$not": { "$type": "array" } };
+    filter.insert(OUTSTANDING_FIELD, not_array);
     filter
 }
 
@@ -178,14 +176,12 @@ pub(super) fn decode_id(id: &Bson) -> Option<RowId> {
 }
 
 /// Formats an id or other value so that an operator can pass it back as an argument.
-pub(super) fn display_value(id: RawBsonRef<'_>) -> String {
-    match parse_row_id(id) {
-        Some(id) => id.to_string(),
-        None => {
-            let id = Bson::try_from(id).unwrap_or(Bson::Null);
-            id.into_relaxed_extjson().to_string()
-        }
+pub(super) fn display_value(value: RawBsonRef<'_>) -> String {
+    if let Some(id) = parse_row_id(value) {
+        return id.to_string();
     }
+    let value = Bson::try_from(value).unwrap_or(Bson::Null);
+    value.into_relaxed_extjson().to_string()
 }
 
 fn decode_lane(raw: &RawDocument) -> Option<u8> {

@@ -111,9 +111,8 @@ impl CursorStore {
             "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str(), "start": start,
         } };
         let operation = "creating the cursor of an ordered sink";
-        upsert(&self.cursors, operation, self.id_filter(), update)
-            .await
-            .map(drop)
+        upsert(&self.cursors, operation, self.id_filter(), update).await?;
+        Ok(())
     }
 
     /// Takes ownership of the cursor and fences earlier owners. Returns `None` if it is missing.
@@ -194,12 +193,8 @@ impl CursorStore {
             "at": "$$NOW",
         } }];
         let request = self.cursors.update_one(filter, update);
-        let result = timed(
-            &self.cursors,
-            "saving the cursor of an ordered sink",
-            request,
-        )
-        .await?;
+        let operation = "saving the cursor of an ordered sink";
+        let result = timed(&self.cursors, operation, request).await?;
         Ok(result.matched_count > 0)
     }
 }

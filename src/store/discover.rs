@@ -86,14 +86,18 @@ impl Candidate {
             Contents::Foreign(missing) => Some(SkipReason::Foreign { missing }),
         };
         let service = names.join(" and ");
-        let sidecar_skip_reason = match membership.is_embedded(&collection) {
-            true if membership.is_claimed(&collection) => Some(SkipReason::Embedded { service }),
-            true => Some(SkipReason::EmbeddedOffline {
+        let is_embedded = membership.is_embedded(&collection);
+        let sidecar_skip_reason = if is_embedded && membership.is_claimed(&collection) {
+            Some(SkipReason::Embedded { service })
+        } else if is_embedded {
+            Some(SkipReason::EmbeddedOffline {
                 service,
                 collection,
-            }),
-            false if is_empty && names.is_empty() => Some(SkipReason::Empty),
-            false => skip_reason.clone(),
+            })
+        } else if is_empty && names.is_empty() {
+            Some(SkipReason::Empty)
+        } else {
+            skip_reason.clone()
         };
         Self {
             component,
@@ -147,14 +151,11 @@ pub(crate) async fn undeclared_outboxes(
     database: &Database,
     declared: &[Component],
 ) -> Result<Vec<String>> {
-    let is_declared = |name: &str| {
-        declared
-            .iter()
-            .any(|component| component.outbox_collection() == name)
-    };
-    let candidates = discover(database, is_declared).await?.into_iter();
-    let candidate = candidates.filter(|candidate| candidate.sidecar_skip_reason.is_none());
-    Ok(candidate
+    let declared: Vec<_> = declared.iter().map(Component::outbox_collection).collect();
+    let candidates = discover(database, |name| declared.iter().any(|other| other == name)).await?;
+    Ok(candidates
+        .iter()
+        .filter(|candidate| candidate.sidecar_skip_reason.is_none())
         .map(|candidate| candidate.component.outbox_collection())
         .collect())
 }
@@ -170,10 +171,8 @@ pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
     let sampled = stream::iter(names).map(async |name| {
         let filter = doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" };
         let other = database.client().database(&name);
-        let collections = list_collections(&other, filter).await;
-        collections
-            .is_ok_and(|collections| !collections.is_empty())
-            .then_some(name)
+        let collections = list_collections(&other, filter).await.ok()?;
+        (!collections.is_empty()).then_some(name)
     });
     sampled
         .buffered(CONCURRENCY)
@@ -197,13 +196,10 @@ async fn list_collections(
     filter: Document,
 ) -> Result<Vec<CollectionSpecification>> {
     let operation = "listing collections (privilege listCollections)";
-    let query = async {
-        let cursor = database.list_collections().filter(filter).await?;
-        cursor.try_collect().await
-    };
-    query
-        .await
-        .map_err(|error| Error::store(operation, database.name(), error))
+    let to_error = |error| Error::store(operation, database.name(), error);
+    let cursor = database.list_collections().filter(filter).await;
+    let cursor = cursor.map_err(to_error)?;
+    cursor.try_collect().await.map_err(to_error)
 }
 
 fn is_initialized(collection: &CollectionSpecification) -> bool {
@@ -223,11 +219,8 @@ async fn sample_contents(database: &Database, name: &str) -> Result<Contents> {
         let sample = collection.find(doc! {}).sort(doc! { "$natural": order });
         let sample = sample.limit(SAMPLE_SIZE).projection(types.clone());
         for document in fetch_all(&collection, "sampling documents", sample).await? {
-            let is_missing = |field: &&str| matches!(document.get_str(field), Ok("missing"));
-            let missing: Vec<&str> = migrate::REQUIRED_FIELDS
-                .into_iter()
-                .filter(is_missing)
-                .collect();
+            let mut missing = migrate::REQUIRED_FIELDS.to_vec();
+            missing.retain(|field| matches!(document.get_str(field), Ok("missing")));
             if missing.is_empty() {
                 return Ok(Contents::Rows);
             }

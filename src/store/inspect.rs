@@ -20,8 +20,10 @@ use super::{
     state::{self, DeadDelivery, PendingDelivery, RemainingRoutes},
     timed, with_hint,
 };
-use crate::model::route::RouteId;
-use crate::{error::Result, model::row::Date};
+use crate::{
+    error::Result,
+    model::{route::RouteId, row::Date},
+};
 
 pub(crate) use failures::FailureStats;
 pub(crate) use history::PublishHistory;
@@ -94,8 +96,7 @@ impl RowSummary {
     /// Returns `(is_dead, route, last_error)` for each entry of `deliveries` and `dead`.
     pub(crate) fn unfinished(&self) -> impl Iterator<Item = (bool, &RouteId, Option<&str>)> {
         let outstanding = self.outstanding.iter().flatten();
-        let outstanding = outstanding
-            .map(|outstanding| (false, &outstanding.route, outstanding.error.as_deref()));
+        let outstanding = outstanding.map(|entry| (false, &entry.route, entry.error.as_deref()));
         let dead = self.dead.iter();
         outstanding.chain(dead.map(|dead| (true, &dead.route, Some(&*dead.error))))
     }

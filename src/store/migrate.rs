@@ -61,13 +61,9 @@ pub async fn init(
         });
     }
     let store = Store::new(database, collection);
-    let setup = async {
-        store.migrate(retention).await?;
-        store.install_validator().await
-    };
-    setup
-        .await
-        .map_err(|error| store.error("initializing the outbox collection", error))
+    let to_error = |error| store.error("initializing the outbox collection", error);
+    store.migrate(retention).await.map_err(to_error)?;
+    store.install_validator().await.map_err(to_error)
 }
 
 impl Store {
@@ -262,9 +258,6 @@ pub(super) fn validator() -> Document {
 pub(super) fn is_outbox_validator(validator: &Document) -> bool {
     let schema = validator.get_document("$jsonSchema");
     let required = schema.and_then(|schema| schema.get_array("required"));
-    required.is_ok_and(|required| {
-        REQUIRED_FIELDS
-            .iter()
-            .all(|&field| required.contains(&field.into()))
-    })
+    let fields = REQUIRED_FIELDS.map(bson::Bson::from);
+    required.is_ok_and(|required| fields.iter().all(|field| required.contains(field)))
 }

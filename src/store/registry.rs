@@ -31,13 +31,13 @@ use super::{
     state::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
     timed, upsert,
 };
-use crate::model::route::RouteId;
 use crate::{
     error::{Error, Result},
     model::{
         clock::BootInstant,
         pause::Pause,
         retry::SinkOptions,
+        route::RouteId,
         row::Date,
         sink::{IssueScope, SinkKind},
     },
@@ -298,7 +298,7 @@ impl Registry {
             }
             result => result?,
         };
-        let since = document.and_then(|sink| sink.get_datetime("since").copied().ok());
+        let since = document.and_then(|sink| get_datetime(&sink, "since"));
         Ok(since.unwrap_or_else(DateTime::now))
     }
 
@@ -351,9 +351,8 @@ impl Registry {
             }
             snapshot.sinks.extend(parse_sink(document));
             snapshot.paused.extend(parse_pause(document));
-            snapshot
-                .issues
-                .extend(parse_issues(document).unwrap_or_default());
+            let issues = parse_issues(document).unwrap_or_default();
+            snapshot.issues.extend(issues);
             snapshot.issues.extend(cursors::parse_issue(document));
         }
         if documents.is_empty() {
@@ -432,12 +431,10 @@ impl Registry {
             "routes": { "$filter": { "input": "$routes", "cond": keep } },
         };
         let update = vec![doc! { "$set": fields }];
-        let request = self
-            .sinks
-            .update_one(id(&sink.collection, &sink.sink), update);
-        timed(&self.sinks, "removing routes from a sink", request)
-            .await
-            .map(drop)
+        let filter = id(&sink.collection, &sink.sink);
+        let request = self.sinks.update_one(filter, update);
+        timed(&self.sinks, "removing routes from a sink", request).await?;
+        Ok(())
     }
 
     /// Deletes a route's tombstone, and the sink's record and cursor if nothing else remains. Call
@@ -534,7 +531,7 @@ fn id(collection: &str, sink: &str) -> Document {
 /// Returns `None` for other kinds of registry documents.
 fn parse_sink(document: &Document) -> Option<SinkRecord> {
     let id = document.get_document("_id").ok()?;
-    let now = document.get_datetime("now").copied().ok()?;
+    let now = get_datetime(document, "now")?;
     let kind = match document.get_str("kind").ok()? {
         "consumer" => SinkKind::Consumer,
         _ => SinkKind::Sink,
@@ -550,10 +547,7 @@ fn parse_sink(document: &Document) -> Option<SinkRecord> {
             grace: entry.get_i64("grace").map_or(DEFAULT_GRACE, |grace| {
                 Duration::from_millis(grace.unsigned_abs())
             }),
-            since: entry
-                .get_datetime("since")
-                .copied()
-                .unwrap_or(DateTime::MIN),
+            since: get_datetime(entry, "since").unwrap_or(DateTime::MIN),
         }),
         removed: parse_entries(document, "removed", now, |route, age, entry| {
             RemovedRegistration {
@@ -562,10 +556,7 @@ fn parse_sink(document: &Document) -> Option<SinkRecord> {
                 by_operator: entry.get_bool("byOperator").unwrap_or(false),
             }
         }),
-        since: document
-            .get_datetime("since")
-            .copied()
-            .unwrap_or(DateTime::MAX),
+        since: get_datetime(document, "since").unwrap_or(DateTime::MAX),
     })
 }
 
@@ -578,7 +569,7 @@ fn parse_entries<T>(
     let entry = |value: &Bson| {
         let value = value.as_document()?;
         let route = RouteId::parse(value.get_str("route").ok()?)?;
-        let at = value.get_datetime("at").copied().ok()?;
+        let at = get_datetime(value, "at")?;
         Some(build(route, now.saturating_duration_since(at), value))
     };
     let values = document.get_array(field).into_iter().flatten();
@@ -589,8 +580,8 @@ fn parse_entries<T>(
 fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let sink = document.get_document("_id").ok()?.get_str("health").ok()?;
     let health = document.get_document("health").ok()?;
-    let now = document.get_datetime("now").copied().ok()?;
-    let at = health.get_datetime("at").copied().ok()?;
+    let now = get_datetime(document, "now")?;
+    let at = get_datetime(health, "at")?;
     let reasons = health.get_array("reasons").ok()?.iter();
     let reasons = reasons.filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
     let to_issue = |(scope, reason)| HealthIssue {
@@ -605,7 +596,11 @@ fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
 }
 
 pub(super) fn get_date(document: &Document, field: &str) -> Option<Date> {
-    document.get_datetime(field).ok().map(|date| (*date).into())
+    get_datetime(document, field).map(Date::from)
+}
+
+fn get_datetime(document: &Document, field: &str) -> Option<DateTime> {
+    document.get_datetime(field).ok().copied()
 }
 
 fn parse_pause(document: &Document) -> Option<(String, Pause)> {

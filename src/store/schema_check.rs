@@ -56,10 +56,8 @@ impl Store {
             let mut collections = self.database.list_collections().filter(name).await?;
             Ok((collections.try_next().await?, self.indexes().await?))
         };
-        let (Some(collection), indexes) = query
-            .await
-            .map_err(|error| self.error("reading indexes and validator", error))?
-        else {
+        let to_error = |error| self.error("reading indexes and validator", error);
+        let (Some(collection), indexes) = query.await.map_err(to_error)? else {
             return Ok(vec![SchemaDrift::Collection]);
         };
         let mut drift: Vec<_> = missing_indexes(&indexes)

@@ -5,7 +5,7 @@ use crate::{
     admin::OutboxHandle,
     error::Result,
     model::sink::AMQP,
-    routing::message::{LABEL_PLACEHOLDER, MessageType},
+    routing::message::LABEL_PLACEHOLDER,
     sink::amqp::{BrokerConnection, declare_hint, probe},
 };
 
@@ -72,18 +72,15 @@ impl Findings {
         let static_routes =
             amqp_routes.filter(|route| !route.message_type.exchange.contains(LABEL_PLACEHOLDER));
         for route in static_routes {
-            let MessageType {
-                exchange: name,
-                exchange_type,
-                ..
-            } = &*route.message_type;
-            match probe::check_exchange(connection, name, *exchange_type).await {
+            let name = &route.message_type.exchange;
+            let exchange_type = route.message_type.exchange_type;
+            match probe::check_exchange(connection, name, exchange_type).await {
                 Ok(probe::ExchangeStatus::Compatible) => valid += 1,
                 Ok(probe::ExchangeStatus::Missing) => missing += 1,
                 Ok(probe::ExchangeStatus::Refused(reason)) => self.error(
                     &format!("exchange {name}"),
                     reason.clone(),
-                    declare_hint(*exchange_type, &reason),
+                    declare_hint(exchange_type, &reason),
                 ),
                 Err(reason) => {
                     self.error(

@@ -73,29 +73,22 @@ impl Findings {
         if drift.contains(&SchemaDrift::Collection) {
             return Ok(());
         }
-        let mut backlog = store
-            .backlog_stats(RowFilter::New, MAX_BACKLOG_ROWS)
-            .await?;
-        backlog.merge(
-            store
-                .backlog_stats(RowFilter::Partial, MAX_BACKLOG_ROWS)
-                .await?,
-        );
+        let stats = |filter| store.backlog_stats(filter, MAX_BACKLOG_ROWS);
+        let mut backlog = stats(RowFilter::New).await?;
+        backlog.merge(stats(RowFilter::Partial).await?);
         self.check_age(&name, backlog.rows, backlog.age());
         let has_validator = !drift.contains(&SchemaDrift::Validator);
         let unreadable = store.scan_unreadable(has_validator).await?;
-        let mut report = |faults: &InvalidRows, problem: &str, remedy: &str| {
-            let count = match faults.rows {
+        let mut report = |invalid: &InvalidRows, problem: &str, remedy: &str| {
+            let count = match invalid.rows {
                 0 => return,
                 MAX_UNREADABLE.. => format!("at least {MAX_UNREADABLE}"),
                 rows => rows.to_string(),
             };
+            let examples = invalid.examples.join("; ");
             self.error(
                 &name,
-                format!(
-                    "{count} rows {problem}, such as {}",
-                    faults.examples.join("; ")
-                ),
+                format!("{count} rows {problem}, such as {examples}"),
                 format!(
                     "list them with `toa-outbox list --state unreadable --component {component}`{remedy}"
                 ),
@@ -197,12 +190,10 @@ impl Findings {
 
     fn check_age(&mut self, name: &str, rows: u64, age: Duration) {
         if age > MAX_ROW_AGE {
+            let seconds = age.as_secs();
             self.warn(
                 name,
-                format!(
-                    "{rows} rows are outstanding, the oldest for {}s",
-                    age.as_secs()
-                ),
+                format!("{rows} rows are outstanding, the oldest for {seconds}s"),
                 "list them with `toa-outbox list`, and inspect one with `toa-outbox show ID`",
             );
         }
@@ -220,10 +211,10 @@ impl Findings {
             }
             None => &Group::default(),
         };
-        if let Some(foreign) = &group.parse_error {
+        if let Some(parse_error) = &group.parse_error {
             return self.warn(
                 subject,
-                foreign.clone(),
+                parse_error.clone(),
                 "use the same toa-outbox version as the running instances",
             );
         }
@@ -244,18 +235,18 @@ impl Findings {
         }
         for member in &group.members {
             let id = &member.id;
-            match (member.is_alive, member.has_acknowledged) {
-                (false, _) => self.warn(
+            if !member.is_alive {
+                self.warn(
                     subject,
                     format!("{id} has stopped sending heartbeats, so its lanes are not polled"),
                     "other instances take over within three heartbeats; if they do not, read their logs",
-                ),
-                (true, false) => self.warn(
+                );
+            } else if !member.has_acknowledged {
+                self.warn(
                     subject,
                     format!("rebalancing: no lane is owned until {id} releases its previous lanes"),
                     "run the check again in about ten seconds",
-                ),
-                (true, true) => {}
+                );
             }
         }
         if !is_serving(group) {
@@ -318,10 +309,8 @@ impl Findings {
                 }
             }
             // A pause applies to the sink in all collections, so report it once.
-            if let Some(pause) = sink
-                .paused
-                .as_ref()
-                .filter(|_| reported.insert(name.clone()))
+            if let Some(pause) = &sink.paused
+                && reported.insert(name.clone())
             {
                 self.warn(
                     &format!("sink {name}"),
@@ -361,10 +350,8 @@ impl Findings {
 pub(crate) fn quick_check(status: &Status) -> Findings {
     let (mut findings, mut reported) = (Findings::default(), BTreeSet::new());
     for outbox in &status.collections {
-        let age = outbox
-            .oldest_seconds
-            .and_then(|age| u64::try_from(age).ok());
-        let age = Duration::from_secs(age.unwrap_or(0));
+        let age = outbox.oldest_seconds.unwrap_or(0).max(0);
+        let age = Duration::from_secs(age.unsigned_abs());
         findings.check_age(&outbox.collection, outbox.unpublished, age);
         let delivered_by = status.membership.primary_owner(&outbox.collection);
         if reported.insert(delivered_by) {

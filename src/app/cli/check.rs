@@ -10,17 +10,14 @@ use super::{
     output::{Output, colored},
     target::Target,
 };
-use crate::admin::check::{Findings, Level, check};
+use crate::admin::check::{Level, check};
 
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let config = options.load_config()?;
     let database = config.connect_fail_fast().await?;
-    let findings = check(&database, &config.topology(), &target.names).await?;
-    print_findings(&findings, Output::best_effort(options.json))
-}
-
-fn print_findings(findings: &Findings, mut output: Output) -> CliResult {
-    for finding in &findings.0 {
+    let findings = check(&database, &config.topology(), &target.names).await?.0;
+    let mut output = Output::best_effort(options.json);
+    for finding in &findings {
         let level = match finding.level {
             Level::Ok => colored(AnsiColor::Green, "ok"),
             Level::Warning => colored(AnsiColor::Yellow, "warning"),
@@ -32,13 +29,8 @@ fn print_findings(findings: &Findings, mut output: Output) -> CliResult {
         let text = format!("{}: {}{remedy}", finding.subject, finding.message).replace('\n', " ");
         output.print(finding, format_args!("{level}: {text}"))?;
     }
-    let has_errors = findings
-        .0
-        .iter()
-        .any(|finding| finding.level == Level::Error);
-    if has_errors {
-        Err(CliError::Reported(ExitCode::FAILURE))
-    } else {
-        Ok(())
+    if findings.iter().any(|finding| finding.level == Level::Error) {
+        return Err(CliError::Reported(ExitCode::FAILURE));
     }
+    Ok(())
 }

@@ -14,10 +14,8 @@ pub(super) fn run(options: &Options) -> CliResult {
     }
     let fields = |value: &Value| value.as_object().cloned().unwrap_or_default();
     for (key, setting) in fields(&summary["settings"]) {
-        let (value, origin) = (
-            format_plain(&setting["value"]),
-            format_plain(&setting["origin"]),
-        );
+        let value = format_plain(&setting["value"]);
+        let origin = format_plain(&setting["origin"]);
         output.line(format_args!("{key:<16} {value:<40} {origin}"))?;
     }
     for (variable, labels) in fields(&summary["consumed"]) {
@@ -54,43 +52,30 @@ pub(super) fn run(options: &Options) -> CliResult {
 fn summarize(config: &Config) -> Value {
     let (settings, process) = (&config.settings, &config.process);
     let tokens = process.console_tokens.iter();
+    let masked = |text: Option<&str>| json!(text.map(mask_uris));
+    let duration = |duration| json!(format_duration(duration).to_string());
+    let amqp = settings.amqp.iter().map(|uri| mask_uris(uri));
+    let retention = settings.retention.map(|retention| retention.to_string());
+    let log_format = if process.json_logs { "json" } else { "text" };
     let values = [
-        ("mongodb", json!(settings.mongodb.as_deref().map(mask_uris))),
-        (
-            "database",
-            json!(settings.database.as_deref().map(mask_uris)),
-        ),
-        (
-            "amqp",
-            settings.amqp.iter().map(|uri| mask_uris(uri)).collect(),
-        ),
+        ("mongodb", masked(settings.mongodb.as_deref())),
+        ("database", masked(settings.database.as_deref())),
+        ("amqp", amqp.collect()),
         ("amqp_ca", json!(settings.amqp_ca)),
         ("amqp_cert", json!(settings.amqp_cert)),
         ("amqp_key", json!(settings.amqp_key)),
-        (
-            "interval",
-            format_duration(settings.interval).to_string().into(),
-        ),
+        ("interval", duration(settings.interval)),
         ("batch", json!(settings.batch)),
-        (
-            "retention",
-            settings.retention.map(|r| r.to_string()).into(),
-        ),
+        ("retention", json!(retention)),
         ("defer", json!(settings.defer)),
         ("max_in_flight", json!(settings.max_in_flight)),
         ("slot", json!(settings.slot.map(|slot| slot.to_string()))),
-        (
-            "heartbeat",
-            format_duration(settings.heartbeat).to_string().into(),
-        ),
+        ("heartbeat", duration(settings.heartbeat)),
         ("auto_migrate", json!(settings.auto_migrate)),
         ("listen", json!(process.listen)),
         ("console_tokens", tokens.map(|token| &*token.name).collect()),
         ("console_payloads", json!(process.console_payloads)),
-        (
-            "log_format",
-            json!(if process.json_logs { "json" } else { "text" }),
-        ),
+        ("log_format", json!(log_format)),
         ("log_level", json!(process.log_level)),
         ("config", json!(config.file)),
     ];

@@ -86,10 +86,12 @@ impl Output {
         columns: &[Column<T>],
         widths: &[usize],
     ) -> io::Result<()> {
-        match (self.is_json, is_terminal()) {
-            (true, _) => self.json(item),
-            (_, true) => self.line(align(&cells(item, columns), widths)),
-            (_, false) => self.line(cells(item, columns).join("\t")),
+        if self.is_json {
+            self.json(item)
+        } else if is_terminal() {
+            self.line(align(&cells(item, columns), widths))
+        } else {
+            self.line(cells(item, columns).join("\t"))
         }
     }
 
@@ -105,8 +107,10 @@ impl Output {
             cells.max().unwrap_or_default()
         };
         let widths: Vec<usize> = (0..columns.len()).map(width).collect();
-        let mut lines = lines.iter();
-        lines.try_for_each(|line| self.line(align(line, &widths)))
+        for line in &lines {
+            self.line(align(line, &widths))?;
+        }
+        Ok(())
     }
 }
 

@@ -60,10 +60,9 @@ impl ReplayArgs {
         let mut plan =
             Plan::new(operation, &outboxes.database, &outboxes.collections, filter).await?;
         // Warn first, so that the operator does not wait for a canary that cannot be delivered.
-        plan.warnings()
-            .await?
-            .iter()
-            .for_each(|warning| print_stderr(warning));
+        for warning in plan.warnings().await? {
+            print_stderr(&warning);
+        }
 
         let bar = progress_bar(plan.summary.remaining, "deliveries");
         let mut output = Output::best_effort(options.json);

@@ -85,7 +85,8 @@ pub(super) async fn list(Selector { filter, target }: &Selector, options: &Optio
         is_empty = false;
         output.row(&item, &ROW_COLUMNS, &WIDTHS)?;
     }
-    if let Some(sink) = filter.sink.as_ref().filter(|_| is_empty)
+    if is_empty
+        && let Some(sink) = &filter.sink
         && let Some(hint) = unknown_sink_hint(sink, &registry, &outboxes.database)
     {
         print_stderr(&format!("{}: {hint}", mask_uris(sink)));
@@ -100,12 +101,8 @@ fn format_state(row: &RowSummary) -> String {
     if let Some(dead) = row.dead.last().filter(|_| row.is_published) {
         return format!("dead {}", dead.at);
     }
-    let next_attempt = row
-        .outstanding
-        .iter()
-        .flatten()
-        .filter_map(|entry| entry.next_attempt_at)
-        .min();
+    let outstanding = row.outstanding.iter().flatten();
+    let next_attempt = outstanding.filter_map(|entry| entry.next_attempt_at).min();
     match next_attempt.or(row.pending.map(|Date(pending)| pending)) {
         Some(due) if due > now_millis() => format!("due in {}", format_millis(due - now_millis())),
         Some(due) => format!("due for {}", format_millis(now_millis() - due)),
@@ -156,10 +153,8 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
     if let Some(problem) = &row.problem {
         output.line(format_args!("unreadable: {problem}"))?;
     }
-    output.table(
-        &DELIVERY_COLUMNS,
-        row.routes.iter().map(|(delivery, _)| delivery),
-    )?;
+    let deliveries = row.routes.iter().map(|(delivery, _)| delivery);
+    output.table(&DELIVERY_COLUMNS, deliveries)?;
     for (delivery, rendered) in &row.routes {
         let text = match rendered {
             Rendered::Filtered => continue,

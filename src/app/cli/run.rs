@@ -40,15 +40,11 @@ pub(super) async fn run(options: &Options) -> CliResult {
     let mut signals = Signals::new();
     let config = Arc::new(options.load_config()?);
     log::init(&config.process);
-    let result = start(&config, &mut signals).await;
-    result.map_err(|error| {
-        if config.process.json_logs {
-            // Keep stderr valid JSON Lines.
-            error.log()
-        } else {
-            error
-        }
-    })
+    match start(&config, &mut signals).await {
+        // Keep stderr valid JSON Lines.
+        Err(error) if config.process.json_logs => Err(error.log()),
+        result => result,
+    }
 }
 
 async fn start(config: &Arc<Config>, signals: &mut Signals) -> CliResult {
@@ -76,8 +72,7 @@ async fn start(config: &Arc<Config>, signals: &mut Signals) -> CliResult {
 /// Creates the connection pools. If MongoDB is unreachable, only warns: the sidecar waits longer.
 async fn connect(config: &Config) -> Result<Connections, Error> {
     let (rows, membership) = try_join!(config.connect_lazy(), config.connect_lazy())?;
-    let mut sinks = config.sinks.iter();
-    let streams = if sinks.any(|sink| sink.options.order.is_some()) {
+    let streams = if config.sinks.iter().any(|sink| sink.options.order.is_some()) {
         config.connect_streams().await?
     } else {
         // Only ordered sinks use this pool.

@@ -99,14 +99,15 @@ pub(super) const COLUMNS: [Column<SinkStatus>; 10] = [
 
 fn format_state(sink: &SinkStatus) -> String {
     let orphaned = sink.orphaned_labels();
-    match (&sink.paused, sink.is_served) {
-        (Some(_), _) => "paused".into(),
-        (None, true) if !orphaned.is_empty() => format!("served, except {}", orphaned.join(",")),
-        (None, true) => "served".into(),
-        (None, false) => format!(
-            "orphaned, last seen {} ago",
-            format_secs(sink.last_served_seconds)
-        ),
+    if sink.paused.is_some() {
+        "paused".into()
+    } else if !sink.is_served {
+        let age = format_secs(sink.last_served_seconds);
+        format!("orphaned, last seen {age} ago")
+    } else if orphaned.is_empty() {
+        "served".into()
+    } else {
+        format!("served, except {}", orphaned.join(","))
     }
 }
 
@@ -178,20 +179,18 @@ async fn remove(args: &RemoveArgs, options: &Options) -> CliResult {
 }
 
 fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
-    let (outstanding, dead) = (
-        format_count(report.outstanding, report.outstanding_more),
-        format_count(report.dead, report.dead_more),
-    );
+    let outstanding = format_count(report.outstanding, report.outstanding_more);
+    let dead = format_count(report.dead, report.dead_more);
     // The count covers all of the sink's labels.
     let qualifier = if args.label.is_some() { "at most " } else { "" };
     let would = if report.done { "" } else { "would be " };
-    let dead_status = if args.discard_dead {
-        format!("{would}discarded")
+    let action = if args.discard_dead {
+        "discarded"
     } else {
-        format!("{would}kept")
+        "kept"
     };
     format!(
-        "{} of {}: {would}removed, deliveries of {qualifier}{outstanding} outstanding rows {would}dropped, {dead} dead letters {dead_status}",
+        "{} of {}: {would}removed, deliveries of {qualifier}{outstanding} outstanding rows {would}dropped, {dead} dead letters {would}{action}",
         report.sink, report.collection
     )
 }

@@ -80,12 +80,8 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
         sinks::format_count(failure.reason.deliveries, failure.truncated)
     }),
     ("STATE", |failure| {
-        if failure.reason.is_dead {
-            "dead"
-        } else {
-            "outstanding"
-        }
-        .into()
+        let is_dead = failure.reason.is_dead;
+        if is_dead { "dead" } else { "outstanding" }.into()
     }),
     ("SINK", |failure| failure.reason.sink.clone()),
     ("LABELS", |failure| {

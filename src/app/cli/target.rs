@@ -24,15 +24,11 @@ impl Target {
             return Ok((config, outboxes));
         }
         let databases = other_databases(database).await;
-        let remedy = match databases.as_slice() {
-            [] => {
-                "create one with `toa-outbox init NAME`, or by writing a first row from a service"
-                    .into()
-            }
-            databases => format!(
-                "found outboxes in these databases: {}",
-                databases.join(", ")
-            ),
+        let remedy = if databases.is_empty() {
+            "create one with `toa-outbox init NAME`, or by writing a first row from a service"
+        } else {
+            let names = databases.join(", ");
+            &format!("found outboxes in these databases: {names}")
         };
         let expected = format!("the database has no outbox collection; {remedy}");
         // Attribute the error to the setting that named the database.

@@ -1,6 +1,6 @@
 //! The AMQP addressing keys that components and labels share.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fmt::Display, time::Duration};
 
 use bson::Bson;
 use secrecy::{ExposeSecret, SecretString};
@@ -128,34 +128,27 @@ impl AddressTemplates {
             .map_err(|error| format!("routing_key: {error}"))?;
         let mut address = Address::key(key.unwrap_or_default());
         if let Some(template) = &self.priority {
-            let priority = template
-                .eval(message)
-                .and_then(|value| to_integer(value, u8::MAX));
+            let value = template.eval(message);
+            let priority = value.and_then(|value| to_integer(value, u8::MAX));
             address.priority = priority.map_err(|error| format!("priority: {error}"))?;
         }
         if let Some(template) = &self.expiration {
-            let millis = template
-                .eval(message)
-                .and_then(|value| to_integer(value, u32::MAX));
+            let value = template.eval(message);
+            let millis = value.and_then(|value| to_integer(value, u32::MAX));
             let millis = millis.map_err(|error| format!("expiration: {error}"))?;
             address.expiration = millis.map(|millis| Duration::from_millis(millis.into()));
         }
         for (name, template) in &self.headers {
             let value = template.eval(message);
-            address = address.header(
-                name,
-                value.map_err(|error| format!("header {name}: {error}"))?,
-            );
+            let value = value.map_err(|error| format!("header {name}: {error}"))?;
+            address = address.header(name, value);
         }
         Ok(address)
     }
 }
 
 /// Converts `value` to an unsigned integer whose type has the maximum `max`. Null becomes `None`.
-fn to_integer<T: TryFrom<u64> + std::fmt::Display>(
-    value: Bson,
-    max: T,
-) -> Result<Option<T>, String> {
+fn to_integer<T: TryFrom<u64> + Display>(value: Bson, max: T) -> Result<Option<T>, String> {
     let number = match value {
         Bson::Null => return Ok(None),
         Bson::Int32(number) => u64::try_from(number).ok(),

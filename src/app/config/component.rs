@@ -108,8 +108,8 @@ pub(super) fn build_all(
 
 impl ComponentTable {
     fn build(&self, section: &Section<'_>) -> Result<Component> {
-        require("namespace", &self.namespace, section)?;
-        require("name", &self.name, section)?;
+        section.require("namespace", &self.namespace)?;
+        section.require("name", &self.name)?;
         let mut component = Component::new(self.namespace.clone(), self.name.clone())
             .encoding(self.encoding.unwrap_or_default())
             .mandatory(self.mandatory)
@@ -175,7 +175,7 @@ impl ComponentTable {
         section: &Section<'_>,
         parent: &Section<'_>,
     ) -> Result<Label> {
-        require("name", &table.name, section)?;
+        section.require("name", &table.name)?;
         let mut label = Label::new(table.name.clone());
         label.exchange = validate_exchange(&table.exchange, section)?;
         label.exchange_type = table.exchange_type;
@@ -201,13 +201,6 @@ impl ComponentTable {
         let address = address.inherit(self.address(parent)?);
         Ok(label.address(move |message| address.render(message)))
     }
-}
-
-fn require(key: &str, value: &str, section: &Section<'_>) -> Result<()> {
-    if value.is_empty() {
-        return Err(section.error(key, "this key is required"));
-    }
-    Ok(())
 }
 
 fn validate_exchange(template: &Option<String>, section: &Section<'_>) -> Result<Option<String>> {

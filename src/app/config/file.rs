@@ -21,10 +21,9 @@ const DEFAULT_PATH: &str = "toa-outbox.toml";
 /// Reads the file named by the first of `layers` that sets `config`, or else the default file if it
 /// exists. Returns its path and its values.
 pub(super) fn read(layers: [&Layer; 2]) -> Result<(Option<String>, Layer)> {
-    let config_path = |layer: &'_ Layer| Some(layer.values.get("config")?.to_string());
     let explicit = layers
         .iter()
-        .find_map(|layer| Some((layer, config_path(layer)?)));
+        .find_map(|layer| Some((layer, layer.values.get("config")?.to_string())));
     let path = explicit.as_ref().map_or(DEFAULT_PATH, |(_, path)| path);
     let error = match fs::read_to_string(path) {
         Ok(text) => return Ok((Some(path.to_owned()), parse(path, &text)?)),
@@ -55,13 +54,8 @@ fn parse(file: &str, text: &str) -> Result<Layer> {
     for (key, value) in table.get_ref() {
         let key: &str = key.get_ref();
         if !known.contains(&key) {
-            let problem = unknown_name(key, &known);
-            return Err(Error::setting(
-                key,
-                location(value.span().start),
-                "…",
-                problem,
-            ));
+            let (origin, problem) = (location(value.span().start), unknown_name(key, &known));
+            return Err(Error::setting(key, origin, "…", problem));
         }
         let value = convert(&mut layer, key, value, &location)?;
         layer.values.insert(key.to_owned(), value);
@@ -150,6 +144,18 @@ impl<'a> Section<'a> {
 
     pub(super) fn location(&self, key: &str) -> String {
         self.layer.location(&join(&self.path, key))
+    }
+
+    pub(super) fn is_set(&self, key: &str) -> bool {
+        self.layer.origins.contains_key(&join(&self.path, key))
+    }
+
+    /// Fails if `value`, the value of `key`, is empty.
+    pub(super) fn require(&self, key: &str, value: &str) -> Result<()> {
+        if value.is_empty() {
+            return Err(self.error(key, "this key is required"));
+        }
+        Ok(())
     }
 
     pub(super) fn error(&self, key: &str, problem: impl Into<String>) -> Error {

@@ -60,11 +60,8 @@ impl ProcessConfig {
 fn listen_address<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAddr>, D::Error> {
     let expected = "a port, or an address such as 127.0.0.1:9090 or [::]:9090";
     parse(input, expected, |text| {
-        match text
-            .strip_prefix("localhost:")
-            .unwrap_or(text)
-            .parse::<u16>()
-        {
+        let port = text.strip_prefix("localhost:").unwrap_or(text);
+        match port.parse::<u16>() {
             Ok(port) => Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port))),
             Err(_) => text.parse().ok(),
         }

@@ -180,10 +180,8 @@ pub(super) fn build_all(
         }
         // A pattern that matches nothing may be meant for a future outbox, so reject only typos.
         for pattern in &sink.patterns {
-            if let Some(suggestion) = components
-                .iter()
-                .find_map(|component| component.suggest_prefix(pattern))
-            {
+            let suggest = |component: &Component| component.suggest_prefix(pattern);
+            if let Some(suggestion) = components.iter().find_map(suggest) {
                 let problem = format!("{pattern:?} matches no event; did you mean {suggestion}?");
                 return Err(section.error("events", problem));
             }
@@ -195,9 +193,7 @@ pub(super) fn build_all(
 
 impl SinkTable {
     fn build(&self, section: &Section<'_>) -> Result<SinkConfig> {
-        if self.name.is_empty() {
-            return Err(section.error("name", "this key is required"));
-        }
+        section.require("name", &self.name)?;
         if let Some(problem) = name_error(&self.name) {
             return Err(section.error("name", problem));
         }
@@ -263,14 +259,8 @@ impl SinkTable {
     fn target(&self, section: &Section<'_>) -> Result<(SinkTarget, String)> {
         let missing = || section.error("kind", "expected one of `http`, `file`, `stdout`");
         let kind = self.kind.ok_or_else(missing)?;
-        let is_set = |key: &&&str| {
-            section
-                .layer
-                .origins
-                .contains_key(&join(&section.path, key))
-        };
         for (owner, keys) in KIND_KEYS.iter().filter(|(owner, _)| *owner != kind) {
-            if let Some(key) = keys.iter().find(is_set) {
+            if let Some(key) = keys.iter().find(|key| section.is_set(key)) {
                 return Err(section.error(key, format!("requires kind = {}", json!(owner))));
             }
         }
@@ -286,10 +276,8 @@ impl SinkTable {
             Kind::File => {
                 let files = self.max_files.unwrap_or(DEFAULT_MAX_FILES) as usize;
                 let (path, rotation) = (self.path.clone(), self.max_size.map(|max| (max, files)));
-                Ok((
-                    SinkTarget::File { path, rotation },
-                    self.path.display().to_string(),
-                ))
+                let address = path.display().to_string();
+                Ok((SinkTarget::File { path, rotation }, address))
             }
             Kind::Stdout => Ok((SinkTarget::Stdout, "standard output".into())),
         }
@@ -333,10 +321,8 @@ fn parse_rate_limit(value: &config::Value, section: &Section<'_>) -> Result<Opti
     let path = join(&section.path, "rate_limit");
     let limit: RateLimitTable = section.layer.deserialize_value(&path, value.clone())?;
     if limit.per.is_some_and(|per| per != Duration::from_secs(60)) {
-        return Err(section.error(
-            "rate_limit.per",
-            "expected \"1m\", the only supported window",
-        ));
+        let problem = "expected \"1m\", the only supported window";
+        return Err(section.error("rate_limit.per", problem));
     }
     let default_batch_bytes = RateLimit::default().batch_bytes().min(limit.bytes);
     let batch_bytes = limit.batch_bytes.unwrap_or(default_batch_bytes);

@@ -105,8 +105,7 @@ impl ActionKind {
 
 /// Builds the filter for an action. Matching every dead letter requires an explicit `all`.
 fn action_filter(fields: &Fields) -> Result<Filter, AdminError> {
-    let is_selection = fields.get("selection").is_some();
-    if is_selection && fields.get("dead_letter").is_none() {
+    if fields.get("selection").is_some() && fields.get("dead_letter").is_none() {
         let problem = "No rows are selected. Go back and select at least one.";
         return Err(AdminError::Failed(problem.into()));
     }
@@ -130,17 +129,12 @@ fn action_filter(fields: &Fields) -> Result<Filter, AdminError> {
 }
 
 pub(super) fn dead_letter_filter(fields: &Fields) -> Filter {
-    let dead_letters: Vec<_> = fields
-        .get_all("dead_letter")
-        .map(parse_dead_letter)
-        .collect();
+    let dead_letters = fields.get_all("dead_letter").map(parse_dead_letter);
+    let dead_letters: Vec<_> = dead_letters.collect();
     let rows = dead_letters.iter().map(|(_, row, _)| row.as_str());
+    let ids = fields.get_all("id").chain(rows);
     Filter {
-        ids: fields
-            .get_all("id")
-            .chain(rows)
-            .map(str::to_owned)
-            .collect(),
+        ids: ids.map(str::to_owned).collect(),
         dead_letters,
         state: Some(StateFilter::Dead),
         sink: fields.get_owned("sink"),
@@ -173,10 +167,8 @@ fn parse_limits(fields: &Fields) -> Result<Limits, AdminError> {
 
 /// Describes the target of an action, for the audit log and the confirmation page.
 fn describe_subject(fields: &Fields) -> String {
-    let Filter {
-        ids, dead_letters, ..
-    } = dead_letter_filter(fields);
-    let rows = match (dead_letters.as_slice(), ids.as_slice()) {
+    let filter = dead_letter_filter(fields);
+    let rows = match (filter.dead_letters.as_slice(), filter.ids.as_slice()) {
         ([], []) => None,
         ([], [id]) => Some(format!("row {id}")),
         ([], ids) => Some(format!("{} rows", ids.len())),
@@ -305,9 +297,8 @@ async fn apply(
     };
     let collections = selected_outboxes(&outboxes, fields);
     let mut plan = Plan::new(kind.operation(), &console.database, collections, filter).await?;
-    progress
-        .total
-        .store(plan.summary.remaining, Ordering::Relaxed);
+    let total = plan.summary.remaining;
+    progress.total.store(total, Ordering::Relaxed);
     let mut skipped = BTreeMap::<String, u64>::new();
     let report = |_: &str, _: &RouteId, reason: Option<&SkipReason>| {
         progress.done.fetch_add(1, Ordering::Relaxed);
@@ -339,11 +330,7 @@ async fn apply(
             ]
         }
     };
-    counts.extend(
-        skipped
-            .iter()
-            .map(|(reason, number)| (*number, reason.as_str())),
-    );
+    counts.extend(skipped.iter().map(|(text, count)| (*count, text.as_str())));
     counts.push((summary.remaining, "unchanged"));
     counts.retain(|(number, _)| *number > 0);
     let parts = counts
@@ -363,9 +350,9 @@ async fn apply(
 }
 
 async fn pause_sink(console: &Console, fields: &Fields) -> Result<String, AdminError> {
-    let (sink, reason) = (fields.get("sink"), fields.get("reason"));
-    let reason = reason.unwrap_or("paused by an operator");
-    let (pause, is_new) = pause(&console.database, sink.unwrap_or_default(), reason).await?;
+    let sink = fields.get("sink").unwrap_or_default();
+    let reason = fields.get("reason").unwrap_or("paused by an operator");
+    let (pause, is_new) = pause(&console.database, sink, reason).await?;
     Ok(if is_new {
         "sink paused; instances stop delivering within a few seconds".into()
     } else {
@@ -430,13 +417,8 @@ impl View for Review {
             limit,
             ..action_filter(&review.params)?
         };
-        let plan = Plan::new(
-            review.kind.operation(),
-            &console.database,
-            collections,
-            filter,
-        )
-        .await?;
+        let operation = review.kind.operation();
+        let plan = Plan::new(operation, &console.database, collections, filter).await?;
         (review.count, review.truncated) = (plan.summary.remaining, plan.summary.truncated);
         let examples = plan.dead_letters().take(MAX_EXAMPLES);
         review.examples = examples
@@ -602,7 +584,7 @@ impl View for Actions {
                 match (progress, &action.result) {
                     (Some(progress), _) => render_progress(action, progress, session),
                     (None, Some(completion)) => html! {
-                        (badge(if completion.has_failed { "bad" } else { "good" }, if completion.has_failed { "failed" } else { "completed" }))
+                        @if completion.has_failed { (badge("bad", "failed")) } @else { (badge("good", "completed")) }
                         " " (completion.outcome)
                     },
                     (None, None) => {

@@ -110,15 +110,12 @@ impl Authenticator {
     }
 
     fn authenticate(&self, headers: &HeaderMap) -> Option<Session> {
-        let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        if let Some(secret) = header(AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "))
-        {
+        let authorization = header(headers, AUTHORIZATION);
+        if let Some(secret) = authorization.and_then(|value| value.strip_prefix("Bearer ")) {
             let token = self.find_token(secret)?;
             return Some(Session::from_token(token, None));
         }
-        let cookies = header(COOKIE)
-            .into_iter()
-            .flat_map(|value| value.split("; "));
+        let cookies = header(headers, COOKIE).unwrap_or_default().split("; ");
         let mut cookies =
             cookies.filter_map(|cookie| cookie.strip_prefix(COOKIE_NAME)?.strip_prefix('='));
         if let Some(session) = cookies.find_map(|cookie| self.verify_cookie(cookie, now_millis())) {
@@ -126,7 +123,7 @@ impl Authenticator {
         }
         let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
         let allow_anonymous =
-            self.is_loopback && !is_proxied && header(HOST).is_some_and(is_localhost);
+            self.is_loopback && !is_proxied && header(headers, HOST).is_some_and(is_localhost);
         allow_anonymous.then(Session::default)
     }
 
@@ -150,6 +147,10 @@ impl Authenticator {
     }
 }
 
+fn header(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
 /// Returns `<text>.<signature>`.
 fn sign(token: &Token, text: &str) -> String {
     format!("{text}.{}", signature(token, text))
@@ -170,10 +171,9 @@ fn is_localhost(host: &str) -> bool {
 
 /// Checks `Sec-Fetch-Site` and `Origin`. Non-browser clients send neither, and pass.
 fn is_same_origin(headers: &HeaderMap) -> bool {
-    let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-    let is_same_site = header(SEC_FETCH_SITE).is_none_or(|site| site == "same-origin");
-    let host = header(HOST).unwrap_or_default();
-    let is_same_host = header(ORIGIN).is_none_or(|origin| {
+    let is_same_site = header(headers, SEC_FETCH_SITE).is_none_or(|site| site == "same-origin");
+    let host = header(headers, HOST).unwrap_or_default();
+    let is_same_host = header(headers, ORIGIN).is_none_or(|origin| {
         let origin = origin.split_once("://");
         origin.is_some_and(|(_, origin)| origin == host)
     });
@@ -182,9 +182,9 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
 
 /// Returns the path and query of `Referer`, unless it is another host or the login page.
 fn referer_path(headers: &HeaderMap) -> Option<String> {
-    let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-    let page: Uri = header(REFERER)?.parse().ok()?;
-    let is_same_host = page.authority().map(|authority| authority.as_str()) == header(HOST);
+    let page: Uri = header(headers, REFERER)?.parse().ok()?;
+    let is_same_host =
+        page.authority().map(|authority| authority.as_str()) == header(headers, HOST);
     let is_returnable = is_same_host && page.path() != "/login";
     let path = page.path_and_query().filter(|_| is_returnable)?;
     Some(path.as_str().to_owned())
@@ -264,11 +264,8 @@ pub(super) async fn login(
     });
     let redirect = Redirect::to(target.unwrap_or("/"));
     tracing::info!(user = token.name, "console user signed in");
-    (
-        [(SET_COOKIE, session_cookie(&headers, &cookie, SESSION_SECS))],
-        redirect,
-    )
-        .into_response()
+    let set_cookie = [(SET_COOKIE, session_cookie(&headers, &cookie, SESSION_SECS))];
+    (set_cookie, redirect).into_response()
 }
 
 pub(super) async fn logout(headers: HeaderMap) -> Response {
@@ -279,9 +276,7 @@ pub(super) async fn logout(headers: HeaderMap) -> Response {
 /// Builds the `Set-Cookie` value. `SameSite=Lax` keeps shared links working, but withholds the
 /// cookie from cross-site POSTs.
 fn session_cookie(headers: &HeaderMap, value: &str, seconds: i64) -> String {
-    let is_secure = headers
-        .get(FORWARDED_PROTO)
-        .is_some_and(|proto| proto == "https");
+    let is_secure = header(headers, FORWARDED_PROTO) == Some("https");
     let secure = if is_secure { "; Secure" } else { "" };
     format!("{COOKIE_NAME}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
 }

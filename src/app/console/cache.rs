@@ -28,9 +28,8 @@ impl<T> Cached<T> {
         load: impl Future<Output = Result<T, E>>,
     ) -> Result<Arc<T>, E> {
         let mut entry = self.0.lock().await;
-        if let Some((value, _)) = entry
-            .as_ref()
-            .filter(|(_, expires_at)| Instant::now() < *expires_at)
+        if let Some((value, expires_at)) = &*entry
+            && Instant::now() < *expires_at
         {
             return Ok(value.clone());
         }

@@ -19,9 +19,9 @@ pub(super) fn bars(
     let max = values().fold(0.0, f64::max);
     let width = WIDTH as f64 / minutes.len().max(1) as f64;
     let height = |value: f64| {
-        if max > 0.0 {
+        if value > 0.0 {
             // Keep small nonzero values visible.
-            (value / max * HEIGHT).max(if value > 0.0 { 1.0 } else { 0.0 })
+            (value / max * HEIGHT).max(1.0)
         } else {
             0.0
         }

@@ -50,14 +50,14 @@ impl View for Failures {
 
 fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
     let join = |names: &BTreeSet<String>| names.iter().cloned().collect::<Vec<_>>().join(", ");
-    let reason = &group.reason;
+    let stats = &group.reason;
     vec![
         html! {
-            a.count href=(rows_url(group)) { (format_count(reason.deliveries, group.truncated)) } " "
-            @if reason.is_dead { (badge("bad", "dead")) } @else { (badge("warn", "outstanding")) }
+            a.count href=(rows_url(group)) { (format_count(stats.deliveries, group.truncated)) } " "
+            @if stats.is_dead { (badge("bad", "dead")) } @else { (badge("warn", "outstanding")) }
         },
-        html! { (reason.sink) br; small { (join(&group.components)) } },
-        html! { strong { (reason.error) } },
+        html! { (stats.sink) br; small { (join(&group.components)) } },
+        html! { strong { (stats.error) } },
         match group.likely_cause {
             LikelyCause::Destination => {
                 html! { strong { "Destination" } br; small { "not accepting messages" } }
@@ -69,43 +69,40 @@ fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
                 html! { "Unknown" br; small { "not enough recent deliveries" } }
             }
         },
-        html! { (join(&reason.labels)) },
-        html! { @match reason.since { Some(since) => (relative_time(since)), None => "-" } },
+        html! { (join(&stats.labels)) },
+        html! { @match stats.since { Some(since) => (relative_time(since)), None => "-" } },
         html! {
-            @if session.can_write && reason.is_dead {
-                a.button href=(replay_url(reason)) { "Replay …" }
+            @if session.can_write && stats.is_dead {
+                a.button href=(replay_url(stats)) { "Replay …" }
             } @else if session.can_write {
-                a.button href=(url("/review", [("action", "retry"), ("sink", reason.sink.as_str())])) { "Retry now …" }
+                a.button href=(url("/review", [("action", "retry"), ("sink", stats.sink.as_str())])) { "Retry now …" }
             }
         },
     ]
 }
 
-fn replay_url(reason: &FailureStats) -> String {
+fn replay_url(stats: &FailureStats) -> String {
     let fields = [
         ("action", "replay"),
-        ("sink", &reason.sink),
-        ("reason", &reason.error),
+        ("sink", &stats.sink),
+        ("reason", &stats.error),
     ];
     url("/review", fields)
 }
 
 fn rows_url(group: &FailureSummary) -> String {
-    let reason = &group.reason;
-    let state = match reason.is_dead {
-        true => "dead",
+    let stats = &group.reason;
+    let state = if stats.is_dead {
+        "dead"
+    } else if group.is_blocked {
         // A sink-wide failure is not recorded in the rows, so list the whole backlog.
-        false if group.is_blocked => "outstanding",
-        false => "retrying",
+        "outstanding"
+    } else {
+        "retrying"
     };
-    let fields = [
-        ("sink", reason.sink.as_str()),
-        ("state", state),
-        ("reason", &reason.error),
-    ];
-    let fields = fields.into_iter();
-    url(
-        "/rows",
-        fields.filter(|(name, _)| *name != "reason" || !group.is_blocked),
-    )
+    let mut fields = vec![("sink", stats.sink.as_str()), ("state", state)];
+    if !group.is_blocked {
+        fields.push(("reason", &stats.error));
+    }
+    url("/rows", fields)
 }

@@ -34,11 +34,8 @@ impl Fields {
         name: &str,
         parse: impl FnOnce(&str) -> Result<T, String>,
     ) -> Result<Option<T>, AdminError> {
-        let invalid = |input| move |expected: String| invalid_arg(name, input, expected);
-        let value = self
-            .get(name)
-            .map(|input| parse(input).map_err(invalid(input)));
-        Ok(value.transpose()?)
+        let parse = |input| parse(input).map_err(|expected| invalid_arg(name, input, expected));
+        Ok(self.get(name).map(parse).transpose()?)
     }
 
     pub(super) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
@@ -108,7 +105,7 @@ mod tests {
         assert_eq!(fields.parse_field("page", number).unwrap(), Some(2));
         assert_eq!(fields.parse_field("max_rows", number).unwrap(), None);
         let error = fields.parse_field("older", number).unwrap_err().to_string();
-        let expected = "older (argument): \"x\" cannot be used: expected 1 to 9";
+        let expected = "invalid value \"x\" for `older` (argument): expected 1 to 9";
         assert_eq!(error, expected);
     }
 }

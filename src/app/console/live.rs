@@ -28,7 +28,7 @@ use super::{
 use crate::{
     admin::{
         AdminError,
-        tail::{CommittedRow, RowTail as Stream},
+        tail::{CommittedRow, RowTail},
     },
     error::Result,
     model::lock::lock,
@@ -108,10 +108,10 @@ fn subscribe(console: &Arc<Console>) -> Receiver<Arc<str>> {
 async fn broadcast_rows(console: &Console, sender: &Sender<Arc<str>>) -> Result<()> {
     let outboxes = console.outboxes().await?;
     let watch_all = console.config.components.is_empty();
-    let mut stream = Stream::open(&outboxes, watch_all, false).await?;
+    let mut tail = RowTail::open(&outboxes, watch_all, false).await?;
     let (mut rows, mut omitted, mut last_flush) = (Vec::new(), 0, Instant::now());
     while sender.receiver_count() > 0 {
-        match stream.next().await? {
+        match tail.next().await? {
             Some(row) if rows.len() < MAX_ROWS => rows.push(row),
             Some(_) => omitted += 1,
             None => {}

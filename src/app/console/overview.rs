@@ -58,9 +58,7 @@ impl View for Overview {
     }
 
     fn render(&self, _: &Session) -> Markup {
-        let Status {
-            collections, sinks, ..
-        } = &*self.status;
+        let (collections, sinks) = (&self.status.collections, &self.status.sinks);
         html! {
             (render_findings(&quick_check(&self.status)))
             (stat_tiles(&self.status))
@@ -120,9 +118,7 @@ fn render_code_spans(text: &str) -> Markup {
 }
 
 fn stat_tiles(status: &Status) -> Markup {
-    let Status {
-        collections, sinks, ..
-    } = status;
+    let (collections, sinks) = (&status.collections, &status.sinks);
     let unpublished: u64 = collections.iter().map(|outbox| outbox.unpublished).sum();
     let truncated = collections.iter().any(|outbox| outbox.unpublished_more);
     let oldest = collections

@@ -34,17 +34,13 @@ impl View for Row {
         let id = fields.get_owned("id");
         let id = id.ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes().await?;
-        let rows = row_details(&outboxes, &id).await?;
+        let mut rows = row_details(&outboxes, &id).await?;
         let show_payloads = console.config.process.console_payloads;
-        let redact = |row: RowDetails| {
-            if show_payloads {
-                row
-            } else {
-                row.without_payloads()
-            }
-        };
+        if !show_payloads {
+            rows = rows.into_iter().map(RowDetails::without_payloads).collect();
+        }
         Ok(Self {
-            rows: rows.into_iter().map(redact).collect(),
+            rows,
             id,
             show_payloads,
         })
@@ -67,9 +63,10 @@ impl View for Row {
                 (render_summary(row))
                 h2 { "Deliveries" }
                 (table(&["Sink", "Label", "State", "Time", "Details", ""], row.routes.iter().map(|(delivery, _)| delivery_cells(delivery, self.actions(row, delivery, session)))))
-                @match self.show_payloads {
-                    true => (render_event(row)),
-                    false => (empty_state("Payloads are hidden because console_payloads is disabled.")),
+                @if self.show_payloads {
+                    (render_event(row))
+                } @else {
+                    (empty_state("Payloads are hidden because console_payloads is disabled."))
                 }
             }
         }

@@ -45,6 +45,14 @@ const STATES: [(&str, &str, StateFilter); 4] = [
     ("delivered", "Delivered", StateFilter::Delivered),
 ];
 
+const DEAD_COLUMNS: [&str; 5] = [
+    "Row",
+    "Collection",
+    "Sink and label",
+    "Dead-lettered",
+    "Last error",
+];
+
 /// Returns the outbox named by the `collection` parameter, or all outboxes if it is absent.
 pub(super) fn selected_outboxes<'a>(outboxes: &'a Outboxes, fields: &Fields) -> &'a [OutboxHandle] {
     let collections = &outboxes.collections;
@@ -69,17 +77,13 @@ impl View for Rows {
         if !show_payloads {
             page.rows.iter_mut().for_each(|item| item.row.key = None);
         }
+        // A removed sink may still have dead letters. Keep it in the dropdown, or the next search
+        // would silently cover all sinks.
+        let sinks = registry.sinks.into_iter().map(|sink| sink.sink);
         Ok(Self {
             params: fields.clone(),
             outboxes,
-            // A removed sink may still have dead letters. Keep it in the dropdown, or the next
-            // search would silently cover all sinks.
-            sinks: registry
-                .sinks
-                .into_iter()
-                .map(|sink| sink.sink)
-                .chain(fields.get_owned("sink"))
-                .collect(),
+            sinks: sinks.chain(fields.get_owned("sink")).collect(),
             show_payloads,
             page_index,
             filter,
@@ -95,9 +99,9 @@ impl View for Rows {
         html! {
             (self.search_form())
             @if self.filter.state() == StateFilter::Dead {
-                (self.render_dead(&self.page, session))
+                (self.render_dead(session))
             } @else {
-                (self.render_rows(&self.page))
+                (self.render_rows())
             }
         }
     }
@@ -122,7 +126,7 @@ fn parse_filter(fields: &Fields, show_payloads: bool) -> Result<Filter, AdminErr
     let state = fields.get("state").unwrap_or(STATES[0].0);
     let entry = STATES.iter().find(|(name, ..)| *name == state);
     let (.., kind) = entry.ok_or_else(|| {
-        let names: Vec<&str> = STATES.iter().map(|(name, ..)| *name).collect();
+        let names = STATES.map(|(name, ..)| name);
         invalid_arg("state", state, format!("expected {}", names.join(", ")))
     })?;
     let mut filter = Filter {
@@ -197,7 +201,7 @@ impl Rows {
         names.iter().any(|name| self.params.get(name).is_some())
     }
 
-    fn render_rows(&self, page: &Page) -> Markup {
+    fn render_rows(&self) -> Markup {
         let is_delivered = self.params.get("state") == Some("delivered");
         html! {
             @if self.params.get("field").is_some() {
@@ -209,41 +213,36 @@ impl Rows {
             @if is_delivered && self.has_any_param(&["sink", "label", "reason"]) {
                 p.lead { "The sink, label and reason filters are ignored for delivered rows." }
             }
-            @if page.rows.is_empty() {
+            @if self.page.rows.is_empty() {
                 (empty_state("No matching rows."))
             } @else {
-                (table(&["Row", "Collection", "State", "Undelivered routes"], page.rows.iter().map(cells)))
+                (table(&["Row", "Collection", "State", "Undelivered routes"], self.page.rows.iter().map(cells)))
             }
-            (self.pagination(page.has_more))
+            (self.pagination())
         }
     }
 
-    fn pagination(&self, has_more: bool) -> Markup {
+    fn pagination(&self) -> Markup {
         let (index, is_last) = (self.page_index, self.page_index + 1 == MAX_PAGES);
         let page_url = |page: usize| self.params.with("page", &page.to_string()).url("/rows");
         html! {
             nav.pagination aria-label="Pagination" {
                 @if index > 0 { a href=(page_url(index)) rel="prev" { "Previous" } }
-                @if has_more && !is_last { a href=(page_url(index + 2)) rel="next" { "Next" } }
+                @if self.page.has_more && !is_last { a href=(page_url(index + 2)) rel="next" { "Next" } }
             }
-            @if has_more && is_last { (empty_state("More rows match. Narrow the search to see them.")) }
+            @if self.page.has_more && is_last { (empty_state("More rows match. Narrow the search to see them.")) }
         }
     }
 
-    fn render_dead(&self, page: &Page, session: &Session) -> Markup {
-        let names = ["collection", "sink", "label", "reason"];
-        let filters = || {
-            names
-                .iter()
-                .filter_map(|name| Some((*name, self.params.get(name)?)))
-        };
+    fn render_dead(&self, session: &Session) -> Markup {
+        let param = |name| Some((name, self.params.get(name)?));
+        let filters = ["collection", "sink", "label", "reason"].map(param);
+        let filters = || filters.into_iter().flatten();
         let bulk_url = |action| {
-            url(
-                "/review",
-                filters().chain([("action", action), ("all", "1")]),
-            )
+            let fields = filters().chain([("action", action), ("all", "1")]);
+            url("/review", fields)
         };
-        let cells = |(item, dead): (&RowMatch, &DeadDelivery)| {
+        let cells = |item: &RowMatch, dead: &DeadDelivery| {
             let id = &item.row.id;
             let key = format!("{}|{id}|{}", item.collection, dead.route);
             vec![
@@ -261,28 +260,16 @@ impl Rows {
                 html! { (dead.error) },
             ]
         };
-        let listing = table(
-            &[
-                "Row",
-                "Collection",
-                "Sink and label",
-                "Dead-lettered",
-                "Last error",
-            ],
-            page.rows
-                .iter()
-                .flat_map(|item| {
-                    self.filter
-                        .dead_deliveries(item)
-                        .map(move |dead| (item, dead))
-                })
-                .map(cells),
-        );
+        let rows = self.page.rows.iter().flat_map(|item| {
+            let dead_letters = self.filter.dead_deliveries(item);
+            dead_letters.map(move |dead| cells(item, dead))
+        });
+        let listing = table(&DEAD_COLUMNS, rows);
         html! {
             @if self.has_any_param(&["older_than", "field"]) {
                 p.lead { "The age and event field filters are ignored for dead letters." }
             }
-            @if page.rows.is_empty() {
+            @if self.page.rows.is_empty() {
                 (empty_state("No matching dead letters."))
             } @else if session.can_write {
                 form method="post" action="/review" {
@@ -299,7 +286,7 @@ impl Rows {
             } @else {
                 (listing)
             }
-            (self.pagination(page.has_more))
+            (self.pagination())
         }
     }
 }

@@ -165,12 +165,10 @@ impl Builder {
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
-        let name: String = name.into();
-        let handler: Handler = Box::new(move |message| handler(message).boxed());
         self.handlers.push(HandlerSpec {
-            name: name.into(),
+            name: name.into().into(),
             pattern: pattern.into(),
-            handler,
+            handler: Box::new(move |message| handler(message).boxed()),
         });
         self
     }
@@ -224,10 +222,8 @@ impl Builder {
                 let has_run = Arc::new(AtomicBool::new(false));
                 let (tx_inbox, ran) = (inbox.clone(), has_run.clone());
                 let body = async move |tx: &mut Transaction| -> Result<(), BoxError> {
-                    if !tx_inbox
-                        .mark_handled(tx.session(), &consumer, &message)
-                        .await?
-                    {
+                    let is_new = tx_inbox.mark_handled(tx.session(), &consumer, &message);
+                    if !is_new.await? {
                         return Ok(());
                     }
                     ran.store(true, Relaxed);
@@ -270,12 +266,31 @@ impl Builder {
         } else {
             self.start_inline(routes)?
         };
-        Ok(self.build(routes, is_transactional, mode, inbox))
+        let (store, limit) = (self.store(), self.settings.backlog_limit);
+        let inner = Arc::new(Inner {
+            limiter: limit.map(|limit| BacklogLimiter::new(limit, self.store())),
+            entities: self
+                .database
+                .collection(&self.component.entity_collection()),
+            entities_created: OnceCell::new(),
+            store,
+            component: self.component,
+            database: self.database,
+            routes,
+            settings: self.settings,
+            mode,
+            subscriptions: SubscriptionHub::default(),
+        });
+        if let Some(inbox) = inbox {
+            let outbox = Arc::downgrade(&inner);
+            self.context.send_replace(Some((outbox, inbox)));
+        }
+        Ok(Outbox { inner })
     }
 
     /// Combines the handlers that share a name into one sink.
     fn group_handlers(&mut self) -> Result<()> {
-        let component = &self.component;
+        let (component, timeout) = (&self.component, self.settings.sink_timeout);
         let mut consumers: Vec<(Arc<str>, Consumer)> = Vec::new();
         for spec in self.handlers.drain(..) {
             let HandlerSpec {
@@ -292,7 +307,7 @@ impl Builder {
             let index = index.unwrap_or_else(|| {
                 let consumer = Consumer {
                     handlers: Vec::new(),
-                    timeout: self.settings.sink_timeout,
+                    timeout,
                 };
                 consumers.push((name.clone(), consumer));
                 consumers.len() - 1
@@ -322,11 +337,7 @@ impl Builder {
                     retry: RetryPolicy::backoff().max_attempts(MAX_HANDLER_ATTEMPTS),
                     kind: SinkKind::Consumer,
                     // The extra second lets the consumer report which handler timed out.
-                    timeout: Some(
-                        self.settings
-                            .sink_timeout
-                            .saturating_add(Duration::from_secs(1)),
-                    ),
+                    timeout: Some(timeout.saturating_add(Duration::from_secs(1))),
                     ..SinkOptions::default()
                 },
             });
@@ -444,11 +455,7 @@ impl Builder {
             // Joining without routes would only cause a needless rebalance.
             Membership::none()
         } else {
-            Membership::for_outbox(
-                &self.settings,
-                &self.database,
-                &self.component.outbox_collection(),
-            )
+            Membership::for_outbox(&self.settings, &self.database, store.collection())
         };
         let has_driver = workers.workers.iter().any(|sink| sink.driver.is_some());
         let relay = Relay::start(&self.settings, membership, workers, cache);
@@ -476,44 +483,11 @@ impl Builder {
              lose them; run MongoDB as a replica set (one member is enough)"
         );
         let (workers, _shutdown_guard) = self.build_workers(&routes)?.detach();
-        Ok((
-            Arc::new(routes),
-            Mode::Inline {
-                workers,
-                _shutdown_guard,
-            },
-        ))
-    }
-
-    fn build(
-        self,
-        routes: Arc<Routes>,
-        is_transactional: bool,
-        mode: Mode,
-        inbox: Option<Inbox>,
-    ) -> Outbox {
-        let limit = self.settings.backlog_limit;
-        let inner = Inner {
-            limiter: limit.map(|limit| BacklogLimiter::new(limit, self.store())),
-            entities: self
-                .database
-                .collection(&self.component.entity_collection()),
-            entities_created: OnceCell::new(),
-            store: self.store(),
-            component: self.component,
-            database: self.database,
-            routes,
-            settings: self.settings,
-            is_transactional,
-            mode,
-            subscriptions: SubscriptionHub::default(),
+        let mode = Mode::Inline {
+            workers,
+            _shutdown_guard,
         };
-        let inner = Arc::new(inner);
-        if let Some(inbox) = inbox {
-            let outbox = Arc::downgrade(&inner);
-            self.context.send_replace(Some((outbox, inbox)));
-        }
-        Outbox { inner }
+        Ok((Arc::new(routes), mode))
     }
 }
 

@@ -127,8 +127,7 @@ impl Drop for TransactionGuard {
         if !self.is_finished
             && let Ok(runtime) = Handle::try_current()
         {
-            let (session, collection) =
-                (self.session.clone(), std::mem::take(&mut self.collection));
+            let (session, collection) = (self.session.clone(), self.collection.clone());
             runtime.spawn(abort_dropped(session, collection, self.timeout));
         }
     }
@@ -148,10 +147,8 @@ async fn abort_dropped(session: Arc<Mutex<ClientSession>>, collection: String, t
     let Some((database, name)) = collection.split_once('.') else {
         return;
     };
-    let rows = session
-        .client()
-        .database(database)
-        .collection::<Document>(name);
+    let database = session.client().database(database);
+    let rows = database.collection::<Document>(name);
     if begin(&collection, timeout, &mut session).await.is_ok() {
         // The server starts a transaction only on its first operation, even a failed one.
         let query = rows.find_one(doc! { "_id": null });

@@ -143,10 +143,8 @@ impl Outbox {
         input: impl Into<Bson>,
     ) -> Result<Document> {
         let input = input.into();
-        match update
-            .entry("$inc")
-            .or_insert_with(|| Document::new().into())
-        {
+        let increments = update.entry("$inc").or_insert(Document::new().into());
+        match increments {
             Bson::Document(increments) => increments.insert(VERSION_FIELD, 1_i64),
             other => {
                 let reason = format!("expected a document, found {other}");
@@ -156,10 +154,8 @@ impl Outbox {
         self.encode_document("the update", &update)?;
         self.encode_document("the event", &doc! { "input": &input })?;
         for attempt in 0..MAX_ATTEMPTS {
-            let result = self
-                .try_assign(filter.clone(), update.clone(), input.clone())
-                .await?;
-            if let Some(state) = result {
+            let assign = self.try_assign(filter.clone(), update.clone(), input.clone());
+            if let Some(state) = assign.await? {
                 return Ok(state);
             }
             if self.find(filter.clone()).await?.is_none() {

@@ -52,9 +52,8 @@ impl Event {
     /// Set `_id` before inserting the entity, or the event has no entity id. Use [`bson::Uuid`] for
     /// UUIDs: the driver stores a `uuid::Uuid` as binary, but the event would hold a string.
     pub fn created(state: impl Serialize) -> Self {
-        Self::from_content(
-            to_document("the state", state).map(|state| Change::created(state).into()),
-        )
+        let state = to_document("the state", state);
+        Self::from_content(state.map(|state| Change::created(state).into()))
     }
 
     /// Creates a change event from the previous state (`origin`) and the new one.
@@ -156,11 +155,8 @@ impl Event {
 
     /// Returns `not_before` in Unix milliseconds if it is in the future.
     pub(super) fn delayed_until(&self) -> Option<i64> {
-        let since_epoch = self
-            .not_before?
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .ok()?;
-        let due_at = millis(since_epoch);
+        let since_epoch = self.not_before?.duration_since(SystemTime::UNIX_EPOCH);
+        let due_at = millis(since_epoch.ok()?);
         (due_at > now_millis()).then_some(due_at)
     }
 }

@@ -154,12 +154,8 @@ impl Broadcaster {
         let subscribers = lock(&self.subscribers);
         // A label that is routed to several sinks is broadcast once.
         let mut seen = HashSet::new();
-        for route in self
-            .routes
-            .list
-            .iter()
-            .filter(|route| remaining.contains(&route.id))
-        {
+        let routes = self.routes.list.iter();
+        for route in routes.filter(|route| remaining.contains(&route.id)) {
             let Some(name) = route.event_name(&row.event) else {
                 continue;
             };

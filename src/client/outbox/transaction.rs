@@ -163,7 +163,7 @@ impl Outbox {
             inline_rows: Vec::new(),
         };
         let timeout = self.inner.settings.transaction_timeout;
-        if self.inner.is_transactional {
+        if matches!(self.inner.mode, Mode::Relayed(..)) {
             let value = run_transaction(&collection, timeout, &mut tx, &mut body).await?;
             for (outbox, staged) in tx.staged {
                 outbox.publish(staged);

@@ -2,11 +2,13 @@
 //!
 //! `SOAK=1` explores deeper scenarios. Run it in a release build.
 
-use super::super::Request;
-use super::explore::{Limits, Report, explore};
-use super::instance::{routes, timing};
-use super::store::Mutation;
-use super::world::{Fault, HEARTBEAT_TICKS, Rules, TICK, World};
+use super::{
+    super::Request,
+    explore::{Limits, Report, explore},
+    instance::{routes, timing},
+    store::Mutation,
+    world::{Fault, HEARTBEAT_TICKS, Rules, TICK, World},
+};
 
 use Fault::{
     Crash, Delay, Down, Drop, Duplicate, FailedReply, LateReply, Leave, Pause, Restore, SlowDrain,

@@ -1,8 +1,10 @@
 //! Breadth-first search of all reachable states.
 
-use std::collections::HashSet;
-use std::hash::{BuildHasherDefault, Hash, Hasher};
-use std::time::{Duration, Instant};
+use std::{
+    collections::HashSet,
+    hash::{BuildHasherDefault, Hash, Hasher},
+    time::{Duration, Instant},
+};
 
 use super::world::{Action, Rules, World};
 

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use crate::model::clock::BootInstant;
 
-use super::super::{Input, Output, Protocol, Response, Route, Routes, Timing};
-use super::store::{Envelope, Mutation, mutate_request, mutate_response};
+use super::{
+    super::{Input, Output, Protocol, Response, Route, Routes, Timing},
+    store::{Envelope, Mutation, mutate_request, mutate_response},
+};
 use crate::model::lane::LANES;
 
 /// A lane bitmask per route.

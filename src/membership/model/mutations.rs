@@ -1,10 +1,11 @@
 //! Mutation tests: removing a protocol rule must lead to two owners.
 
-use super::super::Request;
-use super::checks::Scenario;
-use super::store::Mutation;
-use super::world::Fault::{Delay, StaleReply};
-use super::world::Fault::{Drop, Duplicate, Leave, Pause, Restore, SlowDrain};
+use super::{
+    super::Request,
+    checks::Scenario,
+    store::Mutation,
+    world::Fault::{Delay, Drop, Duplicate, Leave, Pause, Restore, SlowDrain, StaleReply},
+};
 
 /// Asserts that the scenario finds a violation with the mutation, and none without it.
 fn assert_caught(mutation: Mutation, scenario: Scenario) {

@@ -1,13 +1,17 @@
 //! Randomised simulation of large groups, with clock drift and per-message delays.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use crate::model::clock::BootInstant;
 
-use super::super::{Assignment, GroupState, IdleReason, Input, Response, Route, Routes, Timing};
-use super::instance::{Instance, SentRequest, covers_all, find_overlap, routes};
-use super::store::{Envelope, Mutation, apply, apply_stale, has_survivor};
+use super::{
+    super::{Assignment, GroupState, IdleReason, Input, Response, Route, Routes, Timing},
+    instance::{Instance, SentRequest, covers_all, find_overlap, routes},
+    store::{Envelope, Mutation, apply, apply_stale, has_survivor},
+};
 
 pub const HEARTBEAT: Duration = Duration::from_secs(2);
 

@@ -1,11 +1,11 @@
-use std::cell::Cell;
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 
-use proptest::prelude::*;
-use proptest::test_runner::TestRunner;
+use proptest::{prelude::*, test_runner::TestRunner};
 
-use super::simulation::{Event, FaultRates, HEARTBEAT, NO_FAULTS, Sim};
-use super::store::Mutation;
+use super::{
+    simulation::{Event, FaultRates, HEARTBEAT, NO_FAULTS, Sim},
+    store::Mutation,
+};
 
 fn event() -> impl Strategy<Value = Event> {
     let node = 0..20usize;

@@ -3,14 +3,15 @@
 //! Normal actions take no time, and all their interleavings are explored. Each fault uses one unit
 //! of a small budget. A delayed message may arrive at any later time, or never.
 
-use std::rc::Rc;
-use std::time::Duration;
+use std::{rc::Rc, time::Duration};
 
 use crate::model::clock::BootInstant;
 
-use super::super::{GroupState, Input, Request, Response, Routes, Timing};
-use super::instance::{Instance, Lanes, SentRequest, covers_all, find_overlap};
-use super::store::{Envelope, Mutation, apply, apply_stale, has_survivor};
+use super::{
+    super::{GroupState, Input, Request, Response, Routes, Timing},
+    instance::{Instance, Lanes, SentRequest, covers_all, find_overlap},
+    store::{Envelope, Mutation, apply, apply_stale, has_survivor},
+};
 
 pub const TICK: Duration = Duration::from_secs(1);
 pub const HEARTBEAT_TICKS: u32 = 2;

@@ -28,7 +28,6 @@ use tokio::{sync::mpsc, time::sleep};
 use tokio_util::sync::DropGuard;
 
 use super::LaneSubscriber;
-use crate::store::members::claims::{ClaimOwner, Claims, STATIC_SLOT_HINT};
 use crate::{
     error::Error,
     model::{
@@ -36,6 +35,7 @@ use crate::{
         lock::lock,
     },
     routing::routes::RouteSet,
+    store::members::claims::{ClaimOwner, Claims, STATIC_SLOT_HINT},
     telemetry::log::{LogThrottle, TaskErrors},
 };
 

@@ -22,12 +22,14 @@ use super::{
     LaneSubscriber, Lanes, Revocation, UnhealthySinks,
     claims::{Grant, RouteClaims},
 };
-use crate::membership::{self, Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing};
-use crate::model::{
-    clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
-    lane::Slot,
+use crate::{
+    membership::{self, Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
+    model::{
+        clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
+        lane::Slot,
+    },
+    store::members,
 };
-use crate::store::members;
 use log::MembershipLog;
 use requests::RequestRunner;
 
@@ -60,22 +62,22 @@ pub(super) struct GroupMember {
     held: Option<(Epoch, Arc<SharedDeadline>)>,
     acks: (mpsc::UnboundedSender<u64>, mpsc::UnboundedReceiver<u64>),
     requests: RequestRunner,
-    last_reading: ClockSample,
+    last_sample: ClockSample,
     log: MembershipLog,
 }
 
 impl GroupMember {
     pub(super) fn new(group: GroupHandle) -> Self {
         let timing = Timing::new(group.heartbeat);
-        let reading = ClockSample::now();
+        let sample = ClockSample::now();
         Self {
-            protocol: Protocol::new(&process_id(), Routes::default(), timing, reading.now),
+            protocol: Protocol::new(&process_id(), Routes::default(), timing, sample.now),
             timing,
             yielded: BTreeSet::new(),
             held: None,
             acks: mpsc::unbounded_channel(),
             requests: RequestRunner::new(group.collection.clone(), &group.id, timing),
-            last_reading: reading,
+            last_sample: sample,
             log: MembershipLog::new(&group.id),
             group,
             grants: Vec::new(),
@@ -106,8 +108,10 @@ impl GroupMember {
                     leave_by = Some(BootInstant::now() + self.timing.stop_after);
                     Input::Leave
                 }
-                Some(id) = self.acks.1.recv() => Input::Drained { revocation: id },
-                Some((id, outcome)) = self.requests.next(&mut self.log) => Input::Reply { request_id: id, response: outcome },
+                Some(revocation) = self.acks.1.recv() => Input::Drained { revocation },
+                Some((request_id, response)) = self.requests.next(&mut self.log) => {
+                    Input::Reply { request_id, response }
+                }
                 Some(()) = async { hints.as_mut()?.next().await } => Input::Changed,
                 grants = claims.next() => {
                     self.apply_grants(grants);
@@ -129,11 +133,9 @@ impl GroupMember {
         }
         self.is_applied = false;
         self.routes_by_sink.clear();
-        for Grant {
-            subscriber, routes, ..
-        } in &self.grants
-        {
-            for route in routes.iter() {
+        for grant in &self.grants {
+            let subscriber = &grant.subscriber;
+            for route in grant.routes.iter() {
                 let sink = subscriber.routes[route].sink.clone();
                 let routes = self.routes_by_sink.entry(sink).or_default();
                 routes.insert(subscriber.route_name(route).into());
@@ -144,12 +146,12 @@ impl GroupMember {
         self.log.route_count = self.granted.len();
     }
 
+    fn member_count(&self) -> usize {
+        self.protocol.group().map_or(0, |group| group.members.len())
+    }
+
     fn update_hints(&self, hints: &mut Option<BoxStream<'static, ()>>) {
-        let members = self
-            .protocol
-            .group()
-            .map_or(0, |snapshot| snapshot.members.len());
-        if members > MAX_HINT_MEMBERS {
+        if self.member_count() > MAX_HINT_MEMBERS {
             *hints = None;
         } else if hints.is_none() {
             let (collection, id) = (self.group.collection.clone(), self.group.id.clone());
@@ -164,39 +166,35 @@ impl GroupMember {
     }
 
     fn handle(&mut self, input: Input) {
-        let reading = ClockSample::now();
-        let previous = std::mem::replace(&mut self.last_reading, reading);
-        if reading.jumped_ahead(previous, self.timing.heartbeat) {
+        let sample = ClockSample::now();
+        let previous = std::mem::replace(&mut self.last_sample, sample);
+        if sample.jumped_ahead(previous, self.timing.heartbeat) {
             self.log.on_clock_jump();
-            self.step(reading, Input::ClockJump);
+            self.step(sample, Input::ClockJump);
         }
-        self.step(reading, input);
-        self.update_routes(reading);
+        self.step(sample, input);
+        self.update_routes(sample);
         self.log
-            .on_hold(self.protocol.abort_deadline(), reading.now);
+            .on_abort_deadline(self.protocol.abort_deadline(), sample.now);
     }
 
-    fn step(&mut self, reading: ClockSample, input: Input) {
-        for output in self.protocol.step(reading.now, input) {
+    fn step(&mut self, sample: ClockSample, input: Input) {
+        for output in self.protocol.step(sample.now, input) {
             match output {
                 Output::Send {
-                    request_id: id,
+                    request_id,
                     request,
-                } => self.requests.send(id, request),
-                Output::Drain { revocation: id } => self.revoke(id, false),
-                Output::Abort { revocation: id } => self.revoke(id, true),
+                } => self.requests.send(request_id, request),
+                Output::Drain { revocation } => self.revoke(revocation, false),
+                Output::Abort { revocation } => self.revoke(revocation, true),
                 Output::Assigned(assignment) => {
                     match &assignment {
-                        Ok(ownership) => self.acquire(ownership, reading),
+                        Ok(ownership) => self.acquire(ownership, sample),
                         Err(_) => self.release(),
                     }
-                    let members = self
-                        .protocol
-                        .group()
-                        .map_or(0, |snapshot| snapshot.members.len());
-                    let member_id = self.protocol.member_id();
+                    let (member_id, members) = (self.protocol.member_id(), self.member_count());
                     self.log
-                        .on_assignment(&assignment, member_id, members, reading.now);
+                        .on_assignment(&assignment, member_id, members, sample.now);
                 }
             }
         }
@@ -214,7 +212,7 @@ impl GroupMember {
         let _ = self.group.revocations.send(revocation);
     }
 
-    fn acquire(&mut self, ownership: &Ownership, reading: ClockSample) {
+    fn acquire(&mut self, ownership: &Ownership, sample: ClockSample) {
         let current = self
             .held
             .as_ref()
@@ -223,7 +221,7 @@ impl GroupMember {
             Some((_, deadline)) => deadline.clone(),
             None => SharedDeadline::new(self.timing.heartbeat),
         };
-        deadline.extend(ownership.until, reading);
+        deadline.extend(ownership.until, sample);
         if current.is_some() && self.is_applied {
             return;
         }
@@ -267,14 +265,14 @@ impl GroupMember {
     }
 
     /// Withdraws the routes of unhealthy sinks that a peer serves, which starts a new epoch.
-    fn update_routes(&mut self, reading: ClockSample) {
+    fn update_routes(&mut self, sample: ClockSample) {
         for (sink, yields) in self.yield_changes() {
-            self.log.on_serving(&sink, !yields);
+            self.log.on_yield_change(&sink, yields);
             if yields {
-                self.yielded.insert(sink)
+                self.yielded.insert(sink);
             } else {
-                self.yielded.remove(&sink)
-            };
+                self.yielded.remove(&sink);
+            }
         }
         let routes = if self.yielded.is_empty() {
             self.granted.clone()
@@ -284,7 +282,7 @@ impl GroupMember {
             Arc::new(active.into_values().flatten().collect())
         };
         if routes != *self.protocol.routes() {
-            self.step(reading, Input::SetRoutes(routes));
+            self.step(sample, Input::SetRoutes(routes));
         }
     }
 

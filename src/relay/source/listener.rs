@@ -21,8 +21,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::super::{Dispatchers, dispatcher::Dispatcher, in_flight::Source};
-use super::has_passed;
+use super::{
+    super::{Dispatchers, dispatcher::Dispatcher, in_flight::Source},
+    has_passed,
+};
 use crate::{
     error::Result,
     model::lock::lock,
@@ -171,7 +173,7 @@ impl Drop for ListenGuard {
 
 /// The listener's position, which lets pumps skip rows that the stream will yield soon.
 #[derive(Default)]
-pub(in super::super) struct StreamProgress(Mutex<ProgressState>);
+pub(in crate::relay) struct StreamProgress(Mutex<ProgressState>);
 
 #[derive(Default)]
 struct ProgressState {

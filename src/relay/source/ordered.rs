@@ -66,7 +66,7 @@ const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Delivery from one outbox to one ordered sink.
 #[derive(Clone)]
-pub(in super::super) struct OrderedStream {
+pub(in crate::relay) struct OrderedStream {
     dispatcher: Arc<Dispatcher>,
     sink: Arc<SinkHandle>,
     driver: SinkDriver,
@@ -118,7 +118,7 @@ struct Item {
 }
 
 impl OrderedStream {
-    pub(in super::super) fn new(
+    pub(in crate::relay) fn new(
         dispatcher: &Arc<Dispatcher>,
         sink: &Arc<SinkHandle>,
     ) -> Option<Self> {
@@ -132,7 +132,7 @@ impl OrderedStream {
     }
 
     /// Delivers whenever this instance owns the sink's lane.
-    pub(in super::super) async fn run(self, stop: CancellationToken) {
+    pub(in crate::relay) async fn run(self, stop: CancellationToken) {
         let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
         let mut log_throttle = LogThrottle::default();
         // Every instance snapshots, because retention could delete rows before an owner is chosen.
@@ -397,10 +397,8 @@ impl<'a> DeliveryLoop<'a> {
             if self.queue.len() >= batch_size || is_due && !self.queue.is_empty() {
                 return Ok(());
             }
-            let (created_at, flush_at) = (
-                self.head_created_at(),
-                self.flush_at.filter(|_| !self.queue.is_empty()),
-            );
+            let created_at = self.head_created_at();
+            let flush_at = self.flush_at.filter(|_| !self.queue.is_empty());
             let recv = async {
                 tokio::select! {
                     item = self.items.recv() => Some(item),
@@ -450,12 +448,12 @@ impl<'a> DeliveryLoop<'a> {
         let (rows, messages) = self.build_batch(range.clone());
         // Track the batch before checking the lease, so that a concurrent revocation sees it.
         let guard = stream.dispatcher.in_flight.track_ordered(rows.len());
-        let (started, generation) = (Instant::now(), stream.driver.abort_epoch());
+        let (started, abort_epoch) = (Instant::now(), stream.driver.abort_epoch());
         self.owner.check_lease()?;
         let outcomes = if messages.is_empty() {
             Vec::new()
         } else {
-            match stream.driver.send_batch(&messages, generation).await {
+            match stream.driver.send_batch(&messages, abort_epoch).await {
                 Ok(outcomes) => outcomes,
                 Err(BatchError::Aborted) => return Err(StopReason::Cancelled),
                 Err(BatchError::RateLimited(ready_at)) => {
@@ -483,14 +481,11 @@ impl<'a> DeliveryLoop<'a> {
                     vec![Outcome::Retry(reason); messages.len()]
                 }
                 Err(BatchError::Unavailable(reason)) => {
-                    let retry_after = None;
-                    vec![
-                        Outcome::Throttled {
-                            reason,
-                            retry_after
-                        };
-                        messages.len()
-                    ]
+                    let throttled = Outcome::Throttled {
+                        reason,
+                        retry_after: None,
+                    };
+                    vec![throttled; messages.len()]
                 }
             }
         };
@@ -873,11 +868,14 @@ impl Item {
 fn fit_rows(row_sizes: impl Iterator<Item = usize>, max_messages: usize) -> (usize, usize) {
     let (mut count, mut messages) = (0, 0);
     for row_size in row_sizes {
-        match messages + row_size > max_messages {
-            true if messages == 0 => return (count + 1, max_messages),
-            true => break,
-            false => (count, messages) = (count + 1, messages + row_size),
+        if messages + row_size > max_messages {
+            if messages == 0 {
+                return (count + 1, max_messages);
+            }
+            break;
         }
+        count += 1;
+        messages += row_size;
     }
     (count, messages)
 }

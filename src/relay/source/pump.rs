@@ -29,17 +29,17 @@ use crate::{
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(in super::super) struct Pump {
-    pub(in super::super) dispatcher: Arc<Dispatcher>,
+pub(in crate::relay) struct Pump {
+    pub(in crate::relay) dispatcher: Arc<Dispatcher>,
     /// The sink whose partially delivered or failed rows to poll. `None` polls new rows.
-    pub(in super::super) sink: Option<Arc<str>>,
-    pub(in super::super) batch_size: u32,
+    pub(in crate::relay) sink: Option<Arc<str>>,
+    pub(in crate::relay) batch_size: u32,
     /// The lane at which the last poll was interrupted. Resuming there prevents starvation.
-    pub(in super::super) start_lane: u8,
+    pub(in crate::relay) start_lane: u8,
 }
 
 /// Polls every interval, and earlier when woken, until cancelled. Polls never overlap.
-pub(in super::super) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
+pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
     let (dispatcher, workers): (_, Vec<Arc<Worker>>) = {
         let pump = pump.lock().await;
         let workers = pump.sinks().map(|sink| sink.worker.clone());
@@ -51,10 +51,8 @@ pub(in super::super) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
         .collect();
     let mut tick = ticker(dispatcher.interval);
     let mut lanes = dispatcher.lanes.clone();
-    let (mut wakeups, mut scheduled) = (
-        dispatcher.timer.wakeups.subscribe(),
-        dispatcher.timer.scheduled.subscribe(),
-    );
+    let mut wakeups = dispatcher.timer.wakeups.subscribe();
+    let mut scheduled = dispatcher.timer.scheduled.subscribe();
     let mut polled_at = tokio::time::Instant::now();
     loop {
         let wake_at = scheduled
@@ -114,7 +112,7 @@ impl Pump {
     }
 
     /// Dispatches every due row in the owned lanes and returns the number of rows.
-    pub(in super::super) async fn run_once(&mut self) -> Result<u64> {
+    pub(in crate::relay) async fn run_once(&mut self) -> Result<u64> {
         let _timer = self.sinks().next().map(|sink| sink.metrics.time_poll());
         let lanes = self.dispatcher.lanes.restrict(self.routes()).lanes();
         let owned = lanes.list();
@@ -153,8 +151,8 @@ impl Pump {
         let in_flight = &dispatcher.in_flight;
         // Begin the reads before querying. A document that did not fit in one batch is returned
         // unchanged in the next, so each batch is attributed to the previous batch's read.
-        let (mut previous_read, mut current_read) =
-            (in_flight.begin_read(), in_flight.begin_read());
+        let mut previous_read = in_flight.begin_read();
+        let mut current_read = in_flight.begin_read();
         let mut batches = self.query_due(lanes).await?;
         while let Some(batch) = dispatcher.store.next_batch(&mut batches).await? {
             for raw in documents(&batch) {

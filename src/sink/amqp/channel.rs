@@ -70,12 +70,12 @@ impl ChannelSlot {
         connection: &Connection,
         aborted: &CancellationToken,
     ) -> Result<Arc<ConfirmChannel>, lapin::Error> {
-        if let Some(confirm_channel) = self.connected() {
-            return Ok(confirm_channel);
+        if let Some(channel) = self.connected() {
+            return Ok(channel);
         }
         let mut opened_at = self.opened_at.lock().await;
-        if let Some(confirm_channel) = self.connected() {
-            return Ok(confirm_channel);
+        if let Some(channel) = self.connected() {
+            return Ok(channel);
         }
         if let Some(last) = *opened_at {
             tokio::time::sleep_until(last + REOPEN_INTERVAL).await;
@@ -84,36 +84,33 @@ impl ChannelSlot {
         channel
             .confirm_select(ConfirmSelectOptions::default())
             .await?;
-        let confirm_channel = Arc::new(ConfirmChannel {
+        let channel = Arc::new(ConfirmChannel {
             channel,
             publish_lock: Mutex::default(),
             retired: aborted.child_token(),
         });
-        *lock(&self.current) = Some(confirm_channel.clone());
+        *lock(&self.current) = Some(channel.clone());
         *opened_at = Some(Instant::now());
-        Ok(confirm_channel)
+        Ok(channel)
     }
 
     /// Abandons a channel after a confirm timeout. Its unconfirmed messages count as undelivered.
-    pub(super) fn retire(&self, confirm_channel: &Arc<ConfirmChannel>) {
-        lock(&self.current).take_if(|current| Arc::ptr_eq(current, confirm_channel));
-        confirm_channel.retired.cancel();
+    pub(super) fn retire(&self, channel: &Arc<ConfirmChannel>) {
+        lock(&self.current).take_if(|current| Arc::ptr_eq(current, channel));
+        channel.retired.cancel();
     }
 
     /// Retires the current channel, if any.
     pub(super) fn close(&self) {
-        if let Some(confirm_channel) = lock(&self.current).take() {
-            confirm_channel.retired.cancel();
+        if let Some(channel) = lock(&self.current).take() {
+            channel.retired.cancel();
         }
     }
 
     fn connected(&self) -> Option<Arc<ConfirmChannel>> {
         let current = lock(&self.current);
-        let confirm_channel = current.as_ref()?;
-        confirm_channel
-            .channel
-            .status()
-            .connected()
-            .then(|| confirm_channel.clone())
+        let current = current.as_ref()?;
+        let is_connected = current.channel.status().connected();
+        is_connected.then(|| current.clone())
     }
 }

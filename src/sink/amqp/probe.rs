@@ -50,18 +50,17 @@ pub(crate) async fn check_exchange(
         declare(&channel, name.clone(), exchange_type, true).await?;
         declare(&channel, name, exchange_type, false).await
     };
-    match tokio::time::timeout(DECLARE_TIMEOUT, declared).await {
-        Ok(Ok(())) => Ok(ExchangeStatus::Compatible),
-        Ok(Err(error)) => match error.kind() {
-            ErrorKind::ProtocolError(reply) => match reply.kind() {
-                AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) => Ok(ExchangeStatus::Missing),
-                AMQPErrorKind::Soft(_) => {
-                    Ok(ExchangeStatus::Refused(reply.get_message().to_string()))
-                }
-                AMQPErrorKind::Hard(_) => Err(error.to_string()),
-            },
-            _ => Err(error.to_string()),
-        },
-        Err(_) => Err(format!("timed out after {}s", DECLARE_TIMEOUT.as_secs())),
+    let error = match tokio::time::timeout(DECLARE_TIMEOUT, declared).await {
+        Ok(Ok(())) => return Ok(ExchangeStatus::Compatible),
+        Ok(Err(error)) => error,
+        Err(_) => return Err(format!("timed out after {}s", DECLARE_TIMEOUT.as_secs())),
+    };
+    let ErrorKind::ProtocolError(reply) = error.kind() else {
+        return Err(error.to_string());
+    };
+    match reply.kind() {
+        AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) => Ok(ExchangeStatus::Missing),
+        AMQPErrorKind::Soft(_) => Ok(ExchangeStatus::Refused(reply.get_message().to_string())),
+        AMQPErrorKind::Hard(_) => Err(error.to_string()),
     }
 }

@@ -182,13 +182,9 @@ impl Session {
 
     /// Publishes a message once its exchange admits it, and waits for the outcome.
     pub(super) async fn deliver(self: &Arc<Self>, message: Message) -> SendResult {
+        let configuration = self.broker.connection().configuration();
         // 4096 is the protocol's minimum frame size.
-        let frame_max = self
-            .broker
-            .connection()
-            .configuration()
-            .frame_max()
-            .max(4096);
+        let frame_max = configuration.frame_max().max(4096);
         let envelope = match Envelope::new(message, frame_max as usize) {
             Ok(envelope) => Arc::new(envelope),
             Err(reason) => return SendResult::Reject(reason),
@@ -449,10 +445,8 @@ impl Session {
 
     fn close_idle_channels(&self) {
         let by_exchange = lock(&self.channels);
-        for channels in by_exchange
-            .values()
-            .filter(|channels| channels.exchange.is_idle())
-        {
+        let is_idle = |channels: &&Arc<Channels>| channels.exchange.is_idle();
+        for channels in by_exchange.values().filter(is_idle) {
             channels.main.close();
             channels.mandatory.close();
             channels.isolated.close();

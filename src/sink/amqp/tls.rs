@@ -39,14 +39,12 @@ impl Certificates {
             (Some(cert), Some(key)) => Some((cert, key)),
             (None, None) => None,
             (Some(cert), None) => {
-                return Err(
-                    cert.invalid("also set TOA_OUTBOX_AMQP_KEY to the matching private key")
-                );
+                let hint = "also set TOA_OUTBOX_AMQP_KEY to the matching private key";
+                return Err(cert.invalid(hint));
             }
             (None, Some(key)) => {
-                return Err(
-                    key.invalid("also set TOA_OUTBOX_AMQP_CERT to the matching certificate")
-                );
+                let hint = "also set TOA_OUTBOX_AMQP_CERT to the matching certificate";
+                return Err(key.invalid(hint));
             }
         };
         let certificates = Self { ca, client_auth };

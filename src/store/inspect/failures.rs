@@ -44,9 +44,8 @@ impl Store {
                 (RowFilter::AnyDead, "dead"),
                 (RowFilter::Partial, "deliveries"),
             ] {
-                let groups = self
-                    .run_pipeline(kind, &pipeline(field, max_rows), None)
-                    .await?;
+                let stages = pipeline(field, max_rows);
+                let groups = self.run_pipeline(kind, &stages, None).await?;
                 let groups = groups
                     .iter()
                     .filter_map(|group| FailureStats::from_raw(group, field == "dead"));

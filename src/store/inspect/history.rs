@@ -73,8 +73,6 @@ impl Store {
 fn publish_timing(row: &RawDocument) -> Option<(i64, Option<i64>)> {
     let published_at = row.get_datetime("publishedAt").ok()?.timestamp_millis();
     let created_at = codec::read_row_id(row).and_then(|id| id.timestamp_millis());
-    Some((
-        published_at,
-        created_at.map(|created_at| (published_at - created_at).max(0)),
-    ))
+    let latency = created_at.map(|created_at| (published_at - created_at).max(0));
+    Some((published_at, latency))
 }

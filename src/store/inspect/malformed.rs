@@ -100,19 +100,16 @@ impl Store {
                     if started.elapsed() > SCAN_TIMEOUT || report.count() >= MAX_UNREADABLE {
                         return Ok(false);
                     }
-                    match self.diagnose(rows.current()) {
-                        Some(problem) if codec::is_toa_managed(rows.current()) => {
-                            report.toa_managed.add(problem)
-                        }
-                        Some(problem)
-                            if self
-                                .decode(rows.current())
-                                .is_err_and(|error| error.is_altered) =>
-                        {
-                            report.altered.add(problem)
-                        }
-                        Some(problem) => report.malformed.add(problem),
-                        None => {}
+                    let raw = rows.current();
+                    let Some(problem) = self.diagnose(raw) else {
+                        continue;
+                    };
+                    if codec::is_toa_managed(raw) {
+                        report.toa_managed.add(problem);
+                    } else if self.decode(raw).is_err_and(|error| error.is_altered) {
+                        report.altered.add(problem);
+                    } else {
+                        report.malformed.add(problem);
                     }
                 }
             }
@@ -162,15 +159,13 @@ impl Store {
 /// Returns the problem that hides a row from polling, if there is one.
 fn state_problem(raw: &RawDocument) -> Option<String> {
     let has_dead = raw.get_array("dead").is_ok();
+    let deliveries = raw.get_array("deliveries");
     let problem = match (raw.get_bool("published"), raw.get_datetime("publishedAt")) {
         (Err(_), _) => "published is not a boolean, so the row is never polled",
         (Ok(true), Err(_)) if !has_dead => {
             "published is true but publishedAt is not a date, so the row is never delivered or deleted"
         }
-        _ if raw
-            .get_array("deliveries")
-            .is_ok_and(|deliveries| deliveries.is_empty()) =>
-        {
+        _ if deliveries.is_ok_and(|deliveries| deliveries.is_empty()) => {
             "deliveries is an empty array, so the row is never polled"
         }
         _ if raw.get_f64("lane").is_ok_and(|lane| lane.fract() != 0.0) => {

@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use bson::{Bson, DateTime, Document, RawDocument, doc};
 use clap::{Args, ValueEnum};
-use futures::{Stream, StreamExt, TryStreamExt, future::ready, stream::BoxStream};
+use futures::{
+    StreamExt, TryStreamExt,
+    future::ready,
+    stream::{BoxStream, try_unfold},
+};
 use mongodb::options::AggregateOptions;
 use serde::Serialize;
 
@@ -183,11 +187,9 @@ impl Filter {
     fn scans(&self, store: &Store, feeds_sink: bool) -> Vec<Scan> {
         let state = self.state();
         let mut entry = Document::new();
-        entry.extend(
-            self.sink
-                .iter()
-                .map(|sink| ("sink".to_owned(), Bson::from(sink))),
-        );
+        if let Some(sink) = &self.sink {
+            entry.insert("sink", sink);
+        }
         if !self.labels.is_empty() {
             entry.insert("label", doc! { "$in": &self.labels });
         }
@@ -210,13 +212,8 @@ impl Filter {
             is_sorted,
         };
         let by_pending = |kind: RowFilter<'_>, residual| {
-            scan(
-                kind.filter(),
-                Some(kind.index()),
-                "pending",
-                false,
-                residual,
-            )
+            let index = Some(kind.index());
+            scan(kind.filter(), index, "pending", false, residual)
         };
 
         // Listing every lane lets the server merge the index ranges in `pending` order.
@@ -318,10 +315,9 @@ impl Filter {
             stages.extend(window.clone());
         }
         stages.push(doc! { "$match": scan.residual });
-        stages.extend(
-            self.lane
-                .map(|lane| doc! { "$match": { "lane": i32::from(lane) } }),
-        );
+        if let Some(lane) = self.lane {
+            stages.push(doc! { "$match": { "lane": i32::from(lane) } });
+        }
         stages.extend(sort.clone().filter(|_| scan.is_sorted));
         if let Some(condition) = &self.condition {
             stages.extend(window);
@@ -331,8 +327,9 @@ impl Filter {
             "_bytes": { "$bsonSize": "$$ROOT" },
             "_hasState": { "$eq": [{ "$type": "$event.state" }, "object"] },
         } });
-        stages
-            .extend((!self.needs_validation()).then(|| doc! { "$project": summary_projection() }));
+        if !self.needs_validation() {
+            stages.push(doc! { "$project": summary_projection() });
+        }
         stages.extend(sort.filter(|_| !scan.is_sorted));
         let limit = self.max_rows().filter(|_| is_exact);
         stages.extend(limit.map(|limit| doc! { "$limit": i64::from(limit) }));
@@ -361,7 +358,11 @@ impl Store {
             let cursor = self.aggregate(&stages, index, options.clone());
             let cursor = timed(&self.rows, "querying rows", cursor).await?;
             let component = component.to_owned();
-            let rows = self.stream_rows(cursor).try_filter_map(move |raw| {
+            let rows = try_unfold(cursor, move |mut cursor| async move {
+                let next = timed(&self.rows, "reading rows", cursor.try_next()).await?;
+                Ok(next.map(|row| (row, cursor)))
+            });
+            let rows = rows.try_filter_map(move |raw| {
                 let matched = self.to_match(&component, &raw, needs_validation);
                 let is_match = state != StateFilter::Unreadable || matched.problem.is_some();
                 ready(Ok(is_match.then_some(matched)))
@@ -369,16 +370,6 @@ impl Store {
             streams.push(rows.boxed());
         }
         Ok(streams)
-    }
-
-    fn stream_rows(
-        &self,
-        cursor: mongodb::Cursor<bson::RawDocumentBuf>,
-    ) -> impl Stream<Item = Result<bson::RawDocumentBuf>> + use<'_> {
-        futures::stream::try_unfold(cursor, move |mut cursor| async move {
-            let next = timed(&self.rows, "reading rows", cursor.try_next()).await?;
-            Ok(next.map(|row| (row, cursor)))
-        })
     }
 
     fn to_match(&self, component: &str, raw: &RawDocument, needs_validation: bool) -> RowMatch {

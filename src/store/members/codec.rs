@@ -14,11 +14,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
 
-use crate::error::DUPLICATE_KEY;
-use crate::membership::{
-    self, Epoch, Member, PROTOCOL_VERSION, Request, Response, Routes, UniqueId,
+use crate::{
+    error::DUPLICATE_KEY,
+    membership::{self, Epoch, Member, PROTOCOL_VERSION, Request, Response, Routes, UniqueId},
+    model::clock::millis,
 };
-use crate::model::clock::millis;
 
 pub(crate) fn command(
     collection: &str,
@@ -65,10 +65,8 @@ pub(crate) fn command(
         }
         Request::Ack { id, epoch } => {
             let update = doc! { "$set": { "members.$.ackedEpoch": encode_epoch(epoch) } };
-            (
-                with_epoch(epoch, doc! { "members.id": &**id }),
-                update.into(),
-            )
+            let filter = doc! { "members.id": &**id };
+            (with_epoch(epoch, filter), update.into())
         }
         Request::Renew {
             id,
@@ -80,10 +78,8 @@ pub(crate) fn command(
                 "epoch": encode_epoch(&epoch.successor(nonce.clone())),
                 "members.$.routes": encode_routes(routes),
             } };
-            (
-                with_epoch(epoch, doc! { "members.id": &**id }),
-                update.into(),
-            )
+            let filter = doc! { "members.id": &**id };
+            (with_epoch(epoch, filter), update.into())
         }
         Request::Evict {
             id,
@@ -109,10 +105,9 @@ pub(crate) fn command(
     };
     let mut query = doc! { "_id": group, "protocol": PROTOCOL_VERSION };
     query.extend(filter);
-    majority_write(
-        doc! { "findAndModify": collection, "query": query, "update": update, "new": true },
-        timeout,
-    )
+    let command =
+        doc! { "findAndModify": collection, "query": query, "update": update, "new": true };
+    majority_write(command, timeout)
 }
 
 /// Uses an upsert because an insert cannot read the server time. The filter never matches an
@@ -290,10 +285,7 @@ fn to_i64(number: u64) -> i64 {
 }
 
 fn get_name(document: &Document, field: &str) -> Result<UniqueId, String> {
-    document
-        .get_str(field)
-        .map(Into::into)
-        .map_err(decode_error)
+    Ok(document.get_str(field).map_err(decode_error)?.into())
 }
 
 pub(crate) fn protocol_version(group: &Document) -> Result<u64, String> {

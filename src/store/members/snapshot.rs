@@ -6,7 +6,11 @@ use bson::{Bson, DateTime, doc};
 use futures::TryStreamExt;
 use mongodb::{Collection, Database, options::ReadConcern};
 
-use super::{claims, codec};
+use super::{
+    COLLECTION,
+    claims::{self, ClaimOwner, Claims},
+    codec, route_prefix,
+};
 use crate::{
     error::{Error, Result},
     membership::{self, GroupState},
@@ -14,14 +18,7 @@ use crate::{
         lane::{LANES, Slot},
         route::RouteId,
     },
-    store::{
-        members::{
-            COLLECTION,
-            claims::{ClaimOwner, Claims},
-            route_prefix,
-        },
-        primary,
-    },
+    store::primary,
 };
 
 #[derive(Debug)]
@@ -72,13 +69,9 @@ impl MembershipSnapshot {
                 .into_future();
             cursor.await?.try_collect::<Vec<_>>().await
         };
-        let documents = query.await.map_err(|error| {
-            Error::store(
-                "reading group membership",
-                collection.namespace().to_string(),
-                error,
-            )
-        })?;
+        let namespace = collection.namespace().to_string();
+        let to_error = |error| Error::store("reading group membership", namespace, error);
+        let documents = query.await.map_err(to_error)?;
         let mut snapshot = Self {
             database: database.name().to_owned(),
             groups: BTreeMap::new(),
@@ -87,10 +80,8 @@ impl MembershipSnapshot {
         for document in &documents {
             match document.get("_id") {
                 Some(Bson::String(id)) => {
-                    let now = document
-                        .get_datetime("now")
-                        .copied()
-                        .unwrap_or_else(|_| DateTime::now());
+                    let now = document.get_datetime("now").copied();
+                    let now = now.unwrap_or_else(|_| DateTime::now());
                     let alive = codec::live_members(document, now);
                     let group = codec::decode(document).map(|group| (group, alive));
                     snapshot.groups.insert(id.clone(), group);
@@ -125,23 +116,21 @@ impl MembershipSnapshot {
 
     /// Merges all groups with claims on the outbox. Instances with static slots are not included.
     pub(crate) fn group_for(&self, collection: &str) -> Option<Group> {
-        let groups = self
-            .claim_owners(collection)
-            .into_iter()
-            .filter_map(|owner| {
-                let ClaimOwner::Group(id) = owner else {
-                    return None;
-                };
-                // A database-wide group prefixes its routes with the collection name.
-                let prefix = route_prefix(*id == self.database, collection);
-                Some(match self.groups.get(id)? {
-                    Ok((group, alive)) => Group::new(group, alive, &prefix),
-                    Err(error) => Group {
-                        parse_error: Some(error.clone()),
-                        ..Group::default()
-                    },
-                })
-            });
+        let owners = self.claim_owners(collection);
+        let groups = owners.into_iter().filter_map(|owner| {
+            let ClaimOwner::Group(id) = owner else {
+                return None;
+            };
+            // A database-wide group prefixes its routes with the collection name.
+            let prefix = route_prefix(*id == self.database, collection);
+            Some(match self.groups.get(id)? {
+                Ok((group, alive)) => Group::new(group, alive, &prefix),
+                Err(error) => Group {
+                    parse_error: Some(error.clone()),
+                    ..Group::default()
+                },
+            })
+        });
         groups.reduce(Group::merge)
     }
 

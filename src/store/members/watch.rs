@@ -56,13 +56,12 @@ impl GroupWatcher {
             let result = tokio::time::timeout(self.heartbeat * 2, self.load()).await;
             match result {
                 Ok(Ok(document)) => {
-                    let is_stable = document.as_ref().is_none_or(is_stable);
-                    self.delay = self.heartbeat
-                        / if is_stable {
-                            STABLE_POLLS
-                        } else {
-                            REBALANCE_POLLS
-                        };
+                    let polls = if document.as_ref().is_none_or(is_stable) {
+                        STABLE_POLLS
+                    } else {
+                        REBALANCE_POLLS
+                    };
+                    self.delay = self.heartbeat / polls;
                     if self.last.as_ref() != Some(&document) {
                         self.last = Some(document);
                         return;

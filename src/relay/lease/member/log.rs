@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::store::members::codec::RequestError;
 use crate::{
     membership::{Assignment, Epoch, IdleReason, Ownership, Request, Response, UniqueId},
     model::clock::BootInstant,
+    store::members::codec::RequestError,
     telemetry::{log::LogThrottle, metrics},
 };
 
@@ -142,7 +142,7 @@ impl MembershipLog {
     }
 
     /// Logs changes of the abort deadline, which also applies while draining.
-    pub(super) fn on_hold(&mut self, until: Option<BootInstant>, now: BootInstant) {
+    pub(super) fn on_abort_deadline(&mut self, until: Option<BootInstant>, now: BootInstant) {
         let Some(member_id) = self.owner.as_deref() else {
             return;
         };
@@ -174,16 +174,16 @@ impl MembershipLog {
         );
     }
 
-    pub(super) fn on_serving(&self, sink: &str, serving: bool) {
+    pub(super) fn on_yield_change(&self, sink: &str, yields: bool) {
         let group = &*self.group;
-        if serving {
-            tracing::info!(group, sink, "reclaiming lanes for sink")
-        } else {
+        if yields {
             tracing::warn!(
                 group,
                 sink,
                 "cannot deliver or record deliveries, yielding lanes to other instances"
-            )
+            );
+        } else {
+            tracing::info!(group, sink, "reclaiming lanes for sink");
         }
     }
 

@@ -9,10 +9,10 @@ use futures::{
 use mongodb::Collection;
 
 use super::log::MembershipLog;
-use crate::store::members::codec::{self, RequestError};
 use crate::{
     membership::{Request, Response, Timing},
     model::clock::BootInstant,
+    store::members::codec::{self, RequestError},
 };
 
 pub(super) struct RequestRunner {

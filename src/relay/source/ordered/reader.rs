@@ -42,10 +42,8 @@ impl OrderedStream {
         deadline: LeaseDeadline,
         items: mpsc::Sender<Item>,
     ) -> Result<(), StopReason> {
-        let (mut dedup, start_ms) = (
-            SnapshotDedup::default(),
-            i64::from(cursor.start.time) * 1000,
-        );
+        let mut dedup = BacklogDedup::default();
+        let start_ms = i64::from(cursor.start.time) * 1000;
         if cursor.phase == Phase::Backlog {
             let batch_size = u32::try_from(self.order.batch_size).unwrap_or(u32::MAX);
             let mut rows = self.cursors.read_backlog(&cursor, batch_size).await?;
@@ -70,7 +68,7 @@ impl OrderedStream {
     async fn read_stream(
         &self,
         mut cursor: Cursor,
-        mut dedup: SnapshotDedup,
+        mut dedup: BacklogDedup,
         deadline: &LeaseDeadline,
         items: &mpsc::Sender<Item>,
     ) -> Result<(), StopReason> {
@@ -109,10 +107,8 @@ impl OrderedStream {
                                 tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
                             }
                         }
-                        (scan, next_scan) = (
-                            self.cursors.scan_outstanding(&route_ids),
-                            Instant::now() + self.dispatcher.interval,
-                        );
+                        scan = self.cursors.scan_outstanding(&route_ids);
+                        next_scan = Instant::now() + self.dispatcher.interval;
                     }
                 }
             }
@@ -216,13 +212,13 @@ impl OrderedStream {
 
 /// Backlog rows that were written around the cursor's start, which the stream may repeat.
 #[derive(Default)]
-struct SnapshotDedup {
+struct BacklogDedup {
     positions: HashMap<RowId, usize>,
     /// The backlog position of the last row that the stream repeated.
     last_position: usize,
 }
 
-impl SnapshotDedup {
+impl BacklogDedup {
     fn add(&mut self, row: &RowId) {
         if self.positions.len() < MAX_DEDUP_ROWS {
             self.positions.insert(row.clone(), self.positions.len());
@@ -269,7 +265,7 @@ mod tests {
     fn dedup_skips_rows_while_order_matches() {
         let [a, b, c, d] = [0; 4].map(|_| RowId::new());
         let new_dedup = || {
-            let mut dedup = SnapshotDedup::default();
+            let mut dedup = BacklogDedup::default();
             [&a, &b, &c].into_iter().for_each(|row| dedup.add(row));
             dedup
         };

@@ -16,21 +16,20 @@ use crate::model::row::EventData;
 /// BSON type and field order.
 pub(super) fn eval_payload(payload: &IdedExpr, event: &EventData) -> Result<Bson, String> {
     match &payload.expr {
-        Expr::Map(map) => match literal_fields(map) {
-            Some(fields) => {
-                let mut document = Document::new();
-                for &(key, value) in &fields {
-                    document.insert(key, eval_payload(value, event)?);
-                }
-                if document.len() == fields.len() {
-                    Ok(document.into())
-                } else {
-                    // Let CEL report the duplicate key.
-                    evaluate(payload, event)
-                }
+        Expr::Map(map) => {
+            let Some(fields) = literal_fields(map) else {
+                return evaluate(payload, event);
+            };
+            let mut document = Document::new();
+            for &(key, value) in &fields {
+                document.insert(key, eval_payload(value, event)?);
             }
-            None => evaluate(payload, event),
-        },
+            if document.len() < fields.len() {
+                // Let CEL report the duplicate key.
+                return evaluate(payload, event);
+            }
+            Ok(document.into())
+        }
         Expr::List(list) if list.optional_indices.is_empty() => {
             let values = list.elements.iter().map(|value| eval_payload(value, event));
             let values: Result<Vec<Bson>, String> = values.collect();
@@ -58,11 +57,10 @@ fn literal_fields(map: &MapExpr) -> Option<Vec<(&str, &IdedExpr)>> {
         let Expr::Literal(LiteralValue::String(key)) = &entry.key.expr else {
             return None;
         };
-        let key = key.inner();
         if entry.optional {
             return None;
         }
-        fields.push((key, &entry.value));
+        fields.push((key.inner(), &entry.value));
     }
     Some(fields)
 }

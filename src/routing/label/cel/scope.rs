@@ -34,11 +34,8 @@ pub(super) fn references_event(expression: &IdedExpr) -> bool {
 }
 
 pub(super) fn depth(expression: &IdedExpr) -> usize {
-    1 + children(expression)
-        .into_iter()
-        .map(depth)
-        .max()
-        .unwrap_or(0)
+    let depths = children(expression).into_iter().map(depth);
+    1 + depths.max().unwrap_or(0)
 }
 
 #[derive(Default)]
@@ -72,10 +69,8 @@ impl<'e> References<'e> {
             Expr::Comprehension(comprehension) => {
                 // The range and the initial value are outside the comprehension's scope.
                 children.drain(..2).for_each(|child| self.visit(child));
-                self.bound.extend([
-                    comprehension.iter_var.as_str(),
-                    comprehension.accu_var.as_str(),
-                ]);
+                self.bound.push(&comprehension.iter_var);
+                self.bound.push(&comprehension.accu_var);
                 self.bound.extend(comprehension.iter_var2.as_deref());
             }
             _ => {}

@@ -34,11 +34,10 @@ impl Template {
                 "this expression would be sent as a literal; put it in braces: {{{source}}}"
             ));
         }
-        let expanded = placeholders
-            .iter()
-            .fold(source.to_owned(), |text, (placeholder, name)| {
-                text.replace(placeholder, name)
-            });
+        let mut expanded = source.to_owned();
+        for (placeholder, name) in placeholders {
+            expanded = expanded.replace(placeholder, name);
+        }
         let (mut segments, mut rest) = (Vec::new(), &*expanded);
         while let Some(start) = rest.find(['{', '}']) {
             let (literal, from_brace) = rest.split_at(start);
