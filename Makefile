@@ -1,4 +1,4 @@
-# Bare `make` tells what there is.
+# Run `make` without a target to list the targets.
 
 support := tests/support
 
@@ -34,16 +34,16 @@ soak: ## run all tests in release mode, with the long fault-injection runs
 	@$(support)/install.sh rust clients browser
 	SOAK=1 cargo test --release --features opentelemetry -- --nocapture
 
-# What is not `store`, where a row is spelled, nor the settler, which alone changes what a row owes.
+# Source files that must not know the stored format of delivery state.
 others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/relay/completer*'
 
-lint: ## format, clippy, documentation and its links, compose file, and who may change what a row owes
+lint: ## check formatting, clippy, licenses, module layering, docs and the compose file
 	@$(support)/install.sh rust python deny
 	cargo fmt --check
 	@python3 $(support)/layers.py
 	.servers/deny/bin/cargo-deny --log-level error check licenses bans
-	@! $(others) | xargs grep -nE '"(owed|dead)(\.[a-z]+)?" *:' || { echo 'only src/store spells what a row owes'; exit 1; }
-	@! $(others) | xargs grep -nE '\bstate::' || { echo 'only the settler changes what a row owes'; exit 1; }
+	@! $(others) | xargs grep -nE '"(deliveries|dead)(\.[a-zA-Z]+)?" *:' || { echo 'only src/store may name the stored delivery fields'; exit 1; }
+	@! $(others) ! -path 'src/membership*' ! -path src/admin/replay.rs | xargs grep -nE '\bstate::' || { echo 'only the completer and replay may change delivery state'; exit 1; }
 	cargo clippy --workspace --all-targets --features micro,opentelemetry -- -D warnings
 	cargo clippy --no-default-features --features amqp,opentelemetry --all-targets -- -D warnings
 	cargo clippy --no-default-features -- -D warnings
@@ -51,31 +51,31 @@ lint: ## format, clippy, documentation and its links, compose file, and who may 
 	@python3 $(support)/links.py
 	@if command -v docker-compose >/dev/null; then docker-compose config -q; fi
 
-docs: ## the documentation as a site with a search: target/site/docs/start.html
+docs: ## build the documentation site: target/site/docs/quickstart.html
 	@test -d .servers/mkdocs || python3 -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --root-user-action ignore --target .servers/mkdocs mkdocs
 	PYTHONPATH=.servers/mkdocs python3 -m mkdocs build --quiet --strict
 	@cp -r examples target/site/
 
-packages: ## the packages for npm and PyPI with the program in them, for Linux on x86-64: target/packages/
+packages: ## build the npm and PyPI packages with the sidecar binary for Linux x86-64: target/packages/
 	@packages/build.sh
 
-bench: ## how fast it is beside the raw servers, in under ten minutes; BENCH=drain for one figure
+bench: ## benchmark against the raw servers (under ten minutes); BENCH=drain runs one benchmark
 	@$(support)/install.sh rust
 	cargo bench --bench bench
 
-bench-full: ## the same with all figures, at their full sizes, and Debezium beside it where there is Java
+bench-full: ## run all benchmarks at full size, and compare with Debezium if Java is installed
 	@$(support)/install.sh rust debezium
 	FULL=1 cargo bench --bench bench
 
-micro: ## the steps of a row within the process, by the clock
+micro: ## run the microbenchmarks, measuring wall time
 	cargo bench --features micro --bench micro
 
-instructions: ## the same by the instruction, under valgrind; busy machines may be compared
+instructions: ## run the microbenchmarks under Valgrind, counting instructions (unaffected by load)
 	@$(support)/prerequisites.sh rust valgrind
 	INSTRUCTIONS=1 cargo bench --features micro --bench micro
 
-up: ## start a MongoDB and a RabbitMQ to play with
+up: ## start MongoDB and RabbitMQ for local development
 	@$(support)/up.sh
 
-down: ## end them and forget their data
+down: ## stop the servers started by `make up` and delete their data
 	@$(support)/down.sh

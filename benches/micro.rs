@@ -1,9 +1,10 @@
-//! The steps of a row within this process, one by one: by the clock, and by the instruction, which a busy machine does not
-//! change.
+//! Microbenchmarks of the in-process steps of delivering a row.
+//!
+//! Measures wall-clock time or instruction counts. The counts are unaffected by machine load.
 //!
 //! ```text
-//! make micro         nanoseconds, with their intervals and how they have changed
-//! make instructions  instructions of one step, counted by callgrind, and how they have changed
+//! make micro         time per step, with confidence intervals and the change since the last run
+//! make instructions  instructions per step (callgrind), and the change since the last run
 //! ```
 
 use std::{collections::BTreeMap, env, fs, path::Path, process::Command};
@@ -11,10 +12,10 @@ use std::{collections::BTreeMap, env, fs, path::Path, process::Command};
 use criterion::Criterion;
 use toa_outbox::micro::steps;
 
-/// Rounds of the shorter run; the longer has twice as many, so that what they differ by has no start in it.
+/// Iterations of the shorter run. Subtracting it from a run twice as long cancels the startup cost.
 const ROUNDS: u64 = 5000;
 
-/// Where the counts of the last time are kept.
+/// Stores the counts of the previous run, which serve as the baseline.
 const REPORT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/target/bench/instructions.json"
@@ -61,20 +62,20 @@ fn count_instructions() {
         println!("{name:<8} {count:>7} instructions{change}");
         counts.insert(name, count);
     }
-    fs::create_dir_all(Path::new(REPORT).parent().expect("it is in a folder")).expect(REPORT);
-    let report = serde_json::to_vec_pretty(&counts).expect("numbers by name");
+    fs::create_dir_all(Path::new(REPORT).parent().expect("a parent directory")).expect(REPORT);
+    let report = serde_json::to_vec_pretty(&counts).expect("counts are serializable");
     fs::write(REPORT, report).expect(REPORT);
 }
 
-/// Of a process that does so many rounds, all in all.
+/// Returns the total instruction count of a process that runs the step `rounds` times.
 fn instructions(name: &str, rounds: u64) -> u64 {
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
-        .arg(env::current_exe().expect("this program"))
+        .arg(env::current_exe().expect("path of the benchmark binary"))
         .env("STEP", name)
         .env("ROUNDS", rounds.to_string())
         .output()
-        .expect("valgrind, which is a package of that name");
+        .expect("valgrind must be installed");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
     let collected = stderr

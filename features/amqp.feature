@@ -1,56 +1,56 @@
 Feature: AMQP
-  What a consumer finds in the broker: where, in which form, and with which properties.
+  The exchanges, message properties and body encodings that a RabbitMQ consumer sees.
 
   Background:
-    Given pots with the label created
+    Given a pots component with the label created
 
-  Rule: Where
+  Rule: Exchanges
 
-    Scenario: The exchange is a durable fanout named after component and label
+    Scenario: The default exchange is a durable fanout named after the component and label
       When the pot "blue" is created
-      Then the row of the pot "blue" is marked
+      Then the row of the pot "blue" is marked published
       And "tea.pots.created" is a durable fanout exchange without arguments
 
-    Scenario: The exchange can be named otherwise
+    Scenario: The exchange name is configurable
       Given the exchange is named "of-{name}-in-{namespace}/{label}"
-      And a consumer of each of them
+      And a consumer of every label
       When the pot "blue" is created
       Then "created" arrives for the pot "blue"
       And "of-pots-in-tea/created" is a durable fanout exchange without arguments
 
-    Scenario: An exchange of another kind keeps only its own messages
-      Given pots with the labels created and sync
-      And someone has declared "tea.pots.sync" as a direct exchange
-      And a consumer of created
+    Scenario: An exchange of the wrong type blocks only its own messages
+      Given a pots component with the labels created and sync
+      And "tea.pots.sync" already exists as a direct exchange
+      And a consumer of the label created
       When the pot "blue" is created
       Then "created" arrives for the pot "blue"
-      And the row of the pot "blue" owes only amqp/sync
+      And the row of the pot "blue" has only amqp/sync outstanding
       When the pot "green" is created
       Then "created" arrives for the pot "green"
-      When someone deletes the exchange "tea.pots.sync"
-      Then every row is marked
+      When the exchange "tea.pots.sync" is deleted
+      Then every row is marked published
 
-  Rule: With which properties
+  Rule: Message properties
 
-    Scenario: Every message says what it is
-      Given a consumer of each of them
+    Scenario: Every message carries the standard properties
+      Given a consumer of every label
       When the pot "blue" is created
       Then "created" arrives for the pot "blue"
-      And it has these properties:
-        | message_id    | the id of the row of the pot "blue"  |
-        | type          | created                              |
-        | app_id        | tea.pots                             |
-        | timestamp     | the second in which it was written   |
-        | delivery_mode | 2                                    |
-        | content_type  | application/json                     |
-        | headers       | {}                                   |
+      And the message has these properties:
+        | message_id    | the id of the row of the pot "blue" |
+        | type          | created                             |
+        | app_id        | tea.pots                            |
+        | timestamp     | the time of the write, in seconds   |
+        | delivery_mode | 2                                   |
+        | content_type  | application/json                    |
+        | headers       | {}                                  |
 
-    Scenario Outline: A row is known by its id as text, and dated by it or by when it was due
-      Given a consumer of each of them
-      And a dead writer's row of the pot "blue", with "_id" as <id>, due since second 1700000000
+    Scenario Outline: The message id is the row id, and the timestamp comes from the id or the due time
+      Given a consumer of every label
+      And a crashed writer's row for the pot "blue", with "_id" as <id>, due at Unix time 1700000000
       When the service starts
       Then "created" arrives for the pot "blue"
-      And it has these properties:
+      And the message has these properties:
         | message_id | <message id> |
         | timestamp  | <timestamp>  |
 
@@ -61,48 +61,48 @@ Feature: AMQP
         | "0190000000007000800000000000abcd"                  | 0190000000007000800000000000abcd     | 1717986918 |
         | "blue-1"                                            | blue-1                               | 1700000000 |
 
-    Scenario: Headers of the user's own
-      Given a header "tenant" of "the tea house"
-      And a consumer of each of them
+    Scenario: Custom headers are added to the message
+      Given a header "tenant" set to "the tea house"
+      And a consumer of every label
       When the pot "blue" is created
       Then "created" arrives for the pot "blue"
-      And it has these properties:
+      And the message has these properties:
         | headers | { "tenant": "the tea house" } |
 
-  Rule: In which form
+  Rule: Body encoding
 
-    Scenario: JSON is plain, for consumers that know nothing of BSON
-      Given a consumer of each of them
+    Scenario: The JSON encoding converts BSON types to plain JSON
+      Given a consumer of every label
       When the pot "blue" is created with these fields:
-        | field    | BSON                                                              | JSON                                   |
-        | text     | "Ceylon"                                                          | "Ceylon"                               |
-        | yes      | true                                                              | true                                   |
-        | nothing  | null                                                              | null                                   |
-        | int32    | { "$numberInt": "7" }                                             | 7                                      |
-        | int64    | { "$numberLong": "9223372036854775807" }                          | 9223372036854775807                    |
-        | double   | { "$numberDouble": "0.5" }                                        | 0.5                                    |
-        | infinite | { "$numberDouble": "Infinity" }                                   | null                                   |
-        | price    | { "$numberDecimal": "9.99" }                                      | "9.99"                                 |
-        | object   | { "$oid": "65f0a1b2c3d4e5f6a7b8c9d0" }                            | "65f0a1b2c3d4e5f6a7b8c9d0"             |
-        | uuid     | { "$uuid": "0190163d-8694-739b-8f0c-1d3a9d2b6c11" }               | "0190163d-8694-739b-8f0c-1d3a9d2b6c11" |
-        | leaves   | { "$binary": { "base64": "AP8=", "subType": "00" } }              | "AP8="                                 |
-        | picked   | { "$date": { "$numberLong": "1700000000123" } }                   | "2023-11-14T22:13:20.123Z"             |
-        | far      | { "$date": { "$numberLong": "9223372036854775807" } }             | 9223372036854775807                    |
-        | stamp    | { "$timestamp": { "t": 7, "i": 8 } }                              | { "t": 7, "i": 8 }                     |
-        | pattern  | { "$regularExpression": { "pattern": "^tea", "options": "i" } }   | "/^tea/i"                              |
-        | symbol   | { "$symbol": "oolong" }                                           | "oolong"                               |
-        | code     | { "$code": "pour()" }                                             | "pour()"                               |
-        | least    | { "$minKey": 1 }                                                  | "MinKey"                               |
-        | most     | { "$maxKey": 1 }                                                  | "MaxKey"                               |
-        | list     | [1, [{ "$oid": "65f0a1b2c3d4e5f6a7b8c9d0" }]]                     | [1, ["65f0a1b2c3d4e5f6a7b8c9d0"]]      |
-        | nested   | { "deep": { "picked": { "$date": { "$numberLong": "0" } } } }     | { "deep": { "picked": "1970-01-01T00:00:00Z" } } |
-      Then "created" arrives for the pot "blue" with that JSON
+        | field    | BSON                                                            | JSON                                             |
+        | text     | "Ceylon"                                                        | "Ceylon"                                         |
+        | yes      | true                                                            | true                                             |
+        | nothing  | null                                                            | null                                             |
+        | int32    | { "$numberInt": "7" }                                           | 7                                                |
+        | int64    | { "$numberLong": "9223372036854775807" }                        | 9223372036854775807                              |
+        | double   | { "$numberDouble": "0.5" }                                      | 0.5                                              |
+        | infinite | { "$numberDouble": "Infinity" }                                 | null                                             |
+        | price    | { "$numberDecimal": "9.99" }                                    | "9.99"                                           |
+        | object   | { "$oid": "65f0a1b2c3d4e5f6a7b8c9d0" }                          | "65f0a1b2c3d4e5f6a7b8c9d0"                       |
+        | uuid     | { "$uuid": "0190163d-8694-739b-8f0c-1d3a9d2b6c11" }             | "0190163d-8694-739b-8f0c-1d3a9d2b6c11"           |
+        | leaves   | { "$binary": { "base64": "AP8=", "subType": "00" } }            | "AP8="                                           |
+        | picked   | { "$date": { "$numberLong": "1700000000123" } }                 | "2023-11-14T22:13:20.123Z"                       |
+        | far      | { "$date": { "$numberLong": "9223372036854775807" } }           | 9223372036854775807                              |
+        | stamp    | { "$timestamp": { "t": 7, "i": 8 } }                            | { "t": 7, "i": 8 }                               |
+        | pattern  | { "$regularExpression": { "pattern": "^tea", "options": "i" } } | "/^tea/i"                                        |
+        | symbol   | { "$symbol": "oolong" }                                         | "oolong"                                         |
+        | code     | { "$code": "pour()" }                                           | "pour()"                                         |
+        | least    | { "$minKey": 1 }                                                | "MinKey"                                         |
+        | most     | { "$maxKey": 1 }                                                | "MaxKey"                                         |
+        | list     | [1, [{ "$oid": "65f0a1b2c3d4e5f6a7b8c9d0" }]]                   | [1, ["65f0a1b2c3d4e5f6a7b8c9d0"]]                |
+        | nested   | { "deep": { "picked": { "$date": { "$numberLong": "0" } } } }   | { "deep": { "picked": "1970-01-01T00:00:00Z" } } |
+      Then "created" arrives for the pot "blue" with the expected JSON values
 
-    Scenario Outline: <encoding>
-      Given bodies in <encoding>
-      And a consumer of each of them
+    Scenario Outline: The body can be encoded as <encoding>
+      Given bodies are encoded as <encoding>
+      And a consumer of every label
       When the pot "blue" is created with { "sold": { "$numberLong": "12" }, "picked": { "$date": { "$numberLong": "1700000000123" } } }
-      Then "created" arrives as <body>, which is <content type>
+      Then "created" arrives as <body>, with the content type <content type>
 
       Examples:
         | encoding                | content type        | body |
@@ -112,18 +112,18 @@ Feature: AMQP
         | MessagePack             | application/msgpack | { "_id": "blue", "sold": 12, "picked": "2023-11-14T22:13:20.123Z", "_version": 1 } |
         | BSON                    | application/bson    | { "_id": "blue", "sold": { "$numberLong": "12" }, "picked": { "$date": { "$numberLong": "1700000000123" } }, "_version": { "$numberLong": "1" } } |
 
-  Rule: A message that no queue takes
+  Rule: Unroutable messages
 
-    Scenario: It is accepted, as a fanout without a queue does
+    Scenario: An unroutable message counts as delivered by default
       When the pot "blue" is created
-      Then the row of the pot "blue" is marked
+      Then the row of the pot "blue" is marked published
 
-    Scenario: It waits for one where messages are mandatory
+    Scenario: A mandatory message stays outstanding until a queue is bound
       Given messages are mandatory
       When the pot "blue" is created
-      Then the pump finds the row of the pot "blue" and cannot send it
-      And it is not marked
-      When a consumer of created comes
+      Then the pump retries the row of the pot "blue" and fails
+      And the row is not marked published
+      When a consumer of the label created is bound
       Then "created" arrives for the pot "blue"
-      And the row of the pot "blue" is marked
+      And the row of the pot "blue" is marked published
       And nothing else arrives

@@ -1,209 +1,210 @@
-Feature: Deliveries that fail
+Feature: Retries and dead letters
 
-  What a sink does not take for itself is tried again at a time of its own, given up after so many attempts, and kept.
+  A failed delivery is retried on its own schedule. When its attempts are exhausted, it is
+  dead-lettered and its row is retained.
 
   Background:
-    Given pots with the labels created, updated and deleted
+    Given a pots component with the labels created, updated and deleted
 
-  Rule: One that fails is tried again by itself
+  Rule: Each failed delivery is retried independently
 
-    Scenario: Until it is taken
-      Given a consumer of each of them
-      And a sink "bad" of "tea.pots.*", which fails the pot "pot-37"
-      And the sink "bad" gives up after 100 attempts
+    Scenario: A delivery is retried until it succeeds
+      Given a consumer of every label
+      And a sink "bad" subscribed to "tea.pots.*", which fails on the pot "pot-37"
+      And the sink "bad" allows 100 attempts
       When 300 pots are created by 8 tasks
-      Then the sink "bad" takes "created" of each of the 300 pots once but "pot-37"
-      And the delivery of "created" of the pot "pot-37" to "bad" is retrying
-      And only the row of the pot "pot-37" is not marked
-      And it owes "bad/created" alone
-      When the sink "bad" works again
-      Then the sink "bad" takes "created" of the pot "pot-37"
-      And every row is marked
-      And nothing of it is tried again or dead
-      And no sink takes anything else
+      Then the sink "bad" accepts "created" for each of the 300 pots once, except "pot-37"
+      And the delivery of "created" for the pot "pot-37" to "bad" is retrying
+      And only the row of the pot "pot-37" is not marked published
+      And the row has only "bad/created" outstanding
+      When the sink "bad" recovers
+      Then the sink "bad" accepts "created" for the pot "pot-37"
+      And every row is marked published
+      And no delivery is retrying or dead
+      And no sink accepts anything else
 
-    Scenario Outline: One it <does> is given up after 3 attempts, and its row is kept
-      Given a consumer of each of them
-      And a sink "bad" of "tea.pots.created", which <does> the pot "pot-37"
-      And the sink "bad" gives up after 3 attempts
+    Scenario Outline: A message that the sink <fault> is dead-lettered after 3 attempts
+      Given a consumer of every label
+      And a sink "bad" subscribed to "tea.pots.created", which <fault> the pot "pot-37"
+      And the sink "bad" allows 3 attempts
       When 300 pots are created by 8 tasks
-      Then the sink "bad" takes "created" of each of the 300 pots once but "pot-37"
-      And the delivery of "created" of the pot "pot-37" to "bad" is dead after 3 attempts
-      And every row is marked
-      And its row is kept while that is dead
-      When the sink "bad" works again
-      Then no sink takes anything else
+      Then the sink "bad" accepts "created" for each of the 300 pots once, except "pot-37"
+      And the delivery of "created" for the pot "pot-37" to "bad" is dead after 3 attempts
+      And every row is marked published
+      And the dead-lettered row does not expire
+      When the sink "bad" recovers
+      Then no sink accepts anything else
 
       Examples:
-        | does   |
-        | fails  |
-        | hangs  |
-        | panics |
+        | fault     |
+        | fails on  |
+        | hangs on  |
+        | panics on |
 
-    Scenario: One it rejects is given up at once
-      Given a sink "bad" of "tea.pots.created", which rejects the pot "pot-37"
+    Scenario: A rejected message is dead-lettered without a retry
+      Given a sink "bad" subscribed to "tea.pots.created", which rejects the pot "pot-37"
       When 300 pots are created by 8 tasks
-      Then the sink "bad" takes "created" of each of the 300 pots once but "pot-37"
-      And the delivery of "created" of the pot "pot-37" to "bad" is dead after 1 attempt
-      And every row is marked
-      And its row is kept while that is dead
+      Then the sink "bad" accepts "created" for each of the 300 pots once, except "pot-37"
+      And the delivery of "created" for the pot "pot-37" to "bad" is dead after 1 attempt
+      And every row is marked published
+      And the dead-lettered row does not expire
 
-    Scenario: An outage of the destination gives nothing up
-      Given a sink "bad" of "tea.pots.created", which is away
-      And the sink "bad" gives up after 2 attempts
+    Scenario: A sink outage does not use up attempts
+      Given a sink "bad" subscribed to "tea.pots.created", which is unavailable
+      And the sink "bad" allows 2 attempts
       When 50 pots are created by 4 tasks
-      Then every row owes nothing but "bad/created"
-      And nothing of it is tried again or dead
-      When the sink "bad" works again
-      Then the sink "bad" takes "created" of each of the 50 pots once
-      And every row is marked
+      Then every row is unpublished, with only "bad/created" outstanding
+      And no delivery is retrying or dead
+      When the sink "bad" recovers
+      Then the sink "bad" accepts "created" for each of the 50 pots once
+      And every row is marked published
 
-    Scenario: Whoever has the sink tries it again
-      Given a sink "bad" of "tea.pots.created", which fails the pot "blue"
-      And the sink "bad" gives up after 100 attempts
+    Scenario: Retries continue after a restart
+      Given a sink "bad" subscribed to "tea.pots.created", which fails on the pot "blue"
+      And the sink "bad" allows 100 attempts
       When the pot "blue" is created
-      Then the delivery of "created" of the pot "blue" to "bad" is retrying
+      Then the delivery of "created" for the pot "blue" to "bad" is retrying
       When the service is shut down
-      And the sink "bad" works again
+      And the sink "bad" recovers
       And the service starts again
-      Then the sink "bad" takes "created" of the pot "blue"
-      And every row is marked
-      And nothing of it is tried again or dead
+      Then the sink "bad" accepts "created" for the pot "blue"
+      And every row is marked published
+      And no delivery is retrying or dead
 
-    Scenario: Whoever gives nothing up any more tries it again
-      Given a sink "bad" of "tea.pots.created", which fails the pot "blue"
-      And the sink "bad" gives up after 100 attempts
+    Scenario: Retries continue after the policy changes to retry forever
+      Given a sink "bad" subscribed to "tea.pots.created", which fails on the pot "blue"
+      And the sink "bad" allows 100 attempts
       When the pot "blue" is created
-      Then the delivery of "created" of the pot "blue" to "bad" is retrying
+      Then the delivery of "created" for the pot "blue" to "bad" is retrying
       When the service is shut down
-      And the sink "bad" works again
-      And the sink "bad" gives nothing up
+      And the sink "bad" recovers
+      And the sink "bad" retries forever
       And the service starts again
-      Then the sink "bad" takes "created" of the pot "blue"
-      And every row is marked
-      And nothing of it is tried again or dead
+      Then the sink "bad" accepts "created" for the pot "blue"
+      And every row is marked published
+      And no delivery is retrying or dead
 
-    Scenario: What one that died was at is tried again by another
-      Given a sink "bad" of "tea.pots.created", which fails the pot "blue"
-      And the sink "bad" gives up after 100 attempts
+    Scenario: A retry interrupted by a crash is resumed by the next instance
+      Given a sink "bad" subscribed to "tea.pots.created", which fails on the pot "blue"
+      And the sink "bad" allows 100 attempts
       When the pot "blue" is created
-      Then the delivery of "created" of the pot "blue" to "bad" is retrying
+      Then the delivery of "created" for the pot "blue" to "bad" is retrying
       When the service is shut down
-      And the sink "bad" works again
-      And one that died had begun to try it again
+      And the sink "bad" recovers
+      And a crashed instance has postponed the retry
       And the service starts again
-      Then the sink "bad" takes "created" of the pot "blue"
-      And nothing of it is tried again or dead
+      Then the sink "bad" accepts "created" for the pot "blue"
+      And no delivery is retrying or dead
 
-  Rule: A sink is owed what is committed while nobody has it
+  Rule: Deliveries stay outstanding while no instance serves the sink
 
-    Scenario: While no replica does
-      Given a consumer of each of them
-      And a sink "search" of "tea.pots.*"
-      And the service runs
+    Scenario: A sink receives the rows committed while it was not deployed
+      Given a consumer of every label
+      And a sink "search" subscribed to "tea.pots.*"
+      And the service is running
       When the service is shut down
-      And the sink "search" is not in the next version
+      And the sink "search" is removed from the configuration
       And the service starts again
       And 50 pots are created by 4 tasks
-      Then every row owes nothing but "search/created search/updated search/deleted"
-      When the sink "search" is back in one more service
-      Then the sink "search" takes "created" of each of the 50 pots once
-      And every row is marked
+      Then every row is unpublished, with only "search/created search/updated search/deleted" outstanding
+      When the sink "search" is restored on a new instance
+      Then the sink "search" accepts "created" for each of the 50 pots once
+      And every row is marked published
 
-    Scenario: A label that a handler has not had for the grace is let go
-      Given a consumer of each of them
-      And a grace of 2 s for consumers
-      And a handler "search" of "tea.pots.*"
-      And the service runs
+    Scenario: A label removed from a handler stops holding rows after the grace period
+      Given a consumer of every label
+      And a consumer grace period of 2 s
+      And a handler "search" subscribed to "tea.pots.*"
+      And the service is running
       When the service is shut down
-      And the sink "search" wants "tea.pots.deleted" alone in the next version
+      And the sink "search" is reconfigured to subscribe only to "tea.pots.deleted"
       And the service starts again
       And 20 pots are created by 4 tasks
-      Then every row is marked
-      And the sink "search" has taken nothing
+      Then every row is marked published
+      And the sink "search" has accepted nothing
 
-    Scenario: One that begins now skips the backlog
-      Given 20 rows of a dead writer
-      And a sink "late" of "tea.pots.*", which begins now
+    Scenario: A sink that starts now skips the backlog
+      Given 20 rows left by a crashed writer
+      And a sink "late" subscribed to "tea.pots.*", which skips the backlog
       When the service starts
-      Then every row is marked
-      And the sink "late" has taken nothing
+      Then every row is marked published
+      And the sink "late" has accepted nothing
       When the pot "blue" is created
-      Then the sink "late" takes "created" of the pot "blue"
-      And no sink takes anything else
+      Then the sink "late" accepts "created" for the pot "blue"
+      And no sink accepts anything else
 
-  Rule: A destination may ask for a pause
+  Rule: A sink can request a pause
 
-    Scenario: All replicas keep it, and who comes later, until it is resumed
-      Given replicas that agree on their lanes
-      And 2 s between their signs of life
-      And a consumer of each of them
-      And a sink "bad" of "tea.pots.created", which asks for a pause
-      When 2 services start at once
-      And every lane is pumped
-      And each service creates 20 pots
+    Scenario: A pause applies to all instances, including new ones, until the sink is resumed
+      Given dynamic lane assignment
+      And a heartbeat interval of 2 s
+      And a consumer of every label
+      And a sink "bad" subscribed to "tea.pots.created", which requests a pause
+      When 2 instances start concurrently
+      And every lane has an owner
+      And each instance creates 20 pots
       Then the sink "bad" is paused by the circuit "closed-for-tea"
-      And each row owes "bad/created" or nothing
-      When the sink "bad" works again
-      And one more service starts
-      And a dead writer leaves 20 rows
-      Then the sink "bad" has taken nothing
+      And no route other than "bad/created" is outstanding
+      When the sink "bad" recovers
+      And another instance starts
+      And a crashed writer leaves 20 rows
+      Then the sink "bad" has accepted nothing
       When the sink "bad" is resumed
-      Then the sink "bad" takes "created" of 60 pots once
-      And every row is marked
+      Then the sink "bad" accepts "created" for 60 pots once
+      And every row is marked published
 
-  Rule: A handler in the service is a consumer
+  Rule: In-process handlers are sinks
 
-    Scenario: Each has its own, and none holds up another
-      Given a consumer of each of them
-      And a handler "billing" of "tea.pots.created"
-      And a handler "search" of "tea.pots.*", which fails the pot "pot-37"
-      And a handler "mailing" of "tea.pots.created", which hangs the pot "pot-38"
+    Scenario: A failing handler does not delay other handlers
+      Given a consumer of every label
+      And a handler "billing" subscribed to "tea.pots.created"
+      And a handler "search" subscribed to "tea.pots.*", which fails on the pot "pot-37"
+      And a handler "mailing" subscribed to "tea.pots.created", which hangs on the pot "pot-38"
       When 100 pots are created by 8 tasks
-      Then the sink "billing" takes "created" of each of the 100 pots once
-      And the sink "search" takes "created" of each of the 100 pots once but "pot-37"
-      And the sink "mailing" takes "created" of each of the 100 pots once but "pot-38"
-      And the delivery of "created" of the pot "pot-37" to "search" is retrying
-      And the delivery of "created" of the pot "pot-38" to "mailing" is retrying
-      And no sink takes anything else
+      Then the sink "billing" accepts "created" for each of the 100 pots once
+      And the sink "search" accepts "created" for each of the 100 pots once, except "pot-37"
+      And the sink "mailing" accepts "created" for each of the 100 pots once, except "pot-38"
+      And the delivery of "created" for the pot "pot-37" to "search" is retrying
+      And the delivery of "created" for the pot "pot-38" to "mailing" is retrying
+      And no sink accepts anything else
 
-    Scenario: A handler that panics is dead after ten attempts
-      Given a handler "billing" of "tea.pots.created", which panics the pot "blue"
+    Scenario: A message is dead-lettered after its handler panics ten times
+      Given a handler "billing" subscribed to "tea.pots.created", which panics on the pot "blue"
       When the pot "blue" is created
-      Then the delivery of "created" of the pot "blue" to "billing" is retrying after 1 attempt
-      When nine of its attempts have failed
-      Then the delivery of "created" of the pot "blue" to "billing" is dead after 10 attempts
-      And every row is marked
+      Then the delivery of "created" for the pot "blue" to "billing" is retrying after 1 attempt
+      When the delivery has failed nine times
+      Then the delivery of "created" for the pot "blue" to "billing" is dead after 10 attempts
+      And every row is marked published
 
-    Scenario: Several of one name
-      Given a handler "billing" of "tea.pots.created"
-      And a handler "billing" of "tea.pots.deleted"
+    Scenario: Handlers for different labels can share a name
+      Given a handler "billing" subscribed to "tea.pots.created"
+      And a handler "billing" subscribed to "tea.pots.deleted"
       When the pot "blue" is created
       And the pot "blue" is terminated
-      Then the sink "billing" takes "created" of the pot "blue"
-      And the sink "billing" takes "deleted" of the pot "blue"
-      And no sink takes anything else
+      Then the sink "billing" accepts "created" for the pot "blue"
+      And the sink "billing" accepts "deleted" for the pot "blue"
+      And no sink accepts anything else
 
-    Scenario: Two of one name for one label
-      Given a handler "billing" of "tea.pots.created"
-      And a handler "billing" of "tea.pots.*"
-      When the service starts in vain
-      Then the caller is told: which has a handler under this name
+    Scenario: Two handlers with the same name and label are rejected
+      Given a handler "billing" subscribed to "tea.pots.created"
+      And a handler "billing" subscribed to "tea.pots.*"
+      When the service starts, expecting an error
+      Then the error contains: which has a handler under this name
 
-    Scenario: What one is owed that nobody has had for the grace is dead
-      Given a consumer of each of them
-      And a grace of 10 s for consumers
-      And a handler "billing" of "tea.pots.created"
-      And the service runs
+    Scenario: Deliveries to a removed handler are dead-lettered after the grace period
+      Given a consumer of every label
+      And a consumer grace period of 10 s
+      And a handler "billing" subscribed to "tea.pots.created"
+      And the service is running
       When the service is shut down
-      And the sink "billing" is not in the next version
+      And the sink "billing" is removed from the configuration
       And the service starts again
       And 20 pots are created by 4 tasks
-      Then every row owes nothing but "billing/created"
-      And every row is marked
-      And "created" of 20 pots is dead for "billing", and kept
+      Then every row is unpublished, with only "billing/created" outstanding
+      And every row is marked published
+      And 20 dead letters of "created" for "billing" are retained
       When the service is shut down
-      And the sink "billing" is back in one more service
+      And the sink "billing" is restored on a new instance
       And the pot "blue" is created
-      Then the sink "billing" takes "created" of the pot "blue"
-      And no sink takes anything else
+      Then the sink "billing" accepts "created" for the pot "blue"
+      And no sink accepts anything else

@@ -1,47 +1,47 @@
-Feature: Replicas share what is to be pumped
+Feature: Lane assignment
 
-  Nobody says who pumps what. The replicas of a component agree among themselves, and one that cannot know
-  whether it owns anything owns nothing.
+  The instances of a component divide the lanes among themselves through the database. An instance
+  that cannot confirm its lease owns no lanes.
 
   Background:
-    Given pots with the labels created, updated and deleted
-    And replicas that agree on their lanes
-    And a consumer of each of them
+    Given a pots component with the labels created, updated and deleted
+    And dynamic lane assignment
+    And a consumer of every label
 
   Rule: Every lane has one owner
 
-    Scenario: The first replica has all of them
-      Given 300 rows of a dead writer
+    Scenario: A single instance owns all lanes
+      Given 300 rows left by a crashed writer
       When the service starts
       Then "created" arrives exactly once for each of the 300 pots
 
-    Scenario: Several share them
-      Given 300 rows of a dead writer
-      When 3 services start at once
+    Scenario: Several instances share the lanes without duplicates
+      Given 300 rows left by a crashed writer
+      When 3 instances start concurrently
       Then "created" arrives exactly once for each of the 300 pots
 
-    Scenario: The lanes of one that stops are another's
-      When 2 services start at once
-      And every lane is pumped
-      And one of them is shut down
-      And a dead writer leaves 300 rows
+    Scenario: The lanes of a stopped instance are reassigned
+      When 2 instances start concurrently
+      And every lane has an owner
+      And one instance is shut down
+      And a crashed writer leaves 300 rows
       Then "created" arrives exactly once for each of the 300 pots
 
-  Rule: A replica that owns nothing does everything else
+  Rule: An instance works before it owns any lanes
 
-    Scenario: It publishes what it writes
-      Given 60 s between their signs of life
-      And an interval of 5000 ms
-      And the service runs
+    Scenario: An instance without lanes publishes the rows it writes
+      Given a heartbeat interval of 60 s
+      And a poll interval of 5000 ms
+      And the service is running
       When 20 pots are created by 4 tasks
       Then "created" arrives exactly once for each of the 20 pots
-      And every row is marked
+      And every row is marked published
 
-  Rule: One collection is pumped in one way
+  Rule: Static slots and dynamic assignment are never mixed on one outbox
 
-    Scenario: A replica with a slot stands by where the others agree
-      Given the service runs
-      When every lane is pumped
-      And a service with the slot 0/1 starts
-      And a dead writer leaves 300 rows
+    Scenario: An instance with a static slot stays idle while others assign lanes dynamically
+      Given the service is running
+      When every lane has an owner
+      And an instance with the slot 0/1 starts
+      And a crashed writer leaves 300 rows
       Then "created" arrives exactly once for each of the 300 pots

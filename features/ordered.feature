@@ -1,85 +1,86 @@
 Feature: Ordered sinks
 
-  A sink may be given the rows in the order of their commits, from the oldest that the outbox holds, by one replica at a time.
+  An ordered sink receives rows in commit order, starting with the oldest retained row. One
+  instance delivers to it at a time.
 
   Background:
-    Given pots with the labels created, updated and deleted
+    Given a pots component with the labels created, updated and deleted
 
-  Rule: It begins with what the outbox holds
+  Rule: A new ordered sink starts with the retained rows
 
-    Scenario: Published long ago
-      Given a consumer of each of them
-      And a sink "warehouse" of "tea.pots.*"
-      And the sink "warehouse" keeps the order of the commits
-      When the sink "warehouse" is not in the next version
+    Scenario: Rows that were already published are backfilled
+      Given a consumer of every label
+      And a sink "warehouse" subscribed to "tea.pots.*"
+      And the sink "warehouse" uses commit order
+      When the sink "warehouse" is removed from the configuration
       And the service starts
       And 50 pots are created by 4 tasks
-      Then every row is marked
-      When the sink "warehouse" is back in one more service
-      Then the sink "warehouse" takes "created" of each of the 50 pots once
-      And every row is marked
-      And no sink takes anything else
+      Then every row is marked published
+      When the sink "warehouse" is restored on a new instance
+      Then the sink "warehouse" accepts "created" for each of the 50 pots once
+      And every row is marked published
+      And no sink accepts anything else
 
-    Scenario: Left by dead writers
+    Scenario: Rows left by a crashed writer are delivered
       Given no broker is configured
-      And 300 rows of a dead writer
-      And a sink "warehouse" of "tea.pots.*"
-      And the sink "warehouse" keeps the order of the commits
+      And 300 rows left by a crashed writer
+      And a sink "warehouse" subscribed to "tea.pots.*"
+      And the sink "warehouse" uses commit order
       When the service starts
-      Then the sink "warehouse" takes "created" of each of the 300 pots once
-      And every row is marked
+      Then the sink "warehouse" accepts "created" for each of the 300 pots once
+      And every row is marked published
 
-    Scenario: Or it begins now
-      Given 20 rows of a dead writer
-      And a sink "warehouse" of "tea.pots.*"
-      And the sink "warehouse" keeps the order of the commits from now on
+    Scenario: An ordered sink that starts now skips existing rows
+      Given 20 rows left by a crashed writer
+      And a sink "warehouse" subscribed to "tea.pots.*"
+      And the sink "warehouse" uses commit order and skips the backlog
       When the service starts
-      Then every row is marked
-      And the sink "warehouse" has taken nothing
+      Then every row is marked published
+      And the sink "warehouse" has accepted nothing
       When the pot "blue" is created
-      Then the sink "warehouse" takes "created" of the pot "blue"
-      And no sink takes anything else
+      Then the sink "warehouse" accepts "created" for the pot "blue"
+      And no sink accepts anything else
 
-  Rule: It goes on where it was
+  Rule: An ordered sink resumes from its last position
 
-    Scenario: After it was away
-      Given a consumer of each of them
-      And a sink "warehouse" of "tea.pots.*"
-      And the sink "warehouse" keeps the order of the commits
+    Scenario: It resumes after a deployment that did not include it
+      Given a consumer of every label
+      And a sink "warehouse" subscribed to "tea.pots.*"
+      And the sink "warehouse" uses commit order
       When the pot "blue" is created
-      Then the sink "warehouse" takes "created" of the pot "blue"
-      And every row is marked
+      Then the sink "warehouse" accepts "created" for the pot "blue"
+      And every row is marked published
       When the service is shut down
-      And the sink "warehouse" is not in the next version
+      And the sink "warehouse" is removed from the configuration
       And the service starts again
       And the pot "green" is created
       Then "created" arrives for the pot "green"
-      When the sink "warehouse" is back in one more service
-      Then the sink "warehouse" takes "created" of the pot "green"
-      And every row is marked
-      And no sink takes anything else
+      When the sink "warehouse" is restored on a new instance
+      Then the sink "warehouse" accepts "created" for the pot "green"
+      And every row is marked published
+      And no sink accepts anything else
 
-    Scenario: In another replica
-      Given replicas that agree on their lanes
-      And 2 s between their signs of life
-      And a consumer of each of them
-      And a sink "warehouse" of "tea.pots.created"
-      And the sink "warehouse" keeps the order of the commits
-      When 2 services start at once
-      And every lane is pumped
-      And each service creates 20 pots
-      Then the sink "warehouse" takes "created" of 40 pots once
-      When one of them is shut down
-      And a dead writer leaves 20 rows
-      Then the sink "warehouse" takes "created" of 60 pots once
+    Scenario: It resumes on another instance
+      Given dynamic lane assignment
+      And a heartbeat interval of 2 s
+      And a consumer of every label
+      And a sink "warehouse" subscribed to "tea.pots.created"
+      And the sink "warehouse" uses commit order
+      When 2 instances start concurrently
+      And every lane has an owner
+      And each instance creates 20 pots
+      Then the sink "warehouse" accepts "created" for 40 pots once
+      When one instance is shut down
+      And a crashed writer leaves 20 rows
+      Then the sink "warehouse" accepts "created" for 60 pots once
 
-  Rule: What it rejects holds up nothing
+  Rule: A rejected message does not block later messages
 
-    Scenario: It is given up at once
-      Given a sink "warehouse" of "tea.pots.created", which rejects the pot "pot-37"
-      And the sink "warehouse" keeps the order of the commits
+    Scenario: A rejected message is dead-lettered without a retry
+      Given a sink "warehouse" subscribed to "tea.pots.created", which rejects the pot "pot-37"
+      And the sink "warehouse" uses commit order
       When 300 pots are created by 8 tasks
-      Then the sink "warehouse" takes "created" of each of the 300 pots once but "pot-37"
-      And the delivery of "created" of the pot "pot-37" to "warehouse" is dead after 1 attempt
-      And every row is marked
-      And its row is kept while that is dead
+      Then the sink "warehouse" accepts "created" for each of the 300 pots once, except "pot-37"
+      And the delivery of "created" for the pot "pot-37" to "warehouse" is dead after 1 attempt
+      And every row is marked published
+      And the dead-lettered row does not expire

@@ -1,53 +1,53 @@
 Feature: Publish
-  What was committed leaves at once, under every label that fits, and is marked.
+  A committed row is sent immediately under every matching label, then marked published.
 
   Background:
-    Given pots with the labels created, updated and deleted
-    And a consumer of each of them
+    Given a pots component with the labels created, updated and deleted
+    And a consumer of every label
 
-  Rule: At once, and once
+  Rule: Rows are sent immediately and without duplicates
 
     Scenario: A committed row does not wait for the pump
-      Given a pump that runs only when told
+      Given a manually triggered pump
       When the pot "blue" is created
       Then "created" arrives for the pot "blue" within 5 seconds
-      And the row of the pot "blue" is marked
+      And the row of the pot "blue" is marked published
 
-    Scenario: When only the pump delivers, nothing leaves without it
-      Given a pump that runs only when told
-      And only the pump delivers
+    Scenario: With deferred delivery, a row waits for the pump
+      Given a manually triggered pump
+      And delivery is deferred to the pump
       When the pot "blue" is created
       Then nothing has arrived
       When the pump runs
       Then "created" arrives for the pot "blue"
-      And the row of the pot "blue" is marked
+      And the row of the pot "blue" is marked published
       And nothing else arrives
 
-    Scenario: The pump can be nudged
-      Given a pump that runs only when told
-      And only the pump delivers
+    Scenario: The pump can be woken early
+      Given a manually triggered pump
+      And delivery is deferred to the pump
       When the pot "blue" is created
-      And the pump is nudged
+      And the pump is woken
       Then "created" arrives for the pot "blue" within 5 seconds
 
     Scenario: Under load each event arrives exactly once
       When 400 pots are created by 8 tasks
       Then "created" arrives exactly once for each of the 400 pots
 
-    Scenario: Two replicas do not publish each other's rows
-      Given an interval of 700 ms
-      And two services that share the lanes
-      When each service creates 40 pots
+    Scenario: Two instances do not publish each other's rows
+      Given a poll interval of 700 ms
+      And two instances with static slots
+      When each instance creates 40 pots
       Then "created" arrives exactly once for each of the 80 pots
 
-    Scenario: A marked row says when, by the server's clock
+    Scenario: The publication time comes from the server's clock
       When the pot "blue" is created
-      Then the row of the pot "blue" is marked
-      And it was marked between its writing and now, by the server's clock
+      Then the row of the pot "blue" is marked published
+      And its publication time is between the write and the server's current time
 
-  Rule: A label goes out when it fits
+  Rule: A row is published under each label that matches it
 
-    Scenario: The life of a pot
+    Scenario: Create, update and delete each have a label
       When the pot "blue" is created
       Then "created" arrives for the pot "blue"
       When the pot "blue" is assigned { "$set": { "temperature": 100 } }
@@ -56,7 +56,7 @@ Feature: Publish
       Then "deleted" arrives for the pot "blue"
       And nothing else arrives
 
-    Scenario: Every change is a sync, for those who ask for it
+    Scenario: The sync label matches every change
       Given a label "sync"
       When the pot "blue" is created
       Then "sync" arrives for the pot "blue"
@@ -66,8 +66,8 @@ Feature: Publish
       And "deleted" arrives for the pot "blue"
       And nothing else arrives
 
-    Scenario: A label with a condition and a payload of its own
-      Given a label "boiled" for pots of 100 degrees and more, that carries the input
+    Scenario: A custom label has a condition and a payload
+      Given a label "boiled" for pots of at least 100 degrees, whose payload is the input
       When the pot "warm" is created with { "temperature": 60 } and the input { "by": "ann" }
       And the pot "hot" is created with { "temperature": 100 } and the input { "by": "bob" }
       Then "boiled" arrives as { "by": "bob" }
@@ -75,27 +75,27 @@ Feature: Publish
       And "created" arrives for the pot "hot"
       And nothing else arrives
 
-    Scenario: A row that no label fits is marked without sending
-      Given pots with the label deleted
+    Scenario: A row that matches no label is marked published without sending
+      Given a pots component with the label deleted
       When the pot "blue" is created
-      Then the row of the pot "blue" is marked
+      Then the row of the pot "blue" is marked published
       And nothing else arrives
 
-  Rule: A label that cannot be rendered delays nothing but itself
+  Rule: A label that fails to render does not delay other labels
 
     Scenario Outline: A label whose <part> <fault>
       Given a label "priced" whose <part> <fault>
       When the pot "blue" is created
       Then "created" arrives for the pot "blue"
-      And the row of the pot "blue" owes only amqp/priced
-      And it is not marked
+      And the row of the pot "blue" has only amqp/priced outstanding
+      And the row is not marked published
       When the pot "green" is created
       Then "created" arrives for the pot "green"
       And nothing else arrives
       When "priced" can be rendered
       Then "priced" arrives for the pot "blue"
       And "priced" arrives for the pot "green"
-      And every row is marked
+      And every row is marked published
       And nothing else arrives
 
       Examples:

@@ -1,128 +1,128 @@
-Feature: Recover
-  Whatever did not leave is found in the database and leaves later, whoever wrote it and whatever
-  lies beside it.
+Feature: Recovery
+  The pump finds unpublished rows in the database and delivers them, regardless of which process
+  wrote them. Malformed rows do not block it.
 
   Background:
-    Given pots with the labels created, updated and deleted
-    And a consumer of each of them
+    Given a pots component with the labels created, updated and deleted
+    And a consumer of every label
 
-  Rule: A row of a writer that died is published once it is due
+  Rule: A row left by a crashed writer is published once it is due
 
-    Scenario: Not before, and then
-      Given a dead writer's row of the pot "late", due in 1500 ms
-      And a dead writer's row of the pot "early", due for 1000 ms
+    Scenario: A row is not published before it is due
+      Given a crashed writer's row for the pot "late", due in 1500 ms
+      And a crashed writer's row for the pot "early", overdue by 1000 ms
       When the service starts
       Then "created" arrives for the pot "early"
       And "created" arrives for the pot "late", not before it was due
-      And every row is marked
+      And every row is marked published
       And nothing else arrives
 
-    Scenario: Only what is still owed
+    Scenario: Only outstanding routes are delivered
       Given a label "sync"
-      And a dead writer's row of the pot "blue", which owes "amqp/sync" alone
+      And a crashed writer's row for the pot "blue", with only "amqp/sync" outstanding
       When the service starts
       Then "sync" arrives for the pot "blue"
-      And the row of the pot "blue" is marked
+      And the row of the pot "blue" is marked published
       And nothing else arrives
 
-    Scenario: A backlog larger than a batch drains in one cycle
-      Given a pump that runs only when told
-      And a batch of 7 rows
-      And the service runs
-      And 100 rows of a dead writer
+    Scenario: A backlog larger than a batch drains in one poll
+      Given a manually triggered pump
+      And a batch size of 7 rows
+      And the service is running
+      And 100 rows left by a crashed writer
       When the pump runs
-      Then every row has been marked
+      Then every row is already marked published
       And "created" has arrived exactly once for each of the 100 pots
 
-  Rule: Rows of other writers are read as they are
+  Rule: Rows from other writers are parsed leniently and their fields are preserved
 
     Scenario Outline: A row whose "<field>" is <value>
-      Given a dead writer's row of the pot "blue", with "<field>" as <value>
+      Given a crashed writer's row for the pot "blue", with "<field>" as <value>
       When the service starts
       Then "created" arrives for the pot "blue"
-      And the row of the pot "blue" is marked
-      And it still has "<field>" as <value>
+      And the row of the pot "blue" is marked published
+      And the row still has "<field>" as <value>
 
       Examples:
-        | field   | value                                                      |
-        | _id     | "anything at all"                                          |
-        | _id     | "0190163d8694739b8f0c1d3a9d2b6c11"                         |
-        | _id     | { "$oid": "65f0a1b2c3d4e5f6a7b8c9d0" }                     |
-        | _id     | { "$uuid": "0190163d-8694-739b-8f0c-1d3a9d2b6c11" }        |
-        | _id     | { "$uuid": "7f0ad8b9-1f4c-4c43-9c52-3f0c3c1e9d11" }        |
-        | lane    | { "$numberLong": "5" }                                     |
-        | lane    | { "$numberDouble": "5.0" }                                 |
-        | lane    | { "$numberDecimal": "5" }                                  |
-        | pending | { "$numberInt": "5" }                                      |
-        | pending | { "$numberDouble": "1700000000000.0" }                     |
-        | pending | { "$numberDecimal": "1700000000000" }                      |
-        | tenant  | { "name": "the tea house", "since": 1848 }                 |
-        | event   | { "state": { "_id": "blue" } }                             |
+        | field   | value                                               |
+        | _id     | "anything at all"                                   |
+        | _id     | "0190163d8694739b8f0c1d3a9d2b6c11"                  |
+        | _id     | { "$oid": "65f0a1b2c3d4e5f6a7b8c9d0" }              |
+        | _id     | { "$uuid": "0190163d-8694-739b-8f0c-1d3a9d2b6c11" } |
+        | _id     | { "$uuid": "7f0ad8b9-1f4c-4c43-9c52-3f0c3c1e9d11" } |
+        | lane    | { "$numberLong": "5" }                              |
+        | lane    | { "$numberDouble": "5.0" }                          |
+        | lane    | { "$numberDecimal": "5" }                           |
+        | pending | { "$numberInt": "5" }                               |
+        | pending | { "$numberDouble": "1700000000000.0" }              |
+        | pending | { "$numberDecimal": "1700000000000" }               |
+        | tenant  | { "name": "the tea house", "since": 1848 }          |
+        | event   | { "state": { "_id": "blue" } }                      |
 
-    Scenario Outline: A row nobody can publish, <because>, is left as it is and delays none
-      Given a dead writer's row of the pot "broken", with "<field>" as <value>
-      And a dead writer's row of the pot "whole"
+    Scenario Outline: A malformed row <defect> is left unchanged and delays no other row
+      Given a crashed writer's row for the pot "broken", with "<field>" as <value>
+      And a crashed writer's row for the pot "whole"
       When the service starts
       And the pump runs
       Then "created" arrives for the pot "whole"
-      And the row of the pot "broken" is left as it was
+      And the row of the pot "broken" is unchanged
       And nothing else arrives
 
       Examples:
-        | because                         | field        | value              |
-        | with a number for an id         | _id          | 7                  |
-        | without an event                | event        | null               |
-        | without a state                 | event        | { "origin": null } |
-        | with a text for a state         | event.state  | "blue"             |
-        | with a number for an origin     | event.origin | 1                  |
-        | with a lane there is not        | lane         | 128                |
-        | with a lane below zero          | lane         | -1                 |
-        | with a fraction of a lane       | lane         | 1.5                |
-        | with a text for a lane          | lane         | "5"                |
-        | that says not when              | pending      | null               |
-        | that says when in words         | pending      | "tomorrow"         |
-        | that owes a number              | owed         | [1]                |
+        | defect                        | field        | value              |
+        | with a numeric id             | _id          | 7                  |
+        | without an event              | event        | null               |
+        | without a state               | event        | { "origin": null } |
+        | with a string as its state    | event.state  | "blue"             |
+        | with a numeric origin         | event.origin | 1                  |
+        | with a lane out of range      | lane         | 128                |
+        | with a negative lane          | lane         | -1                 |
+        | with a fractional lane        | lane         | 1.5                |
+        | with a string as its lane     | lane         | "5"                |
+        | without a due time            | pending      | null               |
+        | with a string as its due time | pending      | "tomorrow"         |
+        | with a number as a delivery   | deliveries   | [1]                |
 
-    Scenario: A row whose id is too long for AMQP waits and delays none
-      Given a dead writer's row of the pot "wordy", with an id of 256 letters
-      And a dead writer's row of the pot "brief", with an id of 255 letters
+    Scenario: A row whose id is too long for AMQP stays outstanding and delays no other row
+      Given a crashed writer's row for the pot "wordy", with an id of 256 characters
+      And a crashed writer's row for the pot "brief", with an id of 255 characters
       When the service starts
       Then "created" arrives for the pot "brief"
-      And the row of the pot "wordy" owes only amqp/created
+      And the row of the pot "wordy" has only amqp/created outstanding
       And nothing else arrives
 
-    Scenario: Rows nobody can publish do not fill up the batch
-      Given a batch of 3 rows
-      And 30 rows of a dead writer, with "event" as null
-      And a dead writer's row of the pot "whole"
+    Scenario: Malformed rows that fill a batch do not starve valid rows
+      Given a batch size of 3 rows
+      And 30 rows left by a crashed writer, with "event" as null
+      And a crashed writer's row for the pot "whole"
       When the service starts
       Then "created" arrives for the pot "whole"
 
-  Rule: A replica pumps its own lanes only
+  Rule: An instance polls only the lanes it owns
 
-    Scenario: Lanes of the other replica are left alone
+    Scenario: Rows in another instance's lanes are not touched
       Given the service has the slot 0/2
-      And a dead writer's row of the pot "mine", with "lane" as 4
-      And a dead writer's row of the pot "theirs", with "lane" as 5
+      And a crashed writer's row for the pot "mine", with "lane" as 4
+      And a crashed writer's row for the pot "theirs", with "lane" as 5
       When the service starts
       Then "created" arrives for the pot "mine"
       When the pump runs
-      Then the row of the pot "theirs" is left as it was
+      Then the row of the pot "theirs" is unchanged
       And nothing else arrives
-      When a service with the slot 1/2 starts
+      When an instance with the slot 1/2 starts
       Then "created" arrives for the pot "theirs"
       And nothing else arrives
 
-    Scenario: A replica writes into its own lanes
+    Scenario: An instance writes rows to the lanes it owns
       Given the service has the slot 1/2
       When 50 pots are created by 4 tasks
       Then every row is in an odd lane
 
   Rule: The pump retries a failed first send
 
-    Scenario: The broker was away while pots were created
-      Given the service runs
-      And the broker is away
+    Scenario: Rows written during a broker outage are delivered after it ends
+      Given the service is running
+      And the broker is down
       When 20 pots are created by 4 tasks
-      And the broker is back
+      And the broker recovers
       Then "created" arrives exactly once for each of the 20 pots within 10 seconds

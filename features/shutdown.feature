@@ -1,78 +1,79 @@
 Feature: Shutdown
-  A service that stops waits for what is on its way, says what it left, and loses nothing.
+  A graceful shutdown drains in-flight deliveries, reports any that did not finish, and loses no
+  events.
 
   Background:
-    Given pots with the label created
-    And a consumer of each of them
+    Given a pots component with the label created
+    And a consumer of every label
 
-  Scenario: What is on its way leaves and is marked
+  Scenario: In-flight rows are delivered and marked published
     When 200 pots are created by 8 tasks
     And the service is shut down
-    Then nothing was left
-    And every row has been marked
+    Then the shutdown report is empty
+    And every row is already marked published
     And "created" has arrived exactly once for each of the 200 pots
 
   Scenario: Rows written during a broker outage are delivered after a restart
-    Given the service runs
-    And the broker is away
+    Given the service is running
+    And the broker is down
     When 3 pots are created by 1 task
     And the service is shut down
     Then nothing has arrived
-    When the broker is back
+    When the broker recovers
     And the service starts again
     Then "created" arrives exactly once for each of the 3 pots
 
-  Scenario: A broker that does not answer holds a shutdown up no longer than its grace
-    Given a grace of 500 ms
-    And an interval of 2000 ms
+  Scenario: An unresponsive broker delays shutdown only until the timeout
+    Given a shutdown timeout of 500 ms
+    And a poll interval of 2000 ms
     When the pot "first" is created
     Then "created" arrives for the pot "first"
-    And every row is marked
-    When the broker has gone quiet
+    And every row is marked published
+    When the broker stops responding
     And 3 pots are created by 1 task
     And the service is shut down
-    Then it was left that 3 rows may or may not have been sent
-    When the broker is back
+    Then the shutdown report has 3 rows in flight
+    When the broker recovers
     And the service starts again
     Then "created" arrives at least once for each of the 3 pots
-    And every row is marked
+    And every row is marked published
 
-  Scenario: What is written after the shutdown is published by whoever comes next
-    Given the service runs
+  Scenario: A row written after shutdown is published by the next instance
+    Given the service is running
     When the service is shut down
     And the pot "blue" is created
     Then nothing has arrived
     When the service starts again
     Then "created" arrives for the pot "blue"
 
-  Scenario: A shutdown that is asked for twice says the same
-    Given a grace of 500 ms
-    And an interval of 2000 ms
+  Scenario: A second shutdown returns the same report
+    Given a shutdown timeout of 500 ms
+    And a poll interval of 2000 ms
     When the pot "first" is created
     Then "created" arrives for the pot "first"
-    And every row is marked
-    When the broker has gone quiet
+    And every row is marked published
+    When the broker stops responding
     And 3 pots are created by 1 task
     And the service is shut down
     And the service is shut down
-    Then it was left that 3 rows may or may not have been sent
+    Then the shutdown report has 3 rows in flight
 
-  Scenario: A service that is dropped without a shutdown loses nothing
+  Scenario: Dropping a service without a shutdown loses no events
     When 200 pots are created by 8 tasks
     And the service is dropped
     And the service starts again
     Then "created" arrives at least once for each of the 200 pots
-    And every row is marked
+    And every row is marked published
 
-  Scenario: A label that could not be rendered is rendered by the next start
+  Scenario: A label that failed to render is retried after a restart
     Given a label "priced" whose payload fails
     When the pot "blue" is created
     Then "created" arrives for the pot "blue"
-    And the row of the pot "blue" owes only amqp/priced
+    And the row of the pot "blue" has only amqp/priced outstanding
     When the service is shut down
-    Then nothing was left
+    Then the shutdown report is empty
     When "priced" can be rendered
     And the service starts again
     Then "priced" arrives for the pot "blue"
-    And the row of the pot "blue" is marked
+    And the row of the pot "blue" is marked published
     And nothing else arrives

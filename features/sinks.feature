@@ -1,142 +1,142 @@
 Feature: Sinks
 
-  A row goes to every sink that wants one of its labels, and none of them waits for another.
+  A row is delivered to every sink subscribed to one of its labels. Sinks do not wait for each other.
 
   Background:
-    Given pots with the labels created, updated and deleted
+    Given a pots component with the labels created, updated and deleted
 
-  Rule: Each is given what it wants
+  Rule: Each sink receives the labels it subscribes to
 
-    Scenario: Beside the broker
-      Given a consumer of each of them
-      And a sink "search" of "tea.pots.*"
+    Scenario: A sink works alongside the broker
+      Given a consumer of every label
+      And a sink "search" subscribed to "tea.pots.*"
       When the pot "blue" is created
       Then "created" arrives for the pot "blue"
-      And the sink "search" takes "created" of the pot "blue"
-      And the row of the pot "blue" is marked
+      And the sink "search" accepts "created" for the pot "blue"
+      And the row of the pot "blue" is marked published
 
-    Scenario: Instead of the broker
+    Scenario: A sink works without a broker
       Given no broker is configured
-      And a sink "search" of "tea.pots.*"
+      And a sink "search" subscribed to "tea.pots.*"
       When the pot "blue" is created
-      Then the sink "search" takes "created" of the pot "blue"
-      And the row of the pot "blue" is marked
+      Then the sink "search" accepts "created" for the pot "blue"
+      And the row of the pot "blue" is marked published
 
-    Scenario: Only the labels that fit its patterns
-      Given a sink "search" of "tea.pots.created tea.pots.deleted"
-      And a sink "audit" of "*"
+    Scenario: A sink receives only the labels that match its patterns
+      Given a sink "search" subscribed to "tea.pots.created tea.pots.deleted"
+      And a sink "audit" subscribed to "*"
       When the pot "blue" is created
-      And the pot "blue" is transited to { "material": "clay" }
+      And the pot "blue" is transitioned to { "material": "clay" }
       And the pot "blue" is terminated
-      Then the sink "audit" takes "created" of the pot "blue"
-      And the sink "audit" takes "updated" of the pot "blue"
-      And the sink "audit" takes "deleted" of the pot "blue"
-      And the sink "search" takes "created" of the pot "blue"
-      And the sink "search" takes "deleted" of the pot "blue"
-      And every row is marked
-      And no sink takes anything else
+      Then the sink "audit" accepts "created" for the pot "blue"
+      And the sink "audit" accepts "updated" for the pot "blue"
+      And the sink "audit" accepts "deleted" for the pot "blue"
+      And the sink "search" accepts "created" for the pot "blue"
+      And the sink "search" accepts "deleted" for the pot "blue"
+      And every row is marked published
+      And no sink accepts anything else
 
-    Scenario: What dead writers left
-      Given 300 rows of a dead writer
-      And a sink "search" of "tea.pots.*"
+    Scenario: A sink receives rows left by a crashed writer
+      Given 300 rows left by a crashed writer
+      And a sink "search" subscribed to "tea.pots.*"
       When the service starts
-      Then the sink "search" takes "created" of each of the 300 pots once
-      And every row is marked
+      Then the sink "search" accepts "created" for each of the 300 pots once
+      And every row is marked published
 
-    Scenario: What they are owed while the broker is away
-      Given the broker is away
-      And a sink "search" of "tea.pots.*"
+    Scenario: A sink receives rows during a broker outage
+      Given the broker is down
+      And a sink "search" subscribed to "tea.pots.*"
       When 50 pots are created by 4 tasks
-      Then the sink "search" takes "created" of each of the 50 pots once
-      And every row owes nothing but "amqp/created amqp/updated amqp/deleted"
+      Then the sink "search" accepts "created" for each of the 50 pots once
+      And every row is unpublished, with only "amqp/created amqp/updated amqp/deleted" outstanding
 
-    Scenario: On a standalone server the operation waits for all of them
+    Scenario: On a standalone server, a write waits for all sinks
       Given a standalone MongoDB
-      And a consumer of each of them
-      And a sink "search" of "tea.pots.*"
+      And a consumer of every label
+      And a sink "search" subscribed to "tea.pots.*"
       When the pot "blue" is created
-      Then the sink "search" has taken "created" of the pot "blue"
+      Then the sink "search" has accepted "created" for the pot "blue"
       And "created" arrives for the pot "blue"
 
-  Rule: One that fails holds up no other
+  Rule: Failures are isolated
 
     @serial
-    Scenario Outline: One <does>
-      Given a consumer of each of them
-      And a sink "good" of "tea.pots.*"
-      And a sink "bad" of "tea.pots.*", which <does>
-      And the sink "bad" gives nothing up
-      And a sink "picky" of "tea.pots.updated"
+    Scenario Outline: A sink that <fault> does not delay other sinks
+      Given a consumer of every label
+      And a sink "good" subscribed to "tea.pots.*"
+      And a sink "bad" subscribed to "tea.pots.*", which <fault>
+      And the sink "bad" retries forever
+      And a sink "picky" subscribed to "tea.pots.updated"
       When 1000 pots are created by 8 tasks
-      Then the sink "good" takes "created" of each of the 1000 pots once
-      And every row owes nothing but "bad/created bad/updated bad/deleted"
-      And the sink "bad" has taken nothing
-      When the sink "bad" works again
-      Then the sink "bad" takes "created" of each of the 1000 pots once
+      Then the sink "good" accepts "created" for each of the 1000 pots once
+      And every row is unpublished, with only "bad/created bad/updated bad/deleted" outstanding
+      And the sink "bad" has accepted nothing
+      When the sink "bad" recovers
+      Then the sink "bad" accepts "created" for each of the 1000 pots once
       And "created" arrives exactly once for each of the 1000 pots
-      And no sink takes anything else
+      And no sink accepts anything else
 
       Examples:
-        | does            |
-        | fails           |
-        | panics          |
-        | hangs           |
-        | rejects         |
-        | asks for a rest |
+        | fault     |
+        | fails     |
+        | panics    |
+        | hangs     |
+        | rejects   |
+        | throttles |
 
-    Scenario Outline: One message it <does> is found, and the others go
-      Given a sink "bad" of "tea.pots.*", which <does> the pot "pot-37"
-      And the sink "bad" gives nothing up
+    Scenario Outline: A message that the sink <fault> does not delay other messages
+      Given a sink "bad" subscribed to "tea.pots.*", which <fault> the pot "pot-37"
+      And the sink "bad" retries forever
       When 300 pots are created by 8 tasks
-      Then the sink "bad" takes "created" of each of the 300 pots once but "pot-37"
-      And only the row of the pot "pot-37" is not marked
-      When the sink "bad" works again
-      Then the sink "bad" takes "created" of the pot "pot-37"
-      And every row is marked
-      And no sink takes anything else
+      Then the sink "bad" accepts "created" for each of the 300 pots once, except "pot-37"
+      And only the row of the pot "pot-37" is not marked published
+      When the sink "bad" recovers
+      Then the sink "bad" accepts "created" for the pot "pot-37"
+      And every row is marked published
+      And no sink accepts anything else
 
       Examples:
-        | does    |
-        | fails   |
-        | rejects |
-        | hangs   |
+        | fault    |
+        | fails on |
+        | rejects  |
+        | hangs on |
 
-  Rule: Replicas share what a sink is owed
+  Rule: Instances share the deliveries to a sink
 
-    Scenario: Each row reaches it once
-      Given replicas that agree on their lanes
-      And 2 s between their signs of life
-      And a sink "search" of "tea.pots.*"
-      When 2 services start at once
-      And every lane is pumped
-      And a dead writer leaves 300 rows
-      And each service creates 40 pots
-      Then the sink "search" takes "created" of 380 pots once
-      And every row is marked
+    Scenario: Each row reaches the sink once
+      Given dynamic lane assignment
+      And a heartbeat interval of 2 s
+      And a sink "search" subscribed to "tea.pots.*"
+      When 2 instances start concurrently
+      And every lane has an owner
+      And a crashed writer leaves 300 rows
+      And each instance creates 40 pots
+      Then the sink "search" accepts "created" for 380 pots once
+      And every row is marked published
 
-    Scenario: A replica that does not know it yet leaves what it is owed to those who do
-      Given replicas that agree on their lanes
-      And the service runs
-      And a sink "search" of "tea.pots.*"
-      When one more service starts
-      And every lane is pumped
+    Scenario: An instance without the sink leaves its deliveries to instances that have it
+      Given dynamic lane assignment
+      And the service is running
+      And a sink "search" subscribed to "tea.pots.*"
+      When another instance starts
+      And every lane has an owner
       And 50 pots are created by 4 tasks
-      And a dead writer leaves 20 rows
-      Then the sink "search" takes "created" of 70 pots once
-      And every row is marked
+      And a crashed writer leaves 20 rows
+      Then the sink "search" accepts "created" for 70 pots once
+      And every row is marked published
 
-  Rule: What cannot be used is refused
+  Rule: Invalid sink configuration is rejected at startup
 
-    Scenario Outline: <what>
-      Given a sink "<name>" of "<patterns>"
-      And a sink "search" of "tea.pots.*"
-      When the service starts in vain
-      Then the caller is told: <told>
+    Scenario Outline: <case> is rejected
+      Given a sink "<name>" subscribed to "<patterns>"
+      And a sink "search" subscribed to "tea.pots.*"
+      When the service starts, expecting an error
+      Then the error contains: <error>
 
       Examples:
-        | what                         | name    | patterns     | told                                         |
-        | The broker's name            | amqp    | tea.pots.*   | that is the broker's                         |
-        | A name with a slash          | a/b     | tea.pots.*   | expected 1 to 100 letters, digits or . _ - @ |
-        | Two of one name              | search  | tea.pots.*   | there is another of that name                |
-        | A pattern that fits no label | reports | tea.cups.*   | expected a pattern of what                   |
-        | No pattern at all            | reports |              | expected at least one pattern                |
+        | case                            | name    | patterns   | error                                           |
+        | The reserved name of the broker | amqp    | tea.pots.* | that is the broker's                            |
+        | A name with a slash             | a/b     | tea.pots.* | expected 1 to 100 characters, digits or . _ - @ |
+        | A duplicate name                | search  | tea.pots.* | there is another of that name                   |
+        | A pattern that matches no label | reports | tea.cups.* | expected a pattern of what                      |
+        | An empty pattern list           | reports |            | expected at least one pattern                   |

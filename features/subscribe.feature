@@ -1,75 +1,76 @@
 Feature: Subscribe
-  A process hears what is committed as it comes, and nobody waits for who listens.
+  An in-process subscription receives events as they are committed. A slow subscriber never blocks
+  writes or delivery.
 
   Background:
-    Given pots with the labels created, updated and deleted
+    Given a pots component with the labels created, updated and deleted
 
-  Scenario: From now on
+  Scenario: A subscription receives only events committed after it starts
     When the pot "white" is created
-    And a subscription to "tea.pots.*" begins
+    And a subscription to "tea.pots.*" starts
     And the pot "blue" is created
-    And the pot "blue" is transited to { "material": "clay" }
-    Then it hears "created" of the pot "blue"
-    And it hears "updated" of the pot "blue"
+    And the pot "blue" is transitioned to { "material": "clay" }
+    Then the subscription receives "created" for the pot "blue"
+    And the subscription receives "updated" for the pot "blue"
 
-  Scenario: Only what was asked for
-    When a subscription to "tea.pots.updated" begins
+  Scenario: A subscription receives only matching events
+    When a subscription to "tea.pots.updated" starts
     And the pot "blue" is created
-    And the pot "blue" is transited to { "material": "clay" }
+    And the pot "blue" is transitioned to { "material": "clay" }
     And the pot "green" is created
-    And the pot "green" is transited to { "material": "clay" }
-    Then it hears "updated" of the pot "blue"
-    And it hears "updated" of the pot "green"
+    And the pot "green" is transitioned to { "material": "clay" }
+    Then the subscription receives "updated" for the pot "blue"
+    And the subscription receives "updated" for the pot "green"
 
-  Scenario: Whoever wrote it
-    When a subscription to "*.created" begins
-    And a dead writer leaves 1 row
+  Scenario: A subscription receives events from other writers
+    When a subscription to "*.created" starts
+    And a crashed writer leaves 1 row
     And the pot "blue" is created
-    Then it hears a message of another writer
-    And it hears "created" of the pot "blue"
+    Then the subscription receives the other writer's message
+    And the subscription receives "created" for the pot "blue"
 
-  Scenario: Only what is owed
-    When a subscription to "tea.pots.*" begins
-    And an archive is restored with the published pot "old"
-    And a row comes of the pot "partial", which owes "amqp/updated" alone
+  Scenario: Rows inserted with the matching label already delivered are ignored
+    When a subscription to "tea.pots.*" starts
+    And a published row is restored for the pot "old"
+    And a row is inserted for the pot "partial", with only "amqp/updated" outstanding
     And the pot "blue" is created
-    Then it hears "created" of the pot "blue"
+    Then the subscription receives "created" for the pot "blue"
 
-  Scenario: A broker that is away keeps nobody from hearing
-    Given the broker is away
-    When a subscription to "tea.pots.*" begins
+  Scenario: A broker outage does not affect subscriptions
+    Given the broker is down
+    When a subscription to "tea.pots.*" starts
     And the pot "blue" is created
-    Then it hears "created" of the pot "blue"
+    Then the subscription receives "created" for the pot "blue"
 
   @serial
-  Scenario: Who does not listen is told how much he missed
-    When a subscription to "tea.pots.*" begins
-    And a subscription to "tea.pots.*" begins
-    And a dead writer leaves 1500 rows
-    Then the other subscription hears of 1500 messages
-    And it reports 476 missed messages, then receives 1024
-    And every row is marked
+  Scenario: A lagging subscriber learns how many messages it missed
+    When a subscription to "tea.pots.*" starts
+    And a subscription to "tea.pots.*" starts
+    And a crashed writer leaves 1500 rows
+    Then the second subscription accounts for 1500 messages
+    And the first subscription reports 476 missed messages, then receives 1024
+    And every row is marked published
 
-  Scenario: Who begins after all others have ended
-    When a subscription to "tea.pots.*" begins
+  Scenario: A subscription can start after all others have ended
+    When a subscription to "tea.pots.*" starts
     And the last subscription ends
     And the pot "white" is created
-    And a subscription to "tea.pots.*" begins
+    And a subscription to "tea.pots.*" starts
     And the pot "blue" is created
-    Then it hears "created" of the pot "blue"
+    Then the subscription receives "created" for the pot "blue"
 
-  Scenario: A change stream that breaks
-    When a subscription to "tea.pots.*" begins
+  Scenario: A broken change stream is reported as a gap
+    When a subscription to "tea.pots.*" starts
     And the database is dropped
-    Then it hears of a gap
+    Then the subscription reports a gap
     When the pot "blue" is created
-    Then it hears "created" of the pot "blue"
+    Then the subscription receives "created" for the pot "blue"
 
-  Scenario: A shutdown ends it
-    When a subscription to "tea.pots.*" begins
+  Scenario: A shutdown ends the subscription
+    When a subscription to "tea.pots.*" starts
     And the service is shut down
-    Then it hears that it is over
+    Then the subscription is closed
 
-  Scenario: A pattern that fits no label
-    When a subscription to "tea_pots.created" begins in vain
-    Then the caller is told: did you mean
+  Scenario: A pattern that matches no label is rejected
+    When a subscription to "tea_pots.created" starts, expecting an error
+    Then the error contains: did you mean

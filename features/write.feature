@@ -1,44 +1,45 @@
 Feature: Write
-  A state change and its events commit together or not at all, and no operation waits for the broker.
+  A state change and its events commit atomically. Writes do not wait for the broker, except on a
+  standalone MongoDB.
 
   Background:
-    Given pots with the labels created, updated and deleted
-    And a consumer of each of them
+    Given a pots component with the labels created, updated and deleted
+    And a consumer of every label
 
   Rule: The event commits with the change
 
-    Scenario: A pot and its event
+    Scenario: Creating a pot stores it and publishes its event
       When the pot "blue" is created with { "material": "clay" } and the input { "by": "ann" }
       Then the pot "blue" is stored as { "_id": "blue", "material": "clay", "_version": 1 }
       And "created" arrives as { "_id": "blue", "material": "clay", "_version": 1 }
-      And the row of the pot "blue" is marked
+      And the row of the pot "blue" is marked published
       And nothing else arrives
 
-    Scenario: What a row says
-      Given the service runs
-      And the broker has gone quiet
+    Scenario: A new row has the documented fields
+      Given the service is running
+      And the broker stops responding
       When the pot "blue" is created with { "material": "clay" } and the input { "by": "ann" }
       Then the row of the pot "blue" has the fields _id, lane, published, pending and event
       And its id is a UUID of version 7
-      And its lane is a whole number from 0 to 127
+      And its lane is an integer from 0 to 127
       And it is due three intervals after it was written
       And its event is { "origin": null, "state": { "_id": "blue", "material": "clay", "_version": 1 }, "trailers": null, "input": { "by": "ann" } }
 
-    Scenario Outline: A transaction that ends badly leaves nothing behind
+    Scenario Outline: A failed transaction stores and publishes nothing
       When a transaction creates the pot "blue" and then <ends>
-      Then the caller is told: <told>
+      Then the error contains: <error>
       And the pot "blue" is not stored
       And there are 0 rows
       And nothing else arrives
-      And a shutdown leaves nothing
+      And the service shuts down with an empty report
 
       Examples:
-        | ends                     | told                 |
-        | gives up                 | out of clay          |
-        | violates a unique index  | duplicate key        |
-        | panics                   | the pot was dropped  |
+        | ends                    | error               |
+        | returns an error        | out of clay         |
+        | violates a unique index | duplicate key       |
+        | panics                  | the pot was dropped |
 
-    Scenario: After a transaction that panicked the next one finds no locks
+    Scenario: A panicking transaction releases its locks
       When a transaction creates the pot "blue" and then panics
       And the pot "blue" is created
       Then "created" arrives for the pot "blue"
@@ -50,84 +51,84 @@ Feature: Write
       And "created" arrives for the pot "green"
       And there are 2 rows
 
-    Scenario: A transaction that is repeated writes its row once
+    Scenario: A retried transaction writes its row once
       Given the pot "blue" is stored as { "temperature": 0 }
-      When 5 transactions at once each add 1 to the temperature of the pot "blue"
+      When 5 concurrent transactions each add 1 to the temperature of the pot "blue"
       Then the pot "blue" is stored as { "_id": "blue", "temperature": 5 }
       And there are 5 rows
-      And "updated" arrives 5 times in all
+      And "updated" arrives 5 times in total
 
-    Scenario: A service that runs its own transactions
-      When a transaction of the service's own creates the pot "blue", commits and publishes
+    Scenario: A caller-managed transaction publishes its row after the commit
+      When a caller-managed transaction creates the pot "blue", commits and publishes
       Then "created" arrives for the pot "blue"
       And nothing else arrives
 
-    Scenario: A service that commits and never hands the row over
-      When a transaction of the service's own creates the pot "blue" and commits
+    Scenario: A row from a caller-managed transaction is delivered without a call to publish
+      When a caller-managed transaction creates the pot "blue" and commits
       Then "created" arrives for the pot "blue"
 
-    Scenario: A service that aborts its own transaction
-      When a transaction of the service's own creates the pot "blue" and aborts
+    Scenario: An aborted caller-managed transaction publishes nothing
+      When a caller-managed transaction creates the pot "blue" and aborts
       Then there are 0 rows
       And nothing else arrives
 
-  Rule: The id of a row says that it is the same event
+  Rule: Writes with an explicit row id are idempotent
 
-    Scenario: Written twice
-      When the event { "_id": "blue", "of": { "a": 1, "b": 2 } } is written under the id "first"
-      And the event { "of": { "b": 2, "a": 1 }, "_id": "blue" } is written under the id "first"
+    Scenario: Writing the same event twice stores one row
+      When the event { "_id": "blue", "of": { "a": 1, "b": 2 } } is written with the id "first"
+      And the event { "of": { "b": 2, "a": 1 }, "_id": "blue" } is written with the id "first"
       Then "created" arrives for the pot "blue"
       And there is 1 row
       And nothing else arrives
 
-    Scenario: Written again after it was published
-      When the event { "_id": "blue" } is written under the id "first"
-      Then the row of the pot "blue" is marked
-      When the event { "_id": "blue" } is written under the id "first"
+    Scenario: Writing an event again after publication does not publish it again
+      When the event { "_id": "blue" } is written with the id "first"
+      Then the row of the pot "blue" is marked published
+      When the event { "_id": "blue" } is written with the id "first"
       Then "created" arrives for the pot "blue"
       And there is 1 row
       And nothing else arrives
 
-    Scenario: Another event under the same id
-      When the event { "_id": "blue" } is written under the id "first"
-      And the event { "_id": "green" } is written under the id "first" in vain
-      Then the caller is told: row first of
+    Scenario: A different event with the same id is rejected
+      When the event { "_id": "blue" } is written with the id "first"
+      And the event { "_id": "green" } is written with the id "first", expecting an error
+      Then the error contains: row first of
       And "created" arrives for the pot "blue"
       And there is 1 row
       And nothing else arrives
 
-    Scenario: The transaction that was told may go on
-      When the event { "_id": "blue" } is written under the id "first"
-      And a transaction is told that the id "first" is taken, and writes { "_id": "green" } under another
+    Scenario: A transaction can continue after an id conflict
+      When the event { "_id": "blue" } is written with the id "first"
+      And a transaction gets a conflict on the id "first", then writes { "_id": "green" } with a generated id
       Then "created" arrives for the pot "blue"
       And "created" arrives for the pot "green"
       And there are 2 rows
 
-    Scenario: By many at once
-      When the event { "_id": "blue" } is written under the id "first" by 8 tasks
+    Scenario: Concurrent writes of the same event store one row
+      When the event { "_id": "blue" } is written with the id "first" by 8 tasks
       Then "created" arrives for the pot "blue"
       And there is 1 row
       And nothing else arrives
 
-  Rule: An event may be for later
+  Rule: An event can be scheduled
 
-    Scenario: It is published when it is due
-      When the event { "_id": "blue" } is written for 2000 ms later
+    Scenario: A scheduled event is published when it is due
+      When the event { "_id": "blue" } is scheduled with a delay of 2000 ms
       And the pot "green" is created
       Then "created" arrives for the pot "green"
       And "created" arrives for the pot "blue", not before it was due
-      And the row of the pot "blue" is marked
+      And the row of the pot "blue" is marked published
 
-    Scenario: A standalone server keeps nothing for later
+    Scenario: A standalone server rejects scheduled events
       Given a standalone MongoDB
-      When the event { "_id": "blue" } is written for 2000 ms later in vain
-      Then the caller is told: keeps no row that could be published later
+      When the event { "_id": "blue" } is scheduled with a delay of 2000 ms, expecting an error
+      Then the error contains: keeps no row that could be published later
       And nothing else arrives
 
-  Rule: Changes produce their event by themselves
+  Rule: Entity operations emit their events automatically
 
     Background:
-      Given a label "changed" that carries the whole event
+      Given a label "changed" whose payload is the whole event
 
     Scenario: Create
       When the pot "blue" is created with { "material": "clay" } and the input { "by": "ann" }
@@ -135,12 +136,12 @@ Feature: Write
 
     Scenario: Transit
       Given the pot "blue" is stored as { "temperature": 20, "_version": 7 }
-      When the pot "blue" is transited to { "temperature": 100 } with the input { "by": "ann" }
+      When the pot "blue" is transitioned to { "temperature": 100 } with the input { "by": "ann" }
       Then "changed" arrives as { "origin": { "_id": "blue", "temperature": 20, "_version": 7 }, "state": { "_id": "blue", "temperature": 100, "_version": 8 }, "trailers": {}, "input": { "by": "ann" } }
 
     Scenario: Trailers reach the labels and are never stored in the entity
       Given the pot "blue" is stored as { "temperature": 20, "_version": 7 }
-      When the pot "blue" is transited to { "temperature": 100 } with the trailers { "alarm": "whistle" }
+      When the pot "blue" is transitioned to { "temperature": 100 } with the trailers { "alarm": "whistle" }
       Then "changed" arrives as { "origin": { "_id": "blue", "temperature": 20, "_version": 7 }, "state": { "_id": "blue", "temperature": 100, "_version": 8 }, "trailers": { "alarm": "whistle" }, "input": null }
       And the pot "blue" is stored as { "_id": "blue", "temperature": 100, "_version": 8 }
 
@@ -156,134 +157,134 @@ Feature: Write
       Then the pot "blue" is stored with a date as "_deleted"
       And "deleted" arrives for the pot "blue"
 
-    Scenario: A pot may say that it is not deleted
+    Scenario: A pot with "_deleted" set to false can be terminated
       Given the pot "blue" is stored as { "_deleted": false, "_version": 7 }
       When the pot "blue" is terminated
       Then the pot "blue" is stored with a date as "_deleted"
       And "deleted" arrives for the pot "blue"
 
-    Scenario Outline: Changes made at once all land, each with an event of its own
+    Scenario Outline: Concurrent changes are all applied, each with one event
       Given the pot "blue" is stored as { "temperature": 0, "_version": 1 }
-      When 10 tasks at once each add 1 to the temperature of the pot "blue" by <change>
+      When 10 concurrent tasks each add 1 to the temperature of the pot "blue" by <change>
       Then the pot "blue" is stored as { "_id": "blue", "temperature": 10, "_version": 11 }
-      And "changed" arrives for each version of the pot "blue" from 2 to 11, each from the one before
+      And "changed" arrives for each version of the pot "blue" from 2 to 11, each based on the previous version
 
       Examples:
         | change  |
         | transit |
         | assign  |
 
-  Rule: What cannot be done is refused with a reason, and nothing happens
+  Rule: An invalid operation returns an error and has no effect
 
     Scenario: Changing a pot that does not exist
-      When the pot "blue" is transited to { "temperature": 100 } in vain
-      Then the caller is told: does not exist
+      When the pot "blue" is transitioned to { "temperature": 100 }, expecting an error
+      Then the error contains: does not exist
       And there are 0 rows
 
     Scenario: Terminating a pot twice
       Given the pot "blue" is stored as { "_version": 1 }
       When the pot "blue" is terminated
-      And the pot "blue" is terminated in vain
-      Then the caller is told: does not exist
+      And the pot "blue" is terminated, expecting an error
+      Then the error contains: does not exist
       And there is 1 row
 
     Scenario: A row of more than 16 MB
       Given the pot "huge" is stored with 9 million bytes
-      When the pot "huge" is transited to { "temperature": 100 } in vain
-      Then the caller is told that the row is too large, and how large it would be
+      When the pot "huge" is transitioned to { "temperature": 100 }, expecting an error
+      Then the error reports the row size and the size limit
       And there are 0 rows
       And the pot "huge" is at version 1
 
-    Scenario Outline: What BSON cannot hold, such as a name with a null character
+    Scenario Outline: A value that BSON cannot encode, such as a key with a null character
       Given the pot "blue" is stored as { "_version": 7 }
-      When the pot <is changed>
-      Then the caller is told: cannot be written as BSON
+      When the pot <operation>
+      Then the error contains: cannot be written as BSON
       And the pot "green" is not stored
       And the pot "blue" is at version 7
       And there are 0 rows
 
       Examples:
-        | is changed                                                                              |
-        | "green" is created in vain with { "nul\\u0000": 1 }                                     |
-        | "green" is created in vain with { "lid": 1 } and the input { "nul\\u0000": 1 }          |
-        | "blue" is transited to { "nul\\u0000": 1 } in vain                                      |
-        | "blue" is transited to { "lid": 1 } with the input { "nul\\u0000": 1 } in vain          |
-        | "blue" is transited to { "lid": 1 } with the trailers { "nul\\u0000": 1 } in vain       |
-        | "blue" is assigned { "$set": { "nul\\u0000": 1 } } in vain                              |
-        | "blue" is assigned { "$set": { "lid": 1 } } with the input { "nul\\u0000": 1 } in vain  |
+        | operation                                                                                          |
+        | "green" is created with { "nul\\u0000": 1 }, expecting an error                                    |
+        | "green" is created with { "lid": 1 } and the input { "nul\\u0000": 1 }, expecting an error         |
+        | "blue" is transitioned to { "nul\\u0000": 1 }, expecting an error                                  |
+        | "blue" is transitioned to { "lid": 1 } with the input { "nul\\u0000": 1 }, expecting an error      |
+        | "blue" is transitioned to { "lid": 1 } with the trailers { "nul\\u0000": 1 }, expecting an error   |
+        | "blue" is assigned { "$set": { "nul\\u0000": 1 } }, expecting an error                             |
+        | "blue" is assigned { "$set": { "lid": 1 } } with the input { "nul\\u0000": 1 }, expecting an error |
 
   Rule: No operation waits for the broker
 
-    Scenario Outline: A broker that <is> delays no commit
-      Given the broker <is>
+    Scenario Outline: A broker that <fault> delays no commit
+      Given the broker <fault>
       When the pot "blue" is created
       Then the pot "blue" is stored as { "_id": "blue", "_version": 1 }
-      When the broker is back
+      When the broker recovers
       Then "created" arrives for the pot "blue"
 
       Examples:
-        | is             |
-        | is away        |
-        | has gone quiet |
+        | fault            |
+        | is down          |
+        | stops responding |
 
-  Rule: No more is written than may wait
+  Rule: The backlog limit rejects new writes
 
-    Scenario: What is over the ceiling is refused, and what is there is published
-      Given the broker is away
-      And no more than 2 rows may wait
+    Scenario: A write over the limit is rejected, and existing rows are still published
+      Given the broker is down
+      And a backlog limit of 2 rows
       When the pot "blue" is created
       And the pot "red" is created
-      And the pot "green" is created in vain
-      Then the caller is told: the outbox holds 2 rows and no more
+      And the pot "green" is created, expecting an error
+      Then the error contains: the outbox holds 2 rows and no more
       And the pot "green" is not stored
-      When the broker is back
+      When the broker recovers
       Then "created" arrives for the pot "blue"
       And "created" arrives for the pot "red"
-      And every row is marked
+      And every row is marked published
       And nothing else arrives
 
-  Rule: What is redacted is neither stored nor published
+  Rule: Redacted fields are removed from the row and the message
 
-    Scenario: The entity keeps it
+    Scenario: The entity keeps a redacted field
       Given the field card of the state is redacted
       When the pot "blue" is created with { "card": "4242", "material": "clay" } and the input { "by": "ann" }
       Then the pot "blue" is stored as { "_id": "blue", "card": "4242", "material": "clay", "_version": 1 }
       And "created" arrives as { "_id": "blue", "material": "clay", "_version": 1 }
-      And the row of the pot "blue" is marked
+      And the row of the pot "blue" is marked published
       And its event is { "origin": null, "state": { "_id": "blue", "material": "clay", "_version": 1 }, "trailers": null, "input": { "by": "ann" } }
 
-  Rule: Rows are written only where something consumes their events
+  Rule: Rows are written only if their events are consumed
 
-    Scenario: Only what is consumed is published
+    Scenario: Only consumed labels are published
       Given only the label created is consumed
       When the pot "blue" is created
       And the pot "blue" is assigned { "$set": { "temperature": 100 } }
       Then "created" arrives for the pot "blue"
-      And every row is marked
+      And every row is marked published
       And nothing else arrives
 
-    Scenario: Nothing is consumed
+    Scenario: No outbox is created if no label is consumed
       Given no label is consumed, and there is no broker
       When the pot "blue" is created with { "material": "clay" }
       And the pot "blue" is assigned { "$set": { "temperature": 100 } }
       Then the pot "blue" is stored as { "_id": "blue", "material": "clay", "temperature": 100, "_version": 2 }
       And there is no outbox collection
 
-    Scenario: A consumed label that is not declared is a mistake
+    Scenario: Consuming an undeclared label is an error
       Given only the label creatd is consumed
-      When the service starts in vain
-      Then the caller is told: "creatd", which is not declared
+      When the service starts, expecting an error
+      Then the error contains: "creatd", which is not declared
       And there is no outbox collection
 
-  Rule: The collection is there before the first transaction
+  Rule: The outbox collection is created before the first transaction
 
-    Scenario: Services that start at once agree on the collection
-      When 8 services start at once
+    Scenario: Concurrent startups create the collection without conflict
+      When 8 instances start concurrently
       Then the outbox collection has its indexes
-      And 8 pots are created, one by each service
+      And 8 pots are created, one by each instance
       And "created" arrives at least once for each of the 8 pots
 
-  Rule: A standalone server has no transactions, so the operation publishes its events itself
+  Rule: A standalone server has no transactions, so operations publish their events inline
 
     Background:
       Given a standalone MongoDB
@@ -294,22 +295,22 @@ Feature: Write
       And there is no outbox collection
 
     Scenario: The operation waits for the broker
-      Given the broker is away
+      Given the broker is down
       When the pot "blue" is being created
       And the pot "blue" has been stored
-      Then the operation is not over
-      When the broker is back
-      Then the operation is over
+      Then the operation is still pending
+      When the broker recovers
+      Then the operation completes
       And "created" has arrived for the pot "blue"
 
-    Scenario: A broker that stays away is reported
-      Given the broker is away
-      And operations are given up after 300 ms
-      When the pot "blue" is created in vain
-      Then the caller is told: was not published
+    Scenario: The operation fails if the broker stays down
+      Given the broker is down
+      And a transaction timeout of 300 ms
+      When the pot "blue" is created, expecting an error
+      Then the error contains: was not published
       And the pot "blue" is stored as { "_id": "blue", "_version": 1 }
 
     Scenario: An operation that fails publishes nothing
-      When a transaction creates the pot "blue" and then gives up
-      Then the caller is told: out of clay
+      When a transaction creates the pot "blue" and then returns an error
+      Then the error contains: out of clay
       And nothing else arrives

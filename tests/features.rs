@@ -1,7 +1,7 @@
-//! The promises of `features/*.feature`, kept against real servers.
+//! Runs the scenarios in `features/*.feature` against real servers.
 //!
-//! A scenario has a database, exchanges and a cable to the broker of its own, so they run side by side.
-//! `cargo test --test features -- 'standalone'` runs the scenarios whose names fit an expression.
+//! Each scenario gets a separate database, exchanges and broker proxy, so scenarios can run
+//! concurrently. `cargo test --test features -- 'standalone'` filters them by a regex on the name.
 
 #[path = "support/mod.rs"]
 mod support;
@@ -51,12 +51,12 @@ async fn main() {
         .with_cli(options())
         .run(concat!(env!("CARGO_MANIFEST_DIR"), "/features"))
         .await;
-    // The servers end with the process.
+    // The test servers stop when this process exits.
     std::process::exit(results.execution_has_failed().into());
 }
 
-/// What `cargo test` passes to every test binary is taken as it is meant: a word is a filter, the
-/// options of the usual harness change nothing here.
+/// Translates `cargo test` arguments for Cucumber: a leading positional argument becomes a name
+/// filter, and libtest flags are ignored.
 fn options() -> Options {
     let libtest_flags = [
         "--nocapture",

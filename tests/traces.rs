@@ -1,4 +1,4 @@
-//! A trace runs from an operation through its message to the handler, also if another process delivers the message later.
+//! A trace continues from the write to the handler, even if another process delivers the message.
 
 #[path = "support/mod.rs"]
 mod support;
@@ -13,7 +13,7 @@ use tracing_subscriber::layer::SubscriberExt;
 
 use crate::support::{eventually, servers, unique};
 
-/// One process of the service. It delivers what it writes itself only if it is not `deaf`.
+/// Opens one instance of the service. With `defer`, it writes rows but does not deliver them.
 async fn open(namespace: &str, defer: bool) -> Outbox {
     let servers = servers().await;
     let client = Client::with_uri_str(servers.mongo.uri()).await.unwrap();
@@ -23,7 +23,7 @@ async fn open(namespace: &str, defer: bool) -> Outbox {
         } else {
             Duration::from_millis(100)
         },
-        defer: defer,
+        defer,
         slot: Some(Slot::ALL),
         ..Settings::default()
     };
@@ -62,10 +62,14 @@ async fn trace_continues_across_processes() {
         .unwrap();
     drop(writer);
     let relay = open(&namespace, false).await;
-    eventually(Duration::from_secs(30), "it is handled", async || {
-        let spans = exporter.get_finished_spans().unwrap();
-        spans.iter().any(|span| span.name == "handle")
-    })
+    eventually(
+        Duration::from_secs(30),
+        "the message is handled",
+        async || {
+            let spans = exporter.get_finished_spans().unwrap();
+            spans.iter().any(|span| span.name == "handle")
+        },
+    )
     .await;
     relay.shutdown().await;
 

@@ -1,4 +1,4 @@
-//! One sidecar for many components, beside one for one.
+//! Compares a sidecar that serves many components with one that serves a single component.
 
 use std::time::{Duration, Instant};
 
@@ -13,14 +13,13 @@ use crate::{
 
 const COMPONENTS: usize = 200;
 
-/// What one sidecar made of it.
 struct Stats {
     startup: Duration,
     idle: f64,
     rate: f64,
 }
 
-/// Start, idle processor time, and the drain of as many rows.
+/// Measures startup time, idle CPU usage, and drain rate for the same total number of rows.
 pub async fn run(size: &Scale) -> Vec<Metric> {
     let single = measure(size, 1).await;
     let multi = measure(size, COMPONENTS).await;
@@ -43,7 +42,7 @@ async fn measure(size: &Scale, components: usize) -> Stats {
         let exchange = format!("{}.{entity}.created", db.namespace);
         fixture.declare_queue(&exchange).await;
     }
-    // The first of a database waits a lease.
+    // The first instance on a database waits out a lease period. Exclude that from the startup time.
     let first = Sidecar::start(&fixture, &db, &[]);
     first.wait_for_lanes().await;
     first.stop().await;

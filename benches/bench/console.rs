@@ -1,5 +1,5 @@
-//! What the console costs beside an outbox with a past: how soon its pages are there, the first after a start among them, and how
-//! much slower a backlog drains while ten of them are open.
+//! Console performance on a large outbox: page latency, including the first request after startup,
+//! and the effect of ten open pages on drain throughput.
 
 use std::{
     process::Stdio,
@@ -22,21 +22,19 @@ use crate::{
     support::{eventually, ports, state},
 };
 
-/// What somebody opens, one after the other.
 const PAGES: [&str; 10] = [
     "/",
     "/failures",
     "/rows",
-    "/rows?state=waiting",
+    "/rows?state=outstanding",
     "/rows?state=dead",
-    "/rows?state=published",
-    "/rows?state=failing&sink=away",
+    "/rows?state=delivered",
+    "/rows?state=retrying&sink=partner",
     "/sinks",
     "/live",
     "/actions",
 ];
 
-/// How many dead letters there are.
 const DEAD_ROWS: usize = 10_000;
 
 pub async fn run(size: &Scale) -> Vec<Metric> {
@@ -58,7 +56,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     vec![pages, drain]
 }
 
-/// As many rows that are done as rows that wait, and some that are dead.
+/// Inserts `rows` published rows, `rows` outstanding rows and `DEAD_ROWS` dead letters.
 async fn seed(db: &BenchDb, rows: usize) {
     let done = state::published_fields(DateTime::now());
     let mark_done = |row| {
@@ -69,7 +67,7 @@ async fn seed(db: &BenchDb, rows: usize) {
     db.seed_with(rows, mark_done).await;
     db.seed_with(rows, shrink).await;
     let dead = (0..DEAD_ROWS).map(|_| shrink(row())).collect();
-    state::insert_dead(&db.rows(), dead, "away/placed").await;
+    state::insert_dead(&db.rows(), dead, "partner/placed").await;
 }
 
 fn shrink(mut row: Document) -> Document {
@@ -80,14 +78,14 @@ fn shrink(mut row: Document) -> Document {
     row
 }
 
-/// Has so many rows wait again.
+/// Tops the backlog up to `rows` unpublished rows.
 async fn refill(db: &BenchDb, rows: usize) {
     let filter = doc! { "published": false };
     let backlog = db.rows().count_documents(filter).await.unwrap();
     db.seed_with(rows - backlog as usize, shrink).await;
 }
 
-/// How long each page took at its worst, each time by a program that has just started.
+/// Measures the worst latency of each page, starting a new console process for every sample.
 async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
     let mut slowest = [Duration::ZERO; PAGES.len()];
     for _ in 0..size.pairs() {
@@ -122,7 +120,7 @@ async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
     Metric::from_samples("page", "ms", millis.to_vec()).note(timings.join(", "))
 }
 
-/// How many rows a second, with ten pages open or none.
+/// Returns the drain rate in rows per second, with all `PAGES` open if `is_watched`.
 async fn drain_rate(fixture: &Fixture, db: &BenchDb, rows: usize, is_watched: bool) -> f64 {
     let port = ports::allocate(1);
     let listen = port.to_string();
@@ -143,13 +141,13 @@ async fn drain_rate(fixture: &Fixture, db: &BenchDb, rows: usize, is_watched: bo
 }
 
 async fn wait_listening(port: u16) {
-    eventually(TIMEOUT, "the console is there", async || {
+    eventually(TIMEOUT, "the console is listening", async || {
         TcpStream::connect(("127.0.0.1", port)).await.is_ok()
     })
     .await;
 }
 
-/// Draws a page again as often as it asks for that, as a browser does.
+/// Reloads a page at its `data-refresh` interval, as a browser would.
 async fn watch(port: u16, page: &'static str) {
     loop {
         let html = get(port, page).await;

@@ -1,5 +1,7 @@
-//! Debezium on the same machine, as those use it who want no outbox program: embedded, with its outbox router, publishing to RabbitMQ in
-//! batches that are confirmed. It notes its place in the change stream, and marks no row.
+//! Comparison with Debezium on the same machine.
+//!
+//! Debezium runs embedded with its outbox event router and publishes to RabbitMQ in confirmed
+//! batches. It stores a change stream offset and does not update rows.
 
 use std::{
     io::{BufRead, BufReader},
@@ -20,12 +22,13 @@ use crate::{
     support::eventually,
 };
 
-/// How much was published by when.
+/// Samples of the cumulative number of published rows.
 #[derive(Default)]
 struct Progress(Vec<(Instant, usize)>);
 
 impl Progress {
-    /// Rows a second between a tenth and nine tenths of so many: without the start, and without the last batch.
+    /// Returns rows per second between 10 % and 90 % of `rows`, which excludes startup and the
+    /// final batch.
     fn rate(&self, rows: usize) -> f64 {
         let at = |tenths: usize| {
             let mut samples = self.0.iter();
@@ -72,9 +75,9 @@ impl Relay {
         Self { child, progress }
     }
 
-    /// Its rate, once it has published so many since it was started.
+    /// Waits until `rows` rows are published since startup, and returns the rate.
     async fn rate(&self, rows: usize) -> f64 {
-        eventually(TIMEOUT, "Debezium has published all", async || {
+        eventually(TIMEOUT, "Debezium publishes all rows", async || {
             let progress = self.progress.lock().unwrap();
             progress.0.last().is_some_and(|(_, count)| *count >= rows)
         })
@@ -82,22 +85,23 @@ impl Relay {
         self.progress.lock().unwrap().rate(rows)
     }
 
-    /// Ends it in good order, so that its place is kept.
+    /// Stops Debezium gracefully, so that it stores its offset.
     async fn stop(mut self) {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
-        eventually(TIMEOUT, "it ends", async || self.child.try_wait().unwrap()).await;
+        eventually(TIMEOUT, "exit", async || self.child.try_wait().unwrap()).await;
     }
 }
 
-/// What `install.sh debezium` brings, where there is Java.
+/// Returns the directory of the JARs that `install.sh debezium` installs if Java is available.
 fn lib_dir() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.servers/debezium"))
 }
 
-/// A backlog that it finds at its first start, and one that was written while it was stopped, beside the same backlog for us.
+/// Compares our drain rate with Debezium's, both for its initial snapshot and for resuming after
+/// rows were written while it was stopped.
 pub async fn run(size: &Scale) -> Vec<Metric> {
     if !lib_dir().exists() {
-        println!("debezium                left out: there is no Java development kit here");
+        println!("debezium           skipped: needs a JDK and `install.sh debezium`");
         return Vec::new();
     }
     let fixture = Fixture::new().await;
@@ -116,12 +120,12 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         db.drop().await;
     }
     vec![
-        Metric::from_pairs("debezium-first", "rows/s", &snapshot),
-        Metric::from_pairs("debezium-back", "rows/s", &resumed),
+        Metric::from_pairs("debezium-snapshot", "rows/s", &snapshot),
+        Metric::from_pairs("debezium-resume", "rows/s", &resumed),
     ]
 }
 
-/// Events as its outbox router wants them.
+/// Inserts events in the format that Debezium's outbox event router expects.
 async fn write(db: &BenchDb, rows: usize) {
     let events = db.database.collection::<Document>("events");
     for first in (0..rows).step_by(5000) {

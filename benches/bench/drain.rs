@@ -1,4 +1,4 @@
-//! A backlog: how fast it drains, whether that depends on its size, and what several replicas make of it.
+//! Backlog drain throughput, and how it scales with backlog size and instance count.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::{
     sidecar::Sidecar,
 };
 
-/// What one drain took.
 struct DrainStats {
     elapsed: Duration,
-    /// Of MongoDB, the broker, and ours.
+    /// CPU time of MongoDB, the broker and the sidecar.
     cpu: [Duration; 3],
+    /// Peak memory of the sidecar in MiB.
     peak: f64,
 }
 
@@ -29,7 +29,7 @@ pub async fn consumed(size: &Scale) -> Vec<Metric> {
     vec![metric.goal(Goal::AtLeast(0.75))]
 }
 
-/// Beside a relay as people write it by hand.
+/// Compares the sidecar with a naive relay that handles one row at a time.
 pub async fn vs_naive(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
     let rows = size.rows(10_000, 20_000);
@@ -43,7 +43,7 @@ pub async fn vs_naive(size: &Scale) -> Vec<Metric> {
         db.drop().await;
         pairs.push((ours, rows as f64 / elapsed.as_secs_f64()));
     }
-    vec![Metric::from_pairs("by-hand", "rows/s", &pairs)]
+    vec![Metric::from_pairs("naive-relay", "rows/s", &pairs)]
 }
 
 async fn vs_raw(name: &str, size: &Scale, is_consumed: bool) -> Metric {
@@ -69,7 +69,7 @@ async fn vs_raw(name: &str, size: &Scale, is_consumed: bool) -> Metric {
     Metric::from_pairs(name, "rows/s", &pairs)
         .note(limit.limit_note("reading, marking and publishing"))
         .note(format!(
-            "µs of a core for a row: MongoDB {mongo:.0}, broker {broker:.0}, ours {own_cpu:.0}; raw: broker {bare_broker:.0}, client {client:.0}"
+            "CPU µs per row: MongoDB {mongo:.0}, broker {broker:.0}, sidecar {own_cpu:.0}; raw: broker {bare_broker:.0}, client {client:.0}"
         ))
         .note(format!(
             "peak memory {:.0} MiB",
@@ -77,8 +77,8 @@ async fn vs_raw(name: &str, size: &Scale, is_consumed: bool) -> Metric {
         ))
 }
 
-/// As many rows read and marked by the driver alone while as many messages are published, and neither waits for the other:
-/// what the servers do of the same work on one machine.
+/// Times reading and marking `rows` rows with the bare driver while independently publishing as
+/// many messages. This is the best the servers can do when they share one machine.
 async fn raw_concurrent(fixture: &Fixture, rows: usize, is_consumed: bool) -> Duration {
     let db = fixture.create_db().await;
     db.seed(rows).await;
@@ -89,7 +89,7 @@ async fn raw_concurrent(fixture: &Fixture, rows: usize, is_consumed: bool) -> Du
     published.max(marked)
 }
 
-/// How many rows a second of a backlog of so many.
+/// Returns the drain rate in rows per second for a backlog of `rows` rows.
 pub async fn rate(fixture: &Fixture, rows: usize) -> f64 {
     rows as f64 / measure(fixture, rows, false).await.elapsed.as_secs_f64()
 }
@@ -125,7 +125,7 @@ async fn measure(fixture: &Fixture, rows: usize, is_consumed: bool) -> DrainStat
     stats
 }
 
-/// The rate and the memory of ever larger backlogs, by turns, beside those of the smallest.
+/// Compares the drain rate and peak memory of large backlogs with those of a small one.
 pub async fn growth(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
     let min_rows = 10_000;
@@ -140,7 +140,7 @@ pub async fn growth(size: &Scale) -> Vec<Metric> {
         let small = measure(&fixture, min_rows, false).await;
         peaks[0] = peaks[0].max(small.peak);
         for (index, &rows) in larger.iter().enumerate() {
-            // The largest takes minutes a round.
+            // A million rows take minutes per round, so run only three.
             if rows == 1_000_000 && round >= 3 {
                 continue;
             }
@@ -163,7 +163,7 @@ pub async fn growth(size: &Scale) -> Vec<Metric> {
         .collect()
 }
 
-/// The rate of several processes, and the shares they have of it, beside one alone.
+/// Compares the drain rate of 2 and 4 instances with that of one, and reports the load imbalance.
 pub async fn instances(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
     let rows = size.rows(50_000, 200_000);
@@ -177,17 +177,17 @@ pub async fn instances(size: &Scale) -> Vec<Metric> {
         }
     }
     let metric = |index: usize, count: usize| {
-        Metric::from_pairs(format!("replicas-{count}"), "rows/s", &pairs[index])
+        Metric::from_pairs(format!("instances-{count}"), "rows/s", &pairs[index])
             .goal(Goal::AtLeast(1.0))
             .note(format!(
-                "shares differ by {:.1} % at most",
+                "max deviation from an equal share: {:.1} %",
                 spreads[index] * 100.0
             ))
     };
     vec![metric(0, 2), metric(1, 4)]
 }
 
-/// Rows a second, and by how much of an equal share the largest and the smallest differ from it.
+/// Returns rows per second and the largest relative deviation of an instance from an equal share.
 async fn measure_instances(fixture: &Fixture, rows: usize, count: usize) -> (f64, f64) {
     let db = fixture.create_db().await;
     db.seed(rows).await;
@@ -197,7 +197,7 @@ async fn measure_instances(fixture: &Fixture, rows: usize, count: usize) -> (f64
         .map(|slot| Sidecar::start(fixture, &db, &[("SLOT", slot), ("DEFER", "1")]))
         .collect();
     let start = join_all(instances.iter().map(Sidecar::wait_started)).await;
-    crate::support::eventually(crate::fixture::TIMEOUT, "all is marked", async || {
+    crate::support::eventually(crate::fixture::TIMEOUT, "the backlog drains", async || {
         instances.iter().map(Sidecar::completed).sum::<usize>() >= rows
     })
     .await;

@@ -1,4 +1,4 @@
-//! Where it is measured: servers of its own, a fresh database and fresh exchanges for each run.
+//! Dedicated servers for a benchmark, with a fresh database and exchanges for each run.
 
 use std::{
     sync::{
@@ -17,10 +17,10 @@ use uuid::Uuid;
 
 use crate::support::{Rabbit, ReplicaSet, eventually, unique};
 
-/// Long enough for anything that is going to happen.
+/// Upper bound on any wait in a benchmark.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A MongoDB, a RabbitMQ, and a channel to the latter that confirms.
+/// A MongoDB replica set, a RabbitMQ broker and a channel in confirm mode.
 pub struct Fixture {
     pub mongo: ReplicaSet,
     pub rabbit: Rabbit,
@@ -41,12 +41,12 @@ impl Fixture {
         }
     }
 
-    /// A channel of its own, as after a restart of the broker.
+    /// Replaces the connection and channel after a broker restart.
     pub async fn reconnect(&mut self) {
         (self._connection, self.channel) = connect(&self.rabbit.uri()).await;
     }
 
-    /// A database with one component that has rows to come, and a queue for its messages.
+    /// Creates a database with an outbox for `pots`, and a queue for its messages.
     pub async fn create_db(&self) -> BenchDb {
         // A namespace ends at the first `_`.
         let name = unique("bench").replace('_', "");
@@ -61,7 +61,7 @@ impl Fixture {
         db
     }
 
-    /// A durable queue on a durable fanout.
+    /// Declares a durable fanout exchange and binds a durable queue of the same name.
     pub async fn declare_queue(&self, exchange: &str) {
         let (durable, no_args) = (true, FieldTable::default);
         let options = ExchangeDeclareOptions {
@@ -95,7 +95,7 @@ impl Fixture {
             .unwrap();
     }
 
-    /// Reads the queue of an exchange from now on.
+    /// Starts consuming the queue bound to `exchange`.
     pub async fn consumer(&self, exchange: &str) -> Reader {
         let (connection, channel) = connect(&self.rabbit.uri()).await;
         channel.basic_qos(200, Default::default()).await.unwrap();
@@ -121,7 +121,7 @@ impl Fixture {
         }
     }
 
-    /// How many messages wait in the queue of an exchange.
+    /// Returns the number of ready messages in the queue bound to `exchange`.
     pub async fn queue_len(&self, exchange: &str) -> usize {
         let passive = QueueDeclareOptions {
             passive: true,
@@ -134,14 +134,14 @@ impl Fixture {
         queue.await.unwrap().message_count() as usize
     }
 
-    /// Empties the queue of an exchange; how many messages waited in it.
+    /// Purges the queue bound to `exchange` and returns the number of messages removed.
     pub async fn purge(&self, exchange: &str) -> usize {
         let options = QueuePurgeOptions::default();
         let request = self.channel.queue_purge(exchange.into(), options);
         request.await.unwrap() as usize
     }
 
-    /// Forgets a queue and its exchange.
+    /// Deletes `exchange` and its queue.
     pub async fn delete(&self, exchange: &str) {
         let queue_options = QueueDeleteOptions::default();
         self.channel
@@ -155,13 +155,13 @@ impl Fixture {
             .unwrap();
     }
 
-    /// The processor time of MongoDB and of the broker so far.
+    /// Returns the cumulative CPU time of MongoDB and the broker.
     pub fn cpu_time(&self) -> [Duration; 2] {
         [self.mongo.cpu_time(), self.rabbit.cpu_time()]
     }
 }
 
-/// A channel that confirms, and what it lives by.
+/// Opens a connection and a channel in confirm mode.
 pub async fn connect(uri: &str) -> (lapin::Connection, Channel) {
     let connection = lapin::Connection::connect(uri, Default::default())
         .await
@@ -171,7 +171,7 @@ pub async fn connect(uri: &str) -> (lapin::Connection, Channel) {
     (connection, channel)
 }
 
-/// Reads messages until it is dropped.
+/// Acknowledges and counts messages until dropped.
 pub struct Reader {
     count: Arc<AtomicUsize>,
     task: AbortHandle,
@@ -196,23 +196,23 @@ impl Drop for Reader {
     }
 }
 
-/// A database of one run.
+/// The database of one benchmark run.
 #[derive(Clone)]
 pub struct BenchDb {
     pub database: Database,
-    /// Of the server, with this database.
+    /// Connection string that includes the database name.
     pub uri: String,
     pub namespace: String,
-    /// Where the rows of `pots` go.
+    /// Exchange that the `pots` outbox publishes to.
     pub exchange: String,
 }
 
 impl BenchDb {
-    /// The outbox of an entity, with its indexes.
+    /// Creates the outbox collection for `entity`, with its indexes.
     pub async fn prepare(&self, entity: &str) {
         let name = format!("{}_{entity}_outbox", self.namespace);
         toa_outbox::init(&self.database, &name, None).await.unwrap();
-        // A sidecar takes up an outbox with its first row.
+        // Sidecar discovery skips an outbox until it contains a row.
         let mut first = row();
         first.extend(doc! { "published": true, "publishedAt": bson::DateTime::now() });
         self.entity_rows(entity).insert_one(first).await.unwrap();
@@ -230,7 +230,7 @@ impl BenchDb {
         self.database.collection_with_options(&name, majority)
     }
 
-    /// Inserts so many rows that are due.
+    /// Inserts `count` due rows.
     pub async fn seed(&self, count: usize) {
         self.seed_with(count, |row| row).await;
     }
@@ -248,12 +248,12 @@ impl BenchDb {
     }
 }
 
-/// A body of 1 KB.
+/// Builds a 1 KB entity state.
 pub fn state() -> Document {
     doc! { "text": "x".repeat(1000) }
 }
 
-/// A row that is due, with a state of 1 KB.
+/// Builds a due row with a 1 KB state.
 pub fn row() -> Document {
     let id = Binary {
         subtype: BinarySubtype::Uuid,
@@ -266,7 +266,7 @@ pub fn row() -> Document {
     }
 }
 
-/// What this process has used of the processors.
+/// Returns the cumulative CPU time of this process.
 pub fn own_cpu_time() -> Duration {
     crate::support::cpu_time(std::process::id())
 }

@@ -1,4 +1,4 @@
-//! What it costs when there is nothing to do.
+//! Resource usage of an idle relay.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
     sidecar::Sidecar,
 };
 
-/// With many published rows and none due: processor time, and what the pump's reads examine.
+/// Measures CPU usage and the documents that polls examine when all rows are published.
 pub async fn run(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
     let db = fixture.create_db().await;
@@ -29,22 +29,22 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let (before, own_cpu) = (fixture.cpu_time(), sidecar.cpu_time());
     let window = Duration::from_secs(size.seconds(20, 60));
     sleep(window).await;
-    let (after_drain, own_cpu) = (fixture.cpu_time(), sidecar.cpu_time() - own_cpu);
+    let (after, own_cpu) = (fixture.cpu_time(), sidecar.cpu_time() - own_cpu);
     profile(&db, 0).await;
     let reads = profiled_reads(&db).await;
     let examined: i64 = reads.iter().map(|read| get_int(read, "docsExamined")).sum();
     let percent = |cpu: Duration| cpu.as_secs_f64() / window.as_secs_f64() * 100.0;
     let metric = Metric::from_samples("idle", "% of a core", vec![percent(own_cpu)]);
     vec![metric.note(format!(
-        "{} reads beside {rows} published rows examined {examined} documents; MongoDB {:.1} %, broker {:.1} %",
+        "{} queries examined {examined} documents with {rows} published rows; CPU: MongoDB {:.1} %, broker {:.1} %",
         reads.len(),
-        percent(after_drain[0] - before[0]),
-        percent(after_drain[1] - before[1])
+        percent(after[0] - before[0]),
+        percent(after[1] - before[1])
     ))]
 }
 
-/// How long the reads of a cycle take after a large backlog has been drained: the keys that marking took from the index
-/// are passed over until the server forgets them.
+/// Measures poll latency after draining a large backlog. Index scans must skip the deleted keys
+/// until the storage engine reclaims them.
 pub async fn after_drain(size: &Scale) -> Vec<Metric> {
     let backlogs: &[usize] = if size.is_full() {
         &[50_000, 1_000_000]
@@ -69,19 +69,19 @@ pub async fn after_drain(size: &Scale) -> Vec<Metric> {
             .collect();
         let max = millis.iter().copied().fold(0.0, f64::max);
         let metric =
-            Metric::from_samples(format!("idle-after-{}k", rows / 1000), "ms, a read", millis);
-        metrics.push(metric.note(format!("{max} ms at most in {:.0?}", start.elapsed())));
+            Metric::from_samples(format!("idle-after-{}k", rows / 1000), "ms/query", millis);
+        metrics.push(metric.note(format!("max {max} ms over {:.0?}", start.elapsed())));
     }
     metrics
 }
 
-/// Has the server write down every command on this database, or nothing any more.
+/// Sets the MongoDB profiler level: 2 records every operation and 0 disables it.
 async fn profile(db: &BenchDb, level: i32) {
     let command = doc! { "profile": level };
     db.database.run_command(command).await.unwrap();
 }
 
-/// What was written down of the reads of the outbox.
+/// Returns the profiler entries for queries on the outbox.
 async fn profiled_reads(db: &BenchDb) -> Vec<Document> {
     let namespace = db.rows().namespace().to_string();
     let profile = db.database.collection::<Document>("system.profile");

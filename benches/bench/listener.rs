@@ -1,4 +1,4 @@
-//! A sidecar behind a writer at full speed.
+//! Change stream throughput of a sidecar while a writer inserts at full speed.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,8 @@ use crate::{
     sidecar::Sidecar,
 };
 
-/// From the first insert to the last mark, beside the slower of what the servers do alone: a change stream that is
-/// read behind the same writer, and the publication of as many messages.
+/// Times the first insert to the last completion. The baseline is the slower of reading a bare
+/// change stream under the same writer and publishing as many messages.
 pub async fn run(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
     let rows = size.rows(50_000, 50_000);
@@ -22,7 +22,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         let db = fixture.create_db().await;
         let sidecar = Sidecar::start(&fixture, &db, &[]);
         sidecar.wait_for_lanes().await;
-        // So that the tail is open.
+        // Deliver one row first, so that the change stream is open before timing starts.
         raw::insert(&db, 1).await;
         sidecar.wait_completed(1).await;
         let (before, own_cpu) = (fixture.cpu_time(), sidecar.cpu_time());
@@ -49,9 +49,9 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let [mongo, broker, own_cpu] = micros_per_row(&costs, rows);
     let metric = Metric::from_pairs("tail", "rows/s", &pairs)
         .goal(Goal::AtLeast(0.8))
-        .note(limit.limit_note("inserting, following, marking and publishing"))
+        .note(limit.limit_note("inserting, watching, marking and publishing"))
         .note(format!(
-            "µs of a core for a row: MongoDB {mongo:.0}, which inserts it too, broker {broker:.0}, ours {own_cpu:.0}"
+            "CPU µs per row: MongoDB {mongo:.0} (including the insert), broker {broker:.0}, sidecar {own_cpu:.0}"
         ))
         .note(format!("peak memory {peak:.0} MiB"));
     vec![metric]

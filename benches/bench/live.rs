@@ -1,7 +1,8 @@
-//! How soon what is committed reaches a consumer, beside the same by hand.
+//! Latency from commit to consumer, compared with publishing through the bare client.
 //!
-//! Timed from the acknowledged commit, or by hand from the moment before the publication, to the consumer that reads the
-//! queues of both sides. Two hundred a second in all, so that nothing waits for anything but its own way.
+//! Timing starts when the commit is acknowledged, or just before a raw publish. It ends at a
+//! consumer of all the queues. The total rate is 200 messages per second, low enough to avoid
+//! queueing delay.
 
 use std::{
     collections::HashMap,
@@ -27,18 +28,20 @@ use crate::{
     write,
 };
 
-/// Ours, what it is compared with, and what else is shown.
+/// Variants measured in one run: ours, the baseline, and an optional second reference.
 const SIDES: usize = 3;
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Rows before the clock starts: connections are open and code is warm by then.
+/// Rounds excluded from the results while connections open and caches warm up.
 pub const WARMUP: usize = 400;
 
 pub type Arrivals = mpsc::UnboundedReceiver<(String, Instant)>;
 
-/// The library: from the commit's return to the consumer, beside a publication to its consumer, one at a time. The latter
-/// has machine and disk for itself, so what the same takes by hand after a commit is shown too.
+/// Compares the library's latency with a raw publish, one message at a time.
+///
+/// The raw publish does not compete with a commit for CPU and disk, so a note also reports a raw
+/// publish that directly follows a commit.
 pub async fn library(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
     let db = fixture.create_db().await;
@@ -48,7 +51,7 @@ pub async fn library(size: &Scale) -> Vec<Metric> {
     let outbox = write::open(&fixture, &db, Settings::default()).await;
     let (rounds, mut latencies) = (round_count(size), Latencies::new(size));
     let (channel, writer, manual_db) = (fixture.channel.clone(), outbox.clone(), db.clone());
-    // As a service would, on a thread of the runtime.
+    // Write from a runtime worker thread, as a service would.
     let task = tokio::spawn(async move {
         let mut ticks = tokio::time::interval(COMMIT_INTERVAL);
         for round in 0..WARMUP + rounds {
@@ -68,7 +71,7 @@ pub async fn library(size: &Scale) -> Vec<Metric> {
                     start
                 }
             };
-            // One at a time: what arrives is what was sent.
+            // Only one message is in flight, so the next arrival is the one just sent.
             let (_, arrived) = arrivals.recv().await.unwrap();
             if round >= WARMUP {
                 let elapsed = arrived.saturating_duration_since(start);
@@ -81,7 +84,7 @@ pub async fn library(size: &Scale) -> Vec<Metric> {
     outbox.shutdown().await;
     let manual = latencies.merged(2);
     let note = format!(
-        "published by hand right after the same commit: p50 {:.2} ms, p99 {:.2} ms",
+        "raw publish directly after an equivalent commit: p50 {:.2} ms, p99 {:.2} ms",
         quantile_ms(&manual, 0.5),
         quantile_ms(&manual, 0.99)
     );
@@ -93,7 +96,7 @@ pub async fn library(size: &Scale) -> Vec<Metric> {
     ]
 }
 
-/// The sidecar: from the commit's return to the consumer, beside a bare change stream that is published.
+/// Compares the sidecar's latency with that of a minimal change stream relay.
 pub async fn sidecar(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
     let db = fixture.create_db().await;
@@ -105,7 +108,7 @@ pub async fn sidecar(size: &Scale) -> Vec<Metric> {
     let relay = RawRelay::start(&fixture, &db, &baseline);
     let sidecar = Sidecar::start(&fixture, &db, &[]);
     sidecar.wait_for_lanes().await;
-    // Until the tail is open, the pump brings it.
+    // Deliver one row on each side first, to give the change streams time to open.
     let sides = [db.rows(), raw_rows];
     for rows in &sides {
         insert(rows).await;
@@ -119,20 +122,20 @@ pub async fn sidecar(size: &Scale) -> Vec<Metric> {
         ticks.tick().await;
         let (rows, committed) = (sides[round % 2].clone(), committed.clone());
         tokio::spawn(async move {
-            let (id, quantile_ms) = insert(&rows).await;
-            let _ = committed.send((id, round, quantile_ms));
+            let (id, committed_at) = insert(&rows).await;
+            let _ = committed.send((id, round, committed_at));
         });
     }
     drop(committed);
     let mut arrived = HashMap::new();
-    while let Some((id, round, quantile_ms)) = commits.recv().await {
+    while let Some((id, round, committed_at)) = commits.recv().await {
         while !arrived.contains_key(&id) {
-            let (id, quantile_ms) = arrivals.recv().await.unwrap();
-            arrived.insert(id, quantile_ms);
+            let (id, arrived_at) = arrivals.recv().await.unwrap();
+            arrived.insert(id, arrived_at);
         }
         if round >= WARMUP {
-            // It may arrive before its writer is told that it is committed.
-            let elapsed = arrived[&id].saturating_duration_since(quantile_ms);
+            // A message can arrive before the writer receives the commit acknowledgement.
+            let elapsed = arrived[&id].saturating_duration_since(committed_at);
             latencies.record(round % 2, round - WARMUP, rounds, elapsed);
         }
     }
@@ -153,7 +156,7 @@ pub async fn commit(outbox: &Outbox) {
     future.await.unwrap();
 }
 
-/// How long it took on both sides, in as many parts as there are to be ratios.
+/// Latency histograms for each side, split into consecutive periods that each yield one ratio.
 pub struct Latencies {
     parts: Vec<[Histogram<u64>; SIDES]>,
 }
@@ -169,10 +172,10 @@ impl Latencies {
     pub fn record(&mut self, side: usize, round: usize, rounds: usize, elapsed: Duration) {
         let part = round * self.parts.len() / rounds;
         let micros = elapsed.as_micros() as u64;
-        self.parts[part][side].record(micros).expect("it grows");
+        self.parts[part][side].record(micros).expect("auto-resizes");
     }
 
-    /// One side beside another, of the medians of each part.
+    /// Compares the median latencies of two sides in each period.
     pub fn metric(&self, name: &str, ours: usize, raw: usize) -> Metric {
         let pairs: Vec<(f64, f64)> = self
             .parts
@@ -187,21 +190,21 @@ impl Latencies {
     fn merged(&self, side: usize) -> Histogram<u64> {
         let mut total = histogram();
         for part in &self.parts {
-            total.add(&part[side]).expect("it grows");
+            total.add(&part[side]).expect("auto-resizes");
         }
         total
     }
 }
 
 fn histogram() -> Histogram<u64> {
-    Histogram::new(3).expect("three digits")
+    Histogram::new(3).expect("3 significant digits are supported")
 }
 
 fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1000.0
 }
 
-/// What arrives on these queues: which message, and when.
+/// Consumes `queues` and yields the id and arrival time of each message.
 pub async fn consume(fixture: &Fixture, queues: &[&str]) -> Arrivals {
     let (sender, arrivals) = mpsc::unbounded_channel();
     for queue in queues {
@@ -229,10 +232,10 @@ pub async fn consume(fixture: &Fixture, queues: &[&str]) -> Arrivals {
     arrivals
 }
 
-/// A change stream that is published, and nothing else: a process of its own, as a sidecar is.
+/// A minimal relay that only publishes a change stream. Like the sidecar, it is a separate process.
 struct RawRelay(Child);
 
-/// What its settings are in.
+/// Environment variable that passes the raw relay its space-separated settings.
 const RELAY_VAR: &str = "BENCH_RELAY";
 
 impl RawRelay {
@@ -245,20 +248,20 @@ impl RawRelay {
 
 impl Drop for RawRelay {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Is that process, if this one is to be; it then lives until it is killed.
+/// Runs the raw relay until killed if `RELAY_VAR` is set. Otherwise returns immediately.
 pub async fn run_raw_relay() {
     let Ok(settings) = std::env::var(RELAY_VAR) else {
         return;
     };
     let settings: Vec<&str> = settings.split(' ').collect();
     let [mongodb, amqp, collection] = settings[..] else {
-        panic!("{RELAY_VAR} is {settings:?}");
+        panic!("invalid {RELAY_VAR}: {settings:?}");
     };
     let client = mongodb::Client::with_uri_str(mongodb).await.unwrap();
     let database = client.default_database().unwrap();
@@ -282,9 +285,9 @@ pub async fn insert(rows: &Collection<Document>) -> (String, Instant) {
     let row = row();
     let id = row.get("_id").cloned().unwrap();
     rows.insert_one(row).await.unwrap();
-    let quantile_ms = Instant::now();
+    let committed_at = Instant::now();
     let bson::Bson::Binary(id) = id else {
         unreachable!("a UUID")
     };
-    (id.to_uuid().unwrap().to_string(), quantile_ms)
+    (id.to_uuid().unwrap().to_string(), committed_at)
 }

@@ -1,14 +1,17 @@
-//! The product beside the raw servers, in one run and by turns, since machines differ and drift: what counts is the ratio.
+//! End-to-end benchmarks against real servers.
+//!
+//! Runs of toa-outbox alternate with runs of a baseline, usually the bare client libraries
+//! ("raw"). Absolute numbers vary between machines and over time, so compare the ratios.
 //!
 //! ```text
-//! make bench              the quick ones, in under ten minutes
-//! make bench-full         all of them, at their full sizes
-//! make bench BENCH=drain  one
+//! make bench              the quick set, in under ten minutes
+//! make bench-full         all benchmarks at full size
+//! make bench BENCH=drain  a single benchmark
 //! ```
 //!
-//! Every figure is the median of its pairs with the 95 % interval of that median; an aim is reached if the interval
-//! includes it. Bodies are of 1 KB, persistent, on a durable fanout with one durable queue. Each row of the table has
-//! servers of its own, and each run fresh data.
+//! Each result is the median over pairs of runs, with its 95 % confidence interval. A goal is met
+//! if any part of the interval satisfies it. Messages are 1 KB and persistent, and go to a durable
+//! fanout exchange with one durable queue. Each benchmark starts new servers.
 
 #[path = "../../tests/support/mod.rs"]
 mod support;
@@ -32,7 +35,7 @@ mod write;
 
 use futures::future::LocalBoxFuture;
 
-/// How much is measured.
+/// Selects the quick or full workload size. `ROWS` and `PAIRS` in the environment override it.
 pub struct Scale {
     is_full: bool,
 }
@@ -47,7 +50,6 @@ impl Scale {
         env_number("ROWS").unwrap_or(rows)
     }
 
-    /// The length of a run.
     fn seconds(&self, quick: u64, full: u64) -> u64 {
         if self.is_full { full } else { quick }
     }
@@ -64,7 +66,7 @@ fn env_number(name: &str) -> Option<usize> {
 
 struct Bench {
     name: &'static str,
-    /// Whether it is of the quick run too.
+    /// Whether `make bench` includes this benchmark.
     is_quick: bool,
     run: for<'a> fn(&'a Scale) -> LocalBoxFuture<'a, Vec<report::Metric>>,
 }
@@ -94,7 +96,7 @@ const fn full(
 const BENCHES: &[Bench] = &[
     quick("drain", |size| Box::pin(drain::drain(size))),
     quick("drain-consumed", |size| Box::pin(drain::consumed(size))),
-    full("by-hand", |size| Box::pin(drain::vs_naive(size))),
+    full("naive-relay", |size| Box::pin(drain::vs_naive(size))),
     quick("growth", |size| Box::pin(drain::growth(size))),
     quick("write", |size| Box::pin(write::deferred(size))),
     full("write-live", |size| Box::pin(write::live(size))),
@@ -102,11 +104,11 @@ const BENCHES: &[Bench] = &[
     quick("tail", |size| Box::pin(listener::run(size))),
     quick("tail-live", |size| Box::pin(live::sidecar(size))),
     full("sinks", |size| Box::pin(sinks::run(size))),
-    full("replicas", |size| Box::pin(drain::instances(size))),
+    full("instances", |size| Box::pin(drain::instances(size))),
     full("idle", |size| Box::pin(idle::run(size))),
     full("idle-after", |size| Box::pin(idle::after_drain(size))),
     full("outage", |size| Box::pin(outage::run(size))),
-    full("away", |size| Box::pin(sink_outage::run(size))),
+    full("sink-outage", |size| Box::pin(sink_outage::run(size))),
     full("routed", |size| Box::pin(routed::run(size))),
     full("console", |size| Box::pin(console::run(size))),
     full("many", |size| Box::pin(components::run(size))),
@@ -127,7 +129,11 @@ async fn main() {
             .collect(),
     };
     let names: Vec<&str> = BENCHES.iter().map(|bench| bench.name).collect();
-    assert!(!selected.is_empty(), "BENCH is one of {}", names.join(", "));
+    assert!(
+        !selected.is_empty(),
+        "BENCH must be one of {}",
+        names.join(", ")
+    );
     report::print_header();
     let mut metrics = Vec::new();
     for bench in selected {

@@ -1,18 +1,18 @@
-//! The broker is away while the service goes on writing, and comes back.
+//! Recovery from a broker outage during which writes continue.
 
 use std::time::{Duration, Instant};
 
 use crate::{Scale, fixture::Fixture, raw, report::Metric, sidecar::Sidecar, write};
 
-/// Transactions a second.
+/// Transactions per second during the outage.
 const RATE: u64 = 300;
 
-/// How long it takes to catch up, beside the publication of as many messages; and the memory meanwhile.
+/// Compares the catch-up time with a raw publish of as many messages, and reports memory usage.
 pub async fn run(size: &Scale) -> Vec<Metric> {
     let mut fixture = Fixture::new().await;
     let db = fixture.create_db().await;
-    db.prepare("hand").await;
-    let exchange = format!("{}.hand.created", db.namespace);
+    db.prepare("manual").await;
+    let exchange = format!("{}.manual.created", db.namespace);
     fixture.declare_queue(&exchange).await;
     let sidecar = Sidecar::start(&fixture, &db, &[]);
     sidecar.wait_for_lanes().await;
@@ -46,6 +46,6 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         .as_secs_f64();
     let metric = Metric::from_pairs("outage", "s to catch up", &[(ours, raw)]);
     vec![metric.note(format!(
-        "{rows} rows; memory {before:.0} MiB before, {max:.0} at most while it was away, {outage_end:.0} at the end of that, {peak:.0} at most at all"
+        "{rows} rows; memory in MiB: {before:.0} before the outage, {max:.0} max during it, {outage_end:.0} at its end, {peak:.0} peak overall"
     ))]
 }

@@ -1,4 +1,4 @@
-//! The servers without us: what is compared with.
+//! Baselines that use the MongoDB driver and the AMQP client directly.
 
 use std::time::{Duration, Instant};
 
@@ -14,10 +14,10 @@ use crate::{
     support::unique,
 };
 
-/// Unconfirmed messages at a time: more gain the broker nothing.
+/// Maximum number of unconfirmed messages. A larger window does not improve throughput.
 const MAX_UNCONFIRMED: usize = 1000;
 
-/// Where messages go, and what they carry besides what all of them do.
+/// The exchange, routing key and headers to publish with.
 pub struct Target<'a> {
     pub channel: &'a Channel,
     pub exchange: &'a str,
@@ -35,10 +35,10 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Hands one message over; what it returns resolves with the confirm.
+    /// Publishes one message and returns a future for its publisher confirm.
     pub async fn send(&self, row_id: &str, body: &[u8]) -> PublisherConfirm {
         let options = BasicPublishOptions::default();
-        // What the contract asks of a message: each property costs the broker some time.
+        // Set the same properties as the relay, because each one costs the broker time.
         let properties = BasicProperties::default()
             .with_delivery_mode(2)
             .with_content_type("application/json".into())
@@ -54,7 +54,7 @@ impl<'a> Target<'a> {
         publish.await.unwrap()
     }
 
-    /// Publishes so many bodies, pipelined, and waits for the last confirm.
+    /// Publishes `count` messages, pipelined, and returns the time until the last confirm.
     pub async fn publish(&self, count: usize) -> Duration {
         let body = body();
         let start = Instant::now();
@@ -77,10 +77,10 @@ pub async fn publish_one(channel: &Channel, exchange: &str, row_id: &str) {
 }
 
 fn body() -> Vec<u8> {
-    serde_json::to_vec(&state()).expect("a document of text")
+    serde_json::to_vec(&state()).expect("state is serializable")
 }
 
-/// Publishes so many bodies to an exchange of their own; how long that took.
+/// Publishes `count` messages to a temporary exchange and returns the elapsed time.
 pub async fn publish(fixture: &Fixture, count: usize, is_consumed: bool) -> Duration {
     let exchange = unique("raw");
     fixture.declare_queue(&exchange).await;
@@ -99,7 +99,7 @@ pub async fn publish(fixture: &Fixture, count: usize, is_consumed: bool) -> Dura
     elapsed
 }
 
-/// Reads due rows by one cursor and marks them by a thousand, by the driver alone; how long that took.
+/// Reads all unpublished rows with one cursor, marks them published, and returns the elapsed time.
 pub async fn mark(db: &BenchDb) -> Duration {
     let lanes: Vec<i32> = (0..128).collect();
     let filter = doc! { "published": false, "lane": { "$in": lanes } };
@@ -110,7 +110,7 @@ pub async fn mark(db: &BenchDb) -> Duration {
     start.elapsed()
 }
 
-/// The relay that people write by hand: a hundred rows that wait, and for each a message, its confirm, and a mark.
+/// A naive relay: fetches 100 rows, then publishes, confirms and updates them one at a time.
 pub async fn naive_relay(fixture: &Fixture, db: &BenchDb) -> Duration {
     let rows = db.rows();
     let lanes: Vec<i32> = (0..128).collect();
@@ -137,8 +137,8 @@ pub async fn naive_relay(fixture: &Fixture, db: &BenchDb) -> Duration {
     }
 }
 
-/// Inserts so many rows at full speed, and reads them from a change stream; from the first insert to the last event, or
-/// the last mark if they are marked as well.
+/// Inserts `count` rows at full speed while reading them from a change stream. Returns the time
+/// from the first insert to the last event, or to the last update if `is_marked`.
 pub async fn watch(db: &BenchDb, count: usize, is_marked: bool) -> Duration {
     let inserts = [doc! { "$match": { "operationType": "insert" } }];
     let stream = db.rows().watch().pipeline(inserts).await.unwrap();
@@ -161,7 +161,7 @@ fn row_id(row: &RawDocument) -> RawBson {
     RawBson::from(row.get("_id").unwrap().unwrap())
 }
 
-/// The next thousand are read while one is marked.
+/// Marks rows published in batches of 1000, reading the next batch while an update is in flight.
 async fn mark_all(db: &BenchDb, ids: impl Stream<Item = RawBson>) {
     let updates = ids.chunks(1000).map(async |ids| {
         let mut list = RawArrayBuf::new();
@@ -176,7 +176,7 @@ async fn mark_all(db: &BenchDb, ids: impl Stream<Item = RawBson>) {
     updates.buffer_unordered(2).for_each(async |()| {}).await;
 }
 
-/// Inserts so many rows at full speed, a thousand in one command.
+/// Inserts `count` rows at full speed, in batches of 1000.
 pub async fn insert(db: &BenchDb, count: usize) {
     let rows = db.rows();
     for first in (0..count).step_by(1000) {

@@ -1,10 +1,10 @@
-//! What was measured: samples, their median with its interval, the table, and `target/bench/report.json`.
+//! Summarizes samples and reports them as a table and in `target/bench/report.json`.
 
 use std::{fs, path::Path, time::Duration};
 
 use serde_json::{Value, json};
 
-/// What a ratio is to be.
+/// Target for the ratio of a result to its baseline.
 #[derive(Clone, Copy)]
 pub enum Goal {
     AtLeast(f64),
@@ -38,17 +38,19 @@ impl Samples {
         }
     }
 
-    /// Where the true median is with a probability of 95 % or nearly, whatever the distribution: the number of samples
-    /// below it is binomial, so that it lies between the k-th least and the k-th largest sample unless fewer than k are
-    /// on one side. Of nine samples these are the second and the eighth (96.1 %), of five the outermost (93.8 %). See
-    /// W. J. Conover, Practical Nonparametric Statistics, 3.2.
+    /// Returns a distribution-free confidence interval of about 95 % for the median.
+    ///
+    /// The number of samples below the true median is binomial, so the bounds are the k-th smallest
+    /// and k-th largest samples. For nine samples they are the second and eighth (96.1 %), and for
+    /// five the minimum and maximum (93.8 %). See W. J. Conover, Practical Nonparametric
+    /// Statistics, section 3.2.
     pub fn interval(&self) -> (f64, f64) {
         let sorted = self.sorted();
         let count = sorted.len();
         let Some(last) = count.checked_sub(1) else {
             return (f64::NAN, f64::NAN);
         };
-        // The chance that at most `below` of `count` are below the median.
+        // `outside` is the probability that at most `below` samples are below the true median.
         let (mut below, mut term) = (0, 0.5_f64.powi(count as i32));
         let mut outside = term;
         while below < last / 2 {
@@ -81,15 +83,15 @@ pub struct Metric {
     pub unit: &'static str,
     pub ours: Samples,
     pub raw: Samples,
-    /// Ours by raw, pair by pair.
+    /// `ours / raw` for each pair.
     pub ratio: Samples,
     pub goal: Option<Goal>,
-    /// What else was seen.
+    /// Extra lines printed below the row.
     pub notes: Vec<String>,
 }
 
 impl Metric {
-    /// Of pairs that were measured beside each other.
+    /// Builds a metric from `(ours, baseline)` pairs.
     pub fn from_pairs(name: impl Into<String>, unit: &'static str, pairs: &[(f64, f64)]) -> Self {
         let column = |get: fn(&(f64, f64)) -> f64| pairs.iter().map(get).collect::<Vec<_>>().into();
         Self {
@@ -103,7 +105,7 @@ impl Metric {
         }
     }
 
-    /// With nothing beside it.
+    /// Builds a metric that has no baseline.
     pub fn from_samples(name: impl Into<String>, unit: &'static str, ours: Vec<f64>) -> Self {
         Self {
             ours: ours.into(),
@@ -121,17 +123,17 @@ impl Metric {
         self
     }
 
-    /// What the servers do of `work` when nothing is between, where that is the other side.
+    /// Formats this metric as a note. Its baseline must be the bare servers performing `work`.
     pub fn limit_note(&self, work: &str) -> String {
         let (rate, ratio) = (self.raw.median(), self.ratio.median());
         let (low, high) = self.ratio.interval();
         format!(
-            "what this machine does of {work} with nothing between: {rate:.0} {}; ours by that {ratio:.2}, {low:.2}–{high:.2}",
+            "machine limit for {work}: {rate:.0} {}; ratio to the limit {ratio:.2} ({low:.2}–{high:.2})",
             self.unit
         )
     }
 
-    /// Whether the interval of the ratio includes what was aimed at, or is beyond it.
+    /// Returns whether any part of the ratio's interval satisfies the goal, if there is one.
     fn meets_goal(&self) -> Option<bool> {
         let (low, high) = self.ratio.interval();
         self.goal.map(|goal| match goal {
@@ -187,11 +189,11 @@ impl Metric {
             "raw": self.raw.json(),
             "ratio": self.ratio.median(),
             "spread": [low, high],
-            "aim": self.goal.map(|goal| match goal {
-                Goal::AtLeast(goal) => json!({ "least": goal }),
-                Goal::AtMost(goal) => json!({ "most": goal }),
+            "goal": self.goal.map(|goal| match goal {
+                Goal::AtLeast(goal) => json!({ "min": goal }),
+                Goal::AtMost(goal) => json!({ "max": goal }),
             }),
-            "reached": self.meets_goal(),
+            "meets_goal": self.meets_goal(),
             "notes": self.notes,
         })
     }
@@ -200,22 +202,22 @@ impl Metric {
 pub fn print_header() {
     println!(
         "{:<18} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} unit",
-        "name", "ours", "raw", "ratio", "95 %", "aim", ""
+        "name", "ours", "raw", "ratio", "95 %", "goal", "met"
     );
 }
 
-/// Writes all of them to `target/bench/report.json`; where that is.
+/// Writes `metrics` to `target/bench/report.json` and returns the path.
 pub fn write(metrics: &[Metric]) -> String {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("bench");
-    fs::create_dir_all(&dir).expect("a folder for the report");
+    fs::create_dir_all(&dir).expect("failed to create the report directory");
     let path = dir.join("report.json");
     let metrics: Vec<Value> = metrics.iter().map(Metric::json).collect();
-    let text = serde_json::to_string_pretty(&metrics).expect("numbers and text");
-    fs::write(&path, text).expect("the report");
+    let text = serde_json::to_string_pretty(&metrics).expect("metrics are serializable");
+    fs::write(&path, text).expect("failed to write the report");
     path.display().to_string()
 }
 
-/// The medians of what was spent on each, in microseconds a row.
+/// Returns the median CPU time of each of `N` processes, in microseconds per row.
 pub fn micros_per_row<const N: usize>(cpu: &[[Duration; N]], rows: usize) -> [f64; N] {
     std::array::from_fn(|index| {
         let samples = cpu.iter().map(|cpu| cpu[index].as_secs_f64() * 1e6);

@@ -1,5 +1,7 @@
-//! What a routing key and two headers cost: a backlog of messages by name drains to one topic exchange with them, and without. They cost the
-//! broker something by itself, which a bare publisher shows.
+//! Overhead of a routing key and two headers.
+//!
+//! Drains a backlog of named events to a topic exchange with and without them. They also slow down
+//! the broker itself, so the baseline is the same ratio for a bare publisher.
 
 use std::{io::Write, time::Duration};
 
@@ -31,11 +33,11 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
     let rows = size.rows(50_000, 100_000);
     let (mut pairs, mut costs) = (Vec::new(), [Vec::new(), Vec::new()]);
-    // The first run finds servers that have just started.
+    // Warm up the servers.
     measure_drain(&fixture, rows, true).await;
     for pair in 0..size.pairs() {
         let (mut ours, mut baseline) = ([0.0; 2], [0.0; 2]);
-        // They take turns at being the first.
+        // Alternate which variant runs first, to cancel ordering effects.
         let order = if pair % 2 == 0 { [0, 1] } else { [1, 0] };
         for side in order {
             let (rate, cpu) = measure_drain(&fixture, rows, side == 0).await;
@@ -49,14 +51,14 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     }
     let [routed, plain] = costs.map(|cpu| micros_per_row(&cpu, rows));
     let note = format!(
-        "µs of a core for a row: MongoDB {:.0}, broker {:.0}, ours {:.0}; without them {:.0}, {:.0}, {:.0}",
+        "CPU µs per row: MongoDB {:.0}, broker {:.0}, sidecar {:.0}; without routing: {:.0}, {:.0}, {:.0}",
         routed[0], routed[1], routed[2], plain[0], plain[1], plain[2]
     );
-    let metric = Metric::from_pairs("routed", "of the rate without", &pairs);
+    let metric = Metric::from_pairs("routed", "routed/plain rate", &pairs);
     vec![metric.goal(Goal::AtLeast(0.95)).note(note)]
 }
 
-/// Rows a second, and what MongoDB, the broker and ours spent.
+/// Returns rows per second and the CPU time of MongoDB, the broker and the sidecar.
 async fn measure_drain(fixture: &Fixture, rows: usize, is_routed: bool) -> (f64, [Duration; 3]) {
     let db = fixture.create_db().await;
     let events = format!("{}.events", db.namespace);
@@ -102,7 +104,7 @@ async fn measure_drain(fixture: &Fixture, rows: usize, is_routed: bool) -> (f64,
     (rows as f64 / elapsed.as_secs_f64(), cpu)
 }
 
-/// Messages a second of a bare publisher.
+/// Returns the throughput of a bare publisher in messages per second.
 async fn measure_publish(fixture: &Fixture, count: usize, is_routed: bool) -> f64 {
     let exchange = unique("raw");
     bind(fixture, &exchange).await;
@@ -119,7 +121,7 @@ async fn measure_publish(fixture: &Fixture, count: usize, is_routed: bool) -> f6
     count as f64 / elapsed.as_secs_f64()
 }
 
-/// A queue that gets everything.
+/// Declares a topic exchange and a queue bound to every routing key.
 async fn bind(fixture: &Fixture, exchange: &str) {
     let (no_args, channel) = (FieldTable::default, &fixture.channel);
     let exchange_options = ExchangeDeclareOptions {

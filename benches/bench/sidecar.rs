@@ -1,4 +1,4 @@
-//! The product as a process.
+//! Runs the sidecar binary as a child process.
 
 use std::{
     io::{BufRead, BufReader},
@@ -14,7 +14,7 @@ use crate::{
     support::{cpu_time, eventually, memory, peak_memory},
 };
 
-/// `toa-outbox run`, and what it says of its work.
+/// A `toa-outbox run` process, with its progress parsed from the log.
 pub struct Sidecar {
     child: Child,
     progress: Arc<Mutex<Progress>>,
@@ -22,26 +22,26 @@ pub struct Sidecar {
 
 #[derive(Default)]
 struct Progress {
-    /// When it began to work.
+    /// When the sidecar first attached to an outbox.
     started_at: Option<Instant>,
-    /// How many rows it has settled, and when it had settled the last.
+    /// Number of rows completed so far.
     completed: usize,
     completed_at: Option<Instant>,
-    /// How often it said that it owns lanes.
+    /// Number of log lines that report lane ownership.
     acquisitions: usize,
 }
 
-/// Enough to see when it works, and no more: what is logged costs time.
+/// Enables only the log lines that `Progress` parses, because logging affects the measurement.
 const LOG_FILTER: &str =
     "warn,toa_outbox::sidecar=info,toa_outbox::slots=info,toa_outbox::deliver::settler=debug";
 
 impl Sidecar {
-    /// With the whole of the lanes, whoever else there may be, and no tail.
+    /// Starts a sidecar that statically owns all lanes and does not use a change stream.
     pub fn pump_only(fixture: &Fixture, db: &BenchDb) -> Self {
         Self::start(fixture, db, &[("SLOT", "0/1"), ("DEFER", "1")])
     }
 
-    /// As it comes.
+    /// Starts a sidecar. The names in `settings` are environment variables without `TOA_OUTBOX_`.
     pub fn start(fixture: &Fixture, db: &BenchDb, settings: &[(&str, &str)]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
         command.args(["run", "--mongodb", &db.uri, "--amqp", &fixture.rabbit.uri()]);
@@ -65,15 +65,15 @@ impl Sidecar {
     }
 
     pub async fn wait_started(&self) -> Instant {
-        eventually(TIMEOUT, "it begins", async || {
+        eventually(TIMEOUT, "the sidecar starts", async || {
             self.progress.lock().unwrap().started_at
         })
         .await
     }
 
-    /// Waits until it owns lanes by agreement with others.
+    /// Waits until the sidecar has acquired lanes through the lease protocol.
     pub async fn wait_for_lanes(&self) {
-        eventually(TIMEOUT, "it owns lanes", async || {
+        eventually(TIMEOUT, "the sidecar owns lanes", async || {
             self.progress.lock().unwrap().acquisitions > 0
         })
         .await;
@@ -83,9 +83,9 @@ impl Sidecar {
         self.progress.lock().unwrap().completed
     }
 
-    /// Waits until it has settled so many rows, from its beginning on; when that was.
+    /// Waits until `rows` rows are completed since startup, and returns the last completion time.
     pub async fn wait_completed(&self, rows: usize) -> Instant {
-        eventually(TIMEOUT, "everything is settled", async || {
+        eventually(TIMEOUT, "all rows are completed", async || {
             let progress = self.progress.lock().unwrap();
             progress.completed_at.filter(|_| progress.completed >= rows)
         })
@@ -96,19 +96,19 @@ impl Sidecar {
         cpu_time(self.child.id())
     }
 
-    /// What it has in memory, in MiB.
+    /// Returns the current resident memory in MiB.
     pub fn memory(&self) -> f64 {
         memory(self.child.id()) as f64 / 1024.0
     }
 
-    /// Ends it in good order.
+    /// Sends `SIGTERM` and waits for the process to exit.
     pub async fn stop(mut self) {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, Signal::TERM).unwrap();
-        eventually(TIMEOUT, "it ends", async || self.child.try_wait().unwrap()).await;
+        eventually(TIMEOUT, "exit", async || self.child.try_wait().unwrap()).await;
     }
 
-    /// The most memory it ever had, in MiB.
+    /// Returns the peak resident memory in MiB.
     pub fn peak_memory(&self) -> f64 {
         peak_memory(self.child.id()) as f64 / 1024.0
     }
@@ -134,7 +134,7 @@ impl Progress {
 
 impl Drop for Sidecar {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

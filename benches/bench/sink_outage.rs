@@ -1,6 +1,7 @@
-//! One of two sinks is away for a million rows, and comes back.
+//! A long outage of one of two sinks, and the recovery from it.
 //!
-//! A webhook is away while RabbitMQ takes the same rows. By turns with that, rows go to RabbitMQ where there is no webhook.
+//! A webhook is down for up to a million rows while RabbitMQ keeps receiving them. The baseline is
+//! a sidecar that delivers only to RabbitMQ.
 
 use std::{
     collections::HashSet,
@@ -24,10 +25,10 @@ use crate::{
     support::eventually,
 };
 
-/// In how many parts the rows are written.
+/// Number of chunks the rows are written in. Each chunk yields one sample.
 const CHUNKS: usize = 10;
 
-/// From one commit to the next, whichever side it is on.
+/// Time between commits, across both databases.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 
 pub async fn run(size: &Scale) -> Vec<Metric> {
@@ -59,28 +60,27 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let (peak, duplicates) = (sidecar.peak_memory(), hook.duplicates());
     drop(sidecar);
 
-    // What it does after a short time away.
+    // Baseline: the catch-up rate after a short outage.
     let (mut hook, db) = (Hook::new().await, fixture.create_db().await);
     let _sidecar = hook.start_sidecar(&fixture, &db).await;
     time_delivery(&fixture, &db, chunk_rows).await;
     let short_outage = hook.catch_up_rate(1 + chunk_rows).await;
 
     let memory: Vec<String> = memory.iter().map(|mib| format!("{mib:.0}")).collect();
-    let memory = format!("memory from part to part: {} MiB", memory.join(", "));
-    let summary =
-        format!("{rows} rows, {duplicates} messages sent again; peak memory {peak:.0} MiB");
+    let memory = format!("memory at each chunk boundary: {} MiB", memory.join(", "));
+    let summary = format!("{rows} rows, {duplicates} duplicates; peak memory {peak:.0} MiB");
     vec![
-        Metric::from_pairs("beside-away", "rows/s", &rates)
+        Metric::from_pairs("sink-outage-rate", "rows/s", &rates)
             .goal(Goal::AtLeast(0.9))
             .note(memory),
         latency,
-        Metric::from_pairs("back", "rows/s", &[(long_outage, short_outage)])
+        Metric::from_pairs("sink-catch-up", "rows/s", &[(long_outage, short_outage)])
             .goal(Goal::AtLeast(0.9))
             .note(summary),
     ]
 }
 
-/// Writes so many rows at full speed; how long it takes until RabbitMQ has each of them once.
+/// Inserts `rows` rows at full speed and returns the time until all are in the RabbitMQ queue.
 async fn time_delivery(fixture: &Fixture, db: &BenchDb, rows: usize) -> Duration {
     let start = Instant::now();
     let wait = eventually(TIMEOUT, "all messages are in the queue", async || {
@@ -91,7 +91,8 @@ async fn time_delivery(fixture: &Fixture, db: &BenchDb, rows: usize) -> Duration
     arrived - start
 }
 
-/// From the commit to RabbitMQ's consumer, a row on each side by turns; and how many those were of the first side.
+/// Measures commit-to-consumer latency, alternating between the two databases. Also returns the
+/// number of rows written to the first.
 async fn measure_latency(fixture: &Fixture, sides: [&BenchDb; 2], size: &Scale) -> (Metric, usize) {
     let exchanges = sides.map(|db| db.exchange.as_str());
     let mut arrivals = live::consume(fixture, &exchanges).await;
@@ -106,14 +107,14 @@ async fn measure_latency(fixture: &Fixture, sides: [&BenchDb; 2], size: &Scale) 
             latencies.record(round % 2, round - WARMUP, rounds, elapsed);
         }
     }
-    let metric = latencies.metric("live-beside-away", 0, 1);
+    let metric = latencies.metric("sink-outage-live", 0, 1);
     (
         metric.goal(Goal::AtMost(1.1)),
         (WARMUP + rounds).div_ceil(2),
     )
 }
 
-/// A webhook that accepts everything, once it listens.
+/// A webhook that is down until [`Hook::catch_up_rate`] starts it, then accepts every request.
 struct Hook {
     address: SocketAddr,
     received: Arc<Mutex<Received>>,
@@ -134,7 +135,7 @@ struct Message {
 }
 
 impl Hook {
-    /// With a port that nobody listens on yet.
+    /// Picks a free port without keeping a listener on it.
     async fn new() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         Self {
@@ -145,11 +146,11 @@ impl Hook {
         }
     }
 
-    /// A sidecar that delivers to it and to RabbitMQ, which has the first row.
+    /// Starts a sidecar with this webhook and RabbitMQ as sinks, and sends one row to RabbitMQ.
     async fn start_sidecar(&self, fixture: &Fixture, db: &BenchDb) -> Sidecar {
         let config = self.config.path().join("toa-outbox.toml");
         let sink = format!(
-            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nurl = \"http://{}/\"\nevents = [\"*\"]\nsecret = \"taken\"\nrate_limit = false\n",
+            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nurl = \"http://{}/\"\nevents = [\"*\"]\nsecret = \"bench\"\nrate_limit = false\n",
             self.address
         );
         std::fs::write(&config, sink).unwrap();
@@ -159,7 +160,7 @@ impl Hook {
         sidecar
     }
 
-    /// Listens from now on; how many rows a second it is given, until it has all.
+    /// Starts the server, waits for `rows` distinct rows, and returns the rate in rows per second.
     async fn catch_up_rate(&mut self, rows: usize) -> f64 {
         let start = Instant::now();
         let listener = TcpListener::bind(self.address).await.unwrap();
@@ -173,7 +174,6 @@ impl Hook {
         rows as f64 / (wait.await - start).as_secs_f64()
     }
 
-    /// How many messages it was sent once more.
     fn duplicates(&self) -> usize {
         let received = self.received.lock().unwrap();
         received.messages - received.rows.len()

@@ -1,7 +1,8 @@
-//! What a sink that fails, or one that hangs, costs those beside it.
+//! Effect of a failing or hanging sink on the latency of a healthy one.
 //!
-//! Three outboxes with a connection to the broker each, and a commit to one of them after the other: how soon it is with the
-//! broker's consumer where there is nothing beside it, and where there is such a sink, which is owed ever more.
+//! Commits rotate over three outboxes with separate broker connections. One has only the broker.
+//! The other two also have a broken sink with a growing backlog. Latency is measured from the
+//! commit to the RabbitMQ consumer.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +16,14 @@ use crate::{
     write,
 };
 
-/// From one commit to the next, whichever side it is on.
+/// Time between commits, across all outboxes.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 
 struct FailingSink;
 
 impl Sink for FailingSink {
     async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BoxError> {
-        Err("the door is shut".into())
+        Err("injected failure".into())
     }
 }
 
@@ -34,11 +35,11 @@ impl Sink for HangingSink {
     }
 }
 
-/// What stands beside the broker on each side.
+/// Adds the extra sink to each outbox. Index 1 is the baseline.
 const EXTRA_SINKS: [fn(Builder) -> Builder; 3] = [
-    |builder| builder.sink("beside", ["*"], FailingSink),
+    |builder| builder.sink("broken", ["*"], FailingSink),
     |builder| builder,
-    |builder| builder.sink("beside", ["*"], HangingSink),
+    |builder| builder.sink("broken", ["*"], HangingSink),
 ];
 
 pub async fn run(size: &Scale) -> Vec<Metric> {
@@ -53,7 +54,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let mut arrivals = consume(&fixture, &exchanges).await;
     let (rounds, mut latencies) = (round_count(size), Latencies::new(size));
     let writers = outboxes.clone();
-    // As a service would, on a thread of the runtime.
+    // Write from a runtime worker thread, as a service would.
     let task = tokio::spawn(async move {
         let mut ticks = tokio::time::interval(COMMIT_INTERVAL);
         for round in 0..WARMUP + rounds {
@@ -74,5 +75,5 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         outbox.shutdown().await;
     }
     let metric = |name, side| latencies.metric(name, side, 1).goal(Goal::AtMost(1.1));
-    vec![metric("beside-failing", 0), metric("beside-hanging", 2)]
+    vec![metric("failing-sink", 0), metric("hanging-sink", 2)]
 }

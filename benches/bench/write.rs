@@ -1,4 +1,5 @@
-//! What the outbox costs whoever writes: transactions of an entity and its row, by the library and by hand.
+//! Write overhead: inserts an entity and its row in a transaction, through the library and
+//! through the bare driver.
 
 use std::time::{Duration, Instant};
 
@@ -13,13 +14,13 @@ use crate::{
     report::{Goal, Metric},
 };
 
-/// Writers at a time.
+/// Number of concurrent writers.
 const TASKS: usize = 8;
 
-/// Longer than any run: what is deferred stays where it is.
+/// A poll interval longer than any run, so deferred rows are never published.
 const NEVER: Duration = Duration::from_secs(3600);
 
-/// Publication is left to a pump that does not come.
+/// Measures writes alone, with delivery deferred indefinitely.
 pub async fn deferred(size: &Scale) -> Vec<Metric> {
     let settings = Settings {
         defer: true,
@@ -33,7 +34,7 @@ pub async fn deferred(size: &Scale) -> Vec<Metric> {
     ]
 }
 
-/// Published at once, which by hand is not.
+/// Measures writes with immediate delivery. The baseline publishes nothing.
 pub async fn live(size: &Scale) -> Vec<Metric> {
     vec![vs_manual("write-live", size, Settings::default()).await]
 }
@@ -41,9 +42,9 @@ pub async fn live(size: &Scale) -> Vec<Metric> {
 async fn vs_manual(name: &str, size: &Scale, settings: Settings) -> Metric {
     let fixture = Fixture::new().await;
     let db = fixture.create_db().await;
-    // With the same indexes, and there before the first transaction.
-    db.prepare("hand").await;
-    for entities in ["pots", "hand"] {
+    // Create the baseline's outbox with the same indexes, and all collections ahead of the writes.
+    db.prepare("manual").await;
+    for entities in ["pots", "manual"] {
         let name = format!("{}_{entities}", db.namespace);
         db.database.create_collection(name).await.unwrap();
     }
@@ -69,7 +70,7 @@ async fn vs_manual(name: &str, size: &Scale, settings: Settings) -> Metric {
             (0..3).for_each(|index| costs[side][index] += cpu[index]);
             counts[side] += count as f64;
         }
-        // The first warms up.
+        // Round 0 is a warm-up.
         if round > 0 {
             pairs.push((rates[0], rates[1]));
         }
@@ -83,16 +84,16 @@ async fn vs_manual(name: &str, size: &Scale, settings: Settings) -> Metric {
     };
     outbox.shutdown().await;
     Metric::from_pairs(name, "tx/s", &pairs)
-        .note(format!("µs of a core for a transaction: {}", cost(0)))
-        .note(format!("by hand: {}", cost(1)))
+        .note(format!("CPU µs per transaction: {}", cost(0)))
+        .note(format!("raw: {}", cost(1)))
 }
 
-/// The outbox of `pots`, with all lanes.
+/// Opens the `pots` outbox with a static slot that covers all lanes.
 pub async fn open(fixture: &Fixture, db: &BenchDb, settings: Settings) -> Outbox {
     open_with(fixture, db, settings, |builder| builder).await
 }
 
-/// The same with more than the broker.
+/// Like [`open`], but `configure` can add sinks to the builder.
 pub async fn open_with(
     fixture: &Fixture,
     db: &BenchDb,
@@ -109,7 +110,7 @@ pub async fn open_with(
     configure(builder).open().await.unwrap()
 }
 
-/// Runs writers for some time; how many transactions that were, and how long it took.
+/// Runs `TASKS` writers for `seconds`, and returns the transaction count and the elapsed time.
 async fn run_writers(
     seconds: u64,
     write: impl AsyncFn() -> mongodb::error::Result<()>,
@@ -137,9 +138,9 @@ pub async fn library_write(outbox: &Outbox) -> mongodb::error::Result<()> {
     future.await.map_err(mongodb::error::Error::custom)
 }
 
-/// The same two inserts.
+/// Performs the same two inserts as [`library_write`] with the bare driver.
 pub async fn manual_write(db: &BenchDb) -> mongodb::error::Result<()> {
-    let name = format!("{}_hand", db.namespace);
+    let name = format!("{}_manual", db.namespace);
     let entities: Collection<Document> = db.database.collection(&name);
     let rows: Collection<Document> = db.database.collection(&format!("{name}_outbox"));
     let mut session = db.database.client().start_session().await?;

@@ -6,11 +6,14 @@ import io.debezium.engine.format.Json;
 import java.nio.charset.StandardCharsets;
 import java.util.Properties;
 
-/** Debezium within a process, with its outbox router, as a relay to RabbitMQ. Prints how much it has published, and when. */
+/**
+ * Relays an outbox to RabbitMQ with embedded Debezium and its outbox event router. Prints the
+ * cumulative number of published messages after each batch.
+ */
 public class Relay {
     static long published = 0;
 
-    /** Connection strings of MongoDB and RabbitMQ, the collection with its database, the exchange, and where offsets are kept. */
+    /** Arguments: MongoDB URI, RabbitMQ URI, {@code database.collection}, exchange, offsets file. */
     public static void main(String[] args) throws Exception {
         Properties settings = new Properties();
         String[][] all = {

@@ -1,4 +1,4 @@
-//! Who may look, and who may act.
+//! Authentication, authorization and CSRF protection.
 
 use serde_json::json;
 
@@ -9,10 +9,11 @@ use crate::{
     support::{Reply, WebhookServer, eventually, state},
 };
 
-/// What the page would send to pause the sink, with the value that its forms carry if it has one.
-const PAUSE_SCRIPT: &str = "fetch('/act', { method: 'POST', body: new URLSearchParams({
-    what: 'pause', sink: 'shop', reason: 'x', form: document.querySelector('[name=form]')?.value ?? '',
-}) }).then((answer) => answer.status)";
+/// Submits the pause form, with the page's CSRF token if it has one.
+const PAUSE_SCRIPT: &str = "fetch('/actions', { method: 'POST', body: new URLSearchParams({
+    action: 'pause', sink: 'shop', reason: 'x',
+    csrf_token: document.querySelector('[name=csrf_token]')?.value ?? '',
+}) }).then((response) => response.status)";
 
 #[tokio::test]
 async fn actions_require_write_token() {
@@ -22,7 +23,7 @@ async fn actions_require_write_token() {
     let anonymous = Browser::start().await;
     anonymous.open(&fixture.page("/sinks")).await;
     anonymous.wait_for("shop").await;
-    anonymous.wait_for("Sign in to act").await;
+    anonymous.wait_for("Sign in").await;
     let viewer = fixture.sign_in(READ_TOKEN).await;
     viewer.click("Sinks").await;
     viewer.wait_for("shop").await;
@@ -37,10 +38,10 @@ async fn actions_require_write_token() {
     );
 }
 
-/// A session ends after twelve hours, whatever page is open.
+/// Sessions expire after twelve hours, even with a page open. Logging out simulates the expiry.
 #[tokio::test]
 async fn expired_session_is_reported() {
-    // Other machines can reach it, so that everybody needs a token.
+    // On a non-loopback address, reading also requires a token.
     let mut fixture = ConsoleFixture::with_settings(&[("LISTEN", "0.0.0.0:0")]).await;
     fixture.url = fixture.url.replace("0.0.0.0", "127.0.0.1");
     fixture.base.write(1).await;
@@ -48,23 +49,24 @@ async fn expired_session_is_reported() {
     let sign_out = "fetch('/logout', { method: 'POST' }).then(() => true)";
     let operator = fixture.sign_in(WRITE_TOKEN).await;
     operator.click("Sinks").await;
-    operator.fill("reason", "the shop moves").await;
+    operator.fill("reason", "planned maintenance").await;
     operator.eval(sign_out).await;
     operator.click("Pause").await;
-    operator.wait_for("Nothing was done").await;
+    operator.wait_for("Nothing was changed").await;
     assert!(
         state::pause_state(&fixture.base.database, "shop")
             .await
             .is_none()
     );
 
-    // A page that is only looked at asks for the token when it is drawn again.
+    // An idle page shows the sign-in form on its next refresh.
     let viewer = fixture.sign_in(READ_TOKEN).await;
     viewer.eval(sign_out).await;
-    viewer.wait_for("Your token").await;
+    viewer.wait_for("Token").await;
 }
 
-/// It is on this machine too, so that the browser sends its cookie along: that alone is not enough.
+/// The attacker's page is on the same host, so the browser sends the session cookie. The cookie
+/// alone must not authorize the action.
 #[tokio::test]
 async fn cross_site_request_is_rejected() {
     let fixture = ConsoleFixture::new().await;
@@ -73,17 +75,15 @@ async fn cross_site_request_is_rejected() {
     let browser = fixture.sign_in(WRITE_TOKEN).await;
     let attacker = WebhookServer::start().await;
     let form = format!(
-        "<!doctype html><form method=post action='{}'><input name=what value=pause><input name=sink value=shop>\
+        "<!doctype html><form method=post action='{}'><input name=action value=pause><input name=sink value=shop>\
          <button>Win a tea pot</button></form>",
-        fixture.page("/act")
+        fixture.page("/actions")
     );
     let html = vec![("content-type", "text/html".to_owned())];
     attacker.respond_with(move |_| Reply::Response(200, html.clone(), form.clone()));
     browser.open(&attacker.url("/")).await;
     browser.click("Win a tea pot").await;
-    browser
-        .wait_for("does not come from a page of this console")
-        .await;
+    browser.wait_for("CSRF check failed").await;
     assert!(
         state::pause_state(&fixture.base.database, "shop")
             .await
@@ -103,13 +103,13 @@ async fn refresh_preserves_keyboard_focus() {
         let script = "document.activeElement.matches('[data-refresh] a')";
         browser.eval(script).await == Some(json!(true))
     };
-    eventually(TIMEOUT, "a link has the focus", async || {
+    eventually(TIMEOUT, "a link is focused", async || {
         browser.press_tab().await;
         link_has_focus().await
     })
     .await;
-    // As the page does by itself every five seconds.
-    browser.eval("redraw().then(() => true)").await;
+    // Trigger the refresh that the page otherwise runs every five seconds.
+    browser.eval("refresh().then(() => true)").await;
     assert!(link_has_focus().await);
 }
 
@@ -125,12 +125,12 @@ async fn payloads_can_be_hidden() {
         browser.wait_for("shop").await;
         assert!(!browser.text().await.contains("glass"), "{path}");
     }
-    let by_value = "/api/rows?state=published&field=state.material&value=nothing";
+    let by_value = "/api/rows?state=delivered&field=state.material&value=nothing";
     browser.open(&fixture.page(by_value)).await;
     browser.wait_for(&id).await;
 
     fixture.publish_named("brewed", "pot-4711").await;
-    browser.open(&fixture.page("/rows?state=published")).await;
+    browser.open(&fixture.page("/rows?state=delivered")).await;
     browser.wait_for("brewed").await;
     assert!(!browser.text().await.contains("4711"));
 }
@@ -140,6 +140,6 @@ async fn row_list_shows_event_name_and_key() {
     let fixture = ConsoleFixture::new().await;
     fixture.publish_named("brewed", "pot-4711").await;
     let browser = Browser::start().await;
-    browser.open(&fixture.page("/rows?state=published")).await;
-    browser.wait_for("brewed of pot-4711").await;
+    browser.open(&fixture.page("/rows?state=delivered")).await;
+    browser.wait_for("brewed, key pot-4711").await;
 }

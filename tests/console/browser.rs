@@ -1,4 +1,4 @@
-//! Chromium without a window, driven through two pipes by its own protocol.
+//! Headless Chromium, driven by the DevTools protocol over a pair of pipes.
 
 use std::{
     process::Stdio,
@@ -18,7 +18,7 @@ use tokio::{
 
 use crate::{process::TIMEOUT, support::eventually};
 
-/// It reads commands from the third descriptor and answers on the fourth.
+/// With `--remote-debugging-pipe`, Chromium reads commands from fd 3 and writes responses to fd 4.
 const LAUNCH_SCRIPT: &str = r#"exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
 
 const CHROMIUM_ARGS: [&str; 10] = [
@@ -34,7 +34,7 @@ const CHROMIUM_ARGS: [&str; 10] = [
     "--window-size=1280,900",
 ];
 
-/// A browser with one page, and nothing remembered.
+/// A browser with one tab and a fresh profile.
 pub struct Browser {
     pipes: Mutex<(ChildStdin, BufReader<ChildStdout>)>,
     session: String,
@@ -72,7 +72,7 @@ impl Browser {
         browser
     }
 
-    /// What the browser answers to a command. What else it tells is of no interest here.
+    /// Sends a DevTools command and returns its result. Events are ignored.
     async fn call(&self, method: &str, params: Value) -> Value {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let mut command = json!({ "id": id, "method": method, "params": params });
@@ -87,7 +87,9 @@ impl Browser {
         loop {
             let mut response = Vec::new();
             reader.read_until(0, &mut response).await.unwrap();
-            let response = response.strip_suffix(&[0]).expect("chromium goes on");
+            let response = response
+                .strip_suffix(&[0])
+                .expect("chromium exited unexpectedly");
             let response: Value = serde_json::from_slice(response).unwrap();
             if response["id"] == json!(id) {
                 return response["result"].clone();
@@ -95,7 +97,8 @@ impl Browser {
         }
     }
 
-    /// The value of a script in the page; none while that changes.
+    /// Evaluates `script` in the page. Returns `None` if there is no value, such as during
+    /// navigation.
     pub async fn eval(&self, script: &str) -> Option<Value> {
         let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
         let response = self.call("Runtime.evaluate", params).await;
@@ -108,14 +111,14 @@ impl Browser {
 
     pub async fn open(&self, url: &str) {
         self.call("Page.navigate", json!({ "url": url })).await;
-        eventually(TIMEOUT, "the page is there", async || {
+        eventually(TIMEOUT, "the page has loaded", async || {
             self.is_true("document.readyState === 'complete' && location.protocol === 'http:'")
                 .await
         })
         .await;
     }
 
-    /// What somebody reads on the page.
+    /// Returns the visible text of the page.
     pub async fn text(&self) -> String {
         let text = self.eval("document.body.innerText").await;
         text.as_ref()
@@ -124,41 +127,45 @@ impl Browser {
             .to_owned()
     }
 
-    /// Waits until a text is on the page, which may draw itself again.
+    /// Waits until the page contains `text`, across refreshes and navigation.
     pub async fn wait_for(&self, text: &str) {
         let is_visible = async || self.text().await.contains(text);
-        self.wait_until(&format!("says {text:?}"), is_visible).await;
+        self.wait_until(&format!("contains {text:?}"), is_visible)
+            .await;
     }
 
-    /// Clicks what is called so, once it is there.
+    /// Waits for a link, button or summary with the text `name`, then clicks it.
     pub async fn click(&self, name: &str) {
         let script = format!(
             "(() => {{
-                const named = [...document.querySelectorAll('a, button, summary')];
-                const found = named.find((one) => one.innerText.trim() === {name});
+                const controls = [...document.querySelectorAll('a, button, summary')];
+                const found = controls.find((control) => control.innerText.trim() === {name});
                 found?.click();
                 return found !== undefined;
             }})()",
             name = json!(name)
         );
         let try_click = async || self.is_true(&script).await;
-        self.wait_until(&format!("has {name:?} to click"), try_click)
+        self.wait_until(&format!("has a clickable {name:?}"), try_click)
             .await;
     }
 
-    /// Waits until something is true of the page, and shows it if that never is.
+    /// Waits until `condition` holds. On timeout, panics with the text of the page.
     async fn wait_until(&self, description: &str, condition: impl AsyncFn() -> bool) {
         let start = Instant::now();
         while !condition().await {
             let page = self.text().await;
-            assert!(start.elapsed() < TIMEOUT, "no page {description}: {page}");
+            assert!(
+                start.elapsed() < TIMEOUT,
+                "timed out waiting until the page {description}: {page}"
+            );
             sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Presses the key by which somebody without a mouse goes on to the next link or field.
+    /// Presses Tab to move the keyboard focus.
     pub async fn press_tab(&self) {
-        // As if its window were in front.
+        // Emulate a focused window, which a headless browser does not have.
         let params = json!({ "enabled": true });
         self.call("Emulation.setFocusEmulationEnabled", params)
             .await;
@@ -169,7 +176,7 @@ impl Browser {
         }
     }
 
-    /// Writes into a field of a form.
+    /// Sets the value of the form field named `field`.
     pub async fn fill(&self, field: &str, text: &str) {
         let script = format!(
             "(() => {{
@@ -179,13 +186,13 @@ impl Browser {
             }})()",
             text = json!(text)
         );
-        eventually(TIMEOUT, &format!("{field} can be filled in"), async || {
+        eventually(TIMEOUT, &format!("field {field} exists"), async || {
             self.is_true(&script).await
         })
         .await;
     }
 
-    /// A picture of the page, as wide as asked for.
+    /// Captures the page as a PNG at the given viewport size.
     pub async fn screenshot(&self, width: u32, height: u32, is_dark: bool) -> Vec<u8> {
         let viewport = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
         self.call("Emulation.setDeviceMetricsOverride", viewport)

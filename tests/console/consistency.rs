@@ -1,4 +1,4 @@
-//! Every number on a page is the one that the command says, and the one that the database holds.
+//! The console's counts and searches agree with the CLI and the database.
 
 use std::process::Stdio;
 
@@ -17,7 +17,7 @@ use crate::{
     support::{Reply, eventually, state},
 };
 
-/// What a command says, one document a line.
+/// Runs a CLI command with `--json` and parses one document per line.
 async fn cli_json(fixture: &ConsoleFixture, args: &[&str]) -> Vec<Value> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
     command.args(args).arg("--json");
@@ -50,7 +50,7 @@ async fn console_cli_and_database_agree() {
     rows.insert_many(clay).await.unwrap();
     eventually(
         TIMEOUT,
-        "four are dead, and seven are tried again",
+        "4 deliveries are dead and 7 are retrying",
         async || {
             let failed = state::failed(&rows).await;
             let dead = failed.iter().filter(|delivery| delivery.is_dead).count();
@@ -58,10 +58,10 @@ async fn console_cli_and_database_agree() {
         },
     )
     .await;
-    let waiting = rows.count_documents(doc! { "published": false });
-    assert_eq!(waiting.await.unwrap(), 7);
+    let outstanding = rows.count_documents(doc! { "published": false });
+    assert_eq!(outstanding.await.unwrap(), 7);
 
-    // The console caches the status and the failures at startup, each for its own time.
+    // The console caches the status and the failures at startup, and they expire independently.
     let status = eventually(TIMEOUT, "the status is up to date", async || {
         let status = get_json(&browser, &fixture, "/api/status").await;
         let is_current = status["sinks"][0]["dead"] == 4;
@@ -100,17 +100,17 @@ async fn console_cli_and_database_agree() {
     let counts: Vec<&Value> = failures.iter().map(|(count, ..)| count).collect();
     assert_eq!(counts, [7, 4], "{failures:?}");
     for (state, count) in [
-        ("waiting", 7),
-        ("failing", 7),
+        ("outstanding", 7),
+        ("retrying", 7),
         ("dead", 4),
-        ("published", 0),
+        ("delivered", 0),
     ] {
         let page = get_json(&browser, &fixture, &format!("/api/rows?state={state}")).await;
         assert_eq!(page["rows"].as_array().unwrap().len(), count, "{state}");
     }
 }
 
-/// Ten thousand are counted of a kind.
+/// Each count is capped at 10,000.
 #[tokio::test]
 async fn capped_counts_are_marked() {
     let fixture = ConsoleFixture::new().await;
@@ -126,15 +126,17 @@ async fn capped_counts_are_marked() {
     state::insert_dead(&rows, others, "shop/created").await;
     let browser = Browser::start().await;
     browser.open(&fixture.page("/")).await;
-    browser.wait_for("10000 or more deliveries are dead").await;
+    browser
+        .wait_for("10000 or more deliveries are dead-lettered")
+        .await;
     browser.wait_for("10\u{202f}000+").await;
-    // By two reasons.
+    // The failures page splits the capped count between the two errors.
     browser.open(&fixture.page("/failures")).await;
     browser.wait_for("5\u{202f}001+").await;
     browser.wait_for("4\u{202f}999+").await;
 }
 
-/// A script asks for the next page for as long as there are more rows.
+/// An API client requests pages until `hasMore` is false, so repeating a page would loop forever.
 #[tokio::test]
 async fn pagination_never_repeats_a_page() {
     let fixture = ConsoleFixture::new().await;
@@ -153,31 +155,33 @@ async fn pagination_never_repeats_a_page() {
     let browser = Browser::start().await;
     let page = get_json(&browser, &fixture, "/api/rows?state=dead&page=2").await;
     assert_eq!(page["rows"].as_array().unwrap().len(), 50);
-    assert_eq!(page["more"], false);
+    assert_eq!(page["hasMore"], false);
 
-    let last_page = "/rows?state=published&page=100";
+    let last_page = "/rows?state=delivered&page=100";
     let page = get_json(&browser, &fixture, &format!("/api{last_page}")).await;
-    assert_eq!(page["more"], true);
-    let past_end = get_json(&browser, &fixture, "/api/rows?state=published&page=101").await;
-    let problem = past_end["problem"].as_str().expect("no rows");
-    assert!(problem.contains("toa-outbox list"), "{problem}");
+    assert_eq!(page["hasMore"], true);
+    let past_end = get_json(&browser, &fixture, "/api/rows?state=delivered&page=101").await;
+    let error = past_end["error"].as_str().expect("an error message");
+    assert!(error.contains("toa-outbox list"), "{error}");
     browser.open(&fixture.page(last_page)).await;
     browser.wait_for("Narrow the search").await;
 }
 
-/// They owe nothing, and do not say any more to whom they were owed.
+/// A delivered row no longer records which sinks received it.
 #[tokio::test]
 async fn published_search_ignores_sink_filter() {
     let fixture = ConsoleFixture::new().await;
     let id = fixture.publish_row().await;
     let browser = Browser::start().await;
-    let search = "/rows?state=published&sink=shop&label=created";
+    let search = "/rows?state=delivered&sink=shop&label=created";
     browser.open(&fixture.page(search)).await;
-    browser.wait_for("not searched by sink").await;
+    browser
+        .wait_for("filters are ignored for delivered rows")
+        .await;
     browser.wait_for(&id).await;
 }
 
-/// Somebody who searches once more, and then discards all that fit, must not discard those of other sinks.
+/// If resubmitting the search dropped the filter, "Discard all matching" would include other sinks.
 #[tokio::test]
 async fn search_keeps_filter_for_removed_sink() {
     let fixture = ConsoleFixture::new().await;
@@ -198,20 +202,20 @@ async fn retry_count_links_to_rows_of_sink() {
     fixture.publish_row().await;
     let browser = Browser::start().await;
     browser.open(&fixture.page("/sinks")).await;
-    browser.wait_for("Tried again").await;
-    let script = "document.querySelector('td[data-label=\"Tried again\"] a').click()";
+    browser.wait_for("Retrying").await;
+    let script = "document.querySelector('td[data-label=\"Retrying\"] a').click()";
     browser.eval(script).await;
-    browser.wait_for("They are looked for among").await;
+    browser.wait_for("This search scans at most").await;
     assert_eq!(selected_sink(&browser).await, Some(json!("shop")));
 }
 
-/// The sink that the search is for, as its form says.
+/// Returns the sink selected in the search form.
 async fn selected_sink(browser: &Browser) -> Option<Value> {
     let script = "document.querySelector('main [name=sink]').value";
     browser.eval(script).await
 }
 
-/// For a service with the library, which has no sidecar.
+/// `toa-outbox console` serves deployments that embed the library and have no sidecar.
 #[tokio::test]
 async fn standalone_console_shows_status() {
     let fixture = ConsoleFixture::new().await;
@@ -224,9 +228,9 @@ async fn standalone_console_shows_status() {
     let mut console = command.spawn().unwrap();
     let mut lines = BufReader::new(console.stderr.take().unwrap()).lines();
     let line = lines.next_line().await.unwrap().unwrap();
-    let (_, address) = line.split_once("the console is at ").expect(&line);
+    let (_, address) = line.split_once("console listening on ").expect(&line);
     let browser = Browser::start().await;
     browser.open(address).await;
-    browser.wait_for("All is well.").await;
-    browser.wait_for("works").await;
+    browser.wait_for("No issues found.").await;
+    browser.wait_for("healthy").await;
 }

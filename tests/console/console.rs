@@ -1,4 +1,4 @@
-//! A database with a sidecar that has one webhook, and the console of that sidecar.
+//! Test fixture: a database, and a sidecar with one webhook sink and the console enabled.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -12,7 +12,6 @@ use crate::{
     support::{WebhookServer, eventually, servers},
 };
 
-/// Whoever may act, and whoever may only look.
 pub const WRITE_TOKEN: &str = "anna-0123456789abcdefghij";
 pub const READ_TOKEN: &str = "screen-0123456789abcdefghij";
 
@@ -20,7 +19,7 @@ pub struct ConsoleFixture {
     pub base: Fixture,
     pub hook: WebhookServer,
     sidecar: Sidecar,
-    /// Where the console is.
+    /// Base URL of the console.
     pub url: String,
     _dir: TempDir,
 }
@@ -30,12 +29,12 @@ impl ConsoleFixture {
         Self::with_settings(&[]).await
     }
 
-    /// With more settings of the sidecar.
+    /// Starts the sidecar with `extra` settings.
     pub async fn with_settings(extra: &[(&'static str, &str)]) -> Self {
         let servers = servers().await;
         let base = Fixture {
             interval: Duration::from_millis(200),
-            // A busy machine keeps these.
+            // Long enough to keep the lease on a loaded machine.
             heartbeat: Duration::from_secs(2),
             ..Fixture::with_servers(servers.mongo, "").await
         };
@@ -67,7 +66,7 @@ impl ConsoleFixture {
                 .map(|(name, value)| (*name, (*value).to_owned())),
         );
         let sidecar = Sidecar::start(&settings);
-        let line = sidecar.wait_for_log("shows /livez").await;
+        let line = sidecar.wait_for_log("serving /livez").await;
         let (_, address) = line.split_once("address=").unwrap();
         Self {
             url: format!("http://{}", address.trim()),
@@ -82,7 +81,7 @@ impl ConsoleFixture {
         format!("{}{path}", self.url)
     }
 
-    /// A browser of somebody with this token.
+    /// Starts a browser and signs in with `token`.
     pub async fn sign_in(&self, token: &str) -> Browser {
         let browser = Browser::start().await;
         browser.open(&self.page("/login")).await;
@@ -103,13 +102,13 @@ impl ConsoleFixture {
     async fn wait_until_listed(&self, id: &str) {
         self.base.wait_published().await;
         eventually(TIMEOUT, "the console lists the row", async || {
-            let (_, rows) = self.sidecar.get("/api/rows?state=published").await;
+            let (_, rows) = self.sidecar.get("/api/rows?state=delivered").await;
             rows.contains(id)
         })
         .await;
     }
 
-    /// A message by name, written as any language does, and waits until it has left.
+    /// Inserts a named event directly into the outbox and waits until the console lists it.
     pub async fn publish_named(&self, name: &str, key: &str) {
         let (id, mut row) = row(doc! {});
         row.insert("event", doc! { "name": name, "payload": {}, "key": key });

@@ -1,4 +1,4 @@
-//! Something is stuck at night, and somebody opens a page.
+//! Inspecting, replaying and discarding dead letters in the console.
 
 use bson::{Document, doc};
 
@@ -17,31 +17,31 @@ async fn dead_letter_is_inspected_and_replayed() {
     let ids = fixture.base.write(3).await;
     let browser = fixture.sign_in(WRITE_TOKEN).await;
 
-    // Why, and whose fault it is.
-    browser.wait_for("3 deliveries are dead").await;
+    // Navigate from the overview to the error and then to the row.
+    browser.wait_for("3 deliveries are dead-lettered").await;
     browser.click("Failures").await;
     browser.wait_for("400").await;
     browser.click("3").await;
     browser.click(&ids[0]).await;
-    browser.wait_for("What changed").await;
+    browser.wait_for("Changes").await;
     browser.wait_for("\"glass\"").await;
 
     fixture.hook.respond_with(|_| Reply::status(204));
-    browser.click("Send again").await;
-    browser.wait_for("1 arrived").await;
+    browser.click("Replay").await;
+    browser.wait_for("1 delivered").await;
     browser
         .open(&fixture.page(&format!("/row?id={}", ids[0])))
         .await;
-    browser.wait_for("done").await;
+    browser.wait_for("delivered").await;
 
-    // And the others, after another look.
+    // Replay the other two through the confirmation page.
     browser.open(&fixture.page("/rows?state=dead")).await;
-    browser.click("Send all that fit again …").await;
-    browser.wait_for("2 dead letters are sent").await;
-    browser.click("Send 2 again").await;
-    browser.wait_for("2 arrived").await;
+    browser.click("Replay all matching …").await;
+    browser.wait_for("2 dead letters will be replayed").await;
+    browser.click("Replay 2").await;
+    browser.wait_for("2 delivered").await;
     browser.click("Overview").await;
-    browser.wait_for("All is well.").await;
+    browser.wait_for("No issues found.").await;
     fixture.base.wait_published().await;
     let requests = fixture.hook.requests_with_status(204);
     let bodies: String = requests
@@ -54,7 +54,7 @@ async fn dead_letter_is_inspected_and_replayed() {
     );
 }
 
-/// RabbitMQ drops the messages of that exchange, and takes all others.
+/// RabbitMQ drops messages for an exchange without a bound queue. Other exchanges are unaffected.
 #[tokio::test]
 async fn unbound_exchange_marks_sink_degraded() {
     let amqp = servers().await.rabbit.uri();
@@ -63,31 +63,34 @@ async fn unbound_exchange_marks_sink_degraded() {
     let browser = fixture.sign_in(WRITE_TOKEN).await;
     browser.open(&fixture.page("/sinks")).await;
     browser.wait_for("it has no queue").await;
-    browser.wait_for("works in part").await;
+    browser.wait_for("degraded").await;
     browser.open(&fixture.page("/failures")).await;
-    browser.wait_for("Nothing has failed").await;
+    browser.wait_for("No failed deliveries").await;
 }
 
-/// The messages of another collection arrive, so the state is that of each collection.
+/// The state is per collection: the same sink is healthy on a second collection.
 #[tokio::test]
 async fn sink_with_dead_letters_is_not_healthy() {
     let fixture = ConsoleFixture::new().await;
     fixture.hook.respond_with(|_| Reply::status(400));
     fixture.base.write(1).await;
     let rows = fixture.base.rows();
-    eventually(TIMEOUT, "it is dead", async || state::has_dead(&rows).await).await;
+    eventually(TIMEOUT, "the row is dead-lettered", async || {
+        state::has_dead(&rows).await
+    })
+    .await;
     let browser = Browser::start().await;
     for path in ["/", "/sinks"] {
         browser.open(&fixture.page(path)).await;
         browser.wait_for("has dead letters").await;
         let text = browser.text().await;
-        assert!(!text.contains("works"), "{text}");
+        assert!(!text.contains("healthy"), "{text}");
     }
     fixture.hook.respond_with(|_| Reply::status(204));
     let other = fixture.base.sibling();
     other.write(1).await;
     other.wait_published().await;
-    browser.wait_for("works").await;
+    browser.wait_for("healthy").await;
     browser.wait_for("has dead letters").await;
 }
 
@@ -97,15 +100,15 @@ async fn discard_requires_confirmation_and_is_audited() {
     fixture.hook.respond_with(|_| Reply::status(400));
     fixture.base.write(2).await;
     let browser = fixture.sign_in(WRITE_TOKEN).await;
-    browser.wait_for("2 deliveries are dead").await;
+    browser.wait_for("2 deliveries are dead-lettered").await;
     browser
         .open(&fixture.page("/rows?state=dead&sink=shop"))
         .await;
-    browser.click("Discard all that fit …").await;
-    browser.wait_for("nobody can send them any more").await;
+    browser.click("Discard all matching …").await;
+    browser.wait_for("will be permanently discarded").await;
     assert_eq!(state::dead(&fixture.base.rows()).await.len(), 2);
-    browser.click("Discard 2 for good").await;
-    browser.wait_for("2 were discarded").await;
+    browser.click("Discard 2 permanently").await;
+    browser.wait_for("2 discarded").await;
     browser.wait_for("anna").await;
     assert!(state::dead(&fixture.base.rows()).await.is_empty());
 }
@@ -119,14 +122,14 @@ async fn cancelling_review_returns_to_previous_page() {
     let browser = fixture.sign_in(WRITE_TOKEN).await;
     let search = "/rows?state=dead&sink=shop";
     browser.open(&fixture.page(search)).await;
-    browser.click("Discard all that fit …").await;
-    browser.click("Leave it").await;
-    browser.wait_for("Discard all that fit …").await;
+    browser.click("Discard all matching …").await;
+    browser.click("Cancel").await;
+    browser.wait_for("Discard all matching …").await;
     let url = browser.eval("location.href").await;
     assert_eq!(url, Some(fixture.page(search).into()));
 }
 
-/// Its row is dead by another route as well.
+/// The row has a second dead letter, on another route, which must remain.
 #[tokio::test]
 async fn discard_affects_only_selected_deliveries() {
     let fixture = ConsoleFixture::new().await;
@@ -136,21 +139,21 @@ async fn discard_affects_only_selected_deliveries() {
     dead_row.extend(state::dead_fields(["shop/created", "shop/deleted"]));
     rows.insert_one(dead_row).await.unwrap();
     let browser = fixture.sign_in(WRITE_TOKEN).await;
-    browser.wait_for("deliveries are dead").await;
+    browser.wait_for("deliveries are dead-lettered").await;
     browser.open(&fixture.page("/rows?state=dead")).await;
     let script = "[...document.querySelectorAll('tr')]
-        .find((line) => line.innerText.includes('shop/created')).querySelector('input').click()";
+        .find((row) => row.innerText.includes('shop/created')).querySelector('input').click()";
     browser.eval(script).await;
     browser.click("Discard selected …").await;
     browser.wait_for("to shop/created").await;
-    browser.click("Discard 1 for good").await;
-    browser.wait_for("1 were discarded").await;
+    browser.click("Discard 1 permanently").await;
+    browser.wait_for("1 discarded").await;
     let dead = state::dead(&rows).await;
     let routes: Vec<&str> = dead.iter().map(|letter| letter.route.as_str()).collect();
     assert_eq!(routes, ["shop/deleted"]);
 }
 
-/// A proxy such as nginx refuses an address of 8 KB.
+/// Proxies such as nginx reject URLs longer than 8 KB.
 #[tokio::test]
 async fn selecting_full_page_keeps_url_short() {
     let fixture = ConsoleFixture::new().await;
@@ -163,12 +166,14 @@ async fn selecting_full_page_keeps_url_short() {
     let script = "document.querySelectorAll('td input').forEach((box) => box.click())";
     browser.eval(script).await;
     browser.click("Discard selected …").await;
-    browser.wait_for("100 dead letters are deleted").await;
+    browser
+        .wait_for("100 dead letters will be permanently discarded")
+        .await;
     let length = browser.eval("location.href.length").await;
     let length = length.and_then(|length| length.as_u64()).unwrap();
     assert!(length < 1000, "{length}");
-    browser.click("Discard 100 for good").await;
-    browser.wait_for("100 were discarded").await;
+    browser.click("Discard 100 permanently").await;
+    browser.wait_for("100 discarded").await;
     assert!(!state::has_dead(&rows).await);
 }
 
@@ -178,18 +183,18 @@ async fn discard_skips_dead_letters_created_after_review() {
     fixture.hook.respond_with(|_| Reply::status(400));
     fixture.base.write(2).await;
     let browser = fixture.sign_in(WRITE_TOKEN).await;
-    browser.wait_for("2 deliveries are dead").await;
-    let review = "/review?what=discard&sink=shop";
+    browser.wait_for("2 deliveries are dead-lettered").await;
+    let review = "/review?action=discard&sink=shop";
     browser.open(&fixture.page(review)).await;
-    browser.wait_for("nobody can send them any more").await;
+    browser.wait_for("will be permanently discarded").await;
     fixture.base.write(1).await;
     let rows = fixture.base.rows();
-    eventually(TIMEOUT, "a third is dead", async || {
+    eventually(TIMEOUT, "a third row is dead-lettered", async || {
         state::dead(&rows).await.len() == 3
     })
     .await;
-    browser.click("Discard 2 for good").await;
-    browser.wait_for("2 were discarded").await;
+    browser.click("Discard 2 permanently").await;
+    browser.wait_for("2 discarded").await;
     assert_eq!(state::dead(&rows).await.len(), 1);
 }
 
@@ -201,9 +206,9 @@ async fn failed_replay_shows_reason() {
     state::insert_dead(&fixture.base.rows(), dead, "shop/steeped").await;
     let browser = fixture.sign_in(WRITE_TOKEN).await;
     browser
-        .open(&fixture.page("/review?what=replay&sink=shop"))
+        .open(&fixture.page("/review?action=replay&sink=shop"))
         .await;
-    browser.click("Send 1 again").await;
+    browser.click("Replay 1").await;
     browser.wait_for("the sink no longer has this label").await;
 }
 
@@ -215,15 +220,15 @@ async fn bulk_action_size_is_capped() {
     state::insert_dead(&fixture.base.rows(), letters, "shop/created").await;
     let browser = fixture.sign_in(WRITE_TOKEN).await;
     browser
-        .open(&fixture.page("/review?what=replay&sink=shop"))
+        .open(&fixture.page("/review?action=replay&sink=shop"))
         .await;
-    browser.fill("most", "1").await;
+    browser.fill("max_rows", "1").await;
     browser.fill("approval", "OPS-17").await;
-    browser.click("Send 10\u{202f}000+ again").await;
+    browser.click("Replay 10\u{202f}000+").await;
+    browser.wait_for("19\u{202f}999 unchanged").await;
     browser
-        .wait_for("19\u{202f}999 were left as they were")
+        .wait_for("repeat the action or narrow the filter")
         .await;
-    browser.wait_for("for the others, do it again").await;
 }
 
 #[tokio::test]
@@ -234,13 +239,14 @@ async fn bulk_replay_runs_in_background_and_can_stop() {
     let letters: Vec<Document> = (0..9000).map(|_| row(Document::new()).1).collect();
     state::insert_dead(&rows, letters, "shop/created").await;
     let browser = fixture.sign_in(WRITE_TOKEN).await;
-    let review = "/review?what=replay&sink=shop&reason=it+was+made+so";
-    browser.open(&fixture.page(review)).await;
+    let reason = state::dead(&rows).await[0].error.replace(' ', "+");
+    let review = format!("/review?action=replay&sink=shop&reason={reason}");
+    browser.open(&fixture.page(&review)).await;
     browser
-        .wait_for("More than 100 rows take an approval")
+        .wait_for("Approval is required for more than 100 rows")
         .await;
     browser.fill("approval", "OPS-17").await;
-    browser.click("Send 9\u{202f}000 again").await;
+    browser.click("Replay 9\u{202f}000").await;
     browser.wait_for("of 9\u{202f}000").await;
     browser.open(&fixture.page("/sinks")).await;
     eventually(TIMEOUT, "the first batch is replayed", async || {
@@ -250,7 +256,7 @@ async fn bulk_replay_runs_in_background_and_can_stop() {
     .await;
     browser.open(&fixture.page("/actions")).await;
     browser.click("Stop").await;
-    browser.wait_for("were left as they were").await;
+    browser.wait_for("unchanged").await;
     let dead = state::dead(&rows).await.len();
     assert!((1..9000).contains(&dead), "{dead}");
     assert!(state::is_approved(&fixture.base.database, "shop", "OPS-17").await);

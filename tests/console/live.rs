@@ -1,4 +1,4 @@
-//! Rows appear on a page while services write them.
+//! The live page, which shows rows as they are committed.
 
 use crate::{browser::Browser, console::ConsoleFixture, process::TIMEOUT, support::eventually};
 

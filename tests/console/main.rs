@@ -1,9 +1,9 @@
-//! The console as an operator uses it: a browser, a sidecar, and the servers that they need.
+//! End-to-end tests of the console, using a real browser, sidecar and servers.
 
 #[path = "../support/mod.rs"]
 mod support;
 
-// The sidecar's tests use more of these.
+// Shared with the sidecar tests, which use the remaining items.
 #[allow(dead_code)]
 #[path = "../sidecar/fixture.rs"]
 mod fixture;

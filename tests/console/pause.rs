@@ -1,4 +1,4 @@
-//! A sink is paused and resumed.
+//! Pausing and resuming a sink in the console.
 
 use crate::{
     console::{ConsoleFixture, WRITE_TOKEN},
@@ -12,33 +12,35 @@ async fn sink_can_be_paused_and_resumed() {
     fixture.publish_row().await;
     let browser = fixture.sign_in(WRITE_TOKEN).await;
     browser.click("Sinks").await;
-    browser.wait_for("works").await;
-    browser.fill("reason", "the shop moves").await;
+    browser.wait_for("healthy").await;
+    browser.fill("reason", "planned maintenance").await;
     browser.click("Pause").await;
-    browser.wait_for("it is paused").await;
+    browser.wait_for("sink paused; instances stop").await;
     let database = &fixture.base.database;
     let pause = state::pause_state(database, "shop").await.expect("a pause");
-    assert_eq!(pause.reason, "the shop moves");
+    assert_eq!(pause.reason, "planned maintenance");
 
-    // Replicas look now and then, so some may still leave.
-    eventually(TIMEOUT, "rows stay", async || {
+    // Instances poll for the pause, so the first few rows may still be delivered.
+    eventually(TIMEOUT, "new rows stay outstanding", async || {
         fixture.base.write(1).await;
         tokio::time::sleep(fixture.base.interval * 2).await;
         fixture.base.unpublished().await > 0
     })
     .await;
     browser.click("Failures").await;
-    browser.wait_for("it is paused: the shop moves").await;
+    browser
+        .wait_for("sink is paused: planned maintenance")
+        .await;
     browser.click("Sinks").await;
     browser.click("Resume …").await;
-    browser.wait_for("wait for it").await;
+    browser.wait_for("outstanding rows will resume").await;
     browser.click("Resume").await;
-    browser.wait_for("it is resumed").await;
+    browser.wait_for("sink resumed").await;
     fixture.base.wait_published().await;
     assert!(state::pause_state(database, "shop").await.is_none());
 }
 
-/// Otherwise the resumption would wait for the message for a minute.
+/// Without Stop, the resume action would wait a minute for the canary.
 #[tokio::test]
 async fn stopping_canary_pauses_sink_again() {
     let fixture = ConsoleFixture::new().await;
@@ -46,13 +48,16 @@ async fn stopping_canary_pauses_sink_again() {
     fixture.hook.respond_with(|_| Reply::status(500));
     let database = &fixture.base.database;
     state::pause(database, "shop").await;
+    let circuit = state::pause_state(database, "shop").await.unwrap().circuit;
     fixture.base.write(1).await;
     let browser = fixture.sign_in(WRITE_TOKEN).await;
-    let review = "/review?what=resume&sink=shop&circuit=count&canary=1";
-    browser.open(&fixture.page(review)).await;
+    let review = format!("/review?action=resume&sink=shop&circuit={circuit}&canary=1");
+    browser.open(&fixture.page(&review)).await;
     browser.click("Resume").await;
     browser.click("Stop").await;
-    browser.wait_for("this was stopped").await;
+    browser
+        .wait_for("cancelled, so the sink was paused again")
+        .await;
     let pause = state::pause_state(database, "shop").await.expect("a pause");
-    assert_eq!(pause.circuit, "count");
+    assert_eq!(pause.circuit, circuit);
 }

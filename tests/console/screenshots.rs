@@ -1,4 +1,6 @@
-//! Pictures of the pages, for docs/ and for whoever changes them: PICTURES=target/pictures cargo test --test console pictures
+//! Captures screenshots of the console for the docs and for reviewing UI changes.
+//!
+//! Run with `PICTURES=target/pictures cargo test --test console screenshots`.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -12,7 +14,7 @@ use crate::{
     support::{Reply, eventually, state},
 };
 
-/// A shop that will never take three of the orders, and has gone away since.
+/// Seeds a webhook that has rejected three orders and is now unavailable.
 async fn seed_outage() -> ConsoleFixture {
     let mut fixture = ConsoleFixture::new().await;
     fixture.base.collection = "tea_pots".into();
@@ -29,7 +31,7 @@ async fn seed_outage() -> ConsoleFixture {
         row.insert("headers", doc! { "traceparent": trace });
         row
     };
-    // What was done in the last hour, more at some times than at others.
+    // An hour of delivered rows at a varying rate, for the charts.
     let published = (0..59).flat_map(|minute: i64| {
         let number = 20 + (minute * 37 % 23) + if minute > 40 { 25 } else { 0 };
         (0..number).map(move |second| {
@@ -60,7 +62,7 @@ async fn seed_outage() -> ConsoleFixture {
         _ => pot(number, "clay"),
     });
     rows.insert_many(orders.collect::<Vec<_>>()).await.unwrap();
-    eventually(TIMEOUT, "three are dead", async || {
+    eventually(TIMEOUT, "three rows are dead-lettered", async || {
         state::dead(&rows).await.len() == 3
     })
     .await;
@@ -95,7 +97,7 @@ async fn capture_screenshots() {
         ("dead", "/rows?state=dead".to_owned()),
         ("row", format!("/row?id={id}")),
         ("sinks", "/sinks".to_owned()),
-        ("review", "/review?what=replay&sink=shop".to_owned()),
+        ("review", "/review?action=replay&sink=shop".to_owned()),
         ("actions", "/actions".to_owned()),
         ("login", "/login".to_owned()),
     ];
@@ -106,7 +108,7 @@ async fn capture_screenshots() {
     browser.open(&fixture.page("/live")).await;
     eventually(TIMEOUT, "rows are shown", async || {
         fixture.base.write(2).await;
-        // As a service would write them, one after the other.
+        // Space out the writes so that the timestamps differ.
         tokio::time::sleep(Duration::from_millis(300)).await;
         browser.text().await.matches(":").count() > 12
     })

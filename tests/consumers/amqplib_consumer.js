@@ -1,10 +1,10 @@
 #!/usr/bin/env node
-// The usual Node client: amqplib_consumer.js URI EXCHANGE QUEUE COUNT [SECONDS]
+// Test consumer using amqplib. Usage: amqplib_consumer.js URI EXCHANGE QUEUE COUNT [SECONDS]
 //
-// Says `ready` once messages cannot be missed, then {id, type, body} a line.
+// Prints `ready` once the queue is bound, then one {id, type, body} line per message.
 
 const { connect } = require('amqplib')
-const { uri, exchange, group: queue, tell, done } = require('./tally')
+const { uri, exchange, group: queue, report, done } = require('./common')
 
 async function main() {
   const connection = await connect(uri)
@@ -13,12 +13,12 @@ async function main() {
   await channel.assertQueue(queue, { durable: true })
   await channel.bindQueue(queue, exchange, '')
   await channel.consume(queue, (message) => {
-    tell(message.properties, JSON.parse(message.content))
+    report(message.properties, JSON.parse(message.content))
     channel.ack(message)
   })
   console.log('ready')
   await done
-  await channel.close() // the last acknowledgements go out with it
+  await channel.close() // flushes pending acks
   await connection.close()
   process.exit()
 }

@@ -1,17 +1,19 @@
 #!/usr/bin/env node
-// Toa's own client: comq_consumer.js URI EXCHANGE GROUP COUNT [SECONDS]
+// Test consumer using comq, Toa's client.
+// Usage: comq_consumer.js URI EXCHANGE GROUP COUNT [SECONDS]
 //
-// Says `ready` once messages cannot be missed, then {id, type, body} a line, the body as the client decoded it.
+// Prints `ready` once the queue is bound, then one {id, type, body} line per message, with the body
+// as decoded by comq.
 
 const { connect } = require('comq')
-const { uri, exchange, group, tell, done } = require('./tally')
+const { uri, exchange, group, report, done } = require('./common')
 
 async function main() {
   const io = await connect(uri)
-  await io.consume(exchange, group, (body, properties) => tell(properties, body))
+  await io.consume(exchange, group, (body, properties) => report(properties, body))
   console.log('ready')
   await done
-  await io.close() // not before what it was given last is acknowledged
+  await io.close() // waits for pending acks
   process.exit()
 }
 

@@ -1,4 +1,4 @@
-//! The ceiling of the backlog: what is over it is refused, and what is there stays.
+//! The backlog limit refuses new writes and never evicts existing rows.
 
 use std::{
     sync::Arc,
@@ -15,7 +15,7 @@ use crate::{
     support::{Mongo, eventually, servers, state},
 };
 
-/// A component whose rows nobody publishes.
+/// Returns a fixture whose broker is unreachable, so every row stays in the backlog.
 async fn stalled_fixture(limit: BacklogLimit) -> Fixture {
     let mut fixture = Fixture::shared().await;
     stall(&mut fixture, limit);
@@ -24,7 +24,7 @@ async fn stalled_fixture(limit: BacklogLimit) -> Fixture {
 
 fn stall(fixture: &mut Fixture, limit: BacklogLimit) {
     fixture.settings = Settings {
-        // Nobody listens there.
+        // A closed port.
         amqp: vec!["amqp://127.0.0.1:1".into()],
         backlog_limit: Some(limit),
         ..fixture.settings.clone()
@@ -36,14 +36,14 @@ async fn create(outbox: &Outbox, size: usize) -> toa_outbox::Result<Document> {
     outbox.create(entity, 1).await
 }
 
-/// Writes until it is refused.
+/// Writes until the backlog limit refuses a write.
 async fn fill(outbox: &Outbox, size: usize) {
     for _ in 0..5000 {
         if !is_accepted(create(outbox, size).await) {
             return;
         }
     }
-    panic!("it is never refused");
+    panic!("the backlog limit was never reached");
 }
 
 fn is_accepted(result: toa_outbox::Result<Document>) -> bool {
@@ -66,7 +66,7 @@ async fn concurrent_writers_overshoot_within_bound() {
         .iter()
         .flat_map(|outbox| vec![outbox; TASKS as usize]);
     join_all(writers.map(|outbox| fill(outbox, 1))).await;
-    eventually(TIMEOUT, "nobody has room", async || {
+    eventually(TIMEOUT, "every instance refuses writes", async || {
         for outbox in &instances {
             if is_accepted(create(outbox, 1).await) {
                 return false;
@@ -93,7 +93,7 @@ async fn writes_resume_when_backlog_shrinks() {
     let update = doc! { "$set": state::published_fields(bson::DateTime::now()) };
     fixture.rows().update_one(doc! {}, update).await.unwrap();
     let started = Instant::now();
-    eventually(TIMEOUT, "there is room again", async || {
+    eventually(TIMEOUT, "a write is accepted again", async || {
         is_accepted(create(&outbox, 1).await)
     })
     .await;
@@ -101,7 +101,7 @@ async fn writes_resume_when_backlog_shrinks() {
     assert!(!is_accepted(create(&outbox, 1).await));
     assert!(
         fixture.ids(doc! {}).await.is_superset(&ids),
-        "nothing is touched"
+        "existing rows must not be evicted"
     );
 }
 
@@ -110,7 +110,7 @@ async fn dead_letters_count_toward_limit() {
     let fixture = stalled_fixture(BacklogLimit::Rows(4)).await;
     let rows = fixture.rows();
     state::insert_dead(&rows, build_rows(2, |_, _| {}), "till/created").await;
-    // It counts once, as any other that is owed.
+    // A retrying row counts once, like any other outstanding row.
     let tomorrow = bson::DateTime::now().timestamp_millis() + 86_400_000;
     let tomorrow = bson::DateTime::from_millis(tomorrow);
     state::insert_retrying(&rows, build_rows(1, |_, _| {}), "till/created", tomorrow).await;
@@ -118,7 +118,7 @@ async fn dead_letters_count_toward_limit() {
     assert!(is_accepted(create(&outbox, 1).await));
     assert!(!is_accepted(create(&outbox, 1).await));
     state::discard(&rows, &state::dead(&rows).await[0]).await;
-    eventually(TIMEOUT, "there is room again", async || {
+    eventually(TIMEOUT, "a write is accepted again", async || {
         is_accepted(create(&outbox, 1).await)
     })
     .await;
@@ -141,7 +141,8 @@ async fn byte_limit_uses_average_row_size() {
     assert!(sums.advance().await.unwrap());
     let bytes = sums.deserialize_current().unwrap();
     let bytes = u64::try_from(bytes.get_i32("bytes").unwrap()).unwrap();
-    // By s / 16 a row: s is 1273, of 2600 rows.
+    // The average is sampled. Allow 1/16 of the standard deviation of the row size (1273 bytes) for
+    // each of about 2600 rows.
     assert!(bytes.abs_diff(LIMIT) < 2600 * 1273 / 16, "{bytes}");
 }
 
@@ -155,14 +156,14 @@ async fn full_outbox_accepts_only_duplicate_appends() {
         session.start_transaction().await.unwrap();
         let event = Event::created(doc! { "_id": "secret" }).id(id.clone());
         let result = outbox.append(&mut session, event).await;
-        // The transaction goes on all the same.
+        // A refused append does not abort the transaction.
         session.commit_transaction().await.unwrap();
         result
     };
     append(&id).await.unwrap();
     assert!(append(&id).await.unwrap().is_some());
     let Err(error) = append(&RowId::new()).await else {
-        panic!("it was written");
+        panic!("the append should have been refused");
     };
     assert!(matches!(
         &error, Error::BacklogFull { limit } if limit == "1 rows"
@@ -190,7 +191,7 @@ async fn limit_fails_open_on_count_error() {
     }
     set.clear_fail_point().await;
     assert!(results.into_iter().all(is_accepted));
-    eventually(TIMEOUT, "it holds again", async || {
+    eventually(TIMEOUT, "the limit is enforced again", async || {
         !is_accepted(create(&outbox, 1).await)
     })
     .await;
@@ -207,7 +208,7 @@ async fn limit_is_ignored_on_standalone_server() {
     }
 }
 
-/// All rows wait for the handler, which writes one more for each.
+/// The handler emits one row for each row of a full backlog. Refusing these would deadlock.
 #[tokio::test]
 async fn handler_emits_bypass_limit() {
     let mut fixture = Fixture::shared().await;

@@ -1,4 +1,4 @@
-//! CASES 4, 22, 24, 29: brokers that go away and come back.
+//! Broker outages, restarts and failover.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -33,13 +33,13 @@ async fn every_publish_resolves_under_faults() {
     let mut rows = 0;
     let port = proxy.port().to_string();
     let wait_published = async || {
-        eventually(3 * TIMEOUT, "every row is marked", async || {
+        eventually(3 * TIMEOUT, "every row is marked published", async || {
             fixture.count(doc! { "published": false }).await == 0
         })
         .await;
     };
     for round in 0..rounds {
-        // What is marked now has come by a connection that the round before did not end.
+        // Wait for a working connection, so that the previous fault does not overlap with this one.
         rows += commit(&outbox, 1, |_| doc! {}).await.len();
         wait_published().await;
         let log = LogCapture::start();
@@ -57,7 +57,7 @@ async fn every_publish_resolves_under_faults() {
                 2 => {
                     proxy.hold_responses();
                     let is_timeout = |line: &String| line.contains("confirm timed out");
-                    eventually(TIMEOUT, "the silence is noticed", async || {
+                    eventually(TIMEOUT, "a confirm timeout is logged", async || {
                         log.crate_lines(&port).iter().any(is_timeout)
                     })
                     .await;
@@ -81,13 +81,13 @@ async fn every_publish_resolves_under_faults() {
         wait_published().await;
     }
     let (runtime, thread) = monitor.max_stalls();
-    println!("{rows} rows, longest pause {runtime:?}, of the machine {thread:?}");
-    // Nothing that waits for a broker may wait on the runtime; an unoptimised build is busy for a while.
+    println!("{rows} rows, longest stall: runtime {runtime:?}, OS thread {thread:?}");
+    // Broker I/O must never block the runtime. The extra second allows for debug builds.
     assert!(runtime < thread + Duration::from_secs(1), "{runtime:?}");
     assert_eq!(outbox.shutdown().await, ShutdownReport::default());
     consumer.drain(&admin_uri).await;
     assert_eq!(consumer.distinct(), rows);
-    println!("delivered more than once: {}", consumer.duplicates().len());
+    println!("duplicates: {}", consumer.duplicates().len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,7 +109,7 @@ async fn backlog_drains_after_outage() {
     let outage_end = Instant::now() + Duration::from_secs(soak_or(20, 300));
     seed(&fixture, 1000, |_| doc! {}).await;
     let mut latencies = Vec::new();
-    // Time is the subject: 500 changes a second, or what this machine can do.
+    // Write up to 500 rows per second during the outage.
     let mut ticker = tokio::time::interval(Duration::from_millis(400));
     while Instant::now() < outage_end {
         ticker.tick().await;
@@ -121,22 +121,22 @@ async fn backlog_drains_after_outage() {
         + log.crate_lines(fixture.namespace()).len();
     rabbit.restart().await;
     let started = Instant::now();
-    // A minute for what CASE 24 asks, and the time a backlog needs for what CASE 4 adds to it.
+    // Allow a minute to recover, plus 1 ms per row written during the outage.
     let limit = Duration::from_secs(60) + Duration::from_millis(written as u64);
-    eventually(limit, "all are marked", async || {
+    eventually(limit, "every row is marked published", async || {
         fixture.count(doc! { "published": false }).await == 0
     })
     .await;
     println!(
-        "{written} written; p50 {baseline:?}, {degraded:?} without a broker; {growth} MiB more; {lines} lines; caught up in {:?}",
+        "{written} rows written; p50 {baseline:?}, {degraded:?} during the outage; memory grew by {growth} MiB; {lines} log lines; drained in {:?}",
         started.elapsed()
     );
     assert!(
         degraded < baseline * 2,
-        "p50 was {baseline:?} and is {degraded:?}"
+        "p50 rose from {baseline:?} to {degraded:?}"
     );
-    assert!(growth < 60, "{growth} MiB more");
-    assert!(lines < 20, "{lines} lines");
+    assert!(growth < 60, "memory grew by {growth} MiB");
+    assert!(lines < 20, "{lines} log lines");
     outbox.shutdown().await;
     consumer.drain(&rabbit.uri()).await;
     assert_eq!(consumer.distinct(), 1500 + written);
@@ -181,7 +181,7 @@ async fn confirmed_messages_survive_broker_crash() {
     assert_eq!((consumer.distinct(), consumer.count()), (100, 100));
 }
 
-/// A service says in a header to whom a copy of a mail goes. RabbitMQ has headers of this name for itself.
+/// RabbitMQ reserves the `CC` and `BCC` headers for routing, but an event may use these names.
 #[tokio::test]
 async fn reserved_header_names_are_accepted() {
     let fixture = Fixture::shared().await;

@@ -1,4 +1,4 @@
-//! CASES 31 and 32, and the whole of it under load: nothing lost, nothing marked that did not leave.
+//! Marking rows as published under load and broker restarts, and changing the retention.
 
 use std::{
     collections::HashSet,
@@ -19,7 +19,7 @@ use crate::{
     support::{Rabbit, ReplicaSet, TestConsumer, eventually, memory, servers, state},
 };
 
-/// CASE 31: rows left by a crash, and a broker that restarts under them.
+/// The broker restarts repeatedly while the relay drains a backlog.
 #[tokio::test]
 async fn published_rows_are_always_in_the_queue() {
     let rabbit = Rabbit::start().await;
@@ -30,7 +30,7 @@ async fn published_rows_are_always_in_the_queue() {
     let outbox = fixture.open().await;
     for restart in 1..=soak_or(3, 5) {
         let target = rows * restart / 8;
-        eventually(TIMEOUT, "some of them are marked", async || {
+        eventually(TIMEOUT, "more rows are marked published", async || {
             fixture.count(doc! { "published": true }).await >= target as u64
         })
         .await;
@@ -53,7 +53,7 @@ async fn published_rows_are_always_in_the_queue() {
     );
 }
 
-/// 10 000 transactions from 32 tasks, one in ten rolled back, while the broker restarts five times.
+/// 32 tasks write concurrently and roll back one transaction in ten while the broker restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_committed_rows_arrive_across_broker_restarts() {
     let rabbit = Rabbit::start().await;
@@ -77,7 +77,7 @@ async fn only_committed_rows_arrive_across_broker_restarts() {
                             .await?;
                         tx.emit(Event::created(entity)).await?;
                         if rolled_back {
-                            Err(Error::abort("staged"))
+                            Err(Error::abort("injected rollback"))
                         } else {
                             Ok(())
                         }
@@ -92,7 +92,7 @@ async fn only_committed_rows_arrive_across_broker_restarts() {
     for restart in 1..=soak_or(3, 5) {
         eventually(
             Duration::from_secs(120),
-            "some of them are written",
+            "more transactions have finished",
             async || done.load(Relaxed) >= tasks as usize * per_task as usize * restart / 6,
         )
         .await;
@@ -114,7 +114,7 @@ async fn only_committed_rows_arrive_across_broker_restarts() {
     assert_eq!(
         queued,
         fixture.ids(doc! {}).await,
-        "the rows are what committed"
+        "the queue should hold exactly the committed rows"
     );
     assert_eq!(queued.len() as i32, tasks * (per_task - per_task / 10));
     println!(
@@ -124,11 +124,10 @@ async fn only_committed_rows_arrive_across_broker_restarts() {
     );
 }
 
-/// Law 4: a service that is restarted in good order under load, again and again, repeats nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn graceful_restarts_cause_no_duplicates() {
     let mut fixture = Fixture::shared().await;
-    // The gap has to be longer than anything this machine may take between a write and its mark.
+    // The gap must exceed the time from commit to completion, or the pump resends the row.
     fixture.settings.interval = Duration::from_secs(1);
     let created = fixture.consume("created").await;
     let (restarts, tasks, per_task) = (5, 16, 25);
@@ -146,7 +145,7 @@ async fn graceful_restarts_cause_no_duplicates() {
         for task in join_all(writers).await {
             task.unwrap();
         }
-        // Under load: what was written last is still on its way.
+        // Shut down while the last rows are still in flight.
         assert_eq!(outbox.shutdown().await, Default::default());
     }
     let total = (restarts * tasks * per_task) as usize;
@@ -158,7 +157,6 @@ async fn graceful_restarts_cause_no_duplicates() {
     assert_eq!(created.count(), total);
 }
 
-/// CASE 32: applied, in every direction.
 #[tokio::test]
 async fn retention_change_is_applied() {
     let mut fixture = Fixture::shared().await;
@@ -170,7 +168,7 @@ async fn retention_change_is_applied() {
     }
 }
 
-/// A row of another writer that is so large that its mark does not fit any more is no other row's problem.
+/// One row is at the BSON size limit, so the update that marks it as published fails.
 #[tokio::test]
 async fn oversized_row_does_not_block_other_completions() {
     let fixture = Fixture::shared().await;
@@ -189,7 +187,7 @@ async fn oversized_row_does_not_block_other_completions() {
         .await;
     let outbox = fixture.open().await;
     created.wait_for(21, TIMEOUT).await;
-    eventually(TIMEOUT, "the others are marked", async || {
+    eventually(TIMEOUT, "the other rows are marked published", async || {
         fixture.count(doc! { "published": true }).await == 20
     })
     .await;
@@ -213,7 +211,6 @@ async fn foreign_ttl_index_is_not_modified() {
     }
 }
 
-/// CASE 32: without the right to, the start succeeds.
 #[tokio::test]
 async fn open_succeeds_without_retention_privileges() {
     let set = ReplicaSet::start_with(1, &[]).await;

@@ -1,4 +1,4 @@
-//! CASES 23 and 25: connections that cannot be made, are blocked, or are there and say nothing.
+//! Broker connections that fail, are blocked or stop responding.
 
 use std::{
     net::TcpListener,
@@ -16,7 +16,6 @@ use crate::{
     support::{Proxy, TestConsumer, eventually, memory, servers},
 };
 
-/// A port that nothing listens on any more.
 fn closed_port() -> u16 {
     TcpListener::bind("127.0.0.1:0")
         .unwrap()
@@ -25,7 +24,7 @@ fn closed_port() -> u16 {
         .port()
 }
 
-/// Accepts connections and does `each` with them, for as long as the test process lives.
+/// Passes each connection to `handler` until the process exits. Returns the listening port.
 fn listen(handler: impl Fn(std::net::TcpStream) + Send + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -40,7 +39,7 @@ async fn connect_failure_logs_broker_and_cause() {
         let streams = std::sync::Mutex::new(Vec::new());
         listen(move |stream| streams.lock().unwrap().push(stream))
     };
-    // What a TLS server says to a client that does not speak TLS: alert, fatal, unexpected message.
+    // Replies like a TLS server to a plaintext client: a fatal `unexpected_message` alert.
     let tls = listen(|mut stream| {
         use std::io::{Read, Write};
         let _ = stream.read(&mut [0; 64]);
@@ -56,12 +55,12 @@ async fn connect_failure_logs_broker_and_cause() {
         (
             format!("127.0.0.1:{silent}/%2f"),
             "amqp",
-            "no answer within 10 s",
+            "timed out after 10s",
         ),
         (
             format!("127.0.0.1:{silent}/%2f"),
             "amqps",
-            "no answer within 10 s",
+            "timed out after 10s",
         ),
         (
             format!("127.0.0.1:{closing}/%2f"),
@@ -71,12 +70,12 @@ async fn connect_failure_logs_broker_and_cause() {
         (
             format!("127.0.0.1:{tls}/%2f"),
             "amqp",
-            "speaks neither AMQP",
+            "does not speak AMQP",
         ),
         (
             format!("127.0.0.1:{rabbit_port}/%2f"),
             "amqps",
-            "speaks neither AMQP",
+            "does not speak AMQP",
         ),
         (
             format!("127.0.0.1:{rabbit_port}/no_such_vhost"),
@@ -96,7 +95,7 @@ async fn connect_failure_logs_broker_and_cause() {
 
 async fn assert_connect_error(address: String, scheme: &str, cause: &str) {
     let mut fixture = Fixture::shared().await;
-    // The right name and the wrong word, except where the vhost is what is wrong.
+    // Use a wrong password, except in the vhost case, which must pass authentication.
     let password = if address.ends_with("vhost") {
         "guest"
     } else {
@@ -148,7 +147,7 @@ async fn blocked_broker_does_not_block_writes() {
     let port = rabbit.port().to_string();
     rabbit.block().await;
     commit(&outbox, 100, |_| padded(1000)).await;
-    eventually(TIMEOUT, "it is told", async || {
+    eventually(TIMEOUT, "the blocked connection is logged", async || {
         log.crate_lines(&port)
             .iter()
             .any(|line| line.contains("broker blocked the connection"))
@@ -157,14 +156,14 @@ async fn blocked_broker_does_not_block_writes() {
     let before = memory(std::process::id());
     let latencies = commit(&outbox, 2500, |_| padded(20_000)).await;
     let growth = memory(std::process::id()).saturating_sub(before) / 1024;
-    println!("p50 {:?}, {growth} MiB more", p50(latencies));
-    // Nobody lost patience: a blocked connection waits. What is in flight is at most 200 rows, 4 MB.
+    println!("p50 {:?}, memory grew by {growth} MiB", p50(latencies));
+    // Confirms do not time out on a blocked connection. At most 200 rows (4 MB) are in flight.
     assert!(
         !log.crate_lines(&port)
             .iter()
             .any(|line| line.contains("confirm timed out"))
     );
-    assert!(growth < 30, "{growth} MiB more");
+    assert!(growth < 30, "memory grew by {growth} MiB");
     rabbit.unblock().await;
     fixture.drained().await;
 
@@ -173,7 +172,6 @@ async fn blocked_broker_does_not_block_writes() {
     let started = Instant::now();
     let report = outbox.shutdown().await;
     println!("{report:?} after {:?}", started.elapsed());
-    // What was on its way is told as such.
     assert!(report.in_flight > 0, "{report:?}");
     assert!(
         started.elapsed() < Duration::from_secs(5),
@@ -190,8 +188,8 @@ async fn blocked_broker_does_not_block_writes() {
     assert_eq!(consumer.distinct(), 10 + 100 + 2500 + 1000);
 }
 
-/// What a shutdown gave up does not leave when nobody expects it any more: the broker reads nothing for
-/// a while, and the system still holds what was given to it.
+/// The broker stops reading, so publishes are still in the socket buffer when the shutdown aborts
+/// them. They must be discarded, not sent once the broker resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aborted_publishes_are_not_sent_later() {
     let rabbit = exclusive_broker().await;
@@ -212,8 +210,8 @@ async fn aborted_publishes_are_not_sent_later() {
     consumer.drain(&rabbit.uri()).await;
     assert_eq!(consumer.distinct(), 201);
     let duplicates = consumer.duplicates().len();
-    println!("left after the cut: {duplicates} of {}", report.in_flight);
-    // What the broker's machine had received before the cut cannot be taken back.
+    println!("sent after the abort: {duplicates} of {}", report.in_flight);
+    // Messages already in the broker's receive buffer cannot be recalled.
     assert!(
         duplicates < report.in_flight / 5,
         "{duplicates} of {}",
@@ -238,7 +236,7 @@ async fn half_open_connection_is_detected() {
     let port = proxy.port().to_string();
     eventually(
         Duration::from_secs(27),
-        "the link is given up",
+        "the lost connection is logged",
         async || {
             log.crate_lines(&port)
                 .iter()
@@ -247,7 +245,7 @@ async fn half_open_connection_is_detected() {
     )
     .await;
     println!(
-        "noticed after {:?}: {}",
+        "detected after {:?}: {}",
         started.elapsed(),
         log.crate_lines(&port)[0]
     );
@@ -257,7 +255,7 @@ async fn half_open_connection_is_detected() {
     outbox.shutdown().await;
 }
 
-/// The broker's side of a channel hangs while the connection lives: a confirm never comes.
+/// A channel hangs in the broker while the connection stays up, so confirms never arrive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_channel_times_out() {
     let rabbit = exclusive_broker().await;
@@ -285,7 +283,7 @@ async fn hung_channel_times_out() {
     let log = LogCapture::start();
     let suspend = "[sys:suspend(Channel) || Channel <- rabbit_channel:list_local()], ok.";
     rabbit.ctl(&["eval", suspend]).await.unwrap();
-    // The checkers' channels hang as well; they read what there is when all is well again.
+    // The test consumers' channels hang too. They catch up after the channels are resumed.
     tokio::join!(
         commit(&outbox, 50, |_| doc! {}),
         commit(&other_outbox, 50, |_| doc! {})
@@ -303,7 +301,7 @@ async fn hung_channel_times_out() {
             .iter()
             .any(|line| line.contains("lost the connection"))
     );
-    // It had no channel yet, and has one of its own.
+    // The other exchange opened its channel after the suspension, so it is unaffected.
     assert!(log.crate_lines(&other.exchange("created")).is_empty());
     let resume = "[sys:resume(Channel) || Channel <- rabbit_channel:list_local()], ok.";
     rabbit.ctl(&["eval", resume]).await.unwrap();
@@ -312,7 +310,7 @@ async fn hung_channel_times_out() {
     tokio::join!(outbox.shutdown(), other_outbox.shutdown());
 }
 
-/// The client of the broker writes all that it sends and receives into the log, byte by byte.
+/// At trace level, lapin logs the raw bytes of every frame it sends and receives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn trace_log_leaks_no_secrets() {
     if !run_isolated("connection::trace_log_leaks_no_secrets") {
@@ -324,15 +322,18 @@ async fn trace_log_leaks_no_secrets() {
         .with_max_level(tracing::Level::TRACE)
         .with_writer(std::sync::Mutex::new(file))
         .init();
-    // Nobody consumes: each message comes back.
+    // No queue is bound, so the broker returns every message, and incoming frames contain it too.
     let fixture = Fixture::shared().await;
     let outbox = fixture.open().await;
     commit(&outbox, 10, |_| doc! { "material": "porcelain" }).await;
     fixture.drained().await;
     outbox.shutdown().await;
     let log = std::fs::read_to_string(log.path()).unwrap();
-    assert!(log.contains("has no queue"), "it was written");
-    // The password, which is the name of the user too, and that may be told.
+    assert!(
+        log.contains("has no queue"),
+        "the log should have been captured"
+    );
+    // The password equals the user name, which may be logged as text, so look for its raw bytes.
     let bytes = |secret: &str| {
         let bytes: Vec<String> = secret.bytes().map(|byte| byte.to_string()).collect();
         bytes.join(", ")
@@ -350,10 +351,14 @@ async fn rejected_frame_size_is_reported() {
     fixture.settings.amqp[0] += "?frame_max=1000";
     let log = LogCapture::start();
     let sink = Amqp::start(&fixture.settings).unwrap();
-    eventually(TIMEOUT, "it is named", async || {
-        let lines = log.crate_lines("cannot connect");
-        lines.iter().any(|line| line.contains("frame_max"))
-    })
+    eventually(
+        TIMEOUT,
+        "the connect error mentions frame_max",
+        async || {
+            let lines = log.crate_lines("cannot connect");
+            lines.iter().any(|line| line.contains("frame_max"))
+        },
+    )
     .await;
     assert!(!sink.is_connected());
 }

@@ -1,4 +1,4 @@
-//! What the packages for other languages do too: `packages/contract/` says it once for all of them.
+//! Runs the cross-language contract cases in `packages/contract/` against the Rust client.
 
 use bson::{Bson, Document, doc};
 use serde_json::Value;
@@ -16,7 +16,7 @@ fn to_bson(value: &Value) -> Bson {
     Bson::try_from(value.clone()).unwrap()
 }
 
-/// The event of a case; none where the types of this crate cannot say it.
+/// Builds a case's event. Returns `None` for invalid input that the Rust API cannot express.
 fn parse_event(input: &Value) -> Option<Event> {
     let fields = input.as_object().unwrap();
     let has = |field: &str| fields.contains_key(field);
@@ -47,14 +47,14 @@ async fn emitted_rows_match_contract() {
     let outbox = fixture.open().await;
     let mut written = 0;
     for case in cases("emit") {
-        let Some(event) = parse_event(&case["say"]) else {
+        let Some(event) = parse_event(&case["input"]) else {
             continue;
         };
         fixture.rows().delete_many(doc! {}).await.unwrap();
         let result = outbox.transaction(async |tx| tx.emit(event.clone()).await);
         let result = result.await;
         let row = fixture.rows().find_one(doc! {}).await.unwrap();
-        if let Some(keyword) = case["refused"].as_str() {
+        if let Some(keyword) = case["error"].as_str() {
             let error = result.unwrap_err().to_string();
             let field = match keyword {
                 "after" => "state",
@@ -69,7 +69,7 @@ async fn emitted_rows_match_contract() {
         let row = row.unwrap();
         let expected = to_bson(&case["event"]);
         let mut event = row.get_document("event").unwrap().clone();
-        // Only this library writes them, for the labels of the service.
+        // Only the Rust client writes these fields, which custom labels can read.
         event.remove("trailers");
         event.remove("input");
         assert_eq!(Bson::from(event), expected, "{case}");
@@ -81,7 +81,6 @@ async fn emitted_rows_match_contract() {
     outbox.shutdown().await;
 }
 
-/// The message of a case.
 struct CaseMessage<'a>(&'a Value);
 
 impl CaseMessage<'_> {
@@ -110,26 +109,30 @@ async fn inbox_records_match_contract() {
     let inbox = Inbox::open(&fixture.database).await.unwrap();
     for case in cases("once") {
         let message = &case["message"];
-        // These are percent-encoded, and other languages read them.
+        // Only the Node and Python clients decode percent-encoded webhook headers.
         if message.get("toa-row").is_some() {
             continue;
         }
         let consumer = case["consumer"].as_str().unwrap();
         let message = CaseMessage(message);
         let result = inbox.once(consumer, &message, async |_| Ok::<_, Error>(()));
-        match (result.await, case["refused"].as_str()) {
+        match (result.await, case["error"].as_str()) {
             (Err(error), Some(keyword)) => {
                 assert!(error.to_string().contains(keyword), "{case}: {error}")
             }
-            (Ok(result), None) if consumer != "forms" => {
-                assert_eq!(Some(result.is_some()), case["effect"].as_bool(), "{case}");
+            (Ok(result), None) if consumer != "formats" => {
+                assert_eq!(
+                    Some(result.is_some()),
+                    case["processed"].as_bool(),
+                    "{case}"
+                );
             }
             (Ok(_), None) => {}
             (result, _) => panic!("{case}: {result:?}"),
         }
     }
     let contract = include_str!("../../packages/contract/cases.json");
-    let record = serde_json::from_str::<Value>(contract).unwrap()["note"].clone();
+    let record = serde_json::from_str::<Value>(contract).unwrap()["record"].clone();
     let records = fixture
         .database
         .collection::<Document>(record["collection"].as_str().unwrap());

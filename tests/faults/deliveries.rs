@@ -1,4 +1,4 @@
-//! Deliveries that fail by the thousand.
+//! Retries, dead letters and orphaned routes with large numbers of rows.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +37,7 @@ impl Sink for RejectingSink {
     }
 }
 
-/// What is asked for in each cycle, for as long as something waits for its next attempt, or for a replica that knows its label.
+/// A poll must not examine rows that are in backoff or whose label this instance does not serve.
 #[tokio::test]
 async fn poll_skips_undeliverable_rows() {
     let fixture = Fixture::shared().await;
@@ -87,7 +87,7 @@ async fn poll_skips_undeliverable_rows() {
     outbox.shutdown().await;
 }
 
-/// Each is kept with its row, and no connection is missing to those who have nothing to do with it.
+/// Every rejected delivery becomes a dead letter, and the broker still receives each row once.
 #[tokio::test]
 async fn rejecting_sink_does_not_block_others() {
     let mut fixture = Fixture::shared().await;
@@ -104,7 +104,7 @@ async fn rejecting_sink_does_not_block_others() {
     fixture.seed(count, |_, _| {}).await;
     outbox.wake();
     created.wait_for(count as usize, TIMEOUT * 2).await;
-    eventually(TIMEOUT * 2, "every row is marked", async || {
+    eventually(TIMEOUT * 2, "every row is marked published", async || {
         fixture.count(doc! { "published": false }).await == 0
     })
     .await;
@@ -117,7 +117,7 @@ async fn rejecting_sink_does_not_block_others() {
     outbox.shutdown().await;
 }
 
-/// Where the sink says nothing of it, that is until an operator discards it.
+/// Without `dead_letter_ttl`, a dead letter is kept until an operator discards it.
 #[tokio::test]
 async fn dead_letter_retention_is_per_sink() {
     let mut fixture = Fixture::shared().await;
@@ -135,8 +135,8 @@ async fn dead_letter_retention_is_per_sink() {
     let outbox = builder.open().await.unwrap();
     fixture.seed(20, |_, _| {}).await;
     fixture.drained().await;
-    // They are looked for once a minute.
-    let dead = eventually(TIMEOUT * 4, "one sink's are forgotten", async || {
+    // Dead-letter expiry runs once a minute.
+    let dead = eventually(TIMEOUT * 4, "dead letters with a TTL expire", async || {
         let dead = state::dead(&fixture.rows()).await;
         let is_kept = |dead: &FailedDelivery| dead.route == "for-ever/created";
         dead.iter().all(is_kept).then_some(dead)
@@ -146,7 +146,7 @@ async fn dead_letter_retention_is_per_sink() {
     outbox.shutdown().await;
 }
 
-/// The labels of a row come one after the other, and each has its whole time.
+/// The labels of a row are handled sequentially, and the sink timeout applies to each separately.
 #[tokio::test]
 async fn slow_handler_gets_each_label_once() {
     let mut fixture = Fixture::shared().await;
@@ -161,7 +161,7 @@ async fn slow_handler_gets_each_label_once() {
         async move {
             let key = (message.row_id().to_owned(), message.label().to_owned());
             *handled.lock().unwrap().entry(key).or_default() += 1;
-            // It is about time.
+            // One call fits in the timeout, but three together do not.
             tokio::time::sleep(Duration::from_millis(600)).await;
             Ok(())
         }
@@ -174,7 +174,7 @@ async fn slow_handler_gets_each_label_once() {
     let outbox = builder.consume("slow", "*", handler).open().await.unwrap();
     fixture.seed(20, |_, _| {}).await;
     outbox.wake();
-    eventually(TIMEOUT, "every row is marked", async || {
+    eventually(TIMEOUT, "every row is marked published", async || {
         fixture.count(doc! { "published": false }).await == 0
     })
     .await;
@@ -184,7 +184,8 @@ async fn slow_handler_gets_each_label_once() {
     outbox.shutdown().await;
 }
 
-/// What came for a consumer since it is back is owed to it, though a replica is still at what it was owed before.
+/// A consumer registers again while another instance is dead-lettering its orphaned backlog. The
+/// remaining rows must stay outstanding.
 #[tokio::test]
 async fn reregistering_consumer_stops_orphan_expiry() {
     let mut fixture = Fixture::shared().await;
@@ -195,17 +196,17 @@ async fn reregistering_consumer_stops_orphan_expiry() {
             row.extend(state::outstanding_fields(["billing/created"]));
         })
         .await;
-    // The second is looked at when the first is done.
+    // Routes expire in order, so the removal of `mailing` shows that `billing` was processed.
     for route in ["billing/created", "mailing/created"] {
         state::register(&fixture.rows(), route, true).await;
     }
     let outbox = fixture.open().await;
-    eventually(TIMEOUT, "it is being given up", async || {
+    eventually(TIMEOUT, "orphan expiry has started", async || {
         state::has_dead(&fixture.rows()).await
     })
     .await;
     state::reregister(&fixture.rows(), "billing/created").await;
-    eventually(TIMEOUT, "the next was looked at", async || {
+    eventually(TIMEOUT, "the second route has expired", async || {
         !state::has_sink(&fixture.database, "mailing").await
     })
     .await;
@@ -218,12 +219,11 @@ async fn reregistering_consumer_stops_orphan_expiry() {
     outbox.shutdown().await;
 }
 
-/// A label that had no message for a row leaves no dead letter of it.
 #[tokio::test]
 async fn orphan_expiry_dead_letters_only_matching_labels() {
     let mut fixture = Fixture::shared().await;
     fixture.settings.interval = Duration::from_millis(200);
-    // They tell of creations.
+    // These rows are creations, so the label `updated` does not match them.
     fixture
         .seed(3, |row, _| {
             row.extend(state::outstanding_fields([
@@ -236,7 +236,7 @@ async fn orphan_expiry_dead_letters_only_matching_labels() {
         state::register(&fixture.rows(), route, true).await;
     }
     let outbox = fixture.open().await;
-    eventually(TIMEOUT, "both are given up", async || {
+    eventually(TIMEOUT, "both routes have expired", async || {
         !state::has_sink(&fixture.database, "billing").await
             && !state::has_sink(&fixture.database, "mailing").await
     })

@@ -1,4 +1,4 @@
-//! A component of a test's own on the servers it names, and what one looks at in it.
+//! A per-test component and database, with helpers to seed and inspect the outbox.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -9,10 +9,10 @@ use toa_outbox::{Amqp, Builder, Component, Label, Outbox, Settings, Slot};
 
 use crate::support::{TestConsumer, eventually, ids, row, unique};
 
-/// Long enough for anything that is going to happen.
+/// Default timeout for waiting on a condition.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A component, its database, and the settings the suite runs with.
+/// A uniquely named component with its database and settings.
 pub struct Fixture {
     pub database: Database,
     pub component: Component,
@@ -21,7 +21,7 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// A component `<unique>.pots` with the system labels and an interval of 100 ms.
+    /// Creates the component `<unique>.pots` with the default labels and a 100 ms poll interval.
     pub async fn new(mongodb: &str, amqp: &str) -> Self {
         let client = Client::with_uri_str(mongodb).await.unwrap();
         let namespace = unique("tea");
@@ -38,12 +38,12 @@ impl Fixture {
         }
     }
 
-    /// Its component without labels.
+    /// Returns the component without any labels.
     pub fn bare_component(&self) -> Component {
         Component::new(&self.namespace, "pots")
     }
 
-    /// On the servers all tests share.
+    /// Creates a fixture on the MongoDB and RabbitMQ servers that all tests share.
     pub async fn shared() -> Self {
         let servers = crate::support::servers().await;
         Self::new(&servers.mongo.uri(), &servers.rabbit.uri()).await
@@ -63,7 +63,7 @@ impl Fixture {
         format!("{}.pots.{label}", self.namespace)
     }
 
-    /// A consumer of one label.
+    /// Binds a test consumer to the exchange of `label`.
     pub async fn consume(&self, label: &str) -> TestConsumer {
         TestConsumer::bind(&self.settings.amqp[0], &self.exchange(label)).await
     }
@@ -77,7 +77,7 @@ impl Fixture {
         self.rows().count_documents(filter).await.unwrap()
     }
 
-    /// The ids of the rows that fit, as text.
+    /// Returns the ids of the matching rows as strings.
     pub async fn ids(&self, filter: Document) -> HashSet<String> {
         ids(&self.rows(), filter).await
     }
@@ -87,15 +87,15 @@ impl Fixture {
         self.drained_to(0).await;
     }
 
-    /// Waits until just so many rows are unpublished.
+    /// Waits until exactly `unpublished` rows remain unpublished.
     pub async fn drained_to(&self, unpublished: u64) {
-        eventually(TIMEOUT, "every row is marked that can be", || async {
+        eventually(TIMEOUT, "the backlog has drained", || async {
             self.count(doc! { "published": false }).await == unpublished
         })
         .await;
     }
 
-    /// The expiry of the TTL index, if there is one.
+    /// Returns the expiry of the TTL index, or `None` if there is no such index.
     pub async fn ttl(&self) -> Option<Duration> {
         let indexes: Vec<mongodb::IndexModel> = self
             .rows()
@@ -115,14 +115,14 @@ impl Fixture {
         &self.namespace
     }
 
-    /// Inserts rows as a writer that died left them, due now unless `shape` says otherwise.
+    /// Inserts rows directly, bypassing the commit hook. They are due immediately by default.
     pub async fn seed(&self, count: i64, customize: impl Fn(&mut Document, i64)) {
         for chunk in build_rows(count, customize).chunks(20_000) {
             self.rows().insert_many(chunk).await.unwrap();
         }
     }
 
-    /// Declares an exchange of another type than ours.
+    /// Declares a topic exchange, which conflicts with the relay's default fanout declaration.
     pub async fn declare_topic(&self, name: &str) {
         let properties = lapin::ConnectionProperties::default();
         let connection = lapin::Connection::connect(&self.settings.amqp[0], properties)
@@ -136,7 +136,7 @@ impl Fixture {
         connection.close(200, "bye".into()).await.unwrap();
     }
 
-    /// Runs passes under the server's profiler and returns the queries they made.
+    /// Opens an outbox and returns the queries made by `polls` polls.
     pub async fn profile(&self, polls: usize) -> Vec<Document> {
         let outbox = self.open_manual(|builder| builder).await;
         let queries = self.profile_polls(&outbox, polls).await;
@@ -144,7 +144,8 @@ impl Fixture {
         queries
     }
 
-    /// An outbox whose pump runs when it is told, with more than the broker if `more` says so.
+    /// Opens an outbox with a one-hour poll interval, so that tests can drive it with `run_once`.
+    /// `configure` may add sinks besides the broker.
     pub async fn open_manual(&self, configure: impl FnOnce(Builder) -> Builder) -> Outbox {
         let settings = Settings {
             interval: Duration::from_secs(3600),
@@ -156,8 +157,8 @@ impl Fixture {
         configure(builder.amqp(&amqp)).open().await.unwrap()
     }
 
-    /// The queries that so many passes make, by the server's profiler. Those of gauges are none of theirs: they ask for a
-    /// part of a row only.
+    /// Runs `polls` polls under the MongoDB profiler and returns their queries. Queries with a
+    /// projection are excluded, because they come from the metrics gauges.
     pub async fn profile_polls(&self, outbox: &Outbox, polls: usize) -> Vec<Document> {
         let set_level = async |level| {
             let command = doc! { "profile": level };
@@ -177,7 +178,7 @@ impl Fixture {
         cursor.await.unwrap().try_collect().await.unwrap()
     }
 
-    /// How the server runs the query of a cycle for rows that owe everything, over all lanes: the query itself, taken from its profile.
+    /// Explains the pump's query for rows without `deliveries`, as recorded by an earlier profile.
     pub async fn explain(&self) -> Document {
         let query = self.profiled_filter().await;
         let command = doc! {
@@ -192,7 +193,7 @@ impl Fixture {
         let rows = self.rows().namespace().to_string();
         let query = profile
             .find_one(
-                doc! { "ns": rows, "op": "query", "command.filter.owed": { "$type": "null" } },
+                doc! { "ns": rows, "op": "query", "command.filter.deliveries": { "$type": "null" } },
             )
             .await
             .unwrap()
@@ -206,7 +207,7 @@ impl Fixture {
     }
 }
 
-/// Such rows, which are nowhere yet.
+/// Builds rows spread over all lanes, without inserting them.
 pub fn build_rows(count: i64, customize: impl Fn(&mut Document, i64)) -> Vec<Document> {
     let row = |index| {
         let mut row = row(doc! { "material": "clay" });
@@ -217,7 +218,7 @@ pub fn build_rows(count: i64, customize: impl Fn(&mut Document, i64)) -> Vec<Doc
     (0..count).map(row).collect()
 }
 
-/// Whether the long forms of the tests were asked for.
+/// Returns `true` if `SOAK` is set, which selects the long-running variants of the tests.
 pub fn is_soak() -> bool {
     std::env::var_os("SOAK").is_some()
 }

@@ -1,4 +1,4 @@
-//! Messages that come again, and have their effect once.
+//! The inbox applies the effects of a redelivered message only once.
 
 use std::{
     sync::{
@@ -18,7 +18,7 @@ use crate::{
     write::fail_point_fixture,
 };
 
-/// A handler bills each order and says so. It fails at first, after it has written; later, the row is published once more.
+/// The handler writes and emits, but fails on its first attempt. The row is later redelivered.
 #[tokio::test]
 async fn handler_writes_and_emits_exactly_once() {
     let fixture = Fixture::shared().await;
@@ -55,7 +55,7 @@ async fn handler_writes_and_emits_exactly_once() {
     billed.wait_for(1, TIMEOUT).await;
     fixture.drained().await;
     assert_eq!(attempts.load(Relaxed), 2);
-    // As an operator does who sends it again, or a replica that died before it could write down what it had done.
+    // Simulate a replay, or a crash before the delivery was recorded.
     let update = doc! { "$set": { "published": false }, "$unset": { "publishedAt": 1 } };
     let filter = doc! { "event.name": "placed" };
     fixture.rows().update_one(filter, update).await.unwrap();
@@ -67,7 +67,7 @@ async fn handler_writes_and_emits_exactly_once() {
     outbox.shutdown().await;
 }
 
-/// At the first attempt, the handler hides that the bill is there already, for which MongoDB ends its transaction.
+/// On the first attempt the handler swallows a duplicate key error, which aborts its transaction.
 #[tokio::test]
 async fn handler_is_retried_when_commit_fails() {
     let mut fixture = Fixture::shared().await;
@@ -123,14 +123,14 @@ async fn concurrent_duplicates_apply_once() {
     assert_eq!(effects.count_documents(doc! {}).await.unwrap(), 100);
 }
 
-/// MongoDB is slow, and a web service drops the request, since its client has gone. MongoDB carries out the first operation all the same, in a
-/// transaction that it would keep for a minute.
+/// The caller is cancelled while its first operation is delayed. MongoDB still runs the operation,
+/// in a transaction that would hold its locks for a minute unless aborted.
 #[tokio::test]
 async fn cancelled_work_holds_no_locks() {
     let (_guard, set, fixture) = fail_point_fixture().await;
     let message = ("shop.orders", "1", "placed");
     let inbox = Inbox::open(&fixture.database).await.unwrap();
-    // Of another replica, which has sessions of its own.
+    // A separate client, so that the second inbox does not share the session pool.
     let other = set.client().await.database(fixture.database.name());
     let other = Inbox::open(&other).await.unwrap();
     set.fail_command(doc! {
@@ -144,7 +144,7 @@ async fn cancelled_work_holds_no_locks() {
     let cancelled = inbox.once("billing", &message, async |_| Ok::<_, Error>(()));
     let cancelled = tokio::time::timeout(Duration::from_millis(500), cancelled).await;
     cancelled.unwrap_err();
-    // Until MongoDB has carried out the update. It tells nobody.
+    // Wait for the delayed update to run. There is no signal for this.
     tokio::time::sleep(Duration::from_secs(2)).await;
     set.clear_fail_point().await;
     let result = other.once("billing", &message, async |_| Ok::<_, Error>(5));
@@ -170,8 +170,8 @@ async fn failed_work_is_unrecorded_and_foreign_collection_rejected() {
     let error = Inbox::open_in(&fixture.database, "mails")
         .await
         .unwrap_err();
-    assert!(error.to_string().contains("other documents"), "{error}");
-    eventually(TIMEOUT, "nothing is deleted", async || {
+    assert!(error.to_string().contains("not inbox records"), "{error}");
+    eventually(TIMEOUT, "the foreign document still exists", async || {
         mails.count_documents(doc! {}).await.unwrap() == 1
     })
     .await;

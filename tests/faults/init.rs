@@ -1,4 +1,4 @@
-//! `toa-outbox init`, the real program against a real server.
+//! Runs the `toa-outbox init` binary against a real server.
 
 use std::{process::Output, time::Duration};
 
@@ -40,8 +40,8 @@ async fn validator_rejects_only_malformed_rows() {
         assert!(output.status.success(), "{output:?}");
     }
     assert_eq!(fixture.ttl().await, Some(Duration::from_secs(86_400)));
-    // Whoever changes it together with others must not have all of them refused.
-    let update = doc! { "$set": { "owed": [] } };
+    // An existing invalid row must stay updatable, or it would fail batch updates of other rows.
+    let update = doc! { "$set": { "deliveries": [] } };
     fixture
         .rows()
         .update_one(doc! { "_id": "old" }, update)
@@ -78,10 +78,10 @@ async fn validator_rejects_only_malformed_rows() {
     ];
     for row in invalid_rows {
         let result = fixture.rows().insert_one(&row).await;
-        assert!(result.is_err(), "{row} was taken");
+        assert!(result.is_err(), "{row} was accepted");
     }
 
-    // What we write, mark partially and mark wholly passes.
+    // The validator accepts the relay's own inserts, partial completions and full completions.
     let created = fixture.consume("created").await;
     let outbox = fixture.open().await;
     outbox.create(doc! {}, doc! {}).await.unwrap();
@@ -94,7 +94,7 @@ async fn validator_rejects_only_malformed_rows() {
         })
         .await;
     created.wait_for(2, TIMEOUT).await;
-    crate::support::eventually(TIMEOUT, "both are marked", async || {
+    crate::support::eventually(TIMEOUT, "both rows are updated", async || {
         fixture.count(doc! { "published": true }).await == 1
             && state::count_outstanding(&fixture.rows(), &["elsewhere/created"]).await == 1
     })

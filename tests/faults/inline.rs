@@ -1,4 +1,4 @@
-//! A standalone server: nothing is kept, and the operation waits for what becomes of its messages.
+//! Inline publishing on a standalone MongoDB: no row is stored, and a write waits for the sinks.
 
 use std::{
     sync::{
@@ -9,7 +9,7 @@ use std::{
 };
 
 use bson::doc;
-use toa_outbox::{BoxError, Error, Http, Message, Outbox, Outcome, Sink};
+use toa_outbox::{BoxError, Error, Event, Http, Message, Outbox, Outcome, Sink};
 use tokio::time::timeout;
 
 use crate::{
@@ -17,10 +17,10 @@ use crate::{
     support::{Mongo, Reply, WebhookServer, eventually},
 };
 
-/// Much less than an operation may take, and more than it takes to be told "never".
+/// Long enough for a rejection, but much shorter than the timeout of an inline publish.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Takes nothing, ever, and counts what it is sent.
+/// Rejects and counts every message.
 struct RejectingSink(Arc<AtomicUsize>);
 
 impl Sink for RejectingSink {
@@ -56,12 +56,12 @@ async fn inline_rejection_is_not_retried() {
 async fn inline_webhook_recovers_after_410() {
     let (mongo, server) = (Mongo::standalone().await, WebhookServer::start().await);
     let http = Http::builder(server.url("/"))
-        .secret("of this test alone")
+        .secret("test signing secret")
         .build()
         .unwrap();
     let outbox = open_standalone(&mongo, http).await;
     server.respond_with(|_| Reply::status(410));
-    // Whatever it is told.
+    // The result of this write is irrelevant.
     let _ = timeout(
         CREATE_TIMEOUT,
         outbox.create(doc! { "material": "clay" }, doc! {}),
@@ -95,7 +95,7 @@ async fn uninitiated_replica_set_is_not_standalone() {
         )
     };
     let Err(error) = open().await else {
-        panic!("it was opened");
+        panic!("open should have failed");
     };
     assert!(matches!(error, Error::Store { .. }), "{error}");
     assert!(error.to_string().contains("rs.initiate()"), "{error}");
@@ -104,7 +104,20 @@ async fn uninitiated_replica_set_is_not_standalone() {
     let set = doc! { "_id": "rs0", "members": [member] };
     let initiate = mongo.admin_command(doc! { "replSetInitiate": set });
     initiate.await.unwrap();
-    let outbox = eventually(TIMEOUT, "it can be opened", async || open().await.ok()).await;
+    let outbox = eventually(TIMEOUT, "open succeeds", async || open().await.ok()).await;
     outbox.create(doc! {}, 1).await.unwrap();
     assert_eq!(fixture.count(doc! {}).await, 1);
+}
+
+#[tokio::test]
+async fn append_fails_on_standalone_server() {
+    let mongo = Mongo::standalone().await;
+    let outbox = open_standalone(&mongo, RejectingSink(Arc::default())).await;
+    let mut session = mongo.client().await.start_session().await.unwrap();
+    let event = Event::created(doc! { "_id": 1 });
+    let error = outbox.append(&mut session, event).await.err();
+    assert!(
+        matches!(error, Some(Error::Unsupported { .. })),
+        "{error:?}"
+    );
 }

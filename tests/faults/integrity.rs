@@ -1,4 +1,4 @@
-//! Rows that were changed after they were written, and parts of events that are never written.
+//! Integrity digests and redaction.
 
 use bson::{Document, doc};
 use toa_outbox::{Error, Event, Outbox, Redact, RowId};
@@ -35,7 +35,7 @@ async fn tampered_row_is_withheld_without_blocking_others() {
             .await
             .unwrap();
     }
-    // In the transaction that writes it, so that nobody sees it as it was.
+    // Tamper inside the writing transaction, so that the relay never sees the original row.
     outbox
         .transaction(async |tx| {
             tx.emit(Event::created(doc! { "material": "clay" })).await?;
@@ -49,7 +49,7 @@ async fn tampered_row_is_withheld_without_blocking_others() {
         })
         .await
         .unwrap();
-    // One of a replica that writes no digests yet.
+    // A row without a digest, as written by an instance that has integrity checks disabled.
     fixture.seed(1, |_, _| {}).await;
     let intact = fixture
         .ids(doc! { "event.state.material": { "$ne": "gold" } })
@@ -60,11 +60,11 @@ async fn tampered_row_is_withheld_without_blocking_others() {
     assert!(lines.iter().any(|line| line.starts_with("ERROR")));
     created.wait_for(3, TIMEOUT).await;
     assert!(ids(&created).iter().all(|id| intact.contains(id)));
-    // Again, and nothing more.
+    // Another poll delivers nothing new.
     outbox.run_once().await.unwrap();
     assert_eq!(created.count(), 3);
     fixture.drained_to(1).await;
-    // Mended, it leaves.
+    // The row is delivered once its original content is restored.
     fixture
         .rows()
         .update_one(
@@ -90,7 +90,7 @@ fn entity() -> Document {
     doc! { "_id": "blue", "card": "4242", "owners": [{ "email": "me@example.com" }] }
 }
 
-/// What is published of two changes of the pot.
+/// Creates and updates an entity, and returns the two published message bodies.
 async fn publish_changes(fixture: &Fixture, outbox: &Outbox) -> Vec<serde_json::Value> {
     let (created, updated) = (
         fixture.consume("created").await,
@@ -103,7 +103,7 @@ async fn publish_changes(fixture: &Fixture, outbox: &Outbox) -> Vec<serde_json::
     assert_eq!(
         state.get_str("card").unwrap(),
         "4242",
-        "the entity is not touched"
+        "the entity itself must not be redacted"
     );
     let update = doc! { "$set": { "lid": true } };
     outbox
@@ -167,7 +167,7 @@ async fn idempotent_append_compares_redacted_events() {
     };
     append(entity()).await.unwrap();
     append(entity()).await.unwrap();
-    // Another card makes no difference, since none is stored.
+    // The card is removed before the comparison, so this is still the same event.
     let mut other = entity();
     other.insert("card", "4343");
     append(other).await.unwrap();
@@ -190,7 +190,7 @@ async fn invalid_redaction_path_is_reported() {
         .redact([Redact::remove("stat.email")]);
     let result = Outbox::open(&fixture.database, component, fixture.settings.clone()).await;
     let Err(error @ Error::Component { .. }) = result else {
-        panic!("it was opened");
+        panic!("open should have failed");
     };
     assert!(error.to_string().contains("\"stat.email\""), "{error}");
 }

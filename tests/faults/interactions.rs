@@ -1,4 +1,4 @@
-//! Where two things meet: what is configured, and what else happens at that moment.
+//! Interactions between several sinks, instances and services that share an outbox.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,7 @@ use crate::{
     support::{Proxy, eventually, servers},
 };
 
-/// Does something with each batch, and notes how often it was given which row.
+/// Answers each batch with `respond`, and counts how often each row was sent.
 #[derive(Clone)]
 struct RecordingSink<F> {
     respond: F,
@@ -36,13 +36,16 @@ impl<F> RecordingSink<F> {
         Self { respond, counts }
     }
 
-    /// The rows that it was given, and how often.
+    /// Returns the number of sends per row id.
     fn counts(&self) -> BTreeMap<String, usize> {
         self.counts.lock().unwrap().clone()
     }
 
     async fn wait_for(&self, rows: usize) {
-        eventually(TIMEOUT, "it has them", async || self.counts().len() >= rows).await;
+        eventually(TIMEOUT, "the sink has received the rows", async || {
+            self.counts().len() >= rows
+        })
+        .await;
     }
 }
 
@@ -60,7 +63,7 @@ where
     }
 }
 
-/// Takes all, the first so many batches after so long.
+/// Returns a sink that accepts everything, but delays its first `batches` batches by `delay`.
 fn slow_sink(
     batches: usize,
     delay: Duration,
@@ -80,7 +83,7 @@ fn slow_sink(
 
 type OutcomeFuture = BoxFuture<'static, Outcome>;
 
-/// What the broker's worker had to leave is delivered in a moment, while the other sink is at the same rows still.
+/// Rows are resent to the broker after a disconnect while they are still in flight to a slow sink.
 #[tokio::test]
 async fn disconnect_beside_busy_sink_loses_no_completions() {
     let mut fixture = Fixture::shared().await;
@@ -97,7 +100,7 @@ async fn disconnect_beside_busy_sink_loses_no_completions() {
     let outbox = builder.open().await.unwrap();
     for _ in 0..30 {
         let disconnect = async {
-            // Some messages are on their way then.
+            // Delay the traffic, so that the disconnect interrupts messages in flight.
             proxy.delay(Duration::from_millis(5));
             sleep(Duration::from_millis(30)).await;
             proxy.disconnect();
@@ -109,7 +112,6 @@ async fn disconnect_beside_busy_sink_loses_no_completions() {
     assert_eq!(outbox.shutdown().await, ShutdownReport::default());
 }
 
-/// The service that writes may start before anybody consumes.
 #[tokio::test]
 async fn writer_may_start_before_consumer() {
     let fixture = Fixture::shared().await;
@@ -120,10 +122,14 @@ async fn writer_may_start_before_consumer() {
     let outbox = Outbox::open(&fixture.database, fixture.component.clone(), settings);
     let outbox = outbox.await.unwrap();
     commit(&outbox, 1, |_| doc! {}).await;
-    assert_eq!(fixture.count(doc! {}).await, 0, "nobody consumes");
+    assert_eq!(
+        fixture.count(doc! {}).await,
+        0,
+        "no row is written without a sink"
+    );
     let created = fixture.consume("created").await;
     let relay = fixture.open().await;
-    eventually(TIMEOUT, "one arrives", async || {
+    eventually(TIMEOUT, "a message arrives", async || {
         commit(&outbox, 1, |_| doc! {}).await;
         created.count() > 0
     })
@@ -136,7 +142,8 @@ async fn writer_may_start_before_consumer() {
     relay.shutdown().await;
 }
 
-/// The broker has what the other sink does not take. Whoever has the lanes next must not send it again.
+/// Rows are delivered to the broker but outstanding for a paused sink. The new lane owner must not
+/// send them to the broker again.
 #[tokio::test]
 async fn joining_during_sink_pause_causes_no_duplicates() {
     let mut fixture = Fixture::shared().await;
@@ -175,14 +182,13 @@ async fn joining_during_sink_pause_causes_no_duplicates() {
     };
     let (written, other) = tokio::join!(write, join);
     created.wait_for(written, TIMEOUT).await;
-    // What is sent again is sent by the next cycles.
+    // Poll once more to expose any duplicates.
     other.run_once().await.unwrap();
     outbox.run_once().await.unwrap();
     join_all([outbox.shutdown(), other.shutdown()]).await;
     assert_eq!(created.count(), written);
 }
 
-/// Whoever consumes the same events elsewhere need not notice.
 #[tokio::test]
 async fn paused_writer_sink_does_not_block_other_services() {
     let mut fixture = Fixture::shared().await;
@@ -195,7 +201,7 @@ async fn paused_writer_sink_does_not_block_other_services() {
     );
     let reader = builder.sink("other", ["*"], other.clone());
     let reader = reader.open().await.unwrap();
-    // Its rows are its own for a minute.
+    // With this interval, a row reserved for its writer is not due for a minute.
     fixture.settings.interval = Duration::from_secs(20);
     let paused = RecordingSink::new(async || Outcome::Pause {
         reason: "closed".into(),
@@ -208,7 +214,7 @@ async fn paused_writer_sink_does_not_block_other_services() {
         fixture.settings.clone(),
     );
     let builder = builder.sink("paused", ["*"], paused.clone());
-    // It takes everything, and none of these events is for it.
+    // This sink is available, but its pattern matches none of the events.
     let builder = builder.sink(
         "open",
         [fixture.exchange("placed")],
@@ -261,7 +267,8 @@ async fn failed_first_sends_are_retried_once_writer_owns_lanes() {
     join_all([reader.shutdown(), writer.shutdown()]).await;
 }
 
-/// What a service writes for later is not due because another one has settled a part of it.
+/// An ordered sink receives a scheduled event early. Recording that delivery must not make the
+/// event due for the broker.
 #[tokio::test]
 async fn ordered_delivery_keeps_schedule_for_other_sinks() {
     let fixture = Fixture::shared().await;
@@ -289,14 +296,17 @@ async fn ordered_delivery_keeps_schedule_for_other_sinks() {
         .await
         .unwrap();
     warehouse.wait_for(1).await;
-    eventually(TIMEOUT, "it is written down", async || {
-        fixture.count(doc! { "owed": { "$exists": true } }).await == 1
+    eventually(TIMEOUT, "the ordered delivery is recorded", async || {
+        fixture
+            .count(doc! { "deliveries": { "$exists": true } })
+            .await
+            == 1
     })
     .await;
     outbox.run_once().await.unwrap();
     assert!(SystemTime::now() < not_before, "the machine is too slow");
     assert_eq!(created.count(), 0);
-    eventually(TIMEOUT, "it is due", async || {
+    eventually(TIMEOUT, "the scheduled event is delivered", async || {
         outbox.run_once().await.unwrap();
         created.count() == 1
     })
@@ -367,7 +377,7 @@ async fn rebalance_repeats_only_the_in_flight_call() {
     join_all([first.shutdown(), second.shutdown()]).await;
 }
 
-/// Nobody consumes from the broker, and this service has no handler; another has.
+/// The writing service has no sinks. Only another service has a handler for its events.
 #[tokio::test]
 async fn service_without_sinks_writes_for_other_services() {
     let mut fixture = Fixture::shared().await;
@@ -381,7 +391,7 @@ async fn service_without_sinks_writes_for_other_services() {
     );
     let worker = worker.sink("billing", ["*"], billing.clone());
     let worker = worker.open().await.unwrap();
-    // A row reserved for its writer would be due in a minute, after `has` has timed out.
+    // A row reserved for its writer would be due in a minute, after `wait_for` has timed out.
     fixture.settings.interval = Duration::from_secs(20);
     let web = fixture.open().await;
     web.create(Document::new(), doc! {}).await.unwrap();
@@ -390,7 +400,8 @@ async fn service_without_sinks_writes_for_other_services() {
     join_all([web.shutdown(), worker.shutdown()]).await;
 }
 
-/// A sidecar that was told of no component waits for a first row, and this service writes none.
+/// A sidecar discovers an outbox only after its first row, which a service without sinks never
+/// writes. The log must explain how to declare the component.
 #[tokio::test]
 async fn service_without_sinks_logs_sidecar_hint() {
     let log = LogCapture::start();

@@ -1,4 +1,4 @@
-//! CASE 27: one exchange or message that the broker cannot take delays nothing but itself.
+//! A failing exchange or message must not delay other exchanges and messages.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::{
     support::{BrokerAdmin, Proxy, Rabbit, eventually, servers},
 };
 
-/// A component with a label `good` and a label `bad`, told by the state's `to`.
+/// Returns a component that selects the label `good` or `bad` by the state's `to` field.
 fn routed_component(fixture: &Fixture) -> Component {
     let label = |name: &'static str| {
         Label::new(name).when(move |event| Ok(event.state.get_str("to")? == name))
@@ -34,7 +34,7 @@ async fn deleted_exchange_does_not_block_others() {
     let direct_uri = fixture.settings.amqp[0].clone();
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
     fixture.settings.amqp = vec![format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())];
-    // What comes before there is a queue again waits too.
+    // Keep messages outstanding until a queue is bound again.
     fixture.component = routed_component(&fixture).mandatory(true);
     let admin = BrokerAdmin::connect(&direct_uri).await;
     let (good, bad) = (fixture.consume("good").await, fixture.consume("bad").await);
@@ -55,7 +55,7 @@ async fn deleted_exchange_does_not_block_others() {
         state_for(["good", "bad"][index % 2], 100)
     })
     .await;
-    // An innocent is struck at most once, and waits for no culprit: those cannot leave yet.
+    // Healthy messages are repeated at most once, and arrive while the others are still failing.
     good.wait_for(1 + rows, TIMEOUT).await;
     assert!(
         good.max_deliveries() <= 2,
@@ -63,7 +63,7 @@ async fn deleted_exchange_does_not_block_others() {
         good.max_deliveries()
     );
     println!(
-        "innocents delivered twice: {} of {rows}",
+        "healthy messages delivered twice: {} of {rows}",
         good.duplicates().len()
     );
     let filter = doc! { "published": false, "event.state.to": "bad" };
@@ -77,11 +77,11 @@ async fn deleted_exchange_does_not_block_others() {
         .await
         .rabbit
         .missing_exchange_errors(&fixture.exchange("bad"));
-    // One of each kind a second: what everything goes on, and what suspects go on.
+    // Allow one closure per second each for the main channel and the isolation channel.
     let allowed = 2 + 2 * started.elapsed().as_secs() as usize;
     assert!(
         closed <= allowed,
-        "{closed} channels in {:?}",
+        "{closed} channels closed in {:?}",
         started.elapsed()
     );
     let lines = log.crate_lines(&proxy.port().to_string());
@@ -90,8 +90,8 @@ async fn deleted_exchange_does_not_block_others() {
     outbox.shutdown().await;
 }
 
-/// So much waits in the client that it confirms the close of a channel ahead of what it still writes on
-/// it, which the broker answers by closing the connection.
+/// With a long send queue, the client acknowledges the channel close before it has written all
+/// frames for that channel. The broker then closes the whole connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_message_does_not_block_others() {
     let rabbit = Rabbit::start_with(&["max_message_size = 300000"]).await;
@@ -116,7 +116,7 @@ async fn oversized_message_does_not_block_others() {
     let started = Instant::now();
     good.wait_for(1 + rows - oversized, TIMEOUT).await;
     println!(
-        "goods {:?}, twice {}, at most {} times, {:#?}",
+        "healthy messages took {:?}, {} duplicates, at most {} deliveries each, log: {:#?}",
         started.elapsed(),
         good.duplicates().len(),
         good.max_deliveries(),
@@ -128,10 +128,10 @@ async fn oversized_message_does_not_block_others() {
         good.max_deliveries()
     );
 
-    // New ones are not disturbed by the attempts that go on.
+    // Retries of the oversized messages must not cause duplicates of new messages.
     let rejections = log.all_lines("is larger than configured max size").len();
     fixture.drained_to(oversized as u64).await;
-    // Whatever was repeated is in the queue ahead of this one.
+    // Once this message arrives, all earlier duplicates have arrived too.
     commit(&outbox, 1, |_| state_for("good", 10)).await;
     good.wait_for(2 + rows - oversized, TIMEOUT).await;
     let before = good.duplicates().len();
@@ -147,7 +147,8 @@ async fn oversized_message_does_not_block_others() {
     outbox.shutdown().await;
 }
 
-/// RabbitMQ ends the connection for each message that would go to a stream which is lost, and with it what others have on their way.
+/// RabbitMQ closes the connection when a message is routed to a corrupt stream, which also
+/// interrupts the messages in flight to other exchanges.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_killing_exchange_does_not_block_others() {
     let rabbit = Rabbit::start().await;
@@ -163,21 +164,21 @@ async fn connection_killing_exchange_does_not_block_others() {
     let outbox = fixture.open().await;
     let alternating = |index: usize| state_for(["good", "bad"][index % 2], 10);
     commit(&outbox, 20, alternating).await;
-    eventually(TIMEOUT, "the exchange is named", async || {
+    eventually(TIMEOUT, "the failing exchange is logged", async || {
         let lines = log.crate_lines(&fixture.exchange("bad"));
         lines.iter().any(|line| line.contains("Stream not found"))
     })
     .await;
     good.wait_for(10, TIMEOUT).await;
 
-    // It takes two connections to find it out. What it has is not tried again for a minute, and neither is what is new.
+    // After failing two connections, the exchange is blocked for a minute, even for new messages.
     let port = rabbit.port().to_string();
     let count_lines = |needle: &str| {
         let lines = log.crate_lines(&port);
         lines.iter().filter(|line| line.contains(needle)).count()
     };
     let disconnects = || count_lines("lost the connection");
-    eventually(TIMEOUT, "there is a connection again", async || {
+    eventually(TIMEOUT, "the relay has reconnected", async || {
         disconnects() > 1 && count_lines("connected to the broker") > disconnects()
     })
     .await;
@@ -187,12 +188,12 @@ async fn connection_killing_exchange_does_not_block_others() {
         good.wait_for(10 + round * 10, TIMEOUT).await;
     }
     assert_eq!(disconnects(), before);
-    assert!(before <= 4, "{before} connections");
+    assert!(before <= 4, "{before} disconnects");
     fixture.drained_to(110).await;
     outbox.shutdown().await;
 }
 
-/// The headers of a message are one frame, which cannot be larger than what was agreed on.
+/// The headers of a message must fit in a single frame of the negotiated maximum size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_headers_do_not_close_connection() {
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
@@ -216,8 +217,8 @@ async fn oversized_headers_do_not_close_connection() {
     commit(&other_outbox, 20, |_| doc! {}).await;
     consumer.wait_for(20, TIMEOUT).await;
     other.drained().await;
-    eventually(TIMEOUT, "the cause is told", async || {
-        !log.crate_lines("its headers have 200007 bytes").is_empty()
+    eventually(TIMEOUT, "the header size error is logged", async || {
+        !log.crate_lines("headers are 200007 bytes").is_empty()
     })
     .await;
     assert!(consumer.duplicates().is_empty());

@@ -1,4 +1,4 @@
-//! What the tests of the broker put on it, and what they measure meanwhile.
+//! Load generation and measurement helpers for the broker tests.
 
 use std::{
     sync::{
@@ -17,21 +17,21 @@ use crate::{
     support::{Proxy, Rabbit},
 };
 
-/// The first in a normal run, the second in a long one.
+/// Returns `extended` in a soak run, and `normal` otherwise.
 pub fn soak_or<T>(normal: T, extended: T) -> T {
     if is_soak() { extended } else { normal }
 }
 
-/// Held by tests that measure time or memory, so that they do not measure each other.
+/// Serializes tests that measure time or memory, so that they do not skew each other.
 pub async fn measurement_lock() -> tokio::sync::MutexGuard<'static, ()> {
     static LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     LOCK.lock().await
 }
 
-/// Whether this is a process that runs only this test, whose memory is therefore its own. If not, starts
-/// one and sees it through.
+/// Runs `test` in a child process, which isolates its memory usage and global state. Returns `true`
+/// in the child. In the parent, waits for the child to pass and returns `false`.
 pub fn run_isolated(test: &str) -> bool {
-    const ISOLATED_ENV: &str = "TEST_IS_ALONE";
+    const ISOLATED_ENV: &str = "TEST_IS_ISOLATED";
     if std::env::var_os(ISOLATED_ENV).is_some() {
         return true;
     }
@@ -43,14 +43,14 @@ pub fn run_isolated(test: &str) -> bool {
     false
 }
 
-/// A broker that tests may break, one after the other: whoever has it is the only one.
+/// Locks the broker reserved for tests that stop, block or otherwise disrupt it.
 pub async fn exclusive_broker() -> tokio::sync::MutexGuard<'static, Rabbit> {
     static BROKER: OnceCell<tokio::sync::Mutex<Rabbit>> = OnceCell::const_new();
     let start = || async { tokio::sync::Mutex::new(Rabbit::start().await) };
     BROKER.get_or_init(start).await.lock().await
 }
 
-/// So many rows as a writer that died left them, due at once.
+/// Inserts `count` due rows with the given states, bypassing the commit hook.
 pub async fn seed(fixture: &Fixture, count: usize, state: impl Fn(usize) -> Document) {
     fixture
         .seed(count as i64, |row, index| {
@@ -60,17 +60,17 @@ pub async fn seed(fixture: &Fixture, count: usize, state: impl Fn(usize) -> Docu
         .await;
 }
 
-/// Where a cable begins, as a URI.
+/// Returns the AMQP URI that connects through `proxy`.
 pub fn proxy_uri(proxy: &Proxy) -> String {
     format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())
 }
 
-/// A state of about this many bytes.
+/// Returns an entity state of about `bytes` bytes.
 pub fn padded(bytes: usize) -> Document {
     doc! { "pad": "x".repeat(bytes) }
 }
 
-/// Commits so many entities from several tasks; how long each commit took.
+/// Creates `count` entities, eight at a time, and returns the latency of each commit.
 pub async fn commit(
     outbox: &Outbox,
     count: usize,
@@ -88,14 +88,13 @@ pub async fn commit(
         .await
 }
 
-/// The median.
 pub fn p50(mut latencies: Vec<Duration>) -> Duration {
     latencies.sort();
     latencies[latencies.len() / 2]
 }
 
-/// A task that beats on the runtime of the test, and the longest it was ever kept from it; beside it a
-/// thread that does the same, and is only kept by the machine.
+/// Measures the longest timer delay on the test's runtime. An OS thread measures the same as a
+/// baseline, to tell a blocked runtime from a busy machine.
 pub struct StallMonitor {
     runtime: Arc<AtomicU64>,
     thread: Arc<AtomicU64>,
@@ -107,12 +106,10 @@ const TICK: Duration = Duration::from_millis(10);
 impl StallMonitor {
     pub fn start() -> Self {
         let (runtime, thread) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
-        // How late a beat comes is what is measured: time is the subject of both.
         let max_stall = Arc::downgrade(&thread);
         std::thread::spawn(move || {
             while let Some(max_stall) = max_stall.upgrade() {
                 let started = Instant::now();
-                // How late a timer is: time is the subject, here and below.
                 std::thread::sleep(TICK);
                 max_stall.fetch_max(lag_millis(started), Relaxed);
             }
@@ -132,7 +129,7 @@ impl StallMonitor {
         }
     }
 
-    /// Of the runtime, and of the machine alone.
+    /// Returns the longest stalls of the runtime and of the baseline thread.
     pub fn max_stalls(&self) -> (Duration, Duration) {
         let millis = |stall: &AtomicU64| Duration::from_millis(stall.load(Relaxed));
         (millis(&self.runtime), millis(&self.thread))

@@ -1,4 +1,4 @@
-//! Every line that is logged, by us and by what we use, as a user's subscriber would see it.
+//! Captures the log output of this crate and its AMQP client.
 
 use std::{
     fmt::{self, Write},
@@ -15,25 +15,24 @@ use tracing_subscriber::{
     layer::{Context, SubscriberExt},
 };
 
-/// Where a test begins to read the log.
+/// A view of the process-wide log, starting when the capture was created.
 pub struct LogCapture {
     offset: usize,
 }
 
 impl LogCapture {
-    /// From now on.
     pub fn start() -> Self {
         Self {
             offset: lines().lock().unwrap().len(),
         }
     }
 
-    /// The lines of this crate that contain `key`, in order, since the reading began.
+    /// Returns the captured lines of this crate that contain `needle`.
     pub fn crate_lines(&self, needle: &str) -> Vec<String> {
         self.filter(|line| line.contains(" toa_outbox") && line.contains(needle))
     }
 
-    /// The lines of anyone.
+    /// Returns the captured lines that contain `needle`, including those of the AMQP client.
     pub fn all_lines(&self, needle: &str) -> Vec<String> {
         self.filter(|line| line.contains(needle))
     }
@@ -48,14 +47,14 @@ impl LogCapture {
     }
 }
 
-/// A test that fails shows what was told meanwhile.
+/// Prints the most recent lines if the test fails.
 impl Drop for LogCapture {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let recent =
                 self.filter(|line| line.contains(" toa_outbox") && !line.starts_with("DEBUG"));
             let recent: Vec<&String> = recent.iter().rev().take(40).rev().collect();
-            eprintln!("told last: {recent:#?}");
+            eprintln!("recent log lines: {recent:#?}");
         }
     }
 }
@@ -64,12 +63,13 @@ fn lines() -> &'static Mutex<Vec<String>> {
     static LINES: OnceLock<Mutex<Vec<String>>> = OnceLock::new();
     LINES.get_or_init(|| {
         let subscriber = tracing_subscriber::registry().with(Recorder);
-        tracing::subscriber::set_global_default(subscriber).expect("nobody else records");
+        tracing::subscriber::set_global_default(subscriber)
+            .expect("no other global subscriber is set");
         Mutex::default()
     })
 }
 
-/// Debug and up, which is what an operator can be expected to switch on.
+/// Records events at debug level and above, the levels an operator is likely to enable.
 struct Recorder;
 
 impl<S: Subscriber> Layer<S> for Recorder {
@@ -89,14 +89,14 @@ impl<S: Subscriber> Layer<S> for Recorder {
     }
 }
 
-/// The beginning of a line: the client logs whole messages.
+/// A log line, truncated because the AMQP client logs entire messages.
 struct Line(String);
 
 const MAX_LINE_LEN: usize = 600;
 
 impl Visit for Line {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        // It fails when the line is full.
+        // An error only means that the line was truncated.
         let _ = write!(self, " {}={value:?}", field.name());
     }
 }

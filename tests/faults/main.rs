@@ -1,4 +1,4 @@
-//! The faults that systems of this kind have really had, each staged against real servers.
+//! Fault injection tests against real MongoDB and RabbitMQ servers.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,4 +1,4 @@
-//! What is counted while rows go their way, and when they do not.
+//! Metrics during normal delivery and during failures.
 
 use bson::doc;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
@@ -10,7 +10,7 @@ use crate::{
     support::{eventually, state},
 };
 
-/// The value of a metric, with its labels as they are written; none if it is not there.
+/// Returns the value of the series `key`, given as its name and labels in Prometheus text format.
 fn metric_value(metrics: &PrometheusHandle, key: &str) -> Option<f64> {
     let text = metrics.render();
     let mut lines = text.lines();
@@ -20,7 +20,7 @@ fn metric_value(metrics: &PrometheusHandle, key: &str) -> Option<f64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn row_outcomes_are_counted() {
-    // The recorder is the process's.
+    // The metrics recorder is global to the process.
     if !run_isolated("metrics::row_outcomes_are_counted") {
         return;
     }
@@ -56,7 +56,7 @@ async fn row_outcomes_are_counted() {
     commit(&outbox, 50, |_| doc! {}).await;
     fixture.drained().await;
     expect_metric("published_total", ",label=\"created\"", 50.0).await;
-    expect_metric("marked_total", "", 50.0).await;
+    expect_metric("completed_rows_total", "", 50.0).await;
     expect_metric("commit_to_confirm_seconds_count", "", 50.0).await;
     expect_metric("in_flight_rows", "", 0.0).await;
     expect_metric("owned_lanes", "", 128.0).await;
@@ -82,17 +82,16 @@ async fn row_outcomes_are_counted() {
     outbox.shutdown().await;
 }
 
-/// What a sink that is paused is owed, and for how long.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_sink_reports_backlog() {
-    // The recorder is the process's.
+    // The metrics recorder is global to the process.
     if !run_isolated("metrics::paused_sink_reports_backlog") {
         return;
     }
     let metrics = PrometheusBuilder::new().install_recorder().unwrap();
     let fixture = Fixture::shared().await;
     state::pause(&fixture.database, "till").await;
-    // One that nobody has any more.
+    // An orphaned route: registered, but not served by any instance.
     state::register(&fixture.rows(), "gone/created", false).await;
     let builder = Outbox::builder(
         &fixture.database,
@@ -115,21 +114,21 @@ async fn paused_sink_reports_backlog() {
         })
         .await;
     };
-    expect_metric("owed_rows", "till", &|rows| rows == 20.0).await;
-    expect_metric("oldest_owed_seconds", "till", &|age| age > 0.0).await;
+    expect_metric("backlog_rows", "till", &|rows| rows == 20.0).await;
+    expect_metric("backlog_age_seconds", "till", &|age| age > 0.0).await;
     expect_metric("paused", "till", &|paused| paused == 1.0).await;
-    expect_metric("unserved", "till", &|orphaned| orphaned == 0.0).await;
-    expect_metric("unserved", "gone", &|orphaned| orphaned == 1.0).await;
-    expect_metric("owed_rows", "gone", &|rows| rows == 20.0).await;
+    expect_metric("orphaned", "till", &|orphaned| orphaned == 0.0).await;
+    expect_metric("orphaned", "gone", &|orphaned| orphaned == 1.0).await;
+    expect_metric("backlog_rows", "gone", &|rows| rows == 20.0).await;
     expect_metric("dead_deliveries", "till", &|dead| dead == 0.0).await;
     outbox.shutdown().await;
 }
 
-/// Is never asked.
+/// Fails every batch. The test pauses it, so it should never be called.
 struct FailingSink;
 
 impl Sink for FailingSink {
     async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BoxError> {
-        Err("it is shut".into())
+        Err("the paused sink was called".into())
     }
 }

@@ -1,4 +1,4 @@
-//! MongoDB dies under the relay: it goes on by itself, and nothing is lost.
+//! The relay recovers from MongoDB crashes and failovers without losing events.
 
 use std::{
     collections::HashSet,
@@ -17,7 +17,7 @@ use crate::{
     support::{ReplicaSet, eventually, servers},
 };
 
-/// Writes until told to stop, and keeps the ids of what certainly committed.
+/// Background writers that record the id of every acknowledged commit.
 struct Writers {
     stop: Arc<AtomicBool>,
     committed: Arc<Mutex<HashSet<i32>>>,
@@ -58,12 +58,14 @@ impl Writers {
         self.committed.lock().unwrap().len()
     }
 
-    /// Waits until so many more have committed.
+    /// Waits for `rows` more commits.
     async fn wait_commits(&self, rows: usize) {
         let target = self.committed() + rows;
-        eventually(Duration::from_secs(90), "writing goes on", async || {
-            self.committed() >= target
-        })
+        eventually(
+            Duration::from_secs(90),
+            "more transactions commit",
+            async || self.committed() >= target,
+        )
         .await;
     }
 
@@ -94,9 +96,11 @@ async fn kill_under_load(members: usize, kills: usize) {
     }
     writers.wait_commits(200).await;
     let committed = writers.finish().await;
-    eventually(Duration::from_secs(60), "every row is marked", async || {
-        fixture.count(doc! { "published": false }).await == 0
-    })
+    eventually(
+        Duration::from_secs(60),
+        "every row is marked published",
+        async || fixture.count(doc! { "published": false }).await == 0,
+    )
     .await;
     outbox.shutdown().await;
     let rows = fixture.ids(doc! {}).await;
@@ -116,7 +120,7 @@ async fn kill_under_load(members: usize, kills: usize) {
         .into_iter()
         .map(|message| message.message_id)
         .collect();
-    assert_eq!(ids, rows, "what arrived is what is in the database");
+    assert_eq!(ids, rows, "delivered ids should match the stored rows");
     println!(
         "{members} members, {kills} kills: {} committed, {} delivered, {} duplicates",
         committed.len(),

@@ -1,4 +1,4 @@
-//! Messages that a service sends by a name of its own.
+//! Named events, which carry a payload instead of an entity change.
 
 use std::sync::{Arc, Mutex};
 
@@ -26,7 +26,7 @@ fn order(id: i32) -> Order {
     }
 }
 
-/// What a handler was given: the label, and the payload as the service's own type.
+/// The label and decoded payload of each message that a handler received.
 type Received = Arc<Mutex<Vec<(String, Order)>>>;
 
 #[tokio::test]
@@ -64,9 +64,9 @@ async fn named_event_needs_no_declaration() {
             .key(1)
             .header("tenant", "t1");
         tx.emit(event).await?;
-        // Nobody wants this one but the broker and who listens to all.
+        // Only the broker and the wildcard subscription match this event.
         tx.emit(Event::named("order.paid", 7)).await?;
-        // A change has its labels, and no name.
+        // An entity change is published under its labels.
         tx.emit(Event::created(order(2))).await
     });
     transaction.await.unwrap();
@@ -97,7 +97,7 @@ async fn named_event_needs_no_declaration() {
     outbox.shutdown().await;
 }
 
-/// A replica that knows one pattern of a sink does not finish what another one asks for.
+/// An instance that serves one pattern of a sink must not complete rows for its other patterns.
 #[tokio::test]
 async fn new_pattern_waits_for_serving_instance() {
     let fixture = Fixture::shared().await;
@@ -126,7 +126,7 @@ async fn new_pattern_waits_for_serving_instance() {
     };
     let [placed, paid] = ["placed", "paid"].map(|label| fixture.exchange(label));
     let patterns = [placed.clone(), paid];
-    // It registers what it wants, and goes.
+    // Register both patterns, then shut down.
     let (wide, _) = open(&patterns).await;
     wide.shutdown().await;
     let (narrow, received) = open(&[placed]).await;
@@ -137,14 +137,14 @@ async fn new_pattern_waits_for_serving_instance() {
         })
         .await
         .unwrap();
-    eventually(TIMEOUT, "one is handled", async || {
+    eventually(TIMEOUT, "`placed` is handled", async || {
         received.lock().unwrap().len() == 1
     })
     .await;
     fixture.drained_to(1).await;
     narrow.shutdown().await;
     let (wide, received) = open(&patterns).await;
-    eventually(TIMEOUT, "the other one is handled", async || {
+    eventually(TIMEOUT, "`paid` is handled", async || {
         received
             .lock()
             .unwrap()
@@ -167,7 +167,7 @@ async fn transaction_emits_to_two_components() {
     let cups = cups.await.unwrap();
     let transaction = outbox.transaction(async |tx| {
         tx.emit_to(&cups, Event::named("washed", 1)).await?;
-        Err::<(), _>(toa_outbox::Error::abort("no"))
+        Err::<(), _>(toa_outbox::Error::abort("injected rollback"))
     });
     transaction.await.unwrap_err();
     let transaction = outbox.transaction(async |tx| {

@@ -1,4 +1,4 @@
-//! Sinks to which the order of the commits is kept: while owners die, rows expire, destinations fail, and history is lost.
+//! Commit-ordered sinks under owner crashes, row expiry, sink failures and lost oplog history.
 
 mod backfill;
 mod history;
@@ -30,12 +30,12 @@ use crate::{
 
 const SINK: &str = "warehouse";
 
-/// Longer than anything that is going to happen takes where a run is long.
+/// Returns the timeout for waits that involve many rows.
 fn long_timeout() -> Duration {
     if is_soak() { TIMEOUT * 20 } else { TIMEOUT * 2 }
 }
 
-/// A destination that writes down what it takes, whoever delivers.
+/// Records every delivered message. Clones share the records; the number identifies the instance.
 #[derive(Clone, Default)]
 struct RecordingSink(Arc<Inner>, usize);
 
@@ -44,13 +44,13 @@ struct Inner {
     records: watch::Sender<Vec<Record>>,
     is_down: AtomicBool,
     failing: Mutex<BTreeSet<String>>,
-    /// The deliveries that failed with one row alone: of which row, and which attempt that was.
+    /// The row id and attempt number of each failed single-message batch.
     single_failures: Mutex<Vec<(String, u32)>>,
     rejected: Mutex<BTreeSet<String>>,
     calls: AtomicUsize,
-    /// Who called last, by the number each has been given.
+    /// The number of the instance that called the sink most recently.
     last_caller: AtomicUsize,
-    /// How many deliveries were under way at once, at the most.
+    /// The number of concurrent `send` calls.
     in_flight: AtomicUsize,
     max_in_flight: AtomicUsize,
 }
@@ -81,10 +81,13 @@ impl Sink for RecordingSink {
                 let attempt = (message.row_id().to_owned(), message.attempt());
                 inner.single_failures.lock().unwrap().push(attempt);
             }
-            return Err("indigestible".into());
+            return Err("injected failure".into());
         }
         if contains_any(&inner.rejected) {
-            return Ok(vec![Outcome::Reject("unheard of".into()); batch.len()]);
+            return Ok(vec![
+                Outcome::Reject("injected rejection".into());
+                batch.len()
+            ]);
         }
         inner
             .records
@@ -93,7 +96,7 @@ impl Sink for RecordingSink {
     }
 }
 
-/// A delivery under way, until it is dropped, as by who is killed.
+/// Counts a `send` call as in flight until it returns or is cancelled.
 struct InFlightGuard<'a>(&'a Inner);
 
 impl<'a> InFlightGuard<'a> {
@@ -143,7 +146,7 @@ impl RecordingSink {
     }
 }
 
-/// A rig with the ordered sink alone.
+/// Returns a fixture with no broker and only the label `sync`.
 async fn fixture() -> Fixture {
     let mut fixture = Fixture::shared().await;
     fixture.settings.amqp.clear();
@@ -180,7 +183,7 @@ async fn write_rows(outbox: &Outbox, count: usize) {
     }
 }
 
-/// Where the sink is.
+/// Loads the stored cursor of the ordered sink.
 async fn cursor(fixture: &Fixture) -> Option<Cursor> {
     state::cursor(&fixture.rows(), SINK).await
 }

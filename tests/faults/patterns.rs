@@ -1,4 +1,4 @@
-//! Sinks with several patterns that fit one message by name, and sinks whose patterns are changed.
+//! Sinks whose event patterns overlap or change between deployments.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use crate::{
     support::{eventually, state},
 };
 
-/// Notes the numbers that it takes.
+/// Records the numeric payload of each delivered message.
 #[derive(Clone, Default)]
 struct RecordingSink {
     is_down: Arc<AtomicBool>,
@@ -50,14 +50,14 @@ impl Sink for RecordingSink {
         let outcome = |message: &Message| {
             if self.is_down.load(Relaxed) {
                 let retry_after = Some(Duration::from_millis(100));
-                let reason = "away".into();
+                let reason = "sink is down".into();
                 return Outcome::Throttled {
                     reason,
                     retry_after,
                 };
             }
             if self.rejects.load(Relaxed) {
-                return Outcome::Reject("no".into());
+                return Outcome::Reject("injected rejection".into());
             }
             let number = message.payload().expect("a number");
             self.received.lock().unwrap().push(number);
@@ -73,7 +73,7 @@ async fn place_order(outbox: &Outbox, number: i32) {
     transaction.await.unwrap();
 }
 
-/// Without a broker.
+/// Returns a fixture without a broker.
 async fn fixture() -> Fixture {
     let mut fixture = Fixture::shared().await;
     fixture.settings.amqp = Vec::new();
@@ -100,15 +100,15 @@ async fn replay_clears_dead_letter_of_overlapping_pattern() {
         .open(&fixture, &["placed", "p*"], SinkOptions::new())
         .await;
     place_order(&outbox, 1).await;
-    eventually(TIMEOUT, "it is dead", async || {
+    eventually(TIMEOUT, "the row is dead-lettered", async || {
         state::has_dead(&fixture.rows()).await
     })
     .await;
     sink.rejects.store(false, Relaxed);
     let dead = state::dead(&fixture.rows()).await;
-    assert_eq!(dead.len(), 2, "one for each pattern");
+    assert_eq!(dead.len(), 2, "expected one dead letter per pattern");
     state::replay_one(&fixture.rows(), &dead[0]).await;
-    eventually(TIMEOUT, "nothing is dead", async || {
+    eventually(TIMEOUT, "the row is completed", async || {
         fixture
             .count(doc! { "publishedAt": { "$exists": true } })
             .await
@@ -119,14 +119,14 @@ async fn replay_clears_dead_letter_of_overlapping_pattern() {
     assert_eq!(sink.received(), [1]);
 }
 
-/// The sink was away when its pattern was made wider, and the broker was not.
+/// The pattern widens while a row is delivered to the broker but still outstanding for the sink.
 #[tokio::test]
 async fn widened_pattern_receives_backlog() {
     let (fixture, sink) = (Fixture::shared().await, RecordingSink::default());
     sink.is_down.store(true, Relaxed);
     let outbox = sink.open(&fixture, &["placed"], SinkOptions::new()).await;
     place_order(&outbox, 1).await;
-    eventually(TIMEOUT, "the broker has its part", async || {
+    eventually(TIMEOUT, "only the sink is outstanding", async || {
         state::count_outstanding(&fixture.rows(), &["hook/*:placed"]).await == 1
     })
     .await;
@@ -145,7 +145,7 @@ async fn dead_letter_replays_after_pattern_widens() {
     sink.rejects.store(true, Relaxed);
     let outbox = sink.open(&fixture, &["placed"], SinkOptions::new()).await;
     place_order(&outbox, 1).await;
-    eventually(TIMEOUT, "it is dead", async || {
+    eventually(TIMEOUT, "the row is dead-lettered", async || {
         state::has_dead(&fixture.rows()).await
     })
     .await;
@@ -158,7 +158,7 @@ async fn dead_letter_replays_after_pattern_widens() {
     assert_eq!(sink.received(), [1]);
 }
 
-/// A handler that takes what it gets once it is no longer away.
+/// Opens an outbox with a handler that records into `sink`, or is unavailable while it is down.
 async fn consume(
     fixture: &Fixture,
     name: &str,
@@ -176,7 +176,7 @@ async fn consume(
             let sink = sink.clone();
             async move {
                 if sink.is_down.load(Relaxed) {
-                    return Err(toa_outbox::Unavailable::new("away").into());
+                    return Err(toa_outbox::Unavailable::new("handler is down").into());
                 }
                 sink.received.lock().unwrap().push(message.payload()?);
                 Ok(())
@@ -187,7 +187,7 @@ async fn consume(
         .unwrap()
 }
 
-/// Nobody has had the narrower pattern for longer than the grace, while the sink was away.
+/// The narrower pattern is orphaned for longer than the grace period while the handler is down.
 #[tokio::test]
 async fn expired_pattern_covered_by_another_is_not_dead_lettered() {
     let (fixture, sink) = (fixture().await, RecordingSink::default());
@@ -197,7 +197,7 @@ async fn expired_pattern_covered_by_another_is_not_dead_lettered() {
     let narrow = consume(&fixture, "billing", "placed", short_grace, &sink).await;
     narrow.shutdown().await;
     place_order(&outbox, 1).await;
-    eventually(TIMEOUT, "the narrower pattern is given up", async || {
+    eventually(TIMEOUT, "the narrower pattern expires", async || {
         state::count_outstanding(&fixture.rows(), &["billing/*"]).await == 1
     })
     .await;
@@ -208,7 +208,7 @@ async fn expired_pattern_covered_by_another_is_not_dead_lettered() {
     assert!(!state::has_dead(&fixture.rows()).await);
 }
 
-/// Another service beside it has less patience with its own handlers.
+/// The other service has a shorter grace period, which must not apply to this service's handler.
 #[tokio::test]
 async fn other_service_does_not_expire_live_handler() {
     let (fixture, sink) = (fixture().await, RecordingSink::default());
@@ -222,7 +222,7 @@ async fn other_service_does_not_expire_live_handler() {
     gone.shutdown().await;
     eventually(
         TIMEOUT,
-        "the handler that is gone is given up",
+        "the stopped handler's row is dead-lettered",
         async || state::has_dead(&fixture.rows()).await,
     )
     .await;
@@ -236,7 +236,8 @@ async fn other_service_does_not_expire_live_handler() {
     assert_eq!(sink.received(), [1]);
 }
 
-/// Where MongoDB was away for longer than the grace, or an older copy of the registry was restored. Another replica looks first.
+/// A registration looks expired after a long MongoDB outage or a registry restore. Another instance
+/// reads it before its owner renews it.
 #[tokio::test]
 async fn stale_registration_does_not_expire_live_handler() {
     let (mut fixture, sink) = (fixture().await, RecordingSink::default());
@@ -249,7 +250,7 @@ async fn stale_registration_does_not_expire_live_handler() {
     place_order(&web, 1).await;
     for _ in 0..3 {
         state::backdate(&fixture.rows(), "billing").await;
-        eventually(TIMEOUT, "it says that it is there", async || {
+        eventually(TIMEOUT, "the registration is renewed", async || {
             state::is_renewed(&fixture.rows(), "billing").await
         })
         .await;

@@ -1,4 +1,4 @@
-//! CASES 12–14, and what a cycle costs and recovers.
+//! The pump: the cost of a poll, and recovery of rows that the commit hook did not deliver.
 
 use std::{
     sync::{
@@ -19,15 +19,14 @@ use crate::{
     support::{Proxy, TestConsumer, eventually, servers, state},
 };
 
-/// How many cycles are looked at.
+/// Number of polls to profile.
 const POLLS: usize = 5;
 
-/// A component whose rows go to a missing exchange unless their state says otherwise.
+/// Returns a fixture whose rows go to an unusable exchange unless their state has `good: true`.
 async fn bad_exchange_fixture() -> (Fixture, TestConsumer) {
     let mut fixture = Fixture::shared().await;
     let is_good = |change: &toa_outbox::Change| Ok(change.state.get_bool("good").unwrap_or(false));
     let is_bad = move |change: &toa_outbox::Change| Ok(!is_good(change)?);
-    // An exchange with a name the broker reserves can never be declared.
     fixture.component = Component::new(fixture.namespace(), "pots")
         .labels([
             Label::new("good").when(is_good),
@@ -39,14 +38,13 @@ async fn bad_exchange_fixture() -> (Fixture, TestConsumer) {
         &format!("{}.good", fixture.namespace()),
     )
     .await;
-    // Of another type than ours: a declaration of it is refused.
+    // The relay's fanout declaration conflicts with this topic exchange and fails.
     fixture
         .declare_topic(&format!("{}.bad", fixture.namespace()))
         .await;
     (fixture, good)
 }
 
-/// CASE 12.
 #[tokio::test]
 async fn failing_batch_does_not_block_later_rows() {
     let (fixture, good) = bad_exchange_fixture().await;
@@ -67,8 +65,8 @@ async fn failing_batch_does_not_block_later_rows() {
     let outbox = fixture.open().await;
     let started = Instant::now();
     good.wait_for(1, TIMEOUT).await;
-    tracing::info!(took = ?started.elapsed(), "the good row behind {failing} bad ones");
-    eventually(TIMEOUT, "the good row is marked", async || {
+    tracing::info!(elapsed = ?started.elapsed(), failing, "delivered row behind failing rows");
+    eventually(TIMEOUT, "the healthy row is marked published", async || {
         fixture.count(doc! { "published": true }).await == 1
     })
     .await;
@@ -79,7 +77,7 @@ async fn failing_batch_does_not_block_later_rows() {
     outbox.shutdown().await;
 }
 
-/// CASE 13: the confirm comes back only after several cycles.
+/// The publisher confirms are delayed for several polls.
 #[tokio::test]
 async fn late_confirm_causes_no_duplicate() {
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
@@ -89,7 +87,7 @@ async fn late_confirm_causes_no_duplicate() {
     fixture.seed(50, |_, _| {}).await;
     let outbox = fixture.open().await;
     created.wait_for(50, TIMEOUT).await;
-    // The session is up and its channel open; from here on nothing comes back.
+    // Wait until the channel is open and idle, then withhold the broker's responses.
     fixture.drained().await;
     proxy.hold_responses();
     fixture.seed(50, |_, _| {}).await;
@@ -99,7 +97,7 @@ async fn late_confirm_causes_no_duplicate() {
     created.wait_for(120, TIMEOUT).await;
     for _ in 0..8 {
         outbox.wake();
-        tokio::time::sleep(fixture.settings.interval).await; // Time is the subject: cycles have to pass.
+        tokio::time::sleep(fixture.settings.interval).await;
     }
     proxy.release_responses();
     fixture.drained().await;
@@ -107,7 +105,7 @@ async fn late_confirm_causes_no_duplicate() {
     assert_eq!(created.count(), 120);
 }
 
-/// CASE 14, and the query of a cycle on what is due: one scan of one index, nothing sorted or merged.
+/// An idle poll examines no documents. A busy poll is one index scan, with no sort or merge.
 #[tokio::test]
 async fn poll_examines_only_returned_rows() {
     let fixture = Fixture::shared().await;
@@ -125,8 +123,8 @@ async fn poll_examines_only_returned_rows() {
         .iter()
         .map(|query| query.get_i32("docsExamined").unwrap())
         .collect();
-    // One for the rows that owe everything and one for what the broker is owed of the others. The loops' own first cycles may fall
-    // among the passes.
+    // Each poll makes two queries: for rows without `deliveries`, and for the broker's outstanding
+    // deliveries. The startup poll may be profiled too.
     assert!(
         (POLLS * 2..=POLLS * 2 + 2).contains(&examined.len()),
         "{idle:#?}"
@@ -180,7 +178,7 @@ fn plan_stages(plan: &Document) -> Vec<String> {
     names
 }
 
-/// A row that a crash left is published between `gap` and `gap + interval` after it was written.
+/// A crashed writer's row is published between `gap` and `gap + interval` after it was written.
 #[tokio::test]
 async fn crashed_writer_row_is_recovered_after_gap() {
     let mut fixture = Fixture::shared().await;
@@ -201,12 +199,12 @@ async fn crashed_writer_row_is_recovered_after_gap() {
         let elapsed = started.elapsed();
         assert!(
             elapsed >= gap - Duration::from_millis(20),
-            "{elapsed:?} is before the gap"
+            "recovered after {elapsed:?}, before the gap had passed"
         );
         slack.push(elapsed - gap);
     }
-    println!("recovered after the gap by {slack:?}");
-    // One interval, and as much again for a machine that is busy with other tests.
+    println!("recovery delays beyond the gap: {slack:?}");
+    // Allow one interval, plus another for a busy machine.
     assert!(
         slack
             .iter()
@@ -260,7 +258,7 @@ async fn pump_resends_rows_in_flight_on_lost_connection() {
     outbox.shutdown().await;
 }
 
-/// One event that fails sends the sink to rest, and with it all that is given to the sink behind it.
+/// One failure makes the sink back off, which holds back the rows queued behind the failed one.
 #[tokio::test]
 async fn pump_delivers_rows_held_back_by_handler_failure() {
     let mut fixture = Fixture::shared().await;
@@ -289,14 +287,14 @@ async fn pump_delivers_rows_held_back_by_handler_failure() {
     assert!(has_failed.load(Relaxed));
     eventually(
         Duration::from_secs(15),
-        "all others are handled",
+        "all other rows are handled",
         async || handled.load(Relaxed) >= 299,
     )
     .await;
     outbox.shutdown().await;
 }
 
-/// Nobody sends it from here any more, so others need not leave it to this process.
+/// After shutdown the writer no longer sends its rows, so other instances need not wait for it.
 #[tokio::test]
 async fn rows_written_after_shutdown_are_due_immediately() {
     let mut fixture = Fixture::shared().await;
@@ -310,8 +308,7 @@ async fn rows_written_after_shutdown_are_due_immediately() {
     next.shutdown().await;
 }
 
-/// Law 7: a backlog drains in time proportional to its size; here only that it drains whole, once, and
-/// in one pass, with reads far smaller than it is.
+/// One poll drains a backlog much larger than the batch size, without duplicates.
 #[tokio::test]
 async fn backlog_drains_in_one_poll() {
     let mut fixture = Fixture::shared().await;

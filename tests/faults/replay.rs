@@ -1,4 +1,4 @@
-//! What is delivered once more because an operator asks for it.
+//! Operator replays.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,10 +10,9 @@ use crate::{
     support::{eventually, state},
 };
 
-/// Whether it was a replay, and its body.
+/// A message's replay flag and body.
 type Record = (bool, Vec<u8>);
 
-/// Keeps what it takes.
 #[derive(Clone, Default)]
 struct RecordingSink(Arc<Mutex<Vec<Record>>>);
 
@@ -45,7 +44,7 @@ async fn audit_replay_sends_full_event() {
     fixture.drained().await;
     let row = fixture.rows().find_one(doc! {}).await.unwrap().unwrap();
     state::replay(&fixture.rows(), row.get("_id").unwrap(), "audit/created").await;
-    eventually(TIMEOUT, "it is replayed", async || {
+    eventually(TIMEOUT, "the row is replayed", async || {
         sink.0.lock().unwrap().len() == 2
     })
     .await;

@@ -1,4 +1,4 @@
-//! CASES 26 and 28: what a broker returns or refuses stays, and nothing else does.
+//! Messages that the broker returns or nacks stay outstanding, without affecting other messages.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
     support::{BrokerAdmin, TestConsumer, eventually, memory},
 };
 
-/// Makes the component have a label for each of these, told by the state's `to`.
+/// Gives the component these labels, each selected by the state's `to` field.
 fn route_labels(fixture: &mut Fixture, labels: &[&'static str]) {
     let label = |&name: &&'static str| {
         Label::new(name).when(move |event| Ok(event.state.get_str("to")? == name))
@@ -26,7 +26,8 @@ fn state_for(label: &str) -> Document {
     doc! { "to": label }
 }
 
-/// What was set apart with a deleted exchange is judged like anything else when it is back.
+/// Messages isolated because their exchange was deleted are returned once it exists again without a
+/// queue. They must stay outstanding.
 #[tokio::test]
 async fn returned_message_stays_outstanding_after_isolation() {
     let mut fixture = Fixture::shared().await;
@@ -45,7 +46,7 @@ async fn returned_message_stays_outstanding_after_isolation() {
 
     admin.delete_exchange(&exchange).await;
     commit(&outbox, 300, |_| state_for("home")).await;
-    eventually(TIMEOUT, "the exchange is missed", async || {
+    eventually(TIMEOUT, "the missing exchange is logged", async || {
         !log.crate_lines(&format!("no exchange '{exchange}'"))
             .is_empty()
     })
@@ -55,7 +56,7 @@ async fn returned_message_stays_outstanding_after_isolation() {
         !log.crate_lines("(returned)").is_empty()
     })
     .await;
-    // Each poll tries whatever is not on its way already.
+    // Each poll retries the rows that are not in flight.
     for _ in 0..3 {
         outbox.run_once().await.unwrap();
     }
@@ -67,7 +68,7 @@ async fn returned_message_stays_outstanding_after_isolation() {
     outbox.shutdown().await;
 }
 
-/// Two outboxes on one connection publish from different threads; each row has its own answer.
+/// Two outboxes publish on one connection from different threads. One gets acks, the other nacks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn shared_connection_keeps_confirms_separate() {
     let fixture = Fixture::shared().await;
@@ -95,10 +96,14 @@ async fn shared_connection_keeps_confirms_separate() {
     consumer.wait_for(rows, TIMEOUT).await;
     fixture.drained().await;
 
-    eventually(TIMEOUT, "the accepted rows are marked", async || {
-        let depth = u64::from(admin.depth(&full_queue).await);
-        depth > 0 && nacked.count(doc! { "published": true }).await >= depth
-    })
+    eventually(
+        TIMEOUT,
+        "the accepted rows are marked published",
+        async || {
+            let depth = u64::from(admin.depth(&full_queue).await);
+            depth > 0 && nacked.count(doc! { "published": true }).await >= depth
+        },
+    )
     .await;
     let published = nacked.count(doc! { "published": true }).await;
     assert_eq!(published, u64::from(admin.depth(&full_queue).await));
@@ -106,7 +111,7 @@ async fn shared_connection_keeps_confirms_separate() {
     other_outbox.shutdown().await;
 }
 
-/// CASE 26: half of what is due has a queue, and half has none; 5 000 messages on one connection.
+/// Interleaves 5,000 messages on one connection. Half of them go to an exchange without a queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_returned_messages_stay_outstanding() {
     let (seeded, committed) = (4_000, 1_000);
@@ -129,9 +134,11 @@ async fn only_returned_messages_stay_outstanding() {
                     .await
             }
         };
-        eventually(TIMEOUT, "what arrived is marked", async || {
-            count_published("home").await == half as u64
-        })
+        eventually(
+            TIMEOUT,
+            "the routed rows are marked published",
+            async || count_published("home").await == half as u64,
+        )
         .await;
         outbox.run_once().await.unwrap();
         let filter = doc! { "published": false, "event.state.to": "nowhere" };
@@ -141,7 +148,6 @@ async fn only_returned_messages_stay_outstanding() {
     }
 }
 
-/// CASE 26, the other half: a fanout without a queue takes what is not mandatory.
 #[tokio::test]
 async fn unroutable_message_completes_unless_mandatory() {
     let mut fixture = Fixture::shared().await;
@@ -152,7 +158,7 @@ async fn unroutable_message_completes_unless_mandatory() {
     outbox.shutdown().await;
 }
 
-/// CASE 28: one of two queues of a fanout refuses.
+/// One of the two queues bound to a fanout exchange is full, so the broker nacks.
 #[tokio::test]
 async fn nacked_message_is_retried_with_backoff() {
     let fixture = Fixture::shared().await;
@@ -163,7 +169,7 @@ async fn nacked_message_is_retried_with_backoff() {
     commit(&outbox, 2, |_| doc! {}).await;
     eventually(
         TIMEOUT,
-        "one of the two is repeated four times",
+        "the nacked message is retried four times",
         async || healthy.duplicates().len() >= 4,
     )
     .await;
@@ -177,7 +183,7 @@ async fn nacked_message_is_retried_with_backoff() {
         .windows(2)
         .map(|pair| pair[1].received_at - pair[0].received_at)
         .collect();
-    // Half an interval, doubled each time, and then the next tick: by now at least four intervals.
+    // The backoff starts at half an interval and doubles, so it is now at least four intervals.
     assert!(
         delays[delays.len() - 1] >= fixture.settings.interval * 4,
         "{delays:?}"
@@ -187,7 +193,6 @@ async fn nacked_message_is_retried_with_backoff() {
     outbox.shutdown().await;
 }
 
-/// CASE 30: errors leave nothing behind, neither channels nor memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_leak_no_channels_or_memory() {
     let _guard = measurement_lock().await;
@@ -195,7 +200,7 @@ async fn errors_leak_no_channels_or_memory() {
     let mut fixture = Fixture::shared().await;
     fixture.settings.amqp = vec![rabbit.uri()];
     route_labels(&mut fixture, &["home", "wrong"]);
-    // Of another type than ours: every declaration of it closes a channel.
+    // The relay's fanout declaration conflicts with this exchange and closes a channel each time.
     fixture.declare_topic(&fixture.exchange("wrong")).await;
     let queue = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("home")).await;
     let (rows, failing) = (soak_or(5_000, 1_000_000), soak_or(50, 10_000));
@@ -206,7 +211,7 @@ async fn errors_leak_no_channels_or_memory() {
     for _ in 0..rows / chunk {
         seed(&fixture, chunk, state).await;
         outbox.wake();
-        eventually(TIMEOUT * 2, "only what is wrong is left", async || {
+        eventually(TIMEOUT * 2, "only the failing rows remain", async || {
             fixture
                 .count(doc! { "published": false, "event.state.to": "home" })
                 .await
@@ -223,7 +228,7 @@ async fn errors_leak_no_channels_or_memory() {
         "{rows} rows: {} channels, memory in KiB {memory_samples:?}",
         channels.lines().count()
     );
-    // Ours: main, control, and the one of suspects at most; the checker's, and a header.
+    // At most the relay's main, control and isolation channels, the test's own, and a header line.
     assert!(channels.lines().count() <= 6, "{channels}");
     assert_eq!(fixture.count(doc! { "published": false }).await, failing);
     outbox.shutdown().await;

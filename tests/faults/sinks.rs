@@ -1,4 +1,4 @@
-//! Sinks of a service's own that are away, or hang.
+//! Custom sinks that are throttled, paused or hanging.
 
 use std::{
     collections::HashSet,
@@ -25,10 +25,10 @@ use crate::{
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// How many cycles are looked at.
+/// Number of polls to profile.
 const POLLS: usize = 5;
 
-/// Asks to be left alone for a day.
+/// Throttles every batch for a day.
 struct ThrottledSink(Arc<Notify>);
 
 impl Sink for ThrottledSink {
@@ -42,7 +42,7 @@ impl Sink for ThrottledSink {
     }
 }
 
-/// Never answers.
+/// Never returns from `send`.
 struct HangingSink(Arc<Notify>);
 
 impl Sink for HangingSink {
@@ -52,7 +52,7 @@ impl Sink for HangingSink {
     }
 }
 
-/// Is busy until the other sink hangs, and a moment longer.
+/// Holds its first batch until the other sink hangs, throttles it for a second, then recovers.
 struct RecoveringSink {
     hung: Arc<Notify>,
     delivered: Arc<AtomicUsize>,
@@ -84,7 +84,7 @@ impl Sink for CountingSink {
     }
 }
 
-/// Takes messages one by one, and never answers for those of the label `sync`.
+/// Accepts one message per batch, and hangs on the label `sync`.
 struct SyncHangingSink;
 
 impl Sink for SyncHangingSink {
@@ -100,7 +100,7 @@ impl Sink for SyncHangingSink {
     }
 }
 
-/// Hangs with the pot 0, and panics when that is ended.
+/// Hangs on the entity with id 0, and panics when that call is aborted.
 #[derive(Default)]
 struct PanicOnAbortSink(Arc<Mutex<HashSet<i64>>>);
 
@@ -108,7 +108,7 @@ struct PanicOnDrop;
 
 impl Drop for PanicOnDrop {
     fn drop(&mut self) {
-        panic!("a defect of the sink");
+        panic!("injected panic");
     }
 }
 
@@ -133,37 +133,37 @@ fn retry_forever() -> SinkOptions {
 
 async fn wait_notified(notify: &Notify) {
     let result = tokio::time::timeout(TIMEOUT, notify.notified()).await;
-    result.expect("a delivery is tried");
+    result.expect("the sink is called");
 }
 
-/// What each cycle of the others would otherwise read, every few seconds, for as long as the sink is away.
+/// Otherwise every poll would read the throttled sink's whole backlog for the entire outage.
 #[tokio::test]
 async fn poll_skips_backlog_of_throttled_sink() {
     let fixture = Fixture::shared().await;
     let called = Arc::new(Notify::new());
     let add_sink = |builder: Builder| {
         builder.sink_with(
-            "away",
+            "throttled",
             ["*"],
             ThrottledSink(called.clone()),
             retry_forever(),
         )
     };
-    // Makes the indexes.
+    // Create the indexes.
     fixture.open_manual(add_sink).await.shutdown().await;
     let backlog = if is_soak() { 1_000_000 } else { 20_000 };
-    // As they are when the others have them.
+    // Rows already delivered to the broker, outstanding only for the throttled sink.
     fixture
         .seed(backlog, |row, _| {
-            row.extend(state::outstanding_fields(["away/created"]));
+            row.extend(state::outstanding_fields(["throttled/created"]));
         })
         .await;
     let outbox = fixture.open_manual(add_sink).await;
     wait_notified(&called).await;
-    // Waits for the end of the cycle that it was asked in.
+    // Wait for the poll that called the sink to finish.
     outbox.run_once().await.unwrap();
     let queries = fixture.profile_polls(&outbox, POLLS).await;
-    // Two a cycle for the broker, whose loop's own first cycle may fall among them, and none for the other.
+    // Two queries per poll for the broker and none for the sink. The startup poll may count too.
     let expected = 2 * POLLS..=2 * (POLLS + 1);
     assert!(expected.contains(&queries.len()), "{queries:?}");
     for query in &queries {
@@ -173,7 +173,7 @@ async fn poll_skips_backlog_of_throttled_sink() {
     outbox.shutdown().await;
 }
 
-/// A sweep that finds a hanging sink alone waits for it, but not longer than another takes messages again.
+/// A poll waits for a hanging sink only while no other sink is available.
 #[tokio::test]
 async fn hanging_sink_does_not_block_recovering_sink() {
     let mut fixture = Fixture::shared().await;
@@ -184,7 +184,7 @@ async fn hanging_sink_does_not_block_recovering_sink() {
         hung: hung.clone(),
         delivered: delivered.clone(),
     };
-    // Without the broker, whose worker always has a place.
+    // Remove the broker, which would always have capacity.
     fixture.settings.amqp.clear();
     fixture.settings.interval = Duration::from_secs(3600);
     let builder = Outbox::builder(
@@ -195,15 +195,18 @@ async fn hanging_sink_does_not_block_recovering_sink() {
     let builder = builder.sink_with("hung", ["*"], HangingSink(hung), retry_forever());
     let builder = builder.sink_with("back", ["*"], recovering, retry_forever().rate_limit(None));
     let outbox = builder.open().await.unwrap();
-    eventually(TIMEOUT, "it has all", async || delivered.load(Relaxed) > 50).await;
+    eventually(TIMEOUT, "all rows are delivered", async || {
+        delivered.load(Relaxed) > 50
+    })
+    .await;
     outbox.shutdown().await;
 }
 
-/// Where it could not be known what rows owe, they would be published without some of their sinks.
+/// Without registry access, the relay could complete rows without delivering them to every sink.
 #[tokio::test]
 async fn open_fails_without_registry_privileges() {
     let key = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&key, "of this test alone").unwrap();
+    fs::write(&key, "test replica set key").unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     let set =
         ReplicaSet::start_with(1, &["--auth", "--keyFile", key.path().to_str().unwrap()]).await;
@@ -230,12 +233,12 @@ async fn open_fails_without_registry_privileges() {
             fixture.settings.clone(),
         );
         let result = builder
-            .sink("away", ["*"], ThrottledSink(Arc::default()))
+            .sink("throttled", ["*"], ThrottledSink(Arc::default()))
             .open()
             .await;
         match result.err() {
             Some(error @ Error::Store { .. }) => error.to_string(),
-            other => panic!("it is refused for what is missing: {other:?}"),
+            other => panic!("expected a store error, got {other:?}"),
         }
     };
 
@@ -248,10 +251,10 @@ async fn open_fails_without_registry_privileges() {
         "createIndex",
     ];
     let privilege = doc! { "resource": resource, "actions": actions.to_vec() };
-    let role = doc! { "createRole": "poor", "roles": [], "privileges": [privilege] };
+    let role = doc! { "createRole": "limited", "roles": [], "privileges": [privilege] };
     admin.database("admin").run_command(role).await.unwrap();
-    create_user(admin, "poor", doc! { "role": "poor", "db": "admin" }).await;
-    let restricted = Client::with_uri_str(uri("poor")).await.unwrap();
+    create_user(admin, "limited", doc! { "role": "limited", "db": "admin" }).await;
+    let restricted = Client::with_uri_str(uri("limited")).await.unwrap();
     fixture.database = restricted.database(fixture.database.name());
     let message = open_error(&fixture).await;
     for part in ["find, remove on", "outbox_sinks", "grantPrivilegesToRole"] {
@@ -270,7 +273,7 @@ async fn sink_continues_after_panic_on_abort() {
         fixture.component.clone(),
         fixture.settings.clone(),
     );
-    let outbox = builder.sink("touchy", ["*.created"], sink).open();
+    let outbox = builder.sink("panicking", ["*.created"], sink).open();
     let outbox = outbox.await.unwrap();
     for id in 0..10_i64 {
         outbox
@@ -278,7 +281,7 @@ async fn sink_continues_after_panic_on_abort() {
             .await
             .unwrap();
     }
-    eventually(TIMEOUT, "it has all others", async || {
+    eventually(TIMEOUT, "all other rows are delivered", async || {
         *delivered.lock().unwrap() == HashSet::from_iter(1..10)
     })
     .await;
@@ -317,7 +320,7 @@ async fn hanging_sink_does_not_extend_shutdown() {
     let started = Instant::now();
     let report = outbox.shutdown().await;
     assert!(started.elapsed() < TIMEOUT / 2);
-    // Whatever was given to it at once; the others were called back.
+    // Only rows already passed to the sink count as in flight. Queued rows were withdrawn.
     assert!(
         (1..=10).contains(&report.in_flight) && report.unwritten == 0,
         "{report:?}"
@@ -326,7 +329,7 @@ async fn hanging_sink_does_not_extend_shutdown() {
     assert_eq!(outstanding, 10);
 }
 
-/// Else it would get them again after a restart, or from the next owner of the lane.
+/// Otherwise a restart or a new lane owner would repeat the labels that were already delivered.
 #[tokio::test]
 async fn partial_delivery_is_recorded_while_sink_hangs() {
     let mut fixture = Fixture::shared().await;
@@ -341,7 +344,7 @@ async fn partial_delivery_is_recorded_while_sink_hangs() {
         .create(Document::new(), Document::new())
         .await
         .unwrap();
-    eventually(TIMEOUT, "the row owes the rest alone", async || {
+    eventually(TIMEOUT, "only `sync` is outstanding", async || {
         state::count_outstanding(&fixture.rows(), &["half/sync"]).await == 1
     })
     .await;
@@ -376,7 +379,7 @@ async fn hanging_handler_does_not_block_same_name_handler() {
             .create(Document::new(), Document::new())
             .await
             .unwrap();
-        eventually(TIMEOUT, "it is handled", async || {
+        eventually(TIMEOUT, "the message is handled", async || {
             *handled.lock().unwrap() == count
         })
         .await;

@@ -1,4 +1,4 @@
-//! TLS to the broker and to MongoDB, with certificates on both sides: what works, and what says why it does not.
+//! Mutual TLS to the broker and MongoDB, and the errors reported for invalid certificates.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -13,14 +13,14 @@ use crate::{
     support::{CertAuthority, Identity, Rabbit, ReplicaSet, TestConsumer, eventually},
 };
 
-/// A broker that wants certificates, and what a client needs to be let in.
+/// A broker that requires client certificates, with its CA and a valid client identity.
 struct TlsBroker {
     authority: CertAuthority,
     rabbit: Rabbit,
     client: Identity,
 }
 
-/// It is good for `localhost` and not for `127.0.0.1`, where the same broker answers.
+/// The broker's certificate is valid for `localhost`, but not for `127.0.0.1`.
 const HOST: &str = "localhost";
 
 impl TlsBroker {
@@ -39,7 +39,7 @@ impl TlsBroker {
         format!("amqps://guest:guest@{host}:{port}/%2f")
     }
 
-    /// Everything as it should be.
+    /// Returns `settings` with a valid TLS configuration for this broker.
     fn settings(&self, settings: &Settings) -> Settings {
         Settings {
             amqp: vec![self.uri(HOST)],
@@ -50,14 +50,14 @@ impl TlsBroker {
         }
     }
 
-    /// The server's files were replaced; it would look at them some minutes later by itself.
+    /// Makes the broker reload its certificate files now, instead of minutes later.
     async fn reload_certs(&self) {
         let result = self.rabbit.ctl(&["eval", "ssl:clear_pem_cache()."]).await;
         result.unwrap();
     }
 }
 
-/// One for all tests, one after the other: some change its certificate.
+/// Locks the shared TLS broker. Access is exclusive because some tests replace its certificate.
 async fn tls_broker() -> MutexGuard<'static, TlsBroker> {
     static BROKER: OnceCell<Mutex<TlsBroker>> = OnceCell::const_new();
     let start = || async { Mutex::new(TlsBroker::start().await) };
@@ -82,8 +82,8 @@ async fn delivers_over_mutual_tls() {
     assert_eq!(consumer.duplicates().len(), 0);
 }
 
-/// Opens with wrong settings, expects the cause to be told more than once, mends it, and expects the
-/// row to leave then, without anything being started again.
+/// Opens an outbox with broken TLS and expects repeated connect errors that mention `cause`. After
+/// `repair`, the row must be delivered without a restart.
 async fn assert_recovers(
     broker: &TlsBroker,
     configure: impl FnOnce(Settings) -> Settings,
@@ -104,11 +104,11 @@ async fn assert_recovers(
             .filter(|line| line.contains("cannot connect"))
             .collect::<Vec<_>>()
     };
-    // A cause is told at its first time and at its tenth.
-    let line = eventually(TIMEOUT, "it is tried again", async || {
+    // The log is throttled: an error is logged on its first and tenth occurrence.
+    let line = eventually(TIMEOUT, "the tenth connect error is logged", async || {
         failures()
             .into_iter()
-            .find(|line| line.contains("times=10"))
+            .find(|line| line.contains("count=10"))
     })
     .await;
     assert!(line.contains(cause), "{line}");
@@ -128,7 +128,7 @@ async fn untrusted_broker_certificate_is_rejected() {
         amqp_ca: Some(untrusted.clone()),
         ..settings
     };
-    // The file is renewed under it, as a rotation does.
+    // Replace the CA file in place, as a certificate rotation does.
     let repair = async || {
         fs::copy(&trusted, &untrusted).unwrap();
     };
@@ -148,7 +148,10 @@ async fn missing_client_certificate_is_reported() {
     let outbox = fixture.open().await;
     let port = broker.rabbit.tls_port().to_string();
     let lines = || log.crate_lines(&port);
-    let line = eventually(TIMEOUT, "it is told", async || lines().into_iter().next()).await;
+    let line = eventually(TIMEOUT, "the error is logged", async || {
+        lines().into_iter().next()
+    })
+    .await;
     assert!(line.contains("TOA_OUTBOX_AMQP_CERT"), "{line}");
     println!("{line}");
     outbox.shutdown().await;
@@ -158,7 +161,7 @@ async fn missing_client_certificate_is_reported() {
 async fn untrusted_client_certificate_is_reported_until_replaced() {
     let broker = tls_broker().await;
     let untrusted_ca = CertAuthority::new();
-    let untrusted = untrusted_ca.issue("stranger", &[]);
+    let untrusted = untrusted_ca.issue("untrusted", &[]);
     let configure = |settings| Settings {
         amqp_cert: Some(untrusted.cert.clone()),
         amqp_key: Some(untrusted.key.clone()),
@@ -196,7 +199,7 @@ async fn expired_certificate_is_rejected() {
     assert_recovers(&broker, |settings| settings, "has expired", repair).await;
 }
 
-/// As without TLS: what a shutdown gave up does not leave when nobody expects it any more.
+/// Publishes that a shutdown aborted must not be sent when the broker resumes, also over TLS.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aborted_publishes_are_not_sent_later() {
     let broker = tls_broker().await;
@@ -218,8 +221,8 @@ async fn aborted_publishes_are_not_sent_later() {
     consumer.drain(&plain_uri).await;
     assert_eq!(consumer.distinct(), 201);
     let duplicates = consumer.duplicates().len();
-    println!("left after the cut: {duplicates} of {}", report.in_flight);
-    // What the broker's machine had received before the cut cannot be taken back.
+    println!("sent after the abort: {duplicates} of {}", report.in_flight);
+    // Messages already in the broker's receive buffer cannot be recalled.
     assert!(report.in_flight > 0 && duplicates < report.in_flight / 5);
 }
 

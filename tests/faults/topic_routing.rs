@@ -1,4 +1,4 @@
-//! A service that sends all its events to one topic exchange, where queues choose among them by country.
+//! Publishing to a single topic exchange, with a routing key per country.
 
 use lapin::{ExchangeKind, types::AMQPValue};
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,7 @@ async fn queues_receive_matching_routing_keys() {
     ];
     for (queue, expected) in queues.iter().zip(expected) {
         let mut countries = Vec::new();
-        eventually(TIMEOUT, "the queue has its messages", async || {
+        eventually(TIMEOUT, "the queue has received its messages", async || {
             admin.depth(queue).await as usize >= expected.len()
         })
         .await;

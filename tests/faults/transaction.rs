@@ -1,4 +1,5 @@
-//! A transaction is one whatever is consumed, and is run again when the server says so, whatever error the service returns.
+//! Transactions are atomic without sinks, and transient errors are retried even when the service
+//! wraps them in its own error type.
 
 use std::{ops::Deref, time::Duration};
 
@@ -53,14 +54,14 @@ async fn stock_count(stock: &Collection<Document>) -> i32 {
     item.unwrap().get_i32("count").unwrap()
 }
 
-/// Takes one of the stock by a plain call of the driver.
+/// Decrements the stock directly through the MongoDB driver.
 async fn decrement(tx: &mut Transaction) -> Result<(), mongodb::error::Error> {
     let stock = tx.entities();
     let update = stock.update_one(doc! { "_id": "clay" }, doc! { "$inc": { "count": -1 } });
     update.session(tx.session()).await.map(drop)
 }
 
-/// The same, perhaps after someone else took one within the time of the transaction.
+/// Decrements the stock. If `conflict` is set, a write outside the transaction conflicts with it.
 async fn decrement_contended(
     tx: &mut Transaction,
     stock: &Collection<Document>,
@@ -90,7 +91,7 @@ async fn transaction_is_atomic_without_sinks() {
     assert_eq!(
         stock_count(&stock).await,
         1,
-        "what was refused was done all the same"
+        "the aborted write should have been rolled back"
     );
 
     outbox
@@ -99,14 +100,14 @@ async fn transaction_is_atomic_without_sinks() {
         .unwrap();
     assert_eq!(stock_count(&stock).await, 0);
     let names = fixture.database.list_collection_names().await.unwrap();
-    assert_eq!(names, [stock.name()], "only the row is left out");
+    assert_eq!(names, [stock.name()], "no outbox collection should exist");
 }
 
-/// A hundred at once take one each.
+/// A hundred concurrent transactions decrement the same document.
 #[tokio::test]
 async fn conflict_in_custom_error_is_retried() {
     let mut fixture = Fixture::shared().await;
-    // They go one after the other, on a machine that may be busy.
+    // The conflicts serialize the transactions, which is slow on a busy machine.
     fixture.settings.transaction_timeout = Duration::from_secs(120);
     let outbox = fixture.open().await;
     let stock = seed_stock(&outbox, 100).await;
@@ -134,7 +135,11 @@ async fn conflict_in_custom_error_is_retried() {
         errors[0]
     );
     assert_eq!(stock_count(&stock).await, 0);
-    assert_eq!(fixture.count(doc! {}).await, 100, "one row each");
+    assert_eq!(
+        fixture.count(doc! {}).await,
+        100,
+        "expected one row per transaction"
+    );
     outbox.shutdown().await;
 }
 
@@ -155,7 +160,7 @@ async fn conflict_in_refused_error_is_retried() {
     outbox.shutdown().await;
 }
 
-/// It is repeated more often than an error that hides the driver's.
+/// Eight conflicts exceed the retry limit for opaque errors, so the driver error must be found.
 #[tokio::test]
 async fn conflict_in_error_report_is_retried() {
     let fixture = Fixture::shared().await;
@@ -172,7 +177,7 @@ async fn conflict_in_error_report_is_retried() {
     outbox.shutdown().await;
 }
 
-/// The server has ended both, and says no more of it than that.
+/// The server aborts both transactions, and the opaque error hides whether the cause is transient.
 #[tokio::test]
 async fn opaque_error_has_bounded_retries() {
     let fixture = Fixture::shared().await;
@@ -213,7 +218,8 @@ async fn permanent_error_is_not_retried() {
     assert!(matches!(result.await, Err(ServiceError::SoldOut)));
     let result = outbox.transaction(async |tx| {
         runs += 1;
-        // The server repeats the name in what it says.
+        // The server echoes the key in its error message, where it must not be mistaken for a
+        // label.
         let duplicate = doc! { "_id": "labels: {\"TransientTransactionError\"}" };
         stock.insert_one(&duplicate).session(tx.session()).await?;
         Ok(stock

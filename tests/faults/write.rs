@@ -1,4 +1,4 @@
-//! CASES 1–3 and 5: nothing leaves before the commit, and nothing is lost or left hanging after it.
+//! The write path: nothing is published before the commit, and nothing is lost after it.
 
 use std::{
     sync::Arc,
@@ -20,7 +20,7 @@ use crate::{
     support::{ReplicaSet, eventually, servers, state},
 };
 
-/// A set whose commands are made to fail, for one test at a time.
+/// Returns a fixture on the replica set reserved for fail points. The guard makes access exclusive.
 pub async fn fail_point_fixture() -> (MutexGuard<'static, ()>, &'static ReplicaSet, Fixture) {
     static SET: OnceCell<ReplicaSet> = OnceCell::const_new();
     static LOCK: Mutex<()> = Mutex::const_new(());
@@ -63,7 +63,6 @@ async fn committed_row_is_delivered_and_marked() {
     assert_eq!(created.count(), 1);
 }
 
-/// CASE 1, the reply of the commit is lost once.
 #[tokio::test]
 async fn lost_commit_reply_retries_only_the_commit() {
     let (_guard, set, fixture) = fail_point_fixture().await;
@@ -71,7 +70,7 @@ async fn lost_commit_reply_retries_only_the_commit() {
     let outbox = fixture.open().await;
     set.fail_command(doc! {
         "mode": { "times": 1 },
-        "data": { "failCommands": ["commitTransaction"], "writeConcernError": { "code": 91, "errmsg": "staged" } },
+        "data": { "failCommands": ["commitTransaction"], "writeConcernError": { "code": 91, "errmsg": "injected" } },
     })
     .await;
     let mut runs = 0;
@@ -88,7 +87,7 @@ async fn lost_commit_reply_retries_only_the_commit() {
         .await;
     set.clear_fail_point().await;
     result.unwrap();
-    assert_eq!(runs, 1, "only the commit is repeated");
+    assert_eq!(runs, 1, "only the commit should be retried");
     created.wait_for(1, TIMEOUT).await;
     fixture.drained().await;
     assert_eq!(outbox.entities().count_documents(doc! {}).await.unwrap(), 1);
@@ -97,7 +96,6 @@ async fn lost_commit_reply_retries_only_the_commit() {
     assert_eq!(created.count(), 1);
 }
 
-/// CASE 1, the reply never comes.
 #[tokio::test]
 async fn unacknowledged_commit_times_out() {
     let (_guard, set, mut fixture) = fail_point_fixture().await;
@@ -106,7 +104,7 @@ async fn unacknowledged_commit_times_out() {
     let outbox = fixture.open().await;
     set.fail_command(doc! {
         "mode": "alwaysOn",
-        "data": { "failCommands": ["commitTransaction"], "writeConcernError": { "code": 91, "errmsg": "staged" } },
+        "data": { "failCommands": ["commitTransaction"], "writeConcernError": { "code": 91, "errmsg": "injected" } },
     })
     .await;
     let started = Instant::now();
@@ -117,14 +115,14 @@ async fn unacknowledged_commit_times_out() {
         "{result:?}"
     );
     assert!(started.elapsed() < Duration::from_secs(30));
-    // It had been applied all along, so the pump publishes it, once.
+    // The commit was applied despite the error, so the pump publishes the row once.
     created.wait_for(1, TIMEOUT).await;
     fixture.drained().await;
     outbox.shutdown().await;
     assert_eq!(created.count(), 1);
 }
 
-/// The primary stands, and no other member takes what it writes.
+/// The primary is up, but the secondary has stopped replicating.
 #[tokio::test]
 async fn commit_without_majority_times_out() {
     let set = ReplicaSet::start(2).await;
@@ -152,7 +150,6 @@ async fn commit_without_majority_times_out() {
     outbox.shutdown().await;
 }
 
-/// A body that meets a transient error is repeated, and its row keeps its id.
 #[tokio::test]
 async fn retried_transaction_keeps_row_id() {
     let (_guard, set, fixture) = fail_point_fixture().await;
@@ -177,13 +174,13 @@ async fn retried_transaction_keeps_row_id() {
     let body: serde_json::Value = serde_json::from_slice(&created.received()[0].body).unwrap();
     assert_eq!(
         body["run"], 2,
-        "the event is that of the run that committed"
+        "the event should come from the attempt that committed"
     );
     fixture.drained().await;
     assert_eq!(fixture.count(doc! {}).await, 1);
 }
 
-/// CASE 2: aborted, dropped or panicking, a body publishes nothing and leaves nothing in memory.
+/// Covers a transaction body that aborts, panics or is cancelled.
 #[tokio::test]
 async fn uncommitted_transaction_publishes_nothing() {
     let fixture = Fixture::shared().await;
@@ -200,7 +197,7 @@ async fn uncommitted_transaction_publishes_nothing() {
     let panicked = outbox.transaction(async |tx| {
         tx.emit(Event::created(doc! { "_id": "panicked" })).await?;
         if created.count() == 0 {
-            panic!("staged");
+            panic!("injected panic");
         }
         Ok::<_, Error>(())
     });
@@ -228,7 +225,7 @@ async fn uncommitted_transaction_publishes_nothing() {
     task.abort();
     assert!(task.await.unwrap_err().is_cancelled());
 
-    // Whatever were to arrive of them would have arrived before this one.
+    // Any message from the uncommitted transactions would arrive before this one.
     insert_and_emit(&outbox, 1).await.unwrap();
     created.wait_for(1, TIMEOUT).await;
     fixture.drained().await;
@@ -237,7 +234,6 @@ async fn uncommitted_transaction_publishes_nothing() {
     assert_eq!(created.count(), 1);
 }
 
-/// CASE 3.
 #[tokio::test]
 async fn failed_transaction_is_not_left_open() {
     let (_guard, set, fixture) = fail_point_fixture().await;
@@ -254,7 +250,7 @@ async fn failed_transaction_is_not_left_open() {
         assert!(matches!(result, Err(Error::Store { .. })), "{result:?}");
         let read = outbox.entities().find_one(doc! { "_id": id });
         let read = tokio::time::timeout(limit, async { read.await }).await;
-        assert_eq!(read.expect("a plain read answers at once").unwrap(), None);
+        assert_eq!(read.expect("the read is not blocked").unwrap(), None);
     }
     set.clear_fail_point().await;
     let client = set.client().await;
@@ -294,7 +290,6 @@ async fn concurrent_first_creates_do_not_conflict() {
     assert_eq!(conflicts.try_iter().count(), 0);
 }
 
-/// CASE 5.
 #[tokio::test]
 async fn first_transactions_survive_racing_collection_creation() {
     let fixture = Arc::new(Fixture::shared().await);
@@ -317,7 +312,7 @@ async fn first_transactions_survive_racing_collection_creation() {
     }
 }
 
-/// Here no member is a secondary, so a read from one fails.
+/// The replica set has no secondary, so a read that honours the read preference would fail.
 #[tokio::test]
 async fn entity_reads_ignore_secondary_read_preference() {
     let servers = servers().await;
@@ -351,7 +346,7 @@ async fn assign_supports_positional_operator() {
     outbox.shutdown().await;
 }
 
-/// Otherwise a web service would ask its client to try again, for ever.
+/// Otherwise a web service would tell its client to retry a request that can never succeed.
 #[tokio::test]
 async fn invalid_assign_is_not_retryable() {
     let fixture = Fixture::shared().await;

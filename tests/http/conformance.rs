@@ -1,4 +1,4 @@
-//! The conformance suite, for each sink that comes with the crate and for one that does not.
+//! Runs the conformance suite against the webhook and file sinks, and against a custom sink.
 
 use std::{fs, path::PathBuf};
 
@@ -83,7 +83,8 @@ pub fn entity(object: &Value) -> usize {
     object["entity"].as_u64().unwrap() as usize
 }
 
-/// A file in a folder that can be taken away, which is seen when another file is begun in it: for each batch.
+/// Fails the file sink by moving its directory. The sink rotates on every batch, so it notices
+/// immediately.
 struct Files {
     active: PathBuf,
     moved: PathBuf,
@@ -113,7 +114,7 @@ impl SinkHarness for Files {
         let text = |file: Result<fs::DirEntry, _>| fs::read_to_string(file.unwrap().path());
         let texts: Vec<String> = files.map(|file| text(file).unwrap_or_default()).collect();
         let parse = |line: &str| entity(&serde_json::from_str::<Value>(line).unwrap());
-        // Of a line that is being written there may be a part only.
+        // Skip a line that is still being written.
         let lines = texts.iter().flat_map(|text| text.split_inclusive('\n'));
         lines
             .filter(|line| line.ends_with('\n'))

@@ -1,4 +1,4 @@
-//! Webhooks, from rows in a database to a server that misbehaves; and what every sink has to do, tried for those there are.
+//! End-to-end tests of the webhook sink against a faulty server, and sink conformance tests.
 
 #[path = "../faults/log.rs"]
 mod log;
@@ -17,36 +17,33 @@ use std::time::Duration;
 
 use toa_outbox::{Http, HttpBuilder, RetryPolicy, SinkOptions};
 
-/// Long enough for anything that is going to happen.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What it signs with, and what nobody ever sees.
+/// The signing secret, which must never be logged.
 const SECRET: &str = "hunter2";
 
-/// A path that is nobody's business.
+/// Contains the secret, so that leak checks also cover the URL path.
 const PATH: &str = "/hunter2";
 
-/// The database all tests share.
+/// Returns the URI of the shared MongoDB.
 async fn mongodb() -> String {
     support::shared_mongo().await.uri()
 }
 
-/// One that loses patience soon.
 fn short_timeout(url: impl Into<String>) -> HttpBuilder {
     webhook(url).timeout(Duration::from_millis(300))
 }
 
-/// One that sends nothing twice because the machine is busy.
+/// Uses the default timeout, so that a busy machine does not cause duplicates.
 fn webhook(url: impl Into<String>) -> HttpBuilder {
     Http::builder(url).secret(SECRET)
 }
 
-/// As usual, but for a limit of what is sent.
+/// Default options without a rate limit.
 fn unlimited() -> SinkOptions {
     SinkOptions::new().rate_limit(None)
 }
 
-/// Nothing is given up either.
 fn retry_forever() -> SinkOptions {
     unlimited().retry(RetryPolicy::forever())
 }

@@ -1,4 +1,4 @@
-//! Webhooks in the order of the commits: how much of a backlog at a time, and what is too much for one request.
+//! Webhooks in commit order: backlog rate limits, oversized batches and outage detection.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
@@ -20,7 +20,7 @@ use crate::{
 
 const MINUTE: u64 = 60;
 
-/// When it was sent, in seconds, and the bytes of its payloads.
+/// Returns the request's Unix timestamp in seconds and its total payload size in bytes.
 fn request_cost(request: &Request) -> (u64, u64) {
     let objects: Vec<Value> = serde_json::from_slice(&request.body).unwrap();
     let bytes = objects
@@ -37,12 +37,12 @@ fn delivered(hook: &WebhookServer) -> Vec<usize> {
         .collect()
 }
 
-/// Whatever minute one looks at.
+/// Asserts the rate limit over every one-minute sliding window.
 fn assert_limits(requests: &[Request], limit: &RateLimit) {
     let costs: Vec<(u64, u64)> = requests.iter().map(request_cost).collect();
     for &(first, bytes) in &costs {
         assert!(bytes <= limit.batch_bytes(), "{costs:?}");
-        // They are whole seconds.
+        // Timestamps are truncated to seconds, so shorten the window by one.
         let minute = first..first + MINUTE - 1;
         let window = costs.iter().filter(|(sent_at, _)| minute.contains(sent_at));
         let (count, sum) = window.fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes));
@@ -66,18 +66,18 @@ async fn rate_limit_applies_to_backlog_only() {
         .builder()
         .sink_with("hook", [fixture.label_pattern()], sink, options);
     let outbox = builder.open().await.unwrap();
-    // More than goes in one minute, less than in two.
+    // The backlog needs two rate limit windows.
     let timeout = TIMEOUT + Duration::from_secs(MINUTE);
-    eventually(timeout, "all of it arrives", async || {
+    eventually(timeout, "the backlog is delivered", async || {
         delivered(&hook).len() >= 120
     })
     .await;
     assert_eq!(delivered(&hook), (0..120).collect::<Vec<_>>());
     assert_limits(&hook.requests(), &limit);
     let backlog = hook.requests().len();
-    // In less than a minute, more than goes in it.
+    // New rows exceed the limit within one window, and must not be throttled.
     fixture.create_entities(&outbox, 1000..1300).await;
-    eventually(TIMEOUT, "what is new arrives", async || {
+    eventually(TIMEOUT, "new rows are delivered", async || {
         delivered(&hook).len() >= 420
     })
     .await;
@@ -86,12 +86,12 @@ async fn rate_limit_applies_to_backlog_only() {
     let bytes: u64 = live.iter().map(|request| request_cost(request).1).sum();
     assert!(
         live.len() > 5 || bytes > 9000,
-        "{} in {}",
+        "{} bytes in {} requests",
         bytes,
         live.len()
     );
     fixture
-        .wait_outstanding("nothing is owed", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     assert!(fixture.dead_letters().await.is_empty());
     outbox.shutdown().await;
@@ -113,17 +113,19 @@ async fn shutdown_interrupts_rate_limit_wait() {
                 .builder()
                 .sink_with("hook", [fixture.label_pattern()], sink, options.clone());
         let outbox = builder.open().await.unwrap();
-        eventually(TIMEOUT, "there is no more room", async || {
+        eventually(TIMEOUT, "the rate limit is reached", async || {
             hook.requests_with_status(204).len() == 2 * run
         })
         .await;
         let expected = 60 - delivered(&hook).len() as u64;
         assert!(expected > 0 || run == 2);
         fixture
-            .wait_outstanding("what was taken is marked", |backlog| backlog == expected)
+            .wait_outstanding("delivered rows are completed", |backlog| {
+                backlog == expected
+            })
             .await;
         let result = timeout(TIMEOUT / 3, outbox.shutdown()).await;
-        assert!(result.is_ok(), "it waited for room");
+        assert!(result.is_ok(), "shutdown waited for the rate limiter");
     }
     assert_eq!(
         delivered(&hook),
@@ -148,7 +150,7 @@ async fn oversized_batch_is_split() {
             .sink_with("hook", [fixture.label_pattern()], sink, options);
         let outbox = builder.open().await.unwrap();
         fixture
-            .wait_outstanding("nothing is owed", |backlog| backlog == 0)
+            .wait_outstanding("the backlog drains", |backlog| backlog == 0)
             .await;
         outbox.shutdown().await;
         let counts: Vec<usize> = hook
@@ -156,7 +158,7 @@ async fn oversized_batch_is_split() {
             .iter()
             .map(|request| entities(request).len())
             .collect();
-        // Less than three, where the rows are read more slowly than they are sent.
+        // A batch can have fewer than three rows if reading is slower than sending.
         assert!(
             counts.iter().all(|count| (1..=3).contains(count)),
             "{counts:?}"
@@ -181,7 +183,7 @@ async fn oversized_row_is_dead_lettered_or_blocks_audit() {
         } else {
             SinkOptions::audit()
         };
-        // And no operator is asked for anything.
+        // A canary of 0 needs approval after an outage. An oversized row must not count as one.
         let options = options.rate_limit(RateLimit::new(2000, 30, 9000, 0).unwrap());
         let sink = webhook(hook.url(PATH)).build().unwrap();
         let builder = fixture
@@ -190,12 +192,12 @@ async fn oversized_row_is_dead_lettered_or_blocks_audit() {
         let outbox = builder.open().await.unwrap();
         if dead_letters {
             fixture
-                .wait_outstanding("nothing is owed", |backlog| backlog == 0)
+                .wait_outstanding("the backlog drains", |backlog| backlog == 0)
                 .await;
             assert_eq!(fixture.dead_letters().await, [DeadLetter::new(&name, 2, 1)]);
             assert_eq!(delivered(&hook), [0, 1, 3]);
         } else {
-            eventually(TIMEOUT, "it is told twice", async || {
+            eventually(TIMEOUT, "the warning is logged twice", async || {
                 let lines = log.crate_lines(&name);
                 let warnings = lines
                     .iter()
@@ -204,7 +206,7 @@ async fn oversized_row_is_dead_lettered_or_blocks_audit() {
             })
             .await;
             fixture
-                .wait_outstanding("two are owed", |backlog| backlog == 2)
+                .wait_outstanding("two rows are outstanding", |backlog| backlog == 2)
                 .await;
             assert_eq!(
                 log.crate_lines(&name)
@@ -228,7 +230,7 @@ async fn failing_neighbour_is_treated_as_outage() {
     fixture.settings.sink_timeout = TIMEOUT;
     fixture.seed([100; 20]).await;
     let name = unique("hook");
-    // Until the neighbour of the first was asked twice.
+    // Fail all requests until the second row has been probed twice.
     let neighbour_calls = AtomicUsize::new(0);
     hook.respond_with(move |request| {
         let before = match entities(request).as_slice() {
@@ -250,7 +252,7 @@ async fn failing_neighbour_is_treated_as_outage() {
     assert_eq!(delivered(&hook), [0]);
     fixture.resume(&name).await;
     fixture
-        .wait_outstanding("in the end nothing is owed", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     outbox.shutdown().await;
     assert_eq!(delivered(&hook), (0..20).collect::<Vec<_>>());

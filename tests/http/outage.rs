@@ -1,4 +1,4 @@
-//! What is given up and what is not, and what comes first when a destination is there again.
+//! Poison messages versus outages, and recovery after an outage.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use crate::{
     unlimited, webhook,
 };
 
-/// The pot that no destination can bear.
+/// The id of the entity that the destination refuses.
 const POISON: usize = 37;
 
 fn is_poisoned(request: &Request) -> bool {
     entities(request).contains(&POISON)
 }
 
-/// All that it has accepted.
+/// Returns the sorted ids of the accepted entities.
 fn delivered(hook: &WebhookServer) -> Vec<usize> {
     let accepted = hook.requests_with_status(204);
     let mut ids: Vec<usize> = accepted.iter().flat_map(entities).collect();
@@ -39,19 +39,20 @@ async fn only_rejected_message_is_dead_lettered() {
         WebhookServer::start().await,
     );
     fixture.settings.defer = true;
-    // A busy machine takes seconds to write them all, and each look at them makes a request, of which thirty go in a minute.
+    // Each poll sends a request, and the limit is 30 per minute. Poll slowly, because writing the
+    // rows can take seconds on a busy machine.
     fixture.settings.interval = Duration::from_secs(1);
     fixture.settings.sink_timeout = TIMEOUT;
     hook.respond_with(|request| Reply::status(if is_poisoned(request) { 400 } else { 204 }));
     let sink = webhook(hook.url(PATH)).build().unwrap();
-    // With the limits of a backlog, since all of it is one.
+    // Keep the default rate limit. It applies because deferred rows count as backlog.
     let builder = fixture
         .builder()
         .sink("hook", [fixture.label_pattern()], sink);
     let outbox = builder.open().await.unwrap();
     fixture.create_entities(&outbox, 0..100).await;
     fixture
-        .wait_outstanding("nothing is owed", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     assert_eq!(delivered(&hook), healthy_ids());
     assert_eq!(
@@ -78,20 +79,20 @@ async fn poison_exhausts_attempts_but_outage_does_not() {
         .sink_with(&name, [fixture.label_pattern()], sink, options);
     let outbox = builder.open().await.unwrap();
     fixture.create_entities(&outbox, 0..50).await;
-    eventually(TIMEOUT, "it fails", async || {
+    eventually(TIMEOUT, "the poison message fails", async || {
         !hook.requests_with_status(500).is_empty()
     })
     .await;
     hook.stop().await;
     fixture.create_entities(&outbox, 50..100).await;
-    eventually(TIMEOUT, "nobody is there", async || {
+    eventually(TIMEOUT, "the connection failure is logged", async || {
         let lines = log.crate_lines(&name);
-        lines.iter().any(|line| line.contains("connecting to"))
+        lines.iter().any(|line| line.contains("cannot connect to"))
     })
     .await;
     hook.restart().await;
     fixture
-        .wait_outstanding("nothing is owed", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     assert_eq!(
         fixture.dead_letters().await,
@@ -101,7 +102,7 @@ async fn poison_exhausts_attempts_but_outage_does_not() {
     outbox.shutdown().await;
 }
 
-/// Alone in each request, as they are where not much is written.
+/// Each request holds a single message, as with a low write rate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unavailable_status_costs_no_attempts() {
     let (mut fixture, hook) = (
@@ -120,13 +121,15 @@ async fn unavailable_status_costs_no_attempts() {
         let outbox = builder.open().await.unwrap();
         let id = usize::from(status);
         fixture.create_entities(&outbox, id..id + 1).await;
-        eventually(TIMEOUT, "it is out of order for long", async || {
-            hook.requests_with_status(status).len() > 6
-        })
+        eventually(
+            TIMEOUT,
+            "requests outnumber the allowed attempts",
+            async || hook.requests_with_status(status).len() > 6,
+        )
         .await;
         hook.respond_with(|_| Reply::status(204));
         fixture
-            .wait_outstanding("nothing is owed", |backlog| backlog == 0)
+            .wait_outstanding("the backlog drains", |backlog| backlog == 0)
             .await;
         assert_eq!(fixture.dead_letters().await, [], "{status}");
         assert!(delivered(&hook).contains(&id), "{status}");
@@ -134,7 +137,7 @@ async fn unavailable_status_costs_no_attempts() {
     }
 }
 
-/// A firewall refuses what is in the message, or the receiver does not know its pot.
+/// Simulates a firewall that blocks one payload, or a receiver that does not know one entity.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forbidden_or_missing_message_blocks_no_others() {
     for status in [403, 404] {
@@ -143,7 +146,7 @@ async fn forbidden_or_missing_message_blocks_no_others() {
             WebhookServer::start().await,
         );
         fixture.settings.sink_timeout = TIMEOUT;
-        // Nothing is new, so that all of them come together, again and again.
+        // Deferred rows come from polls, so the poison message is batched with the others.
         fixture.settings.defer = true;
         hook.respond_with(move |request| {
             Reply::status(if is_poisoned(request) { status } else { 204 })
@@ -155,23 +158,23 @@ async fn forbidden_or_missing_message_blocks_no_others() {
                 .sink_with("hook", [fixture.label_pattern()], sink, unlimited());
         let outbox = builder.open().await.unwrap();
         fixture.create_entities(&outbox, 0..100).await;
-        eventually(TIMEOUT, "all others are taken", async || {
+        eventually(TIMEOUT, "all other messages are delivered", async || {
             delivered(&hook) == healthy_ids()
         })
         .await;
         fixture
-            .wait_outstanding("it is owed", |backlog| backlog == 1)
+            .wait_outstanding("the refused row stays outstanding", |backlog| backlog == 1)
             .await;
         assert_eq!(fixture.dead_letters().await, []);
         hook.respond_with(|_| Reply::status(204));
         fixture
-            .wait_outstanding("in the end nothing is", |backlog| backlog == 0)
+            .wait_outstanding("the backlog drains", |backlog| backlog == 0)
             .await;
         outbox.shutdown().await;
     }
 }
 
-/// As a server does that closes what is idle, just when the next request leaves.
+/// Simulates a server that closes an idle connection just as the next request is sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_connection_costs_no_attempt() {
     for reply in [Reply::Close, Reply::Reset] {
@@ -192,9 +195,11 @@ async fn stale_connection_costs_no_attempt() {
         let outbox = builder.open().await.unwrap();
         for id in 0..10 {
             fixture.create_entities(&outbox, [id]).await;
-            // Each alone, so that each finds the connection of the one before.
+            // Send one at a time, so that each request reuses the previous connection.
             fixture
-                .wait_outstanding("it is taken or dead", |backlog| backlog == 0)
+                .wait_outstanding("the row is delivered or dead-lettered", |backlog| {
+                    backlog == 0
+                })
                 .await;
         }
         assert_eq!(fixture.dead_letters().await, []);
@@ -204,7 +209,8 @@ async fn stale_connection_costs_no_attempt() {
     }
 }
 
-/// Pots that nobody was there for, and the destination that is there again; how many were in each of its requests then.
+/// Writes 20 entities during an outage and recovers. If `expected` is below 20, the sink must pause
+/// for approval after that many. Returns the batch size of each request.
 async fn run_outage(
     fixture: &SinkFixture,
     hook: &WebhookServer,
@@ -213,7 +219,7 @@ async fn run_outage(
 ) -> Vec<usize> {
     let (log, name) = (LogCapture::start(), unique("hook"));
     let debug = format!("{options:?}");
-    let is_ordered = debug.contains("Ordered");
+    let is_ordered = debug.contains("order: Some(");
     let sink = webhook(hook.url(PATH)).build().unwrap();
     let builder = fixture
         .builder()
@@ -224,14 +230,14 @@ async fn run_outage(
         fixture.wait_streaming(&name).await;
     }
     fixture.create_entities(&outbox, 0..20).await;
-    eventually(TIMEOUT, "nobody is there", async || {
+    eventually(TIMEOUT, "the connection failure is logged", async || {
         // An ordered sink logs its takeover before the first attempt.
-        let is_takeover = |line: &String| line.contains("is given its rows by this replica");
+        let is_takeover = |line: &String| line.contains("acquired the cursor of an ordered sink");
         !log.crate_lines(&name).iter().all(is_takeover)
     })
     .await;
     hook.restart().await;
-    eventually(TIMEOUT, "it is given something", async || {
+    eventually(TIMEOUT, "delivery resumes", async || {
         delivered(hook).len() >= expected
     })
     .await;
@@ -242,7 +248,7 @@ async fn run_outage(
         fixture.resume(&name).await;
     }
     fixture
-        .wait_outstanding("in the end nothing is owed", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     outbox.shutdown().await;
     assert_eq!(delivered(hook), (0..20).collect::<Vec<_>>(), "{debug}");
@@ -280,7 +286,7 @@ async fn recovery_sends_canary_and_awaits_approval() {
         fixture.settings.sink_timeout = TIMEOUT;
         let counts = run_outage(&fixture, &hook, options, expected).await;
         assert!(!canary || counts[0] == 1, "{counts:?}");
-        assert!(counts.len() < 20, "several went together: {counts:?}");
+        assert!(counts.len() < 20, "expected batching: {counts:?}");
     }
 }
 
@@ -312,14 +318,10 @@ async fn paused_sink_sends_nothing_until_resumed() {
         for _ in 0..3 {
             outbox.run_once().await.unwrap();
         }
-        assert_eq!(
-            hook.requests().len(),
-            1,
-            "nothing is sent while it is paused"
-        );
+        assert_eq!(hook.requests().len(), 1, "a paused sink must not send");
         fixture.resume(&name).await;
         fixture
-            .wait_outstanding("it is given all", |backlog| backlog == 0)
+            .wait_outstanding("the backlog drains", |backlog| backlog == 0)
             .await;
         outbox.shutdown().await;
         assert_eq!(delivered(&hook), (0..10).collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! Whatever a server answers: what it did not take is owed, what it took is not, and nothing that it says is told to anyone.
+//! How HTTP responses map to delivery outcomes. Response content must never be logged.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,17 +12,18 @@ use crate::{
     webhook,
 };
 
-/// A word that a server says, and nobody should repeat.
+/// Response content that must not appear in logs.
 const RESPONSE_SECRET: &str = "swordfish";
 
 async fn wait_requests(hook: &WebhookServer, times: usize) {
-    eventually(TIMEOUT, "it is asked", async || {
+    eventually(TIMEOUT, "the server receives the requests", async || {
         hook.requests().len() >= times
     })
     .await;
 }
 
-/// With this answer nothing is taken; with another, then, all of it is.
+/// Asserts that `reply` is logged as `reason` and leaves all rows outstanding, that a later success
+/// delivers them, and that no secret is logged.
 async fn assert_retried(reply: Reply, reason: &str) {
     let (fixture, hook) = (
         SinkFixture::new(&mongodb().await).await,
@@ -31,7 +32,7 @@ async fn assert_retried(reply: Reply, reason: &str) {
     let response = reply.clone();
     hook.respond_with(move |_| response.clone());
     let log = LogCapture::start();
-    // By which its lines are known.
+    // A unique name identifies this sink's log lines.
     let name = crate::support::unique("hook");
     let sink = short_timeout(hook.url(PATH)).build().unwrap();
     let builder =
@@ -50,11 +51,11 @@ async fn assert_retried(reply: Reply, reason: &str) {
     })
     .await;
     fixture
-        .wait_outstanding("all of it is owed", |backlog| backlog == 3)
+        .wait_outstanding("all rows are outstanding", |backlog| backlog == 3)
         .await;
     hook.respond_with(|_| Reply::status(200));
     fixture
-        .wait_outstanding("in the end nothing is", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     outbox.shutdown().await;
     for secret in [SECRET, RESPONSE_SECRET] {
@@ -81,7 +82,7 @@ async fn failed_responses_are_retried() {
         (Reply::body(413, RESPONSE_SECRET), "413"),
         (
             Reply::body(200, r#"{"disposition":"retry","retry_after":1}"#),
-            "sent again",
+            "disposition `retry`",
         ),
         (
             Reply::body(200, r#"{"disposition":"rejected"}"#),
@@ -89,14 +90,17 @@ async fn failed_responses_are_retried() {
         ),
         (
             Reply::body(200, r#"{"disposition":"retry","retry_after":-1}"#),
-            "cannot be understood",
+            "invalid disposition",
         ),
-        (Reply::Truncated(200), "before the answer was whole"),
-        (Reply::Trickle, "no whole answer within"),
-        (Reply::Hang, "no whole answer within"),
-        (Reply::Close, "ended before the answer"),
+        (
+            Reply::Truncated(200),
+            "failed before the response was complete",
+        ),
+        (Reply::Trickle, "no complete response within"),
+        (Reply::Hang, "no complete response within"),
+        (Reply::Close, "closed before the response"),
         (Reply::Reset, "the connection"),
-        (Reply::Garbage, "no HTTP"),
+        (Reply::Garbage, "not valid HTTP"),
         (Reply::Endless(400), "400"),
     ] {
         assert_retried(reply, reason).await;
@@ -127,7 +131,7 @@ async fn slow_or_verbose_success_is_delivered() {
         let outbox = builder.open().await.unwrap();
         fixture.create_entities(&outbox, 0..3).await;
         fixture
-            .wait_outstanding("nothing is owed", |backlog| backlog == 0)
+            .wait_outstanding("the backlog drains", |backlog| backlog == 0)
             .await;
         outbox.shutdown().await;
         let objects = hook.requests().into_iter().flat_map(|request| {
@@ -138,7 +142,7 @@ async fn slow_or_verbose_success_is_delivered() {
             .map(|object| object["entity"].as_u64().unwrap())
             .collect();
         ids.sort_unstable();
-        assert_eq!(ids, [0, 1, 2], "each once");
+        assert_eq!(ids, [0, 1, 2], "expected each message exactly once");
     }
 }
 
@@ -159,11 +163,11 @@ async fn endless_response_uses_bounded_memory() {
     let before = memory(std::process::id());
     fixture.create_entities(&outbox, 0..100).await;
     fixture
-        .wait_outstanding("nothing is owed", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     let growth = memory(std::process::id()).saturating_sub(before);
-    // In KiB. Other tests run beside this one.
-    assert!(growth < 64 * 1024, "{growth} KiB more");
+    // The bound is loose because other tests share this process.
+    assert!(growth < 64 * 1024, "memory grew by {growth} KiB");
     assert_eq!(hook.requests().len(), 100);
     outbox.shutdown().await;
 }
@@ -195,11 +199,11 @@ async fn redirects_are_not_followed() {
     fixture.create_entities(&outbox, 0..3).await;
     wait_requests(&hook, 10).await;
     fixture
-        .wait_outstanding("all of it is owed", |backlog| backlog == 3)
+        .wait_outstanding("all rows are outstanding", |backlog| backlog == 3)
         .await;
     hook.respond_with(|_| Reply::status(200));
     fixture
-        .wait_outstanding("in the end nothing is", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     outbox.shutdown().await;
     assert_eq!(other.connections(), 0);
@@ -211,7 +215,7 @@ async fn redirects_are_not_followed() {
     );
 }
 
-/// Of a batch some are taken, by their ids, and those that are not come again alone.
+/// The response accepts part of a batch by id. Only the rejected messages stay outstanding.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dispositions_apply_per_message() {
     let (fixture, hook) = (
@@ -239,11 +243,13 @@ async fn dispositions_apply_per_message() {
     let outbox = builder.open().await.unwrap();
     fixture.create_entities(&outbox, 0..30).await;
     fixture
-        .wait_outstanding("a third is owed", |backlog| backlog == 10)
+        .wait_outstanding("the rejected rows stay outstanding", |backlog| {
+            backlog == 10
+        })
         .await;
     hook.respond_with(|_| Reply::status(200));
     fixture
-        .wait_outstanding("in the end nothing is", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     outbox.shutdown().await;
 }

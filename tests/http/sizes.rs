@@ -1,4 +1,4 @@
-//! What is too much for one request.
+//! Request size limits and lazy connections.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ async fn large_batch_splits_and_oversized_message_stays_outstanding() {
         SinkFixture::new(&mongodb().await).await,
         WebhookServer::start().await,
     );
-    // The pump finds many while the first is on its way, and they go together.
+    // Rows accumulate while the first request is in flight, so the pump batches them.
     fixture.settings.defer = true;
     let accepted = || Box::new(Reply::status(204));
     hook.respond_with(move |_| Reply::Delayed(Duration::from_millis(500), accepted()));
@@ -36,7 +36,9 @@ async fn large_batch_splits_and_oversized_message_stays_outstanding() {
         outbox.create(pot, Document::new()).await.unwrap();
     }
     fixture
-        .wait_outstanding("one is owed", |backlog| backlog == 1)
+        .wait_outstanding("only the oversized row is outstanding", |backlog| {
+            backlog == 1
+        })
         .await;
     outbox.shutdown().await;
     let requests = hook.requests();
@@ -61,7 +63,7 @@ async fn large_batch_splits_and_oversized_message_stays_outstanding() {
     );
     assert!(
         batches.iter().any(|objects| objects.len() == 3),
-        "several went together"
+        "expected a batch of three"
     );
 }
 
@@ -82,6 +84,9 @@ async fn idle_sink_opens_no_connection() {
     }
     assert_eq!(hook.connections(), 0);
     fixture.create_entities(&outbox, 0..1).await;
-    eventually(TIMEOUT, "now it is", async || hook.connections() == 1).await;
+    eventually(TIMEOUT, "the sink connects", async || {
+        hook.connections() == 1
+    })
+    .await;
     outbox.shutdown().await;
 }

@@ -1,4 +1,4 @@
-//! Standard output, of this program run anew: that of a test is not its own.
+//! Tests of the stdout sink. Each re-executes the test binary, to get its own stdout.
 
 use std::{
     env, fs,
@@ -18,11 +18,11 @@ use crate::{
     support::{Behavior, SinkFixture, SinkHarness, assert_conforms, eventually, unique},
 };
 
-/// Where the one that is run has its rows, and its standard output.
+/// Environment variables that pass the MongoDB URI and the output path to the child.
 const MONGODB_VAR: &str = "TEST_MONGODB";
 const OUTPUT_VAR: &str = "TEST_OUTPUT";
 
-/// This program, to run one of the tests that are ignored otherwise.
+/// Returns a command that runs one ignored test of this binary.
 async fn child_command(test: &str) -> Command {
     let mut command = Command::new(env::current_exe().unwrap());
     command
@@ -42,11 +42,14 @@ async fn stdout_conforms() {
     let result = tokio::task::spawn_blocking(move || command.status().unwrap()).await;
     let output = fs::read_to_string(&path).unwrap();
     assert!(result.unwrap().success(), "{output}");
-    assert!(output.contains("{\"row\""), "it ran nothing: {output}");
+    assert!(
+        output.contains("{\"row\""),
+        "the child wrote no messages: {output}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "another test runs it in a process of its own, to read its output"]
+#[ignore = "run as a child process by another test"]
 async fn conforming() {
     let output = Output(env::var_os(OUTPUT_VAR).unwrap().into());
     assert_conforms(&env::var(MONGODB_VAR).unwrap(), &output).await;
@@ -65,7 +68,7 @@ impl SinkHarness for Output {
 
     fn received_ids(&self) -> Vec<usize> {
         let text = fs::read_to_string(&self.0).unwrap();
-        // Behind what the test harness has begun to say.
+        // A message may follow test harness output on the same line.
         let lines = text
             .split_inclusive('\n')
             .filter(|line| line.ends_with('\n'));
@@ -84,7 +87,10 @@ async fn closed_stdout_keeps_rows_outstanding() {
         let mut line = String::new();
         while !line.contains("{\"row\"") {
             line.clear();
-            assert!(output.read_line(&mut line).unwrap() > 0, "it has ended");
+            assert!(
+                output.read_line(&mut line).unwrap() > 0,
+                "the child exited early"
+            );
         }
         drop(output);
         child.wait().unwrap()
@@ -93,7 +99,7 @@ async fn closed_stdout_keeps_rows_outstanding() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "another test runs it in a process of its own, to read its output"]
+#[ignore = "run as a child process by another test"]
 async fn unread() {
     let fixture = SinkFixture::new(&env::var(MONGODB_VAR).unwrap()).await;
     let (log, name) = (LogCapture::start(), unique("out"));
@@ -106,19 +112,19 @@ async fn unread() {
     );
     let outbox = builder.open().await.unwrap();
     let mut created = 0;
-    eventually(TIMEOUT, "it is told", async || {
+    eventually(TIMEOUT, "the write error is logged", async || {
         fixture.create_entities(&outbox, created..created + 1).await;
         created += 1;
         let lines = log.crate_lines(&name);
         lines
             .iter()
-            .any(|line| line.contains("writing to standard output"))
+            .any(|line| line.contains("cannot write to standard output"))
     })
     .await;
     fixture
-        .wait_outstanding("it is owed something", |backlog| backlog > 0)
+        .wait_outstanding("rows stay outstanding", |backlog| backlog > 0)
         .await;
     outbox.shutdown().await;
-    // The test harness has nobody to report to.
+    // Exit directly, because the test harness cannot report to a closed stdout.
     std::process::exit(0);
 }

@@ -1,4 +1,4 @@
-//! TLS, with an authority of one's own.
+//! Webhooks over TLS with a private CA.
 
 use std::{fs, sync::Arc};
 
@@ -21,7 +21,8 @@ use crate::{
     webhook,
 };
 
-/// Stands before a hook and speaks TLS; its port. It closes a connection without `close_notify`, as many servers do.
+/// Starts a TLS-terminating proxy for `hook` and returns its port. Like many servers, it closes
+/// connections without `close_notify`.
 async fn tls_proxy(hook: &WebhookServer, identity: &Identity) -> u16 {
     let certificates = CertificateDer::pem_file_iter(&identity.cert).unwrap();
     let key = PrivateKeyDer::from_pem_file(&identity.key).unwrap();
@@ -72,19 +73,19 @@ async fn only_configured_ca_is_trusted() {
     let outbox = builder.open().await.unwrap();
     fixture.create_entities(&outbox, 0..3).await;
     let first_log = async || log.crate_lines(&name).into_iter().next();
-    let line = eventually(TIMEOUT, "it is told", first_log).await;
+    let line = eventually(TIMEOUT, "the TLS error is logged", first_log).await;
     assert!(
         line.contains("UnknownIssuer") && line.contains("`ca`"),
         "{line}"
     );
     fixture
-        .wait_outstanding("all of it is owed", |backlog| backlog == 3)
+        .wait_outstanding("all rows are outstanding", |backlog| backlog == 3)
         .await;
     assert_eq!(hook.connections(), 0);
-    // The file is renewed under it.
+    // Replace the CA file while the sink is running.
     fs::copy(issuer.ca_path(), other.ca_path()).unwrap();
     fixture
-        .wait_outstanding("in the end nothing is", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     assert_eq!(hook.connections(), 1);
     outbox.shutdown().await;
@@ -109,10 +110,10 @@ async fn response_without_length_ends_at_close() {
     let outbox = builder.open().await.unwrap();
     fixture.create_entities(&outbox, 0..3).await;
     fixture
-        .wait_outstanding("nothing is owed", |backlog| backlog == 0)
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
         .await;
     outbox.shutdown().await;
     let mut ids: Vec<usize> = hook.requests().iter().flat_map(entities).collect();
     ids.sort_unstable();
-    assert_eq!(ids, [0, 1, 2], "each once");
+    assert_eq!(ids, [0, 1, 2], "expected each message exactly once");
 }

@@ -1,4 +1,4 @@
-//! The servers that are got wrong, and the program run on them.
+//! Servers with authentication and TLS, and a runner for tables of misconfigured sidecars.
 
 use std::{fs, os::unix::fs::PermissionsExt, process::Stdio, time::Duration};
 
@@ -16,30 +16,30 @@ use tokio::{
 use crate::support::{BrokerAdmin, CertAuthority, Identity, Rabbit, ReplicaSet, unique};
 use lapin::ExchangeKind;
 
-/// Long enough for anything that is going to be said.
+/// How long to wait for an expected log line.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Whom the broker and the database show their certificates as.
+/// The host name in the broker's certificate.
 const HOST: &str = "localhost";
 
 pub struct Fixture {
-    /// Asks nobody who he is.
+    /// Requires neither authentication nor TLS.
     pub mongo: ReplicaSet,
-    /// Asks everybody.
+    /// Requires authentication.
     auth_mongo: ReplicaSet,
-    /// Speaks TLS alone.
+    /// Requires TLS.
     tls_mongo: ReplicaSet,
-    /// Speaks TLS on another port.
+    /// Listens on both a plain port and a TLS port.
     pub rabbit: Rabbit,
     authority: CertAuthority,
     other_ca: CertAuthority,
     client: Identity,
-    /// A port that somebody has.
+    /// Occupies a port to provoke "address in use".
     busy_port: TcpListener,
     dir: TempDir,
 }
 
-/// One for all tests of this binary.
+/// Returns the fixture shared by all tests in this binary.
 pub async fn fixture() -> &'static Fixture {
     static FIXTURE: OnceCell<Fixture> = OnceCell::const_new();
     FIXTURE.get_or_init(Fixture::start).await
@@ -52,7 +52,7 @@ impl Fixture {
         let client = authority.issue("client", &[]);
         let dir = TempDir::new().unwrap();
         let (ca, key) = (authority.ca_path(), dir.path().join("keyfile"));
-        fs::write(&key, "of this test alone").unwrap();
+        fs::write(&key, "testonlykeyfile").unwrap();
         fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
         let auth_args = ["--auth", "--keyFile", key.to_str().unwrap()];
         let member = authority.issue("member", &["127.0.0.1"]);
@@ -81,14 +81,14 @@ impl Fixture {
         let write = |name: &str, text: &str| fs::write(self.dir.path().join(name), text).unwrap();
         let ca = fs::read_to_string(self.authority.ca_path()).unwrap();
         write("empty", "");
-        write("torn", &ca[..ca.len() / 2]);
+        write("truncated", &ca[..ca.len() / 2]);
         write(
-            "nonsense",
+            "garbage",
             "-----BEGIN CERTIFICATE-----\nhunter2\n-----END CERTIFICATE-----\n",
         );
         let user = doc! { "createUser": "me", "pwd": "hunter2", "roles": ["read"] };
         let admin = doc! { "createUser": "admin", "pwd": "hunter2", "roles": ["root"] };
-        // The first user may be made by anyone on this machine.
+        // MongoDB's localhost exception allows creating the first user without credentials.
         let client = self.auth_mongo.client().await;
         client.database("admin").run_command(admin).await.unwrap();
         let port = self.auth_mongo.port(0);
@@ -97,41 +97,41 @@ impl Fixture {
         admin.database("tea").run_command(user).await.unwrap();
     }
 
-    /// An exchange of the database's namesake that is none of ours.
+    /// Declares a direct exchange, which conflicts with the fanout type the relay expects.
     pub async fn declare_direct(&self, exchange: &str) {
         let admin = BrokerAdmin::connect(&self.rabbit.uri()).await;
         admin.declare_exchange(exchange, ExchangeKind::Direct).await;
     }
 
-    /// Connection string of the server that can be used.
+    /// Returns a working MongoDB connection string.
     pub fn mongodb(&self) -> String {
         format!("{}&serverSelectionTimeoutMS=20000", self.mongo.uri())
     }
 
-    /// A row of a table with names in place of what is made anew each time.
+    /// Replaces placeholders such as `{CA}` with this run's ports and paths.
     fn expand(&self, text: &str) -> String {
         let file = |name: &str| self.dir.path().join(name).display().to_string();
         let key = self.client.key.display().to_string();
         let cert = self.client.cert.display().to_string();
         let placeholders = [
-            ("OPEN", self.mongo.port(0).to_string()),
-            ("GUARDED", self.auth_mongo.port(0).to_string()),
-            ("SECURE", self.tls_mongo.port(0).to_string()),
+            ("MONGO", self.mongo.port(0).to_string()),
+            ("MONGO_AUTH", self.auth_mongo.port(0).to_string()),
+            ("MONGO_TLS", self.tls_mongo.port(0).to_string()),
             ("RABBIT", self.rabbit.port().to_string()),
-            ("RABBITS", self.rabbit.tls_port().to_string()),
+            ("RABBIT_TLS", self.rabbit.tls_port().to_string()),
             (
                 "BUSY",
                 self.busy_port.local_addr().unwrap().port().to_string(),
             ),
-            ("SOON", "serverSelectionTimeoutMS=700".into()),
+            ("SHORT_TIMEOUT", "serverSelectionTimeoutMS=700".into()),
             ("CA", self.authority.ca_path().display().to_string()),
-            ("STRANGER", self.other_ca.ca_path().display().to_string()),
+            ("OTHER_CA", self.other_ca.ca_path().display().to_string()),
             ("CERT", cert),
             ("KEY", key),
             ("FOLDER", self.dir.path().display().to_string()),
             ("EMPTY", file("empty")),
-            ("TORN", file("torn")),
-            ("NONSENSE", file("nonsense")),
+            ("TRUNCATED", file("truncated")),
+            ("GARBAGE", file("garbage")),
         ];
         let replace = |text: String, (name, value): &(&str, String)| {
             text.replace(&format!("{{{name}}}"), value)
@@ -139,8 +139,8 @@ impl Fixture {
         placeholders.iter().fold(text.to_owned(), replace)
     }
 
-    /// `run`, with servers that can be used where the arguments do not name others. An argument `-NAME` takes away one
-    /// of these.
+    /// Starts `toa-outbox run` with working servers, unless `args` overrides them. An argument
+    /// `-NAME` unsets the variable `TOA_OUTBOX_NAME`.
     pub fn sidecar(&self, database: &str, args: &str) -> Process {
         let args = self.expand(args);
         let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
@@ -163,7 +163,7 @@ impl Fixture {
         Process::new(command.spawn().unwrap())
     }
 
-    /// Tries every row of a table at once, and tells of all that are not as they should be.
+    /// Runs all cases of `table` concurrently and reports every failure.
     pub async fn assert_cases(&self, table: &str) {
         let cases = table.trim().lines().map(async |case| {
             let (args, expected) = case.split_once(" => ").unwrap();
@@ -179,12 +179,13 @@ impl Fixture {
         assert!(problems.is_empty(), "{}", problems.join("\n"));
     }
 
-    /// What is wrong with the answer, if anything. What is said begins with how it ends: a code, or `on` if it goes on.
+    /// Returns a description of the mismatch, if any. `expected` starts with the exit code, or with
+    /// `running` if the process must not exit. The remaining fragments must appear on one log line.
     async fn check_case(&self, args: &str, expected: &[&str]) -> Option<String> {
         let (exit, expected) = expected.split_first().unwrap();
         let expected: Vec<String> = expected.iter().map(|part| self.expand(part)).collect();
         let mut process = self.sidecar(&unique("tea"), args);
-        let keeps_running = *exit == "on";
+        let keeps_running = *exit == "running";
         let found = process.wait_for_log(|line| {
             let is_fatal = line.starts_with("toa-outbox: ");
             (keeps_running || is_fatal) && expected.iter().all(|part| line.contains(part))
@@ -214,15 +215,15 @@ impl Fixture {
             .iter()
             .filter(|line| line.starts_with("toa-outbox: "));
         let problem = if log.contains("hunter2") {
-            "the password is shown"
+            "password leaked"
         } else if log.contains("panicked") {
-            "it panicked"
+            "process panicked"
         } else if !found {
-            "it is not said"
+            "expected message not found"
         } else if code.as_deref() != (!keeps_running).then_some(*exit) {
-            "it ends in another way"
+            "unexpected exit status"
         } else if fatal_lines.count() != usize::from(!keeps_running) {
-            "not one line"
+            "unexpected number of fatal error lines"
         } else {
             return None;
         };
@@ -246,7 +247,7 @@ impl Process {
         }
     }
 
-    /// Reads on until a line is right; whether there was one before the end.
+    /// Reads the log until a line matches. Returns `false` on end of file or timeout.
     pub async fn wait_for_log(&mut self, predicate: impl Fn(&str) -> bool) -> bool {
         let read_lines = async {
             while let Ok(Some(line)) = self.lines.next_line().await {

@@ -1,5 +1,7 @@
-//! What people get wrong, and what the program says: one line that names the thing and the remedy, and never a password.
-//! A row of a table: what was given `=>` what is said, part by part.
+//! Error messages for invalid input. Each must be one line that names the problem and the fix, and
+//! must not contain a password.
+//!
+//! Test tables have one case per line: `input => expected fragment | expected fragment`.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,4 +1,4 @@
-//! Rows that no pump can publish: each is named with what is wrong with it, and delays no other.
+//! Malformed rows are reported with their id and the reason, and do not delay other rows.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ fn row(id: impl Into<Bson>) -> Document {
     doc! { "_id": id.into(), "lane": 3, "published": false, "pending": 0_i64, "event": event }
 }
 
-/// A row that is wrong in one field, and is called after it.
+/// Returns a row with one field overridden. The row's id describes the override.
 fn with(field: &str, value: impl Into<Bson>) -> Document {
     let value = value.into();
     let mut row = row(format!("{field}={value}"));
@@ -41,12 +41,12 @@ fn with_event(field: &str, value: impl Into<Bson>) -> Document {
 fn id(row: &Document) -> String {
     match row.get("_id").unwrap() {
         Bson::String(text) => text.clone(),
-        // As a command takes it.
+        // The CLI accepts other id types as extended JSON.
         other => other.clone().into_relaxed_extjson().to_string(),
     }
 }
 
-/// A database of these rows and one that is good, and its name.
+/// Creates a database with the `bad` rows and one valid row, and returns its name.
 async fn seed_database(fixture: &Fixture, bad: &[Document]) -> String {
     let name = unique("tea").replace('_', "");
     let rows = fixture.mongo.client().await.database(&name);
@@ -94,13 +94,13 @@ async fn malformed_rows_are_logged() {
     for row in &bad {
         let id = id(row);
         let is_match = |line: &str| {
-            let hints = ["mend or delete it", "shorten it, or delete the row"];
+            let hints = ["fix or delete the row", "shorten it, or delete the row"];
             line.contains(&id) && hints.iter().any(|hint| line.contains(hint))
         };
         if !process.log.iter().any(|line| is_match(line)) {
             assert!(
                 process.wait_for_log(is_match).await,
-                "{id} is not named: {:#?}",
+                "{id} was not reported: {:#?}",
                 process.log
             );
         }
@@ -109,7 +109,7 @@ async fn malformed_rows_are_logged() {
     assert!(!process.log.iter().any(|line| line.contains("panicked")));
 }
 
-/// Queries of pumps do not match them, so it takes a look of its own to find them.
+/// The pump's query never matches these rows, so only a separate scan finds them.
 #[tokio::test]
 async fn list_and_check_report_rows_invisible_to_pump() {
     let fixture = fixture().await;
@@ -139,11 +139,11 @@ async fn list_and_check_report_rows_invisible_to_pump() {
     for row in &bad {
         let (id, column) = (id(row), id(row) + "\t");
         let line = list.lines().find(|line| line.starts_with(&column));
-        let line = line.unwrap_or_else(|| panic!("{id} is not named: {list}"));
+        let line = line.unwrap_or_else(|| panic!("{id} was not reported: {list}"));
         assert!(line.contains(&format!("row {id}: ")), "{line}");
     }
     let check = cli(fixture, &name, &["check"]).await;
-    for part in ["rows that nobody can read", "mend or delete them"] {
+    for part in ["rows are malformed", "fix or delete them"] {
         assert!(check.contains(part), "{part}: {check}");
     }
 }

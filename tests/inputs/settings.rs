@@ -1,4 +1,4 @@
-//! What is wrong with settings, which nobody needs a server to find out.
+//! Configuration parsing and validation. These tests need no servers.
 
 use std::{
     path::Path,
@@ -7,7 +7,7 @@ use std::{
 
 use tempfile::TempDir;
 
-/// What somebody gives the program.
+/// The config file, environment and arguments of one invocation.
 #[derive(Default)]
 struct Input {
     file: String,
@@ -30,7 +30,7 @@ fn rejects_invalid_variables() {
 TOA_OUTBOX_INTERVALL=hunter2 => TOA_OUTBOX_INTERVALL | did you mean TOA_OUTBOX_INTERVAL?
 TOA_OUTBOX_MONGO=mongodb://me:hunter2@db => TOA_OUTBOX_MONGO | did you mean TOA_OUTBOX_MONGODB?
 TOA_OUTBOX_XYZZY_PLUGH=1 => unknown setting; expected one of TOA_OUTBOX_MONGODB
-TOA_OUTBOX_INTERVAL=soon => TOA_OUTBOX_INTERVAL (environment) | a duration such as "30s"
+TOA_OUTBOX_INTERVAL=soon => `TOA_OUTBOX_INTERVAL` (environment) | a duration such as "30s"
 TOA_OUTBOX_INTERVAL=9 => "9ms" | from 10ms to 1h
 TOA_OUTBOX_INTERVAL=mongodb://me:hunter2@db => TOA_OUTBOX_INTERVAL | a duration
 TOA_OUTBOX_BATCH=0 => TOA_OUTBOX_BATCH | positive integer
@@ -40,28 +40,28 @@ TOA_OUTBOX_RETENTION=0 => TOA_OUTBOX_RETENTION | from 1s | `forever`
 TOA_OUTBOX_MAX_IN_FLIGHT=1e3 => TOA_OUTBOX_MAX_IN_FLIGHT | positive integer
 TOA_OUTBOX_DEFER=hunter2 => TOA_OUTBOX_DEFER | expected a boolean
 TOA_OUTBOX_AUTO_MIGRATE= => TOA_OUTBOX_AUTO_MIGRATE | expected a value
-TOA_OUTBOX_BACKLOG_LIMIT=64XB => TOA_OUTBOX_BACKLOG_LIMIT (environment) | such as 100000 | 64MiB
+TOA_OUTBOX_BACKLOG_LIMIT=64XB => `TOA_OUTBOX_BACKLOG_LIMIT` (environment) | such as 100000 | 64MiB
 TOA_OUTBOX_SLOT=3/3 => TOA_OUTBOX_SLOT | such as 0/2
 TOA_ATOMICITY_INTERVAL=2m => TOA_ATOMICITY_INTERVAL | from 10ms to 1m
 TOA_OUTBOX_DATABASE= => TOA_OUTBOX_DATABASE | omit it
 TOA_OUTBOX_MONGODB= => TOA_OUTBOX_MONGODB | omit it
-TOA_OUTBOX_MONGODB=http://me:hunter2@db => TOA_OUTBOX_MONGODB (environment) | connection string such as
+TOA_OUTBOX_MONGODB=http://me:hunter2@db => `TOA_OUTBOX_MONGODB` (environment) | connection string such as
 TOA_OUTBOX_MONGODB=mongodb://me:hun ter2/hunter2@db => percent-encoded
 TOA_OUTBOX_MONGODB=mongodb://me:hunter2@db/?w=majority&tls=maybe => TOA_OUTBOX_MONGODB | connection string
-TOA_OUTBOX_AMQP=me:hunter2@mq => TOA_OUTBOX_AMQP (environment) | neither amqp nor amqps
-TOA_OUTBOX_AMQP=amqp://a http://me:hunter2@b => URI 2 of 2 | neither amqp nor amqps
+TOA_OUTBOX_AMQP=me:hunter2@mq => `TOA_OUTBOX_AMQP` (environment) | scheme must be amqp or amqps
+TOA_OUTBOX_AMQP=amqp://a http://me:hunter2@b => URI 2 of 2 | scheme must be amqp or amqps
 TOA_OUTBOX_AMQP=amqp://me:hunter2@mq:port => URI 1 of 1 | percent-encode
 TOA_OUTBOX_LISTEN=everywhere => TOA_OUTBOX_LISTEN | 127.0.0.1:9090
 TOA_OUTBOX_LISTEN=127.0.0.1:99999 => TOA_OUTBOX_LISTEN | a port, or an address
 TOA_OUTBOX_LOG_FORMAT=yaml => TOA_OUTBOX_LOG_FORMAT | text or json
 TOA_OUTBOX_LOG_LEVEL=verbose => TOA_OUTBOX_LOG_LEVEL | warn,toa_outbox=debug
-TOA_OUTBOX_CONFIG=nowhere.toml => TOA_OUTBOX_CONFIG (environment): "nowhere.toml" | cannot read | check its path
+TOA_OUTBOX_CONFIG=nowhere.toml => "nowhere.toml" for `TOA_OUTBOX_CONFIG` (environment) | cannot read | check its path
 TOA_OUTBOX_CONFIG=folder => TOA_OUTBOX_CONFIG | cannot read
 TOA_OUTBOX_MONGODB_FILE=nowhere => TOA_OUTBOX_MONGODB_FILE | "nowhere" | cannot read
 TOA_OUTBOX_MONGODB_FILE=empty => TOA_OUTBOX_MONGODB_FILE | the file is empty
 TOA_OUTBOX_MONGODB_FILE=secret => TOA_OUTBOX_MONGODB_FILE | from secret | connection string such as
 TOA_OUTBOX_AMQP_FILE=folder => TOA_OUTBOX_AMQP_FILE | cannot read
-TOA_OUTBOX_AMQP_FILE=secret => TOA_OUTBOX_AMQP_FILE | from secret | neither amqp nor amqps
+TOA_OUTBOX_AMQP_FILE=secret => TOA_OUTBOX_AMQP_FILE | from secret | scheme must be amqp or amqps
 "#,
     );
 }
@@ -75,17 +75,17 @@ fn rejects_invalid_flags() {
     assert_errors(
         flags,
         r#"
---interval 5000 => --interval (command line) | a duration such as
+--interval 5000 => `--interval` (command line) | a duration such as
 --intervall 5 => --intervall | --interval
 --slot half => --slot | such as 0/2
 --defer=maybe => --defer | a boolean
 --listen ::1 => --listen | [::]:9090
 --log-level infoo => --log-level | info
---config nowhere.toml => --config (command line) | cannot read
+--config nowhere.toml => `--config` (command line) | cannot read
 --mongodb mongodb://me:hunter2@db --mongodb-file secret => --mongodb-file | --mongodb is also set | remove one
 mongodb://me:hunter2@db => unexpected argument | …@db | --help
 --mongodb => --mongodb | value is required
---amqp amqps://me:hunter2@ => --amqp (command line)
+--amqp amqps://me:hunter2@ => `--amqp` (command line)
 "#,
     );
 }
@@ -103,19 +103,19 @@ interval = => toa-outbox.toml line 1 | invalid TOML
 batch = 1\nmongodb = mongodb://me:hunter2@db => toa-outbox.toml line 2 | invalid TOML
 mongodb = "mongodb://me:hunter2@db => toa-outbox.toml line 1 | invalid TOML
 batch = 1\nbatch = 2 => toa-outbox.toml line 2 | duplicate key
-\nintervall = 5 => intervall (toa-outbox.toml line 2) | did you mean interval?
+\nintervall = 5 => `intervall` (toa-outbox.toml line 2) | did you mean interval?
 components = 5 => components | did you mean component?
 config = "x" => config | unknown setting
 password = "hunter2" => password | unknown setting
-interval = 5000 => interval (toa-outbox.toml line 1) | a duration such as "30s"
+interval = 5000 => `interval` (toa-outbox.toml line 1) | a duration such as "30s"
 interval = "-5s" => interval | a duration
 batch = 1.5 => batch | positive integer
 defer = "hunter2" => defer | a boolean
-backlog_limit = "64MiB" => backlog_limit (toa-outbox.toml line 1) | unknown setting
+backlog_limit = "64MiB" => `backlog_limit` (toa-outbox.toml line 1) | unknown setting
 retention = 3600 => retention | `forever`, or a duration
 mongodb = ["mongodb://me:hunter2@db"] => mongodb | expected a string
-mongodb = "mongodb://me:hunter2@" => mongodb (toa-outbox.toml line 1) | connection string
-\nmongodb = "mongodb://me:hunter2@${NO_SUCH_HOST}" => mongodb (toa-outbox.toml line 2) | NO_SUCH_HOST is not set
+mongodb = "mongodb://me:hunter2@" => `mongodb` (toa-outbox.toml line 1) | connection string
+\nmongodb = "mongodb://me:hunter2@${NO_SUCH_HOST}" => `mongodb` (toa-outbox.toml line 2) | NO_SUCH_HOST is not set
 mongodb = "mongodb://me:${hunter2@db" => mongodb | $${
 amqp = [["hunter2"]] => amqp | array of strings
 amqp = [] => amqp | non-empty
@@ -123,8 +123,8 @@ listen = true => listen | a port
 sink = "hunter2" => sink | expected a sequence
 sink = ["hunter2"] => sink[0] | a [[sink]] table
 [component]\nname = "pots" => component | expected a sequence
-[[component]]\nname = "pots" => component[0].namespace (toa-outbox.toml line 1) | required
-amqp = "amqp://me:hunter2@mq"\namqp_file = "secret" => amqp_file (toa-outbox.toml line 2) | amqp is also set
+[[component]]\nname = "pots" => `component[0].namespace` (toa-outbox.toml line 1) | required
+amqp = "amqp://me:hunter2@mq"\namqp_file = "secret" => `amqp_file` (toa-outbox.toml line 2) | amqp is also set
 "#,
     );
 }
@@ -140,7 +140,7 @@ fn rejects_invalid_components() {
     assert_errors(
         component,
         r#"
-encodng = "json" => component[0].encodng (toa-outbox.toml line 4) | unknown setting | `encoding`
+encodng = "json" => `component[0].encodng` (toa-outbox.toml line 4) | unknown setting | `encoding`
 encoding = "jsn" => component[0].encoding | `json` | `msgpack`
 encoding = 1 => encoding | expected one of
 mandatory = "maybe" => mandatory | a boolean
@@ -149,25 +149,25 @@ headers = "hunter2" => headers | a map
 labels = "created" => labels | a sequence
 labels = ["create"] => labels | expected created | [[component.label]]
 labels = ["created", "created"] => component tea.pots | "created" is declared twice | toa-outbox.toml line 3
-exchange = "{namespace}.{lable}" => component[0].exchange (toa-outbox.toml line 4) | {label}
+exchange = "{namespace}.{lable}" => `component[0].exchange` (toa-outbox.toml line 4) | {label}
 exchange_type = "topics" => exchange_type | `topic` | `x-consistent-hash`
 routing_key = "pots" => routing_key | fanout
 expiration = 60000 => expiration | a duration
 headers = { token = "{hunter2}" } => headers.token | CEL
-routing_key = "pots.{stat.colour}" => routing_key | no variable stat
+routing_key = "pots.{stat.colour}" => routing_key | unknown variable stat
 routing_key = "state.colour" => routing_key | put it in braces: {state.colour}
-routing_key = "{state.colour" => routing_key | without its }
+routing_key = "{state.colour" => routing_key | unclosed {
 headers = { colour = "'pot ' + state.colour" } => headers.colour | in braces
 priority = true => priority | from 0 to 255
 [[component.label]]\nname = "hot"\nexchange = "tea.pots.created"\nexchange_type = "topic" => tea.pots.created | fanout for some messages and topic for others
 outbox = "tea_pots" => different collections
-collection = "a$b" => "a$b" cannot be a collection
+collection = "a$b" => invalid collection name "a$b"
 [[component]]\nnamespace = "tea"\nname = "pots" => component tea.pots | declared twice | line 6
 [[component]]\nnamespace = "tea"\nname = "cups"\noutbox = "tea_pots_outbox" => component tea.cups | its own outbox
 label = 1 => label | a sequence
-[[component.label]]\nwhen = "true" => component[0].label[0].name (toa-outbox.toml line 4) | required
+[[component.label]]\nwhen = "true" => `component[0].label[0].name` (toa-outbox.toml line 4) | required
 [[component.label]]\nname = "created" => "created" is declared twice
-[[component.label]]\nname = "too hot" => "too hot": it has a blank
+[[component.label]]\nname = "too hot" => "too hot": it contains whitespace
 "#,
     );
 }
@@ -181,12 +181,12 @@ fn rejects_invalid_labels() {
     assert_errors(
         label,
         r#"
-wen = "true" => component[0].label[0].wen (toa-outbox.toml line 6) | `when`
+wen = "true" => `component[0].label[0].wen` (toa-outbox.toml line 6) | `when`
 when = [] => label[0].when | a string
-when = "state.temperature >" => component[0].label[0].when (toa-outbox.toml line 6)
+when = "state.temperature >" => `component[0].label[0].when` (toa-outbox.toml line 6)
 when = "state.temperature >" => expected a CEL expression; line 1, column
-when = "sate.temperature > 1" => label[0].when | no variable sate; there are origin, state, trailers, input, payload, key, headers
-when = "length(state) > 1" => label[0].when | no function length
+when = "sate.temperature > 1" => label[0].when | unknown variable sate; expected one of origin, state, trailers, input, payload, key, headers
+when = "length(state) > 1" => label[0].when | unknown function length
 when = "1 + 1" => label[0].when | expected true or false
 payload = "{'t': state.temperature" => label[0].payload | CEL expression
 payload = "" => label[0].payload | CEL expression
@@ -205,44 +205,44 @@ fn rejects_invalid_sinks() {
     assert_errors(
         sink,
         r#"
-kind = "http" => sink[0].name (toa-outbox.toml line 1) | required
-name = "a/b"\nkind = "stdout" => sink[0].name (toa-outbox.toml line 3) | letters, digits
-name = "amqp"\nkind = "stdout" => sink[0].name | the broker's
+kind = "http" => `sink[0].name` (toa-outbox.toml line 1) | required
+name = "a/b"\nkind = "stdout" => `sink[0].name` (toa-outbox.toml line 3) | letters, digits
+name = "amqp"\nkind = "stdout" => sink[0].name | reserved for the AMQP sink
 name = "hook" => sink[0].kind | expected one of `http`, `file`, `stdout`
-name = "hook"\nkind = "hunter2" => sink[0].kind (toa-outbox.toml line 4) | `http`
+name = "hook"\nkind = "hunter2" => `sink[0].kind` (toa-outbox.toml line 4) | `http`
 name = "log"\nkind = "file" => sink[0].path | required
-name = "log"\nkind = "file"\npath = "x"\nurl = "http://x" => sink[0].url (toa-outbox.toml line 6) | requires kind = "http"
+name = "log"\nkind = "file"\npath = "x"\nurl = "http://x" => `sink[0].url` (toa-outbox.toml line 6) | requires kind = "http"
 name = "log"\nkind = "file"\npath = "x"\nmax_size = "0B" => sink[0].max_size | a size such as
 name = "log"\nkind = "file"\npath = "x"\nmax_size = 100 => sink[0].max_size | a size such as
-name = "log"\nkind = "stdout"\npassword = "hunter2" => sink[0].password (toa-outbox.toml line 5) | unknown setting
+name = "log"\nkind = "stdout"\npassword = "hunter2" => `sink[0].password` (toa-outbox.toml line 5) | unknown setting
 name = "log"\nkind = "stdout"\nretry = "webhok" => sink[0].retry | `webhook`
 name = "log"\nkind = "stdout"\nstart = "then" => sink[0].start | `now`
-name = "log"\nkind = "stdout"\norder = "key" => sink[0].order (toa-outbox.toml line 5) | `commit`
+name = "log"\nkind = "stdout"\norder = "key" => `sink[0].order` (toa-outbox.toml line 5) | `commit`
 name = "log"\nkind = "stdout"\norder = true => sink[0].order | `commit`
-name = "log"\nkind = "stdout"\nstart = "beginning" => sink[0].start (toa-outbox.toml line 5) | expected "backlog"
-name = "log"\nkind = "stdout"\norder = "commit"\nstart = "backlog" => sink[0].start (toa-outbox.toml line 6) | expected "beginning"
+name = "log"\nkind = "stdout"\nstart = "beginning" => `sink[0].start` (toa-outbox.toml line 5) | expected "backlog"
+name = "log"\nkind = "stdout"\norder = "commit"\nstart = "backlog" => `sink[0].start` (toa-outbox.toml line 6) | expected "beginning"
 name = "log"\nkind = "stdout"\norder = "audit"\nstart = "backlog" => sink[0].start | expected "beginning"
 name = "log"\nkind = "stdout"\norder = "audit"\nstart = "then" => sink[0].start | `now`
-name = "log"\nkind = "stdout"\norder = "audit"\nretry = "webhook" => sink[0].retry (toa-outbox.toml line 6) | expected "forever"
+name = "log"\nkind = "stdout"\norder = "audit"\nretry = "webhook" => `sink[0].retry` (toa-outbox.toml line 6) | expected "forever"
 name = "log"\nkind = "stdout"\norder = "audit"\nretry = "forevr" => sink[0].retry | `forever`
-name = "log"\nkind = "stdout"\norder = "audit"\nmax_attempts = 3 => sink[0].max_attempts (toa-outbox.toml line 6) | retries forever
+name = "log"\nkind = "stdout"\norder = "audit"\nmax_attempts = 3 => `sink[0].max_attempts` (toa-outbox.toml line 6) | retries forever
 name = "log"\nkind = "stdout"\norder = "audit"\nmax_attempts = 0 => sink[0].max_attempts | positive integer
 name = "log"\nkind = "stdout"\norder = "commit"\nrate_limit = 5 => sink[0].rate_limit | a boolean, or a table
-name = "log"\nkind = "stdout"\nmax_attempts = 0 => sink[0].max_attempts (toa-outbox.toml line 5) | positive integer
+name = "log"\nkind = "stdout"\nmax_attempts = 0 => `sink[0].max_attempts` (toa-outbox.toml line 5) | positive integer
 name = "log"\nkind = "stdout"\nmax_attempts = -2 => sink[0].max_attempts | positive integer
-name = "log"\nkind = "stdout"\nretry = "forever"\nmax_attempts = 3 => sink[0].max_attempts (toa-outbox.toml line 6) | retries forever
+name = "log"\nkind = "stdout"\nretry = "forever"\nmax_attempts = 3 => `sink[0].max_attempts` (toa-outbox.toml line 6) | retries forever
 name = "log"\nkind = "stdout"\nrate_limit = "hunter2" => sink[0].rate_limit | a boolean, or a table
-name = "log"\nkind = "stdout"\nrate_limit = { requests = 5 } => sink[0].rate_limit.bytes (toa-outbox.toml line 5) | required
+name = "log"\nkind = "stdout"\nrate_limit = { requests = 5 } => `sink[0].rate_limit.bytes` (toa-outbox.toml line 5) | required
 name = "log"\nkind = "stdout"\nrate_limit = { requests = 1, bytes = "4B", batch_bytes = "5B" } => sink[0].rate_limit.batch_bytes | at most
 name = "log"\nkind = "stdout"\nrate_limit = { requests = 1, bytes = "4B", per = "1s" } => sink[0].rate_limit.per | "1m"
-name = "log"\nkind = "stdout"\n[[sink]]\nname = "log"\nkind = "stdout" => sink[1].name (toa-outbox.toml line 6) | duplicate
+name = "log"\nkind = "stdout"\n[[sink]]\nname = "log"\nkind = "stdout" => `sink[1].name` (toa-outbox.toml line 6) | duplicate
 name = "log"\nkind = "stdout"\n[[sink]]\nname = "b"\nkind = "stdout"\nevents = [] => sink[1].events | at least one
 name = "hook"\nkind = "http"\nsecret = "hunter2" => sink[0].url | required
-name = "hook"\nkind = "http"\nsecret = ["hunter2"] => sink[0].secret (toa-outbox.toml line 5) | expected a string
+name = "hook"\nkind = "http"\nsecret = ["hunter2"] => `sink[0].secret` (toa-outbox.toml line 5) | expected a string
 name = "hook"\nkind = "http"\nsecret = hunter2 => toa-outbox.toml line 5 | invalid TOML
 name = "hook"\nkind = "http"\nurl = "http://x/hunter2" => sink[0].secret | signed
-name = "hook"\nkind = "http"\nurl = "ftp://x/hunter2"\nsecret = "hunter2 and more" => sink[0].url (toa-outbox.toml line 5)
-name = "hook"\nkind = "http"\nurl = "http://x"\nsecret_file = "nowhere" => sink[0].secret_file (toa-outbox.toml line 6) | cannot be read
+name = "hook"\nkind = "http"\nurl = "ftp://x/hunter2"\nsecret = "hunter2 and more" => `sink[0].url` (toa-outbox.toml line 5)
+name = "hook"\nkind = "http"\nurl = "http://x"\nsecret_file = "nowhere" => `sink[0].secret_file` (toa-outbox.toml line 6) | cannot read the file
 name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2"\nsecret_file = "secret" => sink[0].secret_file | also set
 name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2 and more"\ntimeout = "20s" => sink[0].timeout | at most 10s
 name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2 and more"\nbatch_size = 2 => sink[0].batch_size | expected 1
@@ -273,18 +273,21 @@ fn rejects_conflicting_layers() {
     };
     assert_errors(
         unknown_label,
-        "=> component tea.pots | TOA_EVENTS_TEA_POTS lists \"boild\" | declared are",
+        "=> component tea.pots | TOA_EVENTS_TEA_POTS lists the unknown label \"boild\" | expected one of",
     );
-    // What is overridden has to be right all the same.
+    // A value is validated even if a higher layer overrides it.
     let overridden = |_: &str| Input {
         file: "interval = '1ms'".into(),
         args: vec!["--interval".into(), "100ms".into()],
         ..Input::default()
     };
-    assert_errors(overridden, "=> interval (toa-outbox.toml line 1): \"1ms\"");
+    assert_errors(
+        overridden,
+        "=> \"1ms\" for `interval` (toa-outbox.toml line 1)",
+    );
 }
 
-/// A file that uses all there is, and the layers over it.
+/// Uses a full config file, with overrides from the environment and the command line.
 #[test]
 fn config_shows_sources_and_redacts_passwords() {
     let dir = TempDir::new().unwrap();
@@ -472,7 +475,7 @@ log_level | "info" | default
 config | "toa-outbox.toml" | default
 "#;
 
-/// Tries every row of a table, and tells of all that are not as they should be.
+/// Runs all cases of `table` and reports every failure.
 fn assert_errors(input: impl Fn(&str) -> Input, table: &str) {
     let check = |case: &str| {
         let (source, expected) = case.split_once("=> ").unwrap();
@@ -483,7 +486,7 @@ fn assert_errors(input: impl Fn(&str) -> Input, table: &str) {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
-/// What is wrong with the answer, if anything.
+/// Returns a description of the mismatch, if any.
 fn check_case(input: &Input, expected: &str) -> Option<String> {
     let dir = TempDir::new().unwrap();
     std::fs::write(dir.path().join("secret"), "mongodb://me:hunter2@/").unwrap();
@@ -494,15 +497,15 @@ fn check_case(input: &Input, expected: &str) -> Option<String> {
     let combined = stderr.to_string() + &String::from_utf8_lossy(&output.stdout);
     let missing = expected.split(" | ").find(|part| !stderr.contains(part));
     let problem = if combined.contains("hunter2") {
-        "the password is shown".to_owned()
+        "password leaked".to_owned()
     } else if combined.contains("panicked") {
-        "it panicked".to_owned()
+        "process panicked".to_owned()
     } else if output.status.code() != Some(2) {
         format!("{}", output.status)
     } else if stderr.trim_end().lines().count() != 1 {
-        "not one line".to_owned()
+        "expected exactly one line on stderr".to_owned()
     } else {
-        format!("{:?} is not said", missing?)
+        format!("{:?} not found in stderr", missing?)
     };
     Some(format!("{problem}: {combined}"))
 }

@@ -1,5 +1,5 @@
-//! One process of the service: told by its environment what to be, and on its standard input what to do. What the
-//! library tells of its lanes, it passes on, a line of JSON each.
+//! The child process that runs relay instances. It reads its configuration from the environment and
+//! commands from stdin, and prints membership logs as JSON lines.
 
 use std::{io::BufRead, process::ExitCode, time::Duration};
 
@@ -21,12 +21,12 @@ use tracing_subscriber::{
     layer::{Context, SubscriberExt},
 };
 
-/// Environment: the namespace of the component.
-pub const NAMESPACE: &str = "REPLICA_NAMESPACE";
-/// Environment: how many replicas this process is.
-pub const INSTANCES: &str = "REPLICA_SEATS";
-/// Environment: the labels, space-separated.
-pub const LABELS: &str = "REPLICA_LABELS";
+/// Environment variable with the component's namespace.
+pub const NAMESPACE: &str = "TEST_NAMESPACE";
+/// Environment variable with the number of instances to run in this process.
+pub const INSTANCES: &str = "TEST_INSTANCES";
+/// Environment variable with the space-separated labels.
+pub const LABELS: &str = "TEST_LABELS";
 
 pub fn is_child() -> bool {
     std::env::var_os(NAMESPACE).is_some()
@@ -34,7 +34,7 @@ pub fn is_child() -> bool {
 
 #[tokio::main(worker_threads = 2)]
 pub async fn run() -> ExitCode {
-    // Installed first, because a test may stop a replica that is still starting.
+    // Installed first, because a test may stop an instance that is still starting.
     let mut sigterm = signal(SignalKind::terminate()).unwrap();
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(JsonLayer))
         .unwrap();
@@ -62,7 +62,10 @@ pub async fn run() -> ExitCode {
     sigterm.recv().await;
     writer.abort();
     let reports = futures::future::join_all(outboxes.iter().map(Outbox::shutdown)).await;
-    println!("{}", serde_json::json!({ "left": format!("{reports:?}") }));
+    println!(
+        "{}",
+        serde_json::json!({ "shutdown": format!("{reports:?}") })
+    );
     ExitCode::SUCCESS
 }
 
@@ -73,13 +76,13 @@ fn label(name: &str) -> Label {
     system.unwrap_or_else(|| Label::new(name.to_owned()))
 }
 
-/// `write <rate>`: so many changes a second from now on. The end of the input is the end of the stage.
+/// Handles `write <rate>`, which sets the writes per second. Exits the process when stdin closes.
 fn read_commands(rate: &watch::Sender<u32>) {
     for line in std::io::stdin().lock().lines() {
         let line = line.unwrap_or_default();
         match line.strip_prefix("write ") {
             Some(number) => rate.send_replace(number.parse().unwrap()),
-            None => panic!("{line:?} is no order"),
+            None => panic!("unknown command {line:?}"),
         };
     }
     std::process::exit(3);
@@ -91,7 +94,7 @@ async fn write_loop(outbox: Outbox, mut rate: watch::Receiver<u32>) {
         let per_second = *rate.borrow_and_update();
         if per_second == 0 {
             while writes.join_next().await.is_some() {}
-            println!("{}", serde_json::json!({ "message": "writes no more" }));
+            println!("{}", serde_json::json!({ "message": "writes stopped" }));
             if rate.changed().await.is_err() {
                 return;
             }
@@ -99,23 +102,30 @@ async fn write_loop(outbox: Outbox, mut rate: watch::Receiver<u32>) {
         }
         let outbox = outbox.clone();
         writes.spawn(async move {
-            // A commit that is in doubt shows in the collection, which is what is counted.
+            // Tests count stored rows, so a commit with an unknown result needs no special
+            // handling.
             if let Err(error) = outbox.create(doc! { "material": "iron" }, doc! {}).await {
-                tracing::warn!(target: "toa_outbox::slots", %error, "not written");
+                tracing::warn!(target: "toa_outbox::test_writer", %error, "test write failed");
             }
         });
-        // The rate is what was asked for.
         tokio::time::sleep(Duration::from_secs(1) / per_second).await;
     }
 }
 
-/// Passes on what concerns lanes.
+/// Prints membership events from debug level, and the crate's other events from warn level.
 struct JsonLayer;
 
 impl<S: Subscriber> Layer<S> for JsonLayer {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         let target = metadata.target();
-        let is_membership = target.starts_with("toa_outbox::slots") || target.ends_with("handover");
+        let is_membership = [
+            "toa_outbox::relay::lease",
+            "toa_outbox::relay::rebalance",
+            "toa_outbox::store::members",
+            "toa_outbox::membership",
+        ]
+        .iter()
+        .any(|module| target.starts_with(module));
         let max_level = if is_membership {
             LevelFilter::DEBUG
         } else {

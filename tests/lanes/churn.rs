@@ -1,4 +1,4 @@
-//! Many replicas on one machine that come and go at random while all of them write.
+//! Instances join, stop and crash at random while all of them write.
 
 use std::time::Duration;
 
@@ -54,13 +54,14 @@ async fn random_churn_keeps_one_owner_per_lane() {
     let duplicates = fixture.wait_delivered(&consumer).await.len();
     let rows = fixture.row_ids().await.len();
     cluster.extend(stopped);
-    let expiries = |instance: &Instance| instance.count_logs("no sign of life was acknowledged");
+    let expiries = |instance: &Instance| instance.count_logs("no lanes: lease expired");
     let expired: usize = cluster.iter().map(expiries).sum();
     println!(
-        "{changes} joins and leaves among {members} in {secs} s, {killed} of them killed, {expired} leases lapsed: {rows} rows, \
-         {duplicates} repeated"
+        "{changes} joins and leaves among {members} in {secs} s, {killed} of them killed, {expired} leases expired: {rows} rows, \
+         {duplicates} duplicates"
     );
-    // A process that is stopped in good order repeats nothing; one that is killed, or too busy to renew its lease, what it had not marked yet.
+    // A graceful stop causes no duplicates. A kill or an expired lease repeats the deliveries that
+    // were not yet recorded.
     assert!(duplicates <= (killed + expired) * 2000, "{duplicates}");
     assert!(rows > 50 * secs as usize, "{rows}");
     assert_one_owner(&cluster);

@@ -1,4 +1,4 @@
-//! Wall clocks that are wrong, and ones that jump. None of them is compared with another's.
+//! Wall clock skew and jumps. The lease protocol never compares clocks across instances.
 
 use libtest_mimic::Trial;
 use rustix::time::ClockId;
@@ -37,25 +37,29 @@ async fn clock_skew_does_not_move_lanes() {
     let rebalances = |cluster: &[crate::process::Instance]| -> usize {
         cluster
             .iter()
-            .map(|instance| instance.count_logs("owns lanes"))
+            .map(|instance| instance.count_logs("acquired lanes"))
             .sum()
     };
     let before = rebalances(&cluster);
     for instance in &mut cluster {
         instance.set_write_rate(50).await;
     }
-    // Time is the subject.
+    // Write for three heartbeats.
     tokio::time::sleep(fixture.heartbeat * 3).await;
     for instance in &mut cluster {
         instance.stop_writes().await;
     }
-    // Of a clock that is behind, rows are due when they are written, and may be swept beside their writer; of one that
-    // is ahead, only their writer sends them for a minute.
+    // Duplicates are possible: rows from a slow clock are due immediately, so the pump races their
+    // writer. Rows from a fast clock are sent only by their writer for the first minute.
     println!(
-        "clocks a minute off: {} repeated",
+        "one minute of clock skew: {} duplicates",
         fixture.wait_delivered(&consumer).await.len()
     );
-    assert_eq!(rebalances(&cluster), before, "nobody lost or gained a lane");
+    assert_eq!(
+        rebalances(&cluster),
+        before,
+        "clock skew must not move lanes"
+    );
     assert_one_owner(&cluster);
 }
 
@@ -69,25 +73,25 @@ async fn forward_clock_jump_invalidates_lease() {
     ];
     fixture.wait_balanced(&cluster).await;
     clock.set_secs(-60);
-    // Time is the subject.
+    // Allow time for a wrong reaction to the backward jump.
     tokio::time::sleep(fixture.heartbeat * 5).await;
     assert_eq!(
-        cluster[0].count_logs("was this machine stopped"),
+        cluster[0].count_logs("wall clock jumped ahead"),
         0,
-        "back is no reason"
+        "a backward jump must not invalidate the lease"
     );
     fixture.seed(3_000).await;
     clock.set_secs(60);
-    eventually(TIMEOUT, "it doubts", async || {
-        cluster[0].count_logs("was this machine stopped") == 1
+    eventually(TIMEOUT, "the clock jump is detected", async || {
+        cluster[0].count_logs("wall clock jumped ahead") == 1
     })
     .await;
     fixture.wait_balanced(&cluster).await;
     println!(
-        "a jump of two minutes: {} repeated",
+        "two-minute clock jump: {} duplicates",
         fixture.wait_delivered(&consumer).await.len()
     );
-    eventually(TIMEOUT, "it has lanes again", async || {
+    eventually(TIMEOUT, "the lanes are balanced again", async || {
         let now = timeline::now();
         cluster
             .iter()

@@ -1,4 +1,4 @@
-//! Replicas that may not do all that others may.
+//! Instances with failing updates or restricted privileges.
 
 use std::{fs, os::unix::fs::PermissionsExt, time::Instant};
 
@@ -19,7 +19,7 @@ pub fn tests() -> Vec<Trial> {
     ]
 }
 
-/// Longer than an election: this takes most of a minute.
+/// Takes most of a minute, because the failure has to outlast a MongoDB election.
 async fn persistent_completion_failure_releases_lanes() {
     let set = ReplicaSet::start_with(1, &["--setParameter", "enableTestCommands=1"]).await;
     let fixture = Fixture::on_replica_set(&set).await.slow_heartbeat();
@@ -28,34 +28,44 @@ async fn persistent_completion_failure_releases_lanes() {
         let uri = format!("{}&appName={name}", fixture.mongo_uri(set.port(0)));
         fixture.instance().env("TOA_OUTBOX_MONGODB", uri).start()
     };
-    let cluster = vec![start_named("poor"), start_named("rich")];
+    let cluster = vec![start_named("faulty"), start_named("healthy")];
     fixture.wait_balanced(&cluster).await;
     set.fail_command(doc! { "mode": "alwaysOn", "data": {
-        "failCommands": ["update"], "appName": "poor", "namespace": fixture.group_id(), "errorCode": 1,
+        "failCommands": ["update"], "appName": "faulty", "namespace": fixture.group_id(), "errorCode": 1,
     } })
     .await;
     fixture.seed(1_000).await;
     consumer.wait_for(1_000, TIMEOUT).await;
     let start = Instant::now();
     fixture.wait_owners(&cluster, 1).await;
-    println!("marks fail: lanes given up after {:.2?}", start.elapsed());
-    assert_eq!(cluster[0].count_logs("cannot publish or mark"), 1);
-    assert_eq!(fixture.member_count().await, 2, "it stays a member");
-    // The other cannot know that they were sent.
+    println!(
+        "failing completions: lanes released after {:.2?}",
+        start.elapsed()
+    );
+    assert_eq!(
+        cluster[0].count_logs("cannot deliver or record deliveries"),
+        1
+    );
+    assert_eq!(
+        fixture.member_count().await,
+        2,
+        "the faulty instance must stay a member"
+    );
+    // The other instance resends the rows whose delivery was never recorded.
     let duplicates = fixture.wait_delivered(&consumer).await.len();
     assert!(0 < duplicates && duplicates < 1_000, "{duplicates}");
     set.clear_fail_point().await;
     fixture.wait_owners(&cluster, 2).await;
-    assert_eq!(cluster[0].count_logs("takes lanes again"), 1);
+    assert_eq!(cluster[0].count_logs("reclaiming lanes for sink"), 1);
     fixture.seed(1_000).await;
     assert_eq!(fixture.wait_delivered(&consumer).await.len(), duplicates);
     assert_one_owner(&cluster);
 }
 
-/// Of each other they learn by looking at their document, not by a change stream.
+/// Without the `changeStream` privilege, members detect changes by polling the group document.
 async fn minimal_privileges_suffice() {
     let key = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&key, "of this test alone").unwrap();
+    fs::write(&key, "testkeyfilesecret").unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     let path = key.path().to_str().unwrap();
     let set = ReplicaSet::start_with(1, &["--auth", "--keyFile", path]).await;
@@ -92,14 +102,14 @@ async fn minimal_privileges_suffice() {
     ];
     admin
         .database("admin")
-        .run_command(doc! { "createRole": "poor", "roles": [], "privileges": privileges })
+        .run_command(doc! { "createRole": "limited", "roles": [], "privileges": privileges })
         .await
         .unwrap();
-    create_user(&admin, "poor", doc! { "role": "poor", "db": "admin" }).await;
+    create_user(&admin, "limited", doc! { "role": "limited", "db": "admin" }).await;
 
     let limited = fixture
         .instance()
-        .env("TOA_OUTBOX_MONGODB", user_uri("poor"));
+        .env("TOA_OUTBOX_MONGODB", user_uri("limited"));
     let mut cluster = vec![limited.start(), limited.start()];
     fixture.wait_balanced(&cluster).await;
     let consumer = fixture.consume().await;
@@ -112,7 +122,10 @@ async fn minimal_privileges_suffice() {
     let leave_time = fixture.wait_balanced(&cluster).await;
     println!("a join took {join_time:.2?}, a stop {leave_time:.2?}");
     fixture.seed(1_000).await;
-    println!("{} repeated", fixture.wait_delivered(&consumer).await.len());
+    println!(
+        "{} duplicates",
+        fixture.wait_delivered(&consumer).await.len()
+    );
     cluster.push(stopped);
     assert_one_owner(&cluster);
 }

@@ -1,4 +1,4 @@
-//! A member beats in the moment in which another evicts it.
+//! A heartbeat races the eviction of its member.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,14 +19,14 @@ pub fn tests() -> Vec<Trial> {
     vec![trial!(late_heartbeat_prevents_eviction)]
 }
 
-/// How often a machine that is busy may be too late with it.
+/// Attempts at winning the race, which a busy machine can lose.
 const MAX_ATTEMPTS: usize = 5;
 
-/// The server holds the eviction back until the beat is there.
+/// A fail point delays the eviction until the heartbeat has been written.
 async fn late_heartbeat_prevents_eviction() {
     let set = ReplicaSet::start_with(1, &["--setParameter", "enableTestCommands=1"]).await;
     let mut fixture = Fixture::on_replica_set(&set).await.slow_heartbeat();
-    // A request has to outlast being held back.
+    // The request timeout, which depends on the heartbeat, must exceed the fail point's delay.
     fixture.heartbeat = Duration::from_secs(3);
     let (consumer, client) = (fixture.consume().await, set.client().await);
     let proxy = Proxy::start(set.port(0)).await;
@@ -40,7 +40,7 @@ async fn late_heartbeat_prevents_eviction() {
     for _ in 0..scale(1, 5) {
         loop {
             fixture.seed(1_000).await;
-            // So that nothing but its beat waits for a connection.
+            // Drain first, so that the heartbeat does not compete for a connection.
             fixture.wait_delivered(&consumer).await;
             let members = heartbeats(&fixture).await;
             let in_time = race_eviction(&set, &fixture, &proxy, &client, &cluster[0]).await;
@@ -51,31 +51,28 @@ async fn late_heartbeat_prevents_eviction() {
             if in_time {
                 assert!(
                     current.keys().eq(members.keys()),
-                    "{current:?} were {members:?}"
+                    "members changed from {members:?} to {current:?}"
                 );
                 let current = heartbeats(&fixture).await;
                 assert!(
                     current.keys().eq(members.keys()),
-                    "{current:?} were {members:?}"
+                    "members changed from {members:?} to {current:?}"
                 );
                 break;
             }
             attempts += 1;
-            assert!(
-                attempts < MAX_ATTEMPTS,
-                "the eviction came first, every time"
-            );
+            assert!(attempts < MAX_ATTEMPTS, "the eviction won every race");
         }
     }
     println!(
-        "the last beat: {} repeated, {attempts} times too late",
+        "late heartbeat: {} duplicates, {attempts} races lost",
         fixture.wait_delivered(&consumer).await.len()
     );
     cluster[0].stop().await;
     assert_one_owner(&cluster);
 }
 
-/// Whether it came before the eviction that was on its way by then.
+/// Returns `true` if the heartbeat was written while the eviction was pending.
 async fn race_eviction(
     set: &ReplicaSet,
     fixture: &Fixture,
@@ -90,17 +87,18 @@ async fn race_eviction(
         "failCommands": ["findAndModify"], "appName": "other", "blockConnection": true, "blockTimeMS": 1_500,
     } })
     .await;
-    eventually(TIMEOUT, "it is about to be evicted", async || {
+    eventually(TIMEOUT, "the eviction starts", async || {
         is_evicting(client).await
     })
     .await;
-    // It would renew the epoch next, and the eviction find another one. So it does not learn of its beat.
+    // Hold the heartbeat's response. Otherwise the member would renew the epoch, and the eviction
+    // would fail on the epoch instead of on the heartbeat.
     proxy.hold_responses();
     let before = heartbeats(fixture).await;
     instance.resume();
     let mut in_time = false;
-    eventually(TIMEOUT, "the eviction is over", async || {
-        // Whoever was evicted cannot beat.
+    eventually(TIMEOUT, "the eviction finishes", async || {
+        // An evicted member's counter cannot increase.
         in_time |= heartbeats(fixture).await.get(&id) > before.get(&id);
         !is_evicting(client).await
     })
@@ -108,14 +106,16 @@ async fn race_eviction(
     in_time
 }
 
-/// The id it has in the group.
 fn member_id(instance: &Instance) -> String {
     let logs = instance.logs();
-    let id = logs.iter().rev().find_map(|line| line["me"].as_str());
+    let id = logs
+        .iter()
+        .rev()
+        .find_map(|line| line["member_id"].as_str());
     id.unwrap().to_owned()
 }
 
-/// Whether an eviction is on its way in the server: no other request looks for a member by its beat.
+/// Returns `true` while the server runs an eviction, the only request that filters on `members`.
 async fn is_evicting(client: &Client) -> bool {
     let pipeline = [
         doc! { "$currentOp": {} },
@@ -126,14 +126,14 @@ async fn is_evicting(client: &Client) -> bool {
     !ops.is_empty()
 }
 
-/// The members' beats.
+/// Returns each member's heartbeat counter.
 async fn heartbeats(fixture: &Fixture) -> BTreeMap<String, i64> {
     let group = fixture.group_document().await.unwrap();
     let members = group.get_array("members").unwrap().iter();
     let entry = |member: &bson::Bson| {
         let member = member.as_document().unwrap();
         let id = member.get_str("id").unwrap();
-        (id.to_owned(), member.get_i64("beat").unwrap())
+        (id.to_owned(), member.get_i64("heartbeat").unwrap())
     };
     members.map(entry).collect()
 }

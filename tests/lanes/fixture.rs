@@ -12,7 +12,6 @@ use crate::{
     timeline::{self, Span},
 };
 
-/// Long enough for anything that is going to happen.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const CREATED_ROUTE: &str = "amqp/created";
@@ -27,17 +26,16 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// On the servers all tests share: a beat of 400 ms, an interval of 200 ms.
+    /// Uses the shared servers, with a 400 ms heartbeat and a 200 ms poll interval.
     pub async fn shared() -> Self {
         Self::connect(&servers().await.mongo.uri()).await
     }
 
-    /// On a replica set of the test's own.
+    /// Uses a private replica set.
     pub async fn on_replica_set(set: &ReplicaSet) -> Self {
         Self::connect(&set.uri()).await
     }
 
-    /// By a connection string.
     pub async fn connect(mongo: &str) -> Self {
         let namespace = unique("tea");
         let client = Client::with_uri_str(mongo).await.unwrap();
@@ -51,21 +49,21 @@ impl Fixture {
         }
     }
 
-    /// The beat a user has, for what only holds as long as no beat fails: a machine that is busy with other tests may
-    /// well keep a replica from four in a second.
+    /// Uses the production heartbeat of 2 s, for tests that need every heartbeat to succeed. A busy
+    /// machine can miss the fast ones.
     pub fn slow_heartbeat(mut self) -> Self {
         self.heartbeat = Duration::from_secs(2);
         self
     }
 
-    /// A replica that is like all others.
+    /// Returns a builder for an instance with the fixture's settings.
     pub fn instance(&self) -> InstanceBuilder {
         let builder = InstanceBuilder {
             env: Vec::new(),
             labels: "created".into(),
             heartbeat: self.heartbeat,
         };
-        // A test may have many replicas in one process.
+        // A test may run many instances in one process.
         let mongo = format!("{}&maxPoolSize=200", self.mongo);
         builder
             .env(NAMESPACE, &self.namespace)
@@ -77,7 +75,7 @@ impl Fixture {
             .env("TOA_ATOMICITY_INTERVAL", self.heartbeat.as_millis())
     }
 
-    /// The connection string with something else in the place of the server's address.
+    /// Returns a direct connection URI for `port`, such as a proxy's.
     pub fn mongo_uri(&self, port: u16) -> String {
         format!("mongodb://127.0.0.1:{port}/?directConnection=true")
     }
@@ -92,7 +90,7 @@ impl Fixture {
     }
 
     pub fn membership(&self) -> Collection<Document> {
-        self.database.collection("outbox_slots")
+        self.database.collection("outbox_members")
     }
 
     /// The `_id` of the group's document.
@@ -107,10 +105,9 @@ impl Fixture {
             .unwrap()
     }
 
-    /// How many members the group has.
     pub async fn member_count(&self) -> usize {
         let group = self.group_document().await;
-        group.map_or(0, |group_id| group_id.get_array("members").unwrap().len())
+        group.map_or(0, |group| group.get_array("members").unwrap().len())
     }
 
     pub async fn consume(&self) -> TestConsumer {
@@ -121,7 +118,7 @@ impl Fixture {
         TestConsumer::bind(&self.rabbit, &format!("{}.pots.{label}", self.namespace)).await
     }
 
-    /// Inserts rows as writers of any language do, due at once, in all lanes.
+    /// Inserts rows that are due now, spread evenly over all lanes.
     pub async fn seed(&self, count: i32) {
         let row = |index: i32| {
             let mut row = row(doc! { "material": "clay" });
@@ -132,7 +129,6 @@ impl Fixture {
         self.rows().insert_many(rows).await.unwrap();
     }
 
-    /// Waits until every row is marked.
     pub async fn wait_published(&self) {
         eventually(TIMEOUT, "every row is published", async || {
             let unpublished = doc! { "published": false };
@@ -144,12 +140,12 @@ impl Fixture {
         .await;
     }
 
-    /// The ids of all rows, as messages carry them.
+    /// Returns the ids of all rows, formatted as message ids.
     pub async fn row_ids(&self) -> HashSet<String> {
         ids(&self.rows(), doc! {}).await
     }
 
-    /// Waits until all rows there are have arrived, and returns what came more than once.
+    /// Waits until every row is delivered, and returns the duplicates.
     pub async fn wait_delivered(&self, consumer: &TestConsumer) -> Vec<Delivery> {
         self.wait_published().await;
         let ids = self.row_ids().await;
@@ -157,30 +153,33 @@ impl Fixture {
             let deliveries = consumer.received().into_iter();
             deliveries.map(|delivery| delivery.message_id).collect()
         };
-        eventually(TIMEOUT, "no row is lost", async || {
+        eventually(TIMEOUT, "every row is received", async || {
             ids.is_subset(&received())
         })
         .await;
-        // Whatever came in the meantime committed before it came.
+        // Read the rows after the messages, since a row is committed before its message arrives.
         let received = received();
-        assert!(received.is_subset(&self.row_ids().await), "none is made up");
+        assert!(
+            received.is_subset(&self.row_ids().await),
+            "received a message that has no row"
+        );
         consumer.duplicates()
     }
 
-    /// Waits until every lane has an owner and all of them share alike; says how long that took.
+    /// Waits until all instances share the lanes evenly, and returns the time that took.
     pub async fn wait_balanced(&self, cluster: &[Instance]) -> Duration {
         self.wait_owners(cluster, cluster.len()).await
     }
 
-    /// Waits until every lane has one of so many owners in the crew.
+    /// Waits until exactly `owners` instances share all lanes evenly.
     pub async fn wait_owners(&self, cluster: &[Instance], owners: usize) -> Duration {
         let start = tokio::time::Instant::now();
         while !is_balanced(cluster, owners) {
-            // A poll with a deadline, as `eventually`, but one that tells what it saw last.
+            // Not `eventually`, so that the panic can include the latest logs.
             tokio::time::sleep(Duration::from_millis(50)).await;
             assert!(
                 start.elapsed() < TIMEOUT,
-                "not every lane has one of {owners} owners; they told last: {:#?}",
+                "lanes are not balanced across {owners} owners; last logs: {:#?}",
                 cluster.iter().map(Instance::last_logs).collect::<Vec<_>>()
             );
         }
@@ -201,19 +200,19 @@ fn is_balanced(cluster: &[Instance], owners: usize) -> bool {
         && timeline::is_covered(&spans(cluster), CREATED_ROUTE, now)
 }
 
-/// What all of them owned.
+/// Returns the ownership spans of all instances.
 pub fn spans(cluster: &[Instance]) -> Vec<Span> {
     cluster.iter().flat_map(Instance::spans).collect()
 }
 
-/// Panics where a lane had two owners at one time, and where something broke.
+/// Panics if a lane ever had two owners at once, or if an instance logged an error.
 pub fn assert_one_owner(cluster: &[Instance]) {
     let errors: Vec<_> = cluster.iter().flat_map(Instance::errors).collect();
     assert!(errors.is_empty(), "{errors:#?}");
     timeline::assert_one_owner(&spans(cluster));
 }
 
-/// Whether at some time until `late` every lane had an owner at once.
+/// Returns `true` if an acquisition between `since` and `deadline` left every lane with an owner.
 pub fn was_covered(cluster: &[Instance], since: u64, deadline: u64) -> bool {
     let spans = spans(cluster);
     let starts = spans

@@ -1,4 +1,4 @@
-//! Lanes that move while rows of them are in flight.
+//! Lane handover while rows are in flight.
 
 use std::time::Duration;
 
@@ -18,14 +18,15 @@ pub fn tests() -> Vec<Trial> {
     ]
 }
 
-/// How many rows are on their way: fewer than one exchange may have unconfirmed.
+/// Below the limit of unconfirmed messages per exchange.
 const IN_FLIGHT: i32 = 150;
 
 fn amqp_uri(proxy: &Proxy) -> String {
     format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())
 }
 
-/// The confirms stay away: after ten seconds the connection is cut, and only then are they another's.
+/// Confirms never arrive. The owner aborts the connection after 10 s, and only then releases the
+/// lanes.
 async fn in_flight_rows_block_takeover_until_aborted() {
     let fixture = Fixture::shared().await;
     let consumer = fixture.consume().await;
@@ -33,7 +34,7 @@ async fn in_flight_rows_block_takeover_until_aborted() {
     let stuck = fixture.instance().env("TOA_OUTBOX_AMQP", amqp_uri(&proxy));
     let mut cluster = vec![stuck.start()];
     fixture.wait_balanced(&cluster).await;
-    // The exchange is declared, the channel is open.
+    // Warm up, so that the exchange is declared and the channel is open.
     fixture.seed(128).await;
     fixture.wait_delivered(&consumer).await;
     proxy.hold_responses();
@@ -41,14 +42,14 @@ async fn in_flight_rows_block_takeover_until_aborted() {
     consumer.wait_for(128 + IN_FLIGHT as usize, TIMEOUT).await;
     let (start_nanos, start) = (timeline::now(), tokio::time::Instant::now());
     cluster.push(fixture.instance().start());
-    eventually(TIMEOUT, "the lanes are let go", async || {
-        cluster[0].count_logs("let go of its lanes") > 0
+    eventually(TIMEOUT, "the lanes are released", async || {
+        cluster[0].count_logs("released lanes") > 0
     })
     .await;
     let logs = cluster[0].logs();
     let release = logs
         .iter()
-        .find(|line| line["message"] == "let go of its lanes")
+        .find(|line| line["message"] == "released lanes")
         .unwrap();
     let delay = Duration::from_nanos(release["now"].as_u64().unwrap() - start_nanos);
     assert!(
@@ -58,21 +59,21 @@ async fn in_flight_rows_block_takeover_until_aborted() {
     proxy.restore();
     let duplicates = fixture.wait_delivered(&consumer).await;
     println!(
-        "let go after {delay:.2?}, {} of {IN_FLIGHT} repeated after that",
+        "released after {delay:.2?}, {} of {IN_FLIGHT} rows resent",
         duplicates.len()
     );
-    assert!(!duplicates.is_empty(), "without a confirm, all of them");
+    assert!(!duplicates.is_empty(), "unconfirmed rows must be resent");
     for delivery in &duplicates {
         assert!(
             delivery.received_at >= start + delay - Duration::from_millis(50),
-            "sent while another had it in flight"
+            "resent while the previous owner still had the row in flight"
         );
     }
     fixture.wait_balanced(&cluster).await;
     assert_one_owner(&cluster);
 }
 
-/// Slow confirms, and members that come and go meanwhile.
+/// Members join while confirms are slow.
 async fn handover_drains_without_duplicates() {
     let mut fixture = Fixture::shared().await.slow_heartbeat();
     fixture.interval = Duration::from_secs(2);
@@ -95,7 +96,7 @@ async fn handover_drains_without_duplicates() {
     assert_one_owner(&cluster);
 }
 
-/// It keeps its membership, writes and marks; only its lanes are another's.
+/// The disconnected instance stays a member and keeps writing, but loses its lanes.
 async fn broker_outage_moves_lanes_to_healthy_instance() {
     let fixture = Fixture::shared().await;
     let consumer = fixture.consume().await;
@@ -107,7 +108,7 @@ async fn broker_outage_moves_lanes_to_healthy_instance() {
     proxy.disconnect();
     fixture.wait_owners(&cluster, 1).await;
     fixture.seed(1_000).await;
-    // Its own rows go out by the other one.
+    // The healthy instance delivers the disconnected instance's writes.
     cluster[0].stop_writes().await;
     fixture.wait_delivered(&consumer).await;
     assert_eq!(fixture.member_count().await, 2);

@@ -1,4 +1,4 @@
-//! A replica that cannot know whether it still owns: paused, cut off, or with beats that fail.
+//! Lease expiry when an instance is paused, partitioned or unable to write heartbeats.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
     timeline, trial,
 };
 
-/// Rows in flight of a replica that is going to be paused.
+/// The in-flight limit of the instance that is paused.
 const MAX_IN_FLIGHT: usize = 50;
 
 pub fn tests() -> Vec<Trial> {
@@ -26,11 +26,11 @@ pub fn tests() -> Vec<Trial> {
     ]
 }
 
-/// Three leases, in the middle of a batch.
+/// Pauses an instance mid-batch for three lease periods.
 async fn paused_instance_loses_its_lanes() {
     let fixture = Fixture::shared().await;
     let consumer = fixture.consume().await;
-    // A slow link, so that it is in the middle of its rows.
+    // Latency keeps rows in flight when the pause starts.
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
     proxy.delay(Duration::from_millis(100));
     let slow = fixture
@@ -49,25 +49,26 @@ async fn paused_instance_loses_its_lanes() {
     for _ in 0..scale(2, 10) {
         let before = consumer.distinct();
         fixture.seed(5_000).await;
-        // More than the share of the other two.
+        // More than the combined share of the other two instances.
         consumer.wait_for(before + 3_500, TIMEOUT).await;
         cluster[0].pause();
         let paused_at = timeline::now();
-        // Time is the subject.
         tokio::time::sleep(fixture.heartbeat * 9).await;
         let deadline = paused_at + timeline::nanos(fixture.heartbeat * 6);
         assert!(
             was_covered(&cluster[1..], paused_at, deadline),
-            "an owner within two leases"
+            "every lane must have an owner within two lease periods"
         );
-        // The others send all of it, so whatever comes from now on comes from the paused one.
+        // The others deliver every row first, so any later message is from the paused instance.
         let duplicates = fixture.wait_delivered(&consumer).await.len();
         let sent = consumer.count();
         cluster[0].resume();
         fixture.wait_balanced(&cluster).await;
         let sent_late = consumer.count() - sent;
-        println!("paused: {duplicates} repeated by the others, {sent_late} sent after the pause");
-        // What the client had taken already may leave with the next breath; nothing is started.
+        println!(
+            "paused: {duplicates} duplicates from other instances, {sent_late} sent after the pause"
+        );
+        // Messages already passed to the AMQP client may still go out, but no new send starts.
         assert!(sent_late <= MAX_IN_FLIGHT, "{sent_late}");
     }
     cluster[0].stop().await;
@@ -85,14 +86,14 @@ async fn lease_length_pauses_keep_one_owner() {
     for round in 0..scale(10, 100) {
         let index = rand::random_range(0..cluster.len());
         cluster[index].pause();
-        // Time is the subject.
+        // Pause for about one lease period, which is three heartbeats.
         let duration = fixture.heartbeat.mul_f64(rand::random_range(1.8..3.8));
         tokio::time::sleep(duration).await;
         cluster[index].resume();
         if round % 3 == 0 {
             fixture.seed(500).await;
         }
-        // A pause of the others' too: time is the subject.
+        // Let the group run for one heartbeat between pauses.
         tokio::time::sleep(fixture.heartbeat).await;
     }
     for instance in &mut cluster {
@@ -100,7 +101,7 @@ async fn lease_length_pauses_keep_one_owner() {
     }
     fixture.wait_balanced(&cluster).await;
     println!(
-        "short pauses: {} repeated",
+        "short pauses: {} duplicates",
         fixture.wait_delivered(&consumer).await.len()
     );
     assert_one_owner(&cluster);
@@ -126,14 +127,14 @@ async fn partitioned_instance_stops_before_takeover() {
         fixture.wait_owners(&cluster, 2).await;
     }
     println!(
-        "cut off: {} repeated",
+        "partitioned: {} duplicates",
         fixture.wait_delivered(&consumer).await.len()
     );
-    assert!(cluster[0].count_logs("no sign of life was acknowledged") >= 3);
+    assert!(cluster[0].count_logs("no lanes: lease expired") >= 3);
     assert_one_owner(&cluster);
 }
 
-/// The server refuses the beats of one application by its name.
+/// A fail point rejects the heartbeats of one instance, selected by `appName`.
 async fn failed_heartbeats_release_lanes_but_allow_writes() {
     let set = ReplicaSet::start_with(1, &["--setParameter", "enableTestCommands=1"]).await;
     let fixture = Fixture::on_replica_set(&set).await;
@@ -142,7 +143,7 @@ async fn failed_heartbeats_release_lanes_but_allow_writes() {
         let uri = format!("{}&appName={name}", fixture.mongo_uri(set.port(0)));
         fixture.instance().env("TOA_OUTBOX_MONGODB", uri).start()
     };
-    let mut cluster = vec![start_named("poor"), start_named("rich")];
+    let mut cluster = vec![start_named("faulty"), start_named("healthy")];
     fixture.wait_balanced(&cluster).await;
     cluster[0].set_write_rate(20).await;
     let failures = [
@@ -151,23 +152,23 @@ async fn failed_heartbeats_release_lanes_but_allow_writes() {
         doc! { "closeConnection": true },
     ];
     for failure in failures {
-        let mut data = doc! { "failCommands": ["findAndModify"], "appName": "poor" };
+        let mut data = doc! { "failCommands": ["findAndModify"], "appName": "faulty" };
         data.extend(failure);
         set.fail_command(doc! { "mode": "alwaysOn", "data": data })
             .await;
         fixture.wait_owners(&cluster, 1).await;
         fixture.seed(1_000).await;
-        // It writes and publishes on meanwhile.
+        // The faulty instance keeps writing and delivering its own rows.
         fixture.wait_published().await;
         set.clear_fail_point().await;
         fixture.wait_owners(&cluster, 2).await;
     }
     cluster[0].stop_writes().await;
     let mut failed_writes = cluster[0].logs();
-    failed_writes.retain(|line| line["message"] == "not written");
+    failed_writes.retain(|line| line["message"] == "test write failed");
     assert!(failed_writes.is_empty(), "{failed_writes:#?}");
     println!(
-        "failing beats: {} repeated",
+        "failing heartbeats: {} duplicates",
         fixture.wait_delivered(&consumer).await.len()
     );
     assert_one_owner(&cluster);
@@ -183,9 +184,8 @@ async fn mongodb_outage_expires_all_leases() {
         instance.set_write_rate(20).await;
     }
     set.kill(0).await;
-    eventually(TIMEOUT, "all know that they own nothing", async || {
-        let has_expired =
-            |instance: &Instance| instance.count_logs("no sign of life was acknowledged") >= 1;
+    eventually(TIMEOUT, "all leases expire", async || {
+        let has_expired = |instance: &Instance| instance.count_logs("no lanes: lease expired") >= 1;
         // The log line may come from a lease that lapsed before MongoDB was killed.
         let now = timeline::now();
         cluster.iter().all(has_expired)
@@ -196,12 +196,12 @@ async fn mongodb_outage_expires_all_leases() {
     assert!(cluster.iter().all(|instance| instance.lane_count(now) == 0));
     set.restart(0).await;
     let elapsed = fixture.wait_balanced(&cluster).await;
-    println!("owned again {elapsed:.2?} after MongoDB was back");
+    println!("lanes reacquired {elapsed:.2?} after MongoDB restarted");
     for instance in &mut cluster {
         instance.stop_writes().await;
     }
     println!(
-        "MongoDB killed: {} repeated",
+        "MongoDB killed: {} duplicates",
         fixture.wait_delivered(&consumer).await.len()
     );
     assert_one_owner(&cluster);

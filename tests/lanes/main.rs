@@ -1,6 +1,7 @@
-//! Replicas that agree on their lanes: real processes, killed, paused and cut off, and never two owners.
+//! Lane ownership tests. Real processes are killed, paused and partitioned, and no lane may ever
+//! have two owners.
 //!
-//! The tests start this very program again for each replica, hence no usual harness.
+//! Each instance re-executes this binary, so it uses a custom test harness.
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -32,7 +33,7 @@ fn main() -> ExitCode {
         return child::run();
     }
     let mut arguments = Arguments::from_args();
-    // Each test has a dozen processes of its own.
+    // Limit parallelism, because each test starts up to a dozen processes.
     arguments.test_threads.get_or_insert(3);
     let groups = [
         clocks::tests(),
@@ -48,18 +49,19 @@ fn main() -> ExitCode {
     libtest_mimic::run(&arguments, groups.into_iter().flatten().collect()).exit_code()
 }
 
-/// A test by the name of its function. `exclusive`: no other runs beside it, because it needs the whole machine to keep its times.
+/// Creates a test named after its function. Timing-sensitive tests are marked `exclusive`, and run
+/// alone.
 macro_rules! trial {
     ($test:ident) => {
-        $crate::named(stringify!($test), false, $test)
+        $crate::make_trial(stringify!($test), false, $test)
     };
     ($test:ident, exclusive) => {
-        $crate::named(stringify!($test), true, $test)
+        $crate::make_trial(stringify!($test), true, $test)
     };
 }
 pub(crate) use trial;
 
-/// A test holds this for reading while it runs, and one that runs exclusive holds it for writing.
+/// Exclusive tests take the write lock, and all others a read lock.
 static SERIAL_LOCK: RwLock<()> = RwLock::new(());
 
 fn make_trial<F: Future<Output = ()>>(
@@ -68,7 +70,7 @@ fn make_trial<F: Future<Output = ()>>(
     test: impl FnOnce() -> F + Send + 'static,
 ) -> Trial {
     Trial::test(name, move || {
-        // A test that failed leaves the lock poisoned, and the machine as good as before.
+        // Ignore poisoning: a failed test does not affect the others.
         let (_exclusive, _shared);
         if exclusive {
             _exclusive = SERIAL_LOCK.write().unwrap_or_else(PoisonError::into_inner);
@@ -84,7 +86,7 @@ fn make_trial<F: Future<Output = ()>>(
     })
 }
 
-/// The first in a normal run, the second in a long one.
+/// Returns `soak` if the `SOAK` variable is set, and `normal` otherwise.
 fn scale<T>(normal: T, soak: T) -> T {
     match std::env::var_os("SOAK") {
         Some(_) => soak,

@@ -1,4 +1,4 @@
-//! What the group agreed on is dropped, set back, of another version, or its primary is gone.
+//! The group document is deleted, restored or incompatible, or MongoDB fails over.
 
 use bson::doc;
 use libtest_mimic::Trial;
@@ -38,14 +38,14 @@ async fn dropped_document_keeps_one_owner() {
             ),
             _ => fixture.membership().drop().await.unwrap(),
         }
-        eventually(TIMEOUT, "a group of three again", async || {
+        eventually(TIMEOUT, "the group has three members again", async || {
             fixture.member_count().await == 3
         })
         .await;
         fixture.wait_balanced(&cluster).await;
     }
     println!(
-        "dropped: {} repeated",
+        "document dropped: {} duplicates",
         fixture.wait_delivered(&consumer).await.len()
     );
     assert_one_owner(&cluster);
@@ -64,23 +64,19 @@ async fn restored_document_keeps_one_owner() {
         instance.stop().await;
         stopped.push(instance);
         cluster.push(fixture.instance().start());
-        // Older than a lease: time is the subject.
+        // Make the dump older than one lease period.
         tokio::time::sleep(fixture.heartbeat * 4).await;
         fixture.wait_balanced(&cluster).await;
         fixture.seed(2_000).await;
         let before = acquisitions(&cluster);
         let id = doc! { "_id": fixture.group_id() };
         fixture.membership().replace_one(id, dump).await.unwrap();
-        eventually(
-            TIMEOUT,
-            "everybody has come again, and nobody else is there",
-            async || {
-                let current = member_ids(&fixture).await;
-                current.len() == 3 && current.iter().all(|id| !old_ids.contains(id))
-            },
-        )
+        eventually(TIMEOUT, "all instances rejoin with new ids", async || {
+            let current = member_ids(&fixture).await;
+            current.len() == 3 && current.iter().all(|id| !old_ids.contains(id))
+        })
         .await;
-        eventually(TIMEOUT, "everybody owns anew", async || {
+        eventually(TIMEOUT, "all instances reacquire lanes", async || {
             let current = acquisitions(&cluster);
             current
                 .iter()
@@ -92,7 +88,7 @@ async fn restored_document_keeps_one_owner() {
     }
     cluster.extend(stopped);
     println!(
-        "set back: {} repeated",
+        "document restored: {} duplicates",
         fixture.wait_delivered(&consumer).await.len()
     );
     assert_one_owner(&cluster);
@@ -103,17 +99,17 @@ async fn unknown_protocol_version_is_not_modified() {
     let foreign = doc! { "_id": fixture.group_id(), "protocol": 2, "epoch": 5, "whatever": true };
     fixture.membership().insert_one(&foreign).await.unwrap();
     let cluster = fixture.start(1);
-    eventually(TIMEOUT, "it says why it owns nothing", async || {
-        cluster[0].count_logs("another version") == 1
+    eventually(TIMEOUT, "the version mismatch is logged", async || {
+        cluster[0].count_logs("another protocol version") == 1
     })
     .await;
-    // Nothing is to happen: time is the subject.
+    // Allow time for a wrong write or a repeated log line.
     tokio::time::sleep(fixture.heartbeat * 4).await;
     assert_eq!(fixture.group_document().await.unwrap(), foreign);
     assert_eq!(
-        cluster[0].count_logs("another version"),
+        cluster[0].count_logs("another protocol version"),
         1,
-        "and says it once"
+        "the mismatch must be logged only once"
     );
     fixture
         .membership()
@@ -123,7 +119,6 @@ async fn unknown_protocol_version_is_not_modified() {
     fixture.wait_balanced(&cluster).await;
 }
 
-/// Five replicas, three servers.
 async fn primary_failover_evicts_no_member() {
     let set = ReplicaSet::start(3).await;
     let fixture = Fixture::on_replica_set(&set).await.slow_heartbeat();
@@ -139,31 +134,34 @@ async fn primary_failover_evicts_no_member() {
         set.kill(primary).await;
         set.primary_index().await;
         let elapsed = fixture.wait_balanced(&cluster).await;
-        println!("a new primary: owned again after {elapsed:.2?}");
-        // Nobody waited for a lease and a drain; two beats are usual.
+        println!("failover: lanes reacquired after {elapsed:.2?}");
+        // Recovery usually takes two heartbeats. It must not wait for lease expiry and a drain.
         assert!(elapsed < fixture.heartbeat * 8, "{elapsed:?}");
         set.restart(primary).await;
     }
-    assert_eq!(member_ids(&fixture).await, before, "nobody was evicted");
+    assert_eq!(
+        member_ids(&fixture).await,
+        before,
+        "no member may be evicted"
+    );
     for instance in &mut cluster {
         instance.stop_writes().await;
     }
     println!(
-        "primaries killed: {} repeated",
+        "primaries killed: {} duplicates",
         fixture.wait_delivered(&consumer).await.len()
     );
     assert_one_owner(&cluster);
 }
 
-/// How often each has come to own something.
+/// Returns how many times each instance has acquired lanes.
 fn acquisitions(cluster: &[Instance]) -> Vec<usize> {
     cluster
         .iter()
-        .map(|instance| instance.count_logs("owns lanes"))
+        .map(|instance| instance.count_logs("acquired lanes"))
         .collect()
 }
 
-/// The members' ids, in order.
 async fn member_ids(fixture: &Fixture) -> Vec<String> {
     let Some(group) = fixture.group_document().await else {
         return Vec::new();
@@ -181,7 +179,7 @@ async fn member_ids(fixture: &Fixture) -> Vec<String> {
         .collect()
 }
 
-/// As the README says.
+/// Keep in sync with the documented format of `outbox_members`.
 async fn document_has_documented_shape() {
     let fixture = Fixture::shared().await.slow_heartbeat();
     let cluster = fixture.start(2);
@@ -190,7 +188,7 @@ async fn document_has_documented_shape() {
     let epoch = group.get_document("epoch").unwrap();
     for member in group.get_array("members").unwrap() {
         let member = member.as_document().unwrap();
-        assert_eq!(member.get_document("seen").unwrap(), epoch);
+        assert_eq!(member.get_document("ackedEpoch").unwrap(), epoch);
         assert_eq!(
             member.get_array("routes").unwrap(),
             &["amqp/*".into(), "amqp/created".into()]
@@ -209,7 +207,7 @@ async fn document_has_documented_shape() {
     let claims = entry.get_array("claims").unwrap();
     assert_eq!(claims.len(), 2);
     for claim in claims {
-        let claimant = claim.as_document().unwrap().get_document("by").unwrap();
+        let claimant = claim.as_document().unwrap().get_document("owner").unwrap();
         assert_eq!(*claimant, doc! { "group": fixture.group_id() });
     }
 }

@@ -1,4 +1,4 @@
-//! The processes of one test, and what they tell.
+//! Starts and controls child processes, and collects their logs.
 
 use std::{
     process::{ExitStatus, Stdio},
@@ -21,10 +21,10 @@ use crate::{
     timeline::{self, ClockJump, Span},
 };
 
-/// One process of the service.
+/// A child process that runs one or more relay instances.
 pub struct Instance {
     child: Child,
-    /// Kept here: whoever waits for a child closes its input.
+    /// Stored separately, because `Child::wait` would close it.
     stdin: ChildStdin,
     logs: Arc<Mutex<Vec<Value>>>,
     reader: JoinHandle<()>,
@@ -34,7 +34,6 @@ pub struct Instance {
     exited_at: Option<u64>,
 }
 
-/// How to start one.
 #[derive(Clone)]
 pub struct InstanceBuilder {
     pub env: Vec<(String, String)>,
@@ -48,7 +47,7 @@ impl InstanceBuilder {
         vars.fold(self, |builder, (name, value)| builder.env(name, value))
     }
 
-    /// The same with another value of a variable.
+    /// Sets an environment variable, overriding any earlier value.
     pub fn env(mut self, name: &str, value: impl ToString) -> Self {
         self.env.push((name.to_owned(), value.to_string()));
         self
@@ -96,7 +95,7 @@ async fn read_logs(
     while let Ok(Some(line)) = lines.next_line().await {
         match serde_json::from_str(&line) {
             Ok(line) => logs.lock().unwrap().push(line),
-            Err(_) => eprintln!("a replica says: {line}"),
+            Err(_) => eprintln!("instance output: {line}"),
         }
     }
 }
@@ -104,7 +103,7 @@ async fn read_logs(
 impl Instance {
     fn signal(&self, signal: Signal) {
         let pid = self.child.id().and_then(|pid| Pid::from_raw(pid as i32));
-        kill_process(pid.expect("it runs"), signal).unwrap();
+        kill_process(pid.expect("a running process"), signal).unwrap();
     }
 
     pub fn pause(&self) {
@@ -115,18 +114,18 @@ impl Instance {
         self.signal(Signal::CONT);
     }
 
-    /// Asks it to stop, without waiting.
+    /// Sends SIGTERM without waiting.
     pub fn terminate(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// Asks it to stop and waits until it has.
+    /// Sends SIGTERM and waits for a successful exit.
     pub async fn stop(&mut self) {
         self.terminate();
         self.wait_stopped().await;
     }
 
-    /// Waits until it has, having been asked to.
+    /// Waits for a successful exit after [`terminate`](Self::terminate).
     pub async fn wait_stopped(&mut self) {
         let status = self.wait_exit().await;
         assert!(status.success(), "{status}: {:?}", self.logs().last());
@@ -140,23 +139,23 @@ impl Instance {
     async fn wait_exit(&mut self) -> ExitStatus {
         let status = tokio::time::timeout(Duration::from_secs(30), self.child.wait()).await;
         self.exited_at = Some(timeline::now());
-        let status = status.expect("it ends").unwrap();
-        // What it had told before.
+        let status = status.expect("an exit within 30 s").unwrap();
+        // Collect the remaining log lines.
         let _ = (&mut self.reader).await;
         status
     }
 
-    /// Makes no more changes, and waits for those that have begun.
+    /// Stops writing and waits for the writes in progress.
     pub async fn stop_writes(&mut self) {
-        let before = self.count_logs("writes no more");
+        let before = self.count_logs("writes stopped");
         self.set_write_rate(0).await;
-        eventually(TIMEOUT, "what has begun to be written is", async || {
-            self.count_logs("writes no more") > before
+        eventually(TIMEOUT, "pending writes finish", async || {
+            self.count_logs("writes stopped") > before
         })
         .await;
     }
 
-    /// So many changes a second from now on.
+    /// Sets the number of writes per second.
     pub async fn set_write_rate(&mut self, rate: u32) {
         let command = format!("write {rate}\n");
         self.stdin.write_all(command.as_bytes()).await.unwrap();
@@ -169,14 +168,14 @@ impl Instance {
             .clone()
     }
 
-    /// What it told last, but for lanes that go on being its own.
+    /// Returns the last three log lines, ignoring lease extensions.
     pub fn last_logs(&self) -> Vec<Value> {
         let mut logs = self.logs();
         logs.retain(|line| line["until"].is_null());
         logs.split_off(logs.len().saturating_sub(3))
     }
 
-    /// How often it has told something that contains `text`.
+    /// Counts the log lines whose message contains `text`.
     pub fn count_logs(&self, text: &str) -> usize {
         let logs = self.logs();
         logs.iter()
@@ -188,14 +187,14 @@ impl Instance {
             .count()
     }
 
-    /// What it told of level error, which nothing here is meant to cause.
+    /// Returns the log lines at error level.
     pub fn errors(&self) -> Vec<Value> {
         let mut logs = self.logs();
         logs.retain(|line| line["level"] == "ERROR");
         logs
     }
 
-    /// At that time its clock has jumped ahead of the one all share.
+    /// Records that the process's boot clock jumped ahead by `duration` at time `at`.
     pub fn record_suspend(&mut self, at: u64, duration: Duration) {
         let duration = timeline::nanos(duration);
         self.jumps.push(ClockJump { at, duration });
@@ -207,7 +206,7 @@ impl Instance {
         timeline::spans(&logs, &self.routes, self.heartbeat, self.exited_at)
     }
 
-    /// How many lanes it owns at that time.
+    /// Returns the number of lanes owned at time `at`.
     pub fn lane_count(&self, at: u64) -> usize {
         let spans = self.spans();
         let route = &self.routes[0];

@@ -1,4 +1,4 @@
-//! A machine that is suspended in the middle of a batch: timers stand still meanwhile, leases do not.
+//! Host suspension in the middle of a batch. Timers stop during a suspension, but leases expire.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
     timeline, trial,
 };
 
-/// Rows in flight of the replica that is suspended.
+/// The in-flight limit of the suspended instance.
 const MAX_IN_FLIGHT: usize = 20;
 
 const ROWS: i32 = 1_280;
@@ -28,7 +28,7 @@ pub fn tests() -> Vec<Trial> {
     ]
 }
 
-/// The clock of one process that counts suspension. It can be told that there was one, and no other clock knows.
+/// Simulates a suspension by advancing only one process's `CLOCK_BOOTTIME`.
 struct BootClock {
     clock: ClockOffset,
     total: Duration,
@@ -54,13 +54,13 @@ impl BootClock {
     }
 }
 
-/// One that can be suspended and sends slowly, so that it is in the middle of its rows, and maybe others.
+/// A cluster whose first instance can be suspended, and sends slowly so that it has a backlog.
 struct Scenario {
     fixture: Fixture,
     consumer: TestConsumer,
     cluster: Vec<Instance>,
     clock: BootClock,
-    /// Its way to MongoDB.
+    /// Sits between the first instance and MongoDB.
     mongo_proxy: Proxy,
     _amqp_proxy: Proxy,
 }
@@ -95,21 +95,28 @@ impl Scenario {
         }
     }
 
-    /// Until only rows of the slow one are left, and it is at them.
+    /// Seeds a backlog and waits until only the slow instance's rows remain.
     async fn start_backlog(&self) {
         let before = self.consumer.distinct();
         self.fixture.seed(ROWS).await;
-        eventually(TIMEOUT, "the other has sent its share", async || {
-            let now = timeline::now();
-            let spans = self.cluster[1].spans();
-            let is_owned = |lane: &i32| spans.iter().any(|span| span.owns(*lane as u8, now));
-            let lanes: Vec<i32> = (0..128).filter(is_owned).collect();
-            let filter = doc! { "published": false, "lane": { "$in": &lanes } };
-            lanes.len() == 64 && self.fixture.rows().count_documents(filter).await.unwrap() == 0
-        })
+        eventually(
+            TIMEOUT,
+            "the fast instance delivers its share",
+            async || {
+                let now = timeline::now();
+                let spans = self.cluster[1].spans();
+                let is_owned = |lane: &i32| spans.iter().any(|span| span.owns(*lane as u8, now));
+                let lanes: Vec<i32> = (0..128).filter(is_owned).collect();
+                let filter = doc! { "published": false, "lane": { "$in": &lanes } };
+                lanes.len() == 64 && self.fixture.rows().count_documents(filter).await.unwrap() == 0
+            },
+        )
         .await;
         let remaining = before + ROWS as usize - self.consumer.distinct();
-        assert!(remaining > 5 * MAX_IN_FLIGHT, "in the middle: {remaining}");
+        assert!(
+            remaining > 5 * MAX_IN_FLIGHT,
+            "backlog is too small: {remaining}"
+        );
     }
 
     fn suspend(&mut self) {
@@ -118,20 +125,20 @@ impl Scenario {
     }
 
     fn expiries(&self) -> usize {
-        self.cluster[0].count_logs("no sign of life was acknowledged")
+        self.cluster[0].count_logs("no lanes: lease expired")
     }
 
     async fn wait_expired(&self, before: usize) {
-        eventually(TIMEOUT, "it knows that it owns nothing", async || {
+        eventually(TIMEOUT, "the lease expires", async || {
             self.expiries() > before
         })
         .await;
-        // Only the one clock tells.
-        assert_eq!(self.cluster[0].count_logs("was this machine stopped"), 0);
+        // The expiry must come from the boot clock, not from wall clock jump detection.
+        assert_eq!(self.cluster[0].count_logs("wall clock jumped ahead"), 0);
     }
 }
 
-/// And it cannot ask, so the other takes over.
+/// The instance also loses MongoDB, so the other one takes over.
 async fn suspended_instance_starts_no_sends() {
     let mut test = Scenario::new().await;
     for _ in 0..scale(1, 10) {
@@ -153,9 +160,9 @@ async fn suspended_instance_starts_no_sends() {
             .iter()
             .filter(|delivery| start < delivery.received_at && delivery.received_at < until);
         let late = late.count();
-        println!("suspended: {late} sent after that");
-        // What the client had taken already may leave with the next breath, and what left before may still be on its way to the consumer; nothing is
-        // started.
+        println!("suspended: {late} messages sent after resuming");
+        // No new send starts. Messages already in the AMQP client, or on their way to the consumer,
+        // may still arrive.
         assert!(late <= 2 * MAX_IN_FLIGHT, "{late}");
         test.mongo_proxy.restore();
         test.fixture.wait_balanced(&test.cluster).await;
@@ -165,7 +172,7 @@ async fn suspended_instance_starts_no_sends() {
     assert_one_owner(&test.cluster);
 }
 
-/// Nobody else noticed anything.
+/// The other instance sees no missed heartbeat, because the suspension is only simulated.
 async fn resumed_instance_reacquires_lanes() {
     let mut test = Scenario::new().await;
     for _ in 0..scale(1, 10) {
@@ -175,13 +182,13 @@ async fn resumed_instance_reacquires_lanes() {
         test.wait_expired(before).await;
         let elapsed = test.fixture.wait_balanced(&test.cluster).await;
         let duplicates = test.fixture.wait_delivered(&test.consumer).await.len();
-        println!("suspended: owned again after {elapsed:.2?}, {duplicates} repeated so far");
+        println!("suspended: lanes reacquired after {elapsed:.2?}, {duplicates} duplicates so far");
     }
     test.cluster[0].stop().await;
     assert_one_owner(&test.cluster);
 }
 
-/// Others may have its routes by then, and it cannot ask.
+/// The instance's route claims may have expired, and it cannot reach MongoDB to renew them.
 async fn suspended_static_slot_starts_no_sends() {
     let mut test = Scenario::single(|builder| builder.env("TOA_OUTBOX_SLOT", "0/1")).await;
     test.fixture.seed(ROWS).await;
@@ -190,10 +197,10 @@ async fn suspended_static_slot_starts_no_sends() {
     let duration = test.fixture.heartbeat * 80;
     test.clock.suspend(&mut test.cluster[0], duration);
     let sent = test.consumer.count();
-    // Time is the subject: it could send ten times what may be in flight.
+    // Long enough to send ten times the in-flight limit.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let late = test.consumer.count() - sent;
-    println!("suspended for long: {late} sent after that");
+    println!("long suspension: {late} messages sent after resuming");
     assert!(late <= 2 * MAX_IN_FLIGHT, "{late}");
     test.mongo_proxy.restore();
     test.fixture.wait_delivered(&test.consumer).await;

@@ -1,4 +1,4 @@
-//! A replica goes or comes: the others have its lanes soon, its rows are out soon after, and nobody owns twice.
+//! Rebalancing when instances join or leave: takeover time, duplicates and exclusive ownership.
 
 use std::{
     collections::HashSet,
@@ -43,7 +43,11 @@ async fn instances_share_rows_without_duplicates() {
         instance.stop().await;
     }
     assert_one_owner(&cluster);
-    assert_eq!(fixture.member_count().await, 0, "they left");
+    assert_eq!(
+        fixture.member_count().await,
+        0,
+        "stopped instances must leave the group"
+    );
 }
 
 async fn kill_duplicates_only_in_flight_rows() {
@@ -55,15 +59,15 @@ async fn kill_duplicates_only_in_flight_rows() {
     consumer.wait_for(3_000, TIMEOUT).await;
     cluster[0].kill().await;
     let duplicates = fixture.wait_delivered(&consumer).await.len();
-    println!("killed while draining: {duplicates} of 20 000 repeated");
-    // In flight, and confirmed: in the update that is under way, and waiting for the next, where the server is slower
-    // than the broker. Ten times what may be in flight is the bound; about two and a half were seen.
+    println!("killed while draining: {duplicates} duplicates in 20,000 rows");
+    // Duplicates are the rows in flight, plus confirmed rows whose completion was not yet written.
+    // The hard bound is ten times the in-flight limit, and about 2.5 times is typical.
     assert!(duplicates <= 5 * IN_FLIGHT, "{duplicates}");
     fixture.wait_owners(&cluster, 2).await;
     assert_one_owner(&cluster);
 }
 
-/// At the default beat and interval.
+/// Uses the default heartbeat and poll interval.
 async fn takeover_time_is_bounded() {
     let mut fixture = Fixture::shared().await.slow_heartbeat();
     fixture.interval = Duration::from_secs(5);
@@ -83,7 +87,7 @@ async fn takeover_time_is_bounded() {
         instance.wait_stopped().await;
         cluster.push(fixture.instance().start());
         fixture.wait_balanced(&cluster).await;
-        // What is published and not marked would be repeated.
+        // A kill would repeat rows that are delivered but not yet completed.
         fixture.wait_published().await;
         let mut other = cluster.remove(0);
         let start = wait_takeover(&fixture, &consumer, &cluster, async || other.kill().await).await;
@@ -94,14 +98,14 @@ async fn takeover_time_is_bounded() {
         times.sort();
         let (median, max) = (times[times.len() / 2], times[times.len() - 1]);
         println!(
-            "{name}: {} runs, median {median:.2?}, most {max:.2?}",
+            "{name}: {} runs, median {median:.2?}, max {max:.2?}",
             times.len()
         );
         max
     };
-    // What it is here; bounds are only such as a busy machine keeps: nobody waits for a lease but for one that was killed.
+    // The bounds are loose enough for a busy machine. Only a kill may wait for lease expiry.
     let lease = fixture.heartbeat * 3;
-    assert!(report("join of a third", &mut join_times) < lease);
+    assert!(report("third instance joins", &mut join_times) < lease);
     assert!(report("SIGTERM of an owner", &mut stop_times) < lease);
     assert!(report("SIGKILL of an owner", &mut kill_times) < lease * 2);
     assert!(fixture.wait_delivered(&consumer).await.is_empty());
@@ -109,8 +113,8 @@ async fn takeover_time_is_bounded() {
     assert_one_owner(&cluster);
 }
 
-/// Waits until the crew owns all lanes and has published a row of each; says when `begin` began. The rows are due
-/// before that, so that whoever comes to own their lanes finds them in its first cycle.
+/// Runs `trigger` and waits until the lanes are balanced and one row per lane is delivered. Returns
+/// when `trigger` started. The rows are seeded first, so a new owner's first poll finds them.
 async fn wait_takeover(
     fixture: &Fixture,
     consumer: &TestConsumer,
@@ -130,7 +134,7 @@ async fn identical_instances_own_different_lanes() {
     let fixture = Fixture::shared().await;
     let mut cluster = fixture.start(2);
     fixture.wait_balanced(&cluster).await;
-    // One is started again while its old self still stands in the document.
+    // Start a replacement while the killed member is still in the group document.
     cluster[0].kill().await;
     cluster.push(fixture.instance().start());
     fixture.wait_owners(&cluster, 2).await;
@@ -140,7 +144,7 @@ async fn identical_instances_own_different_lanes() {
 
 async fn group_scales_past_lane_count() {
     let mut fixture = Fixture::shared().await.slow_heartbeat();
-    // So many replicas on one machine look as often as users have them look.
+    // Use the default poll interval, to limit the load from 130 instances on one machine.
     fixture.interval = Duration::from_secs(5);
     let consumer = fixture.consume().await;
     let mut cluster = fixture.start(2);
@@ -149,7 +153,7 @@ async fn group_scales_past_lane_count() {
     fixture.wait_balanced(&cluster).await;
     cluster.extend(fixture.start(2));
     fixture.wait_balanced(&cluster).await;
-    // 125 more, in five processes.
+    // Add 125 instances in five processes.
     let many = fixture.instance().env(crate::child::INSTANCES, 25);
     let first_extra = cluster.len();
     cluster.extend((0..5).map(|_| many.start()));
@@ -164,16 +168,16 @@ async fn group_scales_past_lane_count() {
         let (members, owners) = (fixture.member_count().await, owner_count(&cluster));
         assert!(
             start.elapsed() < TIMEOUT * 5,
-            "{members} members, {owners} of them own: {:#?}",
+            "{members} members, {owners} own lanes: {:#?}",
             logs()
         );
-        // A poll with a deadline, as `eventually`, but one that tells what it saw last.
+        // Not `eventually`, so that the panic can include the latest logs.
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     fixture.seed(1_000).await;
     fixture.wait_delivered(&consumer).await;
     let rate = heartbeat_rate(&fixture, &cluster).await;
-    println!("130 members: {rate:.2} beats a member in a beat's time");
+    println!("130 members: {rate:.2} heartbeats per member and interval");
     assert!(rate < 1.5, "{rate}");
     for instance in &mut cluster[first_extra..] {
         instance.stop().await;
@@ -188,34 +192,37 @@ async fn group_scales_past_lane_count() {
     assert!(fixture.wait_delivered(&consumer).await.is_empty());
 }
 
-/// How often a member beats in a beat's time, while nothing changes; and then spares are quiet.
+/// Measures heartbeats per member and heartbeat interval while the epoch is stable. Also asserts
+/// that members without lanes do not log their state again.
 async fn heartbeat_rate(fixture: &Fixture, cluster: &[Instance]) -> f64 {
     let snapshot = async || {
         let group = fixture.group_document().await.unwrap();
         let epoch = group.get_document("epoch").unwrap().clone();
         let spares: usize = cluster
             .iter()
-            .map(|instance| instance.count_logs("spare"))
+            .map(|instance| instance.count_logs("128 other members own them all"))
             .sum();
         (epoch, spares, total_heartbeats(&group))
     };
     for _ in 0..10 {
         let start = tokio::time::Instant::now();
         let before = snapshot().await;
-        // Time is the subject.
         tokio::time::sleep(fixture.heartbeat * 5).await;
         let after = snapshot().await;
-        // A busy machine may have kept one from beating in time.
+        // Measure again if the epoch changed, as it can after a late heartbeat on a busy machine.
         if before.0 == after.0 {
-            assert_eq!(before.1, after.1, "spares are quiet");
+            assert_eq!(
+                before.1, after.1,
+                "members without lanes must not log again"
+            );
             let periods = start.elapsed().as_secs_f64() / fixture.heartbeat.as_secs_f64();
             return (after.2 - before.2) as f64 / 130.0 / periods;
         }
     }
-    panic!("the members change all the time");
+    panic!("the membership never stabilized");
 }
 
-/// How many own something now.
+/// Returns the number of members that currently own lanes.
 fn owner_count(cluster: &[Instance]) -> usize {
     let now = timeline::now();
     let spans = crate::fixture::spans(cluster);
@@ -227,17 +234,16 @@ fn owner_count(cluster: &[Instance]) -> usize {
     owners.len()
 }
 
-/// The sum of all members' beats.
 fn total_heartbeats(group: &Document) -> i64 {
     let members = group.get_array("members").unwrap().iter();
     members
-        .map(|member| member.as_document().unwrap().get_i64("beat").unwrap())
+        .map(|member| member.as_document().unwrap().get_i64("heartbeat").unwrap())
         .sum()
 }
 
 async fn rolling_restart_has_no_duplicates() {
     let mut fixture = Fixture::shared().await.slow_heartbeat();
-    // Own rows are not drained: what a confirm is late for by more than this is repeated.
+    // A handover does not drain local writes, so a confirm later than this causes a duplicate.
     fixture.interval = Duration::from_secs(2);
     let consumer = fixture.consume().await;
     let mut cluster = fixture.start(3);
@@ -263,8 +269,8 @@ async fn rolling_restart_has_no_duplicates() {
     assert_one_owner(&cluster);
 }
 
-/// In a rolling deployment the new version knows a label more. It alone sends that, for all rows in all lanes, whoever
-/// wrote them and whoever sends the rest.
+/// During a rolling deploy, only the new version has the `sync` label. It must deliver that label
+/// for all lanes, including rows that the old version wrote.
 async fn new_label_is_delivered_by_upgraded_instance() {
     let fixture = Fixture::shared().await.slow_heartbeat();
     let (consumer, sync_consumer) = (fixture.consume().await, fixture.consume_label("sync").await);
@@ -275,7 +281,7 @@ async fn new_label_is_delivered_by_upgraded_instance() {
     fixture.wait_balanced(&cluster).await;
     eventually(
         TIMEOUT,
-        "every lane of the new label has the one owner",
+        "the upgraded instance owns all lanes of the new label",
         async || timeline::is_covered(&cluster[1].spans(), "amqp/sync", timeline::now()),
     )
     .await;
@@ -294,7 +300,7 @@ async fn new_label_is_delivered_by_upgraded_instance() {
     assert_one_owner(&cluster);
 }
 
-/// As in a rolling deployment that changes it.
+/// Simulates a rolling deploy that changes the heartbeat interval.
 async fn mixed_heartbeat_intervals_keep_lanes() {
     let fixture = Fixture::shared().await.slow_heartbeat();
     let heartbeat = fixture.heartbeat / 5;
@@ -307,7 +313,7 @@ async fn mixed_heartbeat_intervals_keep_lanes() {
     fixture.wait_balanced(&cluster).await;
     cluster.push(fast.start());
     fixture.wait_balanced(&cluster).await;
-    // The quick one was the last to claim their routes, and renews more often than the other.
+    // The fast instance wrote the claim last. It must not have shortened the expiry.
     let claims = doc! { "_id": { "collection": fixture.rows().name() } };
     let claims = fixture
         .membership()
@@ -318,10 +324,10 @@ async fn mixed_heartbeat_intervals_keep_lanes() {
     let claim = claims.get_array("claims").unwrap()[0]
         .as_document()
         .unwrap();
-    let until = claim.get_datetime("until").unwrap().to_system_time();
+    let until = claim.get_datetime("expiresAt").unwrap().to_system_time();
     let remaining = until.duration_since(SystemTime::now()).unwrap();
     assert!(remaining > fixture.heartbeat * 60, "{remaining:?}");
-    // Time is the subject: the quick one could have given the other up several times.
+    // Long enough for the fast instance to evict the slow one, if it used its own lease period.
     tokio::time::sleep(fixture.heartbeat * 4).await;
     fixture.wait_balanced(&cluster).await;
     for instance in &mut cluster {
@@ -329,8 +335,11 @@ async fn mixed_heartbeat_intervals_keep_lanes() {
     }
     assert_one_owner(&cluster);
     let logs = cluster[0].logs();
-    let names: HashSet<&str> = logs.iter().filter_map(|line| line["me"].as_str()).collect();
-    assert_eq!(names.len(), 1, "it joined once: {names:?}");
+    let names: HashSet<&str> = logs
+        .iter()
+        .filter_map(|line| line["member_id"].as_str())
+        .collect();
+    assert_eq!(names.len(), 1, "the slow instance had to rejoin: {names:?}");
 }
 
 async fn static_slot_stands_by_for_group() {
@@ -340,20 +349,24 @@ async fn static_slot_stands_by_for_group() {
     let other = fixture.instance().env("TOA_OUTBOX_SLOT", "0/2").start();
     eventually(
         TIMEOUT,
-        "whoever is set up otherwise says why it stands by",
-        async || other.count_logs("stands by") == 1,
+        "the static slot instance logs that it is on standby",
+        async || other.count_logs("standing by:") == 1,
     )
     .await;
     let consumer = fixture.consume().await;
     fixture.seed(256).await;
     assert!(fixture.wait_delivered(&consumer).await.is_empty());
-    assert_eq!(other.count_logs("stands by"), 1, "and says it once");
-    // Once an administrator has decided, it has its lanes.
+    assert_eq!(
+        other.count_logs("standing by:"),
+        1,
+        "standby must be logged only once"
+    );
+    // An operator deletes the group's claim, so that the static slot takes over.
     drop(cluster);
     let filter = doc! { "_id": { "collection": fixture.rows().name() } };
     fixture.membership().delete_one(filter).await.unwrap();
     fixture.seed(256).await;
-    eventually(TIMEOUT, "the static slot is pumped", async || {
+    eventually(TIMEOUT, "the static slot delivers its lanes", async || {
         consumer.distinct() >= 256 + 128
     })
     .await;

@@ -1,11 +1,11 @@
-//! Who owned which lanes, from when to when, by the clock all processes of one machine share.
+//! Reconstructs lane ownership over time from logs, using the machine's shared boot clock.
 
 use std::{collections::HashMap, time::Duration};
 
 use serde_json::Value;
 use toa_outbox::{LANES, Slot};
 
-/// A reading of the clock the library measures ownership by, in nanoseconds.
+/// Returns `CLOCK_BOOTTIME`, which leases are measured with, in nanoseconds.
 pub fn now() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
@@ -15,14 +15,14 @@ pub fn nanos(time: Duration) -> u64 {
     time.as_nanos() as u64
 }
 
-/// A clock jumped ahead, and only its own process saw it.
+/// A forward jump of one process's boot clock.
 pub struct ClockJump {
-    /// By the clock all share, right after the jump.
+    /// The shared clock's time just after the jump.
     pub at: u64,
     pub duration: u64,
 }
 
-/// Sets what was told by a clock that jumped back to the one all share. What was to come within the jump came with it.
+/// Converts logged times to the shared clock. Times within a jump map to the moment of the jump.
 pub fn normalize_times(logs: &mut [Value], jumps: &[ClockJump]) {
     let normalize = |reading: u64| {
         let mut offset = 0;
@@ -44,16 +44,16 @@ pub fn normalize_times(logs: &mut [Value], jumps: &[ClockJump]) {
     }
 }
 
-/// One owner of some lanes for one route.
+/// A period in which one member owned a slot of one route.
 #[derive(Clone, Debug)]
 pub struct Span {
     pub owner: String,
     pub route: String,
     pub slot: Slot,
     pub start: u64,
-    /// Until when it could start something.
+    /// When the owner had to stop starting sends.
     pub send_until: u64,
-    /// When it had let go, or by its own deadline everything was cut, or its process was gone.
+    /// The earliest of the release, the lease's abort deadline and the process's exit.
     pub end: u64,
 }
 
@@ -70,7 +70,7 @@ impl Span {
     }
 }
 
-/// What a process told of its lanes, as spans. `routes` are those it serves, `gone` when it ended.
+/// Builds ownership spans from the logs of a process that serves `routes`.
 pub fn spans(
     logs: &[Value],
     routes: &[String],
@@ -79,15 +79,15 @@ pub fn spans(
 ) -> Vec<Span> {
     let exited_at = exited_at.unwrap_or(u64::MAX);
     let mut spans: Vec<Span> = Vec::new();
-    // Those that their owner has not let go of.
+    // Indexes of each owner's unreleased spans.
     let mut open: HashMap<&str, Vec<usize>> = HashMap::new();
     for line in logs {
-        let (Some(owner), Some(now)) = (line["me"].as_str(), line["now"].as_u64()) else {
+        let (Some(owner), Some(now)) = (line["member_id"].as_str(), line["now"].as_u64()) else {
             continue;
         };
         let open = open.entry(owner).or_default();
         match line["message"].as_str().unwrap_or_default() {
-            "its lanes change" if line["slots"] != "" => {
+            "lane assignment changed" if line["slots"] != "" => {
                 for (route, slot) in parse_slots(line["slots"].as_str().unwrap(), routes) {
                     open.push(spans.len());
                     let (owner, start, send_until, end) = (owner.to_owned(), now, u64::MAX, now);
@@ -101,17 +101,17 @@ pub fn spans(
                     });
                 }
             }
-            // By its own clock everything is cut then; told anew with each sign of life.
-            "holds its lanes" => {
+            // Each heartbeat extends the deadline at which the owner aborts its sends.
+            "lease extended" => {
                 let abort_at = line["until"].as_u64().unwrap();
                 open.iter().for_each(|&index| spans[index].end = abort_at);
             }
-            "let go of its lanes" => {
+            "released lanes" => {
                 for index in open.drain(..) {
                     spans[index].end = spans[index].end.min(now);
                 }
             }
-            "its lanes change" => {
+            "lane assignment changed" => {
                 open.iter()
                     .for_each(|&index| spans[index].send_until = spans[index].send_until.min(now));
             }
@@ -119,7 +119,7 @@ pub fn spans(
         }
     }
     for span in &mut spans {
-        // Half a beat is between the last start and the cut.
+        // Sends stop half a heartbeat before the abort deadline.
         span.send_until = span
             .send_until
             .min(span.end.saturating_sub(nanos(heartbeat) / 2))
@@ -129,7 +129,7 @@ pub fn spans(
     spans
 }
 
-/// `1/3`, of all routes, or a list of slots, each with its routes.
+/// Parses a single slot such as `1/3`, which applies to all routes, or a map from slots to routes.
 fn parse_slots(slots: &str, routes: &[String]) -> Vec<(String, Slot)> {
     if let Ok(slot) = slots.parse() {
         return routes.iter().map(|route| (route.clone(), slot)).collect();
@@ -143,7 +143,7 @@ fn parse_slots(slots: &str, routes: &[String]) -> Vec<(String, Slot)> {
     pairs.collect()
 }
 
-/// Panics where a route and lane had two owners at one time.
+/// Panics if any lane of a route had two owners at once.
 pub fn assert_one_owner(spans: &[Span]) {
     let mut spans: Vec<&Span> = spans.iter().filter(|span| span.start < span.end).collect();
     spans.sort_by_key(|span| span.start);
@@ -157,7 +157,7 @@ pub fn assert_one_owner(spans: &[Span]) {
     }
 }
 
-/// Whether every lane of `route` has an owner at that time.
+/// Returns `true` if every lane of `route` has an owner at time `at`.
 pub fn is_covered(spans: &[Span], route: &str, at: u64) -> bool {
     let is_owned = |lane| {
         let mut route_spans = spans.iter().filter(|span| span.route == route);

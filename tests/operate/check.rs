@@ -1,4 +1,4 @@
-//! `check`: each thing that can be wrong is found, named and given a remedy.
+//! `check` detects each kind of problem and suggests a fix.
 
 use std::{io::Write, time::Duration};
 
@@ -27,7 +27,7 @@ async fn declare_topic(uri: &str, name: &str) {
     connection.close(200, "bye".into()).await.unwrap();
 }
 
-/// A prepared collection with one row.
+/// Creates an initialized outbox with one row.
 async fn initialized() -> Fixture {
     let fixture = Fixture::new().await;
     fixture
@@ -50,33 +50,28 @@ fn assert_finding(output: &CliOutput, level: &str, text: &str, hint: &str) {
 async fn healthy_setup_passes() {
     let fixture = initialized().await;
     let output = fixture.run(&["check"]).await.assert_code(0);
-    assert!(!output.stdout.contains("wrong:"), "{output:?}");
+    assert!(!output.stdout.contains("error:"), "{output:?}");
     assert_finding(&output, "ok", "a replica set", "");
+    assert_finding(&output, "ok", "indexes, validator and rows are valid", "");
     assert_finding(
         &output,
         "ok",
-        "indexes, validator and rows are as they should be",
+        "0 exist and are compatible, 3 will be declared on first publish",
         "",
     );
-    assert_finding(
-        &output,
-        "ok",
-        "0 stand as they should, 3 are made with their first message",
-        "",
-    );
-    assert_finding(&output, "warning", "no replica runs", "toa-outbox run");
+    assert_finding(&output, "warning", "no relay is running", "toa-outbox run");
     let findings = fixture
         .run(&["check", "--json"])
         .await
         .assert_code(0)
         .json();
     assert!(
-        findings.iter().all(|finding| finding["level"] != "wrong"),
+        findings.iter().all(|finding| finding["level"] != "error"),
         "{findings:?}"
     );
-    // It made no exchange in looking.
+    // The earlier runs must not have declared any exchange.
     let output = fixture.run(&["check"]).await.assert_code(0);
-    assert_finding(&output, "ok", "0 stand as they should", "");
+    assert_finding(&output, "ok", "0 exist and are compatible", "");
 }
 
 #[tokio::test]
@@ -86,7 +81,7 @@ async fn reports_missing_and_mismatched_indexes() {
     let output = fixture.run(&["check"]).await.assert_code(1);
     assert_finding(
         &output,
-        "wrong",
+        "error",
         "index toa_outbox_due is missing",
         "toa-outbox init",
     );
@@ -109,7 +104,7 @@ async fn reports_missing_and_mismatched_indexes() {
     let output = fixture.run(&["check"]).await.assert_code(1);
     assert_finding(
         &output,
-        "wrong",
+        "error",
         "index toa_outbox_due is missing",
         "toa-outbox init",
     );
@@ -128,31 +123,31 @@ async fn reports_unreadable_rows_and_unknown_routes() {
             row("fine", 1),
             with(row("stray", 1), "lane", 128),
             with(row("late", 1), "pending", "now"),
-            outstanding_for(row("owing", 1), ["amqp/created", "amqp/boiled"]),
+            outstanding_for(row("partial", 1), ["amqp/created", "amqp/boiled"]),
         ])
         .await;
     let output = fixture.run(&["check"]).await.assert_code(1);
     assert_finding(
         &output,
-        "wrong",
-        "2 rows that nobody can read",
+        "error",
+        "2 rows are malformed",
         "list --state unreadable",
     );
     assert!(
         output
-            .line("rows that nobody can read")
+            .line("rows are malformed")
             .contains("row stray: lane"),
         "{output:?}"
     );
     assert_finding(
         &output,
-        "wrong",
-        "1 rows owe amqp/boiled",
-        "declare its label",
+        "error",
+        "1 rows are outstanding for unknown route amqp/boiled",
+        "declares this label",
     );
 }
 
-/// Also where no index but that of the server's own reaping has them.
+/// The row must be found both before and after `init` creates the TTL index.
 #[tokio::test]
 async fn reports_published_rows_that_never_expire() {
     let fixture = Fixture::new().await;
@@ -165,13 +160,13 @@ async fn reports_published_rows_that_never_expire() {
         let output = fixture.run(&["check"]).await.assert_code(1);
         assert_finding(
             &output,
-            "wrong",
-            "1 rows that nobody can read",
+            "error",
+            "1 rows are malformed",
             "list --state unreadable",
         );
-        let line = output.line("rows that nobody can read");
+        let line = output.line("rows are malformed");
         assert!(
-            line.contains("row text: published without a date"),
+            line.contains("row text: published is true but publishedAt is not a date"),
             "{line}"
         );
     }
@@ -184,12 +179,12 @@ async fn reports_altered_rows() {
     let output = fixture.run(&["check"]).await.assert_code(1);
     assert_finding(
         &output,
-        "wrong",
-        "1 rows that were changed after they were written",
+        "error",
+        "1 rows were modified after they were written",
         "list --state unreadable",
     );
     assert!(
-        output.line("were changed").contains("row altered: "),
+        output.line("were modified").contains("row altered: "),
         "{output:?}"
     );
 }
@@ -201,11 +196,16 @@ async fn reports_wrong_exchange_type() {
     let output = fixture.run(&["check"]).await.assert_code(1);
     assert_finding(
         &output,
-        "wrong",
+        "error",
         &fixture.exchange("created"),
         "durable fanout",
     );
-    assert_finding(&output, "ok", "0 stand as they should, 2 are made", "");
+    assert_finding(
+        &output,
+        "ok",
+        "0 exist and are compatible, 2 will be declared",
+        "",
+    );
 }
 
 #[tokio::test]
@@ -223,11 +223,11 @@ async fn reports_broker_connection_errors() {
     for (uri, hint) in [
         (
             "amqp://me:hunter2@127.0.0.1:1".to_owned(),
-            "check that the broker runs",
+            "check that the broker is running",
         ),
         (
             format!("amqp://me:hunter2@{host}"),
-            "check user and password",
+            "check the user and password",
         ),
         (
             format!("amqp://guest:guest@{host}/nowhere"),
@@ -236,19 +236,19 @@ async fn reports_broker_connection_errors() {
     ] {
         fixture.amqp = uri;
         let output = fixture.run(&["check"]).await.assert_code(1);
-        assert_finding(&output, "wrong", "amqp://127.0.0.1", hint);
+        assert_finding(&output, "error", "amqp://127.0.0.1", hint);
     }
     fixture.amqp = String::new();
     let output = fixture.run(&["check"]).await.assert_code(1);
     assert_finding(
         &output,
-        "wrong",
-        "nothing says where messages go",
+        "error",
+        "no broker is configured",
         "TOA_OUTBOX_AMQP",
     );
 }
 
-/// Neither by whoever has the file, before and while it runs, nor by an operator who has none.
+/// Covers `check` with the config file, before and after a relay starts, and without the file.
 #[tokio::test]
 async fn broker_is_optional_when_sinks_exist() {
     let mut fixture = initialized().await;
@@ -263,26 +263,26 @@ async fn broker_is_optional_when_sinks_exist() {
         .run(&["check", "--config", path])
         .await
         .assert_code(0);
-    assert_finding(&before, "ok", "none is configured", "");
-    assert_finding(&before, "warning", "fits no label", "correct it");
+    assert_finding(&before, "ok", "broker: not configured", "");
+    assert_finding(&before, "warning", "matches no label", "use the form");
 
     let _relay = fixture.spawn_relay(&["--config", path]);
     let check_alive = async || {
         let output = fixture.run(&["check"]).await;
         output
             .stdout
-            .contains("1 of 1 members are alive")
+            .contains("1 of 1 instances are alive")
             .then_some(output)
     };
-    let output = eventually(TIMEOUT, "a replica that runs", check_alive).await;
-    assert_finding(&output.assert_code(0), "ok", "none is configured", "");
+    let output = eventually(TIMEOUT, "an instance is alive", check_alive).await;
+    assert_finding(&output.assert_code(0), "ok", "broker: not configured", "");
     let output = fixture
         .run(&["check", "--config", path])
         .await
         .assert_code(0);
-    assert!(!output.stdout.contains("no member serves"), "{output:?}");
+    assert!(!output.stdout.contains("no instance serves"), "{output:?}");
 
-    // One that the replica was not given.
+    // Add a sink that the running instance does not serve.
     let extra_sink = toml.replace("\"out\"", "\"more\"");
     file.write_all(extra_sink.as_bytes()).unwrap();
     let output = fixture
@@ -292,7 +292,7 @@ async fn broker_is_optional_when_sinks_exist() {
     assert_finding(
         &output,
         "warning",
-        "no member serves more/created, more/updated, more/deleted, more/*;",
+        "no instance serves more/created, more/updated, more/deleted, more/*;",
         "start",
     );
 }
@@ -304,8 +304,8 @@ async fn reports_unreachable_mongodb() {
     let output = fixture.run(&["check"]).await.assert_code(1);
     assert_finding(
         &output,
-        "wrong",
-        "asking what kind of server",
+        "error",
+        "detecting the server topology",
         "check the connection string",
     );
 }
@@ -315,7 +315,7 @@ async fn reports_standalone_server() {
     let mongo = Mongo::standalone().await;
     let fixture = Fixture::with_servers(&mongo.uri(), "").await;
     let output = fixture.run(&["check"]).await.assert_code(1);
-    assert_finding(&output, "wrong", "standalone", "--replSet");
+    assert_finding(&output, "error", "standalone", "--replSet");
 }
 
 #[tokio::test]
@@ -336,7 +336,7 @@ async fn reports_missing_privileges() {
         .await
         .assert_code(0);
     let output = fixture.run(&["check"]).await;
-    assert_finding(&output, "ok", "no operation of the relay was refused", "");
+    assert_finding(&output, "ok", "no required privilege is missing", "");
 
     let admin = Client::with_uri_str(uri(user))
         .await
@@ -349,23 +349,26 @@ async fn reports_missing_privileges() {
     let privileges = vec![
         privilege("", &["find", "listCollections"]),
         privilege(&fixture.outbox(), &["find"]),
-        privilege("outbox_slots", &["find", "update"]),
+        privilege("outbox_members", &["find", "update"]),
     ];
-    let role = doc! { "createRole": "few", "privileges": privileges, "roles": [] };
+    let role = doc! { "createRole": "limited", "privileges": privileges, "roles": [] };
     admin.run_command(role).await.unwrap();
-    let create_user = doc! { "createUser": "few", "pwd": password, "roles": ["few"] };
+    let create_user = doc! { "createUser": "limited", "pwd": password, "roles": ["limited"] };
     admin.run_command(create_user).await.unwrap();
     let fixture = Fixture {
-        mongodb: uri("few"),
+        mongodb: uri("limited"),
         ..fixture
     };
     let output = fixture.run(&["check"]).await.assert_code(1);
     for expected in [
         format!("find, changeStream) on {}", fixture.namespace),
         format!("find, update on {}.{}", fixture.namespace, fixture.outbox()),
-        format!("find, insert, update on {}.outbox_slots", fixture.namespace),
+        format!(
+            "find, insert, update on {}.outbox_members",
+            fixture.namespace
+        ),
     ] {
-        assert_finding(&output, "wrong", &expected, "grantPrivilegesToRole");
+        assert_finding(&output, "error", &expected, "grantPrivilegesToRole");
     }
 
     let mut command = fixture.command(&["check"]);
@@ -373,12 +376,12 @@ async fn reports_missing_privileges() {
     let output = run(command).await.assert_code(1);
     assert!(!output.stdout.contains("changeStream"), "{output:?}");
     let group = format!("{}.{}", fixture.namespace, fixture.outbox());
-    let binding = state::claim_document(doc! { "group": group }, &fixture.outbox());
-    let slots = admin
+    let claim = state::claim_document(doc! { "group": group }, &fixture.outbox());
+    let members = admin
         .client()
         .database(&fixture.namespace)
-        .collection("outbox_slots");
-    slots.insert_one(binding).await.unwrap();
+        .collection("outbox_members");
+    members.insert_one(claim).await.unwrap();
     let output = fixture.run(&["check"]).await.assert_code(1);
     assert!(!output.stdout.contains("changeStream"), "{output:?}");
 
@@ -389,7 +392,7 @@ async fn reports_missing_privileges() {
     let output = fixture.run(&["check"]).await.assert_code(1);
     assert_finding(
         &output,
-        "wrong",
+        "error",
         "privileges: checking privileges",
         "connection string has credentials",
     );
@@ -400,11 +403,11 @@ async fn reports_missing_privileges() {
     );
 
     let fixture = Fixture {
-        mongodb: uri("nobody"),
+        mongodb: uri("unknown"),
         ..fixture
     };
     let output = fixture.run(&["check"]).await.assert_code(1);
-    assert_finding(&output, "wrong", "mongodb:", "user and password");
+    assert_finding(&output, "error", "mongodb:", "user and password");
 }
 
 #[tokio::test]
@@ -414,9 +417,9 @@ async fn reports_dead_instances_and_conflicting_slot() {
     let output = fixture.run(&["check"]).await.assert_code(1);
     assert_finding(
         &output,
-        "wrong",
-        "none of its 1 members is alive",
-        "start a replica",
+        "error",
+        "none of the 1 instances is alive",
+        "start a relay",
     );
 
     let mut command = fixture.command(&["check"]);
@@ -424,9 +427,9 @@ async fn reports_dead_instances_and_conflicting_slot() {
     let output = run(command).await.assert_code(1);
     assert_finding(
         &output,
-        "wrong",
-        "(static slots of 2) would stand by",
-        "takes over by itself",
+        "error",
+        "(static slots of 2) would stay on standby",
+        "the relay takes over",
     );
 }
 
@@ -442,9 +445,9 @@ async fn reports_live_instance() {
     let service = Outbox::open(&fixture.database, component, settings)
         .await
         .unwrap();
-    eventually(TIMEOUT, "it is a member", async || {
+    eventually(TIMEOUT, "the service has joined the group", async || {
         let output = fixture.run(&["check"]).await;
-        output.stdout.contains("ok: group") && output.stdout.contains("1 of 1 members are alive")
+        output.stdout.contains("ok: group") && output.stdout.contains("1 of 1 instances are alive")
     })
     .await;
     service.shutdown().await;
@@ -455,26 +458,26 @@ async fn warns_about_unresponsive_instance() {
     let fixture = initialized().await;
     let routes: &[&str] = &["amqp/created"];
     fixture
-        .insert_group(&[("lives", routes), ("gone", routes)])
+        .insert_group(&[("alive", routes), ("gone", routes)])
         .await;
     let heartbeats = async {
         loop {
             let filter = doc! { "_id": &fixture.namespace };
-            let update = doc! { "$currentDate": { "members.0.at": true } };
-            fixture.slots().update_one(filter, update).await.unwrap();
+            let update = doc! { "$currentDate": { "members.0.heartbeatAt": true } };
+            fixture.members().update_one(filter, update).await.unwrap();
         }
     };
     let output = tokio::select! {
         output = fixture.run(&["check"]) => output.assert_code(0),
-        () = heartbeats => unreachable!("it beats for ever"),
+        () = heartbeats => unreachable!("the heartbeat loop never ends"),
     };
     assert_finding(
         &output,
         "warning",
-        "gone is silent, and nobody reads its lanes",
-        "within three beats",
+        "gone has stopped sending heartbeats, so its lanes are not polled",
+        "within three heartbeats",
     );
-    assert_finding(&output, "ok", "1 of 2 members are alive", "");
+    assert_finding(&output, "ok", "1 of 2 instances are alive", "");
 }
 
 #[tokio::test]
@@ -485,7 +488,7 @@ async fn warns_about_clock_skew() {
     clock.set_secs(60);
     command.envs(clock.env());
     let output = run(command).await.assert_code(0);
-    assert_finding(&output, "warning", "s behind this machine's", "NTP");
+    assert_finding(&output, "warning", "s behind the local clock", "NTP");
 }
 
 #[tokio::test]
@@ -495,7 +498,7 @@ async fn warns_about_empty_database() {
     assert_finding(
         &output,
         "warning",
-        "there is no outbox collection",
+        "no outbox collection exists",
         "toa-outbox init",
     );
     let output = fixture
@@ -511,63 +514,58 @@ async fn warns_about_unmatched_events_variable() {
     let mut command = fixture.command(&["check"]);
     command.env("TOA_EVENTS_TEA_POTZ", "created");
     let output = run(command).await.assert_code(0);
-    assert_finding(
-        &output,
-        "warning",
-        "TOA_EVENTS_TEA_POTZ",
-        "correct the name",
-    );
+    assert_finding(&output, "warning", "TOA_EVENTS_TEA_POTZ", "rename it to");
 }
 
 #[tokio::test]
 async fn static_slots_pass_unless_settings_conflict() {
     let fixture = initialized().await;
-    let binding = state::claim_document(doc! { "staticSlots": 2 }, &fixture.outbox());
-    fixture.slots().insert_one(binding).await.unwrap();
+    let claim = state::claim_document(doc! { "staticSlots": 2 }, &fixture.outbox());
+    fixture.members().insert_one(claim).await.unwrap();
     let output = fixture.run(&["check"]).await.assert_code(0);
     assert_finding(&output, "ok", "static slots of 2", "");
     let mut command = fixture.command(&["check"]);
     command.env("TOA_OUTBOX_SLOT", "0/3");
     assert_finding(
         &run(command).await.assert_code(1),
-        "wrong",
-        "would stand by",
+        "error",
+        "would stay on standby",
         "TOA_OUTBOX_SLOT",
     );
 }
 
-/// Of each component, and each route of it.
+/// Orphaned routes are listed per component.
 #[tokio::test]
 async fn warns_about_orphaned_routes() {
     let fixture = initialized().await;
     let cups = format!("{}_cups_outbox", fixture.namespace);
     fixture.run(&["init", &cups]).await.assert_code(0);
     fixture
-        .insert_group(&[("lives", &["amqp/created", "amqp/updated"])])
+        .insert_group(&[("alive", &["amqp/created", "amqp/updated"])])
         .await;
-    let binding = state::claim_document(doc! { "group": &fixture.namespace }, &cups);
-    fixture.slots().insert_one(binding).await.unwrap();
+    let claim = state::claim_document(doc! { "group": &fixture.namespace }, &cups);
+    fixture.members().insert_one(claim).await.unwrap();
     let heartbeats = async {
         loop {
-            let update = doc! { "$currentDate": { "members.0.at": true } };
+            let update = doc! { "$currentDate": { "members.0.heartbeatAt": true } };
             let filter = doc! { "_id": &fixture.namespace };
-            fixture.slots().update_one(filter, update).await.unwrap();
+            fixture.members().update_one(filter, update).await.unwrap();
         }
     };
     let output = tokio::select! {
         output = fixture.run(&["check"]) => output.assert_code(0),
-        () = heartbeats => unreachable!("it beats for ever"),
+        () = heartbeats => unreachable!("the heartbeat loop never ends"),
     };
     assert_finding(
         &output,
         "warning",
-        &format!("{}: no member serves amqp/deleted", fixture.outbox()),
-        "start a replica",
+        &format!("{}: no instance serves amqp/deleted", fixture.outbox()),
+        "start a relay",
     );
     assert_finding(
         &output,
         "warning",
-        &format!("{cups}: no member serves amqp/created, amqp/updated, amqp/deleted, amqp/*;"),
-        "start a replica",
+        &format!("{cups}: no instance serves amqp/created, amqp/updated, amqp/deleted, amqp/*;"),
+        "start a relay",
     );
 }

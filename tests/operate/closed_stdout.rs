@@ -1,4 +1,4 @@
-//! An output that nobody reads: what works goes on, what judges keeps its verdict.
+//! With stdout closed, commands still finish their work and keep their exit code.
 
 use bson::doc;
 

@@ -1,4 +1,4 @@
-//! Beside replicas that run, one of which knows a label more.
+//! Commands against running instances that have different labels configured.
 
 use std::{io::Write, time::Duration};
 
@@ -15,7 +15,8 @@ use crate::{
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Pots and cups, with two replicas: one follows what there is, the other pots alone, and it boils them.
+/// Two outboxes, pots and cups, and two instances. One instance discovers both outboxes. The other
+/// declares only pots, with the extra label `boiled`.
 struct Cluster {
     fixture: Fixture,
     _relays: [Child; 2],
@@ -39,7 +40,7 @@ impl Cluster {
             _relays: relays,
             _file: file,
         };
-        eventually(TIMEOUT, "both own lanes", async || {
+        eventually(TIMEOUT, "both instances own lanes", async || {
             let [cups, pots] = cluster.lane_counts().await;
             cups == [0, 128] && pots == [64, 128]
         })
@@ -47,7 +48,7 @@ impl Cluster {
         cluster
     }
 
-    /// How many lanes each replica has of cups, and of pots; what nobody has is left out.
+    /// Returns the sorted lane counts per instance for cups and for pots, without unassigned lanes.
     async fn lane_counts(&self) -> [Vec<u64>; 2] {
         let statuses = self
             .fixture
@@ -57,7 +58,7 @@ impl Cluster {
             .json();
         let lanes = |status: &Value| {
             let owners = status["owners"].as_array().unwrap().iter();
-            let owners = owners.filter(|owner| owner["replica"].is_string());
+            let owners = owners.filter(|owner| owner["instance"].is_string());
             let mut lanes: Vec<u64> = owners
                 .map(|owner| owner["lanes"].as_u64().unwrap())
                 .collect();
@@ -68,7 +69,7 @@ impl Cluster {
     }
 }
 
-/// The settings of a replica that knows pots, and when they boil.
+/// Writes a config file that declares the pots component with the extra label `boiled`.
 pub fn boiled_config(fixture: &Fixture) -> NamedTempFile {
     let mut file = NamedTempFile::new().unwrap();
     let toml = format!(
@@ -94,21 +95,23 @@ fn cups(fixture: &Fixture) -> Collection<Document> {
 async fn commands_use_labels_registered_by_instances() {
     let cluster = Cluster::start().await;
     let fixture = &cluster.fixture;
-    // Bind first: the delivery that `owing` has outstanding is due at once, unlike the other rows.
+    // Bind first: unlike the other rows, `partial` has a delivery that is due immediately.
     let exchange = format!("{}.pots.boiled", fixture.namespace);
     let boiled = TestConsumer::bind(&fixture.amqp, &exchange).await;
-    let partial = outstanding_for(row("owing", -3600), ["amqp/boiled"]);
+    let partial = outstanding_for(row("partial", -3600), ["amqp/boiled"]);
     fixture.insert([row("soon", -3600), partial]).await;
     cups(fixture).insert_one(row("cup", -3600)).await.unwrap();
 
     let table = fixture.run(&["status"]).await.assert_code(0);
     assert!(
-        table.stdout.contains("64 to 128") && !table.stdout.contains("nobody"),
+        table.stdout.contains("64 to 128") && !table.stdout.contains("unassigned"),
         "{table:?}"
     );
+    let has_no_instances = |line: &str| line.trim_end().ends_with("none");
+    assert!(!table.stdout.lines().any(has_no_instances), "{table:?}");
 
     let check = fixture.run(&["check"]).await.assert_code(0);
-    for false_alarm in ["no member serves", "nobody here knows", "wrong"] {
+    for false_alarm in ["no instance serves", "unknown route", "error:"] {
         assert!(!check.stdout.contains(false_alarm), "{check:?}");
     }
 
@@ -124,15 +127,15 @@ async fn commands_use_labels_registered_by_instances() {
         .assert_code(0);
     output.line("replayed 2 rows");
     created.wait_for(1, TIMEOUT).await;
-    // One message each for `owing` and `done`.
+    // One message each for `partial` and `done`.
     boiled.wait_for(2, TIMEOUT).await;
 
     // A dead letter of another sink stays dead.
-    let mut dead_row = row("refused", 1);
+    let mut dead_row = row("rejected", 1);
     dead_row.extend(state::dead_fields(["hook/created"]));
     fixture.insert([dead_row]).await;
     let output = fixture
-        .run(&["replay", "refused", "--sink", "amqp"])
+        .run(&["replay", "rejected", "--sink", "amqp"])
         .await
         .assert_code(0);
     output.line("replayed 1 rows");

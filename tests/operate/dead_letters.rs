@@ -12,7 +12,7 @@ use crate::{
     support::state,
 };
 
-/// The ids of the rows of failed deliveries, as the program prints them.
+/// Returns the row ids printed by `list --state dead`.
 async fn dead_ids(fixture: &Fixture) -> Vec<String> {
     let output = fixture
         .run_fast(&["list", "--state", "dead", "--json", "--limit", "0"])
@@ -49,7 +49,8 @@ async fn concurrent_replays_send_each_dead_letter_once() {
         .await
         .assert_code(2);
     assert!(
-        unapproved.stderr.contains("500 rows would go") && unapproved.stderr.contains("--approval"),
+        unapproved.stderr.contains("500 rows requires approval")
+            && unapproved.stderr.contains("--approval"),
         "{unapproved:?}"
     );
     assert_eq!(dead_ids(&fixture).await.len(), 500);
@@ -119,7 +120,7 @@ async fn replay_after_retention_targets_only_its_sink() {
         .await
         .assert_code(0);
     dry_run.line("would replay 1 rows (1 deliveries");
-    // It fails again, and nothing else goes.
+    // The canary is rejected, so the other dead letter is not replayed.
     let canary = fixture
         .run_fast(&["replay", "--sink", "bad", "--canary"])
         .await
@@ -158,24 +159,24 @@ async fn show_reports_state_per_sink() {
     let sinks = [
         ("good", &good),
         ("bad", &bad),
-        ("away", &paused_sink),
+        ("archive", &paused_sink),
         ("gone", &gone),
         ("stuck", &stuck),
     ];
-    // Registered before it is paused, and paused before the others are there.
-    let service = fixture.service(&[("away", &paused_sink)]).await;
+    // A sink must be registered before it can be paused. Pause it before adding the other sinks.
+    let service = fixture.service(&[("archive", &paused_sink)]).await;
     fixture
-        .run_fast(&["sinks", "pause", "away"])
+        .run_fast(&["sinks", "pause", "archive"])
         .await
         .assert_code(0);
-    fixture.wait_paused(&service, "away").await;
+    fixture.wait_paused(&service, "archive").await;
     service.shutdown().await;
     fixture.rows().delete_many(doc! {}).await.unwrap();
     let service = fixture.service(&sinks).await;
     create_pots(&service, 1).await;
     fixture.wait_for_failed(1, 2).await;
     fixture
-        .wait_outstanding(1, &["away/created", "stuck/created"])
+        .wait_outstanding(1, &["archive/created", "stuck/created"])
         .await;
     service.shutdown().await;
 
@@ -210,7 +211,7 @@ async fn show_reports_state_per_sink() {
     };
     let expected = [
         ("amqp", "delivered"),
-        ("away", "outstanding"),
+        ("archive", "outstanding"),
         ("bad", "dead"),
         ("gone", "dead"),
         ("good", "delivered"),
@@ -222,14 +223,14 @@ async fn show_reports_state_per_sink() {
     let line = output.line("stuck  ");
     assert!(
         line.contains("outstanding")
-            && line.contains("the till is stuck")
+            && line.contains("printer jammed")
             && line.contains(" in 23h "),
         "{output:?}"
     );
     let is_deleted = |line: &&str| line.contains(" deleted ");
     for line in output.stdout.lines().filter(is_deleted) {
         assert!(
-            line.contains("skipped") && line.contains("does not hold"),
+            line.contains("skipped") && line.contains("condition does not match"),
             "{output:?}"
         );
     }
@@ -242,10 +243,7 @@ async fn show_reports_state_per_sink() {
     let sink = fixture.sink_status("stuck").await;
     assert_eq!((&sink["dead"], &sink["retrying"]), (&0.into(), &1.into()));
     assert!(
-        sink["error"]
-            .as_str()
-            .unwrap()
-            .contains("the till is stuck"),
+        sink["error"].as_str().unwrap().contains("printer jammed"),
         "{sink}"
     );
     let filtered = fixture
@@ -267,20 +265,23 @@ async fn show_reports_state_per_sink() {
         assert!(
             output
                 .stderr
-                .contains("there is no such sink; there are amqp, away"),
+                .contains("unknown sink; expected one of amqp, archive"),
             "{output:?}"
         );
     }
     let paused = fixture
-        .run_fast(&["replay", &id, "--sink", "away"])
+        .run_fast(&["replay", &id, "--sink", "archive"])
         .await
         .assert_code(1);
-    paused.line("away/created: skipped: already outstanding");
-    assert!(paused.stderr.contains("sink away is paused"), "{paused:?}");
-    fixture.run_fast(&["show", "nothing"]).await.assert_code(1);
+    paused.line("archive/created: skipped: already outstanding");
+    assert!(
+        paused.stderr.contains("sink archive is paused"),
+        "{paused:?}"
+    );
+    fixture.run_fast(&["show", "missing"]).await.assert_code(1);
 }
 
-/// A sink that begins now is owed nothing that was there before; but what was given up was owed to it.
+/// `start_now` skips existing rows, but a replayed dead letter names the sink and must reach it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replay_reaches_reregistered_start_now_sink() {
     let (fixture, mock) = (Fixture::new().await, MockSink::new(Behavior::Reject));
@@ -300,7 +301,7 @@ async fn replay_reaches_reregistered_start_now_sink() {
     fixture.wait_for_failed(0, 3).await;
     service.shutdown().await;
     fixture
-        .run_fast(&["sinks", "remove", "till", "--served"])
+        .run_fast(&["sinks", "remove", "till", "--force"])
         .await
         .assert_code(0);
     mock.set(Behavior::Accept);

@@ -1,4 +1,4 @@
-//! A database of a test's own, and the program run on it.
+//! A per-test database and helpers that run the CLI against it.
 
 use std::process::Stdio;
 
@@ -16,7 +16,6 @@ pub struct Fixture {
     pub amqp: String,
 }
 
-/// What the program said and ended with.
 #[derive(Debug)]
 pub struct CliOutput {
     pub code: Option<i32>,
@@ -25,18 +24,18 @@ pub struct CliOutput {
 }
 
 impl CliOutput {
-    /// The documents it printed.
+    /// Parses stdout as one JSON document per line.
     pub fn json(&self) -> Vec<Value> {
         let parse = |line: &str| serde_json::from_str(line).expect(line);
         self.stdout.lines().map(parse).collect()
     }
 
-    /// The only line of its output that contains a text.
+    /// Returns the stdout line that contains `text`. Panics unless exactly one line does.
     pub fn line(&self, text: &str) -> &str {
         let mut lines = self.stdout.lines().filter(|line| line.contains(text));
         match (lines.next(), lines.next()) {
             (Some(line), None) => line,
-            _ => panic!("not one line with {text:?}: {self:#?}"),
+            _ => panic!("expected exactly one line with {text:?}: {self:#?}"),
         }
     }
 
@@ -59,7 +58,7 @@ impl Fixture {
 
     pub async fn with_servers(mongodb: &str, amqp: &str) -> Self {
         let client = Client::with_uri_str(mongodb).await.unwrap();
-        // Without the underscore that would end a namespace.
+        // In a collection name, the first underscore ends the namespace.
         let namespace = unique("tea").replace('_', "");
         Self {
             database: client.database(&namespace),
@@ -85,17 +84,18 @@ impl Fixture {
         self.database.collection(&self.outbox())
     }
 
-    pub fn slots(&self) -> Collection<Document> {
-        self.database.collection("outbox_slots")
+    pub fn members(&self) -> Collection<Document> {
+        self.database.collection("outbox_members")
     }
 
     pub async fn insert(&self, rows: impl IntoIterator<Item = Document>) {
         self.rows().insert_many(rows).await.unwrap();
     }
 
-    /// Says that a group of the database's name pumps the rows, with members that do not beat.
+    /// Inserts a membership group that claims the outbox. The group is named after the database,
+    /// and its members never send a heartbeat.
     pub async fn insert_group(&self, members: &[(&str, &[&str])]) {
-        let binding = state::claim_document(doc! { "group": &self.namespace }, &self.outbox());
+        let claim = state::claim_document(doc! { "group": &self.namespace }, &self.outbox());
         let epoch = doc! { "number": 1_i64, "nonce": "x" };
         let outbox = self.outbox();
         let member = |(id, routes): &(&str, &[&str])| {
@@ -103,12 +103,13 @@ impl Fixture {
             let routes: Vec<String> = routes.collect();
             let long_ago = bson::DateTime::from_millis(0);
             doc! {
-                "id": *id, "beat": 7_i64, "lease": 6000_i64, "at": long_ago, "seen": epoch.clone(), "routes": routes,
+                "id": *id, "heartbeat": 7_i64, "lease": 6000_i64, "heartbeatAt": long_ago,
+                "ackedEpoch": epoch.clone(), "routes": routes,
             }
         };
         let members: Vec<Document> = members.iter().map(member).collect();
         let group = doc! { "_id": &self.namespace, "protocol": 1, "epoch": epoch.clone(), "members": members };
-        self.slots().insert_many([binding, group]).await.unwrap();
+        self.members().insert_many([claim, group]).await.unwrap();
     }
 
     pub fn command(&self, args: &[&str]) -> Command {
@@ -117,7 +118,7 @@ impl Fixture {
             .args(args)
             .env("TOA_OUTBOX_MONGODB", &self.mongodb)
             .env("TOA_OUTBOX_DATABASE", &self.namespace)
-            // So that replicas need not be watched for long.
+            // `check` and `status` wait for heartbeats, so a short interval keeps them fast.
             .env("TOA_ATOMICITY_INTERVAL", "300")
             .stdin(Stdio::null())
             .kill_on_drop(true);
@@ -131,7 +132,7 @@ impl Fixture {
         run(self.command(args)).await
     }
 
-    /// A replica: `toa-outbox run`, until it is dropped.
+    /// Starts `toa-outbox run`. Dropping the child kills the process.
     pub fn spawn_relay(&self, args: &[&str]) -> Child {
         let mut command = self.command(&[&["run"], args].concat());
         command.stdout(Stdio::null()).stderr(Stdio::null());
@@ -139,7 +140,7 @@ impl Fixture {
     }
 }
 
-/// Runs it with an output that nobody reads.
+/// Runs the command with the read end of its stdout closed.
 pub async fn run_closed_stdout(mut command: Command) -> CliOutput {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
@@ -171,7 +172,7 @@ pub fn row(id: impl Into<Bson>, seconds: i64) -> Document {
     }
 }
 
-/// The same with a field of another value.
+/// Sets `field` of the row to `value`.
 pub fn with(mut row: Document, field: &str, value: impl Into<Bson>) -> Document {
     row.insert(field, value);
     row
@@ -182,13 +183,13 @@ pub fn published(mut row: Document) -> Document {
     row
 }
 
-/// The same row where nothing is left of it but these routes.
+/// Marks the row as outstanding for `routes` only.
 pub fn outstanding_for<const N: usize>(mut row: Document, routes: [&str; N]) -> Document {
     row.extend(state::outstanding_fields(routes));
     row
 }
 
-/// A row whose event is not the one that its digest is of.
+/// A row whose digest does not match its event.
 pub fn altered() -> Document {
     let digest = bson::Binary {
         subtype: bson::spec::BinarySubtype::Generic,

@@ -1,4 +1,4 @@
-//! What the program says of itself.
+//! Help text, shell completions and argument errors.
 
 use crate::fixture::{CliOutput, run};
 
@@ -69,11 +69,11 @@ async fn invalid_arguments_are_reported() {
         (&["list", "--since", "yesterday"], "such as 2h"),
         (
             &["sinks", "resume", "till"],
-            "toa-outbox: the following required arguments were not provided: --circuit <ID>; --help",
+            "toa-outbox: the following required arguments were not provided: --circuit <ID>; see --help",
         ),
         (
             &["sinks", "resume", "till", "--max-rows", "0"],
-            "is not in 1..18446744073709551615; --help tells what there is\n",
+            "is not in 1..18446744073709551615; see --help\n",
         ),
         (&["sinks", "pause", "amqp"], "TOA_OUTBOX_MONGODB"),
     ] {
@@ -86,7 +86,7 @@ async fn invalid_arguments_are_reported() {
 async fn bash_completes_command_options() {
     let script = cli(&["completions", "bash"]).await.assert_code(0).stdout;
     let request = "COMP_WORDS=(toa-outbox list --ol) COMP_CWORD=2\n_toa__outbox toa-outbox --ol list\necho \"${COMPREPLY[@]}\"";
-    // It is longer than an argument may be.
+    // The script exceeds the size limit of a command-line argument.
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, format!("{script}\n{request}")).unwrap();
     let bash = tokio::process::Command::new("bash")

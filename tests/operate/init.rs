@@ -9,7 +9,9 @@ async fn init_without_outbox_suggests_a_name() {
     let fixture = Fixture::new().await;
     let output = fixture.run(&["init"]).await.assert_code(1);
     assert!(
-        output.stderr.contains("name one, such as tea_pots_outbox"),
+        output
+            .stderr
+            .contains("pass a name such as tea_pots_outbox"),
         "{output:?}"
     );
     fixture.insert([row("x", 0)]).await;

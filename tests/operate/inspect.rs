@@ -1,4 +1,4 @@
-//! `list`, `show` and `status`: nothing is changed, everything is told.
+//! The read-only commands: `list`, `show` and `status`.
 
 use std::process::Stdio;
 
@@ -86,7 +86,7 @@ async fn list_filters_by_label() {
     assert!(output.line("created").ends_with("amqp/created"));
 }
 
-/// New rows do not say to whom they are owed: to the sinks that their collection feeds.
+/// A row without `deliveries` is outstanding for every sink registered on its collection.
 #[tokio::test]
 async fn list_filters_by_sink() {
     let fixture = Fixture::new().await;
@@ -96,7 +96,7 @@ async fn list_filters_by_sink() {
     let cups = fixture
         .database
         .collection(&format!("{}_cups_outbox", fixture.namespace));
-    let sink_row = outstanding_for(row("owes", 2), ["till/created"]);
+    let sink_row = outstanding_for(row("partial", 2), ["till/created"]);
     cups.insert_many([row("cup", 5), sink_row]).await.unwrap();
 
     let output = fixture
@@ -105,13 +105,13 @@ async fn list_filters_by_sink() {
         .assert_code(0);
     let ids = output.stdout.lines().map(|line| line.split('\t').next());
     let ids: Vec<&str> = ids.flatten().collect();
-    assert_eq!(ids, ["new", "owes"], "{output:?}");
+    assert_eq!(ids, ["new", "partial"], "{output:?}");
     let typo = fixture
         .run(&["list", "--sink", "tell"])
         .await
         .assert_code(0);
     assert_eq!(typo.stdout, "", "{typo:?}");
-    let expected = "tell: there is no such sink; there are till";
+    let expected = "tell: unknown sink; expected one of till";
     assert!(typo.stderr.contains(expected), "{typo:?}");
 }
 
@@ -124,10 +124,14 @@ async fn list_shows_why_rows_are_unreadable() {
         with(row("pending", 1), "pending", "now"),
         with(row("nan", 1), "pending", f64::NAN),
         with(row("missing", 1), "published", Bson::Null),
-        with(row("born", 1), "published", true),
+        with(row("undated", 1), "published", true),
         with(row("event", 1), "event", 1),
-        with(row("owes", 1), state::DELIVERIES, vec![1]),
-        with(row("owes-what", 1), state::DELIVERIES, "amqp/created"),
+        with(row("deliveries-item", 1), state::DELIVERIES, vec![1]),
+        with(
+            row("deliveries-string", 1),
+            state::DELIVERIES,
+            "amqp/created",
+        ),
         row(7, 1),
         row(
             bson::Binary {
@@ -180,7 +184,7 @@ async fn altered_rows_are_listed_but_not_replayed() {
             .map(|row| row["id"].as_str().unwrap())
             .collect();
         ids.sort_unstable();
-        assert_eq!(ids, ["altered", "stray"], "each once");
+        assert_eq!(ids, ["altered", "stray"], "each row should be listed once");
     }
     let output = fixture.run(&["show", "altered"]).await.assert_code(0);
     assert!(output.line("unreadable: ").contains("digest"), "{output:?}");
@@ -225,9 +229,7 @@ async fn integrity_reports_rows_without_digest() {
         .await
         .assert_code(1);
     assert!(
-        check
-            .line("rows that nobody can read")
-            .contains("row bare: "),
+        check.line("rows are malformed").contains("row bare: "),
         "{check:?}"
     );
     let lenient = fixture
@@ -293,7 +295,7 @@ async fn show_accepts_any_id_format() {
     let output = fixture.run(&["show", &simple]).await.assert_code(0);
     output.line(&format!("\"message_id\": \"{uuid}\""));
     let malformed = fixture.run(&["show", "7"]).await.assert_code(0);
-    malformed.line("unreadable: row 7: _id is neither");
+    malformed.line("unreadable: row 7: _id is not a UUID");
     let missing = fixture.run(&["show", "8"]).await.assert_code(1);
     assert!(missing.stderr.contains("no row 8"), "{missing:?}");
 }
@@ -338,7 +340,7 @@ async fn status_reports_backlog_and_owners() {
     let owners = status["owners"].as_array().unwrap();
     assert_eq!(
         owners[0],
-        serde_json::json!({ "replica": "one", "alive": false, "lanes": 64, "unpublished": 1 })
+        serde_json::json!({ "instance": "one", "alive": false, "lanes": 64, "unpublished": 1 })
     );
     assert_eq!(owners[1]["unpublished"], 2);
     assert_eq!(lines[1]["state"], "up");
@@ -348,7 +350,7 @@ async fn status_reports_backlog_and_owners() {
     assert!(table.line("broker amqp://127.0.0.1").ends_with("up"));
     assert!(
         table.stdout.is_ascii(),
-        "no lines are drawn where nobody looks: {table:?}"
+        "piped output should have no box-drawing characters: {table:?}"
     );
 }
 
@@ -358,11 +360,13 @@ async fn status_works_without_broker_or_index() {
     fixture.insert([row("a", 100)]).await;
     let mut command = fixture.command(&["status"]);
     command.env_remove("TOA_OUTBOX_AMQP");
-    run(command).await.assert_code(0).line("not asked");
+    run(command).await.assert_code(0).line("not checked");
     fixture.amqp = "amqp://me:hunter2@127.0.0.1:1".into();
     let output = fixture.run(&["status"]).await.assert_code(0);
     assert!(
-        output.line("broker amqp://127.0.0.1:1").contains("away")
+        output
+            .line("broker amqp://127.0.0.1:1")
+            .contains("unreachable")
             && !output.stdout.contains("hunter2")
     );
     let status = &fixture

@@ -1,4 +1,4 @@
-//! The operator's tool: the real program against real servers.
+//! End-to-end tests of the CLI against real MongoDB and RabbitMQ servers.
 
 #[path = "../support/mod.rs"]
 mod support;

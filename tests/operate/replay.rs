@@ -1,4 +1,4 @@
-//! `replay` of delivered and outstanding rows. Dead letters are covered in `dead.rs`.
+//! `replay` of delivered and outstanding rows. Dead letters are covered in `dead_letters.rs`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What an operator asks of a collection that is large, and is answered by an index.
+//! Query and memory cost of CLI commands on large collections.
 
 use std::process::Stdio;
 
@@ -22,7 +22,7 @@ async fn commands_do_not_scan_published_rows() {
         .insert((0..500).map(|n| published(row(format!("done-{n}"), 9))))
         .await;
     fixture
-        .insert((0..3).map(|n| row(format!("waits-{n}"), 9)))
+        .insert((0..3).map(|n| row(format!("due-{n}"), 9)))
         .await;
     let profile = doc! { "profile": 2 };
     fixture.database.run_command(profile).await.unwrap();
@@ -55,13 +55,13 @@ async fn commands_do_not_scan_published_rows() {
     }
 }
 
-/// The command may run in the container of a replica, which has little memory.
+/// The command may run inside a relay's container, under a tight memory limit.
 #[tokio::test]
 async fn listing_dead_letters_uses_bounded_memory() {
     let fixture = Fixture::new().await;
     let dead = (0..50_000).map(|_| support::row(doc! {})).collect();
     state::insert_dead(&fixture.rows(), dead, "till/created").await;
-    // Nobody reads on, so the command stays where it is.
+    // Reading only one line leaves the command blocked on the pipe while its memory is measured.
     let memory_at_limit = async |limit: &str| {
         let mut command = fixture.command(&["list", "--state", "dead", "--limit", limit]);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -73,6 +73,6 @@ async fn listing_dead_letters_uses_bounded_memory() {
     let (limited, unlimited) = (memory_at_limit("2000").await, memory_at_limit("0").await);
     assert!(
         unlimited < limited + 20_000,
-        "{limited} KiB, and {unlimited} KiB for all"
+        "{limited} KiB with a limit, {unlimited} KiB without"
     );
 }

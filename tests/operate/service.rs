@@ -1,4 +1,4 @@
-//! A service in this process with sinks of its own, which the program is told of through the database.
+//! An in-process service with mock sinks. The CLI finds the sinks through the registry.
 
 use std::{
     collections::BTreeMap,
@@ -22,14 +22,14 @@ use crate::{
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A destination that takes everything, or nothing.
+/// A sink that accepts, rejects or fails every message, depending on its [`Behavior`].
 #[derive(Clone, Default)]
 pub struct MockSink(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     behavior: Behavior,
-    /// How often it took which row.
+    /// Delivery count per row id.
     delivered: BTreeMap<String, usize>,
     replays: usize,
 }
@@ -66,7 +66,7 @@ impl Sink for MockSink {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
         let mut state = self.0.lock().unwrap();
         match state.behavior {
-            Behavior::Fail => return Err("the till is stuck".into()),
+            Behavior::Fail => return Err("printer jammed".into()),
             Behavior::Reject => {
                 let rejected = Outcome::Reject("no such account".into());
                 return Ok(vec![rejected; batch.len()]);
@@ -85,7 +85,7 @@ impl Sink for MockSink {
 }
 
 impl Fixture {
-    /// A service with these sinks for what is created, and the broker.
+    /// Opens an outbox that publishes to the broker and sends `created` events to `sinks`.
     pub async fn service(&self, sinks: &[(&str, &MockSink)]) -> Outbox {
         self.service_with(sinks, |_| {}).await
     }
@@ -104,7 +104,7 @@ impl Fixture {
         configure(&mut settings);
         let component = Component::new(&self.namespace, "pots").labels(Label::defaults());
         let mut builder = Outbox::builder(&self.database, component, settings);
-        // What fails is tried again in a day.
+        // A one-day backoff keeps failed deliveries in the retrying state for the whole test.
         let policy = RetryPolicy::schedule([Duration::from_secs(86_400)]).max_attempts(3);
         for (name, mock) in sinks {
             let options = SinkOptions::new().retry(policy.clone());
@@ -113,34 +113,36 @@ impl Fixture {
         builder.open().await.unwrap()
     }
 
-    /// The program, of the same pace as the service.
+    /// Runs the CLI with the same short poll interval as the service.
     pub async fn run_fast(&self, args: &[&str]) -> CliOutput {
         let mut command = self.command(args);
         command.env("TOA_OUTBOX_INTERVAL", "100");
         run(command).await
     }
 
-    /// Waits until so many rows fit.
+    /// Waits until `count` rows match `filter`.
     pub async fn wait_for_rows(&self, count: u64, filter: Document) {
-        eventually(TIMEOUT, &format!("{count} rows are {filter}"), async || {
-            self.rows().count_documents(filter.clone()).await.unwrap() == count
-        })
+        eventually(
+            TIMEOUT,
+            &format!("{count} rows match {filter}"),
+            async || self.rows().count_documents(filter.clone()).await.unwrap() == count,
+        )
         .await;
     }
 
-    /// Waits until so many rows owe these routes and no others.
+    /// Waits until `count` rows are outstanding for exactly these routes.
     pub async fn wait_outstanding(&self, count: u64, routes: &[&str]) {
         eventually(
             TIMEOUT,
-            &format!("{count} rows owe {routes:?}"),
+            &format!("{count} rows are outstanding for {routes:?}"),
             async || state::count_outstanding(&self.rows(), routes).await == count,
         )
         .await;
     }
 
-    /// Waits until so many deliveries are tried again later, and so many are dead.
+    /// Waits for the given numbers of retrying and dead deliveries.
     pub async fn wait_for_failed(&self, retrying: usize, dead: usize) {
-        let description = format!("{retrying} are tried again and {dead} dead");
+        let description = format!("{retrying} deliveries are retrying and {dead} are dead");
         eventually(TIMEOUT, &description, async || {
             let failed = state::failed(&self.rows()).await;
             let dead_count = failed.iter().filter(|delivery| delivery.is_dead).count();
@@ -149,17 +151,18 @@ impl Fixture {
         .await;
     }
 
-    /// Waits until a service has seen that the sink is paused: creates pots until one stays owed. How many it took before.
+    /// Waits until the service observes the pause, by writing probe rows until one stays
+    /// outstanding. Returns the number of probes delivered before that.
     pub async fn wait_paused(&self, service: &Outbox, sink: &str) -> u64 {
         let route = format!("{sink}/created");
         let probes = AtomicU64::new(0);
-        eventually(TIMEOUT, "it is not delivered to any more", async || {
+        eventually(TIMEOUT, "delivery to the sink stops", async || {
             let number = probes.fetch_add(1, Ordering::Relaxed) + 1;
             let pot = doc! { "_id": format!("probe-{number}") };
             service.create(pot, Bson::Null).await.unwrap();
-            // Each goes one way or the other.
+            // Wait until the probe is either fully delivered or outstanding for this route only.
             let rows = self.rows();
-            eventually(TIMEOUT, "it is taken or owed", async || {
+            eventually(TIMEOUT, "the probe is processed", async || {
                 state::count_other_routes(&rows, &[&route]).await == 0
             })
             .await;
@@ -169,7 +172,7 @@ impl Fixture {
         probes.into_inner() - 1
     }
 
-    /// What `status` says of one.
+    /// Returns the entry for sink `name` from `status --json`.
     pub async fn sink_status(&self, name: &str) -> Value {
         let output = self.run_fast(&["status", "--json"]).await.assert_code(0);
         let mut lines = output.json().into_iter();

@@ -1,4 +1,4 @@
-//! `sinks`: what there is, paused, resumed and removed, beside services that run.
+//! Pausing, resuming and removing sinks while services run.
 
 use std::time::Duration;
 
@@ -16,7 +16,14 @@ async fn resume_requires_matching_circuit() {
     let (fixture, mock) = (Fixture::new().await, MockSink::default());
     let service = fixture.service(&[("till", &mock)]).await;
     let paused = fixture
-        .run_fast(&["sinks", "pause", "till", "--reason", "a count", "--json"])
+        .run_fast(&[
+            "sinks",
+            "pause",
+            "till",
+            "--reason",
+            "stocktaking",
+            "--json",
+        ])
         .await
         .assert_code(0)
         .json();
@@ -26,7 +33,7 @@ async fn resume_requires_matching_circuit() {
         .await
         .assert_code(0);
     assert!(
-        output.line("was paused already: a count").contains(circuit),
+        output.line("already paused: stocktaking").contains(circuit),
         "{output:?}"
     );
     let sink = fixture.sink_status("till").await;
@@ -40,14 +47,16 @@ async fn resume_requires_matching_circuit() {
     let oldest = sink["oldest"]["row"].as_str().unwrap().to_owned();
     let table = fixture.run_fast(&["status"]).await.assert_code(0);
     assert!(
-        table.line("till is paused").contains("a count"),
+        table.line("till has been paused").contains("stocktaking"),
         "{table:?}"
     );
     assert!(table.stdout.contains(&oldest), "{table:?}");
     assert!(table.line("amqp ").contains("broker"), "{table:?}");
     let check = fixture.run_fast(&["check"]).await;
     assert!(
-        check.line("it is paused: a count").contains(circuit),
+        check
+            .line("sink till: paused: stocktaking")
+            .contains(circuit),
         "{check:?}"
     );
     assert!(table.line(&oldest).contains("paused"), "{table:?}");
@@ -135,7 +144,9 @@ async fn canary_without_relay_pauses_sink_again() {
     ];
     let output = fixture.run_fast(&resume).await.assert_code(1);
     assert!(
-        output.stderr.contains("paused again by the same circuit"),
+        output
+            .stderr
+            .contains("paused again with the same circuit id"),
         "{output:?}"
     );
     assert_eq!(
@@ -158,7 +169,7 @@ async fn rejected_canary_pauses_sink_again() {
     let resume = ["sinks", "resume", "till", "--circuit", circuit, "--canary"];
     let output = fixture.run_fast(&resume).await.assert_code(1);
     assert!(
-        output.stderr.contains("none of its messages was taken"),
+        output.stderr.contains("no canary message was delivered"),
         "{output:?}"
     );
     assert_eq!(
@@ -169,7 +180,7 @@ async fn rejected_canary_pauses_sink_again() {
     service.shutdown().await;
 }
 
-/// Nobody need wait until the next attempt is due, which is in a day.
+/// Without the replay, the next attempt would be a day away.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replay_retries_failed_deliveries_immediately() {
     let (fixture, mock) = (Fixture::new().await, MockSink::new(Behavior::Fail));
@@ -177,16 +188,22 @@ async fn replay_retries_failed_deliveries_immediately() {
     create_pots(&service, 3).await;
     fixture.wait_for_failed(3, 0).await;
     mock.set(Behavior::Accept);
-    // One that was written for tomorrow stays so.
+    // A row scheduled for tomorrow has not failed, so the replay must not change it.
     let tomorrow = bson::DateTime::now().timestamp_millis() + 86_400_000;
-    let delivery = doc! { "sink": "till", "label": "created", "due": tomorrow, "replays": 0_i64, "attempts": 0_i64 };
-    let scheduled = with(row("later", -86_400), "owed", vec![delivery]);
+    let delivery = doc! {
+        "sink": "till", "label": "created", "nextAttemptAt": tomorrow,
+        "replays": 0_i64, "attempts": 0_i64,
+    };
+    let scheduled = with(row("later", -86_400), state::DELIVERIES, vec![delivery]);
     fixture.insert([scheduled]).await;
     let output = fixture
         .run_fast(&["replay", "--state", "retrying", "--sink", "till", "--json"])
         .await;
     assert_eq!(output.assert_code(0).json()[0]["rows"], 3);
-    eventually(TIMEOUT, "it has them", async || mock.delivered().len() == 3).await;
+    eventually(TIMEOUT, "all three rows are delivered", async || {
+        mock.delivered().len() == 3
+    })
+    .await;
     fixture.wait_for_failed(0, 0).await;
     let output = fixture
         .run_fast(&["replay", "--state", "retrying", "--sink", "till"])
@@ -197,10 +214,7 @@ async fn replay_retries_failed_deliveries_immediately() {
         .run_fast(&["replay", "--state", "retrying", "--sink", "tilt"])
         .await
         .assert_code(2);
-    assert!(
-        output.stderr.contains("there is no such sink"),
-        "{output:?}"
-    );
+    assert!(output.stderr.contains("unknown sink"), "{output:?}");
     service.shutdown().await;
 }
 
@@ -210,20 +224,20 @@ async fn removing_orphaned_sink_releases_its_rows() {
     let service = fixture.service(&[("till", &mock)]).await;
     service.shutdown().await;
     let other = MockSink::default();
-    // The next version has another.
+    // The next deployment replaces the sink with a different one.
     let service = fixture.service(&[("ledger", &other)]).await;
     create_pots(&service, 30).await;
     fixture.wait_outstanding(30, &["till/created"]).await;
     let sink = fixture.sink_status("till").await;
     assert_eq!(
-        (&sink["served"], &sink["outstanding"]),
+        (&sink["isServed"], &sink["outstanding"]),
         (&false.into(), &30.into())
     );
     let check = fixture.run_fast(&["check"]).await;
-    let line = check.line("nobody serves it, and 30 rows are kept");
+    let line = check.line("no instance serves this sink; 30 outstanding rows");
     let hint = format!("sinks remove till --collection {} --yes", fixture.outbox());
     assert!(line.contains(&hint), "{check:?}");
-    assert!(line.contains("dead letters in 6d 23h"), "{line}");
+    assert!(line.contains("dead-lettered in 6d 23h"), "{line}");
 
     let output = fixture
         .run_fast(&["sinks", "remove", "ledger", "--yes"])
@@ -234,12 +248,12 @@ async fn removing_orphaned_sink_releases_its_rows() {
         .run_fast(&["sinks", "remove", "till", "--dry-run"])
         .await
         .assert_code(0)
-        .line("30 rows would be released");
+        .line("30 outstanding rows would be dropped");
     let unconfirmed = fixture
         .run_fast(&["sinks", "remove", "till"])
         .await
         .assert_code(2);
-    assert!(unconfirmed.stderr.contains("add --yes"), "{unconfirmed:?}");
+    assert!(unconfirmed.stderr.contains("pass --yes"), "{unconfirmed:?}");
     assert_eq!(fixture.sink_status("till").await["outstanding"], 30);
     fixture
         .run_fast(&["sinks", "remove", "till", "--yes"])
@@ -254,8 +268,8 @@ async fn removing_orphaned_sink_releases_its_rows() {
             .unwrap(),
         30
     );
-    // Once all replicas know it.
-    eventually(2 * TIMEOUT, "it is forgotten", async || {
+    // The tombstone is deleted only after every instance has had time to see it.
+    eventually(2 * TIMEOUT, "the tombstone is deleted", async || {
         !state::has_sink(&fixture.database, "till").await
     })
     .await;
@@ -276,14 +290,14 @@ async fn orphaned_label_can_be_removed_alone() {
     create_pots(&service, 5).await;
     let routes = ["amqp/updated", "amqp/deleted"];
     fixture.wait_outstanding(5, &routes).await;
-    // The replica of the last version may count as alive for a moment.
-    eventually(TIMEOUT, "nobody serves two labels", async || {
+    // The previous instance may still count as alive for a moment.
+    eventually(TIMEOUT, "two labels are orphaned", async || {
         let status = fixture.run_fast(&["status"]).await.assert_code(0);
-        status.stdout.contains("served, but deleted,updated")
+        status.stdout.contains("served, except deleted,updated")
     })
     .await;
     let check = fixture.run_fast(&["check"]).await;
-    let line = check.line("nobody serves its labels deleted, updated");
+    let line = check.line("no instance serves labels deleted, updated");
     let hint = format!("remove amqp --collection {} --label", fixture.outbox());
     assert!(line.contains(&hint), "{line}");
     let remove = |label| ["sinks", "remove", "amqp", "--yes", "--label", label];
@@ -293,7 +307,7 @@ async fn orphaned_label_can_be_removed_alone() {
     assert!(unknown.stderr.contains("toa-outbox status"), "{unknown:?}");
     for label in ["updated", "deleted"] {
         let removed = fixture.run_fast(&remove(label)).await.assert_code(0);
-        removed.line("5 rows released");
+        removed.line("5 outstanding rows dropped");
     }
     fixture.wait_for_rows(5, doc! { "published": true }).await;
     let sink = fixture.sink_status("amqp").await;
@@ -305,7 +319,8 @@ async fn orphaned_label_can_be_removed_alone() {
     service.shutdown().await;
 }
 
-/// The rows of another service owe the same label, which is registered there: that service may only be down.
+/// Another collection has the same label registered and outstanding. Its service may only be down
+/// temporarily, so its rows must be kept.
 #[tokio::test]
 async fn suggested_removal_affects_only_that_collection() {
     let fixture = Fixture::new().await;
@@ -318,18 +333,17 @@ async fn suggested_removal_affects_only_that_collection() {
     let outbox = fixture.outbox();
     let remove = format!("sinks remove amqp --collection {outbox} --label boiled");
     let check = fixture.run_fast(&["check"]).await;
-    let line = check.line("1 rows owe amqp/boiled");
+    let line = check.line("1 rows are outstanding for unknown route amqp/boiled");
     assert!(line.contains(&remove), "{check:?}");
     let mut remove: Vec<&str> = remove.split(' ').collect();
     remove.push("--yes");
     let removed = fixture.run_fast(&remove).await.assert_code(0);
-    removed.line("1 rows released");
+    removed.line("1 outstanding rows dropped");
     fixture.wait_for_rows(1, doc! { "published": true }).await;
     let remaining = cups.count_documents(doc! { "published": false });
     assert_eq!(remaining.await.unwrap(), 1);
 }
 
-/// A row is kept for as long as it is owed, and no longer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pause_longer_than_retention_loses_nothing() {
     let (fixture, mock) = (Fixture::new().await, MockSink::default());
@@ -345,12 +359,12 @@ async fn pause_longer_than_retention_loses_nothing() {
     fixture.wait_paused(&service, "till").await;
     create_pots(&service, 9).await;
     fixture.wait_outstanding(10, &["till/created"]).await;
-    // One that is owed to nobody goes, and so the reaper has been there.
+    // When this expired row disappears, MongoDB's TTL monitor has run.
     let past = bson::DateTime::from_millis(bson::DateTime::now().timestamp_millis() - 5000);
     let mut done = row("done", 9);
     done.extend(state::published_fields(past));
     fixture.insert([done]).await;
-    eventually(2 * TIMEOUT, "the reaper has been there", async || {
+    eventually(2 * TIMEOUT, "the expired row is deleted", async || {
         fixture
             .rows()
             .count_documents(doc! { "_id": "done" })
@@ -368,11 +382,11 @@ async fn pause_longer_than_retention_loses_nothing() {
         .run_fast(&["sinks", "remove", "till", "--yes"])
         .await
         .assert_code(0)
-        .line("10 rows released");
+        .line("10 outstanding rows dropped");
     fixture.wait_for_rows(0, doc! { "published": false }).await;
     assert!(!state::is_registered(&fixture.database, "till").await);
     let paused = state::pause_state(&fixture.database, "till").await;
-    assert!(paused.is_none(), "should it come back, it begins anew");
+    assert!(paused.is_none(), "removing a sink should clear its pause");
     let status = fixture
         .run_fast(&["status", "--json"])
         .await
@@ -384,7 +398,7 @@ async fn pause_longer_than_retention_loses_nothing() {
     );
 }
 
-/// Ten thousand rows are counted of a kind.
+/// Each count is capped at 10,000.
 #[tokio::test]
 async fn json_status_flags_capped_counts() {
     let fixture = Fixture::new().await;
@@ -421,7 +435,8 @@ async fn init_creates_indexes() {
     assert!(state::is_indexed(&fixture.rows()).await);
 }
 
-/// Others have read that it was there: a service of another collection, and one of the same that has no sinks and is no replica.
+/// Two other services have the sink in their registry snapshots: one on another collection, and a
+/// write-only one on the same collection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_services_do_not_restore_removed_sink() {
     let (fixture, mock) = (Fixture::new().await, MockSink::default());
@@ -440,7 +455,7 @@ async fn other_services_do_not_restore_removed_sink() {
     };
     let writer = fixture.service_with(&[], no_labels).await;
     service.shutdown().await;
-    eventually(TIMEOUT, "it is served no more, and removed", async || {
+    eventually(TIMEOUT, "the orphaned sink is removed", async || {
         let removed = fixture
             .run_fast(&["sinks", "remove", "till", "--yes"])
             .await;
@@ -448,7 +463,7 @@ async fn other_services_do_not_restore_removed_sink() {
     })
     .await;
     assert!(!state::is_registered(&fixture.database, "till").await);
-    // Time is the subject: the other service reads several times what there is.
+    // Let the other services refresh the registry several times.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!state::is_registered(&fixture.database, "till").await);
     cups.shutdown().await;

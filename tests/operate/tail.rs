@@ -1,4 +1,4 @@
-//! `tail`: rows as they come, and a quiet end.
+//! `tail` streams new rows and exits cleanly.
 
 use std::{process::Stdio, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The program, once it follows, and what it prints.
+/// Starts `tail` and waits until it is watching. Returns the process and its stdout lines.
 async fn spawn_tail(fixture: &Fixture, args: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
     let mut command = fixture.command(&[&["tail"], args].concat());
     let mut child = command
@@ -56,7 +56,7 @@ async fn exit_code(mut child: Child) -> Option<i32> {
 async fn tail_streams_rows_until_interrupted() {
     let fixture = Fixture::new().await;
     let (child, mut rows) = spawn_tail(&fixture, &["--state", "--json"]).await;
-    // The collection is a new one.
+    // This insert creates the collection, after `tail` has started.
     fixture.insert([row("first", 0)]).await;
     let first: serde_json::Value = serde_json::from_str(&next_row(&mut rows).await).unwrap();
     assert_eq!((&first["id"], &first["lane"]), (&"first".into(), &3.into()));

@@ -1,6 +1,6 @@
-//! The packages for Node and Python, beside real servers, with the program between their services and their consumers.
+//! Runs the Node and Python packages' own test suites against real servers and the sidecar binary.
 //!
-//! Each package has tests in its own language. Here they find the servers, the program, and the clients that `clients.sh` brings.
+//! `tests/support/clients.sh` installs their dependencies.
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -13,7 +13,7 @@ use tokio::{process::Command, sync::OnceCell};
 
 struct Servers {
     mongo: ReplicaSet,
-    /// Asks who one is.
+    /// Requires authentication.
     auth_mongo: ReplicaSet,
     standalone: Mongo,
     rabbit: Rabbit,
@@ -22,7 +22,7 @@ struct Servers {
 async fn servers() -> &'static Servers {
     static SERVERS: OnceCell<Servers> = OnceCell::const_new();
 
-    // A consumer that is killed leaves a transaction, and the next consumer waits until MongoDB ends it.
+    // A killed consumer leaves a transaction open, blocking others until MongoDB aborts it.
     let args = ["--setParameter", "transactionLifetimeLimitSeconds=3"];
     SERVERS
         .get_or_init(|| async {
@@ -44,18 +44,18 @@ async fn servers() -> &'static Servers {
 
 async fn start_auth_mongo() -> ReplicaSet {
     let key = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&key, "of this test alone").unwrap();
+    fs::write(&key, "testkeyfile").unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     let args = ["--auth", "--keyFile", key.path().to_str().unwrap()];
     let mongo = ReplicaSet::start_with(1, &args).await;
-    // The first user may be made by anyone on this machine.
+    // MongoDB's localhost exception allows creating the first user without authentication.
     let admin = doc! { "createUser": "admin", "pwd": "hunter2", "roles": ["root"] };
     let client = mongo.client().await;
     client.database("admin").run_command(admin).await.unwrap();
     mongo
 }
 
-/// Runs a command in a folder of `packages/`.
+/// Runs `command` in `packages/<dir>` and asserts that it exits successfully.
 async fn assert_succeeds(dir: &str, command: &[&str]) {
     let servers = servers().await;
     let project = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -72,7 +72,7 @@ async fn assert_succeeds(dir: &str, command: &[&str]) {
         .env("TOA_OUTBOX_MONGODB", servers.mongo.uri())
         .env("TOA_OUTBOX_AMQP", servers.rabbit.uri())
         .env("STANDALONE_MONGODB", servers.standalone.uri())
-        .env("GUARDED_MONGODB", auth_uri)
+        .env("AUTH_MONGODB", auth_uri)
         .kill_on_drop(true)
         .output()
         .await
@@ -103,7 +103,7 @@ async fn orders_are_billed_once_despite_crashes() {
         Some(_) => "5000",
         None => "200",
     };
-    assert_succeeds("contract", &["python3", "fire.py", orders]).await;
+    assert_succeeds("contract", &["python3", "crash_test.py", orders]).await;
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Several sidecars of one database.
+//! Several sidecars sharing one database.
 
 use std::time::Duration;
 
@@ -14,13 +14,12 @@ use crate::{
 async fn wait_for_distinct(consumer: &TestConsumer, count: usize) {
     eventually(
         TIMEOUT,
-        &format!("{count} different messages arrive"),
+        &format!("{count} distinct messages arrive"),
         async || consumer.distinct() >= count,
     )
     .await;
 }
 
-/// CASE 9, without a fault.
 #[tokio::test]
 async fn three_sidecars_send_no_duplicates() {
     let fixture = Fixture::shared().await.with_slow_timers();
@@ -35,13 +34,13 @@ async fn three_sidecars_send_no_duplicates() {
     }
     wait_for_distinct(&consumer, 10_001).await;
     fixture.wait_published().await;
-    assert_eq!(consumer.count(), 10_001, "none twice");
+    assert_eq!(consumer.count(), 10_001, "duplicate messages");
     for sidecar in sidecars {
         assert!(sidecar.stop().await.success());
     }
     let members = fixture
         .database
-        .collection::<bson::Document>("outbox_slots");
+        .collection::<bson::Document>("outbox_members");
     let group = members
         .find_one(doc! { "_id": fixture.database.name() })
         .await
@@ -49,7 +48,7 @@ async fn three_sidecars_send_no_duplicates() {
     assert!(group.unwrap().get_array("members").unwrap().is_empty());
 }
 
-/// CASE 9, with one killed, one stopped, one started.
+/// One sidecar is killed, one stops and one joins.
 #[tokio::test]
 async fn membership_changes_cause_bounded_duplicates() {
     let fixture = Fixture::shared().await.with_slow_timers();
@@ -71,12 +70,12 @@ async fn membership_changes_cause_bounded_duplicates() {
     wait_for_distinct(&consumer, 10_001).await;
     fixture.wait_published().await;
     let duplicates = consumer.count() - 10_001;
-    println!("{duplicates} repeated after a kill");
-    // What may be in flight, and what a mark may wait for: half a second at most.
+    println!("{duplicates} duplicates after a kill");
+    // Bounded by the rows in flight plus up to 500 ms of unrecorded deliveries.
     assert!(duplicates <= 2_000, "{duplicates}");
 }
 
-/// All of it at once: a sidecar is killed, one stopped, one started, the primary killed, the broker restarted.
+/// One sidecar is killed, one stops and one joins. Then the primary fails and the broker restarts.
 #[tokio::test]
 async fn combined_failures_lose_nothing() {
     let (mongo, rabbit) = tokio::join!(ReplicaSet::start(3), Rabbit::start());
@@ -84,7 +83,7 @@ async fn combined_failures_lose_nothing() {
         .await
         .with_slow_timers();
     fixture.write(1).await;
-    // A queue that outlives the broker's restart, read at the end.
+    // A durable queue, which survives the broker restart and is read at the end.
     let queue = TestConsumer::queue(&fixture.amqp, &fixture.exchange("created")).await;
     let mut sidecars = vec![fixture.sidecar(), fixture.sidecar(), fixture.sidecar()];
     for sidecar in &sidecars {
@@ -106,10 +105,13 @@ async fn combined_failures_lose_nothing() {
     queue.drain(&fixture.amqp).await;
     let written = fixture.rows().count_documents(doc! {}).await.unwrap();
     assert_eq!(queue.distinct() as u64, written);
-    println!("{} of {written} repeated", queue.count() - queue.distinct());
+    println!(
+        "{} duplicates for {written} rows",
+        queue.count() - queue.distinct()
+    );
 }
 
-/// CASE 10: a row that is committed while the stream is being opened, at a start and at a rebalance.
+/// Rows are committed while a change stream opens, at startup and during a rebalance.
 #[tokio::test]
 async fn rows_written_during_rebalance_arrive_once() {
     let fixture = Fixture::shared().await.with_slow_timers();
@@ -124,7 +126,7 @@ async fn rows_written_during_rebalance_arrive_once() {
     let mut written = 1;
     for round in 0..rounds {
         let joining = fixture.sidecar();
-        // Time is the subject: the stream is opened at some moment of this.
+        // Keep writing for a random time, so that the stream opens at a different point each round.
         let jitter = Duration::from_millis(rand::random_range(0..800));
         let mut ticks = tokio::time::interval(Duration::from_millis(5));
         let deadline = Instant::now() + jitter + Duration::from_millis(200);
@@ -135,17 +137,17 @@ async fn rows_written_during_rebalance_arrive_once() {
         }
         let start = Instant::now();
         wait_for_distinct(&consumer, written).await;
-        // An interval, and what a handover may take on a busy machine.
+        // One interval, plus a margin for the rebalance on a busy machine.
         assert!(
             start.elapsed() < fixture.interval * 2,
             "round {round}: {:?}",
             start.elapsed()
         );
         // The startup log line shows that the SIGTERM handler is installed.
-        joining.wait_for_log("toa-outbox").await;
+        joining.wait_for_log("starting toa-outbox").await;
         assert!(joining.stop().await.success());
     }
     fixture.wait_published().await;
-    assert_eq!(consumer.count(), written, "none twice");
+    assert_eq!(consumer.count(), written, "duplicate messages");
     assert!(stable.stop().await.success());
 }

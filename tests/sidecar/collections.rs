@@ -1,4 +1,4 @@
-//! Collections that appear, go, or cannot be followed.
+//! Outboxes that appear, disappear, fail to attach, or are shared with an embedded relay.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{
     webhook::WebhookFixture,
 };
 
-/// Another collection of the same database.
+/// Returns a fixture for another collection in the same database.
 async fn sibling(fixture: &Fixture) -> Fixture {
     let other = Fixture::shared().await;
     Fixture {
@@ -24,7 +24,7 @@ async fn sibling(fixture: &Fixture) -> Fixture {
     }
 }
 
-/// A service with the library that has the collection, and one label.
+/// Opens the outbox as an embedded relay with a single label.
 async fn open_service(fixture: &Fixture, label: Label) -> Outbox {
     let (namespace, name) = fixture.collection.split_once('_').unwrap();
     let component = Component::new(namespace, name).labels([label]);
@@ -41,19 +41,17 @@ async fn open_service(fixture: &Fixture, label: Label) -> Outbox {
 async fn outbox_is_attached_once_other_group_releases_it() {
     let fixture = Fixture::shared().await;
     let claimed = sibling(&fixture).await;
-    let slots = fixture.database.collection::<Document>("outbox_slots");
-    let claim = state::claim_document(doc! { "group": "of others" }, claimed.rows().name());
-    slots.insert_one(&claim).await.unwrap();
+    let members = fixture.database.collection::<Document>("outbox_members");
+    let claim = state::claim_document(doc! { "group": "other" }, claimed.rows().name());
+    members.insert_one(&claim).await.unwrap();
     fixture.write(1).await;
     claimed.write(1).await;
     let sidecar = fixture.sidecar();
     fixture.wait_published().await;
-    sidecar
-        .wait_for_log("are delivered by group of others")
-        .await;
+    sidecar.wait_for_log("is claimed by group other").await;
     assert_eq!(claimed.unpublished().await, 1);
     let id = claim.get_document("_id").unwrap();
-    slots.delete_one(doc! { "_id": id }).await.unwrap();
+    members.delete_one(doc! { "_id": id }).await.unwrap();
     claimed.wait_published().await;
     assert!(sidecar.stop().await.success());
 }
@@ -63,7 +61,7 @@ async fn broken_outbox_does_not_block_others() {
     let fixture = Fixture::shared().await;
     let bad = sibling(&fixture).await;
     bad.write(1).await;
-    // Under the name of ours, with other keys.
+    // Conflicts with the relay's TTL index: same name, different keys.
     let index = mongodb::IndexModel::builder()
         .keys(doc! { "elsewhere": 1 })
         .options(
@@ -78,32 +76,33 @@ async fn broken_outbox_does_not_block_others() {
     settings.push(("LISTEN", "127.0.0.1:0".into()));
     let sidecar = Sidecar::start(&settings);
     fixture.wait_published().await;
-    let line = sidecar.wait_for_log("is not followed").await;
+    let line = sidecar.wait_for_log("cannot attach").await;
     assert!(line.contains(bad.rows().name()), "{line}");
-    let warning = format!(
-        "collections: warning: {} is not followed",
-        bad.rows().name()
-    );
-    eventually(TIMEOUT, "it is ready, and names it", async || {
-        let (status, body) = sidecar.get("/readyz").await;
-        status == 200 && body.contains(&warning)
-    })
+    let warning = format!("collections: warning: cannot attach {}", bad.rows().name());
+    eventually(
+        TIMEOUT,
+        "/readyz is 200 and warns about the outbox",
+        async || {
+            let (status, body) = sidecar.get("/readyz").await;
+            status == 200 && body.contains(&warning)
+        },
+    )
     .await;
-    let has_unfollowed = async |count: usize| {
+    let has_failed_collections = async |count: usize| {
         let (_, metrics) = sidecar.get("/metrics").await;
-        metrics.contains(&format!("toa_outbox_unfollowed_collections {count}\n"))
+        metrics.contains(&format!("toa_outbox_failed_collections {count}\n"))
     };
-    assert!(has_unfollowed(1).await);
+    assert!(has_failed_collections(1).await);
     bad.rows().drop_index("toa_outbox_ttl").await.unwrap();
     bad.wait_published().await;
-    eventually(TIMEOUT, "all are followed", async || {
-        has_unfollowed(0).await
+    eventually(TIMEOUT, "every outbox is attached", async || {
+        has_failed_collections(0).await
     })
     .await;
     assert!(sidecar.stop().await.success());
 }
 
-/// Whether it was found or declared, and however it went.
+/// Covers both discovered and declared outboxes.
 #[tokio::test]
 async fn dropped_or_renamed_outbox_is_still_delivered() {
     for is_declared in [false, true] {
@@ -125,8 +124,8 @@ async fn dropped_or_renamed_outbox_is_still_delivered() {
         let rename = doc! { "renameCollection": source, "to": target };
         let admin = fixture.database.client().database("admin");
         for is_renamed in [false, true] {
-            // Refused while an index is being made.
-            eventually(TIMEOUT, "it goes", async || {
+            // MongoDB rejects both commands during an index build.
+            eventually(TIMEOUT, "the outbox is dropped or renamed", async || {
                 if is_renamed {
                     admin.run_command(rename.clone()).await.is_ok()
                 } else {
@@ -138,11 +137,11 @@ async fn dropped_or_renamed_outbox_is_still_delivered() {
             fixture.wait_published().await;
         }
         sidecar.wait_for_log("index is missing").await;
-        eventually(TIMEOUT, "it goes", async || {
+        eventually(TIMEOUT, "the outbox is dropped", async || {
             fixture.rows().drop().await.is_ok()
         })
         .await;
-        // Nobody writes to it any more, for some intervals.
+        // With no further writes, polling must not recreate the collection.
         tokio::time::sleep(fixture.interval * 8).await;
         let names = fixture.database.list_collection_names().await.unwrap();
         assert!(
@@ -161,7 +160,7 @@ async fn static_slot_streams_first_collection() {
     let mut settings = fixture.settings();
     settings.push(("SLOT", "0/1".into()));
     let sidecar = Sidecar::start(&settings);
-    sidecar.wait_for_log("no outbox collection yet").await;
+    sidecar.wait_for_log("no outbox collections found").await;
     fixture.write(1).await;
     consumer.wait_for(1, TIMEOUT).await;
     let start = Instant::now();
@@ -177,7 +176,8 @@ async fn static_slot_streams_first_collection() {
     assert!(sidecar.stop().await.success());
 }
 
-/// Who stands by still marks what it wrote, and must not mark away what the others are there for.
+/// A service on standby still completes its own rows. It must leave the sidecar's labels
+/// outstanding.
 #[tokio::test]
 async fn library_rows_reach_sidecar_labels() {
     let fixture = Fixture::shared().await;
@@ -196,7 +196,7 @@ async fn library_rows_reach_sidecar_labels() {
     assert!(sidecar.stop().await.success());
 }
 
-/// The sidecar was there first, and knows nothing of the label: the replicas of the library are the ones to find what is left of it.
+/// The sidecar starts first and does not know the label, so the service has to poll for it.
 #[tokio::test]
 async fn foreign_rows_reach_library_only_label() {
     let fixture = Fixture::shared().await;
@@ -205,8 +205,8 @@ async fn foreign_rows_reach_library_only_label() {
     fixture.wait_published().await;
     let sync = TestConsumer::bind(&fixture.amqp, &fixture.exchange("sync")).await;
     let service = open_service(&fixture, Label::sync()).await;
-    // Only rows of some seconds after it was registered are sure to be owed to it.
-    eventually(TIMEOUT, "one is delivered", async || {
+    // Rows are only guaranteed to reach a label a few seconds after it is registered.
+    eventually(TIMEOUT, "a `sync` message arrives", async || {
         fixture.write(1).await;
         sync.count() > 0
     })
@@ -216,7 +216,7 @@ async fn foreign_rows_reach_library_only_label() {
     assert!(sidecar.stop().await.success());
 }
 
-/// The service was there first, and knows nothing of the webhook.
+/// The service starts first and does not know the webhook.
 #[tokio::test]
 async fn sidecar_only_sink_receives_library_rows() {
     let fixture = WebhookFixture::new().await;
@@ -225,9 +225,9 @@ async fn sidecar_only_sink_receives_library_rows() {
     let service = open_service(base, Label::created()).await;
     service.create(doc! {}, doc! {}).await.unwrap();
     let sidecar = fixture.start_with_broker(&(toml + &fixture.sink("hook", "")));
-    // Only rows of some seconds after it was registered are sure to be owed to it.
+    // Rows are only guaranteed to reach a sink a few seconds after it is registered.
     let mut written = 1;
-    eventually(TIMEOUT, "the hook has one", async || {
+    eventually(TIMEOUT, "the webhook receives a row", async || {
         service.create(doc! {}, doc! {}).await.unwrap();
         written += 1;
         fixture.distinct("hook") > 0
@@ -235,12 +235,16 @@ async fn sidecar_only_sink_receives_library_rows() {
     .await;
     base.wait_published().await;
     created.wait_for(written, TIMEOUT).await;
-    assert_eq!(created.count(), written, "each from the service, and once");
+    assert_eq!(
+        created.count(),
+        written,
+        "only the service should publish to the broker"
+    );
     assert!(sidecar.stop().await.success());
     service.shutdown().await;
 }
 
-/// The service has the same label, and is refused it for as long as the sidecar is there.
+/// Both serve the same label. The service cannot claim it until the sidecar's claim expires.
 #[tokio::test]
 async fn service_takes_over_from_stalled_sidecar() {
     let fixture = Fixture::shared().await;
@@ -252,7 +256,7 @@ async fn service_takes_over_from_stalled_sidecar() {
     sidecar.signal(Signal::STOP);
     fixture.write(10).await;
     consumer.wait_for(11, TIMEOUT).await;
-    // It is back, and finds that the service has the label now.
+    // The sidecar resumes and finds that the service holds the claim.
     sidecar.signal(Signal::CONT);
     fixture.wait_published().await;
     for _ in 0..10 {
@@ -260,7 +264,7 @@ async fn service_takes_over_from_stalled_sidecar() {
         fixture.wait_published().await;
     }
     consumer.wait_for(111, TIMEOUT).await;
-    assert_eq!(consumer.count(), 111, "each once");
+    assert_eq!(consumer.count(), 111, "duplicate messages");
     service.shutdown().await;
     assert!(sidecar.stop().await.success());
 }

@@ -1,4 +1,4 @@
-//! Rows of others reach the broker at once.
+//! Delivery to the broker of rows that other services insert.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use crate::{
 #[tokio::test]
 async fn foreign_rows_are_published_immediately() {
     let mut fixture = Fixture::shared().await.with_slow_timers();
-    // So long that the pump has no part in it.
+    // No poll happens during the test, so only the change stream can deliver.
     fixture.interval = Duration::from_secs(60);
     fixture.write(1).await;
     let sidecar = fixture.sidecar();
     fixture.wait_published().await;
     let consumer = fixture.consumer().await;
-    // The first shows that the tail is open.
+    // The first delivery proves that the change stream is open.
     let first = fixture.commit_change().await;
     let received_ids = |consumer: &crate::support::TestConsumer| {
         consumer
@@ -29,14 +29,14 @@ async fn foreign_rows_are_published_immediately() {
             .map(|d| d.message_id.clone())
             .collect::<Vec<_>>()
     };
-    eventually(TIMEOUT, "the first arrives", async || {
+    eventually(TIMEOUT, "the first message arrives", async || {
         received_ids(&consumer).contains(&first)
     })
     .await;
     let start = Instant::now();
     for _ in 0..20 {
         let id = fixture.commit_change().await;
-        eventually(TIMEOUT, "it arrives", async || {
+        eventually(TIMEOUT, "the message arrives", async || {
             received_ids(&consumer).contains(&id)
         })
         .await;
@@ -47,7 +47,7 @@ async fn foreign_rows_are_published_immediately() {
         start.elapsed()
     );
     fixture.wait_published().await;
-    assert_eq!(consumer.count(), 21, "none twice");
+    assert_eq!(consumer.count(), 21, "duplicate messages");
     assert!(sidecar.stop().await.success());
 }
 
@@ -56,7 +56,7 @@ async fn new_collections_are_discovered() {
     let fixture = Fixture::shared().await;
     let consumer = fixture.consumer().await;
     let sidecar = fixture.sidecar();
-    sidecar.wait_for_log("no outbox collection yet").await;
+    sidecar.wait_for_log("no outbox collections found").await;
     fixture.commit_change().await;
     fixture.wait_published().await;
     consumer.wait_for(1, TIMEOUT).await;
@@ -86,7 +86,7 @@ async fn scheduled_rows_are_published_when_due() {
         .insert_many([soon_row, late_row])
         .await
         .unwrap();
-    eventually(TIMEOUT, "the one that is soon due arrives", async || {
+    eventually(TIMEOUT, "the row due in 700 ms arrives", async || {
         consumer
             .received()
             .iter()
@@ -95,11 +95,13 @@ async fn scheduled_rows_are_published_when_due() {
     .await;
     assert!(
         start.elapsed() > Duration::from_millis(500),
-        "not before it is due"
+        "the row arrived before it was due"
     );
-    eventually(TIMEOUT, "all but the late one are marked", async || {
-        fixture.unpublished().await == 1
-    })
+    eventually(
+        TIMEOUT,
+        "only the row due in an hour is unpublished",
+        async || fixture.unpublished().await == 1,
+    )
     .await;
     assert!(
         consumer

@@ -174,9 +174,7 @@ async fn running_sidecar_keeps_deliveries_of_new_sink() {
 /// Starts and stops a sidecar while there is no row to find.
 async fn run_without_rows(fixture: &Fixture, sink: &str) {
     let sidecar = fixture.sidecar_with_config(sink);
-    sidecar
-        .wait_for_log("there is no outbox collection yet")
-        .await;
+    sidecar.wait_for_log("no outbox collections found").await;
     sidecar.stop().await;
 }
 
@@ -207,7 +205,7 @@ async fn start_now_delivers_first_rows_of_emptied_outbox() {
     let (fixture, hook) = (Fixture::shared().await, WebhookServer::start().await);
     fixture.emit("placed", 1).await;
     let mistyped = fixture.sidecar_with_config(&(webhook(&hook, "typo.*") + "start = 'now'"));
-    mistyped.wait_for_log("no label of it is consumed").await;
+    mistyped.wait_for_log("component has no routes").await;
     mistyped.stop().await;
     fixture.rows().drop().await.unwrap();
 
@@ -221,9 +219,7 @@ async fn start_now_survives_deleted_registry() {
     let (fixture, hook) = (Fixture::shared().await, WebhookServer::start().await);
     let sink = webhook(&hook, "*") + "start = 'now'";
     let sidecar = fixture.sidecar_with_config(&sink);
-    sidecar
-        .wait_for_log("there is no outbox collection yet")
-        .await;
+    sidecar.wait_for_log("no outbox collections found").await;
     let registry = fixture
         .database
         .collection::<bson::Document>("outbox_sinks");

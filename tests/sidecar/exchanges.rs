@@ -1,4 +1,4 @@
-//! One exchange, or one queue, that the broker has trouble with beside others that are well.
+//! Isolation and reporting of a failing exchange or queue.
 
 use std::time::Duration;
 
@@ -15,22 +15,22 @@ use crate::{
     webhook::WebhookFixture,
 };
 
-/// Starts it with an address to ask it at.
+/// Starts a sidecar with the health server enabled.
 fn start(fixture: &Fixture) -> Sidecar {
     let mut settings = fixture.settings();
     settings.push(("LISTEN", "127.0.0.1:0".into()));
     Sidecar::start(&settings)
 }
 
-/// Waits until what it shows there has this text.
+/// Waits until the response to `GET path` contains `text`.
 async fn wait_for_body(sidecar: &Sidecar, path: &str, text: &str) {
-    eventually(TIMEOUT, &format!("{path} shows {text:?}"), async || {
+    eventually(TIMEOUT, &format!("{path} contains {text:?}"), async || {
         sidecar.get(path).await.1.contains(text)
     })
     .await;
 }
 
-/// What the program answers an operator.
+/// Runs a CLI command and returns its stdout.
 async fn cli(fixture: &Fixture, args: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
     command.args(args).env("TOA_ATOMICITY_INTERVAL", "300");
@@ -55,7 +55,7 @@ async fn hung_queue_does_not_block_others() {
     fixture.wait_published().await;
 
     rabbit.suspend_queue(&stuck).await;
-    // As a service writes, for longer than the broker has patience with a connection that waits for this queue.
+    // Keep writing for longer than the broker tolerates a connection stalled on the hung queue.
     let rounds = 60;
     let mut slowest = Duration::ZERO;
     for round in 1..=rounds {
@@ -75,7 +75,7 @@ async fn hung_queue_does_not_block_others() {
     assert!(sidecar.stop().await.success());
 }
 
-/// A row has two messages: one goes to a queue that hangs, and the other was refused before it found room.
+/// A row has two messages. One goes to a hung queue, and the other is nacked by a full queue.
 #[tokio::test]
 async fn nacked_message_retries_while_sibling_hangs() {
     let rabbit = &servers().await.rabbit;
@@ -88,12 +88,12 @@ async fn nacked_message_retries_while_sibling_hangs() {
     let full = admin.bounded_queue(&base.exchange("created"), 1).await;
     let stuck = admin.queue(&base.exchange("sync")).await;
     let sidecar = fixture.start_with_broker(&fixture.component("\"created\", \"sync\"", ""));
-    // The queue takes one message, and has no room for the next.
+    // The first message fills the queue.
     base.write(1).await;
     base.wait_published().await;
     rabbit.suspend_queue(&stuck).await;
     base.write(1).await;
-    eventually(TIMEOUT, "it is refused", async || {
+    eventually(TIMEOUT, "the nack is logged", async || {
         !sidecar.logs(&base.exchange("created")).is_empty()
     })
     .await;
@@ -108,7 +108,7 @@ async fn nacked_message_retries_while_sibling_hangs() {
 
 #[tokio::test]
 async fn full_queue_does_not_flood_other_queues() {
-    // Who loses its lanes on a busy machine leaves what is new to the next sweep.
+    // Slow timers prevent a lease expiry, which would leave new rows to the next poll.
     let fixture = Fixture::shared().await.with_slow_timers();
     let healthy = fixture.consumer().await;
     let admin = BrokerAdmin::connect(&fixture.amqp).await;
@@ -119,16 +119,16 @@ async fn full_queue_does_not_flood_other_queues() {
     settings.push(("MAX_IN_FLIGHT", "10".into()));
     let sidecar = Sidecar::start(&settings);
     fixture.wait_for_lanes(&sidecar).await;
-    // Time is the subject: how often it is repeated while it is refused.
+    // Count the redeliveries to the healthy queue during 10 s of nacks.
     sleep_until(Instant::now() + Duration::from_secs(10)).await;
     let (count, max_repeats) = (healthy.count(), healthy.max_deliveries());
-    println!("{count} deliveries, one of them {max_repeats} times");
+    println!("{count} deliveries, at most {max_repeats} of one message");
     assert!(
         count <= total + 50 && max_repeats <= 8,
-        "{count}, {max_repeats} times"
+        "{count} deliveries, at most {max_repeats} of one message"
     );
 
-    // What is new goes to the others all the same, but for a row that a sweep meets before the change stream has told of it.
+    // New rows bypass the backoff, unless a poll finds them before the change stream does.
     let before = healthy.distinct();
     for _ in 0..10 {
         fixture.write(1).await;
@@ -198,7 +198,7 @@ async fn check_and_show_report_unbound_exchange() {
     let sidecar = start(&fixture);
     fixture.wait_published().await;
     let prefix = format!("exchange {}", fixture.exchange("created"));
-    eventually(TIMEOUT, "check says it", async || {
+    eventually(TIMEOUT, "`check` reports the exchange", async || {
         let output = cli(&fixture, &["check"]).await;
         output
             .lines()
@@ -213,7 +213,7 @@ async fn check_and_show_report_unbound_exchange() {
     assert!(sidecar.stop().await.success());
 }
 
-/// A town with an exchange of another type in the way of its updates.
+/// Creates a fixture whose `updated` exchange already exists with the wrong type.
 async fn with_wrong_exchange() -> (Fixture, BrokerAdmin) {
     let fixture = Fixture::shared().await;
     let admin = BrokerAdmin::connect(&fixture.amqp).await;
@@ -231,7 +231,7 @@ async fn failing_exchange_is_reported_and_isolated() {
     let sidecar = start(&fixture);
     created.wait_for(50, TIMEOUT).await;
     let exchange = fixture.exchange("updated");
-    let gauge = format!("toa_outbox_exchange_resting{{exchange=\"{exchange}\"}}");
+    let gauge = format!("toa_outbox_exchange_backoff{{exchange=\"{exchange}\"}}");
     wait_for_body(&sidecar, "/metrics", &format!("{gauge} 1")).await;
     wait_for_body(&sidecar, "/readyz", &format!("{exchange} for ")).await;
     sidecar.wait_for_log("publish failed, retrying later").await;
@@ -254,7 +254,7 @@ async fn status_reports_failing_exchange() {
     let sidecar = start(&fixture);
     let exchange = fixture.exchange("updated");
     wait_for_body(&sidecar, "/readyz", &exchange).await;
-    eventually(TIMEOUT, "status says it", async || {
+    eventually(TIMEOUT, "`status` reports the exchange", async || {
         let output = cli(&fixture, &["status"]).await;
         let is_match = |line: &str| line.contains(&exchange) && line.contains("durable fanout");
         output.lines().any(is_match)
@@ -263,7 +263,7 @@ async fn status_reports_failing_exchange() {
     assert!(sidecar.stop().await.success());
 }
 
-/// The client of the broker writes all that it sends into its log, byte by byte.
+/// At trace level, lapin logs every frame as a list of bytes, including the credentials.
 #[tokio::test]
 async fn password_is_not_logged_at_trace_level() {
     let fixture = Fixture::shared().await;

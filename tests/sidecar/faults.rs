@@ -1,4 +1,4 @@
-//! What goes wrong between the sidecar and its servers.
+//! MongoDB failures and limits, as seen by the sidecar.
 
 use std::time::Duration;
 
@@ -10,9 +10,8 @@ use crate::{
     support::{Mongo, ReplicaSet, eventually, servers, state},
 };
 
-const STREAM_ENDED: &str = "the change stream ended";
+const STREAM_FAILED: &str = "change stream failed, reopening";
 
-/// CASE 6.
 #[tokio::test]
 async fn standalone_server_is_rejected_with_one_line() {
     let mongo = Mongo::standalone().await;
@@ -27,7 +26,6 @@ async fn standalone_server_is_rejected_with_one_line() {
     );
 }
 
-/// CASE 7.
 #[tokio::test]
 async fn lost_history_reopens_change_stream() {
     let mongo = ReplicaSet::start(1).await;
@@ -41,19 +39,22 @@ async fn lost_history_reopens_change_stream() {
     for _ in 0..50 {
         fixture.write(2).await;
     }
-    eventually(TIMEOUT, "the stream was lost", async || {
-        !sidecar.logs(STREAM_ENDED).is_empty()
+    eventually(TIMEOUT, "the change stream fails", async || {
+        !sidecar.logs(STREAM_FAILED).is_empty()
     })
     .await;
-    eventually(TIMEOUT, "all arrive", async || consumer.distinct() == 101).await;
+    eventually(TIMEOUT, "every message arrives", async || {
+        consumer.distinct() == 101
+    })
+    .await;
     fixture.wait_published().await;
     assert!(
-        sidecar.logs(STREAM_ENDED).len() <= 2,
+        sidecar.logs(STREAM_FAILED).len() <= 2,
         "{:?}",
-        sidecar.logs(STREAM_ENDED)
+        sidecar.logs(STREAM_FAILED)
     );
     assert!(sidecar.stop().await.success());
-    assert_eq!(consumer.count(), 101, "none twice");
+    assert_eq!(consumer.count(), 101, "duplicate messages");
 }
 
 #[tokio::test]
@@ -61,7 +62,7 @@ async fn indexes_are_built_while_secondary_is_down() {
     let mongo = ReplicaSet::start(3).await;
     let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;
     let fixture = fixture.with_slow_timers();
-    // An empty collection would have them at once.
+    // Add a row, because indexes on an empty collection are built without waiting for a quorum.
     fixture.write(1).await;
     mongo.kill((mongo.primary_index().await + 1) % 3).await;
     let sidecar = fixture.sidecar();
@@ -70,7 +71,7 @@ async fn indexes_are_built_while_secondary_is_down() {
     assert!(sidecar.stop().await.success());
 }
 
-/// Makes the tail's next requests fail.
+/// Makes the change stream's next `times` `getMore` commands fail with `code`.
 async fn fail_get_more(mongo: &ReplicaSet, code: i32, times: i32) {
     let fail_point = doc! {
         "mode": { "times": times },
@@ -79,7 +80,6 @@ async fn fail_get_more(mongo: &ReplicaSet, code: i32, times: i32) {
     mongo.fail_command(fail_point).await;
 }
 
-/// CASE 8.
 #[tokio::test]
 async fn oversized_event_is_delivered_by_pump() {
     let fixture = Fixture::shared().await.with_slow_timers();
@@ -91,19 +91,21 @@ async fn oversized_event_is_delivered_by_pump() {
     let (_, large) = row(doc! { "body": "x".repeat(16 * 1024 * 1024 - 4096) });
     fixture.rows().insert_one(large).await.unwrap();
     fixture.write(50).await;
-    eventually(TIMEOUT, "all arrive", async || consumer.distinct() == 102).await;
+    eventually(TIMEOUT, "every message arrives", async || {
+        consumer.distinct() == 102
+    })
+    .await;
     fixture.wait_published().await;
     fixture.write(1).await;
-    eventually(TIMEOUT, "and those after it", async || {
+    eventually(TIMEOUT, "a later row arrives", async || {
         consumer.distinct() == 103
     })
     .await;
-    assert_eq!(consumer.count(), 103, "none twice");
-    assert!(sidecar.logs(STREAM_ENDED).len() <= 2);
+    assert_eq!(consumer.count(), 103, "duplicate messages");
+    assert!(sidecar.logs(STREAM_FAILED).len() <= 2);
     assert!(sidecar.stop().await.success());
 }
 
-/// CASE 11.
 #[tokio::test]
 async fn restart_is_fast_after_unrelated_writes() {
     let fixture = Fixture::shared().await;
@@ -124,7 +126,10 @@ async fn restart_is_fast_after_unrelated_writes() {
     let start = tokio::time::Instant::now();
     let sidecar = fixture.sidecar();
     fixture.commit_change().await;
-    eventually(TIMEOUT, "it arrives", async || consumer.distinct() == 1).await;
+    eventually(TIMEOUT, "the message arrives", async || {
+        consumer.distinct() == 1
+    })
+    .await;
     assert!(
         start.elapsed() < Duration::from_secs(5),
         "{:?}",

@@ -1,4 +1,4 @@
-//! What others do to the file of a sink, and to the disk under it.
+//! The file sink under log rotation, deletion, truncation and a full disk.
 
 use std::{
     fs::{self, OpenOptions},
@@ -20,7 +20,7 @@ fn file_sink(path: &Path) -> String {
     )
 }
 
-/// The rows of its lines, each of which has to be whole.
+/// Returns the row id of each line. Panics on a partial line.
 fn read_ids(path: &Path) -> Vec<String> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let row_id = |line: &str| {
@@ -30,12 +30,12 @@ fn read_ids(path: &Path) -> Vec<String> {
     text.lines().map(row_id).collect()
 }
 
-/// Waits until the file has just these.
+/// Waits until the file contains exactly `ids`, in any order.
 async fn wait_for_ids(path: &Path, mut ids: Vec<String>) {
     ids.sort();
     eventually(
         TIMEOUT,
-        &format!("it has these {}", ids.len()),
+        &format!("the file has exactly the {} expected rows", ids.len()),
         async || {
             let mut actual = read_ids(path);
             actual.sort();
@@ -45,7 +45,7 @@ async fn wait_for_ids(path: &Path, mut ids: Vec<String>) {
     .await;
 }
 
-/// As `logrotate` does it, in either way, and as someone does who makes room.
+/// Covers both `logrotate` modes (rename and `copytruncate`) and deleting the file.
 #[tokio::test]
 async fn rotated_or_truncated_file_is_reopened() {
     let fixture = WebhookFixture::new().await;
@@ -67,13 +67,13 @@ async fn rotated_or_truncated_file_is_reopened() {
     assert_eq!(
         read_ids(&rotated).len(),
         before.len(),
-        "nothing came after it was taken away"
+        "the rotated file should not grow"
     );
     fixture.base.wait_published().await;
     assert!(sidecar.stop().await.success());
 }
 
-/// No row is to blame for it.
+/// A full disk is a sink outage, so it must not use up the single allowed attempt.
 #[tokio::test]
 async fn full_disk_causes_no_dead_letters() {
     let fixture = WebhookFixture::new().await;
@@ -82,7 +82,7 @@ async fn full_disk_causes_no_dead_letters() {
     let ids = fixture.base.write(20).await;
     let sidecar = fixture.start(&file_sink(&log));
     sidecar.wait_for_log("No space left").await;
-    // Time is the subject: it is tried again, with as little success.
+    // Let a few retries fail.
     tokio::time::sleep(Duration::from_secs(2)).await;
     fs::remove_file(&log).unwrap();
     wait_for_ids(&log, ids).await;

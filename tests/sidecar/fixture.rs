@@ -1,4 +1,4 @@
-//! A database of a test's own with a service that writes its rows by itself, and a consumer.
+//! A per-test database, with helpers to insert rows, start sidecars and consume messages.
 
 use std::time::{Duration, Instant};
 
@@ -16,21 +16,21 @@ pub struct Fixture {
     pub database: Database,
     pub mongodb: String,
     pub amqp: String,
-    /// The collection of the entities.
+    /// The entity collection. The outbox is `{collection}_outbox`.
     pub collection: String,
     pub interval: Duration,
     pub heartbeat: Duration,
 }
 
 impl Fixture {
-    /// On the servers all tests share.
+    /// Creates a fixture on the servers that all tests share.
     pub async fn shared() -> Self {
         let servers = servers().await;
         Self::with_servers(servers.mongo, &servers.rabbit.uri()).await
     }
 
     pub async fn with_servers(mongo: &ReplicaSet, amqp: &str) -> Self {
-        let name = unique("town");
+        let name = unique("sidecar");
         let uri = mongo.uri();
         let (hosts, options) = uri.split_once("/?").unwrap();
         let mongodb = format!("{hosts}/{name}?{options}");
@@ -47,7 +47,7 @@ impl Fixture {
         }
     }
 
-    /// Another collection of the same database.
+    /// Returns a fixture for another collection in the same database.
     pub fn sibling(&self) -> Self {
         Self {
             database: self.database.clone(),
@@ -58,20 +58,21 @@ impl Fixture {
         }
     }
 
-    /// With beats that a busy machine keeps, for claims that nothing is repeated.
+    /// Lengthens the timers so that leases survive a busy machine. Use it to assert zero
+    /// duplicates.
     pub fn with_slow_timers(mut self) -> Self {
         self.heartbeat = Duration::from_secs(2);
         self.interval = Duration::from_secs(2);
         self
     }
 
-    /// What a sidecar is told.
+    /// Returns the settings to pass to [`Sidecar::start`].
     pub fn settings(&self) -> Vec<(&'static str, String)> {
         vec![
             ("MONGODB", self.mongodb.clone()),
             ("AMQP", self.amqp.clone()),
             ("INTERVAL", self.interval.as_millis().to_string()),
-            ("BEAT", self.heartbeat.as_millis().to_string()),
+            ("HEARTBEAT", self.heartbeat.as_millis().to_string()),
         ]
     }
 
@@ -106,7 +107,7 @@ impl Fixture {
         self.consumer_at(&self.amqp).await
     }
 
-    /// By another way to the broker.
+    /// Like [`consumer`](Self::consumer), but connects to `amqp`, for example to bypass a proxy.
     pub async fn consumer_at(&self, amqp: &str) -> TestConsumer {
         TestConsumer::bind(amqp, &self.exchange("created")).await
     }
@@ -119,13 +120,13 @@ impl Fixture {
         self.database.collection_with_options(&name, options)
     }
 
-    /// Inserts so many rows in one command, as a service in another language would; their ids.
+    /// Inserts `count` rows with the label `created` in one command and returns their ids.
     pub async fn write(&self, count: usize) -> Vec<String> {
         self.insert((0..count).map(|_| row(doc! { "material": "glass" })))
             .await
     }
 
-    /// The same of entities that were there before, so that the label is `updated`.
+    /// Inserts `count` rows with the label `updated` and returns their ids.
     pub async fn update(&self, count: usize) -> Vec<String> {
         let update_row = |_| {
             let (id, mut row) = row(doc! { "material": "glass" });
@@ -153,7 +154,7 @@ impl Fixture {
         rows.into_iter().map(|(id, _)| id).collect()
     }
 
-    /// The same while the servers are in trouble: tried again until it is done, each time with other rows.
+    /// Inserts `count` rows, retrying through server failures. Each attempt uses new ids.
     pub async fn write_with_retry(&self, count: usize) {
         eventually(TIMEOUT, "the rows are written", async || {
             let rows = (0..count).map(|_| row(doc! {}).1);
@@ -199,21 +200,19 @@ impl Fixture {
             .unwrap()
     }
 
-    /// Waits until every row is marked.
     pub async fn wait_published(&self) {
-        eventually(TIMEOUT, "every row is marked", async || {
+        eventually(TIMEOUT, "every row is published", async || {
             self.unpublished().await == 0
         })
         .await;
     }
 
-    /// Waits until a sidecar owns lanes.
     pub async fn wait_for_lanes(&self, sidecar: &Sidecar) {
-        sidecar.wait_for_log("owns lanes").await;
+        sidecar.wait_for_log("acquired lanes").await;
     }
 }
 
-/// A row that is due now, in any lane, and its id.
+/// Returns the id and document of a row that is due now, in an arbitrary lane.
 pub fn row(state: Document) -> (String, Document) {
     let row = support::row(state);
     (support::id(&row), row)

@@ -1,4 +1,4 @@
-//! What an orchestrator is told, and what becomes of rows meanwhile.
+//! Health endpoints and metrics while the broker, an exchange or MongoDB is failing.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
     support::{BrokerAdmin, Proxy, Rabbit, ReplicaSet, TestConsumer, eventually, servers},
 };
 
-/// A town with a broker of its own.
+/// Creates a fixture with a private broker and one row.
 async fn setup() -> (Rabbit, Fixture) {
     let rabbit = Rabbit::start().await;
     let fixture = Fixture::with_servers(servers().await.mongo, &rabbit.uri())
@@ -28,7 +28,7 @@ fn start(fixture: &Fixture) -> Sidecar {
     Sidecar::start(&settings)
 }
 
-/// Waits for an answer of `/readyz`, which names what is wrong.
+/// Waits until `/readyz` returns `status` with `text` in its body.
 async fn wait_for_readyz(sidecar: &Sidecar, status: u16, text: &str) {
     eventually(
         TIMEOUT,
@@ -41,15 +41,14 @@ async fn wait_for_readyz(sidecar: &Sidecar, status: u16, text: &str) {
     .await;
 }
 
-/// CASE 34.
 #[tokio::test]
 async fn broker_outage_fails_readiness_but_not_liveness() {
     let (rabbit, fixture) = setup().await;
     let sidecar = start(&fixture);
-    wait_for_readyz(&sidecar, 200, "connected").await;
+    wait_for_readyz(&sidecar, 200, "broker: ok: connected").await;
     rabbit.kill().await;
     let start = Instant::now();
-    wait_for_readyz(&sidecar, 503, "away").await;
+    wait_for_readyz(&sidecar, 503, "broker: failed: disconnected").await;
     assert!(
         start.elapsed() < Duration::from_secs(10),
         "{:?}",
@@ -57,11 +56,10 @@ async fn broker_outage_fails_readiness_but_not_liveness() {
     );
     assert_eq!(sidecar.get("/livez").await.0, 200);
     rabbit.restart().await;
-    wait_for_readyz(&sidecar, 200, "connected").await;
+    wait_for_readyz(&sidecar, 200, "broker: ok: connected").await;
     assert!(sidecar.stop().await.success());
 }
 
-/// CASE 25.
 #[tokio::test]
 async fn blocked_broker_is_reported_with_bounded_memory() {
     let (rabbit, fixture) = setup().await;
@@ -75,20 +73,24 @@ async fn blocked_broker_is_reported_with_bounded_memory() {
     for _ in 0..20 {
         fixture.write(1000).await;
     }
-    eventually(TIMEOUT, "the metrics tell", async || {
-        let (_, metrics) = sidecar.get("/metrics").await;
-        let is_backlog = |line: &str| {
-            line.starts_with("toa_outbox_unpublished_rows{") && line.ends_with(" 20100")
-        };
-        metrics.lines().any(is_backlog) && metrics.contains("toa_outbox_blocked 1")
-    })
+    eventually(
+        TIMEOUT,
+        "metrics report the backlog and the blocked broker",
+        async || {
+            let (_, metrics) = sidecar.get("/metrics").await;
+            let is_backlog = |line: &str| {
+                line.starts_with("toa_outbox_unpublished_rows{") && line.ends_with(" 20100")
+            };
+            metrics.lines().any(is_backlog) && metrics.contains("toa_outbox_blocked 1")
+        },
+    )
     .await;
     let growth = sidecar.memory().saturating_sub(before);
     assert!(growth < 32 * 1024, "{growth} KiB more for 20 000 rows");
-    let slots = fixture
+    let groups = fixture
         .database
-        .collection::<bson::Document>("outbox_slots");
-    let group = slots
+        .collection::<bson::Document>("outbox_members");
+    let group = groups
         .find_one(doc! { "_id": fixture.database.name() })
         .await
         .unwrap()
@@ -101,27 +103,26 @@ async fn blocked_broker_is_reported_with_bounded_memory() {
         .unwrap();
     assert!(
         members.len() == 1 && !routes.is_empty(),
-        "its slot is held: {group}"
+        "the sidecar should keep its membership: {group}"
     );
     rabbit.unblock().await;
-    wait_for_readyz(&sidecar, 200, "connected").await;
+    wait_for_readyz(&sidecar, 200, "broker: ok: connected").await;
     consumer.wait_for(20_101, TIMEOUT).await;
     fixture.wait_published().await;
     assert!(sidecar.stop().await.success());
 }
 
-/// CASE 27.
 #[tokio::test]
 async fn deleted_exchange_does_not_delay_others() {
     let (mongo, rabbit) = (servers().await.mongo, &servers().await.rabbit);
     let proxy = Proxy::start(rabbit.port()).await;
     let proxy_uri = format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port());
     let good = Fixture {
-        // Who cannot keep up with its beats cuts the connection, and the next one declares what is missing.
+        // A lease expiry on a busy machine would cause a reconnect, which redeclares the exchange.
         heartbeat: Duration::from_secs(2),
         ..Fixture::with_servers(mongo, &proxy_uri).await
     };
-    // Of one database, so that one sidecar follows both.
+    // Share the database, so that one sidecar relays both outboxes.
     let bad = Fixture {
         database: good.database.clone(),
         mongodb: good.mongodb.clone(),
@@ -140,7 +141,11 @@ async fn deleted_exchange_does_not_delay_others() {
     proxy.hold_responses();
     good.write(100).await;
     consumer.wait_for(101, TIMEOUT).await;
-    assert_eq!(good.unpublished().await, 100, "in flight");
+    assert_eq!(
+        good.unpublished().await,
+        100,
+        "rows should still be unconfirmed"
+    );
     BrokerAdmin::connect(&rabbit.uri())
         .await
         .delete_exchange(&exchange)
@@ -151,16 +156,20 @@ async fn deleted_exchange_does_not_delay_others() {
     proxy.release_responses();
     consumer.wait_for(201, Duration::from_secs(10)).await;
     good.wait_published().await;
-    // Several sweeps find the bad ones again meanwhile.
+    // Meanwhile, polls keep retrying the rows for the deleted exchange.
     for round in 1..=10 {
         good.write(10).await;
         let sent = 201 + round * 10;
         consumer.wait_for(sent, Duration::from_secs(10)).await;
     }
-    // With a new connection it would be declared again.
+    // A reconnect would have redeclared the exchange.
     assert!(sidecar.logs("lost the connection").is_empty());
-    assert_eq!(bad.unpublished().await, 20, "wait");
-    eventually(TIMEOUT, "it is said what they wait for", async || {
+    assert_eq!(
+        bad.unpublished().await,
+        20,
+        "rows for the deleted exchange should stay outstanding"
+    );
+    eventually(TIMEOUT, "the missing exchange is logged", async || {
         sidecar
             .logs(&exchange)
             .iter()
@@ -171,7 +180,7 @@ async fn deleted_exchange_does_not_delay_others() {
     let late_consumer = TestConsumer::bind(&rabbit.uri(), &exchange).await;
     late_consumer.wait_for(20, TIMEOUT).await;
     bad.wait_published().await;
-    // One of each kind a second: what everything goes on, and what suspects go on.
+    // Allow two channel errors per second: one on the shared channel, one on the isolation channel.
     let (closed, allowed) = (
         rabbit.missing_exchange_errors(&exchange),
         2 + 2 * start.elapsed().as_secs(),
@@ -184,7 +193,7 @@ async fn deleted_exchange_does_not_delay_others() {
     assert!(sidecar.stop().await.success());
 }
 
-/// CASE 27, and a kind of bad that is there from the start.
+/// The exchange has the wrong type from the start.
 #[tokio::test]
 async fn unusable_exchange_does_not_delay_others() {
     let (mongo, rabbit) = (servers().await.mongo, &servers().await.rabbit);
@@ -194,7 +203,7 @@ async fn unusable_exchange_does_not_delay_others() {
             .with_slow_timers(),
         Fixture::with_servers(mongo, &rabbit.uri()).await,
     );
-    // Of one database, so that one sidecar follows both.
+    // Share the database, so that one sidecar relays both outboxes.
     let bad = Fixture {
         database: good.database.clone(),
         mongodb: good.mongodb.clone(),
@@ -202,7 +211,7 @@ async fn unusable_exchange_does_not_delay_others() {
     };
     let admin = BrokerAdmin::connect(&rabbit.uri()).await;
     let exchange = bad.exchange("created");
-    // One that is missing would just be declared.
+    // Use the wrong type, because the sidecar would simply declare a missing exchange.
     admin
         .declare_exchange(&exchange, ExchangeKind::Direct)
         .await;
@@ -217,7 +226,7 @@ async fn unusable_exchange_does_not_delay_others() {
     consumer.wait_for(1001, TIMEOUT).await;
     good.wait_published().await;
     assert_eq!(bad.unpublished().await, 100);
-    // The sidecar makes it as it should be, before anybody could bind a queue to it.
+    // The sidecar redeclares the exchange and drains the backlog before a queue is bound.
     admin.delete_exchange(&exchange).await;
     bad.wait_published().await;
     let late_consumer = TestConsumer::bind(&rabbit.uri(), &exchange).await;
@@ -226,7 +235,7 @@ async fn unusable_exchange_does_not_delay_others() {
     assert!(sidecar.stop().await.success());
 }
 
-/// What to alert on has to be there, and to grow, whatever is broken: no index, no broker, and then no database.
+/// Alerts depend on the backlog age, so it must keep growing without indexes, broker or database.
 #[tokio::test]
 async fn backlog_age_is_reported_without_index_or_mongodb() {
     let mongo = ReplicaSet::start(1).await;
@@ -236,26 +245,27 @@ async fn backlog_age_is_reported_without_index_or_mongodb() {
     settings.push(("LISTEN", "127.0.0.1:0".into()));
     settings.push(("AUTO_MIGRATE", "0".into()));
     let sidecar = Sidecar::start(&settings);
-    eventually(TIMEOUT, "three rows wait", async || {
+    eventually(TIMEOUT, "the backlog is three rows", async || {
         let backlog = metric(&sidecar, "toa_outbox_unpublished_rows{").await;
         backlog == Some(3.0)
     })
     .await;
     let age = async || metric(&sidecar, "toa_outbox_oldest_unpublished_seconds{").await;
-    eventually(TIMEOUT, "for some time", async || {
+    eventually(TIMEOUT, "the backlog age exceeds 1 s", async || {
         age().await.is_some_and(|age| age > 1.0)
     })
     .await;
     mongo.pause(0);
     let before = age().await.unwrap();
-    eventually(TIMEOUT, "and for longer and longer", async || {
+    eventually(TIMEOUT, "the backlog age keeps growing", async || {
         age().await.is_some_and(|age| age > before + 15.0)
     })
     .await;
     mongo.resume(0);
 }
 
-/// What cannot be read is not nothing: a row may come right after the last look, and wait for as long as nobody can know.
+/// An unreadable backlog must not be reported as empty: a row may have been written right after the
+/// last successful query.
 #[tokio::test]
 async fn backlog_age_grows_while_mongodb_is_unresponsive() {
     let mongo = ReplicaSet::start(1).await;
@@ -264,14 +274,17 @@ async fn backlog_age_grows_while_mongodb_is_unresponsive() {
     let sidecar = start(&fixture);
     fixture.wait_published().await;
     let age = async || metric(&sidecar, "toa_outbox_oldest_unpublished_seconds{").await;
-    eventually(TIMEOUT, "nothing waits", async || age().await == Some(0.0)).await;
+    eventually(TIMEOUT, "the backlog age is 0", async || {
+        age().await == Some(0.0)
+    })
+    .await;
     mongo.pause(0);
-    eventually(TIMEOUT, "that is not known any more", async || {
+    eventually(TIMEOUT, "the backlog age exceeds 15 s", async || {
         age().await.is_some_and(|age| age > 15.0)
     })
     .await;
     mongo.resume(0);
-    eventually(TIMEOUT, "nothing waits, again", async || {
+    eventually(TIMEOUT, "the backlog age drops below 1 s", async || {
         age().await.is_some_and(|age| age < 1.0)
     })
     .await;
@@ -308,7 +321,7 @@ async fn failing_polls_fail_readiness() {
         .await;
     let body = wait_for_status(503).await;
     assert!(
-        body.contains("relay: NOT OK") && body.contains(&namespace),
+        body.contains("relay: failed") && body.contains(&namespace),
         "{body}"
     );
     assert_eq!(sidecar.get("/livez").await.0, 200);

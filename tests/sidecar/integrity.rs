@@ -1,4 +1,4 @@
-//! Rows with a digest of their event, which a service of any language can make, and rows that were changed since.
+//! Digest verification of rows written by other services, including rows modified afterwards.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::{
     support::{TestConsumer, eventually},
 };
 
-/// The same with the digest of its event; its keys, and those of its state, are in order here.
+/// Adds the event digest to `row`. The keys of the event's state must already be sorted.
 pub fn with_digest(mut row: Document) -> Document {
     let state = row
         .get_document("event")
@@ -28,7 +28,7 @@ pub fn with_digest(mut row: Document) -> Document {
     row
 }
 
-/// Rows with the digest, changed after it, and without one; the ids of each.
+/// Returns the ids and documents of an intact row, a modified row and a row without a digest.
 fn sample_rows() -> ([String; 3], [Document; 3]) {
     let [(good, intact_row), (altered, altered_row), (bare, bare_row)] =
         [(), (), ()].map(|()| row(doc! { "material": "clay" }));
@@ -42,7 +42,7 @@ fn sample_rows() -> ([String; 3], [Document; 3]) {
 }
 
 async fn wait_for_ids(consumer: &TestConsumer, expected: &BTreeSet<String>) {
-    eventually(TIMEOUT, "what is as it was written arrives", async || {
+    eventually(TIMEOUT, "only the valid rows arrive", async || {
         let received = consumer.received();
         let ids: BTreeSet<String> = received
             .iter()
@@ -53,7 +53,7 @@ async fn wait_for_ids(consumer: &TestConsumer, expected: &BTreeSet<String>) {
     .await;
 }
 
-/// Rows that were there before are the pump's, the later ones the tail's: its cycles are far apart.
+/// Covers both sources: the first poll finds the backlog, and the change stream the later rows.
 async fn assert_delivery(config: Option<&str>, expect_bare: bool) {
     let mut fixture = Fixture::shared().await.with_slow_timers();
     fixture.interval = Duration::from_secs(60);
@@ -79,7 +79,7 @@ async fn assert_delivery(config: Option<&str>, expect_bare: bool) {
     let mut expected_ids: BTreeSet<String> = deliverable(&backlog).into_iter().collect();
     wait_for_ids(&consumer, &expected_ids).await;
     sidecar.wait_for_log(&backlog[1]).await;
-    // By the tail, whichever of them it meets first.
+    // Repeat, to check that the change stream continues after an invalid row.
     for _ in 0..3 {
         let (live, rows) = sample_rows();
         fixture.rows().insert_many(rows).await.unwrap();
@@ -87,11 +87,13 @@ async fn assert_delivery(config: Option<&str>, expect_bare: bool) {
         wait_for_ids(&consumer, &expected_ids).await;
     }
     let unsent = if expect_bare { 4 } else { 8 };
-    eventually(TIMEOUT, "the others are marked", async || {
-        fixture.unpublished().await == unsent
-    })
+    eventually(
+        TIMEOUT,
+        "only the invalid rows stay unpublished",
+        async || fixture.unpublished().await == unsent,
+    )
     .await;
-    assert_eq!(consumer.count(), expected_ids.len(), "none twice");
+    assert_eq!(consumer.count(), expected_ids.len(), "duplicate messages");
     assert!(sidecar.stop().await.success());
 }
 

@@ -1,4 +1,5 @@
-//! The sidecar as a process, next to writers that know nothing of it, with real servers.
+//! End-to-end tests of the sidecar binary against real servers. Rows are inserted directly, as a
+//! service in another language would insert them.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,4 +1,5 @@
-//! Replicas of different configuration, of which one is away: what only it serves misses nothing of what is written meanwhile.
+//! Instances with different configurations: a route loses no rows while the only instance that
+//! serves it is down.
 
 use std::time::Duration;
 
@@ -15,9 +16,9 @@ use crate::{
 const CREATED: &str = "\"created\"";
 const CREATED_AND_SYNC: &str = "\"created\", \"sync\"";
 
-/// Waits until one of two sidecars has noticed that it is alone, and then writes ten rows.
+/// Waits until the group has shrunk to one member, then writes ten rows.
 async fn write_after_member_loss(fixture: &Fixture) {
-    let groups = fixture.database.collection::<Document>("outbox_slots");
+    let groups = fixture.database.collection::<Document>("outbox_members");
     eventually(TIMEOUT, "one sidecar is left", async || {
         let group = groups
             .find_one(doc! { "_id": fixture.database.name() })
@@ -28,12 +29,12 @@ async fn write_after_member_loss(fixture: &Fixture) {
     .await;
     for _ in 0..10 {
         fixture.write(1).await;
-        // Time is the subject: it may remember for a while what the other served.
+        // Spread the writes out, so that they outlast any cached view of the lost member's routes.
         sleep(fixture.interval / 2).await;
     }
 }
 
-/// Writes so many rows of pots that were changed.
+/// Inserts `count` rows with the label `updated`.
 async fn write_updates(fixture: &Fixture, count: usize) {
     let update_row = |_| {
         let (_, mut row) = row(doc! { "material": "clay" });
@@ -68,7 +69,7 @@ async fn label_loses_nothing_while_its_instance_is_down() {
     }
 }
 
-/// One has the broker alone, the other the webhook alone.
+/// One instance serves only the broker, the other only the webhook.
 #[tokio::test]
 async fn sinks_lose_nothing_while_their_instance_is_down() {
     let fixture = WebhookFixture::new().await;
@@ -108,7 +109,7 @@ async fn sinks_lose_nothing_while_their_instance_is_down() {
     }
 }
 
-/// It may go on without the label while the other is away, or wait for it.
+/// While the new instance is down, the old one may either skip the unknown label or wait for it.
 #[tokio::test]
 async fn ordered_sink_keeps_label_while_instance_is_down() {
     let fixture = WebhookFixture::new().await;
@@ -124,7 +125,7 @@ async fn ordered_sink_keeps_label_while_instance_is_down() {
     new.kill();
     write_updates(base, 10).await;
     write_after_member_loss(base).await;
-    // Time is the subject: the other may have moved on past all of them by now, or not.
+    // Give the old instance time to move its cursor past these rows. It is not required to.
     let _ = timeout(Duration::from_secs(5), fixture.wait_for("warehouse", 11)).await;
     let new = fixture.start(&new_config);
     base.wait_for_lanes(&new).await;
@@ -134,9 +135,9 @@ async fn ordered_sink_keeps_label_while_instance_is_down() {
     assert!(new.stop().await.success());
 }
 
-/// Whether a text says of the label `sync` that it has nobody, and that its rows are let go in a week: as a span or as a date.
+/// Returns `true` if `text` reports the label `sync` as orphaned and expiring in a week, given as a
+/// duration or a date.
 fn reports_orphan(text: &str) -> bool {
-    let phrases = ["nobody serves", "no replica serves", "no member serves"];
     let expires_at = bson::DateTime::now().timestamp_millis() + 7 * 86_400_000;
     let format_date = |millis| {
         let date = bson::DateTime::from_millis(millis).try_to_rfc3339_string();
@@ -151,7 +152,7 @@ fn reports_orphan(text: &str) -> bool {
         format_date(expires_at),
     ];
     text.contains("sync")
-        && phrases.iter().any(|phrase| text.contains(phrase))
+        && text.contains("no instance serves")
         && expiries.iter().any(|expiry| text.contains(expiry))
 }
 
@@ -172,12 +173,13 @@ async fn orphaned_label_is_reported() {
     for args in [&["check"][..], &["show", &ids[0]]] {
         let output = fixture.cli(args).await;
         let stdout = String::from_utf8(output.stdout).unwrap();
-        assert!(reports_orphan(&stdout), "{args:?} says:\n{stdout}");
+        assert!(reports_orphan(&stdout), "{args:?} printed:\n{stdout}");
     }
     assert!(old.stop().await.success());
 }
 
-/// Somebody deletes what is registered, or restores a copy from before the webhooks, while their only replica is away.
+/// The registry is deleted, or restored from an old backup, while the webhooks' only instance is
+/// down.
 #[tokio::test]
 async fn offline_sink_survives_registry_loss() {
     let fixture = WebhookFixture::new().await;
@@ -195,7 +197,7 @@ async fn offline_sink_survives_registry_loss() {
         base.wait_for_lanes(&sidecar).await;
         let before = ["hook", "log"].map(|name| (name, fixture.distinct(name)));
         sidecar.kill();
-        // The replica that is left has looked what there is since the webhooks were registered.
+        // Let the remaining instance refresh its registry snapshot, so that it knows the webhooks.
         sleep(Duration::from_secs(5)).await;
         state::restore_registry(&base.database, backup).await;
         write_after_member_loss(base).await;

@@ -1,4 +1,4 @@
-//! Sinks of the configuration file to which the order of the commits is kept.
+//! Sinks with `order = "commit"` or `order = "audit"`.
 
 use std::{fs, time::Duration};
 
@@ -16,10 +16,10 @@ use crate::{
     webhook::WebhookFixture,
 };
 
-/// What a replica says that is given the sink.
-const OWNER_LOG: &str = "is given its rows by this replica";
+/// Logged when an instance starts delivering to an ordered sink.
+const OWNER_LOG: &str = "acquired the cursor of an ordered sink";
 
-/// Sixteen writers at once, whose transactions are held open for a random time.
+/// Runs 16 concurrent writers that hold each transaction open for a random time.
 async fn write_concurrently(fixture: &Fixture, per_writer: usize) {
     let writers = (0..16).map(|writer| async move {
         let rows: Collection<Document> = fixture.database.collection(fixture.rows().name());
@@ -28,7 +28,7 @@ async fn write_concurrently(fixture: &Fixture, per_writer: usize) {
             session.start_transaction().await.unwrap();
             let (_, row) = row(doc! { "writer": writer });
             rows.insert_one(row).session(&mut session).await.unwrap();
-            // Time is the subject: transactions commit in another order than they began.
+            // The delay makes transactions commit in a different order than they started.
             let delay = Duration::from_millis(rand::random_range(0..100));
             tokio::time::sleep(delay).await;
             session.commit_transaction().await.unwrap();
@@ -50,21 +50,27 @@ async fn commit_order_survives_owner_crash() {
     fixture.wait_for("warehouse", 1).await;
     let kill_owner = async {
         fixture.wait_for("warehouse", 200).await;
-        // Each line begins with its time.
+        // Log lines start with a timestamp, so the greatest one is the latest.
         let last_claim = |index: &usize| sidecars[*index].logs(OWNER_LOG).pop();
         let owner = (0..2).max_by_key(last_claim).unwrap();
         sidecars.remove(owner).kill();
         fixture.row_ids("warehouse").len()
     };
     let ((), before) = tokio::join!(write_concurrently(&fixture.base, 40), kill_owner);
-    assert!(before < 641, "killed in the middle: {before}");
+    assert!(
+        before < 641,
+        "the owner should be killed mid-run, but {before} rows had arrived"
+    );
     fixture.wait_for("warehouse", 641).await;
     let order = commits.collect(641, TIMEOUT).await;
     fixture.base.wait_published().await;
-    assert!(!order.is_sorted(), "older ids were committed later");
+    assert!(
+        !order.is_sorted(),
+        "commit order should differ from id order"
+    );
     let jumps = rewinds(&fixture.row_ids("warehouse"), &order);
-    println!("killed after {before}, repeated {jumps:?}");
-    // By the batch that was on its way when the owner was killed, and not by more.
+    println!("killed the owner after {before} rows, rewinds: {jumps:?}");
+    // Only the batch in flight at the crash may be repeated.
     assert!(jumps.len() <= 1, "{jumps:?}");
     assert!(jumps.iter().all(|&count| count <= 128), "{jumps:?}");
     assert_eq!(fixture.failed_count().await, 0);
@@ -76,14 +82,14 @@ async fn commit_order_survives_owner_crash() {
 #[tokio::test]
 async fn ordered_sink_starts_at_beginning_or_now() {
     let mut fixture = WebhookFixture::new().await;
-    // Each row is to come once, so nobody may lose a sink for a moment.
+    // The test asserts zero duplicates, so the lease must not expire on a busy machine.
     fixture.base.heartbeat = Duration::from_secs(2);
     let before = fixture.seed_published(300).await;
     let toml = fixture.sink("warehouse", "order = \"commit\"")
         + &fixture.sink("search", "order = \"commit\"\nstart = \"now\"");
     let sidecar = fixture.start(&toml);
     fixture.wait_for("warehouse", 300).await;
-    eventually(TIMEOUT, "the other has begun too", async || {
+    eventually(TIMEOUT, "both sinks have started", async || {
         sidecar.logs(OWNER_LOG).len() == 2
     })
     .await;
@@ -94,23 +100,29 @@ async fn ordered_sink_starts_at_beginning_or_now() {
     fixture.wait_for("warehouse", 305).await;
     fixture.wait_for("search", 5).await;
     fixture.base.wait_published().await;
-    assert_eq!(fixture.row_ids("search"), after, "nothing of before");
+    assert_eq!(
+        fixture.row_ids("search"),
+        after,
+        "earlier rows should be skipped"
+    );
     let mut expected = before;
     expected.sort();
     expected.extend(after);
-    assert_eq!(fixture.row_ids("warehouse"), expected, "each once");
+    assert_eq!(
+        fixture.row_ids("warehouse"),
+        expected,
+        "each row should arrive once, in order"
+    );
     assert!(sidecar.stop().await.success());
 }
 
-/// What is written as it begins is in the outbox, and its stream brings it, too.
+/// Rows written while the sink starts are seen by both the backfill and the change stream.
 #[tokio::test]
 async fn ordered_sink_has_no_duplicates_on_new_outbox() {
     let mut fixture = WebhookFixture::new().await;
     fixture.base.heartbeat = Duration::from_secs(2);
     let sidecar = fixture.start(&fixture.sink("warehouse", "order = \"commit\""));
-    sidecar
-        .wait_for_log("there is no outbox collection yet")
-        .await;
+    sidecar.wait_for_log("no outbox collections found").await;
     let (mut ids, start) = (Vec::new(), Instant::now());
     while start.elapsed() < Duration::from_secs(10) {
         ids.extend(fixture.base.write(1).await);
@@ -118,11 +130,16 @@ async fn ordered_sink_has_no_duplicates_on_new_outbox() {
     }
     fixture.wait_for("warehouse", ids.len()).await;
     fixture.base.wait_published().await;
-    assert_eq!(fixture.row_ids("warehouse"), ids, "each once, in its order");
+    assert_eq!(
+        fixture.row_ids("warehouse"),
+        ids,
+        "each row should arrive once, in order"
+    );
     assert!(sidecar.stop().await.success());
 }
 
-/// What the outbox holds is kept for it first, which takes minutes where that is much, and here as long as a transaction is open.
+/// The backfill first marks the retained rows as outstanding, which can take minutes on a large
+/// outbox. Here an open transaction stalls that step.
 #[tokio::test]
 async fn backfill_does_not_block_other_sinks() {
     let fixture = WebhookFixture::new().await;
@@ -149,19 +166,20 @@ async fn backfill_does_not_block_other_sinks() {
     assert!(sidecar.stop().await.success());
 }
 
-/// The broker takes them at once, so that each row says what it still owes before the sidecar has read of the new sink in the registry.
+/// The broker confirms at once, so rows are completed before the sidecar has reloaded the registry
+/// and seen the new sink.
 #[tokio::test]
 async fn rows_written_during_startup_stay_in_order() {
     let mut fixture = WebhookFixture::new().await;
-    // It reads the registry as seldom as it may.
+    // Makes registry refreshes as infrequent as possible.
     fixture.base.interval = Duration::from_secs(4);
     let consumer = fixture.base.consumer().await;
-    // A replica that was there before has left its lanes, so that the next one owns them at once.
+    // The seeding sidecar leaves the group, so the next one acquires its lanes immediately.
     fixture.seed_published(1).await;
     let sidecar = fixture.start_with_broker(&fixture.sink("warehouse", "order = \"commit\""));
     sidecar.wait_for_log(OWNER_LOG).await;
     fixture.wait_for("warehouse", 1).await;
-    // The hook must refuse the row before the sidecar can see it.
+    // Set up the 503 before inserting the row, so that the first attempt fails.
     let (rejected_id, rejected) = row(doc! { "material": "glass" });
     fixture.hook.respond_with(move |request| {
         if request.text().contains(&rejected_id) {
@@ -173,14 +191,14 @@ async fn rows_written_during_startup_stay_in_order() {
     fixture.base.rows().insert_one(rejected).await.unwrap();
     let order = [fixture.base.write(50).await, fixture.base.write(50).await].concat();
     consumer.wait_for(102, TIMEOUT).await;
-    eventually(TIMEOUT, "the first was tried a few times", async || {
+    eventually(TIMEOUT, "the first row is retried", async || {
         fixture.hook.requests_with_status(503).len() > 2
     })
     .await;
     assert_eq!(
         fixture.row_ids("warehouse").len(),
         1,
-        "nothing goes past it"
+        "no row should overtake the failing one"
     );
     fixture.hook.respond_with(|_| Reply::status(204));
     fixture.wait_for("warehouse", 102).await;
@@ -208,15 +226,17 @@ async fn audit_sink_gets_full_events_and_never_skips() {
         }
     });
     let sidecar = fixture.start(&toml);
-    sidecar.wait_for_log("did not take what is next").await;
-    eventually(TIMEOUT, "it is tried again", async || {
+    sidecar
+        .wait_for_log("ordered delivery is blocked on a row")
+        .await;
+    eventually(TIMEOUT, "the rejected row is retried", async || {
         fixture.hook.requests_with_status(400).len() > 2
     })
     .await;
     let delivered = fixture.row_ids("audit");
     assert!(
         ids[..7].starts_with(&delivered),
-        "nothing goes past: {delivered:?}"
+        "no row should overtake the rejected one: {delivered:?}"
     );
     fixture.hook.respond_with(|_| Reply::status(204));
     ids.push(fixture.base.commit_change().await);
@@ -269,7 +289,7 @@ async fn new_collection_gets_its_own_cursor() {
         .into_iter()
         .filter(|row| is_other(row))
         .collect();
-    // What is committed while it begins may come twice.
+    // Rows committed during the backfill may be delivered twice.
     other_ids.dedup();
     assert_eq!(other_ids[other_ids.len() - 5..], ids[20..]);
     for outbox in [&fixture.base, &other] {
@@ -291,15 +311,15 @@ async fn changing_registered_order_is_rejected() {
         let before = state::registry(&fixture.base.database).await;
         let mut sidecar = fixture.start(new_config);
         assert_eq!(sidecar.wait().await.code(), Some(2));
-        let lines = sidecar.logs("sink warehouse, order (");
+        let lines = sidecar.logs("`sink warehouse, order` (");
         let [line] = lines.as_slice() else {
             panic!("{:?}", sidecar.logs(""));
         };
-        for expected in ["toml line ", fixture.base.rows().name(), "another name"] {
+        for expected in ["toml line ", fixture.base.rows().name(), "rename the sink"] {
             assert!(line.contains(expected), "{line}");
         }
         let after = state::registry(&fixture.base.database).await;
-        assert_eq!(after, before, "nothing is changed for its sake");
+        assert_eq!(after, before, "the registry should be unchanged");
         fixture
             .cli_json(&["sinks", "remove", "warehouse", "--json"])
             .await;
@@ -308,21 +328,14 @@ async fn changing_registered_order_is_rejected() {
     }
 }
 
-/// With static slots, nobody knows whether a replica still writes down that rows owe the sink something. So its registration is kept. Such a replica
-/// may take the sink for an ordered one still.
+/// With static slots, `sinks remove` cannot tell whether an instance still records deliveries for
+/// the sink, so it keeps the registration. Such an instance may still treat the sink as ordered.
 #[tokio::test]
 async fn removed_sink_can_return_with_another_order() {
     let fixture = WebhookFixture::new().await;
     let config = |order: &str| format!("slot = \"0/1\"\n{}", fixture.sink("warehouse", order));
     let (unordered, ordered) = (config(""), config("order = \"commit\""));
-    let remove = [
-        "sinks",
-        "remove",
-        "warehouse",
-        "--served",
-        "--yes",
-        "--json",
-    ];
+    let remove = ["sinks", "remove", "warehouse", "--force", "--yes", "--json"];
     for (count, toml) in [(2, &unordered), (4, &ordered), (6, &unordered)] {
         fixture.base.write(1).await;
         let (_, mut other) = row(doc! { "material": "iron" });
@@ -352,34 +365,42 @@ async fn ordered_sink_supports_operator_commands() {
         .cli_json(&["sinks", "pause", "warehouse", "--json"])
         .await;
     let circuit = paused[0]["circuit"].as_str().unwrap();
-    eventually(TIMEOUT, "it is paused here", async || {
-        let (_, metrics) = sidecar.get("/metrics").await;
-        metrics
-            .lines()
-            .any(|line| line.starts_with("toa_outbox_sink_paused{") && line.ends_with(" 1"))
-    })
+    eventually(
+        TIMEOUT,
+        "the sidecar reports the sink as paused",
+        async || {
+            let (_, metrics) = sidecar.get("/metrics").await;
+            metrics
+                .lines()
+                .any(|line| line.starts_with("toa_outbox_sink_paused{") && line.ends_with(" 1"))
+        },
+    )
     .await;
-    // Its place goes on past what it is not sent.
+    // While paused, the cursor still advances past rows that do not match the sink.
     let (_, mut changed) = row(doc! { "material": "iron" });
     let event = changed.get_document_mut("event").unwrap();
     event.insert("origin", doc! { "material": "clay" });
     fixture.base.rows().insert_one(&changed).await.unwrap();
-    eventually(TIMEOUT, "it has passed the row", async || {
+    eventually(TIMEOUT, "the cursor passes the row", async || {
         let cursor = state::cursor(&fixture.base.rows(), "warehouse").await;
         cursor.unwrap().row.as_ref() == changed.get("_id")
     })
     .await;
     let ids = fixture.base.write(3).await;
-    eventually(TIMEOUT, "it is owed them", async || {
-        let status = fixture.cli_json(&["status", "--json"]).await;
-        let is_warehouse = |sink: &&Value| sink["sink"] == "warehouse";
-        let sink = status.iter().find(is_warehouse).unwrap();
-        assert_eq!(
-            (&sink["mode"], &sink["served"]),
-            (&"ordered".into(), &true.into())
-        );
-        sink["outstanding"] == 3
-    })
+    eventually(
+        TIMEOUT,
+        "`status` reports three outstanding rows",
+        async || {
+            let status = fixture.cli_json(&["status", "--json"]).await;
+            let is_warehouse = |sink: &&Value| sink["sink"] == "warehouse";
+            let sink = status.iter().find(is_warehouse).unwrap();
+            assert_eq!(
+                (&sink["mode"], &sink["isServed"]),
+                (&"commit".into(), &true.into())
+            );
+            sink["outstanding"] == 3
+        },
+    )
     .await;
     let output = fixture.cli_json(&["show", &ids[0], "--json"]).await;
     assert_eq!(
@@ -390,11 +411,11 @@ async fn ordered_sink_supports_operator_commands() {
     assert!(
         status
             .iter()
-            .any(|line| line["sink"] == "warehouse" && line["mode"] == "ordered")
+            .any(|line| line["sink"] == "warehouse" && line["mode"] == "commit")
     );
     let output = fixture.cli(&["check"]).await;
     let output = String::from_utf8(output.stdout).unwrap();
-    assert!(output.contains("it is paused"), "{output}");
+    assert!(output.contains("paused: by an operator"), "{output}");
     fixture
         .cli_json(&[
             "sinks",
@@ -423,10 +444,13 @@ async fn ordered_sink_supports_operator_commands() {
         .await;
     assert!(!state::is_registered(&fixture.base.database, "warehouse").await);
     let cursor = state::cursor(&fixture.base.rows(), "warehouse").await;
-    assert!(cursor.is_none(), "should it come back, it begins anew");
+    assert!(
+        cursor.is_none(),
+        "removing the sink should delete its cursor"
+    );
 }
 
-/// Each is read from a change stream of its own, and a read that waits for something new has a connection for as long.
+/// Each collection has its own change stream, and each waiting stream holds a connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ordered_sink_stays_fast_with_hundred_collections() {
     // On the shared server, each of the 101 change streams would scan every other test's writes.
@@ -451,11 +475,11 @@ async fn ordered_sink_stays_fast_with_hundred_collections() {
     settings.push(("CONFIG", fixture.config_path().display().to_string()));
     let sidecar = Sidecar::start(&settings);
     fixture.base.commit_change().await;
-    sidecar.wait_for_log("follows outbox collections").await;
+    sidecar.wait_for_log("attached outboxes").await;
     fixture.base.wait_for_lanes(&sidecar).await;
-    // By then the streams are open, of which there is one for each.
+    // Once the backlog has arrived, every collection's change stream is open.
     fixture.wait_for("warehouse", 102).await;
-    let timeouts = || sidecar.logs("no answer within").len();
+    let timeouts = || sidecar.logs("timed out after").len();
     let (before, mut slowest) = (timeouts(), Duration::ZERO);
     for written in 3..23 {
         let start = Instant::now();
@@ -465,14 +489,18 @@ async fn ordered_sink_stays_fast_with_hundred_collections() {
         fixture.base.wait_published().await;
         slowest = slowest.max(start.elapsed());
     }
-    println!("the slowest of 20 took {slowest:?}");
-    // Far below the interval, after which each would be found anyway.
+    println!("the slowest of 20 rows took {slowest:?}");
+    // Well below the interval, so the rows were not found by polling.
     assert!(slowest < Duration::from_secs(20), "{slowest:?}");
-    assert_eq!(timeouts(), before, "nobody waits for a connection");
+    assert_eq!(
+        timeouts(),
+        before,
+        "requests timed out waiting for a connection"
+    );
     assert!(sidecar.stop().await.success());
 }
 
-/// Breaks what a pump has to read of the row, until it is given its event again.
+/// Inserts a row with a malformed event. Returns its id and the valid version of the row.
 async fn insert_unreadable(fixture: &Fixture) -> (String, Document) {
     let (id, valid) = row(doc! { "material": "iron" });
     let mut broken = valid.clone();
@@ -484,7 +512,7 @@ async fn insert_unreadable(fixture: &Fixture) -> (String, Document) {
     (id, valid)
 }
 
-/// An audit waits for it, since it is to have no hole; the other goes on.
+/// The audit sink allows no gaps and waits for the repair. The commit-ordered sink continues.
 #[tokio::test]
 async fn repaired_row_reaches_ordered_sinks() {
     let fixture = WebhookFixture::new().await;
@@ -518,7 +546,7 @@ async fn disabling_integrity_releases_rows_to_ordered_sinks() {
     let sinks = fixture.sink("warehouse", "order = \"commit\"")
         + &fixture.sink("audit", "order = \"audit\"");
     let config = |extra| fixture.component("\"created\"", extra) + &sinks;
-    // Registers the sinks, so that the rows are owed to them.
+    // Register the sinks first, so that the rows are outstanding for them.
     let strict = fixture.start(&config("integrity = true"));
     fixture.base.wait_for_lanes(&strict).await;
     fixture.base.write(5).await;
@@ -533,13 +561,13 @@ async fn disabling_integrity_releases_rows_to_ordered_sinks() {
     assert!(lenient.stop().await.success());
 }
 
-/// Written before the sink began, it is not the sink's, though it is due after.
+/// The row is written before the sink starts but is due afterwards. It must not block the sink.
 #[tokio::test]
 async fn start_now_ignores_earlier_scheduled_row() {
     let fixture = WebhookFixture::new().await;
     let (_, mut scheduled) = row(doc! { "material": "iron" });
     let now = bson::DateTime::now().timestamp_millis();
-    scheduled.extend(doc! { "_id": "tells no time", "pending": now + 5_000 });
+    scheduled.extend(doc! { "_id": "tells no time", "id without timestamp": now + 5_000 });
     fixture.base.rows().insert_one(scheduled).await.unwrap();
     let sidecar = fixture.start(&fixture.sink("search", "order = \"commit\"\nstart = \"now\""));
     fixture.base.wait_for_lanes(&sidecar).await;
@@ -550,7 +578,7 @@ async fn start_now_ignores_earlier_scheduled_row() {
     assert!(sidecar.stop().await.success());
 }
 
-/// A sink that gives nothing up, and one row of three that its label cannot render.
+/// Starts a sink that retries forever, and writes three rows. The second fails to render.
 async fn start_blocked(fixture: &WebhookFixture) -> (Sidecar, Document) {
     let label = "[[component.label]]\nname = \"hot\"\npayload = \"{'t': state.temperature}\"";
     let sink = fixture.sink_for(
@@ -568,7 +596,7 @@ async fn start_blocked(fixture: &WebhookFixture) -> (Sidecar, Document) {
         doc! { "temperature": 20 },
     ];
     let rows = rows.map(|state| row(state).1);
-    // One by one, in this order.
+    // Insert one at a time to fix the commit order.
     for row in &rows {
         fixture.base.rows().insert_one(row).await.unwrap();
     }
@@ -588,8 +616,8 @@ async fn blocking_row_is_reported_once() {
     sidecar.wait_for_log(&id).await;
     let issue_since = async || {
         let status = fixture.cli_json(&["status", "--json"]).await;
-        let sink = status.iter().find(|line| line["troubles"].is_array())?;
-        let issue = &sink["troubles"][0];
+        let sink = status.iter().find(|line| line["issues"].is_array())?;
+        let issue = &sink["issues"][0];
         let is_named = issue["reason"].to_string().contains(&id);
         is_named.then(|| issue["since"].as_str().expect("a time").to_owned())
     };
@@ -599,7 +627,7 @@ async fn blocking_row_is_reported_once() {
     })
     .await;
     let before = sidecar.logs("").len();
-    // Time is the subject: whoever begins anew each second says so each second.
+    // A sink that restarted every second would log on each restart.
     tokio::time::sleep(Duration::from_secs(6)).await;
     let new_lines = sidecar.logs("").split_off(before);
     assert!(new_lines.len() <= 2, "{new_lines:#?}");
@@ -621,7 +649,7 @@ async fn blocking_row_is_reported_once() {
 async fn lag_grows_while_ordered_sink_is_blocked() {
     let fixture = WebhookFixture::new().await;
     let (sidecar, _) = start_blocked(&fixture).await;
-    eventually(TIMEOUT, "it lags behind by two seconds", async || {
+    eventually(TIMEOUT, "the cursor lag reaches 2 s", async || {
         let (_, metrics) = sidecar.get("/metrics").await;
         let parse_lag = |line: &str| line.rsplit(' ').next()?.parse::<f64>().ok();
         let mut lags = metrics

@@ -1,4 +1,4 @@
-//! Which collections are outboxes, and what is done to those that are none: nothing.
+//! Which collections the sidecar treats as outboxes, and that it never modifies the others.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
     support::{Proxy, TestConsumer, eventually, servers, state},
 };
 
-/// What another program keeps under a name like ours: documents that were published a week ago.
+/// Creates an unrelated collection named like an outbox, with documents "published" a week ago.
 async fn seed_mails(fixture: &Fixture) -> Collection<Document> {
     let mails = fixture.database.collection("mail_outbox");
     let week_ago = DateTime::from_millis(DateTime::now().timestamp_millis() - 7 * 86_400_000);
@@ -28,7 +28,6 @@ async fn indexes(rows: &Collection<Document>) -> Vec<IndexModel> {
     indexes.try_collect().await.unwrap()
 }
 
-/// The index that the server reaps by, if there is one.
 async fn ttl_index(rows: &Collection<Document>) -> Option<IndexModel> {
     let mut indexes = indexes(rows).await.into_iter();
     indexes.find(|index| index.options.as_ref().unwrap().expire_after.is_some())
@@ -38,7 +37,7 @@ async fn expiry(rows: &Collection<Document>) -> Option<Duration> {
     ttl_index(rows).await?.options?.expire_after
 }
 
-/// Waits until the server has looked twice for what has expired.
+/// Waits for two passes of MongoDB's TTL monitor, so that at least one runs from start to end.
 async fn wait_for_ttl_pass(fixture: &Fixture) {
     let passes = async || {
         let admin = fixture.database.client().database("admin");
@@ -48,7 +47,7 @@ async fn wait_for_ttl_pass(fixture: &Fixture) {
         ttl.get_i64("passes").unwrap()
     };
     let before = passes().await;
-    eventually(TIMEOUT, "the server reaps", async || {
+    eventually(TIMEOUT, "the TTL monitor runs twice", async || {
         passes().await >= before + 2
     })
     .await;
@@ -63,15 +62,25 @@ async fn non_outbox_with_outbox_name_is_untouched() {
     fixture.wait_published().await;
     wait_for_ttl_pass(&fixture).await;
     assert_eq!(mails.count_documents(doc! {}).await.unwrap(), 100);
-    assert_eq!(indexes(&mails).await.len(), 1, "that of _id alone");
-    let line = sidecar.wait_for_log("mail_outbox is left alone").await;
-    assert!(line.contains("no rows"), "{line}");
-    // Some more looks for what is new.
+    assert_eq!(
+        indexes(&mails).await.len(),
+        1,
+        "only the _id index should exist"
+    );
+    let line = sidecar
+        .wait_for_log("skipping collection mail_outbox:")
+        .await;
+    assert!(line.contains("not outbox rows"), "{line}");
+    // Give discovery time to run again.
     for _ in 0..3 {
         fixture.write(1).await;
         fixture.wait_published().await;
     }
-    assert_eq!(sidecar.logs("mail_outbox").len(), 1, "said once");
+    assert_eq!(
+        sidecar.logs("mail_outbox").len(),
+        1,
+        "the warning should be logged once"
+    );
     assert!(sidecar.stop().await.success());
 }
 
@@ -82,9 +91,15 @@ async fn empty_collection_is_skipped_until_first_row() {
     fixture.database.create_collection(&name).await.unwrap();
     let consumer = fixture.consumer().await;
     let sidecar = fixture.sidecar();
-    let line = sidecar.wait_for_log(&format!("{name} is left alone")).await;
-    assert!(line.contains("first row"), "{line}");
-    assert_eq!(indexes(&fixture.rows()).await.len(), 1, "that of _id alone");
+    let line = sidecar
+        .wait_for_log(&format!("skipping collection {name}:"))
+        .await;
+    assert!(line.contains("it is empty"), "{line}");
+    assert_eq!(
+        indexes(&fixture.rows()).await.len(),
+        1,
+        "only the _id index should exist"
+    );
     fixture.commit_change().await;
     fixture.wait_published().await;
     consumer.wait_for(1, TIMEOUT).await;
@@ -93,7 +108,7 @@ async fn empty_collection_is_skipped_until_first_row() {
     assert!(sidecar.stop().await.success());
 }
 
-/// Neither one that was set, nor that rows are kept for ever.
+/// Without a retention setting, neither an existing TTL nor `forever` is changed.
 #[tokio::test]
 async fn retention_is_kept_unless_configured() {
     let fixture = Fixture::shared().await;
@@ -111,28 +126,28 @@ async fn retention_is_kept_unless_configured() {
         assert_eq!(
             expiry(&fixture.rows()).await,
             expected,
-            "set to {retention}"
+            "retention set to {retention}"
         );
     }
     let mut settings = fixture.settings();
     settings.push(("RETENTION", "3600".into()));
     let sidecar = Sidecar::start(&settings);
-    sidecar.wait_for_log("follows outbox collections").await;
+    sidecar.wait_for_log("attached outboxes").await;
     let hour = Duration::from_secs(3600);
     assert_eq!(
         expiry(&fixture.rows()).await,
         Some(hour),
-        "one that is asked for"
+        "a configured retention should be applied"
     );
     assert!(sidecar.stop().await.success());
 }
 
-/// An index on all documents with a date would reap what is no row, and a row that is owed again.
+/// A non-partial TTL index would also delete unrelated documents and reopened rows.
 #[tokio::test]
 async fn only_published_rows_expire() {
     let fixture = Fixture::shared().await;
     let long_ago = DateTime::from_millis(0);
-    let non_row = doc! { "_id": "no row", "publishedAt": long_ago };
+    let non_row = doc! { "_id": "not a row", "publishedAt": long_ago };
     let (id, mut reopened) = row(doc! {});
     reopened.extend(
         doc! { "publishedAt": long_ago, "pending": DateTime::now().timestamp_millis() + 3_600_000 },
@@ -143,7 +158,7 @@ async fn only_published_rows_expire() {
     fixture.write(1).await;
     eventually(
         TIMEOUT,
-        "the index is on published rows alone",
+        "the TTL index covers only published rows",
         async || {
             let index = ttl_index(&fixture.rows()).await;
             let partial = index.and_then(|index| index.options?.partial_filter_expression);
@@ -156,7 +171,7 @@ async fn only_published_rows_expire() {
         .insert_many([non_row, reopened, old])
         .await
         .unwrap();
-    eventually(TIMEOUT, "the old one is reaped", async || {
+    eventually(TIMEOUT, "the old published row expires", async || {
         let old = doc! { "published": true, "publishedAt": long_ago };
         fixture.rows().count_documents(old).await.unwrap() == 0
     })
@@ -164,11 +179,16 @@ async fn only_published_rows_expire() {
     wait_for_ttl_pass(&fixture).await;
     let rows = fixture.rows();
     let remaining = rows.count_documents(doc! { "publishedAt": long_ago });
-    assert_eq!(remaining.await.unwrap(), 2, "{id} among them");
+    assert_eq!(
+        remaining.await.unwrap(),
+        2,
+        "reopened row {id} and the unrelated document should remain"
+    );
     assert!(sidecar.stop().await.success());
 }
 
-/// It is owed again, whatever date it still has; and once it is published again, that counts from then.
+/// A reopened row is outstanding despite its old `publishedAt`. Retention restarts when it is
+/// published again.
 #[tokio::test]
 async fn manually_reopened_row_is_resent_and_retained() {
     let servers = servers().await;
@@ -183,17 +203,23 @@ async fn manually_reopened_row_is_resent_and_retained() {
     let reopen = doc! { "$set": { "published": false, "publishedAt": DateTime::from_millis(0) } };
     fixture.rows().update_many(doc! {}, reopen).await.unwrap();
     wait_for_ttl_pass(&fixture).await;
-    assert_eq!(fixture.unpublished().await, 3, "it is owed");
+    assert_eq!(
+        fixture.unpublished().await,
+        3,
+        "reopened rows should not expire"
+    );
     proxy.restore();
-    eventually(TIMEOUT, "they arrive again", async || created.count() == 6).await;
+    eventually(TIMEOUT, "the rows are resent", async || {
+        created.count() == 6
+    })
+    .await;
     fixture.wait_published().await;
     wait_for_ttl_pass(&fixture).await;
     let remaining = fixture.rows().count_documents(doc! {}).await.unwrap();
-    assert_eq!(remaining, 3, "for a day");
+    assert_eq!(remaining, 3, "republished rows should be retained");
     assert!(sidecar.stop().await.success());
 }
 
-/// The rules are the same whoever looks.
 #[tokio::test]
 async fn cli_skips_non_outbox_collections() {
     let fixture = Fixture::shared().await;
@@ -206,12 +232,15 @@ async fn cli_skips_non_outbox_collections() {
     fixture.write(1).await;
     for (command, is_listed) in [("status", true), ("check", true), ("list", false)] {
         let output = fixture.cli(&[command], &[]).await;
-        for (name, reason) in [("mail_outbox", "no rows"), ("parcel_outbox", "first row")] {
+        for (name, reason) in [
+            ("mail_outbox", "not outbox rows"),
+            ("parcel_outbox", "it is empty"),
+        ] {
             let mut lines = output.lines().filter(|line| line.contains(name));
             let line = lines.next();
             assert_eq!(line.is_some(), is_listed, "{command}: {output}");
             assert!(
-                line.is_none_or(|line| line.contains("left alone") && line.contains(reason)),
+                line.is_none_or(|line| line.contains("skipped") && line.contains(reason)),
                 "{output}"
             );
             assert!(lines.next().is_none(), "{command}: {output}");
@@ -221,20 +250,20 @@ async fn cli_skips_non_outbox_collections() {
         .cli(&["list", "--component", "mail_outbox"], &[])
         .await;
     assert!(
-        output.contains("left alone") && output.contains("no rows"),
+        output.contains("skipped") && output.contains("not outbox rows"),
         "{output}"
     );
     let output = fixture.cli(&["init", "mail_outbox"], &[]).await;
-    assert!(output.contains("no rows"), "{output}");
+    assert!(output.contains("not outbox rows"), "{output}");
     let mails = fixture.database.collection::<Document>("mail_outbox");
     mails
         .insert_one(doc! { "to": "someone" })
         .await
-        .expect("no validator refuses it");
+        .expect("no validator should be installed");
     assert_eq!(indexes(&mails).await.len(), 1);
 }
 
-/// A service with the library, and one label that a sidecar does not know.
+/// Opens the outbox as an embedded relay, with a label that sidecars do not know.
 async fn open_service(fixture: &Fixture, slot: Option<Slot>) -> Outbox {
     let (namespace, name) = fixture.collection.split_once('_').unwrap();
     let component = Component::new(namespace, name).labels([Label::new("boiled")]);
@@ -251,7 +280,7 @@ async fn open_service(fixture: &Fixture, slot: Option<Slot>) -> Outbox {
         .unwrap()
 }
 
-/// Also where the sidecar was there first, and while the service is down.
+/// Holds even if the sidecar started first, and while the service is down.
 #[tokio::test]
 async fn discovery_skips_outbox_relayed_by_service() {
     let servers = servers().await;
@@ -266,7 +295,7 @@ async fn discovery_skips_outbox_relayed_by_service() {
     let boiled = TestConsumer::bind(&servers.rabbit.uri(), &boiled).await;
     let created = TestConsumer::bind(&servers.rabbit.uri(), &created).await;
 
-    // For so long a row is its writer's alone.
+    // Long enough for the rows to become due for any relay that polls the outbox.
     let outage = fixture.interval * 4;
     let service = open_service(&fixture, None).await;
     proxy.disconnect();
@@ -286,12 +315,17 @@ async fn discovery_skips_outbox_relayed_by_service() {
     assert!(sidecar.stop().await.success());
     proxy.restore();
     let sidecar = fixture.sidecar();
-    let line = sidecar.wait_for_log(&format!("{name} is left alone")).await;
-    assert!(line.contains("by the service that writes them"), "{line}");
+    let line = sidecar
+        .wait_for_log(&format!("skipping collection {name}:"))
+        .await;
+    assert!(
+        line.contains("relayed by the service that writes it"),
+        "{line}"
+    );
     for command in ["status", "check"] {
         let output = fixture.cli(&[command], &[]).await;
         assert!(
-            output.contains("by the service that writes them"),
+            output.contains("relayed by the service that writes it"),
             "{output}"
         );
     }
@@ -300,12 +334,16 @@ async fn discovery_skips_outbox_relayed_by_service() {
     let service = open_service(&fixture, None).await;
     boiled.wait_for(10, TIMEOUT).await;
     fixture.wait_published().await;
-    assert_eq!(created.count(), 0, "nobody has declared it");
+    assert_eq!(
+        created.count(),
+        0,
+        "the sidecar should not publish its default labels"
+    );
     service.shutdown().await;
     assert!(sidecar.stop().await.success());
 }
 
-/// The name by which it delivers does not tell it from sidecars with static slots.
+/// With a static slot, the service's claim has the same owner as a static-slot sidecar's would.
 #[tokio::test]
 async fn discovery_skips_service_outbox_with_static_slot() {
     let fixture = Fixture::shared().await;
@@ -313,16 +351,19 @@ async fn discovery_skips_service_outbox_with_static_slot() {
     let service = open_service(&fixture, Some(Slot::ALL)).await;
     service.create(doc! {}, doc! {}).await.unwrap();
     let sidecar = fixture.sidecar();
-    let message = format!("{} is left alone", fixture.rows().name());
+    let message = format!("skipping collection {}:", fixture.rows().name());
     let line = sidecar.wait_for_log(&message).await;
-    assert!(line.contains("by the service that writes them"), "{line}");
+    assert!(
+        line.contains("relayed by the service that writes it"),
+        "{line}"
+    );
     boiled.wait_for(1, TIMEOUT).await;
     fixture.wait_published().await;
     service.shutdown().await;
     assert!(sidecar.stop().await.success());
 }
 
-/// The sidecar cannot know whether the service comes back, so it says what to do if not.
+/// The sidecar cannot tell whether the service will return, so it logs how to release the outbox.
 #[tokio::test]
 async fn operator_can_release_outbox_of_removed_service() {
     let fixture = Fixture::shared().await;
@@ -332,21 +373,26 @@ async fn operator_can_release_outbox_of_removed_service() {
     let mut binding = state::claim_document(doc! { "group": group }, &name);
     for claim in binding.get_array_mut("claims").unwrap() {
         let long_ago = DateTime::from_millis(0);
-        claim.as_document_mut().unwrap().insert("until", long_ago);
+        claim
+            .as_document_mut()
+            .unwrap()
+            .insert("expiresAt", long_ago);
     }
-    let slots = fixture.database.collection::<Document>("outbox_slots");
-    slots.insert_one(binding).await.unwrap();
+    let members = fixture.database.collection::<Document>("outbox_members");
+    members.insert_one(binding).await.unwrap();
     fixture.write(3).await;
     let sidecar = fixture.sidecar();
-    let line = sidecar.wait_for_log(&format!("{name} is left alone")).await;
-    let hint = format!("db.outbox_slots.deleteOne({{ _id: {{ collection: {name:?} }} }})");
+    let line = sidecar
+        .wait_for_log(&format!("skipping collection {name}:"))
+        .await;
+    let hint = format!("db.outbox_members.deleteOne({{ _id: {{ collection: {name:?} }} }})");
     assert!(line.contains("WARN") && line.contains(&hint), "{line}");
     let output = fixture.cli(&["check"], &[]).await;
     let is_warning = |line: &str| line.starts_with("warning:") && line.contains(&hint);
     assert!(output.lines().any(is_warning), "{output}");
 
     let filter = doc! { "_id": { "collection": &name } };
-    slots.delete_one(filter).await.unwrap();
+    members.delete_one(filter).await.unwrap();
     created.wait_for(3, TIMEOUT).await;
     fixture.wait_published().await;
     assert!(sidecar.stop().await.success());

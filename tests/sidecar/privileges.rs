@@ -1,5 +1,5 @@
-//! Users that have just the role of `examples/deploy/role.js`, or what the documentation lists for a service, and users that lack
-//! something of it.
+//! MongoDB privileges: the role in `examples/deploy/role.js` and the privileges documented for
+//! services are sufficient, and a missing privilege is reported.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::{
     support::{MockSink, ReplicaSet, SinkHarness, TestConsumer, eventually, servers, state},
 };
 
-/// A database that asks who one is.
+/// A private replica set with authentication enabled.
 struct AuthFixture {
     mongo: ReplicaSet,
     /// A private virtual host, because the role fixes the collection and thereby the exchange.
@@ -26,13 +26,13 @@ struct AuthFixture {
 impl AuthFixture {
     async fn start() -> Self {
         let key = tempfile::NamedTempFile::new().unwrap();
-        fs::write(&key, "of this test alone").unwrap();
+        fs::write(&key, "replica set test key").unwrap();
         fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
         let path = key.path().to_str().unwrap();
         let args = ["--auth", "--keyFile", path];
         let mongo = ReplicaSet::start_with(1, &args).await;
         let root = doc! { "role": "root", "db": "admin" };
-        // The first user may be made by anyone on this machine.
+        // MongoDB's localhost exception allows creating the first user without credentials.
         let create = doc! { "createUser": "admin", "pwd": "hunter2", "roles": [root] };
         let client = mongo.client().await;
         client.database("admin").run_command(create).await.unwrap();
@@ -47,7 +47,7 @@ impl AuthFixture {
         }
     }
 
-    /// Runs the file as an administrator's shell would.
+    /// Runs `examples/deploy/role.js` as the administrator.
     async fn create_role(&self) {
         let project = Path::new(env!("CARGO_MANIFEST_DIR"));
         let output = Command::new("node")
@@ -70,7 +70,7 @@ impl AuthFixture {
         self.database.run_command(command).await.unwrap();
     }
 
-    /// A town whose service is the administrator, and whose sidecar is this user.
+    /// Returns a fixture that writes rows as the administrator and runs sidecars as `user`.
     fn fixture_for(&self, user: &str) -> Fixture {
         Fixture {
             database: self.database.clone(),
@@ -107,7 +107,6 @@ async fn documented_role_is_sufficient() {
     assert!(sidecar.stop().await.success());
 }
 
-/// CASE 6, and which of them it is.
 #[tokio::test]
 async fn missing_privilege_is_named() {
     let auth = AuthFixture::start().await;
@@ -116,8 +115,8 @@ async fn missing_privilege_is_named() {
         ("changeStream", ""),
         ("listCollections", ""),
         ("find", ""),
-        ("insert", "outbox_slots"),
-        ("update", "outbox_slots"),
+        ("insert", "outbox_members"),
+        ("update", "outbox_members"),
         ("insert", "outbox_sinks"),
         ("update", "outbox_sinks"),
         ("remove", "outbox_sinks"),
@@ -136,7 +135,7 @@ async fn missing_privilege_is_named() {
     }
 }
 
-/// Its rows would be published again by every sweep, since no mark of them would be taken.
+/// Without `update`, deliveries cannot be recorded, so every poll would resend the rows.
 #[tokio::test]
 async fn outbox_without_update_privilege_is_skipped() {
     let auth = AuthFixture::start().await;
@@ -146,9 +145,7 @@ async fn outbox_without_update_privilege_is_skipped() {
     let consumer = fixture.consumer().await;
     fixture.commit_change().await;
     let sidecar = fixture.sidecar();
-    let line = sidecar
-        .wait_for_log("tea_pots_outbox is not followed")
-        .await;
+    let line = sidecar.wait_for_log("cannot attach tea_pots_outbox").await;
     assert!(
         line.contains("find, update on tea.tea_pots_outbox"),
         "{line}"
@@ -156,13 +153,13 @@ async fn outbox_without_update_privilege_is_skipped() {
     assert_eq!(consumer.count(), 0);
 
     auth.grant(&user, "tea_pots_outbox", &["update"]).await;
-    // It is asked for again.
+    // The sidecar retries without a restart.
     fixture.wait_published().await;
     consumer.wait_for(1, TIMEOUT).await;
     assert!(sidecar.stop().await.success());
 }
 
-/// Where no stream of the database is needed, one of the collection still is.
+/// `DEFER` disables the database change stream, but an ordered sink still watches the collection.
 #[tokio::test]
 async fn ordered_sink_requires_change_stream_privilege() {
     let auth = AuthFixture::start().await;
@@ -188,9 +185,7 @@ async fn ordered_sink_requires_change_stream_privilege() {
     settings.push(("DEFER", "1".into()));
     settings.push(("CONFIG", file.path().display().to_string()));
     let sidecar = Sidecar::start(&settings);
-    let line = sidecar
-        .wait_for_log("tea_pots_outbox is not followed")
-        .await;
+    let line = sidecar.wait_for_log("cannot attach tea_pots_outbox").await;
     let expected = "privileges find, changeStream";
     assert!(
         line.contains(expected) && line.contains("grantPrivilegesToRole"),
@@ -203,7 +198,7 @@ async fn ordered_sink_requires_change_stream_privilege() {
     assert!(sidecar.stop().await.success());
 }
 
-/// The server quotes in its refusal what it was asked, which is another text each time.
+/// MongoDB quotes the command in its error, so the error text differs every time.
 #[tokio::test]
 async fn repeated_authorization_errors_are_throttled() {
     let auth = AuthFixture::start().await;
@@ -214,17 +209,18 @@ async fn repeated_authorization_errors_are_throttled() {
     fixture.commit_change().await;
     let sidecar = fixture.sidecar();
     fixture.wait_published().await;
-    auth.revoke("toaOutbox", "outbox_slots", &["update"]).await;
-    let message = "a request on outbox_slots failed";
-    eventually(TIMEOUT, "it was refused ten times", async || {
-        // The quoted time is that of the last write.
+    auth.revoke("toaOutbox", "outbox_members", &["update"])
+        .await;
+    let message = "membership request failed";
+    eventually(TIMEOUT, "the request fails ten times", async || {
+        // A write advances the cluster time, which the error quotes.
         fixture.write(1).await;
         let lines = sidecar.logs(message);
-        lines.len() > 10 || lines.iter().any(|line| line.contains("times=10"))
+        lines.len() > 10 || lines.iter().any(|line| line.contains("count=10"))
     })
     .await;
     let lines = sidecar.logs(message);
-    // One of each request: a sign of life, and joining again.
+    // The heartbeat and the rejoin request are throttled separately.
     assert!(lines.len() <= 4, "{} lines: {lines:#?}", lines.len());
 }
 
@@ -247,7 +243,7 @@ async fn revoked_privilege_fails_readiness_and_completes_no_row() {
     for (collection, action) in [
         ("outbox_sinks", "find"),
         ("tea_pots_outbox", "update"),
-        ("outbox_slots", "update"),
+        ("outbox_members", "update"),
     ] {
         auth.revoke("relay", collection, &[action]).await;
         fixture.write(1).await;
@@ -260,7 +256,7 @@ async fn revoked_privilege_fails_readiness_and_completes_no_row() {
             sidecar.wait_for_log("cannot record deliveries").await;
         }
         // A lease outlives the privilege to renew it, so that row may still be completed.
-        if collection != "outbox_slots" {
+        if collection != "outbox_members" {
             assert_eq!(fixture.unpublished().await, 1, "{collection}");
         }
 
@@ -274,19 +270,27 @@ async fn revoked_privilege_fails_readiness_and_completes_no_row() {
     assert!(sidecar.stop().await.success());
 }
 
-/// What the documentation lists, by collection.
+/// Parses the privileges per collection from the table in `docs/deployment.md`.
 fn documented_privileges() -> Vec<(String, Vec<String>)> {
-    let page = include_str!("../../docs/running.md").lines();
+    let page = include_str!("../../docs/deployment.md").lines();
     let rows = page
-        .skip_while(|line| *line != "| collection | rights |")
-        .skip(2)
+        .skip_while(|line| !line.starts_with("| `tea_pots_outbox` |"))
         .take_while(|line| line.starts_with('|'));
     let mut privileges = Vec::new();
     for row in rows {
         let mut quoted = row.split('`').skip(1).step_by(2).map(str::to_owned);
-        privileges.push((quoted.next().expect("a collection"), quoted.collect()));
+        privileges.push((
+            quoted
+                .next()
+                .expect("each table row should name a collection"),
+            quoted.collect(),
+        ));
     }
-    assert_eq!(privileges.len(), 3, "the table is there: {privileges:?}");
+    assert_eq!(
+        privileges.len(),
+        3,
+        "unexpected privileges table: {privileges:?}"
+    );
     privileges
 }
 
@@ -299,7 +303,7 @@ async fn documented_privileges_preserve_outstanding_deliveries() {
         let builder = hook.add_sink(builder, "hook", "tea.pots.created").await;
         builder.open().await.unwrap()
     };
-    // Registered, and away.
+    // Register the sink, then take it offline.
     open_with_hook().await.shutdown().await;
     let created = TestConsumer::bind(&auth.amqp.clone(), "tea.pots.created").await;
     let database = auth.connect_with("listed", &documented_privileges()).await;
@@ -308,14 +312,18 @@ async fn documented_privileges_preserve_outstanding_deliveries() {
         service.create(doc! { "_id": id }, doc! {}).await.unwrap();
     }
     created.wait_for(10, TIMEOUT).await;
-    // What is to be marked is, when this returns.
+    // Shutdown waits until all deliveries are recorded.
     service.shutdown().await;
     let restarted = open_with_hook().await;
-    eventually(TIMEOUT, "it has all that it was owed", async || {
-        let mut ids = hook.received_ids();
-        ids.sort_unstable();
-        ids.into_iter().eq(0..10)
-    })
+    eventually(
+        TIMEOUT,
+        "the sink receives its outstanding rows",
+        async || {
+            let mut ids = hook.received_ids();
+            ids.sort_unstable();
+            ids.into_iter().eq(0..10)
+        },
+    )
     .await;
     restarted.shutdown().await;
 }
@@ -339,7 +347,7 @@ async fn service_fails_to_open_naming_missing_privilege() {
             assert!(cause.contains("grantPrivilegesToRole"), "{error}");
         }
     }
-    // Nor does one without sinks: it cannot know whether others have some.
+    // A service without sinks also needs the registry, because other instances may have sinks.
     let mut privileges = documented_privileges();
     privileges.retain(|(collection, _)| collection != "outbox_sinks");
     let database = auth.connect_with("no_sinks", &privileges).await;
@@ -359,7 +367,7 @@ async fn unprivileged_inbox_requires_existing_index() {
     let command =
         "db.getCollection('inbox').createIndex({ at: 1 }, { expireAfterSeconds: 2592000 })";
     assert!(error.contains(command), "{error}");
-    // As the administrator.
+    // Create the index as the administrator.
     Inbox::open(&auth.database).await.unwrap();
     let inbox = Inbox::open(&database).await.unwrap();
     let message = ("shop.orders", "1", "placed");
@@ -368,7 +376,7 @@ async fn unprivileged_inbox_requires_existing_index() {
 }
 
 impl AuthFixture {
-    /// A service of pots.
+    /// Returns a builder for the embedded relay of `tea.pots`.
     fn service(&self, database: &Database) -> Builder {
         let component = Component::new("tea", "pots").labels(Label::defaults());
         let settings = Settings {
@@ -380,7 +388,7 @@ impl AuthFixture {
         Outbox::builder(database, component, settings)
     }
 
-    /// The database as a user has it who may do this, and what he likes with the entities.
+    /// Connects as a new user with `privileges` and read-write access to the entity collection.
     async fn connect_with(&self, name: &str, privileges: &[(String, Vec<String>)]) -> Database {
         let create = doc! { "createRole": name, "roles": [], "privileges": [] };
         self.database.run_command(create).await.unwrap();
@@ -404,7 +412,6 @@ impl AuthFixture {
         self.database.run_command(revoke).await.unwrap();
     }
 
-    /// To the role of that name.
     async fn grant(&self, role: &str, collection: &str, actions: &[&str]) {
         let privilege = doc! {
             "resource": { "db": "tea", "collection": collection },
@@ -414,7 +421,8 @@ impl AuthFixture {
         self.database.run_command(grant).await.unwrap();
     }
 
-    /// A user with the role, less one action on one collection; their common name.
+    /// Creates a copy of the `toaOutbox` role without `action` on `collection`, and a user with
+    /// that role. Returns the name they share.
     async fn user_without(&self, action: &str, collection: &str) -> String {
         let role = doc! { "rolesInfo": "toaOutbox", "showPrivileges": true };
         let info = self.database.run_command(role).await.unwrap();
@@ -427,7 +435,11 @@ impl AuthFixture {
                 let actions = privilege.get_array_mut("actions").unwrap();
                 let before = actions.len();
                 actions.retain(|granted| granted.as_str() != Some(action));
-                assert_eq!(actions.len() + 1, before, "the role has it");
+                assert_eq!(
+                    actions.len() + 1,
+                    before,
+                    "the role should include the action"
+                );
             }
             privileges.push(privilege);
         }

@@ -1,4 +1,4 @@
-//! A sidecar that runs: the real binary.
+//! Runs the sidecar binary as a child process.
 
 use std::{
     io::{BufRead, BufReader},
@@ -17,26 +17,27 @@ use tokio::{
 
 use crate::support::{cpu_time, eventually, memory};
 
-/// Long enough for anything that is going to happen.
+/// The default timeout for waits, generous enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Sidecar {
     child: Child,
     log: Arc<Mutex<Vec<String>>>,
-    /// Copies stderr into `said` until the pipe closes.
+    /// Copies stderr into `log` until the pipe closes.
     reader: JoinHandle<()>,
     config: Option<NamedTempFile>,
 }
 
 impl Sidecar {
-    /// Starts `toa-outbox run` with settings by their names in the environment, without their common prefix.
+    /// Starts `toa-outbox run`. Settings are environment variables without the `TOA_OUTBOX_`
+    /// prefix, except that `HEARTBEAT` sets `TOA_ATOMICITY_INTERVAL`.
     pub fn start(settings: &[(&str, String)]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
         command.arg("run").stdin(Stdio::null());
         command.stdout(Stdio::null()).stderr(Stdio::piped());
         for (name, value) in settings {
             let name = match *name {
-                "BEAT" => "TOA_ATOMICITY_INTERVAL".to_owned(),
+                "HEARTBEAT" => "TOA_ATOMICITY_INTERVAL".to_owned(),
                 name => format!("TOA_OUTBOX_{name}"),
             };
             command.env(name, value);
@@ -67,9 +68,9 @@ impl Sidecar {
         sidecar
     }
 
-    /// Asks what it shows; status and body.
+    /// Sends a GET request to the health server and returns the status and body.
     pub async fn get(&self, path: &str) -> (u16, String) {
-        let line = self.wait_for_log("shows /livez").await;
+        let line = self.wait_for_log("serving /livez").await;
         let (_, address) = line.split_once("address=").unwrap();
         let mut stream = TcpStream::connect(address.trim()).await.unwrap();
         let request =
@@ -82,17 +83,17 @@ impl Sidecar {
         (status, body.to_owned())
     }
 
-    /// What it has used of a core so far.
+    /// Returns the CPU time used so far.
     pub fn processor_time(&self) -> Duration {
         cpu_time(self.child.id())
     }
 
-    /// What it has in memory, in KiB.
+    /// Returns the memory usage in KiB.
     pub fn memory(&self) -> u64 {
         memory(self.child.id())
     }
 
-    /// The lines it wrote that have `text` in them.
+    /// Returns the log lines that contain `text`.
     pub fn logs(&self, text: &str) -> Vec<String> {
         let log = self.log.lock().unwrap();
         log.iter()
@@ -101,11 +102,11 @@ impl Sidecar {
             .collect()
     }
 
-    /// Waits for a line.
+    /// Waits until a log line contains `text` and returns the latest match.
     pub async fn wait_for_log(&self, text: &str) -> String {
         eventually(
             TIMEOUT,
-            &format!("it says {text:?}: {:?}", self.logs("")),
+            &format!("the log contains {text:?}: {:?}", self.logs("")),
             async || self.logs(text).pop(),
         )
         .await
@@ -124,7 +125,7 @@ impl Sidecar {
         .await
     }
 
-    /// Ends it in good order.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(mut self) -> ExitStatus {
         self.signal(Signal::TERM);
         self.wait().await
@@ -138,11 +139,11 @@ impl Sidecar {
 
 impl Drop for Sidecar {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("the sidecar said:\n{}", self.logs("").join("\n"));
+            eprintln!("sidecar log:\n{}", self.logs("").join("\n"));
         }
     }
 }

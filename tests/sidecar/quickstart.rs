@@ -1,4 +1,4 @@
-//! The commands of the page for those who start, as they stand there.
+//! Runs the commands in `docs/quickstart.md` verbatim.
 
 use std::{path::Path, process::Stdio};
 
@@ -7,15 +7,18 @@ use tokio::process::Command;
 
 use crate::support::ports;
 
-/// The shell blocks of the page.
+/// Concatenates the page's shell blocks.
 fn commands() -> String {
-    let blocks = include_str!("../../docs/start.md").split("```sh\n").skip(1);
+    let blocks = include_str!("../../docs/quickstart.md")
+        .split("```sh\n")
+        .skip(1);
     blocks
         .map(|block| block.split("```").next().unwrap())
         .collect()
 }
 
-/// With links to the project's parts and servers of its own; what `cargo install` would bring is the binary that is tested.
+/// Builds a script that runs the commands in a scratch directory with symlinks to the project. The
+/// binary under test replaces `cargo install`.
 fn script() -> String {
     let commands = commands();
     let install = "cargo install --locked --path .\n";
@@ -44,7 +47,7 @@ async fn quickstart_delivers_first_events() {
         .env("UP_FOLDER", dir.path().join("up"))
         .env("UP_MONGODB_PORT", base_port.to_string())
         .env("UP_RABBITMQ_PORT", (base_port + 1).to_string())
-        // Within a make of ours, it would say which folder it is in, on standard output.
+        // A nested make would print "Entering directory" to stdout.
         .env_remove("MAKEFLAGS")
         .env_remove("MAKELEVEL")
         .stdin(Stdio::null())

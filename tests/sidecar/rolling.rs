@@ -1,4 +1,4 @@
-//! A rolling deploy: sidecars of an old and a new configuration side by side.
+//! A rolling deploy, with old and new configurations running side by side.
 
 use std::{
     collections::BTreeSet,
@@ -27,7 +27,7 @@ fn hook_config(url: &str, labels: &str) -> String {
     )
 }
 
-/// The ids of rows by their label.
+/// Row ids by label.
 #[derive(Default)]
 struct RowIds {
     created: Vec<String>,
@@ -93,7 +93,7 @@ impl Fleet<'_> {
         self.start(instance, &toml).await
     }
 
-    /// The old sink has one more label, and there is one more sink.
+    /// The new configuration adds a label to the webhook, and a file sink.
     async fn start_new(&self, instance: &str) -> Sidecar {
         let hook = hook_config(&self.server.url("/pots"), "\"*.created\", \"*.updated\"");
         let log = format!(
@@ -103,7 +103,7 @@ impl Fleet<'_> {
         self.start(instance, &format!("{hook}{log}")).await
     }
 
-    /// How many of these the hook has not been sent.
+    /// Counts the `ids` that the webhook has not accepted.
     fn count_missing(&self, ids: &[String]) -> usize {
         let bodies: String = self
             .server
@@ -117,7 +117,7 @@ impl Fleet<'_> {
     }
 }
 
-/// Writes for a while, and at least so many rows.
+/// Waits until at least `min_rows` more rows have been written.
 async fn wait_for_writes(fixture: &Fixture, min_rows: u64) {
     let count = async || fixture.rows().estimated_document_count().await.unwrap();
     let before = count().await;
@@ -127,7 +127,7 @@ async fn wait_for_writes(fixture: &Fixture, min_rows: u64) {
     .await;
 }
 
-/// Each is followed by one of the new configuration: who is still of the old one leaves what it does not know to the others.
+/// Sidecars are replaced one at a time. Old ones must leave unknown routes outstanding.
 #[tokio::test]
 async fn rolling_deploy_loses_nothing_for_new_routes() {
     let fixture = Fixture::shared().await;
@@ -146,7 +146,8 @@ async fn rolling_deploy_loses_nothing_for_new_routes() {
     assert!(first.stop().await.success());
     let first = fleet.start_new("c").await;
     let before = before.stop().await;
-    // From now on all is owed to the new ones, whoever publishes it; and they can neither deliver it nor remember it.
+    // The new routes are now registered. With the webhook down and a new sidecar killed, their
+    // deliveries survive only if they are recorded in the rows.
     fleet.server.respond_with(|_| Reply::status(503));
     let during = Writer::start(&fixture);
     wait_for_writes(&fixture, 600).await;
@@ -163,15 +164,23 @@ async fn rolling_deploy_loses_nothing_for_new_routes() {
     assert_eq!(
         fleet.count_missing(&before.created),
         0,
-        "of the old label before"
+        "the old label lost rows before the deploy"
     );
-    assert_eq!(fleet.count_missing(&during.created), 0, "of the old label");
-    assert_eq!(fleet.count_missing(&during.updated), 0, "of the new label");
+    assert_eq!(
+        fleet.count_missing(&during.created),
+        0,
+        "the old label lost rows"
+    );
+    assert_eq!(
+        fleet.count_missing(&during.updated),
+        0,
+        "the new label lost rows"
+    );
     let logs =
         ["c", "d", "e"].map(|instance| std::fs::read_to_string(fleet.log_path(instance)).unwrap());
     let ids = during.created.iter().chain(&during.updated);
     let missing = ids.filter(|id| !logs.iter().any(|log| log.contains(id.as_str())));
-    assert_eq!(missing.count(), 0, "of the new sink");
+    assert_eq!(missing.count(), 0, "the new sink lost rows");
     let created: BTreeSet<&String> = before.created.iter().chain(&during.created).collect();
     consumer.wait_for(created.len(), TIMEOUT).await;
     assert!(first.stop().await.success());

@@ -1,4 +1,4 @@
-//! Where messages go on RabbitMQ: by type of exchange, routing key and headers.
+//! RabbitMQ routing: exchange types, routing keys and headers.
 
 use bson::{Document, doc};
 use lapin::{
@@ -14,7 +14,7 @@ use crate::{
     webhook::WebhookFixture,
 };
 
-/// One label on a topic exchange, by country, with a trace and a payload of its own.
+/// Configures one label on a topic exchange, routed by country, with custom headers and payload.
 fn orders_config(exchange: &str) -> String {
     format!(
         r#"
@@ -38,9 +38,9 @@ async fn place_order(fixture: &WebhookFixture, order: Document) {
     fixture.base.rows().insert_one(placed).await.unwrap();
 }
 
-/// All that is in a queue once it has so many.
+/// Waits until `queue` holds at least `count` messages, then removes and returns all of them.
 async fn drain(admin: &BrokerAdmin, queue: &str, count: u32) -> Vec<BasicGetMessage> {
-    eventually(TIMEOUT, "the messages are there", async || {
+    eventually(TIMEOUT, "the messages reach the queue", async || {
         admin.depth(queue).await >= count
     })
     .await;
@@ -73,7 +73,7 @@ async fn queues_receive_messages_by_routing_key() {
     let sidecar = fixture.start_with_broker(&fixture.component("", &orders_config(&exchange)));
     place_order(&fixture, doc! { "_id": 1, "country": "de", "total": 250.5 }).await;
     place_order(&fixture, doc! { "_id": 2, "country": "fr", "total": 2 }).await;
-    // One that cannot be addressed waits alone, and says why.
+    // The routing key of this row cannot be rendered. The error is logged and delays no other row.
     place_order(&fixture, doc! { "_id": 3, "total": 3 }).await;
     let line = sidecar
         .wait_for_log("`state.country` is missing in this row")
@@ -135,7 +135,7 @@ async fn forbidden_routing_key_does_not_starve_its_exchange() {
         let filter = doc! { "published": false, "event.state.country": country };
         fixture.base.rows().count_documents(filter).await.unwrap()
     };
-    eventually(TIMEOUT, "the others are sent", async || {
+    eventually(TIMEOUT, "the permitted rows are published", async || {
         outstanding("de").await == 0
     })
     .await;
@@ -183,7 +183,8 @@ async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
     assert!(sidecar.stop().await.success());
 }
 
-/// Whether a queue takes a message of these is known for sure only when all that are on their way with it are confirmed.
+/// A mandatory message is only known to be routed once its whole batch is confirmed, and the hung
+/// queue withholds some of those confirms.
 #[tokio::test]
 async fn hung_queue_does_not_block_mandatory_exchange() {
     let rabbit = &servers().await.rabbit;
@@ -210,20 +211,30 @@ async fn hung_queue_does_not_block_mandatory_exchange() {
     for round in 1..=rounds {
         place_order(&fixture, order("de")).await;
         place_order(&fixture, order("fr")).await;
-        // No queue takes it.
+        // Unroutable: no queue is bound to this key.
         place_order(&fixture, order("at")).await;
-        eventually(TIMEOUT / 4, "the other queue has its message", async || {
-            admin.depth(&healthy).await > round
-        })
+        eventually(
+            TIMEOUT / 4,
+            "the healthy queue receives its message",
+            async || admin.depth(&healthy).await > round,
+        )
         .await;
     }
     let filter = doc! { "published": true, "event.state.country": "fr" };
-    eventually(TIMEOUT / 4, "that is known", async || {
-        let count = fixture.base.rows().count_documents(filter.clone()).await;
-        count.unwrap() == u64::from(rounds) + 1
-    })
+    eventually(
+        TIMEOUT / 4,
+        "the rows for the healthy queue are published",
+        async || {
+            let count = fixture.base.rows().count_documents(filter.clone()).await;
+            count.unwrap() == u64::from(rounds) + 1
+        },
+    )
     .await;
-    assert_eq!(admin.depth(&healthy).await, rounds + 1, "each once");
+    assert_eq!(
+        admin.depth(&healthy).await,
+        rounds + 1,
+        "duplicate messages"
+    );
     let unroutable = doc! { "published": true, "event.state.country": "at" };
     assert_eq!(
         fixture
@@ -237,7 +248,7 @@ async fn hung_queue_does_not_block_mandatory_exchange() {
     assert!(sidecar.stop().await.success());
 }
 
-/// One routing key serves what a service says by name, and its changes.
+/// One routing key template covers both named events and entity changes.
 #[tokio::test]
 async fn named_events_are_routed_without_label() {
     let fixture = WebhookFixture::new().await;

@@ -1,4 +1,4 @@
-//! Many collections, one sidecar.
+//! One sidecar relaying many collections.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
 
 const COLLECTIONS: usize = 200;
 
-/// As a service of another language leaves it: collections with a row that is done, and no indexes.
+/// Creates outboxes as a non-Rust service would: each has one published row and no indexes.
 async fn create_outboxes(fixture: &Fixture) -> Vec<Collection<Document>> {
     let names = (0..COLLECTIONS).map(|n| format!("{}_{n}_outbox", fixture.collection));
     let tasks = stream::iter(names).map(async |name| {
@@ -28,7 +28,7 @@ async fn create_outboxes(fixture: &Fixture) -> Vec<Collection<Document>> {
     tasks.buffered(8).collect().await
 }
 
-/// How many change streams are open on the database or any collection of it.
+/// Counts the open change streams on the database and its collections.
 async fn count_streams(fixture: &Fixture) -> usize {
     let admin = fixture.database.client().database("admin");
     let cursor = admin.aggregate([
@@ -50,24 +50,27 @@ async fn two_hundred_collections_share_one_stream() {
     let start = Instant::now();
     let sidecar = fixture.sidecar();
     // The first start builds the indexes of every collection.
-    eventually(TIMEOUT * 3, "the sidecar owns lanes", async || {
-        sidecar.logs("owns lanes").pop()
+    eventually(TIMEOUT * 3, "the sidecar acquires lanes", async || {
+        sidecar.logs("acquired lanes").pop()
     })
     .await;
-    println!("first start, with indexes to create: {:?}", start.elapsed());
+    println!(
+        "first startup, including index builds: {:?}",
+        start.elapsed()
+    );
     assert!(sidecar.stop().await.success());
 
     let start = Instant::now();
     let sidecar = fixture.sidecar();
     fixture.wait_for_lanes(&sidecar).await;
-    println!("start: {:?}", start.elapsed());
-    // Less than 5 s where nothing else runs.
+    println!("second startup: {:?}", start.elapsed());
+    // Startup takes less than 5 s on an idle machine.
     assert!(
         start.elapsed() < Duration::from_secs(20),
         "{:?}",
         start.elapsed()
     );
-    eventually(TIMEOUT, "the stream is open", async || {
+    eventually(TIMEOUT, "exactly one change stream is open", async || {
         count_streams(&fixture).await == 1
     })
     .await;
@@ -82,17 +85,19 @@ async fn two_hundred_collections_share_one_stream() {
     }
     consumer.wait_for(COLLECTIONS, TIMEOUT).await;
     let cpu_time = sidecar.processor_time();
-    // Time is the subject.
+    // Measure idle CPU usage.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let cpu_time = sidecar.processor_time() - cpu_time;
     println!(
-        "idle, at an interval of {:?}: {:.1} % of a core",
+        "idle CPU usage with interval {:?}: {:.1}% of a core",
         fixture.interval,
         cpu_time.as_secs_f64() / 5.0 * 100.0
     );
-    eventually(TIMEOUT, "it still is", async || {
-        count_streams(&fixture).await == 1
-    })
+    eventually(
+        TIMEOUT,
+        "there is still exactly one change stream",
+        async || count_streams(&fixture).await == 1,
+    )
     .await;
     assert!(sidecar.stop().await.success());
 }

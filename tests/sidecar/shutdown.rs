@@ -1,4 +1,4 @@
-//! CASE 33: told to stop with a thousand rows in flight, whatever the servers do.
+//! Shutdown with 1000 rows in flight, with healthy and failing servers.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
     support::{Proxy, Rabbit, ReplicaSet, TestConsumer, eventually, servers},
 };
 
-/// What is waited for, what leaving may take, and what a busy machine needs.
+/// Covers draining, leaving the group, and a margin for a busy machine.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(13);
 
 const ROWS: usize = 1000;
@@ -26,7 +26,7 @@ struct ShutdownFixture {
 }
 
 impl ShutdownFixture {
-    /// A thousand rows are on their way, as many of them with the broker as it may have, and no confirm has come.
+    /// Starts a sidecar and writes [`ROWS`] rows while the proxy holds back all publisher confirms.
     async fn in_flight(rabbit: &Rabbit) -> Self {
         let mongo = ReplicaSet::start(1).await;
         let proxy = Proxy::start(rabbit.port()).await;
@@ -42,8 +42,8 @@ impl ShutdownFixture {
         base.wait_published().await;
         proxy.hold_responses();
         base.write(ROWS).await;
-        // An exchange may have 200 unconfirmed, and the rest waits for them.
-        eventually(TIMEOUT, "they are in flight", async || {
+        // An exchange allows 200 unconfirmed messages. The rest are queued in the sidecar.
+        eventually(TIMEOUT, "200 messages are in flight", async || {
             consumer.distinct() >= 200
         })
         .await;
@@ -56,7 +56,7 @@ impl ShutdownFixture {
         }
     }
 
-    /// Told to stop, it is gone within the grace.
+    /// Sends SIGTERM and asserts that the sidecar exits within [`SHUTDOWN_TIMEOUT`].
     async fn assert_stops(&mut self) {
         let start = Instant::now();
         self.sidecar.signal(Signal::TERM);
@@ -65,13 +65,13 @@ impl ShutdownFixture {
         assert!(self.sidecar.logs("panicked").is_empty());
     }
 
-    /// Another sidecar brings what was left; how many were repeated.
+    /// Starts a new sidecar, waits for the remaining rows, and returns the number of duplicates.
     async fn restart_and_drain(&mut self) -> usize {
         self.proxy.disconnect();
         self.proxy.restore();
         self.sidecar = self.base.sidecar();
         self.base.wait_published().await;
-        eventually(TIMEOUT, "all arrive", async || {
+        eventually(TIMEOUT, "every message arrives", async || {
             self.consumer.distinct() == ROWS + 1
         })
         .await;
@@ -83,7 +83,7 @@ impl ShutdownFixture {
 async fn graceful_shutdown_sends_no_duplicates() {
     let mut fixture = ShutdownFixture::in_flight(&servers().await.rabbit).await;
     fixture.sidecar.signal(Signal::TERM);
-    // The confirms come while it drains.
+    // The confirms arrive while the sidecar drains.
     fixture.proxy.release_responses();
     fixture.sidecar.wait().await;
     assert_eq!(fixture.restart_and_drain().await, 0);
@@ -115,7 +115,7 @@ async fn stops_while_broker_is_blocked() {
     fixture.proxy.restore();
     fixture.sidecar = fixture.base.sidecar();
     fixture.base.wait_published().await;
-    eventually(TIMEOUT, "all arrive", async || {
+    eventually(TIMEOUT, "every message arrives", async || {
         fixture.consumer.distinct() == ROWS + 11
     })
     .await;
@@ -135,8 +135,11 @@ async fn second_signal_exits_immediately() {
     let mut fixture = ShutdownFixture::in_flight(&servers().await.rabbit).await;
     fixture.mongo.pause(0);
     fixture.sidecar.signal(Signal::TERM);
-    fixture.sidecar.wait_for_log("stopping").await;
-    // What comes right after the first signal counts as the same: that is how one Ctrl-C arrives under `npx`.
+    fixture
+        .sidecar
+        .wait_for_log("shutting down; send a second signal")
+        .await;
+    // Signals in quick succession count as one, because `npx` delivers a single Ctrl-C twice.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let start = Instant::now();
     fixture.sidecar.signal(Signal::TERM);

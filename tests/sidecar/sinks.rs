@@ -1,4 +1,4 @@
-//! Sinks of the configuration file, beside the broker and instead of it.
+//! Sinks declared in the configuration file, with and without a broker.
 
 use std::{collections::BTreeSet, path::Path, sync::Mutex, time::Duration};
 
@@ -38,13 +38,13 @@ fn read_lines(path: &Path) -> Vec<Value> {
 }
 
 async fn assert_file_has(path: &Path, ids: &[String]) {
-    eventually(TIMEOUT, "the file has all of them", async || {
+    eventually(TIMEOUT, "the file contains every row", async || {
         let lines = read_lines(path);
         ids.iter()
             .all(|id| lines.iter().any(|line| line["row"] == id.as_str()))
     })
     .await;
-    assert_eq!(read_lines(path).len(), ids.len(), "each once");
+    assert_eq!(read_lines(path).len(), ids.len(), "duplicates in the file");
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn hung_webhook_does_not_delay_other_sinks() {
     );
     server.respond_with(|_| Reply::status(204));
     fixture.wait_published().await;
-    eventually(TIMEOUT, "the hook has all of them", async || {
+    eventually(TIMEOUT, "the webhook receives every row", async || {
         let bodies: String = server
             .requests_with_status(204)
             .iter()
@@ -106,11 +106,11 @@ async fn hung_webhook_does_not_delay_other_sinks() {
     sidecar.stop().await;
 }
 
-/// One change stream brings the rows of both collections.
+/// Both collections share one change stream.
 #[tokio::test]
 async fn slow_webhook_does_not_delay_other_collections() {
     let mut fixture = Fixture::shared().await.with_slow_timers();
-    // No poll happens during the test, so only the change stream can deliver to the quick hook.
+    // No poll happens during the test, so only the change stream can feed the fast webhook.
     fixture.interval = Duration::from_secs(600);
     let other = fixture.sibling();
     let dir = tempfile::tempdir().unwrap();
@@ -134,7 +134,7 @@ async fn slow_webhook_does_not_delay_other_collections() {
     fixture.write(5000).await;
     for _ in 0..20 {
         let ids = other.write(1).await;
-        eventually(TIMEOUT, "the quick one has it", async || {
+        eventually(TIMEOUT, "the fast webhook receives the row", async || {
             let requests = fast.requests_with_status(204);
             requests
                 .iter()
@@ -143,11 +143,12 @@ async fn slow_webhook_does_not_delay_other_collections() {
         .await;
     }
     let backlog = fixture.unpublished().await;
-    assert!(backlog > 2500, "the quick hook waited for the slow one");
+    assert!(backlog > 2500, "the slow webhook delayed the fast one");
     sidecar.stop().await;
 }
 
-/// It takes a hundred rows in 50 ms, and is given more than it can take for a while. There was no outage, so nothing is held back.
+/// The webhook handles 100 rows per 50 ms and falls behind. That is not an outage, so the rate
+/// limit must not apply.
 #[tokio::test]
 async fn lagging_webhook_catches_up_unthrottled() {
     let fixture = Fixture::shared().await.with_slow_timers();
@@ -198,11 +199,11 @@ async fn only_rejected_message_is_dead_lettered() {
     sidecar.stop().await;
 }
 
-/// Where a part of a row is done and another fails, whichever is written down first.
+/// One label of a row succeeds and the other fails. The results may be recorded in either order.
 #[tokio::test]
 async fn failed_label_is_retried_when_sibling_succeeds() {
     let mut fixture = WebhookFixture::new().await;
-    // As it is by default: the longer it is, the more is written down together.
+    // The default interval. A longer one batches more results into each update.
     fixture.base.interval = Duration::from_secs(5);
     let failed: Mutex<BTreeSet<String>> = Mutex::default();
     fixture.hook.respond_with(move |request| {
@@ -236,12 +237,12 @@ async fn failed_label_is_retried_when_sibling_succeeds() {
     assert_eq!(
         count_missing(),
         0,
-        "of 60 messages, and every row is published"
+        "every row is published, but some of the 60 messages are missing"
     );
     assert!(sidecar.stop().await.success());
 }
 
-/// The program was there first, and the sinks began with it.
+/// The sidecar starts before any outbox exists, so every row is newer than the sinks.
 #[tokio::test]
 async fn start_now_delivers_first_events_of_database() {
     let fixture = Fixture::shared().await.with_slow_timers();
@@ -254,9 +255,7 @@ async fn start_now_delivers_first_events_of_database() {
     );
     let toml = hook_config(&server.url("/pots")) + "start = \"now\"\n" + &ordered;
     let sidecar = start(&fixture, &file, &toml, true);
-    sidecar
-        .wait_for_log("there is no outbox collection yet")
-        .await;
+    sidecar.wait_for_log("no outbox collections found").await;
     let ids = fixture.write(20).await;
     fixture.wait_published().await;
     let requests = server.requests_with_status(204);
@@ -265,12 +264,12 @@ async fn start_now_delivers_first_events_of_database() {
         .map(|request| request.text().to_owned())
         .collect();
     let missing = ids.iter().filter(|id| !bodies.contains(id.as_str()));
-    assert_eq!(missing.count(), 0, "the webhook has all of them");
+    assert_eq!(missing.count(), 0, "the webhook missed rows");
     assert_file_has(&log, &ids).await;
     sidecar.stop().await;
 }
 
-/// It begins now, and that was before the collection had its first row.
+/// The sink has `start = "now"` and starts before the second collection exists.
 #[tokio::test]
 async fn webhook_receives_first_events_of_new_collection() {
     let fixture = Fixture::shared().await.with_slow_timers();

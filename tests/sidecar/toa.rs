@@ -129,6 +129,9 @@ async fn rows_with_outstanding_array_are_untouched_and_reported() {
             assert_eq!(stored.unwrap(), Some(row), "{order}");
         }
         let output = fixture.cli(&["check"], &[]).await;
-        assert!(output.contains("2 rows that only Toa"), "{output}");
+        assert!(
+            output.contains("2 rows can only be delivered by Toa"),
+            "{output}"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! A sidecar with a configuration file that leads to a webhook.
+//! A fixture for sidecars that deliver to a webhook.
 
 use std::{collections::BTreeSet, fs, path::PathBuf, process::Output, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::{
     support::{WebhookServer, eventually, state},
 };
 
-/// A town, a destination, and the file that leads from one to the other.
+/// A database, a webhook server, and a directory for the configuration file.
 pub struct WebhookFixture {
     pub base: Fixture,
     pub hook: WebhookServer,
@@ -25,7 +25,7 @@ impl WebhookFixture {
     }
 
     pub async fn with_base(mut base: Fixture) -> Self {
-        // So that nobody loses the sink on a busy machine who is not killed.
+        // Prevents leases from expiring on a busy machine.
         base.heartbeat = Duration::from_secs(1);
         Self {
             base,
@@ -38,7 +38,7 @@ impl WebhookFixture {
         self.dir.path().join("toa-outbox.toml")
     }
 
-    /// The component, with labels of the system as a list of TOML.
+    /// Returns a `[[component]]` table. `labels` is the content of a TOML array of built-in labels.
     pub fn component(&self, labels: &str, extra: &str) -> String {
         let (namespace, name) = self.base.collection.split_once('_').unwrap();
         format!(
@@ -46,12 +46,12 @@ impl WebhookFixture {
         )
     }
 
-    /// To the hook, at a path that is the sink's name.
+    /// Returns a `[[sink]]` table that posts `created` events to `/{name}` on the webhook server.
     pub fn sink(&self, name: &str, extra: &str) -> String {
         self.sink_for(name, "\"*.created\"", extra)
     }
 
-    /// The same for other labels, as a list of TOML.
+    /// Like [`sink`](Self::sink), with `labels` as the content of the `events` array.
     pub fn sink_for(&self, name: &str, labels: &str, extra: &str) -> String {
         format!(
             "[[sink]]\nname = \"{name}\"\nkind = \"http\"\nevents = [{labels}]\nrate_limit = false\nurl = \"{}\"\n\
@@ -73,7 +73,7 @@ impl WebhookFixture {
         settings
     }
 
-    /// Without a broker.
+    /// Starts a sidecar without a broker.
     pub fn start(&self, toml: &str) -> Sidecar {
         Sidecar::start(&self.settings(toml))
     }
@@ -82,7 +82,8 @@ impl WebhookFixture {
         Sidecar::start(&self.settings_with_broker(toml))
     }
 
-    /// Without anyone to feed the ordered sink: the broker alone takes what there is, and is owed nothing more.
+    /// Writes `count` rows and publishes them to the broker, then removes the broker sink. This
+    /// leaves retained rows and no registered sink.
     pub async fn seed_published(&self, count: usize) -> Vec<String> {
         let ids = self.base.write(count).await;
         let sidecar = self.base.sidecar();
@@ -93,7 +94,7 @@ impl WebhookFixture {
         ids
     }
 
-    /// What the sink has taken, message by message.
+    /// Returns the messages that the webhook accepted for sink `name`, in arrival order.
     pub fn messages(&self, name: &str) -> Vec<Value> {
         let path = format!("POST /{name} ");
         let requests = self.hook.requests_with_status(204).into_iter();
@@ -109,20 +110,22 @@ impl WebhookFixture {
         messages.iter().map(row_id).collect()
     }
 
-    /// How many different rows the sink has taken.
+    /// Counts the distinct rows that the webhook accepted for sink `name`.
     pub fn distinct(&self, name: &str) -> usize {
         let ids: BTreeSet<String> = self.row_ids(name).into_iter().collect();
         ids.len()
     }
 
     pub async fn wait_for(&self, name: &str, count: usize) {
-        eventually(TIMEOUT, &format!("{name} has {count}"), async || {
-            self.distinct(name) >= count
-        })
+        eventually(
+            TIMEOUT,
+            &format!("{name} receives {count} rows"),
+            async || self.distinct(name) >= count,
+        )
         .await;
     }
 
-    /// An operator's command.
+    /// Runs a CLI command with the current configuration file.
     pub async fn cli(&self, args: &[&str]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
         command.args(args).kill_on_drop(true);
@@ -131,7 +134,7 @@ impl WebhookFixture {
         command.output().await.unwrap()
     }
 
-    /// The documents it prints.
+    /// Runs a CLI command, asserts that it succeeds, and parses its output as JSON lines.
     pub async fn cli_json(&self, args: &[&str]) -> Vec<Value> {
         let output = self.cli(args).await;
         let stdout = String::from_utf8(output.stdout).unwrap();
@@ -141,7 +144,7 @@ impl WebhookFixture {
         documents.collect::<Result<_, _>>().unwrap()
     }
 
-    /// How many deliveries failed, and are tried again or dead.
+    /// Counts the deliveries that are retrying or dead-lettered.
     pub async fn failed_count(&self) -> usize {
         state::failed(&self.base.rows()).await.len()
     }

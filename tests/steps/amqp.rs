@@ -1,4 +1,4 @@
-//! Exchanges and properties, as the broker and the consumer see them.
+//! Steps for AMQP exchanges and message properties.
 
 use cucumber::{gherkin::Step, given, then, when};
 use lapin::{
@@ -22,26 +22,26 @@ async fn declare(name: &str, kind: ExchangeKind, passive: bool) -> Result<(), la
         .await
 }
 
-/// The broker refuses to declare an exchange anew that is not the same.
+/// Redeclares the exchange, which the broker rejects if the type or options differ.
 #[then(regex = r#"^"(\S+)" is a durable fanout exchange without arguments$"#)]
 async fn assert_fanout(w: &mut TestWorld, name: String) {
     let name = w.qualify(&name);
     declare(&name, ExchangeKind::Fanout, true)
         .await
-        .expect("it exists");
+        .expect("exchange should exist");
     declare(&name, ExchangeKind::Fanout, false)
         .await
-        .expect("it is the same");
+        .expect("exchange should be a durable fanout");
 }
 
-#[given(regex = r#"^someone has declared "(\S+)" as a direct exchange$"#)]
+#[given(regex = r#"^"(\S+)" already exists as a direct exchange$"#)]
 async fn declare_direct(w: &mut TestWorld, name: String) {
     declare(&w.qualify(&name), ExchangeKind::Direct, false)
         .await
         .unwrap();
 }
 
-#[when(regex = r#"^someone deletes the exchange "(\S+)"$"#)]
+#[when(regex = r#"^the exchange "(\S+)" is deleted$"#)]
 async fn delete_exchange(w: &mut TestWorld, name: String) {
     let name = w.qualify(&name);
     let options = ExchangeDeleteOptions::default();
@@ -52,13 +52,13 @@ async fn delete_exchange(w: &mut TestWorld, name: String) {
         .unwrap();
 }
 
-#[then("it has these properties:")]
+#[then("the message has these properties:")]
 async fn assert_properties(w: &mut TestWorld, step: &Step) {
     let delivery = w.delivery.clone().expect("a message");
     for line in &step.table.as_ref().expect("a table").rows {
         let actual = property(&delivery.properties, &line[0]);
         match line[1].as_str() {
-            "the second in which it was written" => {
+            "the time of the write, in seconds" => {
                 let second: i64 = actual.expect("a timestamp").parse().unwrap();
                 assert!(
                     (w.write_window.0 / 1000..=w.write_window.1 / 1000).contains(&second),
@@ -96,7 +96,7 @@ fn property(props: &BasicProperties, name: &str) -> Option<String> {
             .headers()
             .as_ref()
             .map(|headers| headers_json(headers).to_string()),
-        other => panic!("no property {other}"),
+        other => panic!("unknown property {other}"),
     }
 }
 

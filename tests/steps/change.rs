@@ -1,4 +1,4 @@
-//! Pots are created and changed, one at a time.
+//! Steps that create or change a single pot.
 
 use bson::{Bson, Document, doc};
 use cucumber::{gherkin::Step, then, when};
@@ -12,7 +12,6 @@ pub fn now() -> i64 {
     bson::DateTime::now().timestamp_millis()
 }
 
-/// The state of a pot.
 pub fn pot_state(pot: &str, fields: Document) -> Document {
     let mut state = doc! { "_id": pot };
     state.extend(fields);
@@ -20,9 +19,9 @@ pub fn pot_state(pot: &str, fields: Document) -> Document {
 }
 
 #[when(
-    regex = r#"^the pot "(\w+)" is created( in vain)?(?: with (\{.*?\}))?(?: and the input (\{.*\}))?$"#
+    regex = r#"^the pot "(\w+)" is created(?: with (\{.*?\}))?(?: and the input (\{.*\}))?(, expecting an error)?$"#
 )]
-async fn create(w: &mut TestWorld, pot: String, fails: String, fields: String, input: String) {
+async fn create(w: &mut TestWorld, pot: String, fields: String, input: String, fails: String) {
     let service = w.service().await;
     let state = pot_state(&pot, json::or_empty(&fields));
     let before = now();
@@ -60,22 +59,22 @@ async fn spawn_create(w: &mut TestWorld, pot: String) {
     }));
 }
 
-#[then("the operation is not over")]
+#[then("the operation is still pending")]
 fn operation_is_pending(w: &mut TestWorld) {
     assert!(!w.task.as_ref().expect("an operation").is_finished());
 }
 
-#[then("the operation is over")]
+#[then("the operation completes")]
 async fn operation_finishes(w: &mut TestWorld) {
     let task = w.task.take().expect("an operation");
     tokio::time::timeout(TIMEOUT, task)
         .await
-        .expect("over")
+        .expect("operation timed out")
         .unwrap();
 }
 
 #[when(
-    regex = r#"^the pot "(\w+)" is transited to (\{.*?\})(?: with the input (\{.*\}))?(?: with the trailers (\{.*\}))?( in vain)?$"#
+    regex = r#"^the pot "(\w+)" is transitioned to (\{.*?\})(?: with the input (\{.*\}))?(?: with the trailers (\{.*\}))?(, expecting an error)?$"#
 )]
 async fn transit(
     w: &mut TestWorld,
@@ -100,7 +99,7 @@ async fn transit(
 }
 
 #[when(
-    regex = r#"^the pot "(\w+)" is assigned (\{.*?\})(?: with the input (\{.*\}))?( in vain)?$"#
+    regex = r#"^the pot "(\w+)" is assigned (\{.*?\})(?: with the input (\{.*\}))?(, expecting an error)?$"#
 )]
 async fn assign(w: &mut TestWorld, pot: String, update: String, input: String, fails: String) {
     let service = w.service().await;
@@ -109,14 +108,14 @@ async fn assign(w: &mut TestWorld, pot: String, update: String, input: String, f
     w.check_result(result, &fails);
 }
 
-#[when(regex = r#"^the pot "(\w+)" is terminated( in vain)?$"#)]
+#[when(regex = r#"^the pot "(\w+)" is terminated(, expecting an error)?$"#)]
 async fn terminate(w: &mut TestWorld, pot: String, fails: String) {
     let result = w.service().await.terminate(pot, Bson::Null).await;
     w.check_result(result, &fails);
 }
 
-#[then(regex = r"^the caller is told: (.+)$")]
+#[then(regex = r"^the error contains: (.+)$")]
 fn assert_error(w: &mut TestWorld, expected: String) {
-    let error = w.error.take().expect("something done in vain");
+    let error = w.error.take().expect("an earlier step should have failed");
     assert!(error.contains(&expected), "{error}");
 }

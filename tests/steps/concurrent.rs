@@ -1,4 +1,4 @@
-//! Many pots, or many hands on one.
+//! Steps that write from several tasks concurrently.
 
 use bson::{Bson, Document, doc};
 use cucumber::{then, when};
@@ -13,19 +13,19 @@ async fn create_many(w: &mut TestWorld, count: usize, tasks: usize) {
     create_concurrently(w, count, &vec![service; tasks]).await;
 }
 
-#[when(regex = r"^each service creates (\d+) pots$")]
+#[when(regex = r"^each instance creates (\d+) pots$")]
 async fn create_per_service(w: &mut TestWorld, count: usize) {
     let services = w.services.clone();
     create_concurrently(w, count * services.len(), &services).await;
 }
 
-#[then(regex = r"^(\d+) pots are created, one by each service$")]
+#[then(regex = r"^(\d+) pots are created, one by each instance$")]
 async fn create_one_per_service(w: &mut TestWorld, count: usize) {
     assert_eq!(w.services.len(), count);
     create_per_service(w, 1).await;
 }
 
-/// Shares the work among tasks with a service each.
+/// Creates `count` pots, split evenly across one task per entry of `services`.
 async fn create_concurrently(w: &mut TestWorld, count: usize, services: &[Outbox]) {
     let pots: Vec<String> = (0..count).map(|number| format!("pot-{number}")).collect();
     let chunks = pots.chunks(count.div_ceil(services.len())).zip(services);
@@ -48,7 +48,7 @@ async fn create_concurrently(w: &mut TestWorld, count: usize, services: &[Outbox
 }
 
 #[when(
-    regex = r#"^(\d+) tasks at once each add 1 to the temperature of the pot "(\w+)" by (transit|assign)$"#
+    regex = r#"^(\d+) concurrent tasks each add 1 to the temperature of the pot "(\w+)" by (transit|assign)$"#
 )]
 async fn increment(w: &mut TestWorld, tasks: usize, pot: String, method: String) {
     let service = w.service().await;

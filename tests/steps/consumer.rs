@@ -1,4 +1,4 @@
-//! A consumer, and which of its messages a scenario has spoken of.
+//! A RabbitMQ consumer that tracks which messages a scenario has already asserted on.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -9,13 +9,13 @@ use lapin::{
 use super::json;
 use crate::support::{Delivery, TestConsumer, eventually, servers, unique};
 
-/// The `type` of a message that only says: whatever the broker had before is here.
+/// AMQP `type` of the sentinel message that [`Consumer::flush`] publishes.
 const MARKER: &str = "marker";
 
 pub struct Consumer {
     checker: TestConsumer,
     exchange: String,
-    /// By order of arrival.
+    /// Arrival indexes of the messages that a step has matched.
     asserted: HashSet<usize>,
 }
 
@@ -29,7 +29,7 @@ impl Consumer {
         }
     }
 
-    /// What has arrived and was not spoken of.
+    /// Returns the received messages that no step has matched yet.
     pub fn unread(&self) -> Vec<Delivery> {
         let mut deliveries = self.checker.received();
         deliveries
@@ -42,7 +42,7 @@ impl Consumer {
             .extend(deliveries.iter().map(|delivery| delivery.index));
     }
 
-    /// Waits for one message that fits.
+    /// Waits for an unread message that matches, and marks it read.
     pub async fn wait_for(
         &mut self,
         timeout: Duration,
@@ -53,12 +53,13 @@ impl Consumer {
         });
         let result = tokio::time::timeout(timeout, wait).await;
         let delivery = result
-            .unwrap_or_else(|_| panic!("not within {timeout:?}; there are {:#?}", self.describe()));
+            .unwrap_or_else(|_| panic!("no match in {timeout:?}, got {:#?}", self.describe()));
         self.mark_read(std::slice::from_ref(&delivery));
         delivery
     }
 
-    /// Waits until everything that the broker has accepted by now is here: a queue keeps its order.
+    /// Waits until every message the broker has accepted so far is received. Queues are FIFO, so
+    /// it is enough to publish a marker and wait for it.
     pub async fn flush(&self) {
         let id = unique(MARKER);
         let channel = channel().await;
@@ -83,7 +84,7 @@ impl Consumer {
         .await;
     }
 
-    /// What arrived, for people.
+    /// Formats the received messages for failure output.
     pub fn describe(&self) -> Vec<String> {
         let show = |delivery: Delivery| {
             format!(
@@ -96,7 +97,7 @@ impl Consumer {
             if self.asserted.contains(&order) {
                 ""
             } else {
-                "news: "
+                "unread: "
             }
         };
         let deliveries = self.checker.received().into_iter();
@@ -107,13 +108,13 @@ impl Consumer {
     }
 }
 
-/// The pot a message is of, where its body says.
+/// Returns the `_id` in the message body, if any.
 pub fn pot_id(delivery: &Delivery) -> Option<String> {
     let body = json::body(delivery).ok()?;
     Some(body.get("_id")?.as_str()?.to_owned())
 }
 
-/// A channel to the broker that nothing stands between; its connection ends with it.
+/// Opens a channel on a new connection that bypasses the fault-injection proxy.
 pub async fn channel() -> Channel {
     let uri = servers().await.rabbit.uri();
     let connection = Connection::connect(&uri, ConnectionProperties::default()).await;

@@ -1,4 +1,4 @@
-//! What a service declares of its pots.
+//! Steps that configure the component and its labels.
 
 use std::sync::{
     Arc,
@@ -11,16 +11,16 @@ use toa_outbox::{BoxError, Change, Component, Encoding, Label, Redact};
 
 use super::world::TestWorld;
 
-/// What becomes the component `tea.pots`.
+/// Configuration from which the component `tea.pots` is built.
 pub struct ComponentSpec {
     pub labels: Vec<Label>,
-    /// Whether labels that cannot be rendered can by now.
+    /// When set, failing labels render successfully.
     fixed: Arc<AtomicBool>,
     encoding: Encoding,
     mandatory: bool,
     header: Option<(String, String)>,
     redact: Vec<Redact>,
-    /// The template of exchange names.
+    /// Exchange name template.
     exchange: String,
 }
 
@@ -52,7 +52,7 @@ impl ComponentSpec {
         }
     }
 
-    /// The exchange of a label, as a consumer would be told.
+    /// Expands the exchange name template independently of the code under test.
     pub fn exchange_name(&self, namespace: &str, label: &str) -> String {
         let template = self.exchange.replace("{namespace}", namespace);
         template.replace("{name}", "pots").replace("{label}", label)
@@ -65,7 +65,7 @@ fn redact_field(w: &mut TestWorld, field: String) {
     w.spec.redact.push(Redact::remove(path));
 }
 
-/// The system's label of this name, or one of the user's own.
+/// Returns the built-in label called `name`, or else a custom label.
 fn label(name: &str) -> Label {
     match name {
         "created" => Label::created(),
@@ -76,7 +76,7 @@ fn label(name: &str) -> Label {
     }
 }
 
-/// `a, b and c`.
+/// Parses a list of the form `a, b and c`.
 fn parse_list(list: &str) -> Vec<String> {
     list.replace(" and ", ", ")
         .split(", ")
@@ -84,7 +84,7 @@ fn parse_list(list: &str) -> Vec<String> {
         .collect()
 }
 
-#[given(regex = r"^pots with the labels? (.+)$")]
+#[given(regex = r"^a pots component with the labels? (.+)$")]
 fn set_labels(w: &mut TestWorld, list: String) {
     w.spec.labels = parse_list(&list).iter().map(|name| label(name)).collect();
 }
@@ -94,7 +94,7 @@ fn add_label(w: &mut TestWorld, name: String) {
     w.spec.labels.push(label(&name));
 }
 
-#[given(regex = r#"^a label "(\w+)" that carries the whole event$"#)]
+#[given(regex = r#"^a label "(\w+)" whose payload is the whole event$"#)]
 fn add_full_event_label(w: &mut TestWorld, name: String) {
     let payload = |change: &Change| {
         Ok(Bson::from(doc! {
@@ -107,7 +107,9 @@ fn add_full_event_label(w: &mut TestWorld, name: String) {
     w.spec.labels.push(Label::new(name).payload(payload));
 }
 
-#[given(regex = r#"^a label "(\w+)" for pots of (\d+) degrees and more, that carries the input$"#)]
+#[given(
+    regex = r#"^a label "(\w+)" for pots of at least (\d+) degrees, whose payload is the input$"#
+)]
 fn add_conditional_label(w: &mut TestWorld, name: String, degrees: i32) {
     let is_hot = move |change: &Change| {
         Ok(change
@@ -152,7 +154,7 @@ fn set_exchange(w: &mut TestWorld, template: String) {
     w.spec.exchange = template;
 }
 
-#[given(regex = r#"^a header "(\w+)" of "(.+)"$"#)]
+#[given(regex = r#"^a header "(\w+)" set to "(.+)"$"#)]
 fn set_header(w: &mut TestWorld, name: String, value: String) {
     w.spec.header = Some((name, value));
 }
@@ -162,7 +164,7 @@ fn set_mandatory(w: &mut TestWorld) {
     w.spec.mandatory = true;
 }
 
-#[given(regex = r"^bodies in (.+)$")]
+#[given(regex = r"^bodies are encoded as (.+)$")]
 fn set_encoding(w: &mut TestWorld, name: String) {
     w.spec.encoding = match name.as_str() {
         "JSON" => Encoding::Json,
@@ -170,6 +172,6 @@ fn set_encoding(w: &mut TestWorld, name: String) {
         "canonical Extended JSON" => Encoding::CanonicalJson,
         "MessagePack" => Encoding::MessagePack,
         "BSON" => Encoding::Bson,
-        other => panic!("no encoding {other}"),
+        other => panic!("unknown encoding {other}"),
     };
 }

@@ -1,4 +1,4 @@
-//! What failed on its way to a sink, and sinks that are paused.
+//! Steps for retries, dead letters and paused sinks.
 
 use cucumber::{then, when};
 
@@ -22,7 +22,7 @@ impl TestWorld {
 }
 
 #[then(
-    regex = r#"^the delivery of "(\w+)" of the pot "(\S+)" to "(\S+)" is (retrying|dead)(?: after (\d+) attempts?)?$"#
+    regex = r#"^the delivery of "(\w+)" for the pot "(\S+)" to "(\S+)" is (retrying|dead)(?: after (\d+) attempts?)?$"#
 )]
 async fn assert_delivery(
     w: &mut TestWorld,
@@ -33,7 +33,7 @@ async fn assert_delivery(
     attempts: String,
 ) {
     let attempts: Option<i64> = attempts.parse().ok();
-    let failure = eventually(TIMEOUT, "the delivery is as it should", async || {
+    let failure = eventually(TIMEOUT, "the expected delivery state", async || {
         let failure = w.find_failure(&label, &pot, &sink).await?;
         let matches = failure.is_dead == (status == "dead")
             && attempts.is_none_or(|attempts| attempts == failure.attempts);
@@ -44,10 +44,10 @@ async fn assert_delivery(
     w.failure = Some(failure);
 }
 
-/// What is done expires, and what is dead can be sent again all the same.
-#[then("its row is kept while that is dead")]
+/// The row must survive TTL expiry with its event intact, so that it can be replayed.
+#[then("the dead-lettered row does not expire")]
 async fn dead_row_is_retained(w: &mut TestWorld) {
-    let failure = w.failure.clone().expect("a delivery was spoken of");
+    let failure = w.failure.clone().expect("a matched delivery");
     let row = row::find_row(w, &w.pot).await.unwrap();
     state::expire(&w.rows()).await;
     let dead = state::dead(&w.rows()).await;
@@ -60,24 +60,24 @@ async fn dead_row_is_retained(w: &mut TestWorld) {
     assert!(failure.error.len() <= 256);
 }
 
-#[then("nothing of it is tried again or dead")]
+#[then("no delivery is retrying or dead")]
 async fn no_failures(w: &mut TestWorld) {
-    eventually(TIMEOUT, "nothing is tried again or dead", async || {
+    eventually(TIMEOUT, "no delivery is retrying or dead", async || {
         state::failed(&w.rows()).await.is_empty()
     })
     .await;
 }
 
-#[when("one that died had begun to try it again")]
+#[when("a crashed instance has postponed the retry")]
 async fn abandon_retry(w: &mut TestWorld) {
-    // The scenario can wait for its end.
+    // Short enough to elapse within the step timeout.
     let until = bson::DateTime::now().timestamp_millis() + 3000;
     state::postpone_retries(&w.rows(), bson::DateTime::from_millis(until)).await;
 }
 
 #[then(regex = r#"^the sink "(\S+)" is paused by the circuit "(\S+)"$"#)]
 async fn sink_is_paused(w: &mut TestWorld, sink: String, circuit: String) {
-    eventually(TIMEOUT, "it is paused", async || {
+    eventually(TIMEOUT, "the sink is paused", async || {
         let pause = state::pause_state(&w.database, &sink).await;
         pause.is_some_and(|pause| pause.circuit == circuit)
     })
@@ -89,21 +89,21 @@ async fn resume_sink(w: &mut TestWorld, sink: String) {
     state::resume(&w.database, &sink).await;
 }
 
-#[then(regex = r#"^each row owes "(\S+)" or nothing$"#)]
+#[then(regex = r#"^no route other than "(\S+)" is outstanding$"#)]
 async fn only_route_outstanding(w: &mut TestWorld, route: String) {
-    eventually(TIMEOUT, "nothing else is owed", async || {
+    eventually(TIMEOUT, "no other route is outstanding", async || {
         state::count_other_routes(&w.rows(), &[&route]).await == 0
     })
     .await;
 }
 
-#[when("nine of its attempts have failed")]
+#[when("the delivery has failed nine times")]
 async fn fail_nine_attempts(w: &mut TestWorld) {
     state::set_attempts(&w.rows(), 9).await;
 }
 
-#[then(regex = r#"^"(\w+)" of (\d+) pots is dead for "(\S+)", and kept$"#)]
-async fn all_dead(w: &mut TestWorld, label: String, count: usize, sink: String) {
+#[then(regex = r#"^(\d+) dead letters of "(\w+)" for "(\S+)" are retained$"#)]
+async fn all_dead(w: &mut TestWorld, count: usize, label: String, sink: String) {
     let route = format!("{sink}/{label}");
     state::expire(&w.rows()).await;
     let dead = state::dead(&w.rows()).await;

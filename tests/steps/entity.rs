@@ -1,4 +1,4 @@
-//! What is stored of a pot itself.
+//! Steps that seed and inspect the entity collection.
 
 use bson::{Bson, Document, doc};
 use cucumber::{given, then, when};

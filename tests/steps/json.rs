@@ -1,4 +1,4 @@
-//! Values as features write them: JSON, extended where types matter.
+//! Parses the values in feature files, which are Extended JSON where the BSON type matters.
 
 use bson::{Bson, Document};
 use serde_json::Value;
@@ -6,23 +6,23 @@ use serde_json::Value;
 use crate::support::Delivery;
 
 pub fn value(text: &str) -> Value {
-    serde_json::from_str(text).unwrap_or_else(|error| panic!("{text} is no JSON: {error}"))
+    serde_json::from_str(text).unwrap_or_else(|error| panic!("invalid JSON {text}: {error}"))
 }
 
 pub fn bson(text: &str) -> Bson {
     value(text)
         .try_into()
-        .unwrap_or_else(|error| panic!("{text} is no BSON: {error}"))
+        .unwrap_or_else(|error| panic!("invalid Extended JSON {text}: {error}"))
 }
 
 pub fn document(text: &str) -> Document {
     match bson(text) {
         Bson::Document(document) => document,
-        other => panic!("{other} is no document"),
+        other => panic!("expected a document, found {other}"),
     }
 }
 
-/// Where a step may say nothing.
+/// Parses an optional capture. Cucumber passes an empty string for a group that did not match.
 pub fn or_null(text: &str) -> Bson {
     if text.is_empty() {
         Bson::Null
@@ -39,12 +39,12 @@ pub fn or_empty(text: &str) -> Document {
     }
 }
 
-/// A stored document as a feature would write it, numbers without their types.
+/// Converts a document to relaxed Extended JSON, so that comparisons ignore numeric types.
 pub fn relaxed(document: Document) -> Value {
     Bson::Document(document).into_relaxed_extjson()
 }
 
-/// A message's body by its content type; BSON with its types.
+/// Decodes a message body by its content type. BSON becomes canonical Extended JSON.
 pub fn body(delivery: &Delivery) -> Result<Value, String> {
     let kind = delivery.properties.content_type().as_ref();
     let body = delivery.body.as_slice();
@@ -55,6 +55,6 @@ pub fn body(delivery: &Delivery) -> Result<Value, String> {
             let document = Document::from_reader(body).map_err(|error| error.to_string())?;
             Ok(Bson::Document(document).into_canonical_extjson())
         }
-        other => Err(format!("content type {other:?}")),
+        other => Err(format!("unsupported content type {other:?}")),
     }
 }

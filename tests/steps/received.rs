@@ -1,4 +1,4 @@
-//! What a consumer gets.
+//! Steps that assert on the messages a RabbitMQ consumer receives.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -28,7 +28,7 @@ async fn arrives(w: &mut TestWorld, label: String, pot_id: String, seconds: Stri
     w.pot = pot_id;
 }
 
-/// Without waiting for more than what the broker has already.
+/// Passes only if the broker has already accepted the message.
 #[then(regex = r#"^"(\w+)" has arrived for the pot "(\w+)"$"#)]
 async fn has_arrived(w: &mut TestWorld, label: String, pot_id: String) {
     w.consumer().flush().await;
@@ -49,7 +49,7 @@ async fn arrives_when_due(w: &mut TestWorld, label: String, pot_id: String) {
     assert!(arrived_at >= due_at, "{} ms early", due_at - arrived_at);
 }
 
-#[then(regex = r#"^"(\w+)" arrives as (\{.*\})(?:, which is (\S+))?$"#)]
+#[then(regex = r#"^"(\w+)" arrives as (\{.*\})(?:, with the content type (\S+))?$"#)]
 async fn arrives_as(w: &mut TestWorld, label: String, expected: String, content_type: String) {
     let expected = json::value(&expected);
     let matches = |delivery: &Delivery| {
@@ -61,8 +61,8 @@ async fn arrives_as(w: &mut TestWorld, label: String, expected: String, content_
     w.delivery = Some(w.consumer().wait_for(TIMEOUT, matches).await);
 }
 
-/// Field by field, so that a failure names one.
-#[then(regex = r#"^"(\w+)" arrives for the pot "(\w+)" with that JSON$"#)]
+/// Compares fields one at a time, so that a failure names the field.
+#[then(regex = r#"^"(\w+)" arrives for the pot "(\w+)" with the expected JSON values$"#)]
 async fn arrives_with_fields(w: &mut TestWorld, label: String, pot_id: String) {
     arrives(w, label, pot_id, String::new()).await;
     let body = json::body(w.delivery.as_ref().expect("a message")).unwrap();
@@ -71,7 +71,7 @@ async fn arrives_with_fields(w: &mut TestWorld, label: String, pot_id: String) {
     }
 }
 
-#[then(regex = r#"^"(\w+)" arrives (\d+) times in all$"#)]
+#[then(regex = r#"^"(\w+)" arrives (\d+) times in total$"#)]
 async fn arrives_times(w: &mut TestWorld, label: String, count: usize) {
     let consumer = w.consumer();
     let count_label = |label: &str, unread: Vec<Delivery>| {
@@ -80,7 +80,7 @@ async fn arrives_times(w: &mut TestWorld, label: String, count: usize) {
             .filter(|delivery| delivery.kind == label)
             .count()
     };
-    eventually(TIMEOUT, "so many messages", async || {
+    eventually(TIMEOUT, "the expected number of messages", async || {
         count_label(&label, consumer.unread()) >= count
     })
     .await;
@@ -106,7 +106,7 @@ async fn arrives_for_each(
     assert_eq!(expected.len(), count);
     if tense == "arrives" {
         let consumer = w.consumer();
-        eventually(timeout, "each of them", async || {
+        eventually(timeout, "a message arrives for every pot", async || {
             pot_ids(consumer.unread(), &label).len() == count
         })
         .await;
@@ -120,7 +120,7 @@ async fn arrives_for_each(
         assert_eq!(
             unread.len(),
             count,
-            "some more than once: {:#?}",
+            "duplicate messages: {:#?}",
             w.consumer().describe()
         );
     }
@@ -136,7 +136,7 @@ fn pot_ids(unread: Vec<Delivery>, label: &str) -> HashSet<String> {
 }
 
 #[then(
-    regex = r#"^"(\w+)" arrives for each version of the pot "(\w+)" from (\d+) to (\d+), each from the one before$"#
+    regex = r#"^"(\w+)" arrives for each version of the pot "(\w+)" from (\d+) to (\d+), each based on the previous version$"#
 )]
 async fn arrives_for_versions(
     w: &mut TestWorld,
@@ -164,7 +164,7 @@ async fn arrives_for_versions(
     }
 }
 
-/// After another cycle of the pump, and everything the broker had before it.
+/// Polls once more first, so that any extra message has a chance to be sent.
 #[then("nothing else arrives")]
 async fn nothing_else_arrives(w: &mut TestWorld) {
     w.pump().await;

@@ -1,4 +1,4 @@
-//! The indexes of the outbox collection.
+//! Steps that inspect the indexes of the outbox collection.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ async fn indexes(w: &TestWorld) -> Vec<IndexModel> {
     indexes.try_collect().await.unwrap()
 }
 
-/// How long the server keeps a document after the date in `publishedAt`; none: for ever.
+/// Returns the expiry of the TTL index on `publishedAt`, or `None` if there is no TTL index.
 async fn ttl(w: &TestWorld) -> Option<Duration> {
     let index_ttl = |index: IndexModel| index.options.and_then(|options| options.expire_after);
     let mut ttls = indexes(w).await.into_iter().filter_map(|index| {
@@ -24,7 +24,7 @@ async fn ttl(w: &TestWorld) -> Option<Duration> {
     });
     let (keys, duration) = ttls.next()?;
     assert_eq!(keys, doc! { "publishedAt": 1 });
-    assert!(ttls.next().is_none(), "two of them");
+    assert!(ttls.next().is_none(), "more than one TTL index");
     Some(duration)
 }
 
@@ -33,7 +33,7 @@ async fn rows_never_expire(w: &mut TestWorld) {
     assert_eq!(ttl(w).await, None);
 }
 
-#[then(regex = r"^rows expire (\d+) s after leaving$")]
+#[then(regex = r"^rows expire (\d+) s after publication$")]
 async fn rows_expire_after(w: &mut TestWorld, seconds: u64) {
     assert_eq!(ttl(w).await, Some(Duration::from_secs(seconds)));
 }

@@ -1,4 +1,4 @@
-//! What stands in the outbox collection.
+//! Steps that assert on the rows in the outbox collection.
 
 use bson::{Bson, Document, doc, spec::BinarySubtype};
 use cucumber::then;
@@ -13,12 +13,11 @@ use crate::support::{
     state::{self, Outstanding},
 };
 
-/// The pot that an event is of.
 pub fn pot_id(event: &Document) -> Option<&str> {
     event.get_document("state").ok()?.get_str("_id").ok()
 }
 
-/// The row of a pot: the seeded one, or that of its last change.
+/// Returns the row seeded for `pot`, or else the row of its latest change.
 pub async fn find_row(w: &TestWorld, pot: &str) -> Option<Document> {
     let filter = match w.seeds.get(pot) {
         Some(seed) => doc! { "_id": seed.get("_id").cloned() },
@@ -31,7 +30,7 @@ pub async fn find_row(w: &TestWorld, pot: &str) -> Option<Document> {
         .unwrap()
 }
 
-/// Waits for the row to be as it should.
+/// Waits until the row of `pot` matches, and makes `pot` the subject of later steps.
 async fn wait_for_row(
     w: &mut TestWorld,
     pot: String,
@@ -49,31 +48,31 @@ async fn current_row(w: &TestWorld) -> Document {
     find_row(w, &w.pot).await.expect("a row")
 }
 
-#[then(regex = r#"^the row of the pot "(\w+)" is marked$"#)]
+#[then(regex = r#"^the row of the pot "(\w+)" is marked published$"#)]
 async fn is_published(w: &mut TestWorld, pot: String) {
-    wait_for_row(w, pot, "the row is marked", |row| {
+    wait_for_row(w, pot, "the row is marked published", |row| {
         state::published_at(row).is_some()
     })
     .await;
 }
 
-#[then("it is not marked")]
+#[then("the row is not marked published")]
 async fn is_not_published(w: &mut TestWorld) {
     let row = current_row(w).await;
     assert_ne!(state::outstanding(&row), Outstanding::only([]), "{row}");
 }
 
-#[then("every row is marked")]
+#[then("every row is marked published")]
 async fn wait_all_published(w: &mut TestWorld) {
     w.wait_published().await;
 }
 
-#[then("every row has been marked")]
+#[then("every row is already marked published")]
 async fn all_are_published(w: &mut TestWorld) {
     assert_eq!(w.count(doc! { "published": false }).await, 0);
 }
 
-#[then("it was marked between its writing and now, by the server's clock")]
+#[then("its publication time is between the write and the server's current time")]
 async fn assert_published_at(w: &mut TestWorld) {
     let hello = w.database.run_command(doc! { "hello": 1 }).await.unwrap();
     let now = hello.get_datetime("localTime").unwrap().timestamp_millis();
@@ -83,34 +82,34 @@ async fn assert_published_at(w: &mut TestWorld) {
     assert!((w.write_window.0..=now).contains(&at), "{at}, {now}");
 }
 
-#[then(regex = r#"^the row of the pot "(\w+)" owes only (\S+)$"#)]
+#[then(regex = r#"^the row of the pot "(\w+)" has only (\S+) outstanding$"#)]
 async fn route_outstanding(w: &mut TestWorld, pot: String, route: String) {
     let expected = Outstanding::only([&route]);
-    wait_for_row(w, pot, "the row owes that only", |row| {
+    wait_for_row(w, pot, "only the expected route is outstanding", |row| {
         state::outstanding(row) == expected
     })
     .await;
 }
 
-#[then(regex = r#"^it owes "(\S+)" alone$"#)]
+#[then(regex = r#"^the row has only "(\S+)" outstanding$"#)]
 async fn current_route_outstanding(w: &mut TestWorld, route: String) {
     route_outstanding(w, w.pot.clone(), route).await;
 }
 
-#[then(regex = r#"^the row of the pot "(\w+)" is gone$"#)]
+#[then(regex = r#"^the row of the pot "(\w+)" is deleted$"#)]
 async fn is_deleted(w: &mut TestWorld, pot: String) {
-    eventually(TIMEOUT, "the row is gone", async || {
+    eventually(TIMEOUT, "the row is deleted", async || {
         find_row(w, &pot).await.is_none()
     })
     .await;
 }
 
-#[then(regex = r#"^the row of the pot "(\w+)" is left as it was$"#)]
+#[then(regex = r#"^the row of the pot "(\w+)" is unchanged$"#)]
 async fn is_unchanged(w: &mut TestWorld, pot: String) {
     assert_eq!(find_row(w, &pot).await.as_ref(), Some(&w.seeds[&pot]));
 }
 
-#[then(regex = r#"^it still has "(\w+)" as (.+)$"#)]
+#[then(regex = r#"^the row still has "(\w+)" as (.+)$"#)]
 async fn keeps_field(w: &mut TestWorld, field: String, value: String) {
     assert_eq!(current_row(w).await.get(&field), Some(&json::bson(&value)));
 }
@@ -146,7 +145,7 @@ async fn assert_uuid_version(w: &mut TestWorld, version: usize) {
     }
 }
 
-#[then("its lane is a whole number from 0 to 127")]
+#[then("its lane is an integer from 0 to 127")]
 async fn assert_lane(w: &mut TestWorld) {
     assert!((0..128).contains(&current_row(w).await.get_i32("lane").unwrap()));
 }
@@ -182,7 +181,7 @@ async fn all_lanes_are_odd(w: &mut TestWorld) {
 }
 
 /// Watches the row, because the background pump usually retries before an explicit poll can.
-#[then(regex = r#"^the pump finds the row of the pot "(\w+)" and cannot send it$"#)]
+#[then(regex = r#"^the pump retries the row of the pot "(\w+)" and fails$"#)]
 async fn retry_fails(w: &mut TestWorld, pot: String) {
     let filter = doc! { state::DELIVERIES: { "$elemMatch": { "error": { "$exists": true } } } };
     let find = async || w.rows().find_one(filter.clone()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Services come and go, and so do the servers they need.
+//! Steps that start and stop service instances and inject broker faults.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use tokio::sync::OnceCell;
 use super::world::{BrokerState, TestWorld};
 use crate::support::Mongo;
 
-#[given("the service runs")]
+#[given("the service is running")]
 #[when("the service starts")]
 async fn start(w: &mut TestWorld) {
     w.service().await;
 }
 
-#[when("the service starts in vain")]
+#[when("the service starts, expecting an error")]
 async fn start_fails(w: &mut TestWorld) {
     let result = w.open().await;
-    w.check_result(result, "in vain");
+    w.check_result(result, "expecting an error");
 }
 
 #[when("the service starts again")]
@@ -34,7 +34,7 @@ async fn restart_with_retention(w: &mut TestWorld, retention: Retention) {
     restart(w).await;
 }
 
-#[given("two services that share the lanes")]
+#[given("two instances with static slots")]
 async fn start_two_slots(w: &mut TestWorld) {
     for slot in ["0/2", "1/2"] {
         w.settings.slot = Some(slot.parse().unwrap());
@@ -42,30 +42,30 @@ async fn start_two_slots(w: &mut TestWorld) {
     }
 }
 
-#[when(regex = r"^a service with the slot (\S+) starts$")]
+#[when(regex = r"^an instance with the slot (\S+) starts$")]
 async fn start_with_slot(w: &mut TestWorld, slot: String) {
     w.settings.slot = Some(slot.parse().unwrap());
     w.start().await;
 }
 
-#[when(regex = r"^(\d+) services start at once$")]
+#[when(regex = r"^(\d+) instances start concurrently$")]
 async fn start_concurrently(w: &mut TestWorld, count: usize) {
     w.bind_consumer().await;
     w.services = try_join_all((0..count).map(|_| w.open())).await.unwrap();
 }
 
-#[given("replicas that agree on their lanes")]
+#[given("dynamic lane assignment")]
 fn use_membership(w: &mut TestWorld) {
     w.settings.slot = None;
     w.settings.heartbeat = Duration::from_millis(500);
 }
 
-#[given(regex = r"^(\d+) s between their signs of life$")]
+#[given(regex = r"^a heartbeat interval of (\d+) s$")]
 fn set_heartbeat(w: &mut TestWorld, seconds: u64) {
     w.settings.heartbeat = Duration::from_secs(seconds);
 }
 
-#[when("one of them is shut down")]
+#[when("one instance is shut down")]
 async fn shut_down_one(w: &mut TestWorld) {
     assert_eq!(
         w.services.remove(0).shutdown().await,
@@ -83,8 +83,8 @@ async fn pump(w: &mut TestWorld) {
     w.pump().await;
 }
 
-#[when("the pump is nudged")]
-async fn nudge(w: &mut TestWorld) {
+#[when("the pump is woken")]
+async fn wake_pump(w: &mut TestWorld) {
     w.service().await.wake();
 }
 
@@ -96,38 +96,38 @@ async fn shut_down(w: &mut TestWorld) {
     w.shutdown_report = reports.into_iter().next();
 }
 
-#[then("nothing was left")]
+#[then("the shutdown report is empty")]
 fn report_is_empty(w: &mut TestWorld) {
     assert_eq!(w.shutdown_report, Some(ShutdownReport::default()));
 }
 
-#[then("a shutdown leaves nothing")]
+#[then("the service shuts down with an empty report")]
 async fn shutdown_is_clean(w: &mut TestWorld) {
     shut_down(w).await;
     report_is_empty(w);
 }
 
-#[then(regex = r"^it was left that (\d+) rows? may or may not have been sent$")]
+#[then(regex = r"^the shutdown report has (\d+) rows? in flight$")]
 fn assert_in_flight(w: &mut TestWorld, rows: usize) {
-    let report = w.shutdown_report.expect("a shutdown");
+    let report = w.shutdown_report.expect("a shutdown report");
     assert_eq!((report.in_flight, report.unwritten), (rows, 0));
 }
 
-#[given("the broker is away")]
+#[given("the broker is down")]
 fn disconnect_broker(w: &mut TestWorld) {
     w.proxy.disconnect();
     w.broker = BrokerState::Down;
 }
 
-/// Connections stay open and nothing passes.
-#[given("the broker has gone quiet")]
-#[when("the broker has gone quiet")]
+/// Keeps connections open but forwards no traffic.
+#[given("the broker stops responding")]
+#[when("the broker stops responding")]
 fn blackhole_broker(w: &mut TestWorld) {
     w.proxy.blackhole();
     w.broker = BrokerState::Down;
 }
 
-#[when("the broker is back")]
+#[when("the broker recovers")]
 fn restore_broker(w: &mut TestWorld) {
     w.proxy.restore();
     w.broker = BrokerState::Up;

@@ -1,4 +1,4 @@
-//! Who consumes, and with which settings a service runs.
+//! Steps that configure the consumer and the service's settings.
 
 use std::time::Duration;
 
@@ -27,45 +27,45 @@ fn no_broker(w: &mut TestWorld) {
     w.broker = BrokerState::None;
 }
 
-#[given("a consumer of each of them")]
+#[given("a consumer of every label")]
 fn consume_all(w: &mut TestWorld) {
     w.consumed = ConsumedLabels::All;
 }
 
-#[given(regex = r"^a consumer of (\w+)$")]
+#[given(regex = r"^a consumer of the label (\w+)$")]
 fn consume_label(w: &mut TestWorld, name: String) {
     w.consumed = ConsumedLabels::Only(vec![name]);
 }
 
-#[when(regex = r"^a consumer of (\w+) comes$")]
+#[when(regex = r"^a consumer of the label (\w+) is bound$")]
 async fn bind_consumer(w: &mut TestWorld, name: String) {
     w.consumed = ConsumedLabels::Only(vec![name]);
     w.bind_consumer().await;
 }
 
-#[given(regex = r"^an interval of (\d+) ms$")]
+#[given(regex = r"^a poll interval of (\d+) ms$")]
 fn set_interval(w: &mut TestWorld, ms: u64) {
     w.settings.interval = Duration::from_millis(ms);
 }
 
-#[given(regex = r"^no more than (\d+) rows may wait$")]
+#[given(regex = r"^a backlog limit of (\d+) rows$")]
 fn set_backlog_limit(w: &mut TestWorld, rows: u64) {
     w.settings.backlog_limit = Some(BacklogLimit::Rows(rows));
 }
 
-/// Its next cycle comes long after the scenario.
-#[given("a pump that runs only when told")]
+/// Sets a poll interval long enough that the scenario ends before the next scheduled poll.
+#[given("a manually triggered pump")]
 fn use_manual_pump(w: &mut TestWorld) {
     w.settings.interval = Duration::from_secs(20);
     w.manual_pump = true;
 }
 
-#[given("only the pump delivers")]
+#[given("delivery is deferred to the pump")]
 fn set_defer(w: &mut TestWorld) {
     w.settings.defer = true;
 }
 
-#[given(regex = r"^a batch of (\d+) rows$")]
+#[given(regex = r"^a batch size of (\d+) rows$")]
 fn set_batch(w: &mut TestWorld, rows: u32) {
     w.settings.batch = rows;
 }
@@ -80,12 +80,12 @@ fn set_retention(w: &mut TestWorld, retention: Retention) {
     w.settings.retention = Some(retention);
 }
 
-#[given(regex = r"^a grace of (\d+) ms$")]
-fn set_grace(w: &mut TestWorld, ms: u64) {
+#[given(regex = r"^a shutdown timeout of (\d+) ms$")]
+fn set_shutdown_timeout(w: &mut TestWorld, ms: u64) {
     w.settings.shutdown_timeout = Duration::from_millis(ms);
 }
 
-#[given(regex = r"^operations are given up after (\d+) ms$")]
+#[given(regex = r"^a transaction timeout of (\d+) ms$")]
 fn set_transaction_timeout(w: &mut TestWorld, ms: u64) {
     w.settings.transaction_timeout = Duration::from_millis(ms);
 }

@@ -1,4 +1,4 @@
-//! Sinks of a service's own, and how they behave.
+//! A mock sink with fault injection, and the steps that configure and assert on it.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::support::{eventually, state};
 
-/// A destination, seen from outside. All replicas deliver to the same.
+/// Records the messages it accepts. Clones share state, so all instances deliver to one sink.
 #[derive(Clone)]
 pub struct MockSink {
     name: String,
@@ -30,17 +30,16 @@ pub struct MockSink {
 
 struct State {
     fault: Option<Fault>,
-    /// How often it took which label of which pot.
+    /// Number of accepted messages, keyed by label and pot.
     received: BTreeMap<(String, String), usize>,
-    /// What steps have spoken of.
+    /// Number of messages that steps have asserted on.
     expected: usize,
 }
 
-/// What it does wrong.
 #[derive(Clone)]
 struct Fault {
     action: String,
-    /// With this pot alone, and whatever comes with it; with all if none.
+    /// Limits the fault to batches that contain this pot. `None` affects every batch.
     pot: Option<String>,
 }
 
@@ -82,7 +81,7 @@ impl MockSink {
             .unwrap_or(0)
     }
 
-    /// How many messages it took, each counted as often as it was.
+    /// Returns the number of accepted messages, including duplicates.
     fn count(&self) -> usize {
         self.state.lock().unwrap().received.values().sum()
     }
@@ -122,11 +121,11 @@ impl Sink for MockSink {
             return Ok(self.accept(batch));
         };
         match action.as_str() {
-            "fails" => Err("the door is shut".into()),
-            "panics" => panic!("a defect of the sink"),
+            "fails" => Err("injected failure".into()),
+            "panics" => panic!("injected panic"),
             "hangs" => std::future::pending().await,
-            "is away" => Err(Unavailable::new("nobody at the door").into()),
-            "asks for a pause" => Ok(vec![
+            "is unavailable" => Err(Unavailable::new("injected outage").into()),
+            "requests a pause" => Ok(vec![
                 Outcome::Pause {
                     reason: "closed for tea".into(),
                     circuit: Some("closed-for-tea".into()),
@@ -134,15 +133,15 @@ impl Sink for MockSink {
                 };
                 batch.len()
             ]),
-            "rejects" => Ok(vec![Outcome::Reject("not on the list".into()); batch.len()]),
-            "asks for a rest" => {
+            "rejects" => Ok(vec![Outcome::Reject("invalid message".into()); batch.len()]),
+            "throttles" => {
                 let throttled = Outcome::Throttled {
-                    reason: "too many guests".into(),
+                    reason: "too many requests".into(),
                     retry_after: Some(Duration::from_millis(300)),
                 };
                 Ok(vec![throttled; batch.len()])
             }
-            other => panic!("what is it to {other}?"),
+            other => panic!("unknown fault: {other}"),
         }
     }
 }
@@ -150,17 +149,17 @@ impl Sink for MockSink {
 impl TestWorld {
     fn sink_mut(&mut self, name: &str) -> &mut MockSink {
         let sink = self.sinks.iter_mut().find(|sink| sink.name == name);
-        sink.expect("a sink of that name")
+        sink.expect("unknown sink")
     }
 
     fn sink(&self, name: &str) -> &MockSink {
         let sink = self.sinks.iter().find(|sink| sink.name == name);
-        sink.expect("a sink of that name")
+        sink.expect("unknown sink")
     }
 }
 
 #[given(
-    regex = r#"^a (sink|handler) "(\S+)" of "([^"]*)"(?:, which (fails|panics|hangs|rejects|is away|begins now|asks for a rest|asks for a pause)(?: the pot "(\S+)")?)?$"#
+    regex = r#"^a (sink|handler) "(\S+)" subscribed to "([^"]*)"(?:, which (fails|panics|hangs|rejects|is unavailable|skips the backlog|throttles|requests a pause)(?:(?: on)? the pot "(\S+)")?)?$"#
 )]
 fn add_sink(
     w: &mut TestWorld,
@@ -179,9 +178,9 @@ fn add_sink(
     {
         return existing.patterns.extend(patterns);
     }
-    // What hangs is to be seen within the scenario.
+    // A short timeout lets the relay detect a hanging sink within the scenario.
     w.settings.sink_timeout = Duration::from_millis(200);
-    let starts_now = action == "begins now";
+    let starts_now = action == "skips the backlog";
     let fault = Fault {
         action: if starts_now { String::new() } else { action },
         pot: (!pot.is_empty()).then_some(pot),
@@ -205,25 +204,25 @@ fn add_sink(
     });
 }
 
-#[given(regex = r#"^a grace of (\d+) s for consumers$"#)]
+#[given(regex = r#"^a consumer grace period of (\d+) s$"#)]
 fn set_consumer_grace(w: &mut TestWorld, seconds: u64) {
     w.settings.consumer_grace = Duration::from_secs(seconds);
 }
 
-#[given(regex = r#"^the sink "(\S+)" gives up after (\d+) attempts$"#)]
+#[given(regex = r#"^the sink "(\S+)" allows (\d+) attempts$"#)]
 fn set_max_attempts(w: &mut TestWorld, name: String, attempts: u32) {
-    // So that the scenario can wait for it.
+    // A short backoff keeps the retries within the step timeout.
     let policy = RetryPolicy::schedule([Duration::from_millis(100)]).max_attempts(attempts);
     w.sink_mut(&name).options = SinkOptions::new().retry(policy);
 }
 
-#[given(regex = r#"^the sink "(\S+)" gives nothing up$"#)]
-#[when(regex = r#"^the sink "(\S+)" gives nothing up$"#)]
+#[given(regex = r#"^the sink "(\S+)" retries forever$"#)]
+#[when(regex = r#"^the sink "(\S+)" retries forever$"#)]
 fn retry_forever(w: &mut TestWorld, name: String) {
     w.sink_mut(&name).options = SinkOptions::new().retry(RetryPolicy::forever());
 }
 
-#[given(regex = r#"^the sink "(\S+)" keeps the order of the commits( from now on)?$"#)]
+#[given(regex = r#"^the sink "(\S+)" uses commit order( and skips the backlog)?$"#)]
 fn use_commit_order(w: &mut TestWorld, name: String, from_now: String) {
     let options = SinkOptions::commit_order();
     w.sink_mut(&name).options = if from_now.is_empty() {
@@ -233,7 +232,7 @@ fn use_commit_order(w: &mut TestWorld, name: String, from_now: String) {
     };
 }
 
-#[when(regex = r#"^the sink "(\S+)" is not in the next version$"#)]
+#[when(regex = r#"^the sink "(\S+)" is removed from the configuration$"#)]
 fn remove_sink(w: &mut TestWorld, name: String) {
     let (removed, remaining) = std::mem::take(&mut w.sinks)
         .into_iter()
@@ -241,12 +240,12 @@ fn remove_sink(w: &mut TestWorld, name: String) {
     (w.removed_sinks, w.sinks) = (removed, remaining);
 }
 
-#[when(regex = r#"^the sink "(\S+)" wants "(\S+)" alone in the next version$"#)]
+#[when(regex = r#"^the sink "(\S+)" is reconfigured to subscribe only to "(\S+)"$"#)]
 fn set_pattern(w: &mut TestWorld, name: String, pattern: String) {
     w.sink_mut(&name).patterns = vec![pattern];
 }
 
-#[when(regex = r#"^the sink "(\S+)" is back in one more service$"#)]
+#[when(regex = r#"^the sink "(\S+)" is restored on a new instance$"#)]
 async fn restore_sink(w: &mut TestWorld, name: String) {
     let removed = std::mem::take(&mut w.removed_sinks);
     assert!(removed.iter().any(|sink| sink.name == name));
@@ -254,33 +253,33 @@ async fn restore_sink(w: &mut TestWorld, name: String) {
     w.start().await;
 }
 
-#[when(regex = r#"^the sink "(\S+)" works again$"#)]
+#[when(regex = r#"^the sink "(\S+)" recovers$"#)]
 fn clear_fault(w: &mut TestWorld, name: String) {
     w.sink(&name).state.lock().unwrap().fault = None;
 }
 
-#[when("one more service starts")]
+#[when("another instance starts")]
 async fn start_another(w: &mut TestWorld) {
     w.start().await;
 }
 
-#[then(regex = r#"^the sink "(\S+)" takes "(\w+)" of the pot "(\S+)"$"#)]
+#[then(regex = r#"^the sink "(\S+)" accepts "(\w+)" for the pot "(\S+)"$"#)]
 async fn receives(w: &mut TestWorld, name: String, label: String, pot: String) {
     let sink = w.sink(&name);
-    eventually(TIMEOUT, "it takes the message", async || {
+    eventually(TIMEOUT, "the sink accepts the message", async || {
         sink.times_received(&label, &pot) > 0
     })
     .await;
     sink.expect(1);
 }
 
-#[then(regex = r#"^the sink "(\S+)" has taken "(\w+)" of the pot "(\S+)"$"#)]
+#[then(regex = r#"^the sink "(\S+)" has accepted "(\w+)" for the pot "(\S+)"$"#)]
 fn has_received(w: &mut TestWorld, name: String, label: String, pot: String) {
     assert_eq!(w.sink(&name).times_received(&label, &pot), 1);
 }
 
 #[then(
-    regex = r#"^the sink "(\S+)" takes "(\w+)" of each of the (\d+) pots once(?: but "(\S+)")?$"#
+    regex = r#"^the sink "(\S+)" accepts "(\w+)" for each of the (\d+) pots once(?:, except "(\S+)")?$"#
 )]
 async fn receives_all(
     w: &mut TestWorld,
@@ -292,8 +291,8 @@ async fn receives_all(
     assert_eq!(w.pots.len(), count);
     let pots: Vec<&String> = w.pots.iter().filter(|pot| **pot != except).collect();
     let sink = w.sink(&name);
-    // What was rejected again and again waits for as long again.
-    eventually(TIMEOUT * 4, "it takes all of them", async || {
+    // Allow extra time, because backoff grows with each failed attempt.
+    eventually(TIMEOUT * 4, "the sink accepts all messages", async || {
         pots.iter().all(|pot| sink.times_received(&label, pot) > 0)
     })
     .await;
@@ -303,24 +302,24 @@ async fn receives_all(
     sink.expect(pots.len());
 }
 
-#[then(regex = r#"^the sink "(\S+)" takes "created" of (\d+) pots once$"#)]
+#[then(regex = r#"^the sink "(\S+)" accepts "created" for (\d+) pots once$"#)]
 async fn receives_count(w: &mut TestWorld, name: String, count: usize) {
     let sink = w.sink(&name);
-    eventually(TIMEOUT, "it takes all of them", async || {
+    eventually(TIMEOUT, "the sink accepts all messages", async || {
         sink.count() >= count
     })
     .await;
     w.wait_published().await;
-    // By row, since pots of different writers go by one name here.
+    // Compare totals, because different writers reuse the same pot ids.
     assert_eq!(w.sink(&name).count(), count);
 }
 
-#[then(regex = r#"^the sink "(\S+)" has taken nothing$"#)]
+#[then(regex = r#"^the sink "(\S+)" has accepted nothing$"#)]
 fn received_nothing(w: &mut TestWorld, name: String) {
     assert_eq!(w.sink(&name).count(), 0);
 }
 
-#[then("no sink takes anything else")]
+#[then("no sink accepts anything else")]
 fn receives_nothing_else(w: &mut TestWorld) {
     for sink in &w.sinks {
         let expected = sink.state.lock().unwrap().expected;
@@ -328,10 +327,10 @@ fn receives_nothing_else(w: &mut TestWorld) {
     }
 }
 
-#[then(regex = r#"^only the row of the pot "(\S+)" is not marked$"#)]
+#[then(regex = r#"^only the row of the pot "(\S+)" is not marked published$"#)]
 async fn only_row_unpublished(w: &mut TestWorld, pot: String) {
     let unpublished = doc! { "published": false };
-    eventually(TIMEOUT, "one row is left", async || {
+    eventually(TIMEOUT, "exactly one row is unpublished", async || {
         w.count(unpublished.clone()).await == 1
     })
     .await;
@@ -339,10 +338,10 @@ async fn only_row_unpublished(w: &mut TestWorld, pot: String) {
     assert_eq!(w.count(filter).await, 1);
 }
 
-#[then(regex = r#"^every row owes nothing but "(.+)"$"#)]
+#[then(regex = r#"^every row is unpublished, with only "(.+)" outstanding$"#)]
 async fn only_routes_outstanding(w: &mut TestWorld, routes: String) {
     let routes: Vec<&str> = routes.split(' ').collect();
-    eventually(TIMEOUT, "nothing else is owed", async || {
+    eventually(TIMEOUT, "no other route is outstanding", async || {
         state::count_other_routes(&w.rows(), &routes).await == 0
     })
     .await;

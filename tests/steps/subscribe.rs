@@ -1,4 +1,4 @@
-//! Who listens within the process.
+//! Steps for in-process subscriptions.
 
 use std::sync::Arc;
 
@@ -12,11 +12,11 @@ use super::{
 };
 
 impl TestWorld {
-    /// What the subscription of that number hears next.
+    /// Waits for the next event of the subscription at `index`.
     async fn next_event(&mut self, index: usize) -> Option<SubscriptionEvent> {
         let next = self.subscriptions[index].next();
         let result = tokio::time::timeout(TIMEOUT, next).await;
-        result.expect("something is heard")
+        result.expect("timed out waiting for a subscription event")
     }
 
     async fn next_message(&mut self, index: usize) -> Arc<Message> {
@@ -27,7 +27,7 @@ impl TestWorld {
     }
 }
 
-#[when(regex = r#"^a subscription to "(\S+)" begins( in vain)?$"#)]
+#[when(regex = r#"^a subscription to "(\S+)" starts(, expecting an error)?$"#)]
 async fn subscribe(w: &mut TestWorld, pattern: String, fails: String) {
     let service = w.service().await;
     let result = service.subscribe(&w.qualify(&pattern)).await;
@@ -45,7 +45,7 @@ async fn drop_database(w: &mut TestWorld) {
     w.database.drop().await.unwrap();
 }
 
-#[then(regex = r#"^it hears "(\w+)" of the pot "(\w+)"$"#)]
+#[then(regex = r#"^the subscription receives "(\w+)" for the pot "(\w+)"$"#)]
 async fn receives(w: &mut TestWorld, label: String, pot: String) {
     let message = w.next_message(0).await;
     assert_eq!(message.label(), label);
@@ -55,13 +55,13 @@ async fn receives(w: &mut TestWorld, label: String, pot: String) {
     assert_eq!(json::value(body)["_id"], pot.as_str());
 }
 
-#[then("it hears a message of another writer")]
+#[then("the subscription receives the other writer's message")]
 async fn receives_foreign_message(w: &mut TestWorld) {
     let message = w.next_message(0).await;
     assert_eq!(message.entity_id().as_str(), Some("pot-0"));
 }
 
-#[then(regex = r"^the other subscription hears of (\d+) messages$")]
+#[then(regex = r"^the second subscription accounts for (\d+) messages$")]
 async fn other_receives(w: &mut TestWorld, count: u64) {
     let mut total = 0;
     while total < count {
@@ -73,7 +73,7 @@ async fn other_receives(w: &mut TestWorld, count: u64) {
     }
 }
 
-#[then(regex = r"^it reports (\d+) missed messages, then receives (\d+)$")]
+#[then(regex = r"^the first subscription reports (\d+) missed messages, then receives (\d+)$")]
 async fn lags_then_receives(w: &mut TestWorld, missed: u64, count: usize) {
     let event = w.next_event(0).await;
     assert!(
@@ -85,13 +85,13 @@ async fn lags_then_receives(w: &mut TestWorld, missed: u64, count: usize) {
     }
 }
 
-#[then("it hears of a gap")]
+#[then("the subscription reports a gap")]
 async fn receives_gap(w: &mut TestWorld) {
     let event = w.next_event(0).await;
     assert!(matches!(event, Some(SubscriptionEvent::Gap)), "{event:?}");
 }
 
-#[then("it hears that it is over")]
+#[then("the subscription is closed")]
 async fn stream_ends(w: &mut TestWorld) {
     let event = w.next_event(0).await;
     assert!(event.is_none(), "{event:?}");

@@ -1,4 +1,4 @@
-//! Transactions with a body of the service's own.
+//! Steps that emit events from explicit transactions.
 
 use std::{
     any::Any,
@@ -25,27 +25,27 @@ async fn create(tx: &mut Transaction, pot: &str) -> toa_outbox::Result<()> {
 }
 
 #[when(
-    regex = r#"^a transaction creates the pot "(\w+)" and then (gives up|violates a unique index|panics)$"#
+    regex = r#"^a transaction creates the pot "(\w+)" and then (returns an error|violates a unique index|panics)$"#
 )]
 async fn create_then_fail(w: &mut TestWorld, pot: String, ending: String) {
     let service = w.service().await;
     let future = service.transaction(async |tx| {
         create(tx, &pot).await?;
         match ending.as_str() {
-            "gives up" => Err(Error::abort("out of clay")),
+            "returns an error" => Err(Error::abort("out of clay")),
             "panics" => panic!("the pot was dropped"),
             _ => create(tx, &pot).await,
         }
     });
     let error = match AssertUnwindSafe(future).catch_unwind().await {
-        Ok(result) => result.expect_err("an end").to_string(),
+        Ok(result) => result.expect_err("transaction should fail").to_string(),
         Err(panic) => panic_message(&*panic),
     };
     w.error = Some(error);
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> String {
-    panic.downcast_ref::<&str>().expect("a text").to_string()
+    panic.downcast_ref::<&str>().expect("a &str").to_string()
 }
 
 #[when(regex = r#"^a transaction creates the pots "(\w+)" and "(\w+)"$"#)]
@@ -58,7 +58,9 @@ async fn create_two(w: &mut TestWorld, first: String, second: String) {
     future.await.unwrap();
 }
 
-#[when(regex = r#"^(\d+) transactions at once each add 1 to the temperature of the pot "(\w+)"$"#)]
+#[when(
+    regex = r#"^(\d+) concurrent transactions each add 1 to the temperature of the pot "(\w+)"$"#
+)]
 async fn increment(w: &mut TestWorld, count: usize, pot: String) {
     let service = w.service().await;
     let handles = (0..count).map(|_| tokio::spawn(increment_once(service.clone(), pot.clone())));
@@ -83,7 +85,7 @@ async fn increment_once(service: Outbox, pot: String) {
 }
 
 #[when(
-    regex = r#"^a transaction of the service's own creates the pot "(\w+)"(?:,| and) (commits and publishes|commits|aborts)$"#
+    regex = r#"^a caller-managed transaction creates the pot "(\w+)"(?:,| and) (commits and publishes|commits|aborts)$"#
 )]
 async fn manual_transaction(w: &mut TestWorld, pot: String, ending: String) {
     let service = w.service().await;
@@ -116,7 +118,7 @@ async fn append(service: &Outbox, session: &mut ClientSession, pot: &str) -> Sta
 }
 
 #[when(
-    regex = r#"^the event (\{.*\}) is written under the id "(\w+)"(?: by (\d+) tasks)?( in vain)?$"#
+    regex = r#"^the event (\{.*\}) is written with the id "(\w+)"(?: by (\d+) tasks)?(, expecting an error)?$"#
 )]
 async fn write_with_id(w: &mut TestWorld, state: String, id: String, tasks: String, fails: String) {
     let service = w.service().await;
@@ -128,7 +130,9 @@ async fn write_with_id(w: &mut TestWorld, state: String, id: String, tasks: Stri
     w.check_result::<Vec<()>>(result, &fails);
 }
 
-#[when(regex = r#"^the event (\{.*\}) is written for (\d+) ms later( in vain)?$"#)]
+#[when(
+    regex = r#"^the event (\{.*\}) is scheduled with a delay of (\d+) ms(, expecting an error)?$"#
+)]
 async fn write_scheduled(w: &mut TestWorld, state: String, ms: u64, fails: String) {
     let service = w.service().await;
     let state = json::document(&state);
@@ -152,7 +156,7 @@ async fn write(service: Outbox, event: Event) -> toa_outbox::Result<()> {
 }
 
 #[when(
-    regex = r#"^a transaction is told that the id "(\w+)" is taken, and writes (\{.*\}) under another$"#
+    regex = r#"^a transaction gets a conflict on the id "(\w+)", then writes (\{.*\}) with a generated id$"#
 )]
 async fn recover_from_duplicate_id(w: &mut TestWorld, id: String, state: String) {
     let service = w.service().await;
@@ -167,9 +171,9 @@ async fn recover_from_duplicate_id(w: &mut TestWorld, id: String, state: String)
     future.await.unwrap();
 }
 
-#[then("the caller is told that the row is too large, and how large it would be")]
+#[then("the error reports the row size and the size limit")]
 fn assert_too_large(w: &mut TestWorld) {
-    let error = w.error.take().expect("something done in vain");
+    let error = w.error.take().expect("an earlier step should have failed");
     let size = error
         .split_whitespace()
         .find_map(|word| word.parse::<usize>().ok());

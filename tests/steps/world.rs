@@ -1,4 +1,4 @@
-//! What one scenario has to itself.
+//! Per-scenario state.
 
 use std::{collections::HashMap, fmt, time::Duration};
 
@@ -12,58 +12,57 @@ use tokio::task::JoinHandle;
 use super::{consumer::Consumer, declare::ComponentSpec, seed, sinks::MockSink};
 use crate::support::{Delivery, Proxy, eventually, servers, state::FailedDelivery, unique};
 
-/// Long enough for anything that is going to happen.
+/// Upper bound on any wait in a step.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A component `tea.pots`, the services that write it, and what was seen of it.
+/// The component `tea.pots`, its running instances, and the results of earlier steps.
 ///
-/// In the servers `tea` is a name no other scenario has; features call it `tea`. The first step that needs
-/// a running service starts one, with what was declared by then.
+/// The namespace `tea` in feature files maps to a unique name per scenario. The first step that
+/// needs a running service starts one with the configuration declared so far.
 #[derive(World)]
 #[world(init = Self::new)]
 pub struct TestWorld {
     pub namespace: String,
-    /// Where the services find MongoDB.
+    /// MongoDB connection string.
     pub mongodb: String,
-    /// A look at the same database that needs no service.
+    /// Direct handle to the scenario's database, for seeding and assertions.
     pub database: Database,
-    /// What is between the services and the broker; consumers are not behind it.
+    /// Fault-injection proxy between the services and the broker. Consumers bypass it.
     pub proxy: Proxy,
     pub broker: BrokerState,
 
     pub spec: ComponentSpec,
     pub settings: Settings,
-    /// The pump is idle from its first cycle on, until a step makes it run.
+    /// If set, the pump polls once at startup and then only when a step triggers it.
     pub manual_pump: bool,
 
     pub services: Vec<Outbox>,
-    /// The labels a consumer is to be there for once a service starts.
+    /// Labels to bind the consumer to when a service starts.
     pub consumed: ConsumedLabels,
     pub consumer: Option<Consumer>,
 
-    /// The pot that was spoken of last.
+    /// Id of the pot most recently named by a step.
     pub pot: String,
-    /// The fields a message is to have.
+    /// Expected JSON values of the message body, by field.
     pub fields: Vec<(String, Value)>,
-    /// The pots that were created in numbers.
+    /// Ids of the pots most recently created in bulk.
     pub pots: Vec<String>,
-    /// The rows of dead writers by pot, as they were left.
+    /// Seeded and scheduled rows as originally inserted, by pot id.
     pub seeds: HashMap<String, Document>,
-    /// Milliseconds since the epoch, before and after the last change.
+    /// Unix time in milliseconds just before and just after the last `create`.
     pub write_window: (i64, i64),
     pub task: Option<JoinHandle<()>>,
 
-    /// How the last thing done in vain failed.
+    /// Error message from the last step that expected to fail.
     pub error: Option<String>,
-    /// The message that was spoken of last.
+    /// Message most recently matched by a step.
     pub delivery: Option<Delivery>,
     pub shutdown_report: Option<ShutdownReport>,
     pub subscriptions: Vec<Subscription>,
-    /// The sinks of the services' own.
     pub sinks: Vec<MockSink>,
-    /// The delivery that was spoken of last.
+    /// Failed delivery most recently matched by a step.
     pub failure: Option<FailedDelivery>,
-    /// Sinks that the next version does without.
+    /// Sinks removed from the configuration, kept so that a later step can restore them.
     pub removed_sinks: Vec<MockSink>,
 }
 
@@ -71,7 +70,7 @@ pub struct TestWorld {
 pub enum BrokerState {
     Up,
     Down,
-    /// None is configured.
+    /// No broker is configured.
     None,
 }
 
@@ -120,7 +119,7 @@ impl TestWorld {
         }
     }
 
-    /// Moves the scenario to another MongoDB.
+    /// Switches the scenario to another MongoDB server.
     pub async fn use_mongodb(&mut self, mongodb: String) {
         self.database = database(&mongodb, &self.namespace).await;
         self.mongodb = mongodb;
@@ -142,18 +141,18 @@ impl TestWorld {
 
     /// Waits until no row is unpublished.
     pub async fn wait_published(&self) {
-        eventually(TIMEOUT, "every row is marked", async || {
+        eventually(TIMEOUT, "every row is marked published", async || {
             self.count(doc! { "published": { "$ne": true } }).await == 0
         })
         .await;
     }
 
-    /// A name as it is in the servers.
+    /// Replaces `tea` in `name` with the scenario's unique namespace.
     pub fn qualify(&self, name: &str) -> String {
         name.replace("tea", &self.namespace)
     }
 
-    /// Opens one more outbox, as a process of its own would: with connections of its own.
+    /// Opens an outbox with new connections, as a separate process would.
     pub async fn open(&self) -> Result<Outbox> {
         let (component, settings) = (self.spec.component(&self.namespace), self.settings.clone());
         let database = database(&self.mongodb, &self.namespace).await;
@@ -166,15 +165,15 @@ impl TestWorld {
         }
         let amqp = Amqp::start(&settings)?;
         let up = tokio::time::timeout(TIMEOUT, amqp.connected()).await;
-        up.expect("the broker is there");
+        up.expect("timed out connecting to the broker");
         builder.amqp(&amqp).open().await
     }
 
-    /// Starts a service, and a consumer before it if there shall be one.
+    /// Binds the consumer, if one is configured, then starts an instance.
     pub async fn start(&mut self) -> Outbox {
         self.bind_consumer().await;
         let idle = self.manual_pump && self.broker == BrokerState::Up;
-        // Marked as soon as its first cycle has begun.
+        // The probe row shows when the startup poll has run, so that it cannot pick up later rows.
         let probe = seed::probe_row(0);
         if idle {
             self.rows().insert_one(&probe).await.unwrap();
@@ -189,7 +188,7 @@ impl TestWorld {
         outbox
     }
 
-    /// The service, running.
+    /// Returns the first instance, starting one if none is running.
     pub async fn service(&mut self) -> Outbox {
         match self.services.first() {
             Some(outbox) => outbox.clone(),
@@ -197,7 +196,7 @@ impl TestWorld {
         }
     }
 
-    /// Binds the consumer unless it is there, or nobody is to listen.
+    /// Binds the consumer if one is configured and not yet bound.
     pub async fn bind_consumer(&mut self) {
         let labels = match &self.consumed {
             ConsumedLabels::None => return,
@@ -224,7 +223,7 @@ impl TestWorld {
             .expect("a consumer, bound when the service starts")
     }
 
-    /// One cycle of every service, to the end.
+    /// Polls once on every instance and waits for the outcomes to be written.
     pub async fn pump(&mut self) {
         self.service().await;
         for service in &self.services {
@@ -232,7 +231,7 @@ impl TestWorld {
         }
     }
 
-    /// Books what came of something done, `in vain` or not.
+    /// Unwraps `result`, or stores its error if the step expects one (`fails` is not empty).
     pub fn check_result<T>(&mut self, result: Result<T>, fails: &str) -> Option<T> {
         match (result, fails.is_empty()) {
             (Ok(value), true) => Some(value),
@@ -241,7 +240,7 @@ impl TestWorld {
                 None
             }
             (Err(error), true) => panic!("{error}"),
-            (Ok(_), false) => panic!("it was not in vain"),
+            (Ok(_), false) => panic!("expected an error, but the operation succeeded"),
         }
     }
 }
@@ -254,9 +253,9 @@ async fn database(mongodb: &str, name: &str) -> Database {
 impl fmt::Debug for TestWorld {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let received = self.consumer.as_ref().map(Consumer::describe);
-        f.debug_struct("Tea")
+        f.debug_struct("TestWorld")
             .field("namespace", &self.namespace)
-            .field("arrived", &received)
+            .field("received", &received)
             .finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! What goes wrong, in an order that a seed decides.
+//! Fault injection, in a seeded random order.
 
 use std::{fmt, time::Duration};
 
@@ -15,17 +15,17 @@ use crate::fixture::Fixture;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
-    /// Replicas are killed and started again.
+    /// Kills instances and restarts them.
     Kill,
-    /// Replicas are told to stop, and started again.
+    /// Stops instances gracefully and restarts them.
     Stop,
-    /// A replica stands still for longer than its lease.
+    /// Suspends an instance for longer than its lease.
     Freeze,
-    /// The broker is killed, or one node of several.
+    /// Kills and restarts the broker, or one node of the cluster.
     Broker,
-    /// The database stands still for longer than any lease; of several members one is killed.
+    /// Suspends the database for longer than a lease, or kills one member if there are several.
     Database,
-    /// Nobody listens where the webhook was.
+    /// Closes the webhook's port for a while.
     Webhook,
 }
 
@@ -38,11 +38,11 @@ const ALL: [FaultKind; 6] = [
     FaultKind::Webhook,
 ];
 
-/// A fault that struck.
+/// A record of an injected fault.
 #[derive(Clone, Debug)]
 pub struct Fault {
     pub kind: FaultKind,
-    /// The numbers of the replicas, or of the server.
+    /// Indexes of the affected instances or server.
     pub targets: Vec<usize>,
     pub start: DateTime,
     pub end: DateTime,
@@ -57,19 +57,20 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Longer than a replica that says nothing keeps its lanes: three beats, one more until the others see it, and what a busy machine
-/// needs.
+/// Longer than a lease: three heartbeats, one more for the other instances to notice, and a margin
+/// for a busy machine.
 const OUTAGE: Duration = Duration::from_secs(5);
 
 impl Fixture {
-    /// Each fault so many times.
+    /// Injects each kind of fault `times` times.
     pub async fn inject_faults(&mut self, times: usize) -> Vec<Fault> {
         let mut rng = StdRng::seed_from_u64(self.seed);
         let mut kinds = ALL.repeat(times);
         kinds.shuffle(&mut rng);
         let mut faults: Vec<Fault> = Vec::new();
         for kind in kinds {
-            // Time is the subject: some fall upon the recovery from the one before.
+            // The pause is short enough that some faults overlap the recovery from the previous
+            // one.
             sleep(Duration::from_millis(rng.random_range(500..2500))).await;
             let previous = faults.iter().filter(|fault| fault.kind == kind);
             let round = previous.count();
@@ -93,7 +94,8 @@ impl Fixture {
         faults
     }
 
-    /// One of several that are alike, for a moment. Else all but one that lacks something, and for long.
+    /// Briefly takes down one instance if all are identical. Otherwise takes down all but one
+    /// partially configured instance, for longer than a lease.
     async fn restart(&mut self, kind: FaultKind, rng: &mut StdRng) -> Vec<usize> {
         let (targets, downtime) = match self.partial.choose(rng) {
             None => {

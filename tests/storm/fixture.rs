@@ -1,4 +1,4 @@
-//! The course of a storm: the servers, the replicas, the receivers and the writers, and what must hold in the end.
+//! Sets up the servers, instances, receivers and writers, injects faults, and checks the result.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,10 +16,10 @@ use crate::{
     writers::{ENTITIES, ROWS, Writers},
 };
 
-/// Within which everything has arrived after the last fault.
+/// Every message must arrive within this time after the last fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many messages are told of where many are wrong.
+/// The maximum number of messages that a failure report describes in detail.
 const MAX_EXAMPLES: usize = 3;
 
 pub fn is_soak() -> bool {
@@ -46,16 +46,15 @@ impl Servers {
     }
 }
 
-/// What faults can strike, and who writes down what becomes of it.
+/// The system under test and the receivers that record its output.
 pub struct Fixture {
     pub seed: u64,
     pub mongodb: ReplicaSet,
     pub brokers: Vec<Rabbit>,
     pub webhook: Webhook,
     pub instances: Vec<Instance>,
-    /// Those that lack something which others have.
+    /// Indexes of the instances that lack a label or the webhook.
     pub partial: Vec<usize>,
-    /// The labels that each knows.
     labels_by_instance: [&'static [&'static str]; INSTANCES],
     database: Database,
     queue: Queue,
@@ -66,7 +65,7 @@ pub struct Fixture {
 impl Fixture {
     pub async fn new(servers: Servers, configs: [InstanceConfig; INSTANCES]) -> Self {
         let seed = match std::env::var("SEED") {
-            Ok(seed) => seed.parse().expect("SEED is a number"),
+            Ok(seed) => seed.parse().expect("SEED should be a number"),
             Err(_) => rand::random_range(0..1_000_000),
         };
         println!("SEED={seed}");
@@ -129,10 +128,10 @@ impl Fixture {
         self.wait_delivered(&mut history, recovered_at + RECOVERY_TIMEOUT)
             .await;
         println!(
-            "all have arrived {:.1?} after the last fault",
+            "all messages arrived {:.1?} after the last fault",
             recovered_at.elapsed()
         );
-        eventually(TIMEOUT, "every row is marked", async || {
+        eventually(TIMEOUT, "every row is published", async || {
             let unpublished = doc! { "published": false };
             self.rows().count_documents(unpublished).await.unwrap() == 0
         })
@@ -143,9 +142,12 @@ impl Fixture {
         }
         history.arrivals = self.arrivals().await;
         for (problem, messages) in [
-            ("never committed", history.phantoms()),
-            ("repeated without a fault", history.unexplained_duplicates()),
-            ("not in the order of the commits", history.out_of_order()),
+            ("delivered but never committed", history.phantoms()),
+            (
+                "duplicated without a fault",
+                history.unexplained_duplicates(),
+            ),
+            ("out of commit order", history.out_of_order()),
         ] {
             self.assert_empty(&history, problem, messages).await;
         }
@@ -155,7 +157,7 @@ impl Fixture {
         self.database.collection(ROWS)
     }
 
-    /// What the receivers have so far.
+    /// Returns the messages that all receivers have recorded so far.
     async fn arrivals(&self) -> Vec<Arrival> {
         let mut arrivals = self.queue.read(&self.brokers[0].uri()).await;
         arrivals.extend(self.webhook.accepted());
@@ -173,18 +175,18 @@ impl Fixture {
             }
             let counts = count_by_route(&missing);
             if counts != last_counts {
-                println!("to come: {counts:?}");
+                println!("still missing: {counts:?}");
                 last_counts = counts;
             }
             if Instant::now() > deadline {
                 self.assert_empty(history, "missing", missing).await;
             }
-            // The queue is read anew each time.
+            // Each iteration reconnects to drain the queue, so poll slowly.
             sleep(Duration::from_secs(1)).await;
         }
     }
 
-    /// What the webhook rejects is given up, and nothing else.
+    /// Asserts that the dead letters are exactly the messages that the webhook rejects.
     async fn assert_only_poison_dead(&self, history: &History) {
         let poison = history.rejected();
         let deadline = Instant::now() + TIMEOUT;
@@ -193,10 +195,10 @@ impl Fixture {
             dead = self.dead_letters().await;
         }
         let (rejected, unexpected) = dead.into_iter().partition(|key| poison.contains(key));
-        self.assert_empty(history, "dead without being rejected", unexpected)
+        self.assert_empty(history, "dead-lettered but not rejected", unexpected)
             .await;
         let alive = poison.into_iter().filter(|key| !rejected.contains(key));
-        self.assert_empty(history, "rejected without being dead", alive.collect())
+        self.assert_empty(history, "rejected but not dead-lettered", alive.collect())
             .await;
     }
 
@@ -217,7 +219,7 @@ impl Fixture {
         dead
     }
 
-    /// Panics with the stories of some of these messages, if there are any.
+    /// Panics with details of the first few `messages`, unless there are none.
     async fn assert_empty(&self, history: &History, problem: &str, messages: Vec<MessageKey>) {
         if messages.is_empty() {
             return;
@@ -235,10 +237,7 @@ impl Drop for Fixture {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.dir.disable_cleanup(true);
-            println!(
-                "the logs of the replicas are in {}",
-                self.dir.path().display()
-            );
+            println!("instance logs are in {}", self.dir.path().display());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What was written, what arrived and what struck, side by side.
+//! Checks the recorded writes, arrivals and faults against the delivery guarantees.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -17,18 +17,17 @@ use crate::{
 
 pub const LABELS: [&str; 2] = ["created", "sync"];
 
-/// How long a message that was taken may wait to be written down as done: up to half a second for company, then for the database, and
-/// this machine is busy.
+/// The maximum time between a delivery and its completion in the row: up to 500 ms of batching,
+/// plus the database write and a margin for a busy machine.
 const COMPLETION_LAG: Duration = Duration::from_secs(2);
 
 pub struct History {
     writes: HashMap<String, WriteRecord>,
-    /// The ids of all rows, in the order of their commits.
+    /// All row ids, in commit order.
     order: Vec<String>,
     faults: Vec<Fault>,
-    /// The labels that each replica knows.
     labels_by_instance: [&'static [&'static str]; INSTANCES],
-    /// What the receivers have been given so far.
+    /// The messages received so far.
     pub arrivals: Vec<Arrival>,
 }
 
@@ -47,7 +46,10 @@ impl History {
                 Outcome::RolledBack => !exists,
                 Outcome::Unknown => true,
             };
-            assert!(is_consistent, "the database does not have it so: {row:?}");
+            assert!(
+                is_consistent,
+                "the database contradicts the recorded outcome: {row:?}"
+            );
         }
         let writes = writes.into_iter().map(|row| (row.row.clone(), row));
         Self {
@@ -59,7 +61,7 @@ impl History {
         }
     }
 
-    /// What is to arrive at the sink, and what it rejects.
+    /// Returns the messages that `sink` should accept, and those it should reject.
     fn expected(&self, sink: &'static str) -> (Vec<MessageKey>, Vec<MessageKey>) {
         let rows = self.order.iter();
         let messages =
@@ -78,14 +80,14 @@ impl History {
             .collect()
     }
 
-    /// What the webhook rejects, sorted.
+    /// Returns the messages that the webhook should reject, sorted.
     pub fn rejected(&self) -> Vec<MessageKey> {
         let (_, mut rejected) = self.expected(HOOK);
         rejected.sort();
         rejected
     }
 
-    /// What arrived and was never committed.
+    /// Returns the messages that arrived although their row was never committed.
     pub fn phantoms(&self) -> Vec<MessageKey> {
         let committed: HashSet<&String> = self.order.iter().collect();
         let arrived = self.arrivals.iter().map(|arrival| &arrival.message);
@@ -93,7 +95,8 @@ impl History {
         phantoms.cloned().collect()
     }
 
-    /// What came again and was not in flight at a fault, or is more than can have been.
+    /// Returns the duplicates that were not in flight during a fault, or exceed the in-flight
+    /// limit.
     pub fn unexplained_duplicates(&self) -> Vec<MessageKey> {
         let mut arrivals: Vec<&Arrival> = self.arrivals.iter().collect();
         arrivals.sort_by_key(|arrival| arrival.latest);
@@ -110,7 +113,7 @@ impl History {
         }
         for cause in causes.iter().filter(|cause| !cause.messages.is_empty()) {
             println!(
-                "repeated {:?} by {}",
+                "duplicates {:?} caused by {}",
                 count_by_route(&cause.messages),
                 cause.fault
             );
@@ -118,8 +121,10 @@ impl History {
         unexplained
     }
 
-    /// What came to the ordered files before something that was committed earlier. A message whose label was unknown to the replica that had
-    /// its row in turn comes when another knows it.
+    /// Returns the messages that reached the ordered files out of commit order.
+    ///
+    /// A message is exempt if the instance that delivered its row did not know its label. Another
+    /// instance delivers it later.
     pub fn out_of_order(&self) -> Vec<MessageKey> {
         let mut first: HashMap<&MessageKey, (usize, &Arrival)> = HashMap::new();
         let lines = self
@@ -139,13 +144,14 @@ impl History {
             })
             .collect();
         println!(
-            "{} came later, for want of who knew their label",
+            "{} messages are exempt from ordering: the delivering instance lacked their label",
             late.len()
         );
         expected.retain(|message| !late.contains(message));
         let mut out_of_order = Vec::new();
         for label in LABELS {
-            // The last line of each file so far, and a time after which all of them came.
+            // The last line seen in each file, and a lower bound on the next message's arrival
+            // time.
             let mut last: HashMap<Option<usize>, usize> = HashMap::new();
             let mut earliest = DateTime::MIN;
             for message in expected.iter().filter(|message| message.2 == label) {
@@ -161,12 +167,12 @@ impl History {
         out_of_order
     }
 
-    /// All there is to say of a message.
+    /// Describes a message for a failure report: its write, arrivals, nearby faults and log lines.
     pub async fn describe(&self, message: &MessageKey, instances: &[Instance]) -> String {
         let (sink, row, label) = message;
         let mut text = format!("{label} to {sink}, row {row}");
         let Some(write) = self.writes.get(row) else {
-            return text + ", which nobody has written\n";
+            return text + ", which was never written\n";
         };
         let at = write.at.try_to_rfc3339_string().unwrap();
         writeln!(
@@ -180,7 +186,7 @@ impl History {
             let (target, id, label) = &arrival.message;
             if id == row {
                 let delay = millis(arrival.latest);
-                writeln!(text, "  {label} came to {target} {delay} ms later").unwrap();
+                writeln!(text, "  {label} reached {target} after {delay} ms").unwrap();
             }
         }
         for fault in &self.faults {
@@ -198,18 +204,18 @@ impl History {
             });
             for (_, line) in related.into_iter().take(10).chain(warnings.take(3)) {
                 let line: String = line.chars().take(250).collect();
-                writeln!(text, "  {} said: {line}", instance.name).unwrap();
+                writeln!(text, "  {} logged: {line}", instance.name).unwrap();
             }
         }
         let output = instances[0].run_cli(&["show", row]).await;
         output
             .lines()
-            .for_each(|line| writeln!(text, "  show says: {line}").unwrap());
+            .for_each(|line| writeln!(text, "  show: {line}").unwrap());
         text
     }
 }
 
-/// How many there are of each sink and label.
+/// Counts messages per sink and label.
 pub fn count_by_route<'a>(
     messages: impl IntoIterator<Item = &'a MessageKey>,
 ) -> BTreeMap<(&'static str, String), usize> {
@@ -220,11 +226,11 @@ pub fn count_by_route<'a>(
     counts
 }
 
-/// What one fault repeated.
+/// The duplicates attributed to one fault.
 struct FaultDuplicates<'a> {
     fault: &'a Fault,
     messages: HashSet<MessageKey>,
-    /// How many of them were on their way to each sink when it struck.
+    /// Per sink, how many of the messages first arrived after the fault started.
     in_flight: HashMap<&'static str, usize>,
 }
 
@@ -237,8 +243,8 @@ impl<'a> FaultDuplicates<'a> {
         }
     }
 
-    /// Whether a message was in flight when the fault struck: taken and not yet written down as done, or on its way. It is repeated
-    /// once for that.
+    /// Attributes a duplicate to this fault if its previous delivery was in flight or not yet
+    /// recorded during the fault. A fault explains at most one duplicate per message.
     fn explains(&mut self, previous: &Arrival) -> bool {
         let Fault { start, end, .. } = self.fault;
         let is_completed = start.saturating_duration_since(previous.latest) > COMPLETION_LAG;
@@ -260,8 +266,10 @@ impl<'a> FaultDuplicates<'a> {
 }
 
 impl Fault {
-    /// How many messages can have been on their way to a sink: those of `inflight` rows of each replica that was struck, and of as many that
-    /// it had read. An ordered sink is given 128 rows at a time, by one replica.
+    /// Returns how many messages can be in flight to `sink` during this fault.
+    ///
+    /// Each affected instance has up to `MAX_IN_FLIGHT` rows in flight, and as many read ahead. An
+    /// ordered sink has one batch of 128 rows, from one instance.
     fn max_in_flight(&self, sink: &str) -> usize {
         let instances = match self.kind {
             FaultKind::Kill | FaultKind::Freeze => self.targets.len(),

@@ -1,4 +1,4 @@
-//! One replica of the sidecar: the real program with a configuration, a log and an ordered file of its own.
+//! One sidecar process, with its own configuration file, log and ordered output file.
 
 use std::{
     fs::{self, File},
@@ -18,25 +18,24 @@ use crate::support::eventually;
 
 pub const INSTANCES: usize = 3;
 
-/// In milliseconds. A replica that says nothing for three beats has lost its lanes.
+/// An instance loses its lanes after three missed heartbeats.
 const HEARTBEAT_MS: u32 = 1000;
 const INTERVAL_MS: u32 = 1000;
-/// Long for a webhook that answers.
+/// Well above the response time of the webhook, unless it hangs.
 const HOOK_TIMEOUT_MS: u32 = 2000;
 
-/// How many rows may be on their way to each sink, and how many are read at once.
+/// The in-flight limit per sink in rows, and also the poll batch size.
 pub const MAX_IN_FLIGHT: usize = 20;
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What it delivers: the labels of the component, and to which sinks beside the broker.
+/// The labels that an instance serves, and whether it serves the webhook.
 #[derive(Clone, Copy, Debug)]
 pub struct InstanceConfig {
     pub labels: &'static [&'static str],
     pub has_hook: bool,
 }
 
-/// Where everything is.
 pub struct Addresses {
     pub mongodb: String,
     pub amqp: Vec<String>,
@@ -78,7 +77,7 @@ impl Instance {
         } = addresses;
         let hook = format!(
             "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{webhook}\"\n\
-             secret = \"of the tea pots, and long\"\ntimeout = '{HOOK_TIMEOUT_MS}ms'\nrate_limit = false\n"
+             secret = \"a sufficiently long secret\"\ntimeout = '{HOOK_TIMEOUT_MS}ms'\nrate_limit = false\n"
         );
         format!(
             "mongodb = \"{mongodb}\"\namqp = {amqp:?}\nheartbeat = '{HEARTBEAT_MS}ms'\ninterval = '{INTERVAL_MS}ms'\n\
@@ -95,7 +94,7 @@ impl Instance {
         self.dir.join(self.name).with_extension(extension)
     }
 
-    /// What its ordered sink appends to.
+    /// Returns the path of the ordered sink's output file.
     pub fn file(&self) -> PathBuf {
         self.path("jsonl")
     }
@@ -113,7 +112,7 @@ impl Instance {
         self.process = Some(command.spawn().unwrap());
     }
 
-    /// An operator's command with the same configuration; what it printed.
+    /// Runs a CLI command with this instance's configuration and returns its stdout.
     pub async fn run_cli(&self, args: &[&str]) -> String {
         let output = self.command().args(args).output().await.unwrap();
         String::from_utf8(output.stdout).unwrap()
@@ -136,29 +135,31 @@ impl Instance {
         self.process.take().unwrap().kill().await.unwrap();
     }
 
-    /// Ends it in good order.
+    /// Sends SIGTERM and asserts a clean exit.
     pub async fn stop(&mut self) {
         self.signal(Signal::TERM);
         let result = timeout(TIMEOUT, self.process.take().unwrap().wait()).await;
-        let status = result.expect("it ends").unwrap();
-        assert!(status.success(), "{} ended with {status}", self.name);
+        let status = result
+            .expect("the instance should exit after SIGTERM")
+            .unwrap();
+        assert!(status.success(), "{} exited with {status}", self.name);
     }
 
     pub async fn wait_for_lanes(&self) {
-        eventually(TIMEOUT, "it owns lanes", async || {
+        eventually(TIMEOUT, "the instance acquires lanes", async || {
             self.log()
                 .iter()
-                .any(|(_, line)| line.contains("owns lanes"))
+                .any(|(_, line)| line.contains("acquired lanes"))
         })
         .await;
     }
 
-    /// What it said, and when, over all its lives.
+    /// Returns the log lines of all runs of this instance, with their timestamps.
     pub fn log(&self) -> Vec<(DateTime, String)> {
         let text = fs::read_to_string(self.path("log")).unwrap_or_default();
         let mut last = DateTime::MIN;
         let lines = text.lines().map(|line| {
-            // A line without a time belongs to the one before it.
+            // A continuation line inherits the previous timestamp.
             let timestamp = line.split(' ').next().unwrap_or_default();
             last = DateTime::parse_rfc3339_str(timestamp).unwrap_or(last);
             (last, line.to_owned())

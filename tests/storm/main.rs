@@ -1,7 +1,11 @@
-//! Three sidecars, a broker, a moody webhook and an ordered file under one fault after the other: every committed row reaches every
-//! sink for every label, what is repeated was in flight at a fault, and the file is in the order of the commits.
+//! Chaos tests: three sidecars deliver to a broker, a flaky webhook and an ordered file sink while
+//! faults are injected one after another.
 //!
-//! Each fault strikes once, with `SOAK=1` ten times. A seed decides their order; it is printed, and `SEED=…` gives it again.
+//! Every committed row must reach every sink under every label, duplicates must have been in flight
+//! during a fault, and the files must be in commit order.
+//!
+//! Each fault is injected once, or ten times with `SOAK=1`. The order depends on a seed, which is
+//! printed. Set `SEED` to repeat it.
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -16,7 +20,7 @@ mod writers;
 use fixture::{Fixture, Servers, is_soak};
 use instance::{INSTANCES, InstanceConfig};
 
-/// What replicas that are alike deliver.
+/// An instance that serves every label and sink.
 const FULL: InstanceConfig = InstanceConfig {
     labels: &["created", "sync"],
     has_hook: true,
@@ -28,7 +32,7 @@ async fn identical_instances_lose_nothing() {
     Fixture::new(servers, [FULL; INSTANCES]).await.run().await;
 }
 
-/// Whenever replicas are killed or stopped, one is left that lacks the webhook or a label.
+/// Each kill or stop leaves only one instance running, which lacks the webhook or a label.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn temporarily_orphaned_routes_lose_nothing() {
     let without_hook = InstanceConfig {
@@ -44,11 +48,11 @@ async fn temporarily_orphaned_routes_lose_nothing() {
     Fixture::new(servers, configs).await.run().await;
 }
 
-/// Members of the replica set and nodes of the broker are killed in turn.
+/// Replica set members and broker nodes are killed in turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clustered_servers_lose_nothing() {
     if !is_soak() {
-        println!("only with SOAK=1");
+        println!("skipped: set SOAK=1 to run this test");
         return;
     }
     let servers = Servers::clustered().await;

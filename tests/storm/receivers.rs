@@ -1,5 +1,5 @@
-//! What receives the messages: a queue of the broker, a moody webhook, and whoever reads the ordered files. Each writes down what it
-//! was given, and when.
+//! The receivers: a broker queue, a flaky webhook, and a reader of the ordered files. Each records
+//! which messages arrive and when.
 
 use std::{
     collections::HashMap,
@@ -18,32 +18,33 @@ use tokio::task::JoinHandle;
 
 use crate::support::{Reply, Request, TestConsumer, WebhookServer};
 
-/// The sinks by their names.
+/// Sink names.
 pub const BROKER: &str = "amqp";
 pub const HOOK: &str = "hook";
 pub const LOG: &str = "log";
 
-/// What makes two arrivals the same message: sink, row and label.
+/// Identifies a message by sink, row id and label.
 pub type MessageKey = (&'static str, String, String);
 
-/// A message that was taken.
+/// One accepted delivery of a message.
 #[derive(Clone, Debug)]
 pub struct Arrival {
     pub message: MessageKey,
-    /// It came between these times.
+    /// The message arrived between `earliest` and `latest`.
     pub earliest: DateTime,
     pub latest: DateTime,
-    /// Whose file it is in, if it is in one.
+    /// For the file sink, the index of the instance that wrote the line.
     pub file: Option<usize>,
 }
 
-/// A durable queue that nobody reads before the end, so that the broker has nothing of its own to repeat when it is killed.
+/// A durable queue that is read only at the end, so that killing the broker causes no redeliveries.
 pub struct Queue {
     queue: TestConsumer,
     ticker: JoinHandle<()>,
 }
 
-/// The exchange of messages that say nothing but what time it is: the queue then tells when the others came.
+/// Carries timestamp messages. Their positions in the queue bound the other messages' arrival
+/// times.
 const CLOCK_EXCHANGE: &str = "clock";
 
 impl Queue {
@@ -59,7 +60,7 @@ impl Queue {
         let brokers = brokers.to_vec();
         let ticker = tokio::spawn(async move {
             for broker in brokers.iter().cycle() {
-                // Until that broker is killed.
+                // Publishes until this broker is killed, then moves on to the next.
                 let _ = tick(broker).await;
                 tokio::time::sleep(TICK).await;
             }
@@ -67,7 +68,7 @@ impl Queue {
         Self { queue, ticker }
     }
 
-    /// Everything that has come so far.
+    /// Returns all messages received so far.
     pub async fn read(&self, broker: &str) -> Vec<Arrival> {
         self.queue.drain(broker).await;
         let mut earliest = DateTime::MIN;
@@ -99,7 +100,7 @@ impl Drop for Queue {
     }
 }
 
-/// How exactly the queue and the files tell when something came, while the machine is not busy.
+/// The resolution of arrival times for the queue and the files, on an idle machine.
 const TICK: Duration = Duration::from_millis(50);
 
 async fn tick(broker: &str) -> lapin::Result<()> {
@@ -118,7 +119,8 @@ async fn tick(broker: &str) -> lapin::Result<()> {
     }
 }
 
-/// A webhook that fails, hangs and dawdles, until it is told to be good. What is poison it never takes.
+/// A webhook that randomly fails, hangs or responds slowly until [`recover`](Self::recover) is
+/// called. It always rejects poison messages.
 pub struct Webhook {
     pub server: WebhookServer,
     state: Arc<Mutex<WebhookState>>,
@@ -128,14 +130,14 @@ struct WebhookState {
     rng: StdRng,
     is_healthy: bool,
     accepted: Vec<Arrival>,
-    /// How often messages have failed alone.
+    /// How often each message has failed in a batch of one.
     failures: HashMap<MessageKey, u32>,
 }
 
-/// What the state of an entity says whose row the webhook rejects.
+/// The webhook rejects any request whose body contains this marker.
 pub const POISON: &str = "poison";
 
-/// How often it fails a message at most that is alone: each time the next attempt waits twice as long.
+/// Caps the failures per message, because each one doubles the retry delay.
 const MAX_FAILURES: u32 = 3;
 
 impl Webhook {
@@ -216,12 +218,13 @@ impl WebhookState {
     }
 }
 
-/// Of one row in a hundred one label fails at first, while it takes the other.
+/// Selects the `created` message of about 1% of rows, so that one label fails while the other
+/// succeeds.
 fn is_flaky((_, row, label): &MessageKey) -> bool {
     label == "created" && u8::from_str_radix(&row[row.len() - 2..], 16).unwrap() < 3
 }
 
-/// Reads the files of the ordered sink as they grow, one of each replica.
+/// Tails the ordered sink's files, one per instance.
 pub struct Files {
     lines: Arc<Mutex<Vec<Arrival>>>,
     reader: JoinHandle<()>,
@@ -266,7 +269,7 @@ impl Drop for Files {
     }
 }
 
-/// The whole lines that a file has beyond its last known end.
+/// Reads the complete lines after `offset` and advances it.
 fn read_new_lines(path: &PathBuf, offset: &mut u64) -> String {
     let mut file = File::open(path).unwrap();
     file.seek(SeekFrom::Start(*offset)).unwrap();

@@ -1,4 +1,4 @@
-//! Services that write entities and rows in transactions which they hold open, and keep a journal of what was committed.
+//! Concurrent writers that insert entities and rows in slow transactions and record each outcome.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub const ROWS: &str = "tea_pots_outbox";
 
 const WRITERS: usize = 4;
 
-/// A row that was written, and what became of it.
+/// A written row and the outcome of its transaction.
 #[derive(Clone, Debug)]
 pub struct WriteRecord {
     pub row: String,
@@ -27,7 +27,7 @@ pub struct WriteRecord {
     /// Whether the webhook rejects it.
     pub is_poison: bool,
     pub outcome: Outcome,
-    /// When the writer knew of the outcome.
+    /// When the writer learned the outcome.
     pub at: DateTime,
 }
 
@@ -36,7 +36,7 @@ pub enum Outcome {
     /// The commit was acknowledged.
     Committed,
     RolledBack,
-    /// The database was in trouble, and the writer has given up.
+    /// A database error ended the transaction, so it may or may not have committed.
     Unknown,
 }
 
@@ -63,7 +63,7 @@ impl Writers {
         }
     }
 
-    /// Ends them after the transactions that are open; what they wrote.
+    /// Lets the open transactions finish, then returns all write records.
     pub async fn stop(self) -> Vec<WriteRecord> {
         self.stop.cancel();
         let mut writes = Vec::new();
@@ -112,7 +112,7 @@ impl Writer {
         entities.insert_one(entity).session(&mut session).await?;
         let outbox = self.database.collection::<Document>(ROWS);
         outbox.insert_many(rows).session(&mut session).await?;
-        // Time is the subject: transactions commit in another order than they began.
+        // The delay makes transactions commit in a different order than they started.
         let hold_ms = self.rng.random_range(0..400);
         tokio::time::sleep(Duration::from_millis(hold_ms)).await;
         if self.rng.random_ratio(1, 20) {
@@ -128,7 +128,7 @@ impl Writer {
     }
 }
 
-/// The id of a row that is due now, and the row.
+/// Returns the id and document of a row that is due now.
 fn row(lane: i32, material: &str) -> (String, Document) {
     let mut row = support::row(doc! { "material": material });
     row.insert("lane", lane);

@@ -1,4 +1,4 @@
-//! What an administrator, or another program, does to exchanges and queues.
+//! Declares, inspects and deletes RabbitMQ exchanges and queues from outside the relay.
 
 use lapin::{
     Channel, Connection, ConnectionProperties, ExchangeKind,
@@ -36,12 +36,12 @@ impl BrokerAdmin {
             .unwrap();
     }
 
-    /// A durable fanout, as the sink declares it.
+    /// Declares a durable fanout exchange, as the AMQP sink does.
     pub async fn declare_fanout(&self, exchange: &str) {
         self.declare_exchange(exchange, ExchangeKind::Fanout).await;
     }
 
-    /// A durable one of another type.
+    /// Declares a durable exchange of the given type.
     pub async fn declare_exchange(&self, exchange: &str, kind: ExchangeKind) {
         let options = ExchangeDeclareOptions {
             durable: true,
@@ -54,7 +54,7 @@ impl BrokerAdmin {
             .unwrap();
     }
 
-    /// A queue on the exchange that takes `most` messages and refuses more; its name.
+    /// Binds a queue that rejects publishes beyond `max_length` messages, and returns its name.
     pub async fn bounded_queue(&self, exchange: &str, max_length: i32) -> String {
         let mut arguments = FieldTable::default();
         arguments.insert("x-max-length".into(), AMQPValue::LongInt(max_length));
@@ -66,7 +66,7 @@ impl BrokerAdmin {
             .await
     }
 
-    /// A stream on the exchange; its name.
+    /// Binds a stream queue to the exchange and returns its name.
     pub async fn stream(&self, exchange: &str) -> String {
         let mut arguments = FieldTable::default();
         arguments.insert(
@@ -77,18 +77,18 @@ impl BrokerAdmin {
             .await
     }
 
-    /// A durable queue on the exchange; its name.
+    /// Binds a durable queue to a fanout exchange and returns its name.
     pub async fn queue(&self, exchange: &str) -> String {
         self.bind_queue(exchange, ExchangeKind::Fanout, "").await
     }
 
-    /// The same on an exchange of any type, by a routing key.
+    /// Binds a durable queue to an exchange of any type with a routing key, and returns its name.
     pub async fn bind_queue(&self, exchange: &str, kind: ExchangeKind, key: &str) -> String {
         self.queue_with(exchange, kind, key, FieldTable::default())
             .await
     }
 
-    /// Takes a message off a queue, if there is one.
+    /// Removes and returns the next message of a queue, if any.
     pub async fn get(&self, queue: &str) -> Option<BasicGetMessage> {
         let options = BasicGetOptions { no_ack: true };
         self.channel.basic_get(queue.into(), options).await.unwrap()
@@ -121,7 +121,7 @@ impl BrokerAdmin {
         queue
     }
 
-    /// How many messages are in a queue.
+    /// Returns the number of ready messages in a queue.
     pub async fn depth(&self, queue: &str) -> u32 {
         let passive = QueueDeclareOptions::durable().passive();
         let declare = self

@@ -1,7 +1,6 @@
-//! Certificates of a test's own.
+//! A throwaway certificate authority for TLS tests.
 
-use std::fs;
-use std::path::PathBuf;
+use std::{fs, path::PathBuf};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
@@ -10,44 +9,45 @@ use tempfile::TempDir;
 
 use super::unique;
 
-/// Signs certificates and keeps them as PEM files.
+/// Issues certificates as PEM files in a temporary directory.
 pub struct CertAuthority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: TempDir,
 }
 
-/// The files of one certificate.
+/// The PEM files of one certificate.
 #[derive(Clone)]
 pub struct Identity {
     pub cert: PathBuf,
     pub key: PathBuf,
-    /// Certificate and key in one, as MongoDB wants them.
+    /// The certificate and key in one file, as MongoDB requires.
     pub bundle: PathBuf,
 }
 
 impl CertAuthority {
-    /// One that nobody knows yet.
+    /// Creates a self-signed CA.
     pub fn new() -> Self {
         let mut params = cert_params(&unique("authority"), &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().expect("a key");
-        let issuer = CertifiedIssuer::self_signed(params, key).expect("an authority");
+        let issuer =
+            CertifiedIssuer::self_signed(params, key).expect("a self-signed CA certificate");
         let dir = tempfile::tempdir().expect("a folder");
         fs::write(dir.path().join("ca.pem"), issuer.pem()).expect("ca.pem");
         Self { issuer, dir }
     }
 
-    /// The file of its own certificate.
+    /// Returns the path of the CA certificate.
     pub fn ca_path(&self) -> PathBuf {
         self.dir.path().join("ca.pem")
     }
 
-    /// A certificate for these hosts; the files of an earlier one of that name are replaced.
+    /// Issues a certificate for `hosts`, overwriting any earlier one with the same name.
     pub fn issue(&self, name: &str, hosts: &[&str]) -> Identity {
         self.sign(name, cert_params(name, hosts))
     }
 
-    /// The same, but it was valid until long ago.
+    /// Issues a certificate that expired in 2021.
     pub fn issue_expired(&self, name: &str, hosts: &[&str]) -> Identity {
         let mut params = cert_params(name, hosts);
         params.not_before = date_time_ymd(2020, 1, 1);
@@ -60,7 +60,7 @@ impl CertAuthority {
         let cert = params.signed_by(&key, &self.issuer).expect("a certificate");
         let write = |kind: &str, content: String| {
             let path = self.dir.path().join(format!("{name}-{kind}.pem"));
-            fs::write(&path, content).expect("a file");
+            fs::write(&path, content).expect("a writable PEM file");
             path
         };
         Identity {
@@ -73,7 +73,7 @@ impl CertAuthority {
 
 fn cert_params(name: &str, hosts: &[&str]) -> CertificateParams {
     let hosts: Vec<String> = hosts.iter().map(|&host| host.into()).collect();
-    let mut params = CertificateParams::new(hosts).expect("names of hosts");
+    let mut params = CertificateParams::new(hosts).expect("valid host names");
     params.distinguished_name.push(DnType::CommonName, name);
     params
 }

@@ -1,41 +1,43 @@
-//! A consumer that writes down what really arrives.
+//! An AMQP consumer that records every delivery.
 
-use std::collections::{HashMap, HashSet};
-use std::time::Duration;
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
 
 use futures::StreamExt;
-use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, ExchangeDeclareOptions, QueueBindOptions,
-    QueueDeclareOptions,
+use lapin::{
+    BasicProperties, Channel, Connection, ConnectionProperties, Consumer, ExchangeKind,
+    options::{
+        BasicAckOptions, BasicConsumeOptions, ExchangeDeclareOptions, QueueBindOptions,
+        QueueDeclareOptions,
+    },
+    types::{AMQPValue, FieldTable, ShortString},
 };
-use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, Consumer, ExchangeKind};
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 use super::unique;
 
-/// One message as it arrived.
+/// A message received from the broker.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    /// Its place among all deliveries of its checker, from 0.
+    /// The zero-based position in this consumer's arrival order.
     pub index: usize,
-    /// When it arrived.
     pub received_at: Instant,
-    /// The exchange it came through.
     pub exchange: String,
-    /// The property; empty where there is none.
+    /// The AMQP `message_id` property, or empty if unset.
     pub message_id: String,
-    /// The property `type`; empty where there is none.
+    /// The AMQP `type` property, or empty if unset.
     pub kind: String,
-    /// All properties.
     pub properties: BasicProperties,
-    /// The body.
     pub body: Vec<u8>,
 }
 
 impl Delivery {
-    /// What makes two deliveries the same message.
+    /// Returns the identity used to detect duplicates.
     pub fn key(&self) -> (String, String, String) {
         (
             self.exchange.clone(),
@@ -45,11 +47,11 @@ impl Delivery {
     }
 }
 
-/// A queue on fanout exchanges, and everything that came through it.
+/// A queue bound to fanout exchanges, and the deliveries received from it.
 pub struct TestConsumer {
     queue: String,
     log: watch::Sender<Log>,
-    /// Open while it consumes.
+    /// Keeps the connection open while consuming.
     connection: Option<Connection>,
 }
 
@@ -57,7 +59,7 @@ pub struct TestConsumer {
 struct Log {
     deliveries: Vec<Delivery>,
     keys: HashSet<(String, String, String)>,
-    /// Why nothing comes any more.
+    /// Why the consumer stream ended, if it has.
     close_reason: Option<String>,
 }
 
@@ -81,15 +83,15 @@ impl Log {
 }
 
 impl TestConsumer {
-    /// Declares the exchange as durable fanout, binds a queue of its own and consumes from now on.
+    /// Declares a durable fanout exchange, binds a new queue to it and starts consuming.
     pub async fn bind(uri: &str, exchange: &str) -> Self {
         Self::bind_all(uri, &[exchange]).await
     }
 
-    /// The same for several exchanges, through one queue.
+    /// Like [`bind`](Self::bind), but binds one queue to several exchanges.
     pub async fn bind_all(uri: &str, exchanges: &[&str]) -> Self {
-        // Durable, so that a confirm means as much as with a real consumer; exclusive, so that the
-        // queue goes with us.
+        // Durable, so that publisher confirms behave as in production. Exclusive, so that the queue
+        // is deleted with the connection.
         let options = QueueDeclareOptions {
             durable: true,
             exclusive: true,
@@ -106,24 +108,26 @@ impl TestConsumer {
         consumer
     }
 
-    /// Only lets a durable queue collect what comes, which survives the broker's restart;
-    /// [`drain`](Self::drain) reads it.
+    /// Binds a durable queue without consuming, so that messages survive a broker restart. Read
+    /// them with [`drain`](Self::drain).
     pub async fn queue(uri: &str, exchange: &str) -> Self {
         Self::queue_with_type(uri, &[exchange], "classic").await
     }
 
-    /// The same for several exchanges, by a queue of a type such as `quorum`.
+    /// Like [`queue`](Self::queue), with several exchanges and a queue type such as `quorum`.
     pub async fn queue_with_type(uri: &str, exchanges: &[&str], kind: &str) -> Self {
         let mut arguments = FieldTable::default();
         arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
         let durable = QueueDeclareOptions::durable();
         let (consumer, connection) = Self::declare(uri, exchanges, durable, arguments).await;
-        connection.close(200, "bound".into()).await.expect("closed");
+        connection
+            .close(200, "bound".into())
+            .await
+            .expect("a clean close");
         consumer
     }
 
-    /// Takes everything out of the queue of [`Checker::queue`]; the next call takes what has come
-    /// since.
+    /// Consumes the messages that are currently in a queue created by [`queue`](Self::queue).
     pub async fn drain(&self, uri: &str) {
         let connection = connect(uri).await;
         let channel = connection.create_channel().await.expect("a channel");
@@ -137,45 +141,45 @@ impl TestConsumer {
         let (mut last, mut received) = (None, 0);
         while let Some(message) = timeout(DRAIN_TIMEOUT, messages.next())
             .await
-            .expect("the queue gives what it has")
+            .expect("a queued message before the timeout")
         {
             let message = message.expect("a message");
             let acker = message.acker.clone();
             self.log.send_modify(|log| log.push(message));
             received += 1;
-            // A quorum queue gives no more than some thousand that are not acknowledged.
+            // Quorum queues limit unacknowledged deliveries to a few thousand.
             if received % 1000 == 0 {
-                acker.ack(ack_all).await.expect("acknowledged");
+                acker.ack(ack_all).await.expect("a successful ack");
             } else {
                 last = Some(acker);
             }
         }
-        // What has come beyond them goes back into the queue.
+        // Messages beyond `count` stay unacknowledged and are requeued on close.
         if let Some(last) = last.filter(|_| received % 1000 > 0) {
-            last.ack(ack_all).await.expect("acknowledged");
+            last.ack(ack_all).await.expect("a successful ack");
         }
         connection
             .close(200, "drained".into())
             .await
-            .expect("closed");
+            .expect("a clean close");
     }
 
-    /// Every delivery so far, in order.
+    /// Returns all deliveries in arrival order.
     pub fn received(&self) -> Vec<Delivery> {
         self.log.borrow().deliveries.clone()
     }
 
-    /// How many deliveries there were.
+    /// Returns the number of deliveries, including duplicates.
     pub fn count(&self) -> usize {
         self.log.borrow().deliveries.len()
     }
 
-    /// How many different messages there were.
+    /// Returns the number of distinct messages.
     pub fn distinct(&self) -> usize {
         self.log.borrow().keys.len()
     }
 
-    /// The deliveries of messages that had been delivered before.
+    /// Returns every delivery of a message after its first.
     pub fn duplicates(&self) -> Vec<Delivery> {
         let mut seen = HashSet::new();
         let mut deliveries = self.received();
@@ -183,7 +187,7 @@ impl TestConsumer {
         deliveries
     }
 
-    /// How often the message came that came most often.
+    /// Returns the highest delivery count of any message.
     pub fn max_deliveries(&self) -> usize {
         let mut counts = HashMap::<_, usize>::new();
         for delivery in self.received() {
@@ -192,15 +196,14 @@ impl TestConsumer {
         counts.into_values().max().unwrap_or_default()
     }
 
-    /// Waits for so many different messages; panics, saying what did come, when they do not within
-    /// `deadline`.
+    /// Waits for `distinct` distinct messages. Panics after `limit`.
     pub async fn wait_for(&self, distinct: usize, limit: Duration) {
         let mut log = self.log.subscribe();
         let wait = log.wait_for(|log| log.keys.len() >= distinct);
         if timeout(limit, wait).await.is_err() {
             let log = self.log.borrow();
             panic!(
-                "not within {limit:?}: {distinct} messages; there are {}, in {} deliveries{}",
+                "timed out after {limit:?} waiting for {distinct} messages: got {} in {} deliveries{}",
                 log.keys.len(),
                 log.deliveries.len(),
                 log.close_reason
@@ -219,7 +222,7 @@ impl TestConsumer {
     ) -> (Self, Connection) {
         let connection = connect(uri).await;
         let channel = connection.create_channel().await.expect("a channel");
-        let queue = unique("checker");
+        let queue = unique("consumer");
 
         let no_args = FieldTable::default;
         channel
@@ -245,7 +248,10 @@ impl TestConsumer {
             );
             bind.await.expect("a binding");
         }
-        channel.close(200, "declared".into()).await.expect("closed");
+        channel
+            .close(200, "declared".into())
+            .await
+            .expect("a clean close");
 
         (
             Self {
@@ -258,13 +264,13 @@ impl TestConsumer {
     }
 }
 
-/// How long a queue may take to give one message it has.
+/// Timeout for each message while draining a queue.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn connect(uri: &str) -> Connection {
     Connection::connect(uri, ConnectionProperties::default())
         .await
-        .expect("RabbitMQ")
+        .expect("a connection to RabbitMQ")
 }
 
 async fn consume(channel: &Channel, queue: &str, no_ack: bool) -> Consumer {

@@ -1,55 +1,57 @@
-//! The Rust end of `child_process.sh`: a server that cannot outlive this process.
+//! Runs a server under `child_process.sh`, so that it cannot outlive the test process.
 
-use std::fs::{self, File};
-use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
-use std::time::Duration;
+use std::{
+    fs::{self, File},
+    io::Write,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    sync::Mutex,
+    time::Duration,
+};
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use super::eventually;
 
-/// A running or killed server, its folder, and the shell that ends both with us.
+/// A server, its data directory and the supervising shell that cleans up both.
 pub struct ChildProcess {
     shell: Mutex<Child>,
     pid: Mutex<Option<Pid>>,
     dir: PathBuf,
 }
 
-/// The path of a script beside this file.
+/// Returns the path of a script in `tests/support`.
 pub fn script_path(name: &str) -> PathBuf {
-    // The demo is a package further down.
+    // Search upwards, because the demo package includes this file from a subdirectory.
     let mut ancestors = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let scripts = ancestors.find_map(|dir| {
         let scripts = dir.join("tests/support");
         scripts.is_dir().then_some(scripts)
     });
-    scripts.expect("the scripts of the project").join(name)
+    scripts.expect("a tests/support directory").join(name)
 }
 
-/// A fresh folder for one server; the leash that is given it removes it.
+/// Creates a data directory for one server. The supervisor removes it on exit.
 pub fn create_dir() -> PathBuf {
-    // Cargo tells it when it builds a test, not when it builds an example.
+    // Cargo sets this variable for tests, but not for examples.
     let parent = option_env!("CARGO_TARGET_TMPDIR").map_or_else(std::env::temp_dir, PathBuf::from);
     let dir = tempfile::Builder::new()
         .prefix("server-")
         .tempdir_in(parent);
-    dir.expect("a folder for a server").keep()
+    dir.expect("a data directory").keep()
 }
 
 impl ChildProcess {
-    /// Starts a command whose data is in `folder`.
+    /// Starts `command` with `dir` as its data directory.
     pub async fn spawn(dir: PathBuf, command: Command) -> Self {
         let output = File::create(dir.join("output")).expect("a file for the server's output");
         let shell = Command::new(script_path("child_process.sh"))
             .arg(command.get_program())
             .args(command.get_args())
-            .env("LEASH_PID", dir.join("pid"))
-            .env("LEASH_DATA", &dir)
+            .env("SERVER_PID_FILE", dir.join("pid"))
+            .env("SERVER_DATA_DIR", &dir)
             .stdin(Stdio::piped())
-            .stdout(output.try_clone().expect("the file once more"))
+            .stdout(output.try_clone().expect("a cloned file handle"))
             .stderr(output)
             .spawn()
             .expect("child_process.sh");
@@ -63,20 +65,19 @@ impl ChildProcess {
         process
     }
 
-    /// Where the server keeps its data.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Sends a signal to the server itself, if it runs.
+    /// Sends a signal to the server, not to its supervisor.
     pub fn signal(&self, signal: Signal) {
         if let Some(pid) = *self.pid.lock().unwrap() {
-            // It may have ended on its own.
+            // The server may already have exited.
             let _ = kill_process(pid, signal);
         }
     }
 
-    /// Whether the process exists, paused or not.
+    /// Returns `true` if the process exists, even if it is paused.
     pub fn is_running(&self) -> bool {
         self.pid
             .lock()
@@ -84,25 +85,25 @@ impl ChildProcess {
             .is_some_and(|pid| test_kill_process(pid).is_ok())
     }
 
-    /// What the server has used of the processors since it was last started.
+    /// Returns the CPU time used since the last start.
     pub fn cpu_time(&self) -> Duration {
-        let pid = self.pid.lock().unwrap().expect("a server that runs");
+        let pid = self.pid.lock().unwrap().expect("a running server");
         super::cpu_time(pid.as_raw_nonzero().get().unsigned_abs())
     }
 
-    /// Waits until the server has ended, and forgets its pid.
+    /// Waits for the server to exit and clears its pid.
     pub async fn wait_exit(&self) {
-        eventually(Duration::from_secs(30), "the server ends", async || {
+        eventually(Duration::from_secs(30), "the server exits", async || {
             !self.is_running()
         })
         .await;
         *self.pid.lock().unwrap() = None;
     }
 
-    /// Starts the command again, on the same data, once it has ended.
+    /// Waits for the server to exit, then starts it again on the same data.
     pub async fn restart(&self) {
         self.wait_exit().await;
-        fs::remove_file(self.pid_file()).expect("the old pid");
+        fs::remove_file(self.pid_file()).expect("the old pid file");
         let result = self
             .shell
             .lock()
@@ -110,11 +111,11 @@ impl ChildProcess {
             .stdin
             .as_ref()
             .map(|mut pipe| pipe.write_all(b"start\n"));
-        result.expect("a pipe").expect("child_process.sh lives");
+        result.expect("a pipe").expect("a running supervisor");
         self.wait_started().await;
     }
 
-    /// What the server said, for a panic message.
+    /// Returns the server's stdout and stderr.
     pub fn output(&self) -> String {
         fs::read_to_string(self.dir.join("output")).unwrap_or_default()
     }
@@ -138,7 +139,8 @@ impl ChildProcess {
 
 impl Drop for ChildProcess {
     fn drop(&mut self) {
-        // Waiting closes the pipe first. The ports and the memory are free when this returns.
+        // `wait` closes stdin, which tells the supervisor to kill the server. Its ports and memory
+        // are free when this returns.
         let _ = self.shell.get_mut().map(Child::wait);
     }
 }

@@ -1,47 +1,46 @@
 #!/usr/bin/env bash
-# Holds a server on a leash: child_process.sh COMMAND [ARGUMENT...]
+# Supervises a test server. Usage: child_process.sh COMMAND [ARGUMENT...]
 #
-# The command runs until the leash's standard input ends or the leash is told to TERM; then the
-# server and whatever it started are killed and its folder is removed. The test process holds the
-# other end of that pipe, so however it ends, kill -9 included, nothing stays behind. A line `start`
-# starts the command again once the server has ended.
+# On SIGTERM or when stdin closes, kills the server and its children and removes its data. The test
+# process holds the other end of stdin, so cleanup runs even if the test gets SIGKILL. The input
+# line `start` restarts a server that has exited.
 #
-#   LEASH_PID    the file that tells the pid of the server
-#   LEASH_DATA   the folder to remove at the end, if any
+#   SERVER_PID_FILE   file to write the server's pid to
+#   SERVER_DATA_DIR   directory to remove on exit (optional)
 set -euo pipefail
 
-# A session of its own: Ctrl-C in the terminal must not reach the server before the test has ended.
+# Use a new session, so that Ctrl-C does not reach the server before the test exits.
 read -r _ _ _ _ group _ </proc/$$/stat
 [[ $group == "$$" ]] || exec setsid "$0" "$@"
 
 server=none
 
-# Whether the pid is still our server's, not one given away again.
-runs() {
+# Succeeds if the pid still belongs to our child and has not been reused.
+is_running() {
     local parent
     { read -r _ _ _ parent _ <"/proc/$server/stat"; } 2>/dev/null && [[ $parent == "$$" ]]
 }
 
 start() {
-    ! runs || return 0
-    # Should the leash itself be killed, the kernel ends the server.
+    ! is_running || return 0
+    # If this script is killed, the kernel kills the server too.
     setpriv --pdeathsig KILL -- "$@" </dev/null &
     server=$!
-    echo "$server" >"$LEASH_PID.new"
-    mv "$LEASH_PID.new" "$LEASH_PID"
+    echo "$server" >"$SERVER_PID_FILE.new"
+    mv "$SERVER_PID_FILE.new" "$SERVER_PID_FILE"
 }
 
-end() {
+cleanup() {
     trap '' TERM INT HUP
-    ! runs || kill -KILL "$server"
+    ! is_running || kill -KILL "$server"
     wait
-    [[ -z ${LEASH_DATA:-} ]] || rm -rf -- "$LEASH_DATA"
-    kill -KILL -- "-$$" # helpers of the server, and this shell
+    [[ -z ${SERVER_DATA_DIR:-} ]] || rm -rf -- "$SERVER_DATA_DIR"
+    kill -KILL -- "-$$" # the server's children and this shell
 }
 
-trap end TERM INT HUP
+trap cleanup TERM INT HUP
 start "$@"
-while read -r order; do
-    [[ $order != start ]] || start "$@"
+while read -r line; do
+    [[ $line != start ]] || start "$@"
 done
-end
+cleanup

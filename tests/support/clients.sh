@@ -3,16 +3,17 @@
 # this project's own packages next to them. Called by `install.sh clients`. To use the result, set
 # NODE_PATH=.servers/node/node_modules and PYTHONPATH=.servers/python.
 set -euo pipefail
-# Into the project itself, also where `tests` is a link to it.
+# Resolve symlinks, in case `tests` is a link into the project.
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 node=.servers/node python=.servers/python
 packages=(packages/js/package.json tests/consumers/package.json)
 requirements=(packages/python/tests/requirements.txt tests/consumers/requirements.txt)
 
-# Has a folder filled by the rest, unless it was, for the same files and the same version of the language:
-# compiled parts fit no other. One that is half filled is begun anew.
-fill() {
+# Usage: install_into DIR STAMP COMMAND...
+# Recreates DIR with COMMAND, unless an earlier run completed with the same STAMP. The stamp
+# includes the runtime version, because native modules depend on it.
+install_into() {
     local folder=$1 contents=$2
     shift 2
     [[ ! -f $folder/contents || $(<"$folder/contents") != "$contents" ]] || return 0
@@ -23,7 +24,7 @@ fill() {
     echo "$contents" >"$folder/contents"
 }
 
-# All into one folder, where each client is found from any script; none of them needs to run code to be installed.
+# Installs all libraries into one directory. None of them needs install scripts.
 install_node() {
     local all='const { dependencies, devDependencies } = require(path.resolve(file))' clients
     local pairs='Object.entries({ ...dependencies, ...devDependencies }).map((pair) => pair.join("@"))'
@@ -40,7 +41,7 @@ install_python() {
     ln -s ../../packages/python/python/toa_outbox "$python"
 }
 
-fill "$node" "$(node --version) $(cat "${packages[@]}")" install_node
-fill "$python" "$(python3 --version) $(cat "${requirements[@]}")" install_python
-# Modules and types of `import` are looked up beside the package, and not in NODE_PATH.
+install_into "$node" "$(node --version) $(cat "${packages[@]}")" install_node
+install_into "$python" "$(python3 --version) $(cat "${requirements[@]}")" install_python
+# ES module and type resolution ignores NODE_PATH, so link the directory next to the package.
 [[ -e packages/js/node_modules ]] || ln -sfn "../../$node/node_modules" packages/js/node_modules

@@ -1,4 +1,4 @@
-//! In which order rows were committed, and whether a log keeps to it.
+//! Records commit order and checks a delivery log against it.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -9,8 +9,9 @@ use tokio::time::timeout;
 
 use super::id;
 
-/// The ids of rows in the order in which they are committed, as the server tells it, from when it was made. They are read at the
-/// end, so that no fault in between can break the stream.
+/// The ids of the rows committed since [`start`](Self::start), in commit order.
+///
+/// The change stream is only opened at the end, so injected faults cannot interrupt it.
 pub struct CommitLog {
     rows: Collection<Document>,
     start_time: Timestamp,
@@ -30,7 +31,7 @@ impl CommitLog {
         }
     }
 
-    /// Waits until so many have been committed.
+    /// Returns the first `count` ids. Panics if they are not committed within `limit`.
     pub async fn collect(self, count: usize, limit: Duration) -> Vec<String> {
         let mut order = Vec::new();
         let read = async {
@@ -44,27 +45,29 @@ impl CommitLog {
             }
         };
         let result = timeout(limit, read).await;
-        assert!(result.is_ok(), "{} of {count} commits", order.len());
+        assert!(
+            result.is_ok(),
+            "saw only {} of {count} commits",
+            order.len()
+        );
         order
     }
 }
 
-/// By how many rows a log goes back, each time it does; everything else is the next one each time, and all of them are there.
+/// Returns the length in rows of each rewind in `log`.
+///
+/// Panics if `log` skips a row of `order` or does not end at its last row.
 pub fn rewinds(log: &[String], order: &[String]) -> Vec<usize> {
     let positions: HashMap<&String, usize> = order.iter().zip(0..).collect();
     let (mut rewinds, mut next) = (Vec::new(), 0);
     for row in log {
         let position = positions[row];
-        assert!(
-            position <= next,
-            "{} rows were passed over",
-            position - next
-        );
+        assert!(position <= next, "{} rows were skipped", position - next);
         if position < next {
             rewinds.push(next - position);
         }
         next = position + 1;
     }
-    assert_eq!(next, order.len(), "complete");
+    assert_eq!(next, order.len(), "the log is incomplete");
     rewinds
 }

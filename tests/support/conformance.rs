@@ -1,6 +1,7 @@
-//! What every sink has to do, whatever its destination does: in the end each message is there, and nobody else waits for it.
+//! The sink conformance suite: whatever the destination does, every message is eventually delivered
+//! or dead-lettered, and other sinks are not delayed.
 //!
-//! A sink is done when [`conforms`] passes for a [`Destination`] of it.
+//! To test a sink, implement [`SinkHarness`] and call [`assert_conforms`].
 
 use std::{
     collections::HashSet,
@@ -22,60 +23,59 @@ use super::{
     unique,
 };
 
-/// Long enough for anything that is going to happen.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many pots are made under each conduct.
+/// Number of entities created for each behavior.
 const ROUND_SIZE: usize = 100;
 
-/// Which of a hundred is not taken where one is not.
+/// Position of the poison message within each round.
 const POISON_INDEX: usize = 37;
 
-/// How a destination behaves.
+/// A simulated destination behavior.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Behavior {
     #[default]
     Healthy,
-    /// It says, or something says, that it did not work.
+    /// Returns an error.
     Fails,
-    /// It says nothing.
+    /// Never responds.
     Hangs,
-    /// Whatever the pot 37 of a hundred is in.
+    /// Rejects every batch that contains the poison message.
     RejectsOne,
-    /// It, or what speaks to it, breaks down.
+    /// Panics, or resets the connection.
     Panics,
-    /// There is nobody.
+    /// Is unreachable.
     Unavailable,
 }
 
-/// What a sink sends to, seen from outside.
+/// Controls and observes the destination of the sink under test.
 pub trait SinkHarness {
-    /// What it can be made to do beside working.
+    /// The faults that this destination can simulate.
     const BEHAVIORS: &[Behavior];
 
-    /// Adds the sink that sends to it, under this name and for these labels.
+    /// Adds the sink under test to `builder`.
     async fn add_sink(&self, builder: Builder, name: &str, label_pattern: &str) -> Builder;
 
-    /// From now on.
     async fn set_behavior(&self, behavior: Behavior);
 
-    /// The pots it has, each as often as it was given it.
+    /// Returns the ids of the entities received so far, including duplicates.
     fn received_ids(&self) -> Vec<usize>;
 }
 
-/// Whether so numbered a pot is the bad one.
 pub fn is_poison(id: usize) -> bool {
     id % ROUND_SIZE == POISON_INDEX
 }
 
-/// Makes a destination do all it can do wrong, and then work again. However it behaves, a sibling of the sink is given all there
-/// is meanwhile; and once it works, it is given what it is owed. What it has rejected is dead, and nothing else is.
+/// Runs a healthy round, then one round per fault, each followed by recovery.
+///
+/// A sibling sink must receive everything during the fault, and the sink under test must catch up
+/// after it. Only rejected messages may be dead-lettered.
 pub async fn assert_conforms<D: SinkHarness>(mongodb: &str, harness: &D) {
     let fixture = SinkFixture::new(mongodb).await;
     let sibling = MockSink::default();
     let builder = fixture.builder();
     let builder = harness
-        .add_sink(builder, "tried", &fixture.label_pattern())
+        .add_sink(builder, "subject", &fixture.label_pattern())
         .await;
     let builder = sibling
         .add_sink(builder, "sibling", &fixture.label_pattern())
@@ -89,31 +89,36 @@ pub async fn assert_conforms<D: SinkHarness>(mongodb: &str, harness: &D) {
         let ids = total..total + ROUND_SIZE;
         total += ROUND_SIZE;
         fixture.create_entities(&outbox, ids.clone()).await;
-        // Before the other works again, so it waits for nothing of it.
-        wait_received(&sibling, ids.clone(), "the sibling has all").await;
+        // Checked before recovery, to prove that the sibling does not wait for the faulty sink.
+        wait_received(
+            &sibling,
+            ids.clone(),
+            "the sibling sink receives all messages",
+        )
+        .await;
         assert_fault_effect(harness, &fixture, behavior, ids.clone()).await;
         harness.set_behavior(Behavior::Healthy).await;
         let accepted = ids.filter(|&id| behavior != Behavior::RejectsOne || !is_poison(id));
-        wait_received(harness, accepted, "in the end it has all, too").await;
+        wait_received(harness, accepted, "the sink catches up after recovery").await;
         fixture
-            .wait_outstanding("in the end nothing is owed", |count| count == 0)
+            .wait_outstanding("the backlog drains", |count| count == 0)
             .await;
     }
     let rejected = rounds_with(D::BEHAVIORS, Behavior::RejectsOne);
     let rejected: Vec<DeadLetter> = rejected
-        .map(|round| DeadLetter::new("tried", round * ROUND_SIZE + POISON_INDEX, 1))
+        .map(|round| DeadLetter::new("subject", round * ROUND_SIZE + POISON_INDEX, 1))
         .collect();
     assert_eq!(fixture.dead_letters().await, rejected);
     let mut received = sibling.received_ids();
     received.sort_unstable();
     assert!(
         received.into_iter().eq(0..total),
-        "each once to the sibling"
+        "the sibling sink must receive each message exactly once"
     );
     outbox.shutdown().await;
 }
 
-/// What is seen of a conduct while it lasts.
+/// Checks the backlog while a fault is active.
 async fn assert_fault_effect<D: SinkHarness>(
     harness: &D,
     fixture: &SinkFixture,
@@ -124,17 +129,19 @@ async fn assert_fault_effect<D: SinkHarness>(
         Behavior::Healthy => return,
         Behavior::RejectsOne => {
             let good = ids.filter(|&id| !is_poison(id));
-            wait_received(harness, good, "all but one are taken").await;
+            wait_received(harness, good, "all but the poison message are delivered").await;
             0
         }
         _ => ROUND_SIZE as u64,
     };
     fixture
-        .wait_outstanding("what was not taken is owed", |count| count == expected)
+        .wait_outstanding("undelivered rows stay outstanding", |count| {
+            count == expected
+        })
         .await;
 }
 
-/// In which rounds it behaves like this; first it works.
+/// Returns the rounds that use `behavior`. Round 0 is always healthy.
 fn rounds_with(behaviors: &[Behavior], behavior: Behavior) -> impl Iterator<Item = usize> {
     let rounds = behaviors.iter().zip(1..);
     rounds.filter_map(move |(&other, round)| (other == behavior).then_some(round))
@@ -153,7 +160,7 @@ async fn wait_received<D: SinkHarness>(
     .await;
 }
 
-/// A component of a test's own, `<unique>.pots`, without a broker, and what one looks at in it.
+/// A component `<unique>.pots` without a broker, and helpers to inspect its outbox.
 pub struct SinkFixture {
     database: Database,
     namespace: String,
@@ -171,7 +178,7 @@ impl SinkFixture {
             settings: Settings {
                 interval: Duration::from_millis(100),
                 slot: Some(Slot::ALL),
-                // What hangs is to be seen within the test.
+                // Short enough for a hanging sink to time out during the test.
                 sink_timeout: Duration::from_millis(500),
                 ..Settings::default()
             },
@@ -187,20 +194,23 @@ impl SinkFixture {
         )
     }
 
-    /// A pattern of all its labels.
+    /// Returns a pattern that matches all of the component's labels.
     pub fn label_pattern(&self) -> String {
         format!("{}.pots.*", self.namespace)
     }
 
-    /// Makes pots whose `_id` is their number.
+    /// Creates one entity per id.
     pub async fn create_entities(&self, outbox: &Outbox, ids: impl IntoIterator<Item = usize>) {
         for id in ids {
             let entity = doc! { "_id": id as i64 };
-            outbox.create(entity, Document::new()).await.expect("a pot");
+            outbox
+                .create(entity, Document::new())
+                .await
+                .expect("a created entity");
         }
     }
 
-    /// Rows of such pots as a writer left them that died two minutes ago, with a text of so many letters.
+    /// Inserts one two-minute-old outstanding row per size, with that many bytes of text.
     pub async fn seed(&self, sizes: impl IntoIterator<Item = usize>) {
         let now = DateTime::now().timestamp_millis() as u64;
         let rows = sizes.into_iter().enumerate().map(|(id, size)| {
@@ -220,7 +230,7 @@ impl SinkFixture {
         self.rows().insert_many(rows).await.expect("rows");
     }
 
-    /// What is dead, by its number.
+    /// Returns the dead letters, sorted by entity id.
     pub async fn dead_letters(&self) -> Vec<DeadLetter> {
         let dead = state::dead(&self.rows()).await;
         let mut dead: Vec<DeadLetter> = dead.iter().map(DeadLetter::from_failed).collect();
@@ -228,7 +238,6 @@ impl SinkFixture {
         dead
     }
 
-    /// Waits until a sink is paused, and says why.
     pub async fn wait_paused(&self, sink: &str) -> PauseState {
         eventually(TIMEOUT, "the sink is paused", async || {
             state::pause_state(&self.database, sink).await
@@ -242,7 +251,7 @@ impl SinkFixture {
 
     /// Waits until an ordered sink gets its rows from the change stream.
     pub async fn wait_streaming(&self, sink: &str) {
-        eventually(TIMEOUT, "the stream begins", async || {
+        eventually(TIMEOUT, "the change stream starts", async || {
             let cursor = state::cursor(&self.rows(), sink).await;
             cursor.is_some_and(|cursor| cursor.is_streaming)
         })
@@ -254,7 +263,7 @@ impl SinkFixture {
         self.database.collection(&name)
     }
 
-    /// Waits until so many rows are owed to someone.
+    /// Waits until the number of outstanding rows satisfies `predicate`.
     pub async fn wait_outstanding(&self, description: &str, predicate: impl Fn(u64) -> bool) {
         let rows = self.rows();
         eventually(TIMEOUT, description, async || {
@@ -265,7 +274,7 @@ impl SinkFixture {
     }
 }
 
-/// A message that was given up.
+/// The fields of a dead letter that tests compare.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DeadLetter {
     sink: String,
@@ -284,13 +293,17 @@ impl DeadLetter {
 
     fn from_failed(dead: &FailedDelivery) -> Self {
         let state = dead.event.get_document("state").expect("a state");
-        let id = state.get_i64("_id").expect("a number");
+        let id = state.get_i64("_id").expect("an integer entity id");
         let (sink, _) = dead.route.split_once('/').expect("a sink and a label");
-        Self::new(sink, usize::try_from(id).expect("of a pot"), dead.attempts)
+        Self::new(
+            sink,
+            usize::try_from(id).expect("a non-negative entity id"),
+            dead.attempts,
+        )
     }
 }
 
-/// A sink of the test's own, and its destination at once.
+/// An in-memory sink that is its own harness.
 #[derive(Clone, Default)]
 pub struct MockSink {
     shared: Arc<Shared>,
@@ -329,14 +342,14 @@ impl Sink for MockSink {
         let behavior = *self.shared.behavior.lock().unwrap();
         let ids: Vec<usize> = batch.iter().map(entity_id).collect();
         match behavior {
-            Behavior::Fails => return Err("the door is shut".into()),
+            Behavior::Fails => return Err("simulated failure".into()),
             Behavior::Hangs => std::future::pending().await,
             Behavior::RejectsOne if ids.iter().any(|&id| is_poison(id)) => {
-                return Ok(vec![Outcome::Reject("not this one".into()); ids.len()]);
+                return Ok(vec![Outcome::Reject("poison message".into()); ids.len()]);
             }
-            Behavior::Panics => panic!("a defect of the sink"),
+            Behavior::Panics => panic!("simulated sink panic"),
             Behavior::Unavailable => {
-                return Err(toa_outbox::Unavailable::new("nobody is there").into());
+                return Err(toa_outbox::Unavailable::new("simulated outage").into());
             }
             Behavior::Healthy | Behavior::RejectsOne => {}
         }
@@ -346,6 +359,6 @@ impl Sink for MockSink {
 }
 
 fn entity_id(message: &Message) -> usize {
-    let id = message.entity_id().as_i64().expect("a number");
-    usize::try_from(id).expect("of a pot")
+    let id = message.entity_id().as_i64().expect("an integer entity id");
+    usize::try_from(id).expect("a non-negative entity id")
 }

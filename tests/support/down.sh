@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Ends what up.sh started, and nothing else, and forgets its data.
+# Stops the servers that up.sh started and deletes their data.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 cd "$here/../.."

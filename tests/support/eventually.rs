@@ -1,21 +1,19 @@
-//! Waiting for a condition instead of for a time.
+//! Polls for a condition, so that tests need no fixed sleeps.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The shortest pause between two checks.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The longest pause. It grows with the time that a check takes, because the program under test needs the processor too.
+/// The interval grows with the duration of a check, to leave CPU time for the code under test.
 const MAX_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a check may answer: `true` or `Some` ends the waiting.
+/// The result of a check. `true` or `Some` ends the wait.
 pub trait Condition {
-    /// What the waiting yields.
     type Value;
 
-    /// The value, if the condition holds.
+    /// Returns the value if the condition holds.
     fn into_value(self) -> Option<Self::Value>;
 }
 
@@ -35,7 +33,7 @@ impl<T> Condition for Option<T> {
     }
 }
 
-/// Checks until the condition holds; panics, naming `what`, when it does not within `deadline`.
+/// Polls `check` until it succeeds. Panics with `description` after `timeout`.
 pub async fn eventually<O: Condition>(
     timeout: Duration,
     description: &str,
@@ -44,7 +42,7 @@ pub async fn eventually<O: Condition>(
     let deadline = Instant::now() + timeout;
 
     loop {
-        // A check that hangs is one that does not hold.
+        // A check that hangs counts as failed.
         let started = Instant::now();
         let result = timeout_at(deadline, check()).await;
         if let Some(value) = result.ok().and_then(Condition::into_value) {
@@ -52,7 +50,7 @@ pub async fn eventually<O: Condition>(
         }
         assert!(
             Instant::now() < deadline,
-            "not within {timeout:?}: {description}"
+            "timed out after {timeout:?} waiting until: {description}"
         );
         sleep((started.elapsed() * 4).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
     }

@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Makes a mongod on 127.0.0.1 a replica set of one and waits until it takes writes: initiate.py PORT
+"""Initiates a single-member replica set and waits until it is writable. Usage: initiate.py PORT
 
-The shell that could do this is not installed with it, and two commands need no driver."""
+Uses the wire protocol directly, because neither mongosh nor a driver is installed."""
 
 import socket
 import struct
 import sys
 import time
 
-DEADLINE = 60
+TIMEOUT_SECS = 60
 
 
 def bson(document):
@@ -28,33 +28,33 @@ def bson(document):
 
 
 def run(port, command):
-    """The answer's raw bytes; a field is found by its name."""
+    """Runs an admin command and returns the raw reply, which callers search for fields."""
     body = struct.pack("<iB", 0, 0) + bson({**command, "$db": "admin"})
     with socket.create_connection(("127.0.0.1", port), timeout=5) as stream:
         stream.sendall(struct.pack("<iiii", len(body) + 16, 1, 0, 2013) + body)
-        answer = b""
-        while len(answer) < 4 or len(answer) < struct.unpack_from("<i", answer)[0]:
+        reply = b""
+        while len(reply) < 4 or len(reply) < struct.unpack_from("<i", reply)[0]:
             received = stream.recv(65536)
             if not received:
-                raise ConnectionError("mongod hung up")
-            answer += received
-        return answer
+                raise ConnectionError("mongod closed the connection")
+            reply += received
+        return reply
 
 
 def main(port):
-    end = time.monotonic() + DEADLINE
+    end = time.monotonic() + TIMEOUT_SECS
     while True:
         try:
             hello = run(port, {"hello": 1})
             if b"\x08isWritablePrimary\0\x01" in hello:
                 return
-            if b"\x08isreplicaset\0\x01" in hello:  # started with a set's name, not yet initiated
+            if b"\x08isreplicaset\0\x01" in hello:  # started with --replSet, not yet initiated
                 host = {"_id": 0, "host": f"127.0.0.1:{port}"}
                 run(port, {"replSetInitiate": {"_id": "rs0", "members": [host]}})
         except OSError:
             pass  # not up yet
         if time.monotonic() > end:
-            sys.exit(f"mongod on port {port} takes no writes within {DEADLINE} s")
+            sys.exit(f"mongod on port {port} is not writable after {TIMEOUT_SECS} s")
         time.sleep(0.1)
 
 

@@ -1,4 +1,4 @@
-"""Whether the links of the documentation lead somewhere: to a file, and to a heading where they name one."""
+"""Checks that relative links in the documentation point to existing files and headings."""
 
 import pathlib
 import re
@@ -13,7 +13,7 @@ def prose(page):
 
 
 def anchors(page):
-    """As GitHub makes them of headings."""
+    """Returns the anchors that GitHub generates for the page's headings."""
     headings = re.findall(r"^#+ (.+)$", prose(page), flags=re.M)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
@@ -26,7 +26,7 @@ for page in PAGES:
         path, _, anchor = link.partition("#")
         target = (page.parent / path).resolve() if path else page
         if not target.exists():
-            broken.append(f"{page.relative_to(ROOT)}: there is no {link}")
+            broken.append(f"{page.relative_to(ROOT)}: missing file: {link}")
         elif anchor and anchor not in anchors(target):
-            broken.append(f"{page.relative_to(ROOT)}: there is no heading for {link}")
+            broken.append(f"{page.relative_to(ROOT)}: missing heading: {link}")
 sys.exit("\n".join(broken) or None)

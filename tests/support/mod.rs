@@ -1,21 +1,20 @@
-//! Real servers, a cable to cut, and eyes on what arrives.
+//! Test servers, fault injection and helpers shared by the integration tests.
 //!
-//! - [`servers`]: a MongoDB and a RabbitMQ that all tests of one binary share
-//! - [`ReplicaSet`], [`Mongo`], [`Rabbit`]: private ones, for tests that break them
-//! - [`Cable`]: stands between a client and a server, and can be cut, silenced or slowed
-//! - [`Authority`]: certificates for servers and clients that speak TLS
-//! - [`Checker`]: a consumer that writes down every delivery
-//! - [`Hook`]: an HTTP server that misbehaves as it is told
-//! - [`Destination`]: what a sink sends to, well or not; [`conforms`] is what every sink has to do
-//! - [`row`]: one as a service in another language writes it, and its [`id`]
-//! - [`Commits`]: in which order rows were committed
-//! - [`state`]: what rows owe and what is known of sinks, however that is stored
-//! - [`eventually`]: waits for a condition, never for a time
+//! - [`servers`]: the MongoDB and RabbitMQ shared by all tests of one binary
+//! - [`ReplicaSet`], [`Mongo`], [`Rabbit`]: private servers, for tests that break them
+//! - [`Proxy`]: a TCP proxy that can disconnect, blackhole or delay traffic
+//! - [`CertAuthority`]: certificates for TLS tests
+//! - [`TestConsumer`]: an AMQP consumer that records every delivery
+//! - [`WebhookServer`]: an HTTP server with scripted faults
+//! - [`SinkHarness`], [`assert_conforms`]: the sink conformance suite
+//! - [`row`], [`id`]: rows as an external writer inserts them
+//! - [`CommitLog`]: the commit order of rows
+//! - [`state`]: reads and writes stored delivery and registry state
+//! - [`eventually`]: polls for a condition
 //!
-//! `install.sh` brings the programs; `child_process.sh` keeps a server from outliving the process that
-//! started it.
+//! `install.sh` installs the servers. `child_process.sh` keeps them from outliving the tests.
 
-// Each test binary uses a part of this.
+// Each test binary uses only part of this module.
 #![allow(dead_code, unused_imports)]
 
 mod admin;
@@ -56,17 +55,16 @@ pub use webhook_server::{Reply, Request, WebhookServer};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-/// The servers all tests of one binary share. A test that breaks a server starts its own.
+/// The servers shared by all tests of one binary. A test that breaks a server starts its own.
 pub struct Servers {
-    /// One member.
+    /// A single-member replica set.
     pub mongo: &'static ReplicaSet,
-    /// One node.
     pub rabbit: Rabbit,
 }
 
-/// The shared servers, started by whoever asks first.
+/// Returns the shared servers, starting them on first use.
 ///
-/// Every test has its own runtime, so clients are made per test, from the URIs.
+/// Each test has its own runtime, so it must create its own clients from the URIs.
 pub async fn servers() -> &'static Servers {
     static SERVERS: OnceCell<Servers> = OnceCell::const_new();
 
@@ -84,9 +82,9 @@ pub async fn shared_mongo() -> &'static ReplicaSet {
     MONGO.get_or_init(|| ReplicaSet::start(1)).await
 }
 
-/// A name no other test has: for databases, exchanges, queues.
+/// Returns a unique name for a database, exchange or queue.
 pub fn unique(prefix: &str) -> String {
     let id = Uuid::now_v7().simple().to_string();
-    // The random part alone: the name of a database has 63 bytes at most.
+    // Use only the random part, because database names are limited to 63 bytes.
     format!("{prefix}_{}", &id[20..])
 }

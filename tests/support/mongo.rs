@@ -1,72 +1,71 @@
 //! A private MongoDB server.
 
-use std::fs;
-use std::process::Command;
-use std::time::Duration;
+use std::{fs, process::Command, time::Duration};
 
-use mongodb::Client;
-use mongodb::bson::{Document, doc};
-use mongodb::options::ClientOptions;
+use mongodb::{
+    Client,
+    bson::{Document, doc},
+    options::ClientOptions,
+};
 use rustix::process::Signal;
 use tokio::time::timeout;
 
-use super::child_process::{self, ChildProcess};
-use super::eventually;
-use super::ports;
+use super::{
+    child_process::{self, ChildProcess},
+    eventually, ports,
+};
 
-/// How long a server may take to serve.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// One `mongod`: a standalone, or a member of a [`ReplicaSet`](super::ReplicaSet).
 pub struct Mongo {
     process: ChildProcess,
     port: u16,
-    /// What a client has to say of TLS, as options of a URI.
+    /// TLS options to append to the URI.
     tls: String,
 }
 
 impl Mongo {
-    /// A server that is no replica set: no transactions, no change streams.
+    /// Starts a standalone server, which has no transactions or change streams.
     pub async fn standalone() -> Self {
         Self::standalone_with(&[]).await
     }
 
-    /// The same, with more arguments, such as `--auth`.
+    /// Starts a standalone server with extra arguments, such as `--auth`.
     pub async fn standalone_with(args: &[&str]) -> Self {
         let mongo = Self::start(args, "").await;
         mongo.wait_ready(|_| true).await;
         mongo
     }
 
-    /// Its port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Leads to this server alone.
+    /// Returns a URI that connects directly to this server.
     pub fn uri(&self) -> String {
         let (port, tls) = (self.port, &self.tls);
         format!("mongodb://127.0.0.1:{port}/?directConnection=true{tls}")
     }
 
-    /// A client of the calling test's runtime.
+    /// Creates a client on the current runtime.
     pub async fn client(&self) -> Client {
         Client::with_uri_str(self.uri()).await.expect("a client")
     }
 
-    /// Kills it (-9) and waits until it is gone.
+    /// Sends SIGKILL and waits for the exit.
     pub async fn kill(&self) {
         self.process.signal(Signal::KILL);
         self.process.wait_exit().await;
     }
 
-    /// Shuts it down cleanly.
+    /// Sends SIGTERM and waits for the exit.
     pub async fn stop(&self) {
         self.process.signal(Signal::TERM);
         self.process.wait_exit().await;
     }
 
-    /// Starts it on the same data and port, after [`kill`](Self::kill) or [`stop`](Self::stop).
+    /// Restarts on the same data and port after [`kill`](Self::kill) or [`stop`](Self::stop).
     pub async fn restart(&self) {
         self.restart_until(|_| true).await;
     }
@@ -76,7 +75,7 @@ impl Mongo {
         self.wait_ready(is_ready).await;
     }
 
-    /// Freezes the process: connections stay open, nothing answers.
+    /// Sends SIGSTOP. Connections stay open, but get no responses.
     pub fn pause(&self) {
         self.process.signal(Signal::STOP);
     }
@@ -90,7 +89,7 @@ impl Mongo {
         self.process.cpu_time()
     }
 
-    /// Runs an administrative command on this very server; waits a few seconds at most.
+    /// Runs a command on this server's `admin` database, with a 5 s timeout.
     pub async fn admin_command(&self, command: Document) -> mongodb::error::Result<Document> {
         let mut options = ClientOptions::parse(self.uri()).await?;
         options.server_selection_timeout = Some(Duration::from_secs(2));
@@ -109,7 +108,7 @@ impl Mongo {
     pub(super) async fn start(args: &[&str], tls: &str) -> Self {
         let dir = child_process::create_dir();
         let data = dir.join("data");
-        fs::create_dir(&data).expect("a data folder");
+        fs::create_dir(&data).expect("a data directory");
 
         let port = ports::allocate(1);
         let mut command = Command::new(child_process::script_path("mongod.sh"));
@@ -122,12 +121,12 @@ impl Mongo {
         }
     }
 
-    /// Waits until the server's `hello` says what is expected.
+    /// Waits until the server's `hello` response satisfies `is_ready`.
     pub(super) async fn wait_ready(&self, is_ready: impl Fn(&Document) -> bool) {
-        eventually(START_TIMEOUT, "mongod serves", async || {
+        eventually(START_TIMEOUT, "mongod is ready", async || {
             assert!(
                 self.process.is_running(),
-                "mongod ended (install.sh brings it): {}",
+                "mongod exited (has install.sh been run?): {}",
                 self.process.output()
             );
             self.admin_command(doc! { "hello": 1 })

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Becomes a private MongoDB: mongod.sh DATA PORT [ARGUMENT...]
+# Runs a private MongoDB server. Usage: mongod.sh DATA PORT [ARGUMENT...]
 set -euo pipefail
 prefix=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.servers/current" && pwd)
 data=$1 port=$2
@@ -11,11 +11,10 @@ ulimit -Sn hard
 # install.sh builds this library for the servers that need it. See yield.c.
 [[ ! -e $prefix/yield.so ]] || export LD_PRELOAD=$prefix/yield.so
 
-# Small, since tests have many at a time.
+# Use a small cache, because tests run many servers at once.
 [[ $* == *wiredTigerCacheSizeGB* ]] || set -- --wiredTigerCacheSizeGB 0.5 "$@"
 
-# Test commands for fail points; a TTL monitor and a shutdown that do not keep a test waiting;
-# nothing written outside the folder.
+# Enable fail points, speed up the TTL monitor and shutdown, and write nothing outside DATA.
 exec "$prefix/bin/mongod" \
     --dbpath "$data" --port "$port" --bind_ip 127.0.0.1 --nounixsocket \
     --setParameter enableTestCommands=1 \

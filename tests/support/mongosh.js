@@ -1,7 +1,7 @@
 #!/usr/bin/env node
-// As much of MongoDB's shell as examples/deploy/role.js needs, since that is not installed: mongosh.js URI FILE
+// A minimal mongosh substitute for running examples/deploy/role.js. Usage: mongosh.js URI FILE
 //
-// Calls on `db` are commands with the name and fields of their argument.
+// Calls to `db.createRole` are collected and then run as database commands.
 
 const { readFileSync } = require('node:fs')
 const { runInNewContext } = require('node:vm')

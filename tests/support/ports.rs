@@ -1,19 +1,22 @@
-//! Ports for private servers.
+//! Port allocation for test servers.
 
-use std::net::TcpListener;
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::{
+    net::TcpListener,
+    sync::{
+        LazyLock,
+        atomic::{AtomicU16, Ordering},
+    },
+};
 
 use uuid::Uuid;
 
-/// Below the range that outgoing connections take theirs from: a server that is down for a while
-/// must find its port free when it comes back.
+/// Below the ephemeral range, so that outgoing connections cannot take a stopped server's port.
 const MIN_PORT: u16 = 20_000;
 const MAX_PORT: u16 = 32_000;
 
-/// The first of `count` free ports in a row. None is given out twice by one process.
+/// Returns the first of `count` consecutive free ports that this process has not used yet.
 pub fn allocate(count: u16) -> u16 {
-    // Processes that start together begin at different places.
+    // A random offset keeps concurrent test processes apart.
     static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| {
         let random = Uuid::now_v7().as_u128() % u128::from(MAX_PORT - MIN_PORT);
         AtomicU16::new(random as u16)

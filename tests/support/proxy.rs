@@ -1,24 +1,27 @@
-//! A TCP proxy: the cable between a client and a server.
+//! A TCP proxy that injects network faults.
 
 mod forward;
 
-use std::net::TcpListener;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::{
+    net::TcpListener,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread::{self, JoinHandle},
+    time::Duration,
+};
 
-use tokio::runtime::Builder;
-use tokio::sync::watch;
+use tokio::{runtime::Builder, sync::watch};
 
 use forward::{forward_connection, reset};
 
-/// What the cable does to bytes.
+/// The active faults.
 #[derive(Clone, Copy, Default)]
 struct State {
-    /// New connections are closed at once.
+    /// Resets new connections immediately.
     refusing: bool,
-    /// How often it was cut; a connection ends when this is not what it was at its beginning.
+    /// Incremented by each disconnect, which ends all connections of earlier generations.
     generation: usize,
     blackholed: bool,
     hold_responses: bool,
@@ -38,10 +41,10 @@ impl State {
     }
 }
 
-/// Carries connections from a port of its own to a server's, until told otherwise.
+/// Forwards connections from a local port to a server.
 ///
-/// It lives on its own thread, so a busy or paused test runtime does not disturb it. Dropping it
-/// closes everything.
+/// Runs on its own thread, so a busy or paused test runtime does not affect it. Dropping it closes
+/// all connections.
 pub struct Proxy {
     port: u16,
     state: Option<watch::Sender<State>>,
@@ -50,11 +53,13 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// A cable to a port of 127.0.0.1, where a server need not be yet.
+    /// Starts a proxy to `target` on 127.0.0.1. The server need not be listening yet.
     pub async fn start(target: u16) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port for the cable");
-        listener.set_nonblocking(true).expect("not blocking");
-        let port = listener.local_addr().expect("its address").port();
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        listener
+            .set_nonblocking(true)
+            .expect("a non-blocking listener");
+        let port = listener.local_addr().expect("a local address").port();
 
         let (state, state_rx) = watch::channel(State::default());
         let active = Arc::new(AtomicUsize::new(0));
@@ -75,30 +80,29 @@ impl Proxy {
         }
     }
 
-    /// Where clients connect, on 127.0.0.1.
+    /// Returns the port that clients connect to.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// How many connections there are.
+    /// Returns the number of open connections.
     pub fn connections(&self) -> usize {
         self.active.load(Ordering::SeqCst)
     }
 
-    /// Resets all connections, and new ones as soon as they come. Nothing passes once this has
-    /// returned.
+    /// Resets all current and new connections. No bytes are forwarded after this returns.
     pub fn disconnect(&self) {
         self.update(|state| {
             state.refusing = true;
             state.generation += 1;
         });
-        // They are on another thread: wait until both ends have been told.
+        // Wait for the proxy thread to reset both ends of each connection.
         while self.connections() > 0 {
             thread::sleep(Duration::from_millis(1));
         }
     }
 
-    /// Makes it an ordinary cable again, after anything done to it. What was held back arrives.
+    /// Clears all faults and forwards any buffered bytes.
     pub fn restore(&self) {
         self.update(|state| {
             *state = State {
@@ -108,24 +112,23 @@ impl Proxy {
         });
     }
 
-    /// Lets nothing through while connections, new ones too, stay open. Nothing passes once this
-    /// has returned.
+    /// Stops forwarding, but keeps connections open and accepts new ones. No bytes are forwarded
+    /// after this returns.
     pub fn blackhole(&self) {
         self.update(|state| state.blackholed = true);
     }
 
-    /// Makes every byte arrive so much later, in each direction.
+    /// Adds latency in each direction.
     pub fn delay(&self, delay: Duration) {
         self.update(|state| state.delay = delay);
     }
 
-    /// Lets requests through and keeps the answers: what a client sends has an effect it does not
-    /// learn of.
+    /// Forwards requests but buffers responses, so a write takes effect without being acknowledged.
     pub fn hold_responses(&self) {
         self.update(|state| state.hold_responses = true);
     }
 
-    /// Ends [`swallow_back`](Self::swallow_back); the answers arrive.
+    /// Ends [`hold_responses`](Self::hold_responses) and forwards the buffered responses.
     pub fn release_responses(&self) {
         self.update(|state| state.hold_responses = false);
     }
@@ -133,7 +136,7 @@ impl Proxy {
     fn update(&self, change: impl FnOnce(&mut State)) {
         self.state
             .as_ref()
-            .expect("until dropped")
+            .expect("a running proxy")
             .send_modify(change);
     }
 }
@@ -147,14 +150,14 @@ impl Drop for Proxy {
     }
 }
 
-/// Until the cable is dropped.
+/// Accepts connections until the proxy is dropped.
 async fn accept(
     listener: TcpListener,
     target: u16,
     mut state: watch::Receiver<State>,
     active: Arc<AtomicUsize>,
 ) {
-    let listener = tokio::net::TcpListener::from_std(listener).expect("the cable's port");
+    let listener = tokio::net::TcpListener::from_std(listener).expect("a tokio listener");
 
     loop {
         let client = tokio::select! {

@@ -1,25 +1,29 @@
 //! A private RabbitMQ node.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::Duration;
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use rustix::process::Signal;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
 
-use super::authority::Identity;
-use super::child_process::{self, ChildProcess};
-use super::eventually;
-use super::ports;
-use super::unique;
+use super::{
+    authority::Identity,
+    child_process::{self, ChildProcess},
+    eventually, ports, unique,
+};
 
-/// How long a node may take to start on a busy machine. One that has ended is noticed at once.
+/// Generous, for busy machines. A node that exits fails the test immediately.
 const START_TIMEOUT: Duration = Duration::from_secs(400);
 
-/// One node with its own port mapper, cookie and data; nothing of the system's broker is touched.
+/// A node with its own port mapper, cookie and data, isolated from any system broker.
 pub struct Rabbit {
     process: ChildProcess,
     port: u16,
@@ -27,17 +31,17 @@ pub struct Rabbit {
 }
 
 impl Rabbit {
-    /// Starts a node; it serves AMQP when this returns, which takes some seconds.
+    /// Starts a node and waits until it accepts AMQP connections, which takes several seconds.
     pub async fn start() -> Self {
         Self::start_with(&[]).await
     }
 
-    /// The same, with lines of `rabbitmq.conf`, such as `max_message_size = 1048576`.
+    /// Starts a node with extra `rabbitmq.conf` lines, such as `max_message_size = 1048576`.
     pub async fn start_with(config: &[&str]) -> Self {
         Self::start_in(child_process::create_dir(), config).await
     }
 
-    /// Nodes that are one cluster; each may be killed and started again.
+    /// Starts a cluster whose nodes can be killed and restarted individually.
     pub async fn cluster(nodes: usize) -> Vec<Self> {
         let cookie = unique("cookie");
         let mut cluster: Vec<Self> = Vec::new();
@@ -46,10 +50,11 @@ impl Rabbit {
             let cookie_path = dir.join(".erlang.cookie");
             fs::write(&cookie_path, &cookie).expect("a cookie");
             let permissions = fs::Permissions::from_mode(0o400);
-            fs::set_permissions(&cookie_path, permissions).expect("a cookie of the owner's alone");
+            fs::set_permissions(&cookie_path, permissions).expect("an owner-only cookie file");
             let mut config = Vec::new();
             if let Some(first) = cluster.first() {
-                fs::write(dir.join("mapper"), (first.port + 2).to_string()).expect("mapper");
+                fs::write(dir.join("mapper"), (first.port + 2).to_string())
+                    .expect("a port mapper file");
                 let first = format!("toa{}@localhost", first.port);
                 config.push(format!(
                     "cluster_formation.classic_config.nodes.1 = {first}"
@@ -81,7 +86,7 @@ impl Rabbit {
         rabbit
     }
 
-    /// One that speaks TLS on another port, to clients with a certificate that `ca` signed.
+    /// Starts a node with an extra TLS listener that requires client certificates signed by `ca`.
     pub async fn start_tls(ca: &Path, identity: &Identity) -> Self {
         let port = ports::allocate(1);
         let option = |name: &str, path: &Path| format!("ssl_options.{name} = {}", path.display());
@@ -100,12 +105,10 @@ impl Rabbit {
         }
     }
 
-    /// Where clients connect that speak TLS.
     pub fn tls_port(&self) -> u16 {
-        self.tls_port.expect("it speaks TLS")
+        self.tls_port.expect("a node started with TLS")
     }
 
-    /// Where AMQP clients connect.
     pub fn uri(&self) -> String {
         format!("amqp://guest:guest@127.0.0.1:{}/%2f", self.port)
     }
@@ -122,12 +125,11 @@ impl Rabbit {
         self.uri().replace("%2f", &name)
     }
 
-    /// Its port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Runs `rabbitmqctl`; what it printed, or what it complained about.
+    /// Runs `rabbitmqctl` and returns its stdout, or its stderr on failure.
     pub async fn ctl(&self, args: &[&str]) -> Result<String, String> {
         let output = tokio::process::Command::new(child_process::script_path("rabbit.sh"))
             .arg(self.process.dir())
@@ -147,25 +149,25 @@ impl Rabbit {
         }
     }
 
-    /// Shuts the node down cleanly: clients are told, durable queues are kept.
+    /// Shuts the node down gracefully. Clients are notified and durable queues are kept.
     pub async fn stop(&self) {
         self.process.signal(Signal::TERM);
         self.process.wait_exit().await;
     }
 
-    /// Kills the node (-9) and waits until it is gone.
+    /// Sends SIGKILL and waits for the exit.
     pub async fn kill(&self) {
         self.process.signal(Signal::KILL);
         self.process.wait_exit().await;
     }
 
-    /// Starts it on the same data and port, after [`stop`](Self::stop) or [`kill`](Self::kill).
+    /// Restarts on the same data and port after [`stop`](Self::stop) or [`kill`](Self::kill).
     pub async fn restart(&self) {
         self.process.restart().await;
         self.wait_ready().await;
     }
 
-    /// Freezes the process: connections stay open, nothing answers.
+    /// Sends SIGSTOP. Connections stay open, but get no responses.
     pub fn pause(&self) {
         self.process.signal(Signal::STOP);
     }
@@ -175,58 +177,64 @@ impl Rabbit {
         self.process.signal(Signal::CONT);
     }
 
-    /// What it has used of the processors since it was last started.
+    /// Returns the CPU time used since the last start.
     pub fn cpu_time(&self) -> Duration {
         self.process.cpu_time()
     }
 
-    /// How often a channel was closed for an exchange that is missing, by the broker's own log.
+    /// Counts the channel closures that the broker logged because `exchange` was missing.
     pub fn missing_exchange_errors(&self, exchange: &str) -> usize {
         let log = self.process.dir().join("log");
         let log = log.join(format!("toa{}@localhost.log", self.port));
-        let log = fs::read_to_string(log).expect("the log of the broker");
+        let log = fs::read_to_string(log).expect("the broker's log");
         log.matches(&format!("no exchange '{exchange}'")).count()
     }
 
-    /// Closes every client's connection; clients may connect again at once.
+    /// Closes all client connections. Clients can reconnect immediately.
     pub async fn close_all_connections(&self) {
-        self.ctl(&["close_all_connections", "by a test"])
+        self.ctl(&["close_all_connections", "closed by a test"])
             .await
-            .expect("closed");
+            .expect("closed connections");
     }
 
-    /// Raises the memory alarm: the node reads nothing more from connections that publish.
+    /// Raises the memory alarm, so that the node stops reading from publishers.
     pub async fn block(&self) {
         self.ctl(&["set_vm_memory_high_watermark", "0"])
             .await
-            .expect("blocked");
+            .expect("a raised memory alarm");
     }
 
     /// Ends [`block`](Self::block).
     pub async fn unblock(&self) {
         self.ctl(&["set_vm_memory_high_watermark", "0.4"])
             .await
-            .expect("unblocked");
+            .expect("a cleared memory alarm");
     }
 
-    /// Has a queue hang: it is given messages, and answers for none of them.
+    /// Suspends a queue's process, so that messages routed to it are never confirmed.
     pub async fn suspend_queue(&self, queue: &str) {
         self.signal_queue(queue, "suspend").await;
     }
 
-    /// Ends [`hang`](Self::hang).
+    /// Ends [`suspend_queue`](Self::suspend_queue).
     pub async fn resume_queue(&self, queue: &str) {
         self.signal_queue(queue, "resume").await;
     }
 
-    /// Loses a stream, and keeps its queue with the bindings, as a deletion does that fails half way. RabbitMQ ends each connection that publishes to it.
+    /// Deletes a stream but keeps its queue and bindings, like a deletion that fails halfway.
+    /// RabbitMQ then closes every connection that publishes to it.
     pub async fn corrupt_stream(&self, stream: &str) {
         let delete = "ra:process_command({rabbit_stream_coordinator, node()}, \
                       {delete_stream, maps:get(name, amqqueue:get_type_state(Q)), #{}})";
-        self.eval_on_queue(stream, delete).await.expect("deleted");
+        self.eval_on_queue(stream, delete)
+            .await
+            .expect("a deleted stream");
         let probe = "rabbit_stream_coordinator:register_listener(Q)";
-        eventually(START_TIMEOUT, "the stream is lost", async || {
-            let output = self.eval_on_queue(stream, probe).await.expect("an answer");
+        eventually(START_TIMEOUT, "the stream is deleted", async || {
+            let output = self
+                .eval_on_queue(stream, probe)
+                .await
+                .expect("a probe result");
             output.contains("stream_not_found")
         })
         .await;
@@ -237,7 +245,7 @@ impl Rabbit {
         self.eval_on_queue(queue, &expression).await.expect(action);
     }
 
-    /// What an expression comes to in which this queue is `Q`.
+    /// Evaluates an Erlang expression with `Q` bound to the queue.
     async fn eval_on_queue(&self, queue: &str, expression: &str) -> Result<String, String> {
         let script = format!(
             "{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<\"/\">>, queue, <<\"{queue}\">>)), {expression}."
@@ -246,10 +254,10 @@ impl Rabbit {
     }
 
     async fn wait_ready(&self) {
-        eventually(START_TIMEOUT, "RabbitMQ serves", async || {
+        eventually(START_TIMEOUT, "RabbitMQ is ready", async || {
             assert!(
                 self.process.is_running(),
-                "RabbitMQ ended (install.sh brings it): {}",
+                "RabbitMQ exited (has install.sh been run?): {}",
                 self.process.output()
             );
             self.handshake()
@@ -259,7 +267,7 @@ impl Rabbit {
         .await;
     }
 
-    /// Opens the protocol; the type of the frame that the node answers with.
+    /// Sends the AMQP protocol header and returns the type of the response frame.
     async fn handshake(&self) -> std::io::Result<u8> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await?;
         stream.write_all(b"AMQP\x00\x00\x09\x01").await?;
@@ -267,5 +275,5 @@ impl Rabbit {
     }
 }
 
-/// `connection.start` comes in one.
+/// The frame type of `connection.start`.
 const METHOD_FRAME: u8 = 1;

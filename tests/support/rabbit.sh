@@ -1,7 +1,10 @@
 #!/usr/bin/env bash
-# Becomes a private RabbitMQ, or a tool that talks to it: rabbit.sh DATA PORT COMMAND [ARGUMENT...]
-# The two ports after PORT are taken too. Settings, if any, are in DATA/rabbitmq.conf. The nodes of a cluster share a port mapper,
-# whose port is in DATA/mapper, and a cookie.
+# Runs a private RabbitMQ node, or a CLI tool against it.
+#
+# Usage: rabbit.sh DATA PORT COMMAND [ARGUMENT...]
+#
+# Also uses PORT+1 and PORT+2. Optional settings are read from DATA/rabbitmq.conf. The nodes of a
+# cluster share a cookie and a port mapper, whose port is in DATA/mapper.
 set -euo pipefail
 data=$1 port=$2 command=$3
 shift 3
@@ -9,8 +12,8 @@ shift 3
 prefix=$(cd -P "$(dirname "${BASH_SOURCE[0]}")/../../.servers/current" && pwd)
 export PATH=$prefix/bin:$PATH LANG=C.UTF-8 LC_ALL=C.UTF-8
 
-# Nothing is shared with a broker of the system: name, ports, port mapper, cookie (in HOME),
-# configuration, folders.
+# Isolate the node from any system broker: name, ports, port mapper, cookie (in HOME), configuration
+# and directories.
 export HOME=$data
 export ERL_EPMD_ADDRESS=127.0.0.1 ERL_EPMD_PORT=$((port + 2))
 [[ ! -f $data/mapper ]] || ERL_EPMD_PORT=$(<"$data/mapper")
@@ -23,16 +26,15 @@ export RABBITMQ_ADVANCED_CONFIG_FILE=$data/advanced.config
 export RABBITMQ_GENERATED_CONFIG_DIR=$data/config
 export RABBITMQ_ENABLED_PLUGINS_FILE=$data/plugins
 export RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS='-kernel inet_dist_use_interface {127,0,0,1}'
-export ERL_CRASH_DUMP=$data/erl_crash.dump # not in the folder one happens to be in
-export RABBITMQ_CTL_DIST_PORT_MAX=35871 # many tools at a time
+export ERL_CRASH_DUMP=$data/erl_crash.dump # default: the working directory
+export RABBITMQ_CTL_DIST_PORT_MAX=35871 # allows many concurrent CLI calls
 
 if [[ $command == rabbitmq-server ]]; then
     touch "$RABBITMQ_CONFIG_FILE"
     echo '[].' >"$RABBITMQ_ENABLED_PLUGINS_FILE"
-    # The server would start a port mapper that outlives it, in a session of its own; this one stays
-    # in our process group.
+    # Start epmd in our process group. Otherwise the server starts a daemon that outlives it.
     epmd -address "$ERL_EPMD_ADDRESS" -port "$ERL_EPMD_PORT" &
-    # Makes the start script become the server instead of waiting for it: signals reach the server.
+    # Makes the start script exec the server, so that signals reach it.
     export RUNNING_UNDER_SYSTEMD=true
 fi
 exec "$prefix/lib/rabbitmq/sbin/$command" "$@"

@@ -1,37 +1,41 @@
 //! Private MongoDB replica sets.
 
-use std::path::Path;
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use futures::future::{join_all, select_ok};
-use mongodb::Client;
-use mongodb::bson::{Document, doc};
+use mongodb::{
+    Client,
+    bson::{Document, doc},
+};
 
-use super::authority::Identity;
-use super::eventually;
-use super::mongo::{Mongo, START_TIMEOUT};
+use super::{
+    authority::Identity,
+    eventually,
+    mongo::{Mongo, START_TIMEOUT},
+};
 
 const SET_NAME: &str = "rs0";
 
-/// Members that replicate; one is enough for transactions and change streams.
+/// A replica set. One member is enough for transactions and change streams.
 pub struct ReplicaSet {
     members: Vec<Mongo>,
-    /// What a client has to say of TLS, as options of a URI.
+    /// TLS options to append to the URI.
     tls: String,
 }
 
 impl ReplicaSet {
-    /// Starts and initiates a set; there is a primary, and the others follow it, when this returns.
+    /// Starts and initiates a set, and waits for the primary and all secondaries.
     pub async fn start(members: usize) -> Self {
         Self::start_with(members, &[]).await
     }
 
-    /// The same, with more arguments for each `mongod`.
+    /// Like [`start`](Self::start), with extra arguments for each `mongod`.
     pub async fn start_with(members: usize, args: &[&str]) -> Self {
         Self::launch(members, args, String::new()).await
     }
 
-    /// One member that speaks nothing but TLS, to clients with a certificate that `ca` signed, such as `client`.
+    /// Starts one member that requires TLS and a client certificate signed by `ca`. Its URI
+    /// authenticates with `client`.
     pub async fn start_tls(ca: &Path, server: &Identity, client: &Identity) -> Self {
         let (ca, server) = (
             ca.display().to_string(),
@@ -57,36 +61,34 @@ impl ReplicaSet {
         set
     }
 
-    /// Leads to whoever is primary.
+    /// Returns the URI of the whole set.
     pub fn uri(&self) -> String {
         let (hosts, tls) = (self.hosts().join(","), &self.tls);
         format!("mongodb://{hosts}/?replicaSet={SET_NAME}{tls}")
     }
 
-    /// Leads to one member, whatever it is.
+    /// Returns a URI that connects directly to one member.
     pub fn member_uri(&self, index: usize) -> String {
         self.members[index].uri()
     }
 
-    /// How many members there are.
     pub fn members(&self) -> usize {
         self.members.len()
     }
 
-    /// The port of one member on 127.0.0.1.
     pub fn port(&self, index: usize) -> u16 {
         self.members[index].port()
     }
 
-    /// A client of the calling test's runtime.
+    /// Creates a client on the current runtime.
     pub async fn client(&self) -> Client {
         Client::with_uri_str(self.uri()).await.expect("a client")
     }
 
-    /// The member that takes writes, once there is one.
+    /// Waits for a primary and returns its index.
     pub async fn primary_index(&self) -> usize {
         eventually(START_TIMEOUT, "the set has a primary", async || {
-            // The first to say so: a frozen member would keep the others' answers waiting.
+            // Use the first positive response, so that a paused member does not delay the result.
             let probes = self.members.iter().enumerate().map(|(index, member)| {
                 Box::pin(async move {
                     let hello = member
@@ -101,12 +103,12 @@ impl ReplicaSet {
         .await
     }
 
-    /// What its members have used of the processors since they were last started.
+    /// Returns the total CPU time of all members since their last start.
     pub fn cpu_time(&self) -> Duration {
         self.members.iter().map(Mongo::cpu_time).sum()
     }
 
-    /// Kills a member (-9) and waits until it is gone.
+    /// Sends SIGKILL to a member and waits for the exit.
     pub async fn kill(&self, index: usize) {
         self.members[index].kill().await;
     }
@@ -116,19 +118,19 @@ impl ReplicaSet {
         self.members[index].stop().await;
     }
 
-    /// Starts a member that was killed or stopped and waits until it leads or follows.
+    /// Restarts a killed or stopped member and waits until it is primary or secondary.
     pub async fn restart(&self, index: usize) {
         let member = &self.members[index];
         member
             .restart_until(|hello| is_primary(hello) || is_secondary(hello))
             .await;
         if self.members.len() == 1 {
-            // Alone it follows for a moment before it leads.
+            // A sole member is briefly secondary before it elects itself.
             self.primary_index().await;
         }
     }
 
-    /// Freezes a member: connections stay open, nothing answers.
+    /// Sends SIGSTOP to a member. Connections stay open, but get no responses.
     pub fn pause(&self, index: usize) {
         self.members[index].pause();
     }
@@ -138,7 +140,7 @@ impl ReplicaSet {
         self.members[index].resume();
     }
 
-    /// Makes commands fail on the primary, by the fail point `failCommand` with these settings:
+    /// Enables the `failCommand` fail point on the primary. Example settings:
     /// `"mode": { "times": 1 }, "data": { "failCommands": ["insert"], "errorCode": 91 }`.
     pub async fn fail_command(&self, settings: Document) {
         let mut command = doc! { "configureFailPoint": "failCommand" };
@@ -148,10 +150,10 @@ impl ReplicaSet {
         self.members[primary]
             .admin_command(command)
             .await
-            .expect("failCommand");
+            .expect("an enabled fail point");
     }
 
-    /// Ends [`fail_command`](Self::fail_command), on all members: another may be primary by now.
+    /// Disables the fail point on all members, since the primary may have changed.
     pub async fn clear_fail_point(&self) {
         let command = doc! { "configureFailPoint": "failCommand", "mode": "off" };
         join_all(
@@ -174,7 +176,7 @@ impl ReplicaSet {
         let members: Vec<_> = hosts
             .map(|(host, id)| doc! { "_id": id, "host": host })
             .collect();
-        // The defaults, 10 s and 2 s, would make every failover a long test.
+        // The defaults of 10 s and 2 s would make failover tests slow.
         let settings = doc! { "electionTimeoutMillis": 2000, "heartbeatIntervalMillis": 500 };
         let config = doc! { "_id": SET_NAME, "members": members, "settings": settings };
 
@@ -182,7 +184,7 @@ impl ReplicaSet {
         first
             .admin_command(doc! { "replSetInitiate": config })
             .await
-            .expect("initiated");
+            .expect("an initiated replica set");
         first.wait_ready(is_primary).await;
         for member in &self.members[1..] {
             member.wait_ready(is_secondary).await;

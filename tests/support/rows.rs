@@ -1,4 +1,4 @@
-//! Rows as a service in another language writes them, and their ids as messages carry them.
+//! Builds rows as an external writer would, and formats their ids as message ids.
 
 use std::collections::HashSet;
 
@@ -7,7 +7,7 @@ use futures::TryStreamExt;
 use mongodb::Collection;
 use uuid::Uuid;
 
-/// The row of a new entity with this state, due now, in any lane.
+/// Returns the row for a newly created entity, due now, in a random lane.
 pub fn row(state: Document) -> Document {
     doc! {
         "_id": bson::Uuid::from_bytes(*Uuid::now_v7().as_bytes()),
@@ -18,7 +18,7 @@ pub fn row(state: Document) -> Document {
     }
 }
 
-/// The id of a row.
+/// Formats a row's `_id` as a message id.
 pub fn id(row: &Document) -> String {
     match row.get("_id") {
         Some(Bson::Binary(binary)) => binary.to_uuid().expect("a UUID").to_string(),
@@ -28,7 +28,7 @@ pub fn id(row: &Document) -> String {
     }
 }
 
-/// The ids of the rows that fit.
+/// Returns the ids of the rows that match `filter`.
 pub async fn ids(rows: &Collection<Document>, filter: Document) -> HashSet<String> {
     let cursor = rows.find(filter).await.expect("a cursor");
     let documents: Vec<Document> = cursor.try_collect().await.expect("rows");

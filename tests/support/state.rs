@@ -1,8 +1,8 @@
-//! What rows owe, which of their deliveries failed, and what is registered of sinks.
+//! Reads and writes stored delivery state and the sink registry.
 //!
-//! A route is a label to a sink, written `sink/label`. Tests ask here, or look from the outside: only this module knows the fields of
-//! a row that tell of its deliveries, the collection of those that failed, and that of the sinks. What every writer has to know is
-//! no secret: `published: false` is a row that something is owed of, `published: true` one of which nothing is.
+//! Tests use this module so that only one place depends on the stored format. Routes are written
+//! `sink/label`. Tests may read `published` directly, since it is part of the writer contract: it
+//! is `false` while any delivery is outstanding.
 
 use std::collections::BTreeSet;
 
@@ -10,18 +10,18 @@ use bson::{Bson, DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Collection, Database};
 
-/// The rows of one component.
+/// An outbox collection.
 type Rows = Collection<Document>;
 
-/// The field with what a row owes, for tests that write nonsense into it.
-pub const DELIVERIES: &str = "owed";
+/// The field that lists a row's outstanding deliveries, for tests that corrupt it.
+pub const DELIVERIES: &str = "deliveries";
 
-/// What a row owes.
+/// The outstanding routes of a row.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outstanding {
-    /// Every route that is registered: nothing of it is settled yet.
+    /// Every registered route, because no result has been recorded yet.
     All,
-    /// These routes, whether they are due or tried again later; none if all is done or dead.
+    /// These routes, due or retrying. Empty if every route is delivered or dead-lettered.
     Only(BTreeSet<String>),
 }
 
@@ -31,22 +31,22 @@ impl Outstanding {
     }
 }
 
-/// What `outbox_slots` has of a collection whose messages to RabbitMQ others deliver, for as long as it stands there.
+/// Returns an `outbox_members` document in which `owner` claims the collection's AMQP routes until
+/// the far future.
 pub fn claim_document(owner: Document, collection: &str) -> Document {
     let until = DateTime::from_millis(i64::from(u32::MAX) * 1000);
-    // The group of a service has the name of its collection.
+    // An embedded relay's group is named after its collection.
     let service = owner
         .get_str("group")
         .is_ok_and(|id| id.ends_with(&format!(".{collection}")));
     let claim = |label| {
         let route = format!("amqp/{label}");
-        doc! { "route": route, "by": &owner, "service": service, "until": until }
+        doc! { "route": route, "owner": &owner, "service": service, "expiresAt": until }
     };
     let claims = ["created", "updated", "deleted", "*"].map(claim);
     doc! { "_id": { "collection": collection }, "claims": claims.to_vec() }
 }
 
-/// What this row owes.
 pub fn outstanding(row: &Document) -> Outstanding {
     if row.get_bool("published").is_ok_and(|published| published) {
         return Outstanding::only([]);
@@ -58,8 +58,8 @@ pub fn outstanding(row: &Document) -> Outstanding {
 }
 
 fn entry_route(entry: &Bson) -> String {
-    let entry = entry.as_document().expect("a route");
-    let get_str = |field| entry.get_str(field).expect("a text");
+    let entry = entry.as_document().expect("a delivery entry");
+    let get_str = |field| entry.get_str(field).expect("a string field");
     format!("{}/{}", get_str("sink"), get_str("label"))
 }
 
@@ -68,7 +68,7 @@ fn entry(route: &str) -> Document {
     doc! { "sink": sink, "label": label }
 }
 
-/// Since when this row is done: nothing of it is owed, nothing is dead, and the retention has begun.
+/// Returns when retention started, or `None` if the row has outstanding or dead deliveries.
 pub fn published_at(row: &Document) -> Option<DateTime> {
     let is_done = outstanding(row) == Outstanding::only([])
         && !row.contains_key(DELIVERIES)
@@ -77,23 +77,23 @@ pub fn published_at(row: &Document) -> Option<DateTime> {
     at.filter(|_| is_done)
 }
 
-/// The fields of a row that has been done since then; as a filter, they find it.
+/// Returns the fields of a row completed at `at`. Also usable as a filter.
 pub fn published_fields(at: DateTime) -> Document {
     doc! { "published": true, "publishedAt": at }
 }
 
-/// The fields of a row that owes these routes and no others, because the rest of it is done.
+/// Returns the fields of a row with only these routes outstanding, all due now.
 pub fn outstanding_fields<const N: usize>(routes: [&str; N]) -> Document {
     let now = DateTime::now().timestamp_millis();
     let due_entry = |route| {
         let mut entry = entry(route);
-        entry.insert("due", now);
+        entry.insert("nextAttemptAt", now);
         entry
     };
     doc! { DELIVERIES: routes.map(due_entry).to_vec() }
 }
 
-/// The fields of a row of which nothing is owed, and these routes were given up.
+/// Returns the fields of a row with these routes dead-lettered and none outstanding.
 pub fn dead_fields<const N: usize>(routes: [&str; N]) -> Document {
     let dead_entry = |route| {
         let mut entry = entry(route);
@@ -103,7 +103,7 @@ pub fn dead_fields<const N: usize>(routes: [&str; N]) -> Document {
     doc! { "published": true, "dead": routes.map(dead_entry).to_vec() }
 }
 
-/// How many rows owe exactly these routes.
+/// Counts the rows whose outstanding routes are exactly `routes`.
 pub async fn count_outstanding(rows: &Rows, routes: &[&str]) -> u64 {
     let expected = Outstanding::Only(routes.iter().map(|&route| route.to_owned()).collect());
     let rows = unpublished(rows).await;
@@ -112,7 +112,7 @@ pub async fn count_outstanding(rows: &Rows, routes: &[&str]) -> u64 {
         .count() as u64
 }
 
-/// How many rows owe anything but these routes.
+/// Counts the rows with an outstanding route that is not in `routes`.
 pub async fn count_other_routes(rows: &Rows, routes: &[&str]) -> u64 {
     let has_other_route = |row: &&Document| match outstanding(row) {
         Outstanding::All => true,
@@ -143,38 +143,38 @@ async fn count(collection: &Collection<Document>, filter: Document) -> u64 {
     collection.count_documents(filter).await.expect("a count")
 }
 
-/// Deletes the rows that a retention would, had it passed.
+/// Simulates retention by deleting every row that the TTL index would eventually delete.
 pub async fn expire(rows: &Rows) {
     let filter = doc! { "published": true, "publishedAt": { "$type": "date" } };
-    rows.delete_many(filter)
-        .await
-        .expect("no rows that are done");
+    rows.delete_many(filter).await.expect("deleted rows");
 }
 
-/// A delivery that failed.
+/// A delivery that is retrying, replayed or dead-lettered.
 #[derive(Clone, Debug)]
 pub struct FailedDelivery {
     /// The `_id` of its row.
     pub row: Bson,
-    /// What is to be sent still.
     pub event: Document,
     pub route: String,
-    /// Given up; otherwise it is tried again later.
     pub is_dead: bool,
-    /// Whether an operator has asked for it to be sent again.
+    /// Whether an operator has replayed it.
     pub is_replayed: bool,
     pub attempts: i64,
     pub error: String,
 }
 
-/// Every delivery that has failed and is tried again, or was replayed and has not arrived, or is dead.
+/// Returns all deliveries that are retrying, dead-lettered, or replayed and still outstanding.
 pub async fn failed(rows: &Rows) -> Vec<FailedDelivery> {
-    let attempted = ["owed.attempts", "owed.replays"].map(|field| doc! { field: { "$gt": 0 } });
+    let attempted =
+        ["deliveries.attempts", "deliveries.replays"].map(|field| doc! { field: { "$gt": 0 } });
     let mut clauses = vec![doc! { "dead": { "$exists": true } }];
     clauses.extend(attempted);
     let filter = doc! { "$or": clauses };
     let cursor = rows.find(filter).await.expect("a cursor");
-    let documents: Vec<Document> = cursor.try_collect().await.expect("what failed");
+    let documents: Vec<Document> = cursor
+        .try_collect()
+        .await
+        .expect("rows with failed deliveries");
     let failed = documents.iter().flat_map(|row| {
         [(DELIVERIES, false), ("dead", true)]
             .into_iter()
@@ -191,13 +191,13 @@ pub async fn failed(rows: &Rows) -> Vec<FailedDelivery> {
 }
 
 fn parse_failed(row: &Document, entry: &Bson, is_dead: bool) -> FailedDelivery {
-    let fields = entry.as_document().expect("a route");
+    let fields = entry.as_document().expect("a delivery entry");
     assert!(!is_dead || fields.get_datetime("at").is_ok(), "{entry}");
     let attempts = match fields.get("attempts") {
         Some(Bson::Int32(attempts)) => i64::from(*attempts),
         Some(Bson::Int64(attempts)) => *attempts,
         None => 0,
-        other => panic!("{other:?} attempts"),
+        other => panic!("invalid `attempts`: {other:?}"),
     };
     let is_replayed = fields
         .get("replays")
@@ -213,46 +213,46 @@ fn parse_failed(row: &Document, entry: &Bson, is_dead: bool) -> FailedDelivery {
     }
 }
 
-/// Whether there is a dead letter.
 pub async fn has_dead(rows: &Rows) -> bool {
     let row = rows.find_one(doc! { "dead": { "$exists": true } }).await;
-    row.expect("an answer").is_some()
+    row.expect("a successful query").is_some()
 }
 
-/// Those that are dead.
+/// Returns all dead letters.
 pub async fn dead(rows: &Rows) -> Vec<FailedDelivery> {
     let mut dead = failed(rows).await;
     dead.retain(|delivery| delivery.is_dead);
     dead
 }
 
-/// Inserts rows of which nothing is left but this route, which is dead.
+/// Inserts rows with `route` dead-lettered and nothing outstanding.
 pub async fn insert_dead(rows: &Rows, bodies: Vec<Document>, route: &str) {
     let documents = bodies.into_iter().map(|mut row| {
         let mut dead = entry(route);
-        dead.extend(doc! { "attempts": 1_i64, "error": "it was made so", "at": DateTime::now() });
+        dead.extend(doc! { "attempts": 1_i64, "error": "seeded failure", "at": DateTime::now() });
         row.extend(doc! { "published": true, "dead": [dead] });
         row
     });
     rows.insert_many(documents).await.expect("rows");
 }
 
-/// Inserts rows that owe this route alone, which failed once and is tried again `at` that time.
+/// Inserts rows with only `route` outstanding, after one failed attempt and due at `retry_at`.
 pub async fn insert_retrying(rows: &Rows, bodies: Vec<Document>, route: &str, retry_at: DateTime) {
     let documents = bodies.into_iter().map(|mut row| {
         let mut delivery = entry(route);
         let due_ms = retry_at.timestamp_millis();
-        delivery.extend(doc! { "attempts": 1_i64, "error": "it was made so", "due": due_ms });
+        delivery
+            .extend(doc! { "attempts": 1_i64, "error": "seeded failure", "nextAttemptAt": due_ms });
         row.extend(doc! { DELIVERIES: [delivery] });
         row
     });
     rows.insert_many(documents).await.expect("rows");
 }
 
-/// Replays one route of a row, as an operator does, whether it is dead or done.
+/// Replays one route of a dead-lettered or delivered row, and clears all its dead letters.
 pub async fn replay(rows: &Rows, id: &Bson, route: &str) {
     let mut delivery = entry(route);
-    delivery.extend(doc! { "due": DateTime::now().timestamp_millis(), "replays": 1_i64 });
+    delivery.extend(doc! { "nextAttemptAt": DateTime::now().timestamp_millis(), "replays": 1_i64 });
     let update = doc! {
         "$set": { "published": false },
         "$unset": { "publishedAt": "", "dead": "" },
@@ -262,10 +262,10 @@ pub async fn replay(rows: &Rows, id: &Bson, route: &str) {
     assert_eq!(result.expect("a replay").matched_count, 1);
 }
 
-/// Replays one dead delivery of a row, and leaves the others dead.
+/// Replays one dead letter and keeps the row's other dead letters.
 pub async fn replay_one(rows: &Rows, dead: &FailedDelivery) {
     let mut delivery = entry(&dead.route);
-    delivery.extend(doc! { "due": DateTime::now().timestamp_millis(), "replays": 1_i64 });
+    delivery.extend(doc! { "nextAttemptAt": DateTime::now().timestamp_millis(), "replays": 1_i64 });
     let update = doc! {
         "$set": { "published": false },
         "$push": { DELIVERIES: delivery },
@@ -275,40 +275,39 @@ pub async fn replay_one(rows: &Rows, dead: &FailedDelivery) {
     assert_eq!(result.expect("a replay").matched_count, 1);
 }
 
-/// Discards a dead delivery, as an operator does.
+/// Discards all dead letters of the row and starts its retention.
 pub async fn discard(rows: &Rows, dead: &FailedDelivery) {
     let update = doc! { "$unset": { "dead": "" }, "$currentDate": { "publishedAt": true } };
     let result = rows
         .update_one(doc! { "_id": &dead.row, "published": true }, update)
         .await;
-    assert_eq!(result.expect("an answer").modified_count, 1);
+    assert_eq!(result.expect("a successful query").modified_count, 1);
 }
 
-/// Makes everything due that is tried again later, with so many attempts behind it.
+/// Makes every retrying delivery due now and sets its attempt count.
 pub async fn set_attempts(rows: &Rows, attempts: i32) {
     let due_ms = DateTime::now().timestamp_millis();
-    let update =
-        doc! { "$set": { "owed.$[one].attempts": i64::from(attempts), "owed.$[one].due": due_ms } };
+    let update = doc! { "$set": { "deliveries.$[one].attempts": i64::from(attempts), "deliveries.$[one].nextAttemptAt": due_ms } };
     let result = rows
-        .update_many(doc! { "owed.attempts": { "$gt": 0 } }, update)
+        .update_many(doc! { "deliveries.attempts": { "$gt": 0 } }, update)
         .array_filters([doc! { "one.attempts": { "$gt": 0 } }]);
-    result.await.expect("attempts");
+    result.await.expect("updated attempt counts");
 }
 
-/// Leaves everything that is tried again later as a replica does that dies during the attempt: nobody else tries it before `until`.
+/// Postpones every listed delivery to `until`, as if an instance had crashed mid-attempt.
 pub async fn postpone_retries(rows: &Rows, until: DateTime) {
-    let update = doc! { "$set": { "owed.$[].due": until.timestamp_millis() } };
+    let update = doc! { "$set": { "deliveries.$[].nextAttemptAt": until.timestamp_millis() } };
     let result = rows
         .update_many(doc! { DELIVERIES: { "$exists": true } }, update)
         .await;
-    result.expect("later attempts");
+    result.expect("postponed retries");
 }
 
-/// The queries, as the server's profiler writes them down, by which a replica looks for what is to be tried again; and how many keys
-/// of an index one of them may read when nothing is due.
+/// Returns a profiler filter that matches retry polls, and the maximum number of index keys that an
+/// idle poll may examine.
 pub fn retry_poll_filter(rows: &Rows) -> (Document, i32) {
-    let filter = doc! { "ns": rows.namespace().to_string(), "op": "query", "command.filter.owed": { "$type": "object" } };
-    // Two scans, each with one key per lane and one that ends it.
+    let filter = doc! { "ns": rows.namespace().to_string(), "op": "query", "command.filter.deliveries": { "$type": "object" } };
+    // Two scans, each with one key per lane plus a terminating key.
     (filter, 2 * (128 + 1))
 }
 
@@ -320,20 +319,20 @@ fn database(rows: &Rows) -> Database {
     rows.client().database(&rows.namespace().db)
 }
 
-/// Why a sink is given nothing, and by what it is resumed.
+/// The reason for a pause, and the circuit id needed to resume the sink.
 #[derive(Debug)]
 pub struct PauseState {
     pub circuit: String,
     pub reason: String,
 }
 
-/// Whether a sink is paused, whatever collections it is fed from.
+/// Returns the sink's pause, which applies to all outboxes of the database.
 pub async fn pause_state(database: &Database, sink: &str) -> Option<PauseState> {
     let sinks = sinks(database);
     let document = sinks.find_one(doc! { "_id": { "sink": sink } });
-    let document = document.await.expect("an answer")?;
+    let document = document.await.expect("a successful query")?;
     let paused = document.get_document("paused").ok()?;
-    let get_str = |field| paused.get_str(field).expect("a text").to_owned();
+    let get_str = |field| paused.get_str(field).expect("a string field").to_owned();
     Some(PauseState {
         circuit: get_str("circuit"),
         reason: get_str("reason"),
@@ -341,7 +340,7 @@ pub async fn pause_state(database: &Database, sink: &str) -> Option<PauseState> 
 }
 
 pub async fn pause(database: &Database, sink: &str) {
-    let paused = doc! { "circuit": "count", "reason": "a count", "since": DateTime::now() };
+    let paused = doc! { "circuit": "count", "reason": "inventory count", "since": DateTime::now() };
     let paused = doc! { "_id": { "sink": sink }, "paused": paused };
     let result = sinks(database).insert_one(paused).await;
     result.expect("a pause");
@@ -350,28 +349,29 @@ pub async fn pause(database: &Database, sink: &str) {
 pub async fn resume(database: &Database, sink: &str) {
     let filter = doc! { "_id": { "sink": sink } };
     let result = sinks(database).delete_one(filter).await;
-    assert_eq!(result.expect("an answer").deleted_count, 1);
+    assert_eq!(result.expect("a successful query").deleted_count, 1);
 }
 
-/// Whether anything at all is known of a sink.
+/// Returns `true` if the registry has a registration, pause, cursor or first-start marker for the
+/// sink.
 pub async fn has_sink(database: &Database, sink: &str) -> bool {
     let filter = doc! { "$or": [{ "_id.sink": sink }, { "_id.cursor.sink": sink }, { "_id.firstStart": sink }] };
     count(&sinks(database), filter).await > 0
 }
 
-/// Whether new rows owe anything to a sink.
+/// Returns `true` if the sink has a registered route.
 pub async fn is_registered(database: &Database, sink: &str) -> bool {
     let filter = doc! { "_id.sink": sink, "routes.route": { "$exists": true } };
     count(&sinks(database), filter).await > 0
 }
 
-/// Whether it stands there by whose leave a sink was resumed.
+/// Returns `true` if the registry records this approval for the sink.
 pub async fn is_approved(database: &Database, sink: &str, approval: &str) -> bool {
     let filter = doc! { "_id.approval": approval, "_id.sink": sink };
     count(&sinks(database), filter).await == 1
 }
 
-/// Everything that is known of sinks, to be compared or restored.
+/// Returns a snapshot of the registry, to compare or restore.
 pub async fn registry(database: &Database) -> Vec<Document> {
     let sinks = sinks(database);
     let documents = sinks.find(doc! {}).sort(doc! { "_id": 1 });
@@ -379,9 +379,10 @@ pub async fn registry(database: &Database) -> Vec<Document> {
     documents.expect("the registry")
 }
 
-/// Registers a route that nobody has served for long. Rows owe it, unless it `leaves`: then it is being taken off them.
+/// Registers an orphaned route. If `is_removed`, it is instead stored as a removed consumer route
+/// that has yet to be cleared from rows.
 pub async fn register(rows: &Rows, route: &str, is_removed: bool) {
-    // Not so long that it is given up, unless it is to be.
+    // One hour is too short for an orphaned route to expire.
     let renewed_at = if is_removed {
         DateTime::from_millis(0)
     } else {
@@ -395,45 +396,51 @@ pub async fn register(rows: &Rows, route: &str, is_removed: bool) {
     };
     let sink = doc! {
         "_id": { "collection": rows.name(), "sink": route_sink(route) },
-        "kind": kind, "mode": "lanes", "since": renewed_at, "routes": routes, "leaving": removed,
+        "kind": kind, "order": "none", "since": renewed_at, "routes": routes, "removed": removed,
     };
     let result = sinks(&database(rows)).insert_one(sink).await;
     result.expect("a sink");
 }
 
-/// Makes the registry say that nobody has served the routes to a sink for years, as after a long outage or a restored copy.
+/// Backdates the last renewal of a sink's routes to 1970, as after a long outage or a restore.
 pub async fn backdate(rows: &Rows, sink: &str) {
     let filter = doc! { "_id": { "collection": rows.name(), "sink": sink } };
     let update = doc! { "$set": { "routes.$[].at": DateTime::from_millis(0) } };
     let result = sinks(&database(rows)).update_one(filter, update).await;
-    assert_eq!(result.expect("an answer").modified_count, 1);
+    assert_eq!(result.expect("a successful query").modified_count, 1);
 }
 
-/// Whether somebody has said since then that they are served.
+/// Returns `true` if a route of the sink was renewed after [`backdate`].
 pub async fn is_renewed(rows: &Rows, sink: &str) -> bool {
     let filter = doc! {
         "_id": { "collection": rows.name(), "sink": sink },
         "routes.at": { "$gt": DateTime::from_millis(0) },
     };
     let count = sinks(&database(rows)).count_documents(filter).await;
-    count.expect("an answer") == 1
+    count.expect("a successful query") == 1
 }
 
-/// Registers a route as served again that was leaving.
+/// Makes a removed route registered again.
 pub async fn reregister(rows: &Rows, route: &str) {
     let entries = vec![doc! { "route": route, "at": DateTime::now() }];
-    let update = doc! { "$set": { "leaving": [], "routes": entries } };
+    let update = doc! { "$set": { "removed": [], "routes": entries } };
     let filter = doc! { "_id": { "collection": rows.name(), "sink": route_sink(route) } };
     let result = sinks(&database(rows)).update_one(filter, update).await;
-    assert_eq!(result.expect("an answer").matched_count, 1);
+    assert_eq!(result.expect("a successful query").matched_count, 1);
 }
 
-/// Has nothing known of sinks but what this copy says.
+/// Replaces the registry with `snapshot`.
 pub async fn restore_registry(database: &Database, snapshot: Vec<Document>) {
     let sinks = sinks(database);
-    sinks.delete_many(doc! {}).await.expect("an answer");
+    sinks
+        .delete_many(doc! {})
+        .await
+        .expect("a successful query");
     if !snapshot.is_empty() {
-        sinks.insert_many(snapshot).await.expect("an answer");
+        sinks
+            .insert_many(snapshot)
+            .await
+            .expect("a successful query");
     }
 }
 
@@ -441,27 +448,27 @@ fn sinks(database: &Database) -> Collection<Document> {
     database.collection("outbox_sinks")
 }
 
-/// Where an ordered sink is in the rows of one collection.
+/// The position of an ordered sink in one outbox.
 #[derive(Debug)]
 pub struct Cursor {
-    /// Counts its owners.
+    /// Incremented whenever an instance acquires the cursor.
     pub epoch: i64,
-    /// The `_id` of the row that was delivered last.
+    /// The `_id` of the last delivered row.
     pub row: Option<Bson>,
-    /// Where the change stream goes on.
+    /// The change stream's resume token.
     pub token: Option<Bson>,
-    /// How often the next row has failed by itself.
+    /// The number of failed attempts of the next row.
     pub failures: i64,
-    /// Whether it has done with what was in the outbox when it began. What is committed before that may come twice.
+    /// Whether the backfill has finished. Rows committed before then may be delivered twice.
     pub is_streaming: bool,
 }
 
 pub async fn cursor(rows: &Rows, sink: &str) -> Option<Cursor> {
     let sinks = sinks(&database(rows));
     let document = sinks.find_one(cursor_filter(rows, sink));
-    let document = document.await.expect("an answer")?;
-    let failed = document.get_document("failed").ok();
-    let failures = failed.map(|failed| failed.get_i64("times").expect("a number"));
+    let document = document.await.expect("a successful query")?;
+    let failed = document.get_document("failure").ok();
+    let failures = failed.map(|failed| failed.get_i64("count").expect("a failure count"));
     Some(Cursor {
         epoch: document.get_i64("epoch").expect("an epoch"),
         row: document.get("row").cloned(),
@@ -473,28 +480,29 @@ pub async fn cursor(rows: &Rows, sink: &str) -> Option<Cursor> {
     })
 }
 
-/// The fields of a row that owes this route alone, as a replica writes them that takes its sink for an ordered one.
+/// Returns the fields of a row with only `route` outstanding and unscheduled, as for an ordered
+/// sink.
 pub fn ordered_fields(route: &str) -> Document {
     doc! { DELIVERIES: [entry(route)] }
 }
 
-/// Changes the resume token from which the change stream of an ordered sink goes on.
+/// Rewrites the resume token of an ordered sink.
 pub async fn rewrite_token(rows: &Rows, sink: &str, rewrite: impl Fn(&str) -> String) {
     let cursor = cursor(rows, sink).await.expect("a cursor");
-    let previous = cursor.token.expect("a place in the stream");
+    let previous = cursor.token.expect("a resume token");
     let previous = previous
         .as_document()
         .and_then(|previous| previous.get_str("_data").ok());
-    let token = rewrite(previous.expect("a token of the server's"));
+    let token = rewrite(previous.expect("a resume token with `_data`"));
     set_cursor(rows, sink, doc! { "$set": { "token": { "_data": token } } }).await;
 }
 
-/// Takes an ordered sink from its owner, as another replica would.
+/// Increments the cursor's epoch, as a takeover by another instance would.
 pub async fn take_over(rows: &Rows, sink: &str) {
     set_cursor(rows, sink, doc! { "$inc": { "epoch": 1_i64 } }).await;
 }
 
-/// Has an ordered sink go on as one that begins now: what the outbox holds, and its stream does not bring, is not for it.
+/// Puts the cursor in the `skip` phase: rows that its change stream does not return are skipped.
 pub async fn start_from_now(rows: &Rows, sink: &str) {
     set_cursor(rows, sink, doc! { "$set": { "phase": "skip" } }).await;
 }
@@ -502,36 +510,36 @@ pub async fn start_from_now(rows: &Rows, sink: &str) {
 async fn set_cursor(rows: &Rows, sink: &str, update: Document) {
     let sinks = sinks(&database(rows));
     let result = sinks.update_one(cursor_filter(rows, sink), update).await;
-    assert_eq!(result.expect("an answer").matched_count, 1);
+    assert_eq!(result.expect("a successful query").matched_count, 1);
 }
 
 fn cursor_filter(rows: &Rows, sink: &str) -> Document {
     doc! { "_id": { "cursor": { "collection": rows.name(), "sink": sink } } }
 }
 
-/// The keys of the index by which rows are read of which nothing is done.
+/// Returns the keys of the index used to poll for new rows.
 pub fn due_index() -> Document {
     doc! { "lane": 1, "pending": 1 }
 }
 
-/// Whether a collection has the indexes that every outbox has, and no others.
+/// Returns `true` if the collection has exactly the outbox indexes.
 pub async fn is_indexed(rows: &Rows) -> bool {
     let cursor = rows.list_indexes().await.expect("a cursor");
     let indexes: Vec<_> = cursor.try_collect().await.expect("indexes");
     let expected = [
         due_index(),
-        doc! { "owed.sink": 1, "owed.label": 1, "lane": 1, "owed.due": 1 },
+        doc! { "deliveries.sink": 1, "deliveries.label": 1, "lane": 1, "deliveries.nextAttemptAt": 1 },
         doc! { "dead.sink": 1, "dead.at": 1 },
         doc! { "publishedAt": 1 },
     ];
-    // And that of _id.
+    // Plus the `_id` index.
     indexes.len() == expected.len() + 1
         && expected
             .iter()
             .all(|keys| indexes.iter().any(|index| index.keys == *keys))
 }
 
-/// The collections beside the rows of an outbox in which deliveries are written down.
+/// Returns the other collections that hold delivery state for an outbox.
 pub fn collections(_outbox: &str) -> Vec<String> {
     vec!["outbox_sinks".into()]
 }

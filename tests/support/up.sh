@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Starts a MongoDB and a RabbitMQ to play with, and prints how to reach them. Containers where a
-# Docker engine answers, else private processes in .servers/run. They run until down.sh.
+# Starts MongoDB and RabbitMQ for local development and prints their URIs. Uses Docker if it is
+# available, and otherwise processes in .servers/run. Stop them with down.sh.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 cd "$here/../.."
@@ -12,7 +12,7 @@ containers() {
         docker compose up -d --wait >&2
     else
         docker-compose up -d >&2
-        # This one cannot wait.
+        # The standalone docker-compose has no --wait.
         until [[ $(docker-compose ps -q | xargs docker inspect -f '{{.State.Health.Status}}' |
             sort -u) == healthy ]]; do sleep 1; done
     fi
@@ -22,23 +22,23 @@ processes() {
     "$here/install.sh" python
     start mongod "$mongod_port" "$here/mongod.sh" "$run/mongod" "$mongod_port" --replSet rs0
     start rabbit "$rabbit_port" "$here/rabbit.sh" "$run/rabbit" "$rabbit_port" rabbitmq-server
-    python3 "$here/initiate.py" "$mongod_port" || ended mongod
+    python3 "$here/initiate.py" "$mongod_port" || fail_startup mongod
     for ((end = SECONDS + 60; SECONDS < end; )); do
-        ! greets || return 0
-        ours rabbit || ended rabbit
+        ! broker_is_ready || return 0
+        is_running rabbit || fail_startup rabbit
         sleep 0.1
     done
-    ended rabbit
+    fail_startup rabbit
 }
 
-# Runs a server in a folder and a session of its own, unless it runs already.
+# Starts a server in its own directory and session, unless it is already running.
 start() {
     local name=$1 port=$2
     shift 2
-    ! ours "$name" || return 0
+    ! is_running "$name" || return 0
     stop "$name"
     if { : <>"/dev/tcp/127.0.0.1/$port"; } 2>/dev/null; then
-        echo "up.sh: port $port is taken by a server that is not ours" >&2
+        echo "up.sh: port $port is in use by another process" >&2
         exit 1
     fi
     mkdir -p "$run/$name"
@@ -46,17 +46,17 @@ start() {
     echo $! >"$run/$name.pid"
 }
 
-# Whether the broker answers to the protocol's first bytes.
-greets() {
+# Succeeds if the broker responds to the AMQP protocol header.
+broker_is_ready() {
     {
         printf 'AMQP\0\0\11\1' >&3
         [[ $(head -c 1 <&3 | od -An -tu1) -eq 1 ]]
     } 2>/dev/null 3<>"/dev/tcp/127.0.0.1/$rabbit_port"
 }
 
-ended() {
+fail_startup() {
     tail -n 20 "$run/$1.log" >&2
-    echo "up.sh: $1 does not serve; its log is $run/$1.log" >&2
+    echo "up.sh: $1 failed to start; see $run/$1.log" >&2
     exit 1
 }
 

@@ -1,6 +1,6 @@
-//! An HTTP server that does what it is told, the wrong things above all, and writes down what it was asked.
+//! An HTTP server that records requests and sends scripted replies.
 //!
-//! It speaks by hand over TCP, since no proper server would misbehave like this.
+//! It uses raw TCP, because HTTP libraries cannot produce these protocol violations.
 
 use std::{
     collections::BTreeMap,
@@ -15,11 +15,11 @@ use tokio::{
     task::JoinSet,
 };
 
-/// A server on a port of its own, for as long as it is not dropped. It answers 204 until it is told otherwise.
+/// Listens on a free port until dropped. Responds with 204 by default.
 pub struct WebhookServer {
     address: SocketAddr,
     shared: Arc<Shared>,
-    /// None while it is away.
+    /// `None` while stopped.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
 
@@ -27,20 +27,19 @@ struct Shared {
     handler: Mutex<Handler>,
     requests: Mutex<Vec<Request>>,
     responses: Mutex<Vec<(u16, Request)>>,
-    /// How many connections there were.
+    /// The total number of accepted connections.
     connections: Mutex<usize>,
 }
 
 type Handler = Arc<dyn Fn(&Request) -> Reply + Send + Sync>;
 
-/// A request.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub request_line: String,
-    /// By names in lower case.
+    /// Header names are lowercase.
     pub headers: BTreeMap<String, String>,
     pub body: Vec<u8>,
-    /// How many requests came before it on its connection.
+    /// The number of earlier requests on the same connection.
     pub index: usize,
 }
 
@@ -50,29 +49,28 @@ impl Request {
     }
 
     pub fn text(&self) -> &str {
-        std::str::from_utf8(&self.body).expect("text")
+        std::str::from_utf8(&self.body).expect("a UTF-8 body")
     }
 }
 
-/// What it does with a request.
+/// How the server responds to a request.
 #[derive(Clone, Debug)]
 pub enum Reply {
     Response(u16, Vec<(&'static str, String)>, String),
-    /// The same after a while.
     Delayed(Duration, Box<Reply>),
-    /// Status and a part of a body, and then it hangs up.
+    /// Sends the status and part of the body, then closes the connection.
     Truncated(u16),
-    /// A status and no length: the answer ends where the connection does.
+    /// Omits `content-length`, so closing the connection ends the response.
     NoLength(u16),
-    /// As much of it as anyone reads.
+    /// Sends an infinite body.
     Endless(u16),
-    /// A byte now and then, as slowly as it can.
+    /// Sends one body byte every 20 ms, forever.
     Trickle,
-    /// The other side finds the connection reset.
+    /// Resets the connection.
     Reset,
-    /// Hangs up without a word.
+    /// Closes the connection without responding.
     Close,
-    /// Never says a word.
+    /// Never responds.
     Hang,
     Garbage,
 }
@@ -112,12 +110,12 @@ impl WebhookServer {
         format!("http://{}{path}", self.address)
     }
 
-    /// From the next request on.
+    /// Sets the handler for subsequent requests.
     pub fn respond_with(&self, handler: impl Fn(&Request) -> Reply + Send + Sync + 'static) {
         *self.shared.handler.lock().unwrap() = Arc::new(handler);
     }
 
-    /// Nobody listens any more, and nobody is connected.
+    /// Closes the listener and all connections.
     pub async fn stop(&self) {
         let tasks = self.tasks.lock().unwrap().take();
         if let Some(mut tasks) = tasks {
@@ -131,12 +129,12 @@ impl WebhookServer {
         self.serve(listener.expect("the port is still free"));
     }
 
-    /// What it was asked so far, whole requests only.
+    /// Returns all fully received requests.
     pub fn requests(&self) -> Vec<Request> {
         self.shared.requests.lock().unwrap().clone()
     }
 
-    /// What it was asked and has answered with this status, perhaps to nobody any more.
+    /// Returns the requests answered with `status`, even if the client missed the response.
     pub fn requests_with_status(&self, status: u16) -> Vec<Request> {
         let responses = self.shared.responses.lock().unwrap();
         let matching = responses.iter().filter(|(code, _)| *code == status);
@@ -151,7 +149,7 @@ impl WebhookServer {
         let shared = self.shared.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
-            // Dropped with this task.
+            // Dropping the set with this task aborts the connections.
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 *shared.connections.lock().unwrap() += 1;
@@ -162,7 +160,6 @@ impl WebhookServer {
     }
 }
 
-/// One connection, until one of the two has enough.
 async fn handle_connection(stream: TcpStream, shared: Arc<Shared>) {
     let mut stream = BufReader::new(stream);
     let mut index = 0;
@@ -208,7 +205,7 @@ async fn read_line(stream: &mut BufReader<TcpStream>) -> Option<String> {
     (length > 0).then(|| line.trim_end().to_owned())
 }
 
-/// Whether the connection goes on.
+/// Returns `true` if the connection stays open.
 async fn send_reply(stream: &mut TcpStream, reply: Reply) -> bool {
     let mut reply = reply;
     while let Reply::Delayed(delay, inner) = reply {
@@ -240,7 +237,6 @@ async fn send_reply(stream: &mut TcpStream, reply: Reply) -> bool {
         Reply::Trickle => {
             let mut is_open = stream.write_all(b"HTTP/1.1 200 X\r\n\r\n").await.is_ok();
             while is_open {
-                // Slowness is what it is about.
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 is_open = stream.write_all(b"x").await.is_ok();
             }

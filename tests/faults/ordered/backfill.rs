@@ -1,4 +1,4 @@
-//! What was there before the sink was.
+//! Backfill of rows that were written before the ordered sink was registered.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,7 +17,7 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backfill_misses_nothing_with_short_retention() {
-    // The TTL monitor is off until pinning starts, so that no row expires during a slow setup.
+    // The TTL monitor is off until the snapshot starts, so that no row expires during a slow setup.
     let set = ReplicaSet::start_with(1, &["--setParameter", "ttlMonitorEnabled=false"]).await;
     let amqp = crate::support::servers().await.rabbit.uri();
     let mut fixture = Fixture::new(&set.uri(), &amqp).await;
@@ -25,7 +25,7 @@ async fn backfill_misses_nothing_with_short_retention() {
     fixture.settings.retention = Some(Retention::For(Duration::from_secs(15)));
     let _consumer = fixture.consume("created").await;
     let first = fixture.open().await;
-    // Published by one who did not know the sink.
+    // Rows published before the sink existed, already past their retention.
     let expired = bson::DateTime::from_millis(0);
     fixture
         .seed(count, |row, _| {
@@ -46,12 +46,15 @@ async fn backfill_misses_nothing_with_short_retention() {
         written
     });
     let threshold = retained.len() as u64 + 20;
-    eventually(TIMEOUT, "some of those are published too", async || {
+    eventually(TIMEOUT, "some new rows are published", async || {
         fixture.count(doc! { "published": true }).await > threshold
     })
     .await;
     let existing: BTreeSet<String> = fixture.ids(doc! {}).await.into_iter().collect();
-    assert!(existing.is_superset(&retained), "nothing has expired yet");
+    assert!(
+        existing.is_superset(&retained),
+        "no row should have expired yet"
+    );
     let updates = [doc! { "$match": { "operationType": "update" } }];
     let mut updates = fixture.rows().watch().pipeline(updates).await.unwrap();
     let outbox = Outbox::builder(
@@ -64,11 +67,11 @@ async fn backfill_misses_nothing_with_short_retention() {
     .await
     .unwrap();
 
-    // Pinning, which uses transactions, is slow. Every row must be renewed before it starts.
+    // The snapshot uses transactions and is slow. Every row's TTL must be renewed before it starts.
     let mut unrenewed = retained.clone();
     loop {
         let update = tokio::time::timeout(TIMEOUT, updates.next()).await;
-        let update = update.expect("pinning starts").unwrap().unwrap();
+        let update = update.expect("the snapshot starts").unwrap().unwrap();
         if update.txn_number.is_some() {
             break;
         }
@@ -77,7 +80,7 @@ async fn backfill_misses_nothing_with_short_retention() {
             unrenewed.remove(&id(&update.document_key.unwrap()));
         }
     }
-    assert_eq!(unrenewed.len(), 0, "rows left to expire during pinning");
+    assert_eq!(unrenewed.len(), 0, "rows could expire during the snapshot");
     let admin = fixture.database.client().database("admin");
     let enable_ttl = doc! { "setParameter": 1, "ttlMonitorEnabled": true };
     admin.run_command(enable_ttl).await.unwrap();
@@ -91,10 +94,10 @@ async fn backfill_misses_nothing_with_short_retention() {
     let missed_retained = retained.difference(&sink.distinct()).count();
     assert!(
         result.is_ok(),
-        "{missed} of {} missed, {missed_retained} of those that were held",
+        "missed {missed} of {} rows, including {missed_retained} retained rows",
         expected.len()
     );
-    eventually(TIMEOUT, "all of it expires", async || {
+    eventually(TIMEOUT, "all rows expire", async || {
         fixture.count(doc! {}).await == 0
     })
     .await;
@@ -102,7 +105,7 @@ async fn backfill_misses_nothing_with_short_retention() {
     outbox.shutdown().await;
 }
 
-/// Other writers may have put anything there. Whoever begins rewrites all rows, and a thousand with one update.
+/// The snapshot updates rows in batches, so one malformed row must not fail its whole batch.
 #[tokio::test(flavor = "multi_thread")]
 async fn backfill_tolerates_malformed_rows() {
     let fixture = fixture().await;
@@ -122,7 +125,7 @@ async fn backfill_tolerates_malformed_rows() {
         })
         .await;
     let sink = RecordingSink::default();
-    // What is pinned owes this one its messages too, at a time of their own.
+    // With a second sink, the snapshot also has to schedule deliveries from each row's `pending`.
     let builder = Outbox::builder(
         &fixture.database,
         fixture.component.clone(),
@@ -131,7 +134,7 @@ async fn backfill_tolerates_malformed_rows() {
     let builder = builder.sink("search", ["*"], RecordingSink::default());
     let builder = builder.sink_with(SINK, ["*"], sink.clone(), SinkOptions::commit_order());
     let outbox = builder.open().await.unwrap();
-    // Those whose `pending` or `owed` cannot be read wait until they are mended.
+    // Rows with an invalid `pending` or `deliveries` field are not delivered until repaired.
     sink.wait_for(4).await;
     write_rows(&outbox, 1).await;
     sink.wait_for(5).await;
@@ -146,7 +149,7 @@ async fn start_now_delivers_only_later_commits() {
     let outbox = open(&fixture, &sink, SinkOptions::commit_order().start_now()).await;
     write_rows(&outbox, 20).await;
     sink.wait_for(20).await;
-    // And owes nothing of the others.
+    // The earlier rows must not stay outstanding.
     fixture.drained().await;
     assert_eq!(sink.rows().len(), 20);
     outbox.shutdown().await;
@@ -165,12 +168,12 @@ async fn start_now_delivers_malformed_rows_after_repair() {
     state::start_from_now(&fixture.rows(), SINK).await;
     let corrupt = |row: &mut Document, _| {
         let event = row.get_document_mut("event").unwrap();
-        event.insert("state", "a text");
+        event.insert("state", "not a document");
     };
     let mut changes = fixture.rows().watch().await.unwrap();
     fixture.seed(1, corrupt).await;
     changes.next().await.unwrap().unwrap();
-    // As an owner left it that had passed the first and not the second.
+    // Position the cursor after the first malformed row and before the second.
     let token = changes.resume_token().unwrap();
     let token = bson::serialize_to_document(&token).unwrap();
     state::rewrite_token(&fixture.rows(), SINK, |_| {
@@ -179,14 +182,14 @@ async fn start_now_delivers_malformed_rows_after_repair() {
     .await;
     fixture.seed(1, corrupt).await;
     let outbox = open(&fixture, &sink, options).await;
-    eventually(TIMEOUT, "it has begun", async || {
+    eventually(TIMEOUT, "the stream phase starts", async || {
         cursor(&fixture)
             .await
             .is_some_and(|cursor| cursor.is_streaming)
     })
     .await;
     let repair = doc! { "$set": { "event.state": { "material": "clay" } } };
-    let filter = doc! { "event.state": "a text" };
+    let filter = doc! { "event.state": "not a document" };
     fixture.rows().update_many(filter, repair).await.unwrap();
     sink.wait_for(3).await;
     fixture.drained().await;

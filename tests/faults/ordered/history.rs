@@ -1,4 +1,4 @@
-//! A stream that does not go on from where the sink was.
+//! Recovery when the change stream cannot resume from the saved cursor.
 
 use bson::doc;
 use toa_outbox::{Label, SinkOptions};
@@ -9,7 +9,7 @@ use crate::{
     support::{ReplicaSet, eventually, state},
 };
 
-/// What is still owed comes by id, then what is committed from then on.
+/// Replaces the resume token, then expects the backlog to be delivered and streaming to resume.
 async fn assert_recovers(rewrite: impl Fn(&str) -> String) {
     let fixture = fixture().await;
     let sink = RecordingSink::default();
@@ -29,14 +29,14 @@ async fn assert_recovers(rewrite: impl Fn(&str) -> String) {
     assert_eq!(
         sink.rows().len(),
         330,
-        "none was committed meanwhile, so each comes once"
+        "no commit raced the recovery, so there should be no duplicates"
     );
     outbox.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_resume_token_falls_back_to_backlog() {
-    // Its seconds are in the first digits.
+    // The token starts with the cluster time in seconds. Set it to 1.
     assert_recovers(|token| format!("8200000001{}", &token[10..])).await;
 }
 
@@ -65,7 +65,7 @@ async fn stream_follows_recreated_collection() {
     outbox.shutdown().await;
 }
 
-/// As in an election: the server does not know the stream any more, and there is nobody to open it anew.
+/// Simulates an election: the server loses the stream's cursor, and reopening the stream fails.
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_resumes_after_repeated_open_failures() {
     let set = ReplicaSet::start(1).await;
@@ -84,11 +84,14 @@ async fn stream_resumes_after_repeated_open_failures() {
     let fail_point = doc! { "failCommands": ["getMore", "aggregate"], "errorCode": 43 };
     set.fail_command(doc! { "mode": "alwaysOn", "data": fail_point })
         .await;
-    eventually(TIMEOUT, "the owner begins anew", async || {
+    eventually(TIMEOUT, "the owner restarts with a new epoch", async || {
         load_cursor().await.epoch > before
     })
     .await;
-    assert!(load_cursor().await.is_streaming, "its history is not lost");
+    assert!(
+        load_cursor().await.is_streaming,
+        "the cursor should stay in the stream phase"
+    );
     set.clear_fail_point().await;
     write_rows(&outbox, 10).await;
     sink.wait_for(20).await;
@@ -108,8 +111,8 @@ async fn idle_stream_saves_cursor_every_minute() {
     sink.wait_for(1).await;
     fixture.drained().await;
     let token = async || cursor(&fixture).await.unwrap().token;
-    let before = eventually(TIMEOUT, "it is saved", async || token().await).await;
-    eventually(TIMEOUT * 3, "it is saved again", async || {
+    let before = eventually(TIMEOUT, "the resume token is saved", async || token().await).await;
+    eventually(TIMEOUT * 3, "a newer resume token is saved", async || {
         token().await.is_some_and(|token| token != before)
     })
     .await;

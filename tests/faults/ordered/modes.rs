@@ -1,4 +1,4 @@
-//! What an audit is given, and what a sink cannot become.
+//! The audit mode, and configurations that an ordered sink rejects.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -17,10 +17,10 @@ async fn mode_change_and_standalone_server_are_rejected() {
     let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
     outbox.shutdown().await;
     let Err(error) = try_open(&fixture, &sink, SinkOptions::new()).await else {
-        panic!("taken for what it was not");
+        panic!("changing the ordering mode should have failed");
     };
     assert!(
-        error.to_string().contains("order of the commits"),
+        error.to_string().contains("with order \"commit\""),
         "{error}"
     );
     let standalone = Mongo::standalone().await;
@@ -47,7 +47,7 @@ async fn audit_gets_full_events_and_never_dead_letters() {
         let sink = sink.clone();
         let before = sink.0.calls.load(Relaxed);
         async move {
-            eventually(TIMEOUT, "it is tried", async || {
+            eventually(TIMEOUT, "the sink is called again", async || {
                 sink.0.calls.load(Relaxed) >= before + count
             })
             .await;

@@ -1,4 +1,4 @@
-//! In which order, from whom, and who goes on.
+//! Commit order, ownership changes and cursor fencing.
 
 use std::{
     collections::HashMap,
@@ -27,7 +27,7 @@ async fn rows_arrive_in_commit_order_not_id_order() {
     wait_for_stream(&fixture).await;
     write_rows(&outbox, 1).await;
     sink.wait_for(1).await;
-    // Its id is older than those that follow, and it commits after them.
+    // This row gets its id before the next 20 rows, but commits after them.
     let writer = outbox.clone();
     let (ready_tx, ready_rx) = tokio::sync::oneshot::channel();
     let (go_tx, go_rx) = tokio::sync::oneshot::channel::<()>();
@@ -56,14 +56,14 @@ async fn rows_arrive_in_commit_order_not_id_order() {
     sink.wait_for(27).await;
     fixture.drained().await;
     let records = sink.0.records.borrow().clone();
-    assert_eq!(records.len(), 27, "each once");
+    assert_eq!(records.len(), 27, "expected no duplicates");
     let late = records
         .iter()
         .position(|record| String::from_utf8_lossy(&record.body).contains("late"));
     assert_eq!(late, Some(21));
     let mut ids = sink.rows();
     ids.sort();
-    assert_ne!(ids, sink.rows(), "it is older by its id");
+    assert_ne!(ids, sink.rows(), "commit order should differ from id order");
     let positions: Vec<_> = records
         .iter()
         .map(|record| record.position.clone().unwrap())
@@ -72,7 +72,7 @@ async fn rows_arrive_in_commit_order_not_id_order() {
     outbox.shutdown().await;
 }
 
-/// One replica in a runtime of its own, that can be ended as a kill would.
+/// A relay instance on its own runtime, so that it can be killed abruptly.
 struct Instance {
     runtime: Option<Runtime>,
     outbox: Outbox,
@@ -104,7 +104,7 @@ impl Instance {
         }
     }
 
-    /// Without a word to anybody.
+    /// Simulates a crash: drops the runtime without a graceful shutdown.
     fn kill(mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -131,7 +131,7 @@ impl Drop for Instance {
     }
 }
 
-/// Rows of 16 writers whose transactions are held open for a random time.
+/// Inserts rows from 16 writers that each hold their transactions open for a random time.
 async fn write_concurrently(fixture: &Fixture, count: usize) {
     let writers = (0..16).map(|writer| {
         let (database, rows, id) = (fixture.database.clone(), fixture.rows(), writer);
@@ -141,7 +141,7 @@ async fn write_concurrently(fixture: &Fixture, count: usize) {
                 let mut session = database.client().start_session().await.unwrap();
                 session.start_transaction().await.unwrap();
                 rows.insert_one(row).session(&mut session).await.unwrap();
-                // Time is the subject: transactions commit in another order than they began.
+                // Make the commit order differ from the insertion order.
                 let delay = Duration::from_millis(rand::random_range(0..100));
                 tokio::time::sleep(delay).await;
                 session.commit_transaction().await.unwrap();
@@ -193,7 +193,7 @@ async fn commit_order_survives_owner_changes() {
             if finished.is_ok() {
                 return;
             }
-            // That which owns the sink, or did last.
+            // The instance that called the sink last is its current or most recent owner.
             let Some(owner) = instances.remove(&sink.0.last_caller.load(Relaxed)) else {
                 continue;
             };
@@ -220,10 +220,10 @@ async fn commit_order_survives_owner_changes() {
     fixture.drained().await;
     let rewinds = rewinds(&sink.rows(), &order);
     println!(
-        "{count} rows, {kills} kills, {shutdowns} leaves, {} owners, repeated {rewinds:?}",
+        "{count} rows, {kills} kills, {shutdowns} shutdowns, {} owners, rewinds {rewinds:?}",
         owner_epoch(&fixture).await
     );
-    // Each by the batch that was on its way when its owner was killed, and not by more.
+    // Each kill may repeat at most the one batch that was in flight.
     assert!(rewinds.len() <= kills, "{rewinds:?} after {kills} kills");
     assert!(rewinds.iter().all(|&rows| rows <= 128), "{rewinds:?}");
     assert_eq!(sink.0.max_in_flight.load(Relaxed), 1, "one batch at a time");
@@ -241,27 +241,31 @@ async fn stale_owner_cannot_save_cursor() {
     write_rows(&outbox, 10).await;
     sink.wait_for(10).await;
     let last = sink.rows().pop();
-    eventually(TIMEOUT, "all of it is saved", async || {
+    eventually(TIMEOUT, "the cursor reaches the last row", async || {
         let row = cursor(&fixture).await.and_then(|cursor| cursor.row);
         row.map(|row| id(&doc! { "_id": row })) == last
     })
     .await;
-    // Another takes over, as far as the cursor knows.
+    // Simulate a takeover by another instance.
     state::take_over(&fixture.rows(), SINK).await;
     let before = cursor(&fixture).await.unwrap();
     write_rows(&outbox, 1).await;
     sink.wait_for(11).await;
-    // Its save came too late, so it takes over anew, from where that one was, and delivers the row again.
-    eventually(TIMEOUT, "it is delivered again", async || {
+    // The stale save is refused, so the instance takes over again and repeats the row.
+    eventually(TIMEOUT, "the row is redelivered", async || {
         sink.rows().len() == 12
     })
     .await;
     let rows = sink.rows();
     assert_eq!(rows[10], rows[11]);
-    eventually(TIMEOUT, "it saves under an epoch of its own", async || {
-        let cursor = cursor(&fixture).await.unwrap();
-        cursor.epoch == before.epoch + 1 && cursor.token != before.token
-    })
+    eventually(
+        TIMEOUT,
+        "the cursor is saved with a new epoch",
+        async || {
+            let cursor = cursor(&fixture).await.unwrap();
+            cursor.epoch == before.epoch + 1 && cursor.token != before.token
+        },
+    )
     .await;
     outbox.shutdown().await;
 }

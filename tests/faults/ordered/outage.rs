@@ -1,4 +1,4 @@
-//! A destination that is away, and one that is closed.
+//! Ordered sinks that are unavailable or paused.
 
 use std::sync::{
     Arc,
@@ -13,14 +13,14 @@ use crate::{
     support::{eventually, state},
 };
 
-/// Nobody is there, for as long as it says.
+/// Reports `Unavailable` for the first two calls, then accepts everything.
 #[derive(Clone, Default)]
 struct UnavailableSink(Arc<AtomicUsize>, RecordingSink);
 
 impl Sink for UnavailableSink {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
         match self.0.fetch_add(1, Relaxed) {
-            0 | 1 => Err(Box::new(Unavailable::new("nobody home"))),
+            0 | 1 => Err(Box::new(Unavailable::new("connection refused"))),
             _ => self.1.send(batch).await,
         }
     }
@@ -43,7 +43,7 @@ async fn unavailable_sink_does_not_bisect_batch() {
         .unwrap();
     sink.1.wait_for(64).await;
     fixture.drained().await;
-    // Two in vain, and hardly more than one for all.
+    // Two failed calls, then a few batches for all rows. Bisection would need more.
     assert!(sink.0.load(Relaxed) <= 5, "{:?}", sink.0);
     outbox.shutdown().await;
 }
@@ -60,8 +60,8 @@ async fn backlog_and_retries_are_not_live() {
     let calls = sink.0.calls.load(Relaxed);
     sink.0.is_down.store(true, Relaxed);
     write_rows(&outbox, 1).await;
-    // The second begins after the first has failed.
-    eventually(TIMEOUT, "it fails", async || {
+    // A second call shows that the first one has failed.
+    eventually(TIMEOUT, "the failed row is retried", async || {
         sink.0.calls.load(Relaxed) > calls + 1
     })
     .await;
@@ -71,14 +71,14 @@ async fn backlog_and_retries_are_not_live() {
     sink.wait_for(27).await;
     fixture.drained().await;
     let records = sink.0.records.borrow().clone();
-    // What was written while it began may come twice.
+    // Rows written during startup may be delivered twice, so compare runs instead of counts.
     let mut live_flags: Vec<bool> = records.iter().map(|record| record.is_live).collect();
     live_flags.dedup();
     assert_eq!(live_flags, [false, true, false, true]);
     outbox.shutdown().await;
 }
 
-/// Takes the first message of all, and asks for a pause until it is told otherwise.
+/// Accepts the first message, then requests a pause until the flag is set.
 #[derive(Clone, Default)]
 struct PausingSink(Arc<AtomicBool>, RecordingSink);
 
@@ -115,7 +115,7 @@ async fn pause_and_resume_cause_no_duplicates() {
         .await
         .unwrap();
     sink.1.wait_for(1).await;
-    eventually(TIMEOUT, "it is written down", async || {
+    eventually(TIMEOUT, "the pause is stored", async || {
         state::pause_state(&fixture.database, SINK).await
     })
     .await;

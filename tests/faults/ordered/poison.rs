@@ -1,4 +1,4 @@
-//! A row that is to blame, and one that is not.
+//! Ordered sinks dead-letter poison rows, but not rows that fail because of an outage.
 
 use std::{
     collections::BTreeSet,
@@ -18,14 +18,15 @@ use crate::{
     support::{CommitLog, eventually, state},
 };
 
-/// A good many rows with one that `bad` says, and an outage in the middle: just that row is dead.
+/// Delivers many rows with one poison row, then more rows through an outage. Asserts that only the
+/// poison row is dead-lettered. `poison_set` selects how the sink fails it.
 async fn run_with_poison(
     poison_set: impl Fn(&RecordingSink) -> &Mutex<BTreeSet<String>>,
 ) -> (Fixture, RecordingSink, Outbox, String) {
     let fixture = fixture().await;
     let count: i64 = if is_soak() { 10_000 } else { 2_000 };
     let sink = RecordingSink::default();
-    // In the stream.
+    // Start the sink first, so that all rows come from the change stream.
     let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
     wait_for_stream(&fixture).await;
     let commits = CommitLog::start(&fixture.rows()).await;
@@ -45,23 +46,31 @@ async fn run_with_poison(
     sink.0.is_down.store(true, Relaxed);
     sink.0.single_failures.lock().unwrap().clear();
     fixture.seed(count, |_, _| {}).await;
-    // The first row fails alone until it would be given up, and the next one fails, too.
-    eventually(long_timeout(), "the outage is felt", async || {
-        let failures = sink.0.single_failures.lock().unwrap();
-        failures
-            .iter()
-            .map(|(row, _)| row)
-            .collect::<BTreeSet<_>>()
-            .len()
-            > 1
-    })
+    // The head row exhausts its attempts, then the next row is probed and fails too.
+    eventually(
+        long_timeout(),
+        "two different rows have failed",
+        async || {
+            let failures = sink.0.single_failures.lock().unwrap();
+            failures
+                .iter()
+                .map(|(row, _)| row)
+                .collect::<BTreeSet<_>>()
+                .len()
+                > 1
+        },
+    )
     .await;
     sink.0.is_down.store(false, Relaxed);
     sink.wait_for(2 * count as usize - 1).await;
     fixture.drained().await;
     let mut order = commits.collect(2 * count as usize, long_timeout()).await;
     order.retain(|row| *row != poison_id.to_string());
-    assert_eq!(sink.rows(), order, "each once, and in order");
+    assert_eq!(
+        sink.rows(),
+        order,
+        "expected each row once, in commit order"
+    );
     let dead = dead_letters(&fixture).await;
     let rows: Vec<String> = dead.iter().map(dead_row_id).collect();
     assert_eq!(rows, [poison_id.to_string()]);
@@ -81,17 +90,17 @@ async fn poison_row_is_dead_lettered_and_replayable() {
     let (fixture, sink, outbox, row) = run_with_poison(|sink| &sink.0.failing).await;
     let dead_letter = dead_letters(&fixture).await.remove(0);
     assert_eq!(dead_letter.attempts, 5);
-    // As an operator asks for it.
+    // Fix the sink and replay the dead letter.
     sink.0.failing.lock().unwrap().clear();
     state::replay(&fixture.rows(), &dead_letter.row, &dead_letter.route).await;
-    eventually(TIMEOUT, "it is replayed", async || {
+    eventually(TIMEOUT, "the row is replayed", async || {
         let records = sink.0.records.borrow();
         records
             .last()
             .is_some_and(|last| last.row == row && last.is_replay && last.position.is_none())
     })
     .await;
-    eventually(TIMEOUT, "it is forgotten", async || {
+    eventually(TIMEOUT, "the dead letter is removed", async || {
         state::failed(&fixture.rows()).await.is_empty()
     })
     .await;
@@ -113,7 +122,7 @@ async fn failure_count_survives_owner_change() {
         .await;
     for attempt in 1..5_i64 {
         let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
-        eventually(long_timeout(), "it fails once more", async || {
+        eventually(long_timeout(), "another failure is recorded", async || {
             let cursor = cursor(&fixture).await;
             cursor.is_some_and(|cursor| cursor.failures >= attempt)
         })
@@ -128,7 +137,7 @@ async fn failure_count_survives_owner_change() {
         (dead.len(), dead_row_id(&dead[0])),
         (1, poison_id.to_string())
     );
-    // One more if the fourth owner left right after the fifth attempt.
+    // There is a sixth attempt if the fourth owner shut down right after the fifth.
     assert!((5..=6).contains(&dead[0].attempts), "{}", dead[0].attempts);
     let attempts: Vec<u32> = sink
         .0
@@ -139,7 +148,11 @@ async fn failure_count_survives_owner_change() {
         .map(|failure| failure.1)
         .collect();
     let expected = (1..=dead[0].attempts).map(|attempt| attempt as u32);
-    assert_eq!(attempts, expected.collect::<Vec<_>>(), "none anew");
+    assert_eq!(
+        attempts,
+        expected.collect::<Vec<_>>(),
+        "attempt numbers must not restart"
+    );
     // The cursor is saved after the rows are marked.
     eventually(TIMEOUT, "the failure count is cleared", async || {
         cursor(&fixture).await.unwrap().failures == 0
@@ -148,13 +161,13 @@ async fn failure_count_survives_owner_change() {
     outbox.shutdown().await;
 }
 
-/// Whether a row is to blame is asked after its first failure, and it is tried again only after an hour.
+/// Probes the next row after the first failure, and schedules the next retry an hour later.
 fn single_attempt() -> SinkOptions {
     let policy = RetryPolicy::schedule([Duration::from_secs(3600)]).max_attempts(1);
     SinkOptions::commit_order().retry(policy)
 }
 
-/// Inserts a row that the sink never takes.
+/// Inserts a row that always fails, and returns its id.
 async fn seed_failing(fixture: &Fixture, sink: &RecordingSink) -> String {
     let id = uuid::Uuid::now_v7();
     sink.0.failing.lock().unwrap().insert(id.to_string());
@@ -166,16 +179,16 @@ async fn seed_failing(fixture: &Fixture, sink: &RecordingSink) -> String {
     id.to_string()
 }
 
-/// Waits until the first row has failed, and no other has shown yet whether it is to blame.
+/// Waits until the cursor records a failure of the head row.
 async fn wait_for_failure(fixture: &Fixture) {
-    eventually(TIMEOUT, "a row fails alone", async || {
+    eventually(TIMEOUT, "the head row has failed", async || {
         let cursor = cursor(fixture).await;
         cursor.is_some_and(|cursor| cursor.failures > 0)
     })
     .await;
 }
 
-/// Writes a row that the sink takes, which shows that the failing one is to blame.
+/// Writes a healthy row, whose delivery identifies `failing` as poison, and expects a dead letter.
 async fn assert_dead_lettered(
     fixture: &Fixture,
     sink: &RecordingSink,
@@ -196,7 +209,7 @@ async fn poison_detection_skips_unrouted_rows() {
     let sink = RecordingSink::default();
     let outbox = open(&fixture, &sink, single_attempt()).await;
     let failing = seed_failing(&fixture, &sink).await;
-    // More than the sink's owner reads ahead.
+    // Rows that match no label, more than the owner's read-ahead buffer holds.
     fixture
         .seed(500, |row, _| {
             let event = row.get_document_mut("event").unwrap();
@@ -218,7 +231,7 @@ async fn last_backlog_row_dead_letters_after_next_commit() {
     outbox.shutdown().await;
 }
 
-/// The next row is taken because the outage is over, and not because the first was to blame.
+/// The next row succeeds because the outage ended, which does not make the first row poison.
 #[tokio::test(flavor = "multi_thread")]
 async fn row_failing_during_outage_is_not_dead_lettered() {
     let fixture = fixture().await;
@@ -254,7 +267,8 @@ async fn stream_restarts_behind_failing_row() {
     outbox.shutdown().await;
 }
 
-/// Fails the first two rows that come alone, each once. Of several it takes the first if that has failed before, and none otherwise.
+/// Fails the first two single-message batches of distinct rows. Fails a larger batch unless its
+/// head has failed before, in which case it accepts the head and throttles the rest.
 #[derive(Clone, Default)]
 struct FlakySink(Arc<Mutex<Vec<String>>>);
 
@@ -265,10 +279,10 @@ impl Sink for FlakySink {
         let has_failed = failed.contains(&first);
         if batch.len() == 1 && !has_failed && failed.len() < 2 {
             failed.push(first);
-            return Err("indigestible".into());
+            return Err("injected failure".into());
         }
         if batch.len() > 1 && !has_failed {
-            return Err("too much".into());
+            return Err("batch too large".into());
         }
         let throttled = Outcome::Throttled {
             reason: "one at a time".into(),
@@ -300,17 +314,17 @@ async fn failure_count_resets_between_rows() {
     outbox.shutdown().await;
 }
 
-/// Takes a label at a time, and of one row fails the first.
+/// Accepts one message per batch, and always fails the label `created` of the given row.
 #[derive(Clone, Default)]
 struct UnbatchedSink(Arc<Mutex<Vec<(String, String)>>>, String);
 
 impl Sink for UnbatchedSink {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
         let [message] = batch else {
-            return Err("more than one".into());
+            return Err("expected a single message".into());
         };
         if message.row_id() == self.1 && message.label() == "created" {
-            return Err("indigestible".into());
+            return Err("injected failure".into());
         }
         let delivery = (message.row_id().to_owned(), message.label().to_owned());
         self.0.lock().unwrap().push(delivery);
@@ -347,7 +361,7 @@ async fn split_row_dead_letters_only_failed_label() {
     outbox.shutdown().await;
     let both_labels = |row: usize| [(row, "created"), (row, "sync")];
     let mut expected = [both_labels(0), both_labels(1)].concat();
-    // The neighbour shows who is to blame, and waits for the rest of it.
+    // Row 3 is the probe that identifies row 2 as poison. Its second label waits for row 2.
     expected.extend([(3, "created"), (2, "sync"), (3, "sync")]);
     expected.extend([both_labels(4), both_labels(5)].concat());
     let expected = expected.into_iter();

@@ -1,20 +1,24 @@
-//! How the cable moves bytes.
+//! Byte forwarding for one proxied connection.
 
 use std::io;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{ReadHalf, WriteHalf};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{
+        TcpStream,
+        tcp::{ReadHalf, WriteHalf},
+    },
+    sync::{mpsc, watch},
+    time::{Instant, sleep_until},
+};
 
 use super::{Direction, State};
 
 const CHUNK_SIZE: usize = 16 * 1024;
-/// In chunks; beyond it the sender feels that nobody reads.
+/// Chunks buffered per direction before the sender sees backpressure.
 const MAX_CHUNKS: usize = 256;
 
-/// One connection, until an end closes it or the cable is cut.
+/// Forwards one connection until either end closes it or the proxy disconnects.
 pub(super) async fn forward_connection(
     mut client: TcpStream,
     target: u16,
@@ -43,12 +47,12 @@ pub(super) async fn forward_connection(
 }
 
 async fn connect(target: u16, mut state: watch::Receiver<State>) -> io::Result<TcpStream> {
-    // In the dark a client has an open connection that says nothing.
+    // While blackholed, the client has an open connection that never reaches the server.
     wait_unblocked(&mut state).await?;
     TcpStream::connect(("127.0.0.1", target)).await
 }
 
-/// Both directions, until both have ended or one failed.
+/// Copies in both directions until both end or one fails.
 async fn copy_both(
     client: &mut TcpStream,
     server: &mut TcpStream,
@@ -63,13 +67,13 @@ async fn copy_both(
         copy(from_client, to_server, Direction::ToServer, state.clone()),
         copy(from_server, to_client, Direction::ToClient, state.clone()),
     );
-    // Nor does the news of an end pass in the dark.
+    // A blackhole also delays the close.
     wait_unblocked(&mut state).await?;
     result.map(drop)
 }
 
-/// One direction, until its sender closes it. Reading runs ahead of writing, so that a delay costs
-/// no throughput.
+/// Copies in one direction until EOF. Reads run ahead of writes, so latency does not reduce
+/// throughput.
 async fn copy(
     mut reader: ReadHalf<'_>,
     mut writer: WriteHalf<'_>,
@@ -112,8 +116,8 @@ async fn write_chunk(
         writer.writable().await?;
         wait_until(state, |state| state.allows(direction)).await?;
         let written = {
-            // Nobody changes the state while it is borrowed: this is why nothing passes once `cut`
-            // or `blackhole` has returned.
+            // The borrow blocks state updates, so no write can happen after `disconnect` or
+            // `blackhole` returns.
             let state = state.borrow();
             if state.allows(direction) {
                 writer.try_write(remaining)
@@ -134,7 +138,7 @@ async fn wait_unblocked(state: &mut watch::Receiver<State>) -> io::Result<()> {
     wait_until(state, |state| !state.blackholed).await
 }
 
-/// Fails when the cable is dropped.
+/// Fails if the proxy is dropped.
 async fn wait_until(
     state: &mut watch::Receiver<State>,
     condition: impl FnMut(&State) -> bool,
@@ -147,7 +151,7 @@ async fn wait_until(
         .map_err(broken_pipe)
 }
 
-/// Makes the coming close abrupt, as when a machine is gone.
+/// Makes the next close send RST instead of FIN.
 pub(super) fn reset(stream: &TcpStream) {
     let _ = stream.set_zero_linger();
 }
