@@ -1,4 +1,4 @@
-# The servers to play with; `make up` starts them and waits until they are healthy.
+# Development servers. `make up` starts them and waits until they are healthy.
 
 services:
   mongodb:
@@ -7,8 +7,8 @@ services:
     ports:
       - 127.0.0.1:27017:27017
     healthcheck:
-      # Makes it a replica set, then tells whether it takes writes. Clients are sent to the name of
-      # the member, so it has to lead here from outside the container too.
+      # Initiates the replica set, then checks that it is writable. Clients connect to the member's
+      # advertised host, so that name must also resolve from outside the container.
       test:
         - CMD
         - mongosh
@@ -25,7 +25,7 @@ services:
 
   rabbitmq:
     image: rabbitmq:4.2.5-management
-    hostname: rabbitmq # its data is kept under this name
+    hostname: rabbitmq # RabbitMQ stores its data per hostname
     ports:
       - 127.0.0.1:5672:5672
       - 127.0.0.1:15672:15672

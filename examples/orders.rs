@@ -1,4 +1,4 @@
-//! A web service that takes orders, tells others of them, and sends the bills itself.
+//! An HTTP service that stores orders, publishes an event for each, and bills them in process.
 //!
 //! ```sh
 //! eval "$(make up)"
@@ -24,13 +24,13 @@ struct Order {
     total: f64,
 }
 
-/// The order and its event are saved together, or neither is.
+/// Saves the order and its event in one transaction.
 async fn place_order(
     State(orders): State<Outbox>,
     Json(order): Json<Order>,
 ) -> Result<(StatusCode, String), (StatusCode, String)> {
     let id = order.id;
-    // `move`: axum wants futures that own what they use.
+    // The closure must be `move` for the handler's future to satisfy axum's bounds.
     let transaction = orders.transaction(async move |tx| {
         let collection = tx.entities().clone_with_type::<Order>();
         collection.insert_one(&order).session(tx.session()).await?;
@@ -54,7 +54,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let uri = settings.mongodb.clone().ok_or("set TOA_OUTBOX_MONGODB")?;
     let shop = Client::with_uri_str(uri).await?.database("shop");
     let bills = shop.collection::<Document>("bills");
-    // One bill an order, whatever comes again.
+    // `consume_once` deduplicates, so each order is billed once.
     let orders = Outbox::builder(&shop, Component::new("shop", "orders"), settings)
         .consume_once("billing", "shop.orders.placed", move |tx, message| {
             let bills = bills.clone();
@@ -72,7 +72,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .route("/orders", post(place_order))
         .with_state(orders.clone());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
-    // Ctrl-C in a terminal, SIGTERM from systemd and Kubernetes.
+    // Shut down on Ctrl-C or SIGTERM.
     let mut sigterm = signal(SignalKind::terminate())?;
     let stop = CancellationToken::new();
     let server = axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned());
@@ -82,12 +82,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         _ = sigterm.recv() => {}
     }
     stop.cancel();
-    // A client that never ends its request holds up nothing.
+    // Bound the wait, so that a stalled client cannot block shutdown.
     if let Ok(result) = tokio::time::timeout(Duration::from_secs(10), server).await {
         result??;
     }
-    // What is on its way is sent and written down; the rest waits in the database.
+    // Drain in-flight deliveries. Anything left stays in the outbox until the next start.
     let report = orders.shutdown().await;
-    println!("left to the next start: {report:?}");
+    println!("shutdown complete: {report:?}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-"""Prints the licenses of all that the program `toa-outbox` is built from. The argument is the Rust target."""
+"""Prints the third-party licenses of the `toa-outbox` binary. Usage: licenses.py RUST_TARGET"""
 
 import json
 import pathlib
@@ -11,8 +11,8 @@ def cargo(*arguments):
     return subprocess.run(["cargo", *arguments, "--locked"], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def texts(crate):
-    """The license files of a crate. Where it offers several licenses and one of them is MIT, that one is enough."""
+def license_texts(crate):
+    """Returns a crate's license texts. If it offers a choice that includes MIT, returns only MIT."""
     files = sorted(
         file
         for file in pathlib.Path(crate["manifest_path"]).parent.iterdir()
@@ -23,11 +23,11 @@ def texts(crate):
     return [file.read_text(errors="replace").strip("\n") for file in files]
 
 
-def without(crate):
-    """What is said of a crate that comes without a license file."""
+def fallback_notice(crate):
+    """Returns the notice for a crate that ships no license file."""
     license = crate["license"]
     if not re.search(r"MIT|Apache-2\.0", license):
-        sys.exit(f"licenses.py: {crate['name']} has no license file, and this package has no text of {license}")
+        sys.exit(f"licenses.py: {crate['name']} has no license file, and no text is bundled for {license}")
     authors = ", ".join(crate["authors"]) or f"the authors of {crate['repository']}"
     return f"Copyright {authors}. License: {license}, see LICENSE-MIT and LICENSE-APACHE."
 
@@ -37,15 +37,15 @@ crates = {(crate["name"], crate["version"]): crate for crate in json.loads(cargo
 tree = ["--edges=normal,no-proc-macro", "--prefix=none", "--no-dedupe", "--format={p}"]
 used = {tuple(line.split()[:2]) for line in cargo("tree", "--package=toa-outbox", f"--target={target}", *tree).splitlines()}
 
-# Many crates have the same text.
-named = {}
+# Group crates with identical license text.
+crates_by_text = {}
 for name, version in sorted(used):
     crate = crates[name, version.removeprefix("v")]
     if name != "toa-outbox":
-        for text in texts(crate) or [without(crate)]:
-            named.setdefault(text, []).append(f"{name} {crate['version']}")
+        for text in license_texts(crate) or [fallback_notice(crate)]:
+            crates_by_text.setdefault(text, []).append(f"{name} {crate['version']}")
 
-print("The program toa-outbox contains the Rust standard library (copyright The Rust Project Developers, MIT OR Apache-2.0,")
-print("see LICENSE-MIT and LICENSE-APACHE) and the packages below, each list of them above its license.")
-for text, names in named.items():
+print("The toa-outbox binary contains the Rust standard library (copyright The Rust Project Developers, MIT OR Apache-2.0,")
+print("see LICENSE-MIT and LICENSE-APACHE) and the following crates, grouped by license.")
+for text, names in crates_by_text.items():
     print(f"\n{'=' * 100}\n{', '.join(names)}\n{'-' * 100}\n\n{text}")

@@ -1,82 +1,82 @@
-# Alerts for Prometheus: name this file under `rule_files`, and have every replica scraped at /metrics. All replicas report
-# the same of rows and sinks, so each rule takes the maximum.
+# Prometheus alerting rules. Add this file to `rule_files` and scrape /metrics on every instance.
+# All instances report the same backlog gauges, so the rules aggregate them with `max`.
 groups:
   - name: toa-outbox
     rules:
-      - alert: ToaOutboxRowsWait
+      - alert: ToaOutboxDeliveryDelayed
         expr: max by (component) (toa_outbox_oldest_unpublished_seconds) > 60
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: 'Events of {{ $labels.component }} wait for {{ $value | humanizeDuration }}'
-          description: 'Open the page Failures of the console, or run: toa-outbox status'
+          summary: 'Events of {{ $labels.component }} are delayed by {{ $value | humanizeDuration }}'
+          description: 'Check the Failures page of the console, or run: toa-outbox status'
 
-      - alert: ToaOutboxIsSilent
+      - alert: ToaOutboxMetricsAbsent
         expr: absent(toa_outbox_oldest_unpublished_seconds)
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: 'No replica of toa-outbox reports anything'
-          description: 'Look whether one runs, and whether Prometheus reaches its address.'
+          summary: 'No toa-outbox instance is reporting metrics'
+          description: 'Check that an instance is running and that Prometheus can scrape it.'
 
-      - alert: ToaOutboxCollectionIsNotFollowed
-        expr: max(toa_outbox_unfollowed_collections) > 0
+      - alert: ToaOutboxCollectionFailed
+        expr: max(toa_outbox_failed_collections) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: 'Outbox collections that cannot be followed: {{ $value }}'
-          description: 'Their events wait. /readyz names them and says why. Then run: toa-outbox check'
+          summary: '{{ $value }} outbox collections cannot be relayed'
+          description: 'Their events are not being delivered. See /readyz for the cause, or run: toa-outbox check'
 
       - alert: ToaOutboxDeadLetters
         expr: max by (component, sink) (toa_outbox_sink_dead_deliveries) > 0
         labels: { severity: warning }
         annotations:
-          summary: '{{ $value }} dead letters of {{ $labels.component }} for the sink {{ $labels.sink }}'
-          description: 'Open the page Failures of the console, or run: toa-outbox list --state dead --newest'
+          summary: 'Sink {{ $labels.sink }} has {{ $value }} dead letters from {{ $labels.component }}'
+          description: 'Check the Failures page of the console, or run: toa-outbox list --state dead --newest'
 
-      - alert: ToaOutboxSinkIsPaused
+      - alert: ToaOutboxSinkPaused
         expr: max by (sink) (toa_outbox_sink_paused) == 1
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: 'The sink {{ $labels.sink }} has been paused for an hour'
-          description: 'Its rows are kept. The page Sinks of the console says who paused it and why.'
+          summary: 'Sink {{ $labels.sink }} has been paused for an hour'
+          description: 'Its backlog is retained. The Sinks page of the console shows who paused it and why.'
 
-      - alert: ToaOutboxSinkHasNoReplica
-        expr: max by (component, sink) (toa_outbox_sink_unserved) == 1
+      - alert: ToaOutboxSinkOrphaned
+        expr: max by (component, sink) (toa_outbox_sink_orphaned) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: 'No replica serves the sink {{ $labels.sink }}, or one of its labels'
-          description: 'What waits for it becomes dead letters some days later. Start a replica that has it, or remove it.'
+          summary: 'No instance serves sink {{ $labels.sink }} or one of its labels'
+          description: 'Its backlog is dead-lettered when the registration expires. Start an instance with this sink, or remove the sink.'
 
-      - alert: ToaOutboxRowsCannotBeRead
+      - alert: ToaOutboxMalformedRows
         expr: sum by (component) (increase(toa_outbox_malformed_rows_total[15m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: 'Some rows of {{ $labels.component }} cannot be read, and are not sent'
+          summary: '{{ $labels.component }} has malformed rows that cannot be delivered'
           description: 'Run: toa-outbox list --state unreadable'
 
-      - alert: ToaOutboxExchangeTakesNothing
-        expr: max by (exchange) (toa_outbox_exchange_resting) > 0
+      - alert: ToaOutboxExchangeBackoff
+        expr: max by (exchange) (toa_outbox_exchange_backoff) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: 'The exchange {{ $labels.exchange }} does not take its messages'
-          description: 'They wait. The page Sinks of the console says why.'
+          summary: 'Publishing to exchange {{ $labels.exchange }} is failing'
+          description: 'Messages stay in the outbox and are retried. The Sinks page of the console shows the error.'
 
-      - alert: ToaOutboxMessagesAreDropped
+      - alert: ToaOutboxMessagesUnroutable
         expr: max by (exchange) (toa_outbox_exchange_without_queue) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: 'The exchange {{ $labels.exchange }} has no queue, so RabbitMQ drops its messages'
-          description: 'Bind a queue, and publish the rows again before they are deleted.'
+          summary: 'RabbitMQ is dropping unroutable messages on exchange {{ $labels.exchange }}'
+          description: 'Bind a queue, then use toa-outbox replay before retention deletes the rows.'
 
-      - alert: ToaOutboxHasNoBroker
+      - alert: ToaOutboxBrokerUnavailable
         expr: max(toa_outbox_connected) == 0 or max(toa_outbox_blocked) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: 'RabbitMQ is away, or takes nothing'
-          description: 'Events wait, and none is lost.'
+          summary: 'RabbitMQ is unreachable or has blocked the connection'
+          description: 'Events stay in the outbox until it recovers.'

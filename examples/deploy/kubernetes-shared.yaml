@@ -1,5 +1,5 @@
-# toa-outbox in Pods of its own, for all services that share a database: two replicas, so that one can be missing.
-# The Secret is that of kubernetes.yaml.
+# Runs toa-outbox as its own Deployment for all services that share a database, with two instances
+# for availability. Uses the Secret from kubernetes.yaml.
 
 apiVersion: apps/v1
 kind: Deployment
@@ -16,9 +16,9 @@ spec:
         prometheus.io/scrape: 'true'
         prometheus.io/port: '9464'
     spec:
-      terminationGracePeriodSeconds: 30 # 10 s at most to drain, and a second to leave
-      # A Service called toa-outbox would put TOA_OUTBOX_PORT and the like into the environment, and a setting that
-      # does not exist is refused.
+      terminationGracePeriodSeconds: 30 # up to 10 s to drain, plus 1 s to release the lease
+      # A Service named toa-outbox would inject variables such as TOA_OUTBOX_PORT, which toa-outbox
+      # rejects as unknown settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -39,14 +39,14 @@ spec:
             httpGet: { path: /livez, port: outbox }
             periodSeconds: 10
             failureThreshold: 3
-          # A rolling update waits for it, and stops where the new one cannot reach the broker or the database.
+          # Halts a rolling update if the new Pod cannot reach the broker or the database.
           readinessProbe:
             httpGet: { path: /readyz, port: outbox }
             periodSeconds: 5
-          # For events of more than 50 KB, set TOA_OUTBOX_MAX_IN_FLIGHT to 200, or give it more memory.
+          # For events over 50 KB, set TOA_OUTBOX_MAX_IN_FLIGHT to 200 or raise the memory limit.
           resources:
             requests: { cpu: 100m, memory: 64Mi }
-            limits: { memory: 256Mi } # no limit of CPU: whoever is throttled for seconds loses its lanes
+            limits: { memory: 256Mi } # no CPU limit: heavy throttling can expire the lease
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

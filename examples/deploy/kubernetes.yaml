@@ -1,6 +1,6 @@
-# A service with toa-outbox beside it. For Kubernetes 1.29 or later, where a sidecar starts before its service and ends
-# after it: the last rows are published too. Replicas share the work, so there may be as many as the service needs;
-# where that is dozens, kubernetes-shared.yaml costs the database less.
+# Runs toa-outbox as a native sidecar (Kubernetes 1.29 or later). It starts before the service and
+# stops after it, so the service's last events are delivered too. Instances share the work at any
+# Pod count, but with dozens of Pods kubernetes-shared.yaml puts less load on the database.
 
 apiVersion: v1
 kind: Secret
@@ -25,10 +25,11 @@ spec:
         prometheus.io/scrape: 'true'
         prometheus.io/port: '9464'
     spec:
-      # The service's own stop, and then the sidecar's: 10 s at most to drain, and a second to leave.
+      # Covers the service's shutdown, then the sidecar's: up to 10 s to drain, plus 1 s to release
+      # the lease.
       terminationGracePeriodSeconds: 30
-      # A Service called toa-outbox would put TOA_OUTBOX_PORT and the like into the environment, and a setting that
-      # does not exist is refused.
+      # A Service named toa-outbox would inject variables such as TOA_OUTBOX_PORT, which toa-outbox
+      # rejects as unknown settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -50,12 +51,12 @@ spec:
             httpGet: { path: /livez, port: outbox }
             periodSeconds: 10
             failureThreshold: 3
-          # No readinessProbe: a Pod is ready when all its containers are, and a broker that is away would keep clients
-          # from a service that can work without it. Let an alert look at /readyz, or at the metrics.
-          # For events of more than 50 KB, set TOA_OUTBOX_MAX_IN_FLIGHT to 200, or give it more memory.
+          # No readinessProbe: a broker outage would mark the whole Pod unready, although the
+          # service can still handle requests. Alert on /readyz or the metrics instead.
+          # For events over 50 KB, set TOA_OUTBOX_MAX_IN_FLIGHT to 200 or raise the memory limit.
           resources:
             requests: { cpu: 50m, memory: 64Mi }
-            limits: { memory: 256Mi } # no limit of CPU: whoever is throttled for seconds loses its lanes
+            limits: { memory: 256Mi } # no CPU limit: heavy throttling can expire the lease
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -1,10 +1,10 @@
 #!/usr/bin/env node
-// The order service of a tea room: node writer.js URI COUNT
+// Example service that writes entity changes. Usage: node writer.js URI COUNT
 //
-// Takes COUNT orders for a pot of tea, then boils the first. Each order and its event are saved together, and toa-outbox
-// sends the event. The database is the one that the URI names, as in mongodb://localhost/tea?replicaSet=rs0.
+// Creates COUNT teapots, then boils the first. Each change commits together with its event. The URI
+// must include the database, as in mongodb://localhost/tea?replicaSet=rs0.
 //
-// Needs the package toa-outbox: npm install --install-links ./packages/js mongodb
+// Setup: npm install --install-links ./packages/js mongodb
 
 const { MongoClient } = require('mongodb')
 const { Outbox } = require('toa-outbox')

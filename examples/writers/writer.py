@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""The order service of a tea room: writer.py URI COUNT
+"""Example service that writes entity changes. Usage: writer.py URI COUNT
 
-Takes COUNT orders for a pot of tea, then boils the first. Each order and its event are saved together, and toa-outbox
-sends the event. The database is the one that the URI names, as in mongodb://localhost/tea?replicaSet=rs0.
+Creates COUNT teapots, then boils the first. Each change commits together with its event. The URI
+must include the database, as in mongodb://localhost/tea?replicaSet=rs0.
 
-Needs the package toa-outbox: pip install ./packages/python"""
+Setup: pip install ./packages/python"""
 
 import sys
 

@@ -1,13 +1,14 @@
-// A consumer for fire.py, which bills orders: node billing.js MONGODB AMQP EXCHANGE QUEUE DIE
+// Billing consumer for crash_test.py.
+// Usage: node billing.js MONGODB AMQP EXCHANGE QUEUE CRASH_AFTER
 //
-// It kills itself after the commit of the DIE-th bill, before it confirms the message.
+// Kills itself after committing CRASH_AFTER bills, before acknowledging the last message.
 
 const { writeSync } = require('node:fs')
 const { connect } = require('amqplib')
 const { MongoClient } = require('mongodb')
 const { Inbox } = require('toa-outbox')
 
-async function main(mongodb, amqp, exchange, queue, die) {
+async function main(mongodb, amqp, exchange, queue, crashAfter) {
   const db = new MongoClient(mongodb).db()
   const inbox = await Inbox.open(db)
   const channel = await (await connect(amqp)).createChannel()
@@ -20,8 +21,8 @@ async function main(mongodb, amqp, exchange, queue, die) {
   await channel.consume(queue, async (message) => {
     const bill = { order: JSON.parse(message.content)._id, by: queue }
     if (!(await inbox.once(queue, message, (session) => db.collection('bills').insertOne(bill, { session })))) {
-      writeSync(1, 'repeated\n')
-    } else if (++billed === Number(die)) {
+      writeSync(1, 'duplicate\n')
+    } else if (++billed === Number(crashAfter)) {
       writeSync(1, 'killed\n')
       process.kill(process.pid, 'SIGKILL')
     }

@@ -1,6 +1,6 @@
-"""A consumer for fire.py, which bills orders: billing.py MONGODB AMQP EXCHANGE QUEUE DIE
+"""Billing consumer for crash_test.py. Usage: billing.py MONGODB AMQP EXCHANGE QUEUE CRASH_AFTER
 
-It kills itself after the commit of the DIE-th bill, before it confirms the message."""
+Kills itself after committing CRASH_AFTER bills, before acknowledging the last message."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from pymongo import MongoClient
 from toa_outbox import Inbox
 
 
-def main(mongodb, amqp, exchange, queue, die):
+def main(mongodb, amqp, exchange, queue, crash_after):
     db = MongoClient(mongodb).get_default_database()
     inbox = Inbox.open(db)
     channel = pika.BlockingConnection(pika.URLParameters(amqp)).channel()
@@ -29,11 +29,11 @@ def main(mongodb, amqp, exchange, queue, die):
     for method, properties, body in channel.consume(queue):
         if handle(properties, body):
             billed += 1
-            if billed == int(die):
+            if billed == int(crash_after):
                 print("killed", flush=True)
                 os.kill(os.getpid(), signal.SIGKILL)
         else:
-            print("repeated", flush=True)
+            print("duplicate", flush=True)
         channel.basic_ack(method.delivery_tag)
 
 

@@ -1,117 +1,124 @@
 import type { ClientSession, Collection, Db, Document, UUID } from 'mongodb'
 
-/** A message by name. */
+/** A named event. */
 export interface Message {
-  /** What happened, such as `placed`: 1 to 128 letters without blanks, stars and slashes. Consumers get it as the message's `type`. */
+  /**
+   * The event name, such as `placed`: 1 to 128 characters, without whitespace, `*` or `/`.
+   * Consumers receive it as the message's `type`.
+   */
   name: string
-  /** The body of the message: anything that MongoDB can store. Default null. */
+  /** The message body: any BSON value. Defaults to null. */
   payload?: unknown
-  /** The id of what the message is about, such as `order._id`. Default null. */
+  /** The id of the entity the event refers to, such as `order._id`. Defaults to null. */
   key?: unknown
   headers?: MessageHeaders
 }
 
-/** A change of a record. toa-outbox makes `created`, `updated` and `deleted` of it, and your own labels. */
+/** An entity change, published as `created`, `updated` or `deleted`, and under custom labels. */
 export interface Change {
-  /** The record as it was; null if it is new. */
+  /** The document before the change, or null for an insert. */
   before: Document | null
-  /** The record as it is now. If you deleted it, its last state with `_deleted: new Date()`. */
+  /** The document after the change. For a delete, its last state with `_deleted: new Date()`. */
   after: Document
   headers?: MessageHeaders
 }
 
-/** Every message of the event carries them. */
+/** Headers attached to every message published for the event. */
 export type MessageHeaders = Record<string, string | number | boolean>
 
-/** Writes events in your own transactions. The program `toa-outbox` sends them. */
+/** Writes events inside your transactions. The `toa-outbox` sidecar delivers them. */
 export class Outbox {
   private constructor()
 
-  /** The collection that the events are written to. */
+  /** The outbox collection. */
   readonly rows: Collection
 
   /**
-   * Opens the outbox of a collection, and creates the outbox if it is missing. Call it once, when your service starts, and never in a
-   * transaction.
+   * Opens the outbox for a collection, creating it if needed. Call this once at startup, outside
+   * any transaction.
    *
-   * @param collection The collection of your records, such as `orders`.
-   * @param options.outbox The collection that the events are written to. Default `<collection>_outbox`.
+   * @param collection The name of the entity collection, such as `orders`.
+   * @param options.outbox The name of the outbox collection. Defaults to `<collection>_outbox`.
    * @throws TypeError if `collection` is not a string.
-   * @throws Error if MongoDB is a standalone server, since that has no transactions.
+   * @throws Error if MongoDB is a standalone server, which does not support transactions.
    */
   static open(db: Db, collection: string, options?: { outbox?: string }): Promise<Outbox>
 
   /**
-   * Writes an event in the transaction of the session. It is sent after the commit, and never if the transaction is rolled back.
+   * Writes an event in the session's transaction. It is delivered only if the transaction commits.
    *
-   * If your service uses OpenTelemetry, the headers of the current trace are added. Your own headers take their place.
+   * If OpenTelemetry is installed, the current trace context is added to the headers. Explicit
+   * headers take precedence.
    *
-   * @returns The id of the event. As a text, it is the `message_id` that consumers get.
-   * @throws TypeError if the session is not in a transaction, or the event is not complete. Nothing is written then.
+   * @returns The event id. Consumers receive its string form as `message_id`.
+   * @throws TypeError if the session is not in a transaction or the event is invalid. Nothing is
+   * written.
    */
   emit(session: ClientSession, event: Message | Change): Promise<UUID>
 }
 
-/** A message of toa-outbox, in any of the forms in which it arrives. */
-export type Received =
-  /** A message of `amqplib`. */
+/** A received message, in any of the supported formats. */
+export type InboxMessage =
+  /** An `amqplib` message. */
   | { properties: { messageId?: any; type?: any; appId?: any } }
-  /** What `comq` passes as the second argument. */
+  /** The properties that `comq` passes as a consumer's second argument. */
   | { messageId?: any; type?: any; appId?: any }
-  /** An element of a webhook's body, or what you know a message by. */
+  /** An element of a webhook body, or an identity you construct yourself. */
   | { row: string | UUID; label: string; component?: string }
   /** A CloudEvent. */
   | { toarow: string; toalabel: string; source?: string }
-  /** The headers of a webhook's request that has a single message. */
+  /** The headers of a single-message webhook request. */
   | { [header: string]: string | string[] | undefined }
   | { get(header: string): string | null }
 
-/** The message has no id or no label, so it does not come from toa-outbox. Reject it, and it does not come again. */
+/** The message has no id or label, so toa-outbox did not send it. Reject it without requeueing. */
 export class MissingId extends TypeError {}
 
-/** Handles each message once, however often it arrives. */
+/** Deduplicates messages, so that each consumer processes a message once. */
 export class Inbox {
   private constructor()
 
-  /** The collection of the notes: which consumer has handled which message. */
-  readonly notes: Collection
+  /** The inbox collection, with one record per consumer and processed message. */
+  readonly records: Collection
 
   /**
-   * Opens the inbox of a database, and creates its collection and index if they are missing. Call it once, when your service starts.
+   * Opens the inbox, creating its collection and TTL index if needed. Call this once at startup.
    *
-   * @param options.collection The collection of the notes. Default `inbox`.
-   * @param options.keepDays For how many days a message is remembered, at least 1. A copy that arrives later is handled again. Default
-   * 30 for a new inbox. One that exists keeps its time, unless you name another. If this user may not change it, the old time stays, and
-   * a warning says what an administrator has to run.
-   * @throws Error if MongoDB is a standalone server, since that has no transactions, or if the collection has other documents, since
-   * MongoDB would delete them when they are old. Also if the index is missing and this user may not create it: the error says what an
-   * administrator has to run.
+   * @param options.collection The name of the inbox collection. Defaults to `inbox`.
+   * @param options.keepDays The deduplication window in days, at least 1. A duplicate that arrives
+   * later is processed again. If omitted, a new inbox uses 30 and an existing one is unchanged. If
+   * the user lacks the `collMod` privilege, the window is unchanged and a warning gives the command
+   * for an administrator to run.
+   * @throws Error if MongoDB is a standalone server, if the collection contains other documents
+   * (the TTL index would delete them), or if the index is missing and the user cannot create it.
    */
   static open(db: Db, options?: { collection?: string; keepDays?: number }): Promise<Inbox>
 
   /**
-   * Handles a message, unless this consumer has done so before. Confirm the message to your broker after that, whatever the result.
+   * Runs `work` unless this consumer has already processed the message. Acknowledge the message
+   * afterwards, whether the result is true or false.
    *
-   * What `work` writes in its session, and the note that it is done, commit in one transaction. If MongoDB asks for it, `work` runs
-   * again from the beginning, so it must change nothing outside of the session. If `work` throws, nothing is saved, and you get its
-   * error. `work` is an async function, or another one that returns a promise.
+   * The writes that `work` makes in its session commit atomically with the inbox record. `work` is
+   * retried on transient transaction errors, so it must have no side effects outside the session.
+   * If it throws, the transaction is aborted and the error is rethrown.
    *
-   * @param consumer Your name for this consumer, such as `billing`, without a slash. Each consumer handles a message once.
-   * @returns true if the work was done now, false if it had been done before.
-   * @throws MissingId if the message has no id or no label, since a copy of it could not be recognised.
-   * @throws TypeError if `work` returns no promise, since `once` could not wait for it. Nothing is saved then.
+   * @param consumer The consumer name, such as `billing`. It must not contain `/`.
+   * @returns true if `work` ran and committed, false if the message is a duplicate.
+   * @throws MissingId if the message has no id or label to deduplicate by.
+   * @throws TypeError if `work` does not return a promise. The transaction is aborted.
    */
-  once(consumer: string, message: Received | undefined, work: (session: ClientSession) => PromiseLike<unknown>): Promise<boolean>
+  once(consumer: string, message: InboxMessage | undefined, work: (session: ClientSession) => PromiseLike<unknown>): Promise<boolean>
 }
 
 /**
- * Checks that a webhook's request was signed by toa-outbox with this secret, in the last five minutes.
+ * Verifies a webhook request's signature, and that its timestamp is within five minutes of now.
  *
- * @param headers The headers of the request, as an object or as `Headers`.
- * @param body The body as it came: text or bytes, not yet parsed.
- * @param secret The secret of the sink: `whsec_` and base64, or any other text.
- * @throws InvalidSignature if it was not. Koa, Fastify and Express 5 answer 401 by themselves then. With Express 4, pass the error to `next`.
- * @throws TypeError if the body was parsed already, or the secret is empty or cannot be read.
+ * @param headers The request headers, as an object or `Headers`.
+ * @param body The raw, unparsed request body.
+ * @param secret The sink's secret: `whsec_` followed by base64, or plain text.
+ * @throws InvalidSignature if verification fails. Koa, Fastify and Express 5 respond with 401
+ * automatically. With Express 4, pass the error to `next`.
+ * @throws TypeError if the body is already parsed, or the secret is empty or malformed.
  */
 export function verify(
   headers: { [header: string]: string | string[] | undefined } | { get(header: string): string | null },
@@ -119,17 +126,18 @@ export function verify(
   secret: string
 ): void
 
-/** The request does not come from toa-outbox, or it is too old. Answer 401, and toa-outbox sends it again later. */
+/** The signature is missing, wrong or expired. Respond with 401; toa-outbox retries later. */
 export class InvalidSignature extends Error {
   readonly status: 401
   readonly statusCode: 401
 }
 
 /**
- * For your tests: which events `work` has committed, in the order in which they were written, and in the form that `emit` takes. It needs
- * no broker. It reads them from MongoDB, so an event that was rolled back is not among them, and one whose transaction was repeated is
- * there once.
+ * Test helper that returns the events committed during `work`, in write order and in the format
+ * that `emit` accepts.
  *
- * Events that others write to the same outbox meanwhile are among them as well, so give tests that run at the same time a database each.
+ * Events are read from MongoDB, so no broker is needed. Rolled-back events are excluded, and a
+ * retried transaction counts once. Events from concurrent writers are included, so give parallel
+ * tests separate databases.
  */
 export function emitted(outbox: Outbox, work: () => unknown): Promise<(Message | Change)[]>

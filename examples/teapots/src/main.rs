@@ -1,10 +1,10 @@
-//! Tea pots are made, boiled, poured and retired, and whoever is interested is told over AMQP.
+//! An example service that creates, boils, pours and retires teapots, publishing each change.
 //!
-//! `make demo` runs this file as a stage that starts the service below, consumes its events, kills it
-//! once, takes the broker away for some seconds, and counts. The service is what an application looks
-//! like; it knows nothing of the stage.
+//! `make demo` runs the harness in `demo.rs`, which starts this service, consumes its events, kills
+//! it once, stops the broker for a few seconds, and reports losses and duplicates. The service is
+//! ordinary application code.
 
-mod stage;
+mod demo;
 mod support;
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use bson::{Document, doc, oid::ObjectId};
 use toa_outbox::{Component, Error, Label, Outbox, Settings};
 use tokio_util::sync::CancellationToken;
 
-/// How many pots are at work at a time.
+/// The number of concurrent writer tasks.
 const TASKS: u32 = 8;
 
 #[tokio::main]
@@ -24,11 +24,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .init();
     match std::env::args().nth(1).as_deref() {
         Some("service") => run_service().await,
-        _ => stage::run().await,
+        _ => demo::run().await,
     }
 }
 
-/// The component: what is published of it, and under which names.
+/// Defines the component, with the default labels and a custom `boiled` label.
 fn pots() -> Component {
     let is_boiling = |pot: &Document| pot.get_i32("temperature").unwrap_or_default() >= 100;
     let boiled = Label::new("boiled")
@@ -39,7 +39,7 @@ fn pots() -> Component {
     Component::new("tea", "pots").labels(Label::defaults().into_iter().chain([boiled]))
 }
 
-/// Makes changes until it is ended, and tells of each on standard output once it has committed.
+/// Writes changes until stdin is closed, printing each one after it commits.
 async fn run_service() -> Result<(), Box<dyn std::error::Error>> {
     let settings = Settings::from_env()?;
     let uri = settings
@@ -61,13 +61,13 @@ async fn run_service() -> Result<(), Box<dyn std::error::Error>> {
             Ok::<(), Error>(())
         });
     }
-    // The stage closes our standard input when it has seen enough.
+    // The harness closes stdin to request a shutdown.
     let closed = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new()));
     tokio::spawn(async move {
         let _ = closed.await;
         stop.cancel();
     });
-    // As a service does with its requests: what has begun is finished, and then the outbox is shut down.
+    // Finish in-progress work before shutting down the outbox.
     while let Some(result) = tasks.join_next().await {
         result??;
     }
@@ -75,7 +75,7 @@ async fn run_service() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// The life of one pot.
+/// Creates, boils, pours and retires one pot.
 async fn run_lifecycle(pots: &Outbox) -> Result<(), Error> {
     let pot = pots
         .create(
@@ -99,9 +99,9 @@ async fn run_lifecycle(pots: &Outbox) -> Result<(), Error> {
     Ok(())
 }
 
-/// Tells which change committed, and takes a breath.
+/// Prints a committed change for the harness, then sleeps to limit the write rate.
 async fn report_commit(pot: &Document) {
-    let now = stage::now_micros();
+    let now = demo::now_micros();
     if let (Ok(id), Ok(version)) = (pot.get_object_id("_id"), pot.get_i64("_version")) {
         println!("{id} {version} {now}");
     }

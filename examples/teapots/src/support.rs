@@ -1,6 +1,6 @@
-//! The private servers that the tests use too.
+//! Temporary MongoDB and RabbitMQ servers, shared with the integration tests.
 
-// The demo needs a part of what the tests do with them.
+// The demo uses only part of the test support code.
 #![allow(dead_code)]
 
 #[path = "../../../tests/support/authority.rs"]
@@ -23,9 +23,9 @@ mod usage;
 pub use eventually::eventually;
 pub use rabbit::Rabbit;
 pub use replica_set::ReplicaSet;
-use usage::processor_time;
+use usage::cpu_time;
 
-/// A name that nobody else has.
+/// Returns `prefix` with a random suffix.
 pub fn unique(prefix: &str) -> String {
     let id = uuid::Uuid::now_v7().simple().to_string();
     format!("{prefix}_{}", &id[20..])

@@ -1,6 +1,7 @@
 'use strict'
 
-// What emit and once cost beside the same work by hand, each by turns in one run: TOA_OUTBOX_MONGODB=… node bench/cost.js [ROUNDS]
+// Measures the overhead of `emit` and `once` against equivalent plain driver calls.
+// Usage: TOA_OUTBOX_MONGODB=… node bench/cost.js [ROUNDS]
 
 const { randomBytes, randomInt, randomUUID } = require('node:crypto')
 const { performance } = require('node:perf_hooks')
@@ -20,7 +21,7 @@ async function main() {
   const order = () => ({ country: 'de', total: 12.5 })
   const transaction = (work) => client.withSession((session) => session.withTransaction(() => work(session), majority))
 
-  const byHand = (session, payload) => {
+  const manualInsert = (session, payload) => {
     const event = { name: 'placed', payload, key: payload._id }
     const _id = new UUID(randomBytes(16))
     const row = { _id, lane: randomInt(128), published: false, pending: Long.fromNumber(Date.now()), event }
@@ -35,7 +36,7 @@ async function main() {
     })
   const work = (session) => orders.insertOne(order(), { session })
 
-  await compare('a transaction with an order and its event', { 'insertOne by hand': place(byHand), emit: place(emit) })
+  await compare('a transaction with an order and its event', { 'manual insertOne': place(manualInsert), emit: place(emit) })
   await compare('a transaction with an order', {
     bare: () => transaction(work),
     once: () => inbox.once('billing', { row: randomUUID(), label: 'placed' }, work),
@@ -44,18 +45,18 @@ async function main() {
   await client.close()
 }
 
-/** Prints the median of each. */
+/** Prints each candidate's median latency. */
 async function compare(title, candidates) {
-  const times = Object.entries(candidates).map(([name, run]) => ({ name, run, all: [] }))
+  const times = Object.entries(candidates).map(([name, run]) => ({ name, run, samples: [] }))
   for (let round = 0; round < rounds; round++) {
-    // Who goes first changes, so that neither profits from the other.
-    for (const { run, all } of round % 2 ? times : [...times].reverse()) {
+    // Alternate the order to avoid bias.
+    for (const { run, samples } of round % 2 ? times : [...times].reverse()) {
       const start = performance.now()
       await run()
-      all.push(performance.now() - start)
+      samples.push(performance.now() - start)
     }
   }
-  const medians = times.map(({ name, all }) => `${name} ${all.sort((a, b) => a - b)[rounds >> 1].toFixed(3)} ms`)
+  const medians = times.map(({ name, samples }) => `${name} ${samples.sort((a, b) => a - b)[rounds >> 1].toFixed(3)} ms`)
   console.log(`${title}: ${medians.join(', ')}`)
 }
 

@@ -1,31 +1,30 @@
 'use strict'
 
 const { setTimeout } = require('node:timers/promises')
-const { expectTransactions } = require('./transactions')
+const { requireTransactions } = require('./transactions')
 const { header } = require('./webhook')
 
 const UNAUTHORIZED = 13
 const NAMESPACE_NOT_FOUND = 26
 const INDEX_OPTIONS_CONFLICT = 85
-const SECONDS_A_DAY = 86400
+const SECONDS_PER_DAY = 86400
 
-const TRANSACTION = {
-  // A copy is dropped because of a note, so a majority must have the note.
+const TRANSACTION_OPTIONS = {
+  // A record causes duplicates to be dropped, so it must survive a failover.
   readConcern: { level: 'majority' },
   writeConcern: { w: 'majority' },
-  // MongoDB refuses any other in a transaction, and the client may have one.
+  // Transactions must read from the primary, whatever the client's default is.
   readPreference: 'primary',
 }
 
-/** Under which names the id of the row, the label and the component travel. */
-const NAMES = [
-  ['toa-row', 'toa-label', 'toa-component'], // headers of a webhook's request
-  ['toarow', 'toalabel', 'source'], // a CloudEvent, which may also have attributes named `row` or `type`
-  ['row', 'label', 'component'], // any other webhook
+/** The field names of the row id, label and component in each message format. */
+const IDENTITY_FIELDS = [
+  ['toa-row', 'toa-label', 'toa-component'], // webhook request headers
+  ['toarow', 'toalabel', 'source'], // CloudEvent; first, as it may also have `row` or `type`
+  ['row', 'label', 'component'], // webhook body element
   ['messageId', 'type', 'appId'], // RabbitMQ
 ]
 
-/** The message does not say which one it is, so nobody could tell when it comes again. */
 class MissingId extends TypeError {
   name = 'MissingId'
 }
@@ -33,157 +32,158 @@ class MissingId extends TypeError {
 class Inbox {
   #client
 
-  constructor(client, notes) {
+  constructor(client, records) {
     this.#client = client
-    this.notes = notes
+    this.records = records
   }
 
   static async open(db, { collection = 'inbox', keepDays } = {}) {
-    const notes = db.collection(collection)
-    await expectTransactions(db)
-    await refuseOthers(notes)
-    await forgetAfter(db, notes, keepDays)
-    return new Inbox(db.client, notes)
+    const records = db.collection(collection)
+    await requireTransactions(db)
+    await ensureInboxCollection(records)
+    await ensureTtlIndex(db, records, keepDays)
+    return new Inbox(db.client, records)
   }
 
   async once(consumer, message, work) {
-    const _id = noteOf(consumer, message)
+    const _id = recordId(consumer, message)
     let attempts = 0
     let isNew
     let isOpen
 
     const handle = async (session) => {
-      await pause(attempts++)
+      await backoff(attempts++)
       const at = new Date()
-      const written = await this.notes.updateOne({ _id }, { $setOnInsert: { at } }, { upsert: true, session })
+      const written = await this.records.updateOne({ _id }, { $setOnInsert: { at } }, { upsert: true, session })
       isNew = written.upsertedCount === 1
-      if (isNew) await promised(consumer, work(session))
+      if (isNew) await requirePromise(consumer, work(session))
       isOpen = session.inTransaction()
     }
-    await this.#client.withSession((session) => session.withTransaction(() => handle(session), TRANSACTION))
+    await this.#client.withSession((session) => session.withTransaction(() => handle(session), TRANSACTION_OPTIONS))
 
-    if (!isOpen) throw endedItself(consumer)
+    if (!isOpen) throw transactionEndedError(consumer)
     return isNew
   }
 }
 
-/** MongoDB would delete old documents of somebody else, as it deletes old notes. */
-async function refuseOthers(notes) {
-  const found = await notes.findOne()
+/** Rejects a collection with unrelated documents, which the TTL index would delete. */
+async function ensureInboxCollection(records) {
+  const found = await records.findOne()
   if (!found || /\/.*\/.*\//.test(found._id)) return
   throw new Error(
-    `The collection ${notes.collectionName} cannot be the inbox, because it has other documents. ` +
-      "Name another one: Inbox.open(db, { collection: 'handled' })"
+    `Collection ${records.collectionName} cannot be the inbox because it contains other documents. ` +
+      "Choose another name: Inbox.open(db, { collection: 'handled' })"
   )
 }
 
-/** An inbox that exists keeps its time, unless the caller names another. */
-async function forgetAfter(db, notes, keepDays) {
+/** Creates the TTL index. An existing TTL is changed only if `keepDays` is set. */
+async function ensureTtlIndex(db, records, keepDays) {
   const days = keepDays ?? 30
-  if (!(days >= 1)) throw new TypeError(`Inbox.open cannot keep notes for ${days} days. keepDays has to be 1 or more`)
-  const expireAfterSeconds = Math.round(days * SECONDS_A_DAY)
+  if (!(days >= 1)) throw new TypeError(`keepDays must be at least 1, got ${days}`)
+  const expireAfterSeconds = Math.round(days * SECONDS_PER_DAY)
   try {
-    await notes.createIndex({ at: 1 }, { expireAfterSeconds })
+    await records.createIndex({ at: 1 }, { expireAfterSeconds })
   } catch (error) {
     if (error.code === UNAUTHORIZED) {
-      // An administrator creates it if this user may not.
-      const index = await indexOf(notes)
-      if (!index) throw notPrepared(notes, expireAfterSeconds)
+      // An administrator may have created the index already.
+      const index = await findTtlIndex(records)
+      if (!index) throw missingIndexError(records, expireAfterSeconds)
       if (index.expireAfterSeconds === expireAfterSeconds) return
     } else if (error.code !== INDEX_OPTIONS_CONFLICT) {
       throw error
     }
-    if (keepDays != null) await changeTime(db, notes.collectionName, expireAfterSeconds)
+    if (keepDays != null) await updateTtl(db, records.collectionName, expireAfterSeconds)
   }
 }
 
-/** MongoDB's role readWrite does not allow it, and that is no reason for a service not to start. */
-async function changeTime(db, collection, expireAfterSeconds) {
+/** Only warns if unauthorized: the `readWrite` role lacks `collMod`, and startup should not fail. */
+async function updateTtl(db, collection, expireAfterSeconds) {
   try {
     await db.command({ collMod: collection, index: { keyPattern: { at: 1 }, expireAfterSeconds } })
   } catch (error) {
     if (error.code !== UNAUTHORIZED) throw error
     const index = `{ keyPattern: { at: 1 }, expireAfterSeconds: ${expireAfterSeconds} }`
     process.emitWarning(
-      `The inbox keeps its notes for as long as before, and not for ${expireAfterSeconds / SECONDS_A_DAY} days, because this user may not ` +
-        `change that. Have an administrator run in the database ${db.databaseName}: db.runCommand({ collMod: '${collection}', index: ${index} })`
+      `Not authorized to change the inbox retention to ${expireAfterSeconds / SECONDS_PER_DAY} days. ` +
+        `Ask an administrator to run this in database ${db.databaseName}: ` +
+        `db.runCommand({ collMod: '${collection}', index: ${index} })`
     )
   }
 }
 
-/** The index that deletes old notes. Undefined if there is none, or if this user may not see it. */
-async function indexOf(notes) {
+/** Returns the TTL index, or undefined if it is missing or the user cannot list indexes. */
+async function findTtlIndex(records) {
   try {
-    return (await notes.indexes()).find(({ key, expireAfterSeconds }) => key.at && expireAfterSeconds)
+    return (await records.indexes()).find(({ key, expireAfterSeconds }) => key.at && expireAfterSeconds)
   } catch (error) {
     if (error.code !== NAMESPACE_NOT_FOUND && error.code !== UNAUTHORIZED) throw error
   }
 }
 
-function notPrepared({ dbName, collectionName }, expireAfterSeconds) {
+function missingIndexError({ dbName, collectionName }, expireAfterSeconds) {
   return new Error(
-    `This user may not create the index that the inbox needs. Have an administrator run in the database ${dbName}: ` +
+    `Not authorized to create the inbox TTL index. Ask an administrator to run this in database ${dbName}: ` +
       `db.getCollection('${collectionName}').createIndex({ at: 1 }, { expireAfterSeconds: ${expireAfterSeconds} }). ` +
-      'If it is there already, the user needs the right listIndexes to find it'
+      'If the index already exists, grant this user listIndexes'
   )
 }
 
-/** The same for every copy of a message, by whatever way it comes, and another for each consumer. */
-function noteOf(consumer, message) {
-  if (!isWord(consumer)) {
-    throw new TypeError("once needs the name of the consumer first, such as 'billing', without a slash: each consumer handles a message once")
+/** Returns the deduplication key. It is per consumer and independent of the message format. */
+function recordId(consumer, message) {
+  if (!isIdSegment(consumer)) {
+    throw new TypeError("The consumer name must be a non-empty string without '/', such as 'billing'")
   }
-  const said = Object(message?.properties ?? message)
-  const [rowName, labelName, componentName] = NAMES.find(([name]) => header(said, name) != null) ?? NAMES.at(-1)
-  const row = textOf(said, rowName)
-  const label = textOf(said, labelName)
-  const component = textOf(said, componentName) ?? '' // messages that you describe yourself may have none
-  if (!isText(row)) throw unknown(consumer, 'id', 'message_id in RabbitMQ, row in a webhook')
-  if (!isWord(label)) throw unknown(consumer, 'label', 'type in RabbitMQ, label in a webhook')
+  const fields = Object(message?.properties ?? message)
+  const [rowName, labelName, componentName] = IDENTITY_FIELDS.find(([name]) => header(fields, name) != null) ?? IDENTITY_FIELDS.at(-1)
+  const row = readField(fields, rowName)
+  const label = readField(fields, labelName)
+  const component = readField(fields, componentName) ?? '' // optional in hand-built identities
+  if (!isNonEmptyString(row)) throw missingIdError(consumer, 'id', 'message_id in RabbitMQ, row in a webhook')
+  if (!isIdSegment(label)) throw missingIdError(consumer, 'label', 'type in RabbitMQ, label in a webhook')
   return `${consumer}/${component}/${label}/${row}`
 }
 
-function textOf(said, name) {
-  const value = header(said, name)
-  // Headers of a request are percent-encoded, and so is the source of a CloudEvent.
-  if ((name.startsWith('toa-') || name === 'source') && isText(value)) return decodeURIComponent(value)
+function readField(fields, name) {
+  const value = header(fields, name)
+  // Webhook headers and the CloudEvent `source` are percent-encoded.
+  if ((name.startsWith('toa-') || name === 'source') && isNonEmptyString(value)) return decodeURIComponent(value)
   return value?.toHexString?.() ?? value
 }
 
-function isText(value) {
+function isNonEmptyString(value) {
   return typeof value === 'string' && value !== ''
 }
 
-/** A slash parts the fields of a note, and only the last of them, the id, may have one. */
-function isWord(value) {
-  return isText(value) && !value.includes('/')
+/** Slashes separate the segments of a record id, so only the last one, the row id, may have any. */
+function isIdSegment(value) {
+  return isNonEmptyString(value) && !value.includes('/')
 }
 
-function unknown(consumer, what, where) {
+function missingIdError(consumer, field, location) {
   return new MissingId(
-    `${consumer} did not handle a message, because it has no ${what} (${where}), and a copy of it could not be recognised. ` +
-      'Pass the message as your client gave it to you. If you did, it does not come from toa-outbox'
+    `Consumer ${consumer} cannot deduplicate a message with no ${field} (${location}). ` +
+      'Pass the message exactly as received, and check that toa-outbox sent it'
   )
 }
 
-/** Without a promise to wait for, the work could fail or go on after the commit, although the note says that the message is handled. */
-function promised(consumer, result) {
+/** Work that cannot be awaited could fail after the inbox record has committed. */
+function requirePromise(consumer, result) {
   if (typeof result?.then === 'function') return result
   throw new TypeError(
-    `The handler of ${consumer} returned no promise, so once cannot wait for its work, which could be lost. ` +
-      'Write async (session) => { … }, with an await before each call that writes'
+    `The handler for ${consumer} must return a promise, or its writes could be lost. ` +
+      'Use async (session) => { … } and await every write'
   )
 }
 
-function endedItself(consumer) {
+function transactionEndedError(consumer) {
   return new Error(
-    `The handler of ${consumer} committed or aborted the transaction itself, so it is not known whether the message was handled. ` +
+    `The handler for ${consumer} committed or aborted the transaction, so the outcome is unknown. ` +
       'Return to commit, and throw to abort'
   )
 }
 
-/** Another copy may be in work for seconds. Asking again at once would keep the server busy for as long. */
-async function pause(attempts) {
+/** Jittered backoff. A concurrent duplicate can cause write conflicts for several seconds. */
+async function backoff(attempts) {
   if (attempts) await setTimeout(Math.random() * Math.min(5 * 2 ** attempts, 200))
 }
 

@@ -3,7 +3,7 @@
 const { randomInt } = require('node:crypto')
 const { Long } = require('mongodb')
 const { withTrace } = require('./trace')
-const { expectTransactions } = require('./transactions')
+const { requireTransactions } = require('./transactions')
 const { uuid7 } = require('./uuid')
 
 const LANES = 128
@@ -17,92 +17,92 @@ class Outbox {
   }
 
   static async open(db, collection, { outbox = `${collection}_outbox` } = {}) {
-    // The events of '[object Object]_outbox' would go to an exchange that no consumer knows.
+    // Otherwise a Collection argument would silently create '[object Object]_outbox'.
     if (typeof collection !== 'string') {
-      throw new TypeError(`Outbox.open needs the name of the collection, such as 'orders', and it is ${shown(collection)}`)
+      throw new TypeError(`Outbox.open expects a collection name, such as 'orders', but it is ${describe(collection)}`)
     }
-    await expectTransactions(db)
-    // Transactions that create the collection at the same moment would make each other fail.
+    await requireTransactions(db)
+    // Create the collection up front: transactions that create it concurrently would conflict.
     await db.createCollection(outbox).catch((error) => {
-      // An administrator creates it if this user may only insert.
+      // An insert-only user relies on an administrator to create the collection.
       if (error.code !== NAMESPACE_EXISTS && error.code !== UNAUTHORIZED) throw error
     })
     return new Outbox(db.collection(outbox))
   }
 
-  async emit(session, { headers, ...said } = {}) {
+  async emit(session, { headers, ...input } = {}) {
     const row = {
       _id: uuid7(),
       lane: randomInt(LANES),
       published: false,
       pending: Long.fromNumber(Date.now()),
-      event: eventOf(said),
+      event: buildEvent(input),
     }
-    const all = withTrace(headersOf(headers))
-    if (Object.keys(all).length) row.headers = all
-    if (!session?.inTransaction?.()) throw noTransaction()
+    const merged = withTrace(validateHeaders(headers))
+    if (Object.keys(merged).length) row.headers = merged
+    if (!session?.inTransaction?.()) throw noTransactionError()
     await this.rows.insertOne(row, { session })
     return row._id
   }
 }
 
-function eventOf({ name, payload, key, before, after, ...others }) {
-  const [unknown] = Object.keys(others)
-  if (unknown) throw refused(`it does not know the field ${unknown}`)
-  if (before === undefined && after === undefined) return messageOf(name, payload, key)
+function buildEvent({ name, payload, key, before, after, ...rest }) {
+  const [unknown] = Object.keys(rest)
+  if (unknown) throw invalidArgument(`unknown field ${unknown}`)
+  if (before === undefined && after === undefined) return buildMessage(name, payload, key)
 
   const extra = Object.entries({ name, payload, key }).find(([, value]) => value != null)
   if (extra) {
-    throw refused(`${extra[0]} does not go with before and after. To send a message by name and a change, call emit twice`)
+    throw invalidArgument(`${extra[0]} cannot be combined with before and after. To write both a named event and a change, call emit twice`)
   }
-  return changeOf(before, after)
+  return buildChange(before, after)
 }
 
-function messageOf(name, payload = null, key = null) {
+function buildMessage(name, payload = null, key = null) {
   if (typeof name !== 'string' || !/^[^\s*/]{1,128}$/u.test(name)) {
-    const rule = "1 to 128 letters without blanks, stars and slashes, such as 'order.placed'"
-    throw refused(`name has to be ${rule}, and is ${shown(name)}`)
+    const rule = "1 to 128 characters without whitespace, '*' or '/', such as 'order.placed'"
+    throw invalidArgument(`name must be ${rule}, but is ${describe(name)}`)
   }
   return { name, payload, key }
 }
 
-function changeOf(before, after) {
+function buildChange(before, after) {
   if (before !== null && !isDocument(before)) {
-    throw refused(`before has to be the record as it was, or null if the record is new, and is ${shown(before)}`)
+    throw invalidArgument(`before must be a document, or null for an insert, but is ${describe(before)}`)
   }
   if (!isDocument(after)) {
-    const deleted = 'If you deleted the record, pass its last state with _deleted set to the date'
-    throw refused(`after has to be the record as it is now, and is ${shown(after)}. ${deleted}`)
+    const hint = 'For a delete, pass the last state with _deleted set to the deletion date'
+    throw invalidArgument(`after must be a document, but is ${describe(after)}. ${hint}`)
   }
   return { origin: before, state: after }
 }
 
-function headersOf(headers) {
+function validateHeaders(headers) {
   if (headers == null) return {}
   if (isDocument(headers)) return headers
-  throw refused(`headers has to be a document such as { tenant: 't1' }, and is ${shown(headers)}`)
+  throw invalidArgument(`headers must be a document such as { tenant: 't1' }, but is ${describe(headers)}`)
 }
 
-/** Whether MongoDB stores the value as a document. An ObjectId, for example, is an object and not a document. */
+/** Returns true if the value serializes to a BSON document, which an ObjectId does not. */
 function isDocument(value) {
   return Object.prototype.toString.call(value) === '[object Object]' && !value._bsontype
 }
 
-/** Says enough to find the mistake, and does not fill the log with a whole record. */
-function shown(value) {
+/** Describes a value for an error message without including a whole document. */
+function describe(value) {
   if (value === undefined) return 'missing'
   if (value === null) return 'null'
   return typeof value === 'string' ? `'${value}'` : `of type ${value.constructor?.name}`
 }
 
-function refused(problem) {
-  return new TypeError(`emit wrote nothing: ${problem}`)
+function invalidArgument(reason) {
+  return new TypeError(`Cannot emit event: ${reason}`)
 }
 
-function noTransaction() {
-  return refused(
-    'its first argument is not a session in a transaction, and without one a crash could separate the event from your change. ' +
-      'Call emit in the function that you give to session.withTransaction, with this session'
+function noTransactionError() {
+  return invalidArgument(
+    'the first argument must be a session in a transaction. ' +
+      'Call emit inside session.withTransaction and pass that session'
   )
 }
 

@@ -1,19 +1,19 @@
 'use strict'
 
-const telemetry = load('@opentelemetry/api')
+const telemetry = optionalRequire('@opentelemetry/api')
 
-/** The headers, and those by which a consumer continues the trace that is active now. */
+/** Returns `headers` with the active trace context added. */
 function withTrace(headers) {
   if (!telemetry) return headers
   const trace = {}
   telemetry.propagation.inject(telemetry.context.active(), trace)
-  // A tracestate belongs to its traceparent, and the caller has written another one.
+  // The active tracestate does not apply to a traceparent that the caller supplied.
   if ('traceparent' in headers) delete trace.tracestate
   return { ...trace, ...headers }
 }
 
-/** Undefined if the service does not use OpenTelemetry. */
-function load(name) {
+/** Returns the module, or undefined if it is not installed. */
+function optionalRequire(name) {
   try {
     return require(name)
   } catch (error) {

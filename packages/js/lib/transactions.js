@@ -1,13 +1,13 @@
 'use strict'
 
-/** Without this, a service would learn it from its first transaction, in words that say nothing of the remedy. */
-async function expectTransactions(db) {
+/** Fails at startup on a standalone server, with a clearer error than the driver would give later. */
+async function requireTransactions(db) {
   const { setName, msg } = await db.command({ hello: 1 })
   if (setName || msg === 'isdbgrid') return
   throw new Error(
-    'MongoDB has no transactions here, because it runs as a standalone server. Start it with --replSet rs0, and run rs.initiate() ' +
-      'once in mongosh. One member is enough'
+    'MongoDB is a standalone server and does not support transactions. Start it with --replSet rs0 ' +
+      'and run rs.initiate() once in mongosh. A single member is enough'
   )
 }
 
-module.exports = { expectTransactions }
+module.exports = { requireTransactions }

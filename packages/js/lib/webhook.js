@@ -3,59 +3,60 @@
 const { createHmac, timingSafeEqual } = require('node:crypto')
 const { isAnyArrayBuffer } = require('node:util/types')
 
-const TOLERANCE = 5 * 60_000 // milliseconds
-const ENCODED = 'whsec_'
+const TOLERANCE_MS = 5 * 60_000
+const SECRET_PREFIX = 'whsec_'
 
 class InvalidSignature extends Error {
   name = 'InvalidSignature'
-  // Express, Koa and Fastify answer with it. After a 401, toa-outbox waits and counts no attempt.
+  // Express, Koa and Fastify respond with this status. toa-outbox retries a 401 without counting
+  // an attempt.
   status = 401
   statusCode = 401
 }
 
 function verify(headers, body, secret) {
-  if (isAnyArrayBuffer(body)) body = Buffer.from(body) // of request.arrayBuffer()
+  if (isAnyArrayBuffer(body)) body = Buffer.from(body) // from request.arrayBuffer()
   if (typeof body !== 'string' && !ArrayBuffer.isView(body)) {
     throw new TypeError(
-      'verify needs the body as it came, text or bytes, because each byte of it is signed. With Express, write: ' +
+      'verify expects the raw request body as a string or bytes. With Express, use ' +
         "express.raw({ type: '*/*', limit: '1mb' })"
     )
   }
-  const key = keyOf(secret)
-  const [id, timestamp, signatures] = ['id', 'timestamp', 'signature'].map((name) => required(headers, `webhook-${name}`))
-  if (!(Math.abs(Date.now() - timestamp * 1000) <= TOLERANCE)) {
-    throw new InvalidSignature('The request was not signed in the last five minutes, or the clock of one machine is wrong')
+  const key = decodeSecret(secret)
+  const [id, timestamp, signatures] = ['id', 'timestamp', 'signature'].map((name) => requireHeader(headers, `webhook-${name}`))
+  if (!(Math.abs(Date.now() - timestamp * 1000) <= TOLERANCE_MS)) {
+    throw new InvalidSignature('The webhook timestamp is not within five minutes of the current time. Check for clock skew')
   }
 
   const signature = createHmac('sha256', key).update(`${id}.${timestamp}.`).update(body).digest('base64')
-  // While a secret is changed, there is a signature for each of the two.
-  if (signatures.split(' ').some((given) => isEqual(given, `v1,${signature}`))) return
-  throw new InvalidSignature('The signature does not match: the sender has another secret, or the body was changed')
+  // During secret rotation the header has one signature per secret.
+  if (signatures.split(' ').some((actual) => constantTimeEqual(actual, `v1,${signature}`))) return
+  throw new InvalidSignature('The signature does not match: the secret is wrong or the body was modified')
 }
 
-function required(headers, name) {
+function requireHeader(headers, name) {
   const value = header(headers, name)
   if (value) return value
-  throw new InvalidSignature(`The request is not signed, because it has no ${name}. Give the sink a secret`)
+  throw new InvalidSignature(`The request is not signed: missing ${name} header. Configure a secret for the sink`)
 }
 
-/** No error shows the secret. */
-function keyOf(secret) {
-  if (!secret || secret === ENCODED) throw new TypeError('verify needs the secret of the sink, and it is empty')
-  if (!secret.startsWith(ENCODED)) return secret
-  const text = secret.slice(ENCODED.length)
+/** Returns the HMAC key. Errors must not include the secret. */
+function decodeSecret(secret) {
+  if (!secret || secret === SECRET_PREFIX) throw new TypeError('The webhook secret is empty')
+  if (!secret.startsWith(SECRET_PREFIX)) return secret
+  const text = secret.slice(SECRET_PREFIX.length)
   const key = Buffer.from(text, 'base64')
   if (key.toString('base64') === text) return key
-  throw new TypeError(`verify needs base64 after ${ENCODED} in the secret. If the secret is plain text, leave ${ENCODED} out`)
+  throw new TypeError(`Invalid webhook secret: expected base64 after ${SECRET_PREFIX}. Omit the prefix for a plain-text secret`)
 }
 
-/** Takes the same time wherever the two differ, so that nobody can guess a signature letter by letter. */
-function isEqual(given, expected) {
-  const [a, b] = [Buffer.from(given), Buffer.from(expected)]
+/** Compares in constant time to prevent timing attacks. */
+function constantTimeEqual(actual, expected) {
+  const [a, b] = [Buffer.from(actual), Buffer.from(expected)]
   return a.length === b.length && timingSafeEqual(a, b)
 }
 
-/** One value of `Headers` or of an object. Some servers keep the capital letters that a name was sent with. */
+/** Looks up a header in `Headers` or a plain object, whose keys may not be lowercase. */
 function header(headers, name) {
   if (typeof headers.get === 'function') return headers.get(name)
   if (name in headers) return headers[name]

@@ -2,7 +2,7 @@
 
 const assert = require('node:assert/strict')
 const { randomUUID } = require('node:crypto')
-const { EventEmitter, once: happens } = require('node:events')
+const { EventEmitter, once: waitFor } = require('node:events')
 const { test } = require('node:test')
 const { setTimeout } = require('node:timers/promises')
 const amqplib = require('amqplib')
@@ -10,66 +10,66 @@ const comq = require('comq')
 const { MongoClient, UUID } = require('mongodb')
 
 const { Inbox, MissingId, Outbox } = require('toa-outbox')
-const { amqp, database, guarded, mongodb, rounds, unguarded } = require('./support')
+const { amqp, database, authDatabase, mongodb, rounds, skipWithoutAuth } = require('./support')
 
 const db = database()
 const bills = db.collection('bills')
 const bill = (message) => (session) => bills.insertOne({ row: message.row }, { session })
 const message = () => ({ row: randomUUID(), label: 'placed' })
 
-test('two copies at the same moment have one effect', async () => {
+test('concurrent duplicates are processed once', async () => {
   const inbox = await Inbox.open(db)
   await db.createCollection('bills')
   for (let round = 0; round < rounds; round += 10) {
     const messages = Array.from({ length: 10 }, message)
-    const handle = (copy) => Promise.all([1, 2].map(() => inbox.once('billing', copy, bill(copy))))
+    const handle = (duplicate) => Promise.all([1, 2].map(() => inbox.once('billing', duplicate, bill(duplicate))))
     for (const done of await Promise.all(messages.map(handle))) assert.deepEqual(done.sort(), [false, true])
   }
   assert.equal(await bills.countDocuments(), rounds)
   assert.equal((await bills.distinct('row')).length, rounds)
 })
 
-test('a copy waits patiently while the first is in work', async () => {
+test('a duplicate backs off while the first delivery is in progress', async () => {
   const inbox = await Inbox.open(db)
-  const copy = message()
+  const sample = message()
   let updates = 0
   db.client.on('commandStarted', ({ commandName }) => (updates += commandName === 'update'))
-  const work = () => setTimeout(1000) // the time is the subject: how often does the copy ask meanwhile?
-  const done = await Promise.all([1, 2].map(() => inbox.once('billing', copy, work)))
+  const work = () => setTimeout(1000) // holds the transaction open while the duplicate retries
+  const done = await Promise.all([1, 2].map(() => inbox.once('billing', sample, work)))
   assert.deepEqual(done.sort(), [false, true])
   assert.ok(updates < 30, `${updates} updates`)
 })
 
-test('a handler that throws leaves no note, and its error arrives as it was', async () => {
+test('a handler error rolls back and is rethrown', async () => {
   const inbox = await Inbox.open(db)
-  const copy = message()
+  const sample = message()
   const reason = new Error('out of tea')
-  const failed = inbox.once('billing', copy, async (session) => {
-    await bill(copy)(session)
+  const failed = inbox.once('billing', sample, async (session) => {
+    await bill(sample)(session)
     throw reason
   })
   await assert.rejects(failed, (error) => error === reason)
-  assert.equal(await bills.countDocuments({ row: copy.row }), 0)
-  assert.equal(await inbox.notes.countDocuments({ _id: `billing//placed/${copy.row}` }), 0)
-  assert.equal(await inbox.once('billing', copy, bill(copy)), true)
+  assert.equal(await bills.countDocuments({ row: sample.row }), 0)
+  assert.equal(await inbox.records.countDocuments({ _id: `billing//placed/${sample.row}` }), 0)
+  assert.equal(await inbox.once('billing', sample, bill(sample)), true)
 })
 
-test('a handler that nobody can wait for is refused, and leaves no note', async () => {
+test('a handler that returns no promise is rejected and rolled back', async () => {
   const inbox = await Inbox.open(db)
-  const copy = message()
-  // Like (session) => { bills.insertOne(…) }, which lacks a return.
-  await assert.rejects(inbox.once('billing', copy, () => {}), /TypeError.*no promise.*async/)
-  assert.equal(await inbox.once('billing', copy, bill(copy)), true)
+  const sample = message()
+  // Simulates a forgotten `return`, as in (session) => { bills.insertOne(…) }.
+  await assert.rejects(inbox.once('billing', sample, () => {}), /TypeError.*must return a promise.*async/)
+  assert.equal(await inbox.once('billing', sample, bill(sample)), true)
 })
 
-test('a handler that ends the transaction itself is told so', async () => {
+test('a handler that ends the transaction causes an error', async () => {
   const inbox = await Inbox.open(db)
   for (const end of ['abortTransaction', 'commitTransaction']) {
     await assert.rejects(inbox.once('billing', message(), (session) => session[end]()), /Return to commit, and throw to abort/)
   }
 })
 
-test('a handler may read, also if its client usually reads from secondaries', async (t) => {
+test('a handler can read when the client prefers secondaries', async (t) => {
   const client = new MongoClient(mongodb(), { readPreference: 'secondaryPreferred' })
   t.after(() => client.close())
   const inbox = await Inbox.open(client.db(db.databaseName))
@@ -77,7 +77,7 @@ test('a handler may read, also if its client usually reads from secondaries', as
   assert.equal(await inbox.once('billing', message(), read), true)
 })
 
-test('a standalone server is refused, and the error says what to do', { skip: !process.env.STANDALONE_MONGODB && 'STANDALONE_MONGODB is not set' }, async (t) => {
+test('open rejects a standalone server', { skip: !process.env.STANDALONE_MONGODB && 'STANDALONE_MONGODB is not set' }, async (t) => {
   const client = new MongoClient(process.env.STANDALONE_MONGODB)
   t.after(() => client.close())
   for (const open of [() => Inbox.open(client.db()), () => Outbox.open(client.db(), 'orders')]) {
@@ -85,10 +85,10 @@ test('a standalone server is refused, and the error says what to do', { skip: !p
   }
 })
 
-test('a message is the same by whatever way it comes', async () => {
+test('messages are deduplicated across formats', async () => {
   const inbox = await Inbox.open(db)
   const id = randomUUID()
-  const forms = [
+  const formats = [
     { row: new UUID(id), label: 'placed', component: 'shop.orders' },
     { id: `${id}.placed`, row: id, label: 'placed', component: 'shop.orders', data: {} },
     { specversion: '1.0', id: `${id}.placed`, type: 'shop.orders.placed', source: 'shop.orders', row: '7', toarow: id, toalabel: 'placed' },
@@ -97,22 +97,22 @@ test('a message is the same by whatever way it comes', async () => {
     { fields: {}, properties: { messageId: id, type: 'placed', appId: 'shop.orders', headers: {} }, content: Buffer.from('{}') },
     { messageId: id, type: 'placed', appId: 'shop.orders' },
   ]
-  for (const [index, form] of forms.entries()) {
-    assert.equal(await inbox.once('forms', form, async () => {}), index === 0, `form ${index}`)
+  for (const [index, format] of formats.entries()) {
+    assert.equal(await inbox.once('formats', format, async () => {}), index === 0, `format ${index}`)
   }
-  assert.equal(await inbox.once('forms', { row: 'a b%', label: 'placed' }, async () => {}), true)
-  assert.equal(await inbox.once('forms', { 'toa-row': 'a%20b%25', 'toa-label': 'placed' }, async () => {}), false)
+  assert.equal(await inbox.once('formats', { row: 'a b%', label: 'placed' }, async () => {}), true)
+  assert.equal(await inbox.once('formats', { 'toa-row': 'a%20b%25', 'toa-label': 'placed' }, async () => {}), false)
 })
 
-test('what is no message is refused with a reason', async () => {
+test('an invalid message throws MissingId', async () => {
   const inbox = await Inbox.open(db)
-  for (const other of [null, undefined, 'text', {}, { row: {}, label: 'placed' }, { properties: { type: 'placed' } }]) {
-    const done = inbox.once('billing', other, () => assert.fail('it was handled'))
+  for (const invalid of [null, undefined, 'text', {}, { row: {}, label: 'placed' }, { properties: { type: 'placed' } }]) {
+    const done = inbox.once('billing', invalid, () => assert.fail('the handler must not run'))
     await assert.rejects(done, (error) => error instanceof MissingId && /message_id/.test(error.message))
   }
 })
 
-test('messages of RabbitMQ are known to both clients', async (t) => {
+test('messages are deduplicated across amqplib and comq', async (t) => {
   const inbox = await Inbox.open(db)
   const exchange = `toa-outbox-js-${process.pid}`
   const connection = await amqplib.connect(amqp())
@@ -126,24 +126,24 @@ test('messages of RabbitMQ are known to both clients', async (t) => {
   })
 
   const results = []
-  const heard = new EventEmitter()
+  const emitter = new EventEmitter()
   const handle = async (message) => {
     results.push(await inbox.once('rabbit', message, async () => {}))
-    if (results.length === 4) heard.emit('all')
+    if (results.length === 4) emitter.emit('all')
   }
   await io.consume(exchange, 'group', (order, properties) => handle(properties))
   await channel.assertQueue(exchange, { exclusive: true })
   await channel.bindQueue(exchange, exchange, '')
   await channel.consume(exchange, (message) => handle(message), { noAck: true })
 
-  const all = happens(heard, 'all')
+  const all = waitFor(emitter, 'all')
   const properties = { messageId: randomUUID(), type: 'placed', contentType: 'application/json' }
-  for (let copy = 0; copy < 2; copy++) channel.publish(exchange, '', Buffer.from('{}'), properties)
+  for (let duplicate = 0; duplicate < 2; duplicate++) channel.publish(exchange, '', Buffer.from('{}'), properties)
   await all
   assert.deepEqual(results.filter(Boolean), [true])
 })
 
-test('the time that notes are kept changes only if it is asked for', async () => {
+test('retention changes only when keepDays is set', async () => {
   const collection = 'seen'
   for (const [keepDays, expected] of [[undefined, 30], [7, 7], [undefined, 7]]) {
     await Inbox.open(db, { collection, keepDays })
@@ -153,13 +153,13 @@ test('the time that notes are kept changes only if it is asked for', async () =>
   await assert.rejects(Inbox.open(db, { collection, keepDays: 0 }), /keepDays/)
 })
 
-test('a user who may not create the index needs one that an administrator has created', { skip: unguarded }, async (t) => {
-  const admin = guarded(t)
+test('a user without createIndex needs an existing TTL index', { skip: skipWithoutAuth }, async (t) => {
+  const admin = authDatabase(t)
   const resource = { db: admin.databaseName, collection: 'inbox' }
   const privileges = [{ resource, actions: ['find', 'insert', 'update', 'listIndexes'] }]
   await admin.command({ createRole: 'consumer', roles: [], privileges })
   await admin.command({ createUser: 'consumer', pwd: 'hunter2', roles: ['consumer'] })
-  const consumer = guarded(t, 'consumer')
+  const consumer = authDatabase(t, 'consumer')
   await assert.rejects(Inbox.open(consumer), /administrator.*'inbox'.*createIndex.*2592000/)
   await admin.collection('inbox').createIndex({ at: 1 }, { expireAfterSeconds: 7 * 86400 })
   for (const keepDays of [undefined, 7]) {
@@ -168,18 +168,18 @@ test('a user who may not create the index needs one that an administrator has cr
   }
 })
 
-test('a user who may not change the time that notes are kept is warned, and it stays as it was', { skip: unguarded }, async (t) => {
-  await guarded(t).command({ createUser: 'service', pwd: 'hunter2', roles: ['readWrite'] })
-  const service = guarded(t, 'service')
+test('changing retention without collMod only warns', { skip: skipWithoutAuth }, async (t) => {
+  await authDatabase(t).command({ createUser: 'service', pwd: 'hunter2', roles: ['readWrite'] })
+  const service = authDatabase(t, 'service')
   const { mock } = t.mock.method(process, 'emitWarning', () => {})
   for (const keepDays of [30, undefined, 30, 7]) await Inbox.open(service, { collection: 'seen', keepDays })
   assert.equal(mock.calls.length, 1)
-  assert.match(mock.calls[0].arguments[0], /not for 7 days.*administrator.*collMod: 'seen'.*604800/)
+  assert.match(mock.calls[0].arguments[0], /retention to 7 days.*administrator.*collMod: 'seen'.*604800/)
   const indexes = await service.collection('seen').indexes()
   assert.equal(indexes.find(({ key }) => key.at).expireAfterSeconds, 30 * 86400)
 })
 
-test('a collection of somebody else does not become an inbox', async () => {
+test('open rejects a collection with unrelated documents', async () => {
   const mails = db.collection('mails')
   await mails.insertOne({ at: new Date(0) })
   await assert.rejects(Inbox.open(db, { collection: 'mails' }), /mails cannot be the inbox.*collection:/)

@@ -9,19 +9,19 @@ const toa = require('toa-outbox')
 
 const root = join(__dirname, '..')
 
-test('npm packs what users need, and nothing else', () => {
+test('npm pack includes only the expected files', () => {
   const [{ files }] = JSON.parse(execFileSync('npm', ['pack', '--dry-run', '--json'], { cwd: root, stdio: ['ignore', 'pipe', 'ignore'] }))
   const paths = new Set(files.map(({ path }) => path.replace(/(?<=^lib\/).*/, '')))
   const code = ['bin/toa-outbox', 'index.d.mts', 'index.d.ts', 'index.js', 'index.mjs', 'lib/']
   assert.deepEqual([...paths].sort(), ['LICENSE-APACHE', 'LICENSE-MIT', 'README.md', ...code, 'package.json'])
 })
 
-test('import and require give the same', async () => {
+test('ESM and CommonJS exports match', async () => {
   const { default: none, ...imported } = await import('toa-outbox')
   assert.deepEqual(imported, toa)
 })
 
-test('the types fit the programs that use them', () => {
+test('type declarations compile against sample code', () => {
   const tsc = require.resolve('typescript/bin/tsc')
   const options = ['--noEmit', '--strict', '--module', 'nodenext', '--target', 'es2022', '--skipLibCheck']
   execFileSync(process.execPath, [tsc, ...options, 'test/types.mts', 'test/types.cts'], { cwd: root, stdio: 'inherit' })

@@ -1,6 +1,6 @@
 'use strict'
 
-// The service and the consumer of the README, as they stand there but for the addresses, with the program toa-outbox between them.
+// Runs the README's service and consumer against the sidecar, replacing only addresses and names.
 
 const assert = require('node:assert/strict')
 const { execFileSync, spawn } = require('node:child_process')
@@ -11,29 +11,29 @@ const { test } = require('node:test')
 const { setTimeout } = require('node:timers/promises')
 const amqplib = require('amqplib')
 
-const { amqp, database, missing, settings, uriOf } = require('./support')
+const { amqp, database, skipWithoutBinary, spawnOptions, databaseUri } = require('./support')
 
 const root = join(__dirname, '..')
 const read = (...path) => readFileSync(join(root, ...path), 'utf8')
 const [service, consumer] = read('README.md').match(/(?<=```js\n)import .*?(?=```)/gs)
 
-test('the pages of the project show the programs of the README', () => {
-  for (const [page, ...programs] of [['README.md', service], ['docs/writing.md', service], ['docs/consuming.md', consumer]]) {
-    for (const program of programs) assert.ok(read('../..', page).includes(program), `${page} has another program`)
+test('the docs contain the README snippets', () => {
+  for (const [page, ...snippets] of [['README.md', service], ['docs/writing.md', service], ['docs/consuming.md', consumer]]) {
+    for (const snippet of snippets) assert.ok(read('../..', page).includes(snippet), `${page} differs from the package README`)
   }
 })
 
-test('an order is billed once, though its event is sent twice', { skip: missing }, async (t) => {
+test('an order is billed once when its event is delivered twice', { skip: skipWithoutBinary }, async (t) => {
   const db = database()
   const name = db.databaseName
-  const here = (program) =>
-    program
-      .replace(/mongodb:[^']+/, uriOf(db))
+  const localize = (snippet) =>
+    snippet
+      .replace(/mongodb:[^']+/, databaseUri(db))
       .replace(/amqp:[^']+/, amqp())
       .replaceAll('shop.', `${name}.`)
       .replaceAll("'billing'", `'${name}'`)
-  // Node finds the packages from the working directory.
-  const node = (program) => spawn(process.execPath, ['--input-type=module', '--eval', here(program)], { cwd: root, stdio: 'inherit' })
+  // With --eval, Node resolves packages from the working directory.
+  const node = (snippet) => spawn(process.execPath, ['--input-type=module', '--eval', localize(snippet)], { cwd: root, stdio: 'inherit' })
 
   const exchange = `${name}.orders.placed`
   const connection = await amqplib.connect(amqp())
@@ -41,8 +41,8 @@ test('an order is billed once, though its event is sent twice', { skip: missing 
   await channel.assertExchange(exchange, 'fanout')
   await channel.assertQueue(name)
   await channel.bindQueue(name, exchange, '')
-  // If the test is killed, the kernel ends the program too.
-  const running = [node(consumer), spawn('setpriv', ['--pdeathsig', 'KILL', 'toa-outbox', 'run'], settings(db))]
+  // --pdeathsig kills the sidecar if the test process dies.
+  const running = [node(consumer), spawn('setpriv', ['--pdeathsig', 'KILL', 'toa-outbox', 'run'], spawnOptions(db))]
   t.after(async () => {
     for (const child of running) child.kill('SIGKILL')
     await channel.deleteQueue(name)
@@ -53,12 +53,14 @@ test('an order is billed once, though its event is sent twice', { skip: missing 
   const place = async (count) => {
     assert.deepEqual(await once(node(service), 'exit'), [0, null])
     while ((await db.collection('bills').countDocuments()) < count) {
-      assert.ok(running.every(({ exitCode }) => exitCode === null), 'the consumer and toa-outbox run')
+      assert.ok(running.every(({ exitCode }) => exitCode === null), 'the consumer or the sidecar exited')
       await setTimeout(20)
     }
   }
   await place(1)
-  execFileSync('toa-outbox', ['publish', '--where', '{}', '--yes'], settings(db))
+  // The relay marks the row as delivered shortly after it has sent it.
+  while ((await db.collection('orders_outbox').countDocuments({ published: true })) < 1) await setTimeout(20)
+  execFileSync('toa-outbox', ['replay', '--state', 'delivered'], spawnOptions(db))
   await place(2)
   const orders = await db.collection('orders').distinct('_id')
   const bills = await db.collection('bills').find().toArray()

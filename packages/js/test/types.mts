@@ -1,4 +1,4 @@
-// A program as users write it. It is compiled, never run.
+// Sample usage that is type-checked but never run.
 
 import type { IncomingMessage } from 'node:http'
 import type { ConsumeMessage } from 'amqplib'
@@ -19,9 +19,9 @@ await client.withSession((session) =>
   session.withTransaction(async () => {
     const id: string = (await outbox.emit(session, { name: 'placed', payload: order, key: order._id })).toString()
     await outbox.emit(session, { before: null, after: order, headers: { tenant: 't1', id } })
-    // @ts-expect-error: a change without the record as it was
+    // @ts-expect-error: missing `before`
     await outbox.emit(session, { after: order })
-    // @ts-expect-error: a message without a name
+    // @ts-expect-error: missing `name`
     await outbox.emit(session, { payload: order })
   })
 )
@@ -35,7 +35,7 @@ const bills = client.db().collection<Order>('bills')
 const bill = (message: Parameters<Inbox['once']>[1]): Promise<boolean> =>
   inbox.once('billing', message, (session) => bills.insertOne(order, { session }))
 
-// @ts-expect-error: work that nobody waits for
+// @ts-expect-error: the handler does not return a promise
 await inbox.once('billing', { row: 'a', label: 'placed' }, (session) => { bills.insertOne(order, { session }) })
 
 export const amqp = (message: ConsumeMessage) => bill(message)

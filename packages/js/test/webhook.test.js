@@ -12,7 +12,7 @@ const sign = (time) => `v1,${createHmac('sha256', secret).update(`${id}.${time}.
 const signature = sign(timestamp)
 const signed = { 'webhook-id': id, 'webhook-timestamp': timestamp, 'webhook-signature': signature }
 
-test('headers and body may have the form that the server gives them', async () => {
+test('verify accepts all supported header and body types', async () => {
   const capitals = { 'Webhook-Id': id, 'Webhook-Timestamp': timestamp, 'Webhook-Signature': signature }
   for (const headers of [signed, capitals, new Headers(signed)]) {
     verify(headers, body, secret)
@@ -21,7 +21,7 @@ test('headers and body may have the form that the server gives them', async () =
   }
 })
 
-test('a request is good for five minutes before and after its time', (t) => {
+test('the timestamp tolerance is five minutes in both directions', (t) => {
   let now
   t.mock.method(Date, 'now', () => now)
   const check = (minutes) => {
@@ -32,21 +32,21 @@ test('a request is good for five minutes before and after its time', (t) => {
   for (const minutes of [-5.1, 5.1]) assert.throws(() => check(minutes), /five minutes/)
 })
 
-test('a request without a time is not good', () => {
+test('a missing or malformed timestamp is rejected', () => {
   for (const time of [undefined, '', 'now']) {
     const headers = { 'webhook-id': id, 'webhook-timestamp': time, 'webhook-signature': sign(time) }
     assert.throws(() => verify(headers, body, secret), InvalidSignature)
   }
 })
 
-test('a server answers 401 to what is not signed', () => {
+test('InvalidSignature has status 401', () => {
   for (const [headers, reason] of [[{}, /not signed/], [{ ...signed, 'webhook-id': 'other' }, /does not match/]]) {
     assert.throws(() => verify(headers, body, secret), { name: 'InvalidSignature', status: 401, statusCode: 401, message: reason })
   }
 })
 
-test('a mistake of the receiver is another error, and shows no secret', () => {
-  assert.throws(() => verify(signed, JSON.parse(body), secret), /TypeError.*as it came/)
+test('invalid arguments throw TypeError without leaking the secret', () => {
+  assert.throws(() => verify(signed, JSON.parse(body), secret), /TypeError.*raw request body/)
   for (const other of [undefined, '', 'whsec_', 'whsec_hunter2!']) {
     assert.throws(() => verify(signed, body, other), (error) => /TypeError.*secret/.test(error) && !/hunter2/.test(error))
   }

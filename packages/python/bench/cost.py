@@ -1,6 +1,8 @@
-"""What `emit` and `once` cost beside the same work by hand: python3 bench/cost.py [ROUNDS]
+"""Measures the overhead of `emit` and `once` against equivalent plain driver calls.
 
-Needs TOA_OUTBOX_MONGODB. Each round does every kind of transaction once, so all of them meet the same machine."""
+Usage: TOA_OUTBOX_MONGODB=… python3 bench/cost.py [ROUNDS]
+
+Each round runs every variant once, in random order, so that machine load affects them equally."""
 
 import os
 import random
@@ -22,7 +24,7 @@ def main(rounds):
     db.create_collection("orders")
     order = {"country": "de", "items": [{"sku": number, "price": 12.5} for number in range(20)]}
 
-    def by_hand(session):
+    def manual_insert(session):
         row = {
             "_id": Binary.from_uuid(uuid.uuid4()),
             "lane": random.randrange(128),
@@ -39,25 +41,25 @@ def main(rounds):
         with client.start_session() as session:
             session.with_transaction(function)
 
-    kinds = {
-        "insert_one by hand": lambda: transaction(by_hand),
+    variants = {
+        "manual insert_one": lambda: transaction(manual_insert),
         "emit": lambda: transaction(lambda session: outbox.emit(session, "placed", order)),
         "bare transaction": lambda: transaction(work),
         "once": lambda: inbox.once("cost", {"row": str(uuid.uuid4()), "label": "placed"}, work),
     }
-    wall, cpu = {kind: [] for kind in kinds}, {kind: [] for kind in kinds}
+    wall, cpu = {variant: [] for variant in variants}, {variant: [] for variant in variants}
     try:
         for _ in range(rounds):
-            for kind in random.sample(list(kinds), len(kinds)):
+            for variant in random.sample(list(variants), len(variants)):
                 begin, begin_cpu = time.perf_counter(), time.process_time()
-                kinds[kind]()
-                wall[kind].append(time.perf_counter() - begin)
-                cpu[kind].append(time.process_time() - begin_cpu)
+                variants[variant]()
+                wall[variant].append(time.perf_counter() - begin)
+                cpu[variant].append(time.process_time() - begin_cpu)
     finally:
         client.drop_database(db)
-    for kind in kinds:
-        median, busy = statistics.median(wall[kind]) * 1000, statistics.median(cpu[kind]) * 1000
-        print(f"{kind:20} {median:6.2f} ms, of which this process works {busy:.2f} ms")
+    for variant in variants:
+        median, cpu_median = statistics.median(wall[variant]) * 1000, statistics.median(cpu[variant]) * 1000
+        print(f"{variant:20} {median:6.2f} ms wall, {cpu_median:.2f} ms CPU")
 
 
 if __name__ == "__main__":

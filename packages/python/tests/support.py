@@ -1,9 +1,9 @@
-"""What the tests share: the contract, and each test for both clients of pymongo.
+"""Shared fixtures, and a harness that runs each test with both pymongo clients.
 
-A test is written once, as an async function. `Sync` and `Async` say how it calls the package:
+A test is written once, as an async function. `Sync` and `Async` adapt it to each client:
 
-- `await self.call(function, …)` calls a function of the package or of pymongo, whether it is async or not.
-- `self.work(function)` makes an async function one that the package can call back.
+- `await self.call(function, …)` calls a sync or async function.
+- `self.callback(function)` converts an async function to the callback type the client expects.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from pymongo.monitoring import CommandListener
 
 from toa_outbox import AsyncInbox, AsyncOutbox, Inbox, Outbox
 
-# unittest asks asyncio to say which steps were slow, and steps of the synchronous client are.
+# Silence asyncio's slow-callback warnings, which the blocking client triggers.
 logging.getLogger("asyncio").setLevel(logging.ERROR)
 
 MONGODB = os.environ.get("TOA_OUTBOX_MONGODB", "")
@@ -33,11 +33,11 @@ if not MONGODB:
     sys.exit("Set TOA_OUTBOX_MONGODB to the connection string of a replica set, and run the tests again.")
 AMQP = os.environ.get("TOA_OUTBOX_AMQP")
 STANDALONE = os.environ.get("STANDALONE_MONGODB")
-# The administrator of a server that asks who one is.
-GUARDED = os.environ.get("GUARDED_MONGODB")
-PROGRAM = shutil.which("toa-outbox")
+# The administrator URI of a server with authentication enabled.
+AUTH_MONGODB = os.environ.get("AUTH_MONGODB")
+BINARY = shutil.which("toa-outbox")
 
-# How often a test is repeated that depends on chance.
+# The number of iterations for tests that depend on a race.
 ROUNDS = 1000 if os.environ.get("SOAK") else 100
 
 CONTRACT = json_util.loads(
@@ -46,35 +46,34 @@ CONTRACT = json_util.loads(
 )
 
 
-def unique():
-    """A name that no other test has: for databases, exchanges and queues."""
+def unique_name():
+    """Returns a unique name for a database, exchange or queue."""
     return f"toa_outbox_python_{uuid.uuid4().hex[:12]}"
 
 
-def at(database):
-    """The connection string with this database in it."""
+def database_uri(database):
     return re.sub(r"(://[^/]+)(/[^?]*)?", rf"\1/{database}", MONGODB, count=1)
 
 
-def settings(database):
-    """The environment in which toa-outbox runs for a database."""
-    own = {"TOA_OUTBOX_MONGODB": at(database), "TOA_OUTBOX_LOG_LEVEL": "error", "TOA_ATOMICITY_INTERVAL": "300"}
-    return {**os.environ, **own}
+def sidecar_env(database):
+    """Returns the environment for running toa-outbox against `database`."""
+    overrides = {"TOA_OUTBOX_MONGODB": database_uri(database), "TOA_OUTBOX_LOG_LEVEL": "error", "TOA_ATOMICITY_INTERVAL": "300"}
+    return {**os.environ, **overrides}
 
 
-def toa_outbox(database, *arguments):
-    """Calls a command of the program."""
-    subprocess.run(["toa-outbox", *arguments], check=True, capture_output=True, env=settings(database))
+def run_command(database, *arguments):
+    """Runs a toa-outbox subcommand to completion."""
+    subprocess.run(["toa-outbox", *arguments], check=True, capture_output=True, env=sidecar_env(database))
 
 
-def run_toa_outbox(test, database, config=""):
-    """Runs the program until the end of the test."""
-    folder = tempfile.TemporaryDirectory()
-    test.addCleanup(folder.cleanup)
-    Path(folder.name, "toa-outbox.toml").write_text(config)
-    # If the test is killed, the kernel ends the program too.
+def start_sidecar(test, database, config=""):
+    """Starts `toa-outbox run` and kills it when the test ends."""
+    directory = tempfile.TemporaryDirectory()
+    test.addCleanup(directory.cleanup)
+    Path(directory.name, "toa-outbox.toml").write_text(config)
+    # --pdeathsig kills the sidecar if the test process dies.
     command = ["setpriv", "--pdeathsig", "KILL", "toa-outbox", "run"]
-    process = subprocess.Popen(command, cwd=folder.name, env=settings(database))
+    process = subprocess.Popen(command, cwd=directory.name, env=sidecar_env(database))
     test.addCleanup(process.wait)
     test.addCleanup(process.kill)
     return process
@@ -83,8 +82,8 @@ def run_toa_outbox(test, database, config=""):
 WRITE_CONFLICT = 112
 
 
-class Conflicts(CommandListener):
-    """Counts how often a transaction met another one."""
+class ConflictCounter(CommandListener):
+    """Counts write conflicts."""
 
     count = 0
 
@@ -99,14 +98,14 @@ class Conflicts(CommandListener):
 
 
 class Database:
-    """Gives each test a database of its own, and drops it at the end."""
+    """Creates a database for each test and drops it afterwards."""
 
     async def asyncSetUp(self):
-        # unittest switches it on, and then everything takes several times as long.
+        # unittest enables asyncio's debug mode, which is several times slower.
         asyncio.get_running_loop().set_debug(False)
-        self.conflicts = Conflicts()
+        self.conflicts = ConflictCounter()
         self.client = self.Client(MONGODB, event_listeners=[self.conflicts])
-        self.db = self.client[unique()]
+        self.db = self.client[unique_name()]
 
     async def asyncTearDown(self):
         await self.call(self.client.drop_database, self.db)
@@ -115,14 +114,14 @@ class Database:
     async def transaction(self, function):
         session = self.client.start_session()
         try:
-            return await self.call(session.with_transaction, self.work(function))
+            return await self.call(session.with_transaction, self.callback(function))
         finally:
             await self.call(session.end_session)
 
-    def guarded(self, user=None):
-        """A database of this name on the server that asks who one is, as its administrator or this user has it."""
+    def auth_database(self, user=None):
+        """Connects to the authenticated server as `user`, or as the administrator by default."""
         options = {"username": user, "password": "hunter2", "authSource": self.db.name} if user else {}
-        client = self.Client(GUARDED, **options)
+        client = self.Client(AUTH_MONGODB, **options)
         self.addAsyncCleanup(self.call, client.close)
         return client[self.db.name]
 
@@ -137,18 +136,18 @@ class Sync(Database):
     async def call(self, function, *arguments, **options):
         return function(*arguments, **options)
 
-    async def at_once(self, *calls):
+    async def concurrently(self, *calls):
         return await asyncio.gather(*(asyncio.to_thread(*call) for call in calls))
 
     @staticmethod
-    def work(function):
+    def callback(function):
         def run(*arguments):
-            # Nothing in it waits, so it ends at the first step.
+            # With the sync client the coroutine never suspends, so one step completes it.
             try:
                 function(*arguments).send(None)
             except StopIteration as end:
                 return end.value
-            raise AssertionError("the function waits")
+            raise AssertionError("the callback suspended unexpectedly")
 
         return run
 
@@ -161,16 +160,16 @@ class Async(Database):
         result = function(*arguments, **options)
         return await result if inspect.isawaitable(result) else result
 
-    async def at_once(self, *calls):
+    async def concurrently(self, *calls):
         return await asyncio.gather(*(function(*arguments) for function, *arguments in calls))
 
     @staticmethod
-    def work(function):
+    def callback(function):
         return function
 
 
-def both(tests):
-    """Makes two test cases of a class: one for `MongoClient`, and one for `AsyncMongoClient`."""
+def sync_and_async(tests):
+    """Generates two test cases from a class, for `MongoClient` and `AsyncMongoClient`."""
     module = inspect.getmodule(tests)
     for client in Sync, Async:
         name = f"{client.__name__}{tests.__name__}"

@@ -7,7 +7,7 @@ from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import InvalidOperation
 from pymongo.monitoring import CommandListener
 
-from support import CONTRACT, GUARDED, MONGODB, ROUNDS, STANDALONE, both
+from support import AUTH_MONGODB, CONTRACT, MONGODB, ROUNDS, STANDALONE, sync_and_async
 from toa_outbox import AsyncInbox, AsyncOutbox, Inbox, MissingId, Outbox
 
 try:
@@ -20,8 +20,8 @@ ROW = "0190163d-8694-739b-8f0c-1d3a9d2b6c11"
 MESSAGE = {"row": ROW, "label": "placed"}
 
 
-class Commits(CommandListener):
-    """Remembers the write concern of each commit."""
+class CommitRecorder(CommandListener):
+    """Records the write concern of each commit."""
 
     def __init__(self):
         self.concerns = []
@@ -37,7 +37,7 @@ class Commits(CommandListener):
         pass
 
 
-@both
+@sync_and_async
 class Once:
     async def asyncSetUp(self):
         await super().asyncSetUp()
@@ -48,7 +48,7 @@ class Once:
         async def work(session):
             await self.call(self.db.bills.insert_one, {"order": order}, session=session)
 
-        return self.work(work)
+        return self.callback(work)
 
     async def once(self, message, order=0, consumer="billing"):
         return await self.call(self.inbox.once, consumer, message, self.bill(order))
@@ -57,33 +57,33 @@ class Once:
         for case in CONTRACT["once"]:
             with self.subTest(case["case"]):
                 before = await self.documents(self.db.bills)
-                if "refused" in case:
-                    with self.assertRaisesRegex(ValueError, case["refused"]):
+                if "error" in case:
+                    with self.assertRaisesRegex(ValueError, case["error"]):
                         await self.once(case["message"], consumer=case["consumer"])
                 else:
-                    self.assertIs(await self.once(case["message"], consumer=case["consumer"]), case["effect"])
+                    self.assertIs(await self.once(case["message"], consumer=case["consumer"]), case["processed"])
                 after = await self.documents(self.db.bills)
-                self.assertEqual(len(after) - len(before), case.get("effect", False))
+                self.assertEqual(len(after) - len(before), case.get("processed", False))
 
-        expected = CONTRACT["note"]
-        note = await self.call(self.db[expected["collection"]].find_one, {"_id": expected["_id"]})
-        self.assertEqual(set(note), {"_id", "at"})
-        self.assertLess(abs(datetime.now(timezone.utc) - note["at"].replace(tzinfo=timezone.utc)), timedelta(minutes=1))
-        self.assertEqual(await self.kept(), expected["kept_for_days"])
+        expected = CONTRACT["record"]
+        record = await self.call(self.db[expected["collection"]].find_one, {"_id": expected["_id"]})
+        self.assertEqual(set(record), {"_id", "at"})
+        self.assertLess(abs(datetime.now(timezone.utc) - record["at"].replace(tzinfo=timezone.utc)), timedelta(minutes=1))
+        self.assertEqual(await self.retention_days(), expected["retention_days"])
 
-    async def test_two_copies_at_the_same_moment_have_one_effect(self):
+    async def test_concurrent_duplicates_are_processed_once(self):
         for start in range(0, ROUNDS, 10):
             copies = [
                 (self.inbox.once, "billing", {"row": str(order), "label": "placed"}, self.bill(order))
                 for order in range(start, start + 10)
             ]
-            done = await self.at_once(*(copy for copy in copies for _ in range(2)))
+            done = await self.concurrently(*(copy for copy in copies for _ in range(2)))
             self.assertEqual([one + other for one, other in zip(done[::2], done[1::2])], [1] * 10)
         bills = await self.documents(self.db.bills)
         self.assertEqual(sorted(bill["order"] for bill in bills), list(range(ROUNDS)))
         self.assertGreater(self.conflicts.count, 0)
 
-    async def test_work_that_raises_leaves_no_note_and_can_be_done_later(self):
+    async def test_handler_error_rolls_back_and_allows_retry(self):
         error = KeyError("no account")
 
         async def work(session):
@@ -91,21 +91,21 @@ class Once:
             raise error
 
         with self.assertRaises(KeyError) as raised:
-            await self.call(self.inbox.once, "billing", MESSAGE, self.work(work))
+            await self.call(self.inbox.once, "billing", MESSAGE, self.callback(work))
         self.assertIs(raised.exception, error)
         self.assertEqual(await self.documents(self.db.inbox), [])
         self.assertEqual(await self.documents(self.db.bills), [])
         self.assertTrue(await self.once(MESSAGE))
 
     @unittest.skipUnless(STANDALONE, "STANDALONE_MONGODB is not set")
-    async def test_a_standalone_server_is_refused_and_the_error_says_what_to_do(self):
+    async def test_open_rejects_standalone_server(self):
         client = self.Client(STANDALONE)
         for opened in (self.Inbox.open, client.shop), (self.Outbox.open, client.shop, "orders"):
             with self.assertRaisesRegex(RuntimeError, "standalone.*--replSet"):
                 await self.call(*opened)
         await self.call(client.close)
 
-    async def test_a_message_is_the_same_however_it_comes(self):
+    async def test_messages_are_deduplicated_across_formats(self):
         row, label, component = "order 7.ü", "placed", "shop.orders"
         messages = [
             {"row": row, "label": label, "component": component, "id": "order%207%2E%C3%BC.placed", "data": {}},
@@ -117,10 +117,10 @@ class Once:
             messages.append(pika.BasicProperties(message_id=row, type=label, app_id=component))
             messages.append(aio_pika.Message(b"{}", message_id=row, type=label, app_id=component))
         self.assertEqual([await self.once(message) for message in messages], [True] + [False] * (len(messages) - 1))
-        notes = [note["_id"] for note in await self.documents(self.db.inbox)]
-        self.assertEqual(notes, [f"billing/{component}/{label}/{row}"])
+        record_ids = [record["_id"] for record in await self.documents(self.db.inbox)]
+        self.assertEqual(record_ids, [f"billing/{component}/{label}/{row}"])
 
-    async def test_what_is_no_message_is_refused(self):
+    async def test_invalid_message_raises_missing_id(self):
         for message in (
             *(b"{}", [MESSAGE], {}, None, {"Toa-Row": ROW}, {"row": "", "label": "placed"}),
             *({"row": {}, "label": "placed"}, {"row": ROW, "label": "order/placed"}),
@@ -128,21 +128,21 @@ class Once:
             with self.subTest(message), self.assertRaisesRegex(MissingId, "message_id|type"):
                 await self.once(message)
 
-    async def test_work_that_would_be_lost_is_an_error(self):
-        async def ended(session):
+    async def test_handler_that_aborts_transaction_raises(self):
+        async def abort(session):
             await self.call(session.abort_transaction)
 
         with self.assertRaisesRegex(InvalidOperation, "Return to commit, and raise to abort"):
-            await self.call(self.inbox.once, "billing", MESSAGE, self.work(ended))
+            await self.call(self.inbox.once, "billing", MESSAGE, self.callback(abort))
         self.assertTrue(await self.once(MESSAGE))
 
-    async def test_work_of_the_other_kind_is_an_error(self):
+    async def test_sync_async_handler_mismatch_raises(self):
         future = asyncio.get_running_loop().create_future()
         with self.assertRaisesRegex(TypeError, "async function"):
             await self.call(self.inbox.once, "billing", MESSAGE, lambda session: None if self.is_async else future)
         self.assertEqual(await self.documents(self.db.inbox), [])
 
-    async def test_work_may_read_if_the_client_prefers_secondaries(self):
+    async def test_handler_can_read_when_client_prefers_secondaries(self):
         client = self.Client(MONGODB, readPreference="secondaryPreferred")
         db = client[self.db.name]
         inbox = await self.call(self.Inbox.open, db)
@@ -150,36 +150,36 @@ class Once:
         async def work(session):
             self.assertEqual(await self.call(db.bills.count_documents, {}, session=session), 0)
 
-        self.assertTrue(await self.call(inbox.once, "billing", MESSAGE, self.work(work)))
+        self.assertTrue(await self.call(inbox.once, "billing", MESSAGE, self.callback(work)))
         await self.call(client.close)
 
-    async def test_a_commit_does_not_wait_forever_for_a_majority(self):
-        commits = Commits()
+    async def test_commit_has_write_concern_timeout(self):
+        commits = CommitRecorder()
         client = self.Client(MONGODB, event_listeners=[commits])
         inbox = await self.call(self.Inbox.open, client[self.db.name])
 
         async def work(session):
             pass
 
-        self.assertTrue(await self.call(inbox.once, "billing", MESSAGE, self.work(work)))
+        self.assertTrue(await self.call(inbox.once, "billing", MESSAGE, self.callback(work)))
         self.assertEqual(commits.concerns, [{"w": "majority", "wtimeout": 10_000}])
         await self.call(client.close)
 
-    async def test_notes_are_kept_for_as_long_as_was_said_last(self):
-        for keep_days, kept in ((None, 30), (90, 90), (None, 90), (7, 7)):
+    async def test_retention_changes_only_when_keep_days_is_set(self):
+        for keep_days, retention_days in ((None, 30), (90, 90), (None, 90), (7, 7)):
             await self.call(self.Inbox.open, self.db, keep_days=keep_days)
-            self.assertEqual(await self.kept(), kept)
-        with self.assertRaisesRegex(ValueError, "1 or more"):
+            self.assertEqual(await self.retention_days(), retention_days)
+        with self.assertRaisesRegex(ValueError, "at least 1"):
             await self.call(self.Inbox.open, self.db, keep_days=0)
 
-    @unittest.skipUnless(GUARDED, "GUARDED_MONGODB is not set")
-    async def test_a_user_who_may_not_create_the_index_needs_one_that_an_administrator_has_created(self):
-        admin = self.guarded()
+    @unittest.skipUnless(AUTH_MONGODB, "AUTH_MONGODB is not set")
+    async def test_user_without_create_index_needs_existing_ttl_index(self):
+        admin = self.auth_database()
         actions = ["find", "insert", "update", "listIndexes"]
         privilege = {"resource": {"db": admin.name, "collection": "inbox"}, "actions": actions}
         await self.call(admin.command, "createRole", "consumer", roles=[], privileges=[privilege])
         await self.call(admin.command, "createUser", "consumer", pwd="hunter2", roles=["consumer"])
-        consumer = self.guarded("consumer")
+        consumer = self.auth_database("consumer")
         with self.assertRaisesRegex(RuntimeError, "administrator.*'inbox'.*createIndex.*2592000"):
             await self.call(self.Inbox.open, consumer)
         await self.call(admin.inbox.create_index, "at", expireAfterSeconds=7 * 86_400)
@@ -190,34 +190,34 @@ class Once:
         for row, keep_days in ("1", None), ("2", 7):
             inbox = await self.call(self.Inbox.open, consumer, keep_days=keep_days)
             message = {"row": row, "label": "placed"}
-            self.assertTrue(await self.call(inbox.once, "billing", message, self.work(work)))
+            self.assertTrue(await self.call(inbox.once, "billing", message, self.callback(work)))
 
-    @unittest.skipUnless(GUARDED, "GUARDED_MONGODB is not set")
-    async def test_a_user_who_may_not_change_the_time_is_warned_and_it_stays_as_it_was(self):
-        await self.call(self.guarded().command, "createUser", "service", pwd="hunter2", roles=["readWrite"])
-        service = self.guarded("service")
+    @unittest.skipUnless(AUTH_MONGODB, "AUTH_MONGODB is not set")
+    async def test_changing_retention_without_coll_mod_only_warns(self):
+        await self.call(self.auth_database().command, "createUser", "service", pwd="hunter2", roles=["readWrite"])
+        service = self.auth_database("service")
         with warnings.catch_warnings():
             warnings.simplefilter("error", RuntimeWarning)
             for keep_days in 30, None, 30:
                 await self.call(self.Inbox.open, service, keep_days=keep_days)
-        with self.assertWarnsRegex(RuntimeWarning, "not for 7 days.*administrator.*collMod: 'inbox'.*604800"):
+        with self.assertWarnsRegex(RuntimeWarning, "retention to 7 days.*administrator.*collMod: 'inbox'.*604800"):
             await self.call(self.Inbox.open, service, keep_days=7)
         indexes = await self.call(service.inbox.index_information)
         self.assertEqual(indexes["at_1"]["expireAfterSeconds"], 30 * 86_400)
 
-    async def test_documents_of_somebody_else_are_left_alone(self):
+    async def test_open_rejects_collection_with_unrelated_documents(self):
         await self.call(self.db.mails.insert_one, {"at": datetime(2020, 1, 1)})
         with self.assertRaisesRegex(ValueError, "mails"):
             await self.call(self.Inbox.open, self.db, collection="mails")
         self.assertEqual(list(await self.call(self.db.mails.index_information)), ["_id_"])
 
-    async def kept(self):
+    async def retention_days(self):
         indexes = await self.call(self.db.inbox.index_information)
         return indexes["at_1"]["expireAfterSeconds"] / 86_400
 
 
 class Clients(unittest.IsolatedAsyncioTestCase):
-    async def test_a_client_of_the_other_kind_is_an_error_that_names_the_right_class(self):
+    async def test_sync_async_client_mismatch_suggests_correct_class(self):
         with MongoClient(MONGODB) as client:
             for opened in AsyncInbox.open(client.shop), AsyncOutbox.open(client.shop, "orders"):
                 with self.assertRaisesRegex(TypeError, r"Use (Inbox|Outbox)\."):

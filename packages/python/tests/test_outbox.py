@@ -7,7 +7,7 @@ from unittest import mock
 from bson import Binary, Int64, ObjectId
 from pymongo.errors import InvalidOperation, OperationFailure
 
-from support import CONTRACT, MONGODB, PROGRAM, both, toa_outbox
+from support import BINARY, CONTRACT, MONGODB, run_command, sync_and_async
 from toa_outbox import emitted
 from toa_outbox.outbox import uuid7
 
@@ -19,7 +19,7 @@ except ImportError:
 UNAUTHORIZED = 13
 
 
-@both
+@sync_and_async
 class Emit:
     async def asyncSetUp(self):
         await super().asyncSetUp()
@@ -35,27 +35,27 @@ class Emit:
         return await self.documents(self.db.orders_outbox)
 
     async def test_contract(self):
-        if PROGRAM:
-            # MongoDB refuses rows that toa-outbox could not read.
-            toa_outbox(self.db.name, "init", "orders_outbox")
+        if BINARY:
+            # `init` installs the schema validator, so MongoDB rejects malformed rows.
+            run_command(self.db.name, "init", "orders_outbox")
         for case in CONTRACT["emit"]:
             with self.subTest(case["case"]):
                 await self.call(self.outbox.rows.delete_many, {})
-                if "refused" in case:
-                    with self.assertRaisesRegex(ValueError, case["refused"]):
-                        await self.emit(**case["say"])
+                if "error" in case:
+                    with self.assertRaisesRegex(ValueError, case["error"]):
+                        await self.emit(**case["input"])
                     self.assertEqual(await self.rows(), [])
                     continue
-                await self.emit(**case["say"])
+                await self.emit(**case["input"])
                 [row] = await self.rows()
                 self.assertEqual(row["event"], case["event"])
                 self.assertEqual(row.get("headers"), case.get("headers"))
 
-    async def test_a_row_has_what_toa_outbox_needs(self):
+    async def test_row_has_required_fields(self):
         for _ in range(20):
             before = time.time() * 1000
-            identity = await self.emit("placed")
-            row = await self.call(self.outbox.rows.find_one, {"_id": Binary.from_uuid(identity)})
+            row_id = await self.emit("placed")
+            row = await self.call(self.outbox.rows.find_one, {"_id": Binary.from_uuid(row_id)})
             self.assertEqual(set(row), {"_id", "lane", "published", "pending", "event"})
             self.assertIs(row["published"], False)
             self.assertIs(type(row["pending"]), Int64)
@@ -65,30 +65,30 @@ class Emit:
         lanes = {row["lane"] for row in rows}
         self.assertTrue(lanes <= set(range(128)) and len(lanes) > 10, lanes)
 
-    async def test_a_session_outside_a_transaction_is_refused(self):
+    async def test_emit_requires_transaction(self):
         session = self.client.start_session()
-        for refused in (session, None):
+        for invalid in (session, None):
             with self.assertRaisesRegex(InvalidOperation, "with_transaction"):
-                await self.call(self.outbox.emit, refused, "placed")
+                await self.call(self.outbox.emit, invalid, "placed")
         await self.call(session.end_session)
         self.assertEqual(await self.rows(), [])
 
-    async def test_what_looks_like_an_event_and_is_none_is_refused(self):
+    async def test_emit_rejects_invalid_events(self):
         for event, reason in (
-            ({"after": {}}, "before has to be.*missing"),  # else a change would pass as a new record
+            ({"after": {}}, "before must be.*missing"),  # an update must not be mistaken for an insert
             ({"before": {}, "after": None}, "_deleted"),
-            ({"before": None, "after": ObjectId()}, "after has to be.*ObjectId"),
-            ({"before": None, "after": [{}]}, "after has to be.*list"),
+            ({"before": None, "after": ObjectId()}, "after must be.*ObjectId"),
+            ({"before": None, "after": [{}]}, "after must be.*list"),
             ({"before": None, "after": {}, "key": 1}, "call emit twice"),
-            ({"name": "placed", "headers": [1]}, "headers has to be.*list"),
-            ({"name": "x" * 129}, "128 letters"),
-            ({}, "name has to be.*missing"),
+            ({"name": "placed", "headers": [1]}, "headers must be.*list"),
+            ({"name": "x" * 129}, "128 characters"),
+            ({}, "name must be.*missing"),
         ):
             with self.subTest(event), self.assertRaisesRegex(ValueError, reason):
                 await self.emit(**event)
         self.assertEqual(await self.rows(), [])
 
-    async def test_a_repeated_transaction_leaves_one_event(self):
+    async def test_retried_transaction_leaves_one_event(self):
         await self.call(self.db.orders.insert_one, {"_id": 1, "total": 0})
         totals = []
 
@@ -97,7 +97,7 @@ class Emit:
             totals.append(order["total"])
             await self.call(self.outbox.emit, session, "counted", order["total"])
             if len(totals) == 1:
-                # Somebody else changes the order, so MongoDB refuses what follows and the driver begins again.
+                # A write outside the transaction causes a write conflict, which forces a retry.
                 await self.call(self.db.orders.update_one, {"_id": 1}, {"$set": {"total": 5}})
             await self.call(self.db.orders.update_one, {"_id": 1}, {"$inc": {"total": 1}}, session=session)
 
@@ -106,7 +106,7 @@ class Emit:
         self.assertEqual(totals, [0, 5])
         self.assertEqual(events, [{"name": "counted", "payload": 5}])
 
-    async def test_an_event_that_was_rolled_back_is_gone(self):
+    async def test_rolled_back_transaction_leaves_no_event(self):
         async def work(session):
             await self.call(self.outbox.emit, session, "placed")
             raise KeyError("no stock")
@@ -117,27 +117,27 @@ class Emit:
         self.assertEqual(events, [])
         self.assertEqual(await self.rows(), [])
 
-    async def test_emitted_lists_the_events_of_the_block_as_they_were_said(self):
-        said = [case["say"] for case in CONTRACT["emit"] if "event" in case]
+    async def test_emitted_returns_emit_arguments_in_order(self):
+        inputs = [case["input"] for case in CONTRACT["emit"] if "event" in case]
         await self.emit("before")
         async with self.emitted() as events:
-            for event in said:
+            for event in inputs:
                 await self.emit(**event)
         await self.emit("after")
-        self.assertEqual(events, said)
+        self.assertEqual(events, inputs)
 
-    async def test_an_outbox_may_have_another_name_and_exist_already(self):
+    async def test_open_accepts_custom_name_and_is_idempotent(self):
         for _ in range(2):
             outbox = await self.call(self.Outbox.open, self.db, "orders", outbox="events")
         self.assertEqual(outbox.rows.name, "events")
         self.assertEqual(set(await self.call(self.db.list_collection_names)), {"orders_outbox", "events"})
 
-    async def test_an_outbox_is_not_opened_with_a_collection_in_place_of_its_name(self):
-        with self.assertRaisesRegex(TypeError, "name of the collection"):
+    async def test_open_rejects_collection_object(self):
+        with self.assertRaisesRegex(TypeError, "collection name"):
             await self.call(self.Outbox.open, self.db, self.db.orders)
         self.assertEqual(await self.call(self.db.list_collection_names), ["orders_outbox"])
 
-    async def test_a_user_that_may_only_insert_can_open_an_outbox(self):
+    async def test_insert_only_user_can_open_outbox(self):
         fail = {"failCommands": ["create"], "errorCode": UNAUTHORIZED, "appName": self.db.name}
         client = self.Client(MONGODB, appname=self.db.name)
         try:
@@ -153,7 +153,7 @@ class Emit:
             await self.call(client.close)
 
     @unittest.skipUnless(trace, "opentelemetry-api is not installed")
-    async def test_an_event_carries_the_current_trace(self):
+    async def test_emit_propagates_trace_context(self):
         state = trace.TraceState([("shop", "7")])
         span = trace.SpanContext(
             0x0AF7651916CD43DD8448EB211C80319C, 0xB7AD6B7169203331, True, trace.TraceFlags(1), state
@@ -175,12 +175,12 @@ class Emit:
         self.assertEqual(second, {"traceparent": other, "baggage": "user=ann"})
 
     def emitted(self):
-        """As `async with` for both clients."""
+        """Returns `emitted` as an async context manager for either client."""
         events = emitted(self.outbox)
-        return events if self.is_async else Entered(events)
+        return events if self.is_async else AsyncAdapter(events)
 
 
-class Entered:
+class AsyncAdapter:
     def __init__(self, manager):
         self.manager = manager
 
@@ -192,7 +192,7 @@ class Entered:
 
 
 class Ids(unittest.TestCase):
-    def test_ids_are_of_version_7_and_grow_even_if_the_clock_is_set_back(self):
+    def test_ids_are_v7_and_monotonic_when_clock_moves_backwards(self):
         now = time.time_ns()
         ids = [uuid7() for _ in range(10_000)]
         with mock.patch("time.time_ns", return_value=now - 10**12):
@@ -201,8 +201,8 @@ class Ids(unittest.TestCase):
         self.assertEqual({(id.version, id.variant) for id in ids}, {(7, "specified in RFC 4122")})
         self.assertAlmostEqual(ids[0].int >> 80, now // 10**6, delta=1000)
 
-    def test_threads_and_forked_processes_make_different_ids(self):
-        # The clock stands still, so that nothing but chance tells the processes apart.
+    def test_ids_are_unique_across_threads_and_forks(self):
+        # Freeze the clock, so that only the random bits distinguish the two processes.
         with mock.patch("time.time_ns", return_value=0):
             with ThreadPoolExecutor(8) as threads:
                 ids = {id.bytes for id in threads.map(lambda _: uuid7(), range(10_000))}

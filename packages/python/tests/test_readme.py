@@ -1,5 +1,4 @@
-"""The service and the consumer of the README, as they stand there but for the addresses, with the program toa-outbox
-between them."""
+"""Runs the README's service and consumer against the sidecar, replacing only addresses and names."""
 
 import re
 import subprocess
@@ -10,7 +9,7 @@ from pathlib import Path
 
 from pymongo import MongoClient
 
-from support import AMQP, PROGRAM, at, run_toa_outbox, toa_outbox, unique
+from support import AMQP, BINARY, database_uri, run_command, start_sidecar, unique_name
 
 try:
     import pika
@@ -19,38 +18,38 @@ except ImportError:
 
 ROOT = Path(__file__).parents[3]
 SERVICE, CONSUMER = [
-    program
-    for program in re.findall(
+    snippet
+    for snippet in re.findall(
         r"```python\n(.*?)```", (ROOT / "packages/python/README.md").read_text("utf-8"), re.DOTALL
     )
-    if "MongoClient(" in program
+    if "MongoClient(" in snippet
 ]
 
 
 class Readme(unittest.TestCase):
-    def test_the_pages_of_the_project_show_the_programs_of_the_readme(self):
-        for page, program in (
+    def test_docs_contain_readme_snippets(self):
+        for page, snippet in (
             ("README.md", SERVICE),
             ("README.md", CONSUMER),
             ("docs/writing.md", SERVICE),
             ("docs/consuming.md", CONSUMER),
         ):
-            self.assertTrue(program in (ROOT / page).read_text("utf-8"), f"{page} has another program")
+            self.assertTrue(snippet in (ROOT / page).read_text("utf-8"), f"{page} differs from the package README")
 
-    @unittest.skipUnless(pika and AMQP and PROGRAM, "pika, RabbitMQ or toa-outbox is missing")
-    def test_an_order_is_billed_once_though_its_event_is_sent_twice(self):
-        name = unique()
-        uri = at(name)
+    @unittest.skipUnless(pika and AMQP and BINARY, "pika, RabbitMQ or toa-outbox is missing")
+    def test_order_is_billed_once_when_event_is_delivered_twice(self):
+        name = unique_name()
+        uri = database_uri(name)
         client = MongoClient(uri)
         db = client[name]
         self.addCleanup(client.close)
         self.addCleanup(client.drop_database, name)
 
-        def python(program):
-            program = re.sub('mongodb:[^"]+', uri, program).replace("amqp://localhost", AMQP)
-            program = program.replace("shop.", f"{name}.").replace('"billing"', f'"{name}"')
-            # pika 1.5 announces that BlockingConnection will go.
-            return subprocess.Popen([sys.executable, "-W", "ignore::DeprecationWarning", "-c", program])
+        def python(snippet):
+            snippet = re.sub('mongodb:[^"]+', uri, snippet).replace("amqp://localhost", AMQP)
+            snippet = snippet.replace("shop.", f"{name}.").replace('"billing"', f'"{name}"')
+            # pika 1.5 deprecates BlockingConnection.
+            return subprocess.Popen([sys.executable, "-W", "ignore::DeprecationWarning", "-c", snippet])
 
         exchange = f"{name}.orders.placed"
         connection = pika.BlockingConnection(pika.URLParameters(AMQP))
@@ -65,19 +64,19 @@ class Readme(unittest.TestCase):
         consumer = python(CONSUMER)
         self.addCleanup(consumer.wait)
         self.addCleanup(consumer.kill)
-        program = run_toa_outbox(self, name)
+        sidecar = start_sidecar(self, name)
 
         def place(count):
             self.assertEqual(python(SERVICE).wait(30), 0)
             while db.bills.count_documents({}) < count:
-                self.assertEqual([consumer.poll(), program.poll()], [None, None])
+                self.assertEqual([consumer.poll(), sidecar.poll()], [None, None])
                 time.sleep(0.02)
 
         place(1)
         # The relay marks the row as delivered shortly after it has sent it.
         while db.orders_outbox.count_documents({"published": True}) < 1:
             time.sleep(0.02)
-        toa_outbox(name, "replay", "--state", "delivered")
+        run_command(name, "replay", "--state", "delivered")
         place(2)
         orders = [str(order["_id"]) for order in db.orders.find()]
         self.assertEqual(sorted(bill["order"] for bill in db.bills.find()), sorted(orders))
@@ -85,19 +84,19 @@ class Readme(unittest.TestCase):
 
 @unittest.skipUnless(pika and AMQP, "pika or RabbitMQ is missing")
 class QuorumQueue(unittest.TestCase):
-    def test_as_the_documentation_declares_it_a_message_may_come_back_more_than_20_times(self):
-        page = (ROOT / "docs/growing.md").read_text("utf-8")
+    def test_documented_queue_survives_more_than_20_redeliveries(self):
+        page = (ROOT / "docs/scaling.md").read_text("utf-8")
         declare = re.search(r"```python\n(channel\.queue_declare.*?)```", page, re.DOTALL)[1]
-        name = unique()
+        name = unique_name()
         connection = pika.BlockingConnection(pika.URLParameters(AMQP))
         self.addCleanup(connection.close)
         channel = connection.channel()
         exec(declare.replace("offers", name), {"channel": channel})
         self.addCleanup(channel.queue_delete, name)
         channel.basic_publish("", name, b"{}")
-        for returns, (method, _, _) in enumerate(channel.consume(name, inactivity_timeout=30)):
-            self.assertIsNotNone(method, f"the message is gone after {returns} returns")
-            if returns == 30:
+        for requeues, (method, _, _) in enumerate(channel.consume(name, inactivity_timeout=30)):
+            self.assertIsNotNone(method, f"the message was dropped after {requeues} requeues")
+            if requeues == 30:
                 break
             channel.basic_nack(method.delivery_tag)
 

@@ -16,17 +16,17 @@ class Verify(unittest.TestCase):
     def test_contract(self):
         for case in CONTRACT["webhook"]:
             with self.subTest(case["case"]):
-                if case["good"]:
+                if case["valid"]:
                     self.verify(case)
                 else:
                     with self.assertRaises(InvalidSignature):
                         self.verify(case)
 
-    def test_headers_may_have_any_case_and_the_body_may_be_bytes(self):
+    def test_accepts_mixed_case_headers_and_bytes_body(self):
         headers = {name.title(): value for name, value in SIGNED["headers"].items()}
         self.verify(SIGNED, headers=headers, body=SIGNED["body"].encode())
 
-    def test_a_strange_header_is_an_invalid_signature(self):
+    def test_malformed_header_raises_invalid_signature(self):
         for name, value in (
             ("webhook-signature", "v1,\xfc \udcff"),
             ("webhook-id", "\udcff"),
@@ -36,13 +36,13 @@ class Verify(unittest.TestCase):
             with self.subTest(name), self.assertRaises(InvalidSignature):
                 self.verify(SIGNED, headers={**SIGNED["headers"], name: value})
 
-    def test_a_time_to_come_is_refused_as_well(self):
+    def test_rejects_future_timestamp(self):
         signed = int(SIGNED["headers"]["webhook-timestamp"])
         self.verify(SIGNED, now=signed - 300)
         with self.assertRaisesRegex(InvalidSignature, "clock"):
             self.verify(SIGNED, now=signed - 301)
 
-    def test_a_secret_that_is_none_is_an_error_that_does_not_repeat_it(self):
+    def test_invalid_secret_raises_without_leaking_it(self):
         for secret in (None, "", "whsec_", "whsec_hunter2!"):
             with self.subTest(secret), self.assertRaises(ValueError) as raised:
                 self.verify(SIGNED, secret=secret)

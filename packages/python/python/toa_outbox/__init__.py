@@ -1,8 +1,8 @@
 """A transactional outbox for MongoDB.
 
-`Outbox` saves events together with the change that they tell of, and the program `toa-outbox` sends them. `Inbox` does
-the work of each message once, even if the message comes again. `verify` checks the signature of a webhook, and
-`emitted` tells your tests which events were written.
+`Outbox` writes events in the same transaction as your data, and the `toa-outbox` sidecar delivers
+them. `Inbox` deduplicates received messages. `verify` checks webhook signatures, and `emitted`
+captures events in tests.
 """
 
 from .inbox import AsyncInbox, Inbox, MissingId

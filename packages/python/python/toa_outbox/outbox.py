@@ -1,4 +1,4 @@
-"""Writing: an event is saved in the transaction of the change that it tells of, and `toa-outbox run` sends it."""
+"""Writes events to the outbox inside the caller's transaction. `toa-outbox run` delivers them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import InvalidOperation, OperationFailure
 
-from .transactions import expect_async, expect_sync, expect_transactions
+from .transactions import require_async, require_sync, require_transactions
 
 try:
     from opentelemetry import propagate
@@ -35,29 +35,36 @@ _LANES = 128
 _UNAUTHORIZED = 13
 _NAMESPACE_EXISTS = 48
 
-# None says that the record is new, so leaving `before` out has to be something else.
+# Sentinel for an omitted argument, because `before=None` means an insert.
 _MISSING: Any = type("Missing", (), {"__repr__": lambda self: "missing"})()
 
 
 class Outbox:
-    """Writes events in your own transactions. With an `AsyncMongoClient`, use `AsyncOutbox`."""
+    """Writes events inside your transactions. With an `AsyncMongoClient`, use `AsyncOutbox`."""
 
     def __init__(self, rows: Collection[Any]) -> None:
         self.rows = rows
-        """The collection that the events are written to."""
+        """The outbox collection."""
 
     @classmethod
     def open(cls, db: Database[Any], collection: str, *, outbox: str | None = None) -> Outbox:
-        """Opens the outbox of a collection such as `orders`, and creates the outbox if it is missing.
+        """Opens the outbox for a collection, creating it if needed.
 
-        Call it once, when your service starts, and never in a transaction. The events are written to the collection
-        `<collection>_outbox`, unless `outbox` names another. Raises `RuntimeError` if MongoDB is a standalone server,
-        since that has no transactions, and `TypeError` if `collection` is not a string.
+        Call this once at startup, outside any transaction.
+
+        Args:
+            db: The database that contains the collection.
+            collection: The name of the entity collection, such as `orders`.
+            outbox: The name of the outbox collection. Defaults to `<collection>_outbox`.
+
+        Raises:
+            RuntimeError: MongoDB is a standalone server, which does not support transactions.
+            TypeError: `collection` is not a string.
         """
-        expect_sync(db, "Outbox")
-        name = _name(collection, outbox)
-        expect_transactions(db.command("hello"))
-        with _created_by_others():
+        require_sync(db, "Outbox")
+        name = _outbox_name(collection, outbox)
+        require_transactions(db.command("hello"))
+        with _ignore_exists_or_unauthorized():
             db.create_collection(name, check_exists=False)
         return cls(db[name])
 
@@ -88,26 +95,27 @@ class Outbox:
         after: Document = _MISSING,
         headers: Document | None = None,
     ) -> UUID:
-        """Writes an event in the transaction of the session. It is sent after the commit, and never if the transaction
-        is rolled back.
+        """Writes an event in the session's transaction. It is delivered only if that commits.
 
-        An event is one of these:
+        There are two kinds of event:
 
-        - A message by name: `emit(session, "placed", order, key=order["_id"])`. The name has 1 to 128 letters without
-          blanks, stars and slashes. Consumers get it as the `type` of the message. The payload is anything that MongoDB
-          can store. The key is the id of what the message is about.
-        - A change of a record: `emit(session, before=old, after=new)`. `before` is None if the record is new. If you
-          deleted it, `after` is its last state, with `_deleted` set to the date. toa-outbox makes `created`, `updated`
-          and `deleted` of it, and your own labels.
+        - A named event: `emit(session, "placed", order, key=order["_id"])`. The name is 1 to 128
+          characters, without whitespace, `*` or `/`, and consumers receive it as the message's
+          `type`. The payload is any BSON value. The key is the id of the entity it refers to.
+        - An entity change: `emit(session, before=old, after=new)`. For an insert, `before` is None.
+          For a delete, `after` is the last state with `_deleted` set to the deletion date. It is
+          published as `created`, `updated` or `deleted`, and under custom labels.
 
-        Every message of the event carries the `headers`: strings, numbers and booleans. If your service uses
-        OpenTelemetry, those of the current trace are added. Your own take their place.
+        `headers` (strings, numbers and booleans) are attached to every message published for the
+        event. If OpenTelemetry is installed, the current trace context is added. Explicit headers
+        take precedence.
 
-        Returns the id of the event. As a text, it is the `message_id` that consumers get.
+        Returns:
+            The event id. Consumers receive its string form as `message_id`.
         """
-        event, identity = _event(name, payload, key, before, after), uuid7()
-        self.rows.insert_one(_row(identity, session, event, headers), session=session)
-        return identity
+        event, row_id = _build_event(name, payload, key, before, after), uuid7()
+        self.rows.insert_one(_build_row(row_id, session, event, headers), session=session)
+        return row_id
 
 
 class AsyncOutbox:
@@ -115,15 +123,15 @@ class AsyncOutbox:
 
     def __init__(self, rows: AsyncCollection[Any]) -> None:
         self.rows = rows
-        """The collection that the events are written to."""
+        """The outbox collection."""
 
     @classmethod
     async def open(cls, db: AsyncDatabase[Any], collection: str, *, outbox: str | None = None) -> AsyncOutbox:
         """See `Outbox.open`."""
-        expect_async(db, "Outbox")
-        name = _name(collection, outbox)
-        expect_transactions(await db.command("hello"))
-        with _created_by_others():
+        require_async(db, "Outbox")
+        name = _outbox_name(collection, outbox)
+        require_transactions(await db.command("hello"))
+        with _ignore_exists_or_unauthorized():
             await db.create_collection(name, check_exists=False)
         return cls(db[name])
 
@@ -155,23 +163,23 @@ class AsyncOutbox:
         headers: Document | None = None,
     ) -> UUID:
         """See `Outbox.emit`."""
-        event, identity = _event(name, payload, key, before, after), uuid7()
-        await self.rows.insert_one(_row(identity, session, event, headers), session=session)
-        return identity
+        event, row_id = _build_event(name, payload, key, before, after), uuid7()
+        await self.rows.insert_one(_build_row(row_id, session, event, headers), session=session)
+        return row_id
 
 
-def _name(collection: str, outbox: str | None) -> str:
-    # An f-string takes a collection too, and its events would go to an exchange that no consumer knows.
+def _outbox_name(collection: str, outbox: str | None) -> str:
+    # Otherwise a Collection argument would silently create an outbox named after its repr.
     if not isinstance(collection, str):
         raise TypeError(
-            f'Outbox.open needs the name of the collection, such as "orders", and it is {_shown(collection)}.'
+            f'Outbox.open expects a collection name, such as "orders", but it is {_describe(collection)}.'
         )
     return outbox or f"{collection}_outbox"
 
 
 @contextmanager
-def _created_by_others() -> Iterator[None]:
-    """Accepts that the collection exists, or that an administrator creates it because this user may only insert."""
+def _ignore_exists_or_unauthorized() -> Iterator[None]:
+    """An insert-only user relies on an administrator to create the collection."""
     try:
         yield
     except OperationFailure as error:
@@ -179,11 +187,11 @@ def _created_by_others() -> Iterator[None]:
             raise
 
 
-def _row(
-    identity: UUID, session: ClientSession | AsyncClientSession, event: Document, headers: Document | None
+def _build_row(
+    row_id: UUID, session: ClientSession | AsyncClientSession, event: Document, headers: Document | None
 ) -> dict[str, Any]:
     row = {
-        "_id": Binary.from_uuid(identity),
+        "_id": Binary.from_uuid(row_id),
         "lane": random.randrange(_LANES),
         "published": False,
         "pending": Int64(time.time() * 1000),
@@ -194,78 +202,77 @@ def _row(
         row["headers"] = headers
     if not getattr(session, "in_transaction", False):
         raise InvalidOperation(
-            "emit wrote nothing: its first argument is not a session in a transaction, and without one a crash could "
-            "separate the event from your change. Call emit in the function that you give to session.with_transaction, "
-            "with this session."
+            "Cannot emit event: the first argument must be a session in a transaction. "
+            "Call emit inside session.with_transaction and pass that session."
         )
     return row
 
 
-def _event(name: str | None, payload: Any, key: Any, before: Document | None, after: Document) -> Document:
+def _build_event(name: str | None, payload: Any, key: Any, before: Document | None, after: Document) -> Document:
     if before is _MISSING and after is _MISSING:
-        return {"name": _usable(name), "payload": payload, "key": key}
+        return {"name": _validate_name(name), "payload": payload, "key": key}
     for field, value in {"name": name, "payload": payload, "key": key}.items():
         if value is not None:
-            raise _refused(
-                f"{field} does not go with before and after. To send a message by name and a change, call emit twice."
+            raise _invalid_argument(
+                f"{field} cannot be combined with before and after. "
+                "To write both a named event and a change, call emit twice."
             )
     if not isinstance(before, (Mapping, type(None))):
-        rule = "the record as it was, or None if the record is new"
-        raise _refused(f"before has to be {rule}, and is {_shown(before)}.")
+        raise _invalid_argument(f"before must be a document, or None for an insert, but is {_describe(before)}.")
     if not isinstance(after, Mapping):
-        raise _refused(
-            f"after has to be the record as it is now, and is {_shown(after)}. If you deleted the record, pass its last "
-            "state with _deleted set to the date."
+        raise _invalid_argument(
+            f"after must be a document, but is {_describe(after)}. "
+            "For a delete, pass the last state with _deleted set to the deletion date."
         )
     return {"origin": before, "state": after}
 
 
-def _usable(name: str | None) -> str:
+def _validate_name(name: str | None) -> str:
     if isinstance(name, str) and re.fullmatch(r"[^\s*/]{1,128}", name):
         return name
-    rule = '1 to 128 letters without blanks, stars and slashes, such as "order.placed"'
-    raise _refused(f"name has to be {rule}, and is {'missing' if name is None else _shown(name)}.")
+    rule = '1 to 128 characters without whitespace, "*" or "/", such as "order.placed"'
+    raise _invalid_argument(f"name must be {rule}, but is {'missing' if name is None else _describe(name)}.")
 
 
 def _with_trace(headers: Document | None) -> Document:
-    """The headers, and those by which a consumer continues the current trace."""
+    """Returns `headers` with the current trace context added."""
     headers = {} if headers is None else headers
     if not isinstance(headers, Mapping):
-        raise _refused(f'headers has to be a document such as {{"tenant": "t1"}}, and is {_shown(headers)}.')
+        raise _invalid_argument(f'headers must be a document such as {{"tenant": "t1"}}, but is {_describe(headers)}.')
     trace: dict[str, Any] = {}
     if propagate:
         propagate.inject(trace)
     if "traceparent" in headers:
-        # A tracestate belongs to its traceparent, and the caller has written another one.
+        # The current tracestate does not apply to a traceparent that the caller supplied.
         trace.pop("tracestate", None)
     return {**trace, **headers}
 
 
-def _shown(value: object) -> str:
-    """Says enough to find the mistake, and does not fill the log with a whole record."""
+def _describe(value: object) -> str:
+    """Describes a value for an error message without including a whole document."""
     if value is None or value is _MISSING or isinstance(value, str):
         return repr(value)
     return f"of type {type(value).__name__}"
 
 
-def _refused(problem: str) -> ValueError:
-    return ValueError(f"emit wrote nothing: {problem}")
+def _invalid_argument(reason: str) -> ValueError:
+    return ValueError(f"Cannot emit event: {reason}")
 
 
 _lock = threading.Lock()
 _last = 0
 
 if hasattr(os, "register_at_fork"):
-    # If a process is forked while another thread holds the lock, the child would wait for it forever.
+    # Forking while another thread holds the lock would deadlock the child.
     os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
 
 
 def uuid7() -> UUID:
-    """A UUID of version 7, greater than all that this process has made before, even if its clock is set back."""
+    """Returns a UUIDv7 that is monotonic within this process, even if the clock moves backwards."""
     global _last
     with _lock:
-        # One number that only grows: 48 bits of milliseconds, and 12 bits that count within each of them.
-        _last = step = max(_last + 1, time.time_ns() * 4096 // 1_000_000)
-    milliseconds, fraction = divmod(step, 4096)
-    chance = int.from_bytes(os.urandom(8), "big") >> 2
-    return UUID(int=milliseconds << 80 | 7 << 76 | fraction << 64 | 2 << 62 | chance)
+        # 48 bits of Unix milliseconds, then a 12-bit fraction that doubles as a counter.
+        _last = ticks = max(_last + 1, time.time_ns() * 4096 // 1_000_000)
+    milliseconds, fraction = divmod(ticks, 4096)
+    random_bits = int.from_bytes(os.urandom(8), "big") >> 2
+    return UUID(int=milliseconds << 80 | 7 << 76 | fraction << 64 | 2 << 62 | random_bits)

@@ -1,4 +1,4 @@
-"""For the tests of your service: what it has emitted, without a broker."""
+"""Helpers for testing a service without a broker."""
 
 from __future__ import annotations
 
@@ -12,18 +12,17 @@ from .outbox import AsyncOutbox, Outbox, uuid7
 
 
 class emitted:
-    """For your tests: which events the block has committed, in the order in which they were written, and in the form
-    that `emit` takes:
+    """Captures the events committed in a block, in write order and in the format `emit` accepts.
 
         with emitted(outbox) as events:
             place(order)
         assert events == [{"name": "placed", "payload": order, "key": order["_id"]}]
 
-    The list is filled at the end of the block. It needs no broker. The events are read from MongoDB, so one that was
-    rolled back is not among them, and one whose transaction was repeated is there once. Events that others write to the
-    same outbox meanwhile are among them as well, so give tests that run at the same time a database each.
+    The list is filled when the block exits. Events are read from MongoDB, so no broker is needed.
+    Rolled-back events are excluded, and a retried transaction counts once. Events from concurrent
+    writers are included, so give parallel tests separate databases.
 
-    With an `AsyncOutbox`, write `async with`.
+    With an `AsyncOutbox`, use `async with`.
     """
 
     def __init__(self, outbox: Outbox | AsyncOutbox) -> None:
@@ -31,27 +30,28 @@ class emitted:
         self._events: list[dict[str, Any]] = []
 
     def __enter__(self) -> list[dict[str, Any]]:
-        self._start = Binary.from_uuid(uuid7())  # smaller than the id of every row that is written from now on
+        # Ids are monotonic, so this is a lower bound for the rows that the block writes.
+        self._start = Binary.from_uuid(uuid7())
         return self._events
 
     def __exit__(self, *_: object) -> None:
-        self._events += [_said(row) for row in self._find()]
+        self._events += [_to_event(row) for row in self._find()]
 
     async def __aenter__(self) -> list[dict[str, Any]]:
         return self.__enter__()
 
     async def __aexit__(self, *_: object) -> None:
-        self._events += [_said(row) async for row in self._find()]
+        self._events += [_to_event(row) async for row in self._find()]
 
     def _find(self) -> Any:
         return self._rows.find({"_id": {"$gt": self._start}}).sort("_id")
 
 
-def _said(row: Mapping[str, Any]) -> dict[str, Any]:
-    """What `emit` was given."""
+def _to_event(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts a row back to the arguments of `emit`."""
     event = row["event"]
     if "name" not in event:
-        said = {"before": event["origin"], "after": event["state"]}
+        fields = {"before": event["origin"], "after": event["state"]}
     else:
-        said = {field: event[field] for field in ("name", "payload", "key") if event[field] is not None}
-    return {**said, "headers": row["headers"]} if "headers" in row else said
+        fields = {field: event[field] for field in ("name", "payload", "key") if event[field] is not None}
+    return {**fields, "headers": row["headers"]} if "headers" in row else fields

@@ -1,4 +1,4 @@
-"""What `Outbox` and `Inbox` need: a client of the right kind, and a MongoDB that has transactions."""
+"""Startup checks shared by `Outbox` and `Inbox`."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -7,23 +7,22 @@ from pymongo.asynchronous.database import AsyncDatabase
 from pymongo.database import Database
 
 
-def expect_sync(db: object, name: str) -> None:
-    """Refuses a database of an `AsyncMongoClient`. Without this, the error would speak of a coroutine."""
+def require_sync(db: object, name: str) -> None:
+    """Rejects an async database, which would otherwise fail with an obscure coroutine error."""
     if isinstance(db, AsyncDatabase):
-        raise TypeError(f"{name}.open needs a MongoClient, and this is an AsyncMongoClient. Use Async{name}.")
+        raise TypeError(f"{name}.open requires a MongoClient, got an AsyncMongoClient. Use Async{name}.")
 
 
-def expect_async(db: object, name: str) -> None:
-    """Refuses a database of a `MongoClient`. Without this, the error would speak of a dict that cannot be awaited."""
+def require_async(db: object, name: str) -> None:
+    """Rejects a sync database, which would otherwise fail with an obscure await error."""
     if isinstance(db, Database):
-        raise TypeError(f"Async{name}.open needs an AsyncMongoClient, and this is a MongoClient. Use {name}.")
+        raise TypeError(f"Async{name}.open requires an AsyncMongoClient, got a MongoClient. Use {name}.")
 
 
-def expect_transactions(hello: Mapping[str, Any]) -> None:
-    """Takes the answer to `hello`. Without this, a service would learn it from its first transaction, in words that say
-    nothing of the remedy."""
+def require_transactions(hello: Mapping[str, Any]) -> None:
+    """Rejects a standalone server, given its `hello` response, before any transaction fails."""
     if "setName" not in hello and hello.get("msg") != "isdbgrid":
         raise RuntimeError(
-            "MongoDB has no transactions here, because it runs as a standalone server. Start it with --replSet rs0, and "
-            "run rs.initiate() once in mongosh. One member is enough."
+            "MongoDB is a standalone server and does not support transactions. Start it with --replSet rs0 "
+            "and run rs.initiate() once in mongosh. A single member is enough."
         )

@@ -1,4 +1,4 @@
-"""Webhooks: whether a request comes from toa-outbox."""
+"""Webhook signature verification."""
 
 from __future__ import annotations
 
@@ -8,76 +8,77 @@ import hmac
 import time
 from typing import Any
 
-_ENCODED = "whsec_"
-_TOLERANCE = 5 * 60  # seconds
+_SECRET_PREFIX = "whsec_"
+_TOLERANCE_SECONDS = 5 * 60
 
 
 class InvalidSignature(Exception):
-    """The request does not come from toa-outbox, or it is too old. Answer 401, and toa-outbox sends it again later."""
+    """The signature is missing, wrong or expired. Respond with 401; toa-outbox retries later."""
 
 
 def verify(headers: Any, body: bytes | bytearray | str, secret: str) -> None:
-    """Checks that a webhook's request was signed by toa-outbox with this secret, in the last five minutes.
+    """Verifies a webhook request's signature, and that its timestamp is within five minutes of now.
 
-    `headers` are those of the request, as your framework has them. `body` is the body as it came: text or bytes, not yet
-    parsed. `secret` is the secret of the sink: `whsec_` and base64, or any other text.
+    Args:
+        headers: The request headers, as provided by your web framework.
+        body: The raw, unparsed request body.
+        secret: The sink's secret: `whsec_` followed by base64, or plain text.
 
-    Raises `InvalidSignature` if it was not. Raises `TypeError` if the body was parsed already, and `ValueError` if the
-    secret is empty or cannot be read.
+    Raises:
+        InvalidSignature: Verification failed.
+        TypeError: The body is already parsed.
+        ValueError: The secret is empty or malformed.
     """
     if not isinstance(body, (bytes, bytearray, str)):
-        raise TypeError(
-            "verify needs the body as it came, text or bytes, because each byte of it is signed. With Flask, write: "
-            "request.get_data()."
-        )
-    fields = lowered(headers)
-    identity, timestamp, signatures = (
-        _required(fields, f"webhook-{name}") for name in ("id", "timestamp", "signature")
+        raise TypeError("verify expects the raw request body as str or bytes. With Flask, use request.get_data().")
+    fields = lowercase_keys(headers)
+    webhook_id, timestamp, signatures = (
+        _require_header(fields, f"webhook-{name}") for name in ("id", "timestamp", "signature")
     )
     if not _is_recent(timestamp):
         raise InvalidSignature(
-            "The request was not signed in the last five minutes, or the clock of one machine is wrong."
+            "The webhook timestamp is not within five minutes of the current time. Check for clock skew."
         )
-    signed = _bytes(f"{identity}.{timestamp}.") + _bytes(body)
-    expected = b"v1," + base64.b64encode(hmac.digest(_key(secret), signed, "sha256"))
-    if not any(hmac.compare_digest(_bytes(signature), expected) for signature in signatures.split()):
-        raise InvalidSignature("The signature does not match: the sender has another secret, or the body was changed.")
+    signed = _to_bytes(f"{webhook_id}.{timestamp}.") + _to_bytes(body)
+    expected = b"v1," + base64.b64encode(hmac.digest(_decode_secret(secret), signed, "sha256"))
+    if not any(hmac.compare_digest(_to_bytes(signature), expected) for signature in signatures.split()):
+        raise InvalidSignature("The signature does not match: the secret is wrong or the body was modified.")
 
 
-def lowered(headers: Any) -> dict[str, Any]:
-    """The headers of any framework, with their names in lower case."""
+def lowercase_keys(headers: Any) -> dict[str, Any]:
+    """Copies any mapping-like object into a dict with lowercase keys."""
     return {str(name).lower(): value for name, value in headers.items()}
 
 
-def _required(fields: dict[str, Any], name: str) -> str:
+def _require_header(fields: dict[str, Any], name: str) -> str:
     if not fields.get(name):
-        raise InvalidSignature(f"The request is not signed, because it has no {name}. Give the sink a secret.")
+        raise InvalidSignature(f"The request is not signed: missing {name} header. Configure a secret for the sink.")
     return str(fields[name])
 
 
 def _is_recent(timestamp: str) -> bool:
     try:
-        return abs(int(time.time()) - int(timestamp)) <= _TOLERANCE
+        return abs(int(time.time()) - int(timestamp)) <= _TOLERANCE_SECONDS
     except ValueError:
         return False
 
 
-def _key(secret: str) -> bytes:
-    secret = secret or ""  # None comes from an environment variable that is not set
-    if not secret.startswith(_ENCODED):
+def _decode_secret(secret: str) -> bytes:
+    secret = secret or ""  # an unset environment variable yields None
+    if not secret.startswith(_SECRET_PREFIX):
         key = secret.encode()
     else:
         try:
-            key = base64.b64decode(secret[len(_ENCODED) :], validate=True)
+            key = base64.b64decode(secret[len(_SECRET_PREFIX) :], validate=True)
         except binascii.Error:
             raise ValueError(
-                "verify needs base64 after whsec_ in the secret. If the secret is plain text, leave whsec_ out."
+                "Invalid webhook secret: expected base64 after whsec_. Omit the prefix for a plain-text secret."
             ) from None
     if not key:
-        raise ValueError("verify needs the secret of the sink, and it is empty.")
+        raise ValueError("The webhook secret is empty.")
     return key
 
 
-def _bytes(text: bytes | bytearray | str) -> bytes | bytearray:
-    # Some frameworks write the bytes of a header that are no text as surrogates.
+def _to_bytes(text: bytes | bytearray | str) -> bytes | bytearray:
+    # Some frameworks decode invalid header bytes as surrogates.
     return text if isinstance(text, (bytes, bytearray)) else text.encode(errors="surrogatepass")

@@ -1,4 +1,4 @@
-//! Starts the service, consumes its events, and makes things go wrong.
+//! The demo harness: starts the service, consumes its events, and injects faults.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -21,13 +21,13 @@ use tokio::{
 
 use crate::support::{Rabbit, ReplicaSet};
 
-/// How many changes are made in all.
+/// The minimum number of changes to commit.
 const CHANGES: u64 = 4_000;
 
-/// How long the broker is away.
+/// How long the broker stays down.
 const OUTAGE: Duration = Duration::from_secs(3);
 
-/// When what is still missing counts as lost.
+/// How long to wait for a row before counting it as lost.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 const QUEUE: &str = "teapots.demo";
@@ -42,16 +42,15 @@ pub fn now_micros() -> i64 {
     elapsed.map_or(0, |elapsed| elapsed.as_micros() as i64)
 }
 
-/// Everything that was seen.
 #[derive(Default)]
 struct Stats {
-    /// When the service said that a change had committed, by pot and version.
+    /// Commit time in microseconds, by pot and version.
     committed: HashMap<(String, i64), i64>,
-    /// How often a message arrived, by row and label.
+    /// Delivery count, by row and label.
     delivered: HashMap<(String, String), u64>,
-    /// The rows that arrived under one of the labels of every change.
+    /// Ids of the rows received under a default label. Every change has exactly one.
     rows: HashSet<String>,
-    /// When a change first arrived, by pot and version.
+    /// Time of first arrival in microseconds, by pot and version.
     arrived: HashMap<(String, i64), i64>,
 }
 
@@ -67,30 +66,30 @@ pub async fn run() -> Result<(), BoxError> {
     bind(&servers.amqp).await?;
     let consumer = tokio::spawn(consume(servers.amqp.clone(), stats.clone(), bar.clone()));
 
-    bar.set_message("all is well");
+    bar.set_message("running normally");
     let mut service = servers.spawn_service(&stats)?;
     wait_for_commits(&rows, CHANGES / 3).await?;
     let healthy_until = now_micros();
 
-    bar.set_message("the service is killed and started again");
+    bar.set_message("killing and restarting the service");
     service.kill().await?;
     service = servers.spawn_service(&stats)?;
     wait_for_commits(&rows, CHANGES * 2 / 3).await?;
 
-    bar.set_message("the broker is away");
+    bar.set_message("broker stopped");
     servers.stop_broker().await?;
     tokio::time::sleep(OUTAGE).await;
     servers.start_broker().await?;
     let (restarted, backlog) = (Instant::now(), committed_ids(&rows).await?);
-    bar.set_message("the broker is back");
+    bar.set_message("broker restarted");
     wait_for_delivery(&stats, &backlog).await;
     let recovery = restarted.elapsed();
 
     wait_for_commits(&rows, CHANGES).await?;
-    // What committed before the service was connected again waits for its next sweep: a service
-    // that stops now would leave it in the outbox, and the demo has no other replica to send it.
+    // Rows committed before the service reconnected wait for its next poll. Stopping now would
+    // leave them in the outbox, because no other instance is running.
     wait_for_delivery(&stats, &committed_ids(&rows).await?).await;
-    bar.set_message("the service is asked to stop");
+    bar.set_message("stopping the service");
     drop(service.stdin.take());
     service.wait().await?;
     let row_ids = committed_ids(&rows).await?;
@@ -101,7 +100,7 @@ pub async fn run() -> Result<(), BoxError> {
     report(&stats, &row_ids, healthy_until, recovery)
 }
 
-/// The servers: those of the compose file if the Makefile started them, else private ones.
+/// The servers given in the environment (Docker Compose), or else temporary local ones.
 struct Servers {
     mongodb: String,
     amqp: String,
@@ -138,7 +137,7 @@ impl Servers {
 
     async fn start_broker(&self) -> Result<(), BoxError> {
         match &self.local {
-            Some((_, rabbit)) => rabbit.start_again().await,
+            Some((_, rabbit)) => rabbit.restart().await,
             None => compose("start").await?,
         }
         Ok(())
@@ -152,7 +151,7 @@ impl Servers {
         Ok(database.collection("tea_pots_outbox"))
     }
 
-    /// This program again, as the service.
+    /// Re-executes this binary as the service.
     fn spawn_service(&self, stats: &Arc<Mutex<Stats>>) -> Result<Child, BoxError> {
         let mut service = Command::new(std::env::current_exe()?)
             .arg("service")
@@ -183,7 +182,7 @@ async fn compose(command: &str) -> Result<(), BoxError> {
         .ok_or_else(|| format!("docker compose {command} failed").into())
 }
 
-/// Writes down what the service says it has committed.
+/// Records the commits that the service prints.
 async fn record_commits(stdout: tokio::process::ChildStdout, stats: Arc<Mutex<Stats>>) {
     let mut lines = BufReader::new(stdout).lines();
     while let Ok(Some(line)) = lines.next_line().await {
@@ -200,16 +199,16 @@ async fn record_commits(stdout: tokio::process::ChildStdout, stats: Arc<Mutex<St
     }
 }
 
-/// Consumes until it is aborted, through every loss of the broker.
+/// Consumes until aborted, reconnecting after errors.
 async fn consume(amqp: String, stats: Arc<Mutex<Stats>>, bar: ProgressBar) {
     loop {
-        // The broker is away for a while; there is nobody to tell.
+        // Connection errors are expected during the outage.
         let _ = consume_connection(&amqp, &stats, &bar).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-/// Makes the queue and binds it to the exchanges: what is sent before that is sent to nobody.
+/// Declares and binds the queue. Messages published before this would be dropped.
 async fn bind(amqp: &str) -> Result<(), lapin::Error> {
     let connection = lapin::Connection::connect(amqp, Default::default()).await?;
     let channel = connection.create_channel().await?;
@@ -254,13 +253,13 @@ async fn consume_connection(
         let message = message?;
         let changes = record_delivery(&mut stats.lock().unwrap(), &message);
         bar.set_position(changes.min(CHANGES as usize) as u64);
-        // Only now, so that what is on its way when the broker goes is sent again.
+        // Acknowledge after recording, so that a broker restart cannot lose the message.
         message.ack(BasicAckOptions::default()).await?;
     }
     Ok(())
 }
 
-/// Writes down a message; how many changes have arrived by now.
+/// Records a message and returns the number of distinct changes received.
 fn record_delivery(stats: &mut Stats, message: &lapin::message::Delivery) -> usize {
     let text = |value: &Option<lapin::types::ShortString>| {
         value.as_ref().map(ToString::to_string).unwrap_or_default()
@@ -284,7 +283,7 @@ fn record_delivery(stats: &mut Stats, message: &lapin::message::Delivery) -> usi
     stats.arrived.len()
 }
 
-/// Waits until so many rows have committed.
+/// Waits until the outbox has at least `count` rows.
 async fn wait_for_commits(rows: &Collection<Document>, count: u64) -> Result<(), BoxError> {
     while rows.count_documents(doc! {}).await? < count {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -292,7 +291,7 @@ async fn wait_for_commits(rows: &Collection<Document>, count: u64) -> Result<(),
     Ok(())
 }
 
-/// The rows that have committed: the truth everything is measured against.
+/// Returns the ids of all committed rows, the ground truth for detecting losses.
 async fn committed_ids(rows: &Collection<Document>) -> Result<HashSet<String>, BoxError> {
     let cursor = rows.find(doc! {}).projection(doc! { "_id": 1 }).await?;
     let documents: Vec<Document> = cursor.try_collect().await?;
@@ -303,7 +302,7 @@ async fn committed_ids(rows: &Collection<Document>) -> Result<HashSet<String>, B
     Ok(documents.iter().filter_map(id).collect())
 }
 
-/// Waits until each of these rows has arrived.
+/// Waits until all `rows` have been received, or [`DELIVERY_TIMEOUT`] elapses.
 async fn wait_for_delivery(stats: &Mutex<Stats>, rows: &HashSet<String>) {
     let deadline = Instant::now() + DELIVERY_TIMEOUT;
     while !rows.is_subset(&stats.lock().unwrap().rows) && Instant::now() < deadline {
@@ -338,12 +337,12 @@ fn report(
     println!("duplicates            {duplicates:>8}");
     println!("lost                  {lost:>8}");
     println!(
-        "commit → consumer     {:>8.2} ms p50, {:.2} ms p99, while all was well",
+        "commit → consumer     {:>8.2} ms p50, {:.2} ms p99, before any fault",
         millis(0.5),
         millis(0.99)
     );
     println!(
-        "recovery              {:>8.2} s after the broker came back",
+        "recovery              {:>8.2} s after the broker restarted",
         recovery.as_secs_f64()
     );
     if lost > 0 {

@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Exactly once under fire: fire.py [ORDERS]
+"""Checks exactly-once processing under crashes. Usage: crash_test.py [ORDERS]
 
-A service places ORDERS orders, 200 by default. toa-outbox sends them to RabbitMQ, and two consumers of one queue bill
-them in each language. Meanwhile, toa-outbox and the consumers are killed at random, and each consumer kills itself
-again and again between its commit and the confirmation of the message. In the end, each language has billed each order
-once.
+A service places ORDERS orders (default 200), and the sidecar publishes them to RabbitMQ. Each
+language has one queue and two competing consumers that bill the orders. The sidecar and the
+consumers are killed at random, and each consumer also kills itself periodically between a commit
+and its ack. Each language must bill every order exactly once.
 
-Needs TOA_OUTBOX_MONGODB and TOA_OUTBOX_AMQP, toa-outbox in PATH, and the packages, as tests/support/foreign.sh brings
-them."""
+Requires TOA_OUTBOX_MONGODB, TOA_OUTBOX_AMQP, toa-outbox in PATH, and the packages installed by
+tests/support/clients.sh."""
 
 import os
 import random
@@ -25,14 +25,14 @@ from pymongo import MongoClient
 from toa_outbox import Outbox
 
 HERE = Path(__file__).resolve().parent
-PATIENCE = 3600
+TIMEOUT_SECONDS = 3600
 
 
-class Process:
-    """One that is started again whenever it has ended."""
+class SupervisedProcess:
+    """A child process that can be killed and restarted."""
 
     def __init__(self, command, **options):
-        # If this script is killed, the kernel ends the process too.
+        # --pdeathsig kills the child if this script dies.
         command = ["setpriv", "--pdeathsig", "KILL", *command]
         self.start = lambda: subprocess.Popen(command, **options)
         self.process = self.start()
@@ -41,7 +41,7 @@ class Process:
         self.process.kill()
         self.process.wait()
 
-    def keep(self):
+    def restart_if_exited(self):
         if self.process.poll() is not None:
             self.process = self.start()
 
@@ -59,78 +59,77 @@ def place(db, count):
             session.with_transaction(save)
 
 
-def waiting(channel, queue):
+def queue_depth(channel, queue):
     return channel.queue_declare(queue, passive=True).method.message_count
 
 
-def left(channel, queues, consumers):
-    """How many messages there are still. Those that a consumer has are not counted, so all consumers end first."""
+def stop_and_count(channel, queues, consumers):
+    """Kills the consumers, so unacknowledged messages are requeued, and returns the total depth."""
     for consumer in consumers:
         consumer.kill()
     while any(channel.queue_declare(queue, passive=True).method.consumer_count for queue in queues):
         time.sleep(0.02)
-    return sum(waiting(channel, queue) for queue in queues)
+    return sum(queue_depth(channel, queue) for queue in queues)
 
 
 def main(count):
     start = time.monotonic()
-    shop = f"fire_{uuid.uuid4().hex[:12]}"
+    shop = f"crash_{uuid.uuid4().hex[:12]}"
     mongodb = re.sub(r"(://[^/]+)(/[^?]*)?", rf"\1/{shop}", os.environ["TOA_OUTBOX_MONGODB"], count=1)
     amqp, exchange = os.environ["TOA_OUTBOX_AMQP"], f"{shop}.orders.placed"
     db = MongoClient(mongodb).get_default_database()
     queues = {f"{shop}.python": [sys.executable, "-W", "ignore", "billing.py"], f"{shop}.node": ["node", "billing.js"]}
-    # Nobody answers heartbeats while this waits for other things.
+    # Disable heartbeats, because the blocking connection is idle for long periods.
     channel = pika.BlockingConnection(pika.URLParameters(f"{amqp}?heartbeat=0")).channel()
     channel.exchange_declare(exchange, "fanout", durable=True)
     for queue in queues:
         channel.queue_declare(queue, durable=True)
         channel.queue_bind(queue, exchange)
 
-    with tempfile.TemporaryFile("a+") as log, tempfile.TemporaryDirectory() as folder:
-        # After three signs of life that fail to come, the next toa-outbox takes over.
+    with tempfile.TemporaryFile("a+") as log, tempfile.TemporaryDirectory() as directory:
+        # A restarted sidecar takes over after three missed heartbeats, so keep the interval short.
         settings = {"TOA_OUTBOX_MONGODB": mongodb, "TOA_ATOMICITY_INTERVAL": "300", "TOA_OUTBOX_LOG_LEVEL": "off"}
-        program = Process(["toa-outbox", "run"], cwd=folder, env={**os.environ, **settings})
-        # For how many bills a consumer lives.
-        life = str(max(25, count // 80))
+        sidecar = SupervisedProcess(["toa-outbox", "run"], cwd=directory, env={**os.environ, **settings})
+        crash_after = str(max(25, count // 80))
         consumers = [
-            Process([*command, mongodb, amqp, exchange, queue, life], cwd=HERE, stdout=log)
+            SupervisedProcess([*command, mongodb, amqp, exchange, queue, crash_after], cwd=HERE, stdout=log)
             for queue, command in queues.items()
             for _ in range(2)
         ]
-        shots = {"toa-outbox": 0, "consumers": 0}
+        kills = {"toa-outbox": 0, "consumers": 0}
         service = threading.Thread(target=place, args=(db, count), daemon=True)
         service.start()
         try:
-            next_shot = 10
+            next_kill = 10
             while (bills := db.bills.count_documents({})) < 2 * count:
-                if bills >= next_shot:
-                    target = random.choice([program, *consumers])
+                if bills >= next_kill:
+                    target = random.choice([sidecar, *consumers])
                     target.kill()
-                    shots["toa-outbox" if target is program else "consumers"] += 1
-                    next_shot = bills + random.randint(40, 120)
-                for process in program, *consumers:
-                    process.keep()
-                if time.monotonic() > start + PATIENCE:
-                    sys.exit(f"{bills} of {2 * count} bills within {PATIENCE} s")
+                    kills["toa-outbox" if target is sidecar else "consumers"] += 1
+                    next_kill = bills + random.randint(40, 120)
+                for process in sidecar, *consumers:
+                    process.restart_if_exited()
+                if time.monotonic() > start + TIMEOUT_SECONDS:
+                    sys.exit(f"{bills} of {2 * count} bills within {TIMEOUT_SECONDS} s")
                 time.sleep(0.02)
 
-            # Copies that are still on their way must not be billed either.
+            # Drain the remaining duplicates, which must not be billed either.
             while True:
-                for process in program, *consumers:
-                    process.keep()
+                for process in sidecar, *consumers:
+                    process.restart_if_exited()
                 time.sleep(0.5)
                 is_sent = not db.orders_outbox.find_one({"published": False})
                 if (
                     is_sent
-                    and not any(waiting(channel, queue) for queue in queues)
-                    and not left(channel, queues, consumers)
+                    and not any(queue_depth(channel, queue) for queue in queues)
+                    and not stop_and_count(channel, queues, consumers)
                 ):
                     break
         finally:
-            for process in program, *consumers:
+            for process in sidecar, *consumers:
                 process.kill()
         log.seek(0)
-        said = log.read().split()
+        output = log.read().split()
 
     for queue in queues:
         orders = [bill["order"] for bill in db.bills.find({"by": queue})]
@@ -143,9 +142,9 @@ def main(count):
     channel.exchange_delete(exchange)
     db.client.drop_database(shop)
     print(
-        f"{count} orders, each billed once in Python and once in Node. Consumers were killed {said.count('killed')} times "
-        f"between commit and confirmation, and {shots['consumers']} times at random; toa-outbox {shots['toa-outbox']} "
-        f"times. {said.count('repeated')} messages came again. {time.monotonic() - start:.0f} s"
+        f"{count} orders, each billed once in Python and once in Node. Consumers were killed {output.count('killed')} times "
+        f"between commit and ack, and {kills['consumers']} times at random; the sidecar {kills['toa-outbox']} "
+        f"times. {output.count('duplicate')} duplicates were skipped. {time.monotonic() - start:.0f} s"
     )
 
 
