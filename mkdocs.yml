@@ -1,7 +1,7 @@
-# `make docs` makes a site of docs/ with this.
+# Configuration for `make docs`.
 site_name: toa-outbox
 docs_dir: docs
-# Beside `examples`, which the pages link to.
+# `make docs` copies examples/ next to this directory, so that relative links to it resolve.
 site_dir: target/site/docs
 use_directory_urls: false
 theme:
@@ -9,15 +9,15 @@ theme:
   highlightjs: false
 plugins: [search]
 nav:
-  - Start: start.md
-  - How it works: how-it-works.md
-  - Write events: writing.md
-  - Consume events: consuming.md
+  - Quickstart: quickstart.md
+  - Architecture: architecture.md
+  - Writing events: writing.md
+  - Consuming events: consuming.md
   - Sinks: sinks.md
-  - Order: ordering.md
-  - Run it: running.md
-  - Operate it: operating.md
+  - Ordering: ordering.md
+  - Configuration: configuration.md
+  - Deployment: deployment.md
+  - Scaling: scaling.md
+  - Operations: operations.md
   - Console: console.md
-  - Settings: settings.md
-  - Grow: growing.md
-  - Speed: speed.md
+  - Performance: performance.md
