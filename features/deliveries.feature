@@ -189,7 +189,7 @@ Feature: Retries and dead letters
       Given a handler "billing" subscribed to "tea.pots.created"
       And a handler "billing" subscribed to "tea.pots.*"
       When the service starts, expecting an error
-      Then the error contains: which has a handler under this name
+      Then the error contains: of another handler with the same name
 
     Scenario: Deliveries to a removed handler are dead-lettered after the grace period
       Given a consumer of every label

@@ -1,6 +1,7 @@
 Feature: Sinks
 
-  A row is delivered to every sink subscribed to one of its labels. Sinks do not wait for each other.
+  A row is delivered to every sink subscribed to one of its labels. Sinks do not wait for
+  each other.
 
   Background:
     Given a pots component with the labels created, updated and deleted
@@ -134,9 +135,9 @@ Feature: Sinks
       Then the error contains: <error>
 
       Examples:
-        | case                            | name    | patterns   | error                                           |
-        | The reserved name of the broker | amqp    | tea.pots.* | that is the broker's                            |
-        | A name with a slash             | a/b     | tea.pots.* | expected 1 to 100 characters, digits or . _ - @ |
-        | A duplicate name                | search  | tea.pots.* | there is another of that name                   |
-        | A pattern that matches no label | reports | tea.cups.* | expected a pattern of what                      |
-        | An empty pattern list           | reports |            | expected at least one pattern                   |
+        | case                            | name    | patterns   | error                                        |
+        | The reserved name of the broker | amqp    | tea.pots.* | this name is reserved for the AMQP sink      |
+        | A name with a slash             | a/b     | tea.pots.* | expected 1 to 100 letters, digits or . _ - @ |
+        | A duplicate name                | search  | tea.pots.* | duplicate sink name                          |
+        | A pattern that matches no label | reports | tea.cups.* | expected a pattern for the events of         |
+        | An empty pattern list           | reports |            | expected at least one event pattern          |

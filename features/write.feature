@@ -92,7 +92,7 @@ Feature: Write
     Scenario: A different event with the same id is rejected
       When the event { "_id": "blue" } is written with the id "first"
       And the event { "_id": "green" } is written with the id "first", expecting an error
-      Then the error contains: row first of
+      Then the error contains: row first already exists in
       And "created" arrives for the pot "blue"
       And there is 1 row
       And nothing else arrives
@@ -122,7 +122,7 @@ Feature: Write
     Scenario: A standalone server rejects scheduled events
       Given a standalone MongoDB
       When the event { "_id": "blue" } is scheduled with a delay of 2000 ms, expecting an error
-      Then the error contains: keeps no row that could be published later
+      Then the error contains: stores no rows, so events cannot be scheduled
       And nothing else arrives
 
   Rule: Entity operations emit their events automatically
@@ -198,7 +198,7 @@ Feature: Write
     Scenario Outline: A value that BSON cannot encode, such as a key with a null character
       Given the pot "blue" is stored as { "_version": 7 }
       When the pot <operation>
-      Then the error contains: cannot be written as BSON
+      Then the error contains: .pots as BSON:
       And the pot "green" is not stored
       And the pot "blue" is at version 7
       And there are 0 rows
@@ -235,7 +235,7 @@ Feature: Write
       When the pot "blue" is created
       And the pot "red" is created
       And the pot "green" is created, expecting an error
-      Then the error contains: the outbox holds 2 rows and no more
+      Then the error contains: backlog limit of 2 rows reached
       And the pot "green" is not stored
       When the broker recovers
       Then "created" arrives for the pot "blue"
@@ -273,7 +273,7 @@ Feature: Write
     Scenario: Consuming an undeclared label is an error
       Given only the label creatd is consumed
       When the service starts, expecting an error
-      Then the error contains: "creatd", which is not declared
+      Then the error contains: lists the unknown label "creatd"
       And there is no outbox collection
 
   Rule: The outbox collection is created before the first transaction

@@ -42,7 +42,7 @@ async fn measure(size: &Scale, components: usize) -> Stats {
         let exchange = format!("{}.{entity}.created", db.namespace);
         fixture.declare_queue(&exchange).await;
     }
-    // The first instance on a database waits out a lease period. Exclude that from the startup time.
+    // The first instance on a database waits out a lease period. Exclude it from the timing.
     let first = Sidecar::start(&fixture, &db, &[]);
     first.wait_for_lanes().await;
     first.stop().await;

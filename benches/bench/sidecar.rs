@@ -32,8 +32,8 @@ struct Progress {
 }
 
 /// Enables only the log lines that `Progress` parses, because logging affects the measurement.
-const LOG_FILTER: &str =
-    "warn,toa_outbox::sidecar=info,toa_outbox::slots=info,toa_outbox::deliver::settler=debug";
+const LOG_FILTER: &str = "warn,toa_outbox::app::sidecar=info,toa_outbox::relay::lease=info,\
+    toa_outbox::relay::completer=debug";
 
 impl Sidecar {
     /// Starts a sidecar that statically owns all lanes and does not use a change stream.
@@ -116,16 +116,16 @@ impl Sidecar {
 
 impl Progress {
     fn parse_line(&mut self, line: &str) {
-        if line.contains("follows outbox collections") {
+        if line.contains("attached outboxes") {
             self.started_at.get_or_insert_with(Instant::now);
         }
-        if line.contains("owns lanes") {
+        if line.contains("acquired lanes") {
             self.acquisitions += 1;
         }
         if line.contains(" WARN ") || line.contains(" ERROR ") || line.starts_with("toa-outbox:") {
             eprintln!("{line}");
         }
-        if let Some((_, rows)) = line.split_once(" settled rows=") {
+        if let Some((_, rows)) = line.split_once(" completed rows=") {
             self.completed += rows.trim().parse::<usize>().expect(line);
             self.completed_at = Some(Instant::now());
         }
