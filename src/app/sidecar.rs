@@ -183,7 +183,7 @@ impl Sidecar {
                 .map(|dispatcher| dispatcher.lanes.lanes().list().len())
                 .max();
             self.health.set_lanes(match lanes {
-                Some(0) => Err("no lease agreed with the other instances; see the log"),
+                Some(0) => Err("not delivering: this instance holds no lease; see the log"),
                 Some(lanes) => Ok(lanes),
                 None => Err("no outbox is attached yet"),
             });

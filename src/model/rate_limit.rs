@@ -194,7 +194,7 @@ mod tests {
         ] {
             let result = RateLimit::new(args.0, args.1, args.2, args.3);
             let text = result.unwrap_err().to_string();
-            assert!(text.starts_with(&format!("{name} ")), "{text}");
+            assert!(text.contains(&format!("for `{name}` ")), "{text}");
         }
         let default = RateLimit::default();
         assert_eq!(RateLimit::new(MIB, 30, 2 * MIB, 1).unwrap(), default);

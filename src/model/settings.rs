@@ -95,9 +95,9 @@ pub struct Settings {
     /// if the whole backlog is waiting for that handler.
     #[serde(deserialize_with = "de::from_str")]
     pub backlog_limit: Option<BacklogLimit>,
-    /// The consumed labels of each component, keyed by variable name. A component without an entry
-    /// publishes all its labels. Set by `TOA_EVENTS_<NAMESPACE>_<NAME>` (space-separated), with `_`
-    /// in place of `-` and `.`.
+    /// Restricts which [labels](crate::Label) a component publishes. A component without an entry
+    /// publishes all of them. Set by `TOA_EVENTS_<NAMESPACE>_<NAME>` (space-separated), with `_` in
+    /// place of `-` and `.`. The name of that variable is the key of the map.
     pub events: HashMap<String, Vec<String>>,
     /// How long a transaction is retried, and how long a commit waits for a majority. Does not
     /// limit the transaction body. Defaults to 10 s.

@@ -8,8 +8,8 @@
 //! completer reloads it and repeats the update, which is idempotent. Before each batch it also
 //! checks for new routes, so a sink receives every row committed after its registration.
 //!
-//! Transient errors are retried indefinitely. Meanwhile the rows count as
-//! [unwritten](super::in_flight), which applies backpressure to the sources.
+//! Transient errors are retried indefinitely. Meanwhile the rows stay
+//! [in flight](super::in_flight), which applies backpressure to the sources.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -150,7 +150,7 @@ impl Completion {
         }
     }
 
-    /// Returns the attempts that must not be repeated: all but the unattempted and postponed ones.
+    /// Returns the attempts that were used up, leaving out those that were skipped or postponed.
     fn spent_attempts(&self) -> Attempts {
         let failures = self.outcome.failures.iter();
         let postponed =

@@ -96,7 +96,7 @@ async fn wrong_exchange_type_is_logged_with_hint() {
         &exchange,
         "PRECONDITION_FAILED",
         "durable fanout",
-        "write exchange_type",
+        "set exchange_type",
     ];
     let found = process.wait_for_log(|line| parts.iter().all(|part| line.contains(part)));
     assert!(found.await, "{:?}", process.log);

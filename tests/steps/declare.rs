@@ -14,7 +14,7 @@ use super::world::TestWorld;
 /// Configuration from which the component `tea.pots` is built.
 pub struct ComponentSpec {
     pub labels: Vec<Label>,
-    /// When set, failing labels render successfully.
+    /// Once set, the payload functions that were scripted to fail succeed instead.
     fixed: Arc<AtomicBool>,
     encoding: Encoding,
     mandatory: bool,

@@ -68,7 +68,7 @@ pub(crate) fn declare_hint(exchange_type: ExchangeType, error: &str) -> String {
     });
     match actual {
         Some(actual) => format!(
-            "expected a durable {exchange_type} exchange, found {actual}: write exchange_type = \
+            "expected a durable {exchange_type} exchange, found {actual}: set exchange_type = \
              \"{actual}\", or recreate the exchange and its bindings"
         ),
         None => format!(
@@ -437,7 +437,7 @@ mod tests {
     fn type_mismatch_suggests_the_actual_type() {
         let error = "PRECONDITION_FAILED - inequivalent arg 'type' for exchange 'shop' in vhost '/': received 'fanout' but current is 'topic'";
         let hint = declare_hint(ExchangeType::Fanout, error);
-        assert!(hint.contains("write exchange_type = \"topic\""), "{hint}");
+        assert!(hint.contains("set exchange_type = \"topic\""), "{hint}");
         assert!(declare_hint(ExchangeType::Fanout, "ACCESS_REFUSED").contains("this user may"));
     }
 

@@ -290,9 +290,11 @@ impl Session {
             }
             PublishResult::Nacked(_) => exchange.on_refusal(envelope, "a queue refused it (nack)"),
             // A fanout that returns one message returns all of them.
-            PublishResult::Returned if envelope.exchange_type == ExchangeType::Fanout => {
-                exchange.on_refusal(envelope, "it has no queue (returned)")
-            }
+            PublishResult::Returned if envelope.exchange_type == ExchangeType::Fanout => exchange
+                .on_refusal(
+                    envelope,
+                    "it has no queue, so the broker returned the message",
+                ),
             PublishResult::Returned => {
                 exchange.on_return(envelope);
                 let reason = "no queue is bound for its routing key or headers (returned)";

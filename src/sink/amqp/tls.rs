@@ -230,7 +230,7 @@ mod tests {
         for (settings, name, reason) in cases {
             let text = error_text(&settings);
             println!("{text}");
-            assert!(text.contains(&format!("AMQP{name} ")), "{text}");
+            assert!(text.contains(&format!("AMQP{name}` ")), "{text}");
             assert!(text.contains(reason) && !text.contains("hunter2"), "{text}");
         }
     }

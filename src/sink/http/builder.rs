@@ -194,7 +194,7 @@ mod tests {
         ] {
             let text = builder.build().unwrap_err().to_string();
             println!("{text}");
-            assert!(text.starts_with(&format!("{name} (http sink)")), "{text}");
+            assert!(text.contains(&format!("`{name}` (http sink)")), "{text}");
             assert!(text.contains(reason) && !text.contains("hunter2"), "{text}");
         }
     }

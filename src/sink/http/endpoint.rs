@@ -109,7 +109,7 @@ mod tests {
         ] {
             let text = Endpoint::parse(url).err().unwrap().to_string();
             assert!(
-                text.starts_with("url ") && !text.contains("hunter2"),
+                text.starts_with("invalid `url` ") && !text.contains("hunter2"),
                 "{text}"
             );
         }

@@ -80,7 +80,7 @@ mod tests {
                 .unwrap()
                 .to_string();
             assert!(
-                text.starts_with("secret ") && !text.contains("hunter2"),
+                text.starts_with("invalid `secret` ") && !text.contains("hunter2"),
                 "{text}"
             );
         }

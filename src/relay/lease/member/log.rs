@@ -121,7 +121,7 @@ impl MembershipLog {
             IdleReason::NoRoutes => tracing::info!(
                 group,
                 member_id,
-                "no lanes: no routes to serve (no available sink or no outbox yet)"
+                "no lanes: nothing to deliver until an outbox exists and a sink is available"
             ),
             IdleReason::Spare => tracing::info!(
                 group,
