@@ -53,7 +53,7 @@ async fn returned_message_stays_outstanding_after_isolation() {
     .await;
     admin.declare_fanout(&exchange).await;
     eventually(TIMEOUT, "a message is returned", async || {
-        !log.crate_lines("(returned)").is_empty()
+        !log.crate_lines("(returned by the broker)").is_empty()
     })
     .await;
     // Each poll retries the rows that are not in flight.

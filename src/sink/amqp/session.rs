@@ -290,14 +290,13 @@ impl Session {
             }
             PublishResult::Nacked(_) => exchange.on_refusal(envelope, "a queue refused it (nack)"),
             // A fanout that returns one message returns all of them.
-            PublishResult::Returned if envelope.exchange_type == ExchangeType::Fanout => exchange
-                .on_refusal(
-                    envelope,
-                    "it has no queue, so the broker returned the message",
-                ),
+            PublishResult::Returned if envelope.exchange_type == ExchangeType::Fanout => {
+                exchange.on_refusal(envelope, "it has no queue (returned by the broker)")
+            }
             PublishResult::Returned => {
                 exchange.on_return(envelope);
-                let reason = "no queue is bound for its routing key or headers (returned)";
+                let reason =
+                    "no queue is bound for its routing key or headers (returned by the broker)";
                 SendResult::throttled(MAX_BACKOFF.max(self.sink.interval), reason)
             }
             PublishResult::ChannelClosed(reason) | PublishResult::Unavailable(reason) => {
