@@ -19,8 +19,9 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{route::RouteId, settings::mask_uris},
+    model::{route::RouteId, row::EventKind, settings::mask_uris},
     relay::completer,
+    routing::routes::matches_name,
     store::{
         DeadDelivery, Store,
         inspect::{Filter, RouteState, RowMatch, RowSummary, StateFilter, id_candidates},
@@ -262,6 +263,10 @@ impl<'a> Plan<'a> {
 
     /// Returns an error message for each of the `requested` ids whose row was not changed.
     pub(crate) fn unchanged(&self, requested: &[String]) -> Vec<String> {
+        let mismatch = match self.operation {
+            Operation::Replay => "none of its deliveries matches",
+            Operation::Discard => "it is not a dead letter that matches the filter",
+        };
         let message = |text: &String| {
             let (candidates, display_id) = (id_candidates(text), mask_uris(text));
             let is_named =
@@ -269,7 +274,7 @@ impl<'a> Plan<'a> {
             let items: Vec<_> = self.items.iter().filter(is_named).collect();
             if items.is_empty() {
                 return Some(format!(
-                    "{display_id}: no such row, or none of its deliveries matches; see `toa-outbox show`"
+                    "{display_id}: no such row, or {mismatch}; see `toa-outbox show`"
                 ));
             }
             let is_unchanged = items.iter().all(|item| item.changed.is_empty());
@@ -377,7 +382,10 @@ fn plan_steps(
         .sinks_for(&stored.collection)
         .flat_map(|sink| &sink.routes)
         .map(|registration| &registration.route)
-        .filter(|route| route.kind() == stored.kind)
+        .filter(|route| match (stored.kind, &row.name) {
+            (EventKind::Named, Some(name)) => matches_name(route, name),
+            _ => route.kind() == stored.kind,
+        })
         .chain(row.unfinished().map(|(_, route, _)| route))
         .collect();
     let step = |route: &RouteId| match row.state(route) {
@@ -405,10 +413,10 @@ fn plan_steps(
             } else {
                 Step::Skip(SkipReason::Outstanding)
             };
-            (is_selected && filter.matches(route, entry.error.as_deref())).then_some(step)
+            (is_selected && filter.matches(row, route, entry.error.as_deref())).then_some(step)
         }
         RouteState::Unattempted => (selects(StateFilter::Outstanding)
-            && filter.matches(route, None))
+            && filter.matches(row, route, None))
         .then_some(Step::Skip(SkipReason::Outstanding)),
         RouteState::Delivered => {
             // An id alone replays only unfinished deliveries, so other sinks get no duplicates.
@@ -416,7 +424,7 @@ fn plan_steps(
                 filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty();
             let is_selected = selects(StateFilter::Delivered)
                 && (is_explicit || row.unfinished().next().is_none());
-            (is_selected && filter.matches(route, None)).then_some(Step::Resend)
+            (is_selected && filter.matches(row, route, None)).then_some(Step::Resend)
         }
     };
     let plan_route = |route: &RouteId| {

@@ -40,13 +40,16 @@ pub(crate) async fn search<'a: 'f, 'f>(
 ) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
     let mut streams = Vec::new();
     for collection in collections {
-        let feeds_sink = filter.sink.as_ref().is_none_or(|name| {
-            registry
-                .sinks_for(collection.name())
-                .any(|sink| sink.sink == *name && !sink.is_removed())
-        });
+        let registered = registry
+            .sinks_for(collection.name())
+            .flat_map(|sink| &sink.routes);
+        let mut routes = Vec::from_iter(registered.map(|registration| &registration.route));
+        // Until a relay registers, the configuration is the only source of labels.
+        if routes.is_empty() && filter.sink.is_none() {
+            routes.extend(collection.routes.list.iter().map(|route| &route.id));
+        }
         let (store, component) = (&collection.store, collection.component.id());
-        for stream in store.query(&component, filter, feeds_sink).await? {
+        for stream in store.query(&component, filter, &routes).await? {
             streams.push(stream.map_ok(move |row| (collection, row)).boxed());
         }
     }
@@ -378,7 +381,7 @@ impl RowDetails {
             match rendered {
                 Rendered::Message(message) => {
                     value["exchange"] = json!(amqp_exchange(delivery, message));
-                    value["properties"] = amqp_properties(message);
+                    value["properties"] = message_properties(delivery, message);
                     value["body"] = body_json(message);
                 }
                 Rendered::Filtered => value["skipped"] = json!(CONDITION_UNMET),
@@ -403,12 +406,12 @@ pub(crate) fn amqp_exchange<'a>(delivery: &Delivery, message: &'a Message) -> Op
     (*delivery.route.sink == *AMQP).then_some(&message.message_type.exchange)
 }
 
-/// Returns the message's properties under their AMQP names.
-pub(crate) fn amqp_properties(message: &Message) -> Value {
+/// Returns the message's properties under their AMQP names. Only the broker gets routing fields.
+pub(crate) fn message_properties(delivery: &Delivery, message: &Message) -> Value {
     let (message_type, address) = (&message.message_type, message.address.as_deref());
     let headers = message.amqp_headers().unwrap_or_default();
     let headers = Bson::Document(headers).into_relaxed_extjson();
-    json!({
+    let mut properties = json!({
         "message_id": message.row_id,
         "type": message_type.label,
         "app_id": message_type.component,
@@ -421,7 +424,12 @@ pub(crate) fn amqp_properties(message: &Message) -> Value {
         "expiration": address.and_then(|address| address.expiration.map(|ttl| ttl.as_millis())),
         "headers": headers,
         "mandatory": message_type.mandatory,
-    })
+    });
+    if let (None, Some(fields)) = (amqp_exchange(delivery, message), properties.as_object_mut()) {
+        let amqp_only = ["delivery_mode", "exchange_type", "routing_key", "mandatory"];
+        fields.retain(|name, _| !amqp_only.contains(&name.as_str()));
+    }
+    properties
 }
 
 /// Returns the body as JSON, or as a base64 string if it is not valid JSON.

@@ -60,7 +60,7 @@ pub(crate) struct SinkStatus {
     pub(crate) collection: String,
     pub(crate) kind: &'static str,
     /// The ordering mode, such as `none`.
-    pub(crate) mode: String,
+    pub(crate) order: String,
     pub(crate) labels: Vec<String>,
     pub(crate) since: Date,
     /// Whether at least one of the sink's labels is served.
@@ -174,7 +174,7 @@ impl SinkStatus {
                 AMQP => "broker",
                 _ => registry::kind_name(sink.kind),
             },
-            mode: sink.mode.clone(),
+            order: sink.mode.clone(),
             labels: routes
                 .iter()
                 .map(|registration| registration.route.label.to_string())
@@ -253,7 +253,7 @@ impl OrphanedLabel {
 }
 
 /// Returns a hint that lists the registered sinks, or `None` if `name` is one of them.
-pub(crate) fn unknown_sink_hint(
+fn unknown_sink_hint(
     name: &str,
     snapshot: &RegistrySnapshot,
     database: &Database,
@@ -270,7 +270,7 @@ pub(crate) fn unknown_sink_hint(
     })
 }
 
-pub(super) fn require_sink(
+pub(crate) fn require_sink(
     name: &str,
     snapshot: &RegistrySnapshot,
     database: &Database,

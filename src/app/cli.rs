@@ -100,12 +100,13 @@ enum Command {
         #[command(flatten)]
         target: Target,
     },
-    /// Replay deliveries; by default the dead letters.
+    /// Replay the deliveries selected by row ids, --sink or --state.
     ///
     /// Dead and delivered deliveries become outstanding. An outstanding delivery only has its
     /// backoff cleared, and keeps its order and schedule. An id without --sink, --label or --state
     /// replays the row's unfinished deliveries, or all of them if the row is fully delivered.
-    /// Exits with 1 if a row given by id was not changed.
+    /// Without ids or --state, selects the dead letters of --sink. Exits with 1 if a row given by
+    /// id was not changed.
     #[command(after_help = "Examples:
   toa-outbox replay 0190163d-8694-739b-8f0c-1d3a9d2b6c11 --sink amqp
   toa-outbox replay --sink billing --since 2h --limit 0 --canary --approval OPS-17

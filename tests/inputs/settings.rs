@@ -30,7 +30,7 @@ fn rejects_invalid_variables() {
 TOA_OUTBOX_INTERVALL=hunter2 => TOA_OUTBOX_INTERVALL | did you mean TOA_OUTBOX_INTERVAL?
 TOA_OUTBOX_MONGO=mongodb://me:hunter2@db => TOA_OUTBOX_MONGO | did you mean TOA_OUTBOX_MONGODB?
 TOA_OUTBOX_XYZZY_PLUGH=1 => unknown setting; expected one of TOA_OUTBOX_MONGODB
-TOA_OUTBOX_INTERVAL=soon => `TOA_OUTBOX_INTERVAL` (environment) | a duration such as "30s"
+TOA_OUTBOX_INTERVAL=soon => `TOA_OUTBOX_INTERVAL` (environment) | a duration such as "5s"
 TOA_OUTBOX_INTERVAL=9 => "9ms" | from 10ms to 1h
 TOA_OUTBOX_INTERVAL=mongodb://me:hunter2@db => TOA_OUTBOX_INTERVAL | a duration
 TOA_OUTBOX_BATCH=0 => TOA_OUTBOX_BATCH | positive integer
@@ -107,7 +107,7 @@ batch = 1\nbatch = 2 => toa-outbox.toml line 2 | duplicate key
 components = 5 => components | did you mean component?
 config = "x" => config | unknown setting
 password = "hunter2" => password | unknown setting
-interval = 5000 => `interval` (toa-outbox.toml line 1) | a duration such as "30s"
+interval = 5000 => `interval` (toa-outbox.toml line 1) | a duration such as "5s"
 interval = "-5s" => interval | a duration
 batch = 1.5 => batch | positive integer
 defer = "hunter2" => defer | a boolean

@@ -86,7 +86,7 @@ async fn concurrent_replays_send_each_dead_letter_once() {
         .await
         .assert_code(1);
     assert!(
-        output.stderr.contains("none of its deliveries matches"),
+        output.stderr.contains("it is not a dead letter"),
         "{output:?}"
     );
     service.shutdown().await;
@@ -257,11 +257,11 @@ async fn show_reports_state_per_sink() {
         .await
         .assert_code(0);
     assert_eq!((empty.stdout.as_str(), empty.stderr.as_str()), ("", ""));
-    for (command, code) in [("list", 0), ("replay", 2), ("discard", 2)] {
+    for command in ["list", "replay", "discard"] {
         let output = fixture
             .run_fast(&[command, "--sink", "goon"])
             .await
-            .assert_code(code);
+            .assert_code(2);
         assert!(
             output
                 .stderr
@@ -314,4 +314,23 @@ async fn replay_reaches_reregistered_start_now_sink() {
     fixture.wait_for_rows(3, doc! { "published": true }).await;
     assert_eq!(mock.delivered().len(), 3);
     service.shutdown().await;
+}
+
+/// An operator has reset `published` by hand, so the row is outstanding on every other route.
+#[tokio::test]
+async fn dead_letter_commands_do_not_complete_a_reset_row() {
+    let fixture = Fixture::new().await;
+    for route in ["amqp/created", "till/created"] {
+        state::register(&fixture.rows(), route, false).await;
+    }
+    let mut reset = crate::fixture::row("reset", 1);
+    reset.extend(state::dead_fields(["till/created"]));
+    reset.insert("published", false);
+    fixture.insert([reset.clone()]).await;
+
+    for command in ["discard", "replay"] {
+        fixture.run(&[command, "reset"]).await.assert_code(1);
+        let stored = fixture.rows().find_one(doc! {}).await.unwrap();
+        assert_eq!(stored.as_ref(), Some(&reset), "{command}");
+    }
 }

@@ -63,7 +63,7 @@ async fn list_sorts_oldest_first_across_components() {
         ["a", &format!("{}.cups", fixture.namespace), "3"]
     );
     assert!(
-        columns[3].starts_with("due for 3") && columns[4] == "all",
+        columns[3].starts_with("due for 3") && columns[4..] == ["-", "all"],
         "{columns:?}"
     );
 }
@@ -109,9 +109,9 @@ async fn list_filters_by_sink() {
     let typo = fixture
         .run(&["list", "--sink", "tell"])
         .await
-        .assert_code(0);
+        .assert_code(2);
     assert_eq!(typo.stdout, "", "{typo:?}");
-    let expected = "tell: unknown sink; expected one of till";
+    let expected = "unknown sink; expected one of till";
     assert!(typo.stderr.contains(expected), "{typo:?}");
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bson::doc;
 
 use crate::{
-    fixture::{Fixture, outstanding_for, published, row},
+    fixture::{Fixture, outstanding_for, published, row, with},
     service::{Behavior, MockSink, create_pots},
     support::{TestConsumer, state},
 };
@@ -123,6 +123,66 @@ async fn replay_respects_filter_limit_dry_run_and_approval() {
         .await
         .assert_code(0);
     assert_eq!(reopened().await, 150);
+}
+
+#[tokio::test]
+async fn list_previews_replay_by_label_event_name_and_sink() {
+    let fixture = Fixture::new().await;
+    for route in ["amqp/*", "mail/*:ship*", "till/created"] {
+        state::register(&fixture.rows(), route, false).await;
+    }
+    let mut rows = vec![published(row("change", 1))];
+    for name in ["placed", "shipped"] {
+        let named = |id: String| with(row(id, 1), "event", doc! { "name": name, "payload": {} });
+        let mut dead = named(format!("dead-{name}"));
+        dead.extend(state::dead_fields(["gone/*"]));
+        rows.extend([
+            published(named(name.into())),
+            dead,
+            named(format!("new-{name}")),
+        ]);
+    }
+    fixture.insert(rows).await;
+    let run = async |command: &str| {
+        let args = Vec::from_iter(command.split(' '));
+        fixture.run(&args).await.assert_code(0)
+    };
+
+    for (filter, expected, deliveries) in [
+        ("delivered --label placed", "placed", 1),
+        ("delivered --label shipped", "shipped", 2),
+        ("delivered --label created", "change", 1),
+        ("delivered --label *", "placed shipped", 2),
+        ("delivered --label nonsense --limit 1", "", 0),
+        ("delivered --sink till", "change", 1),
+        ("delivered --sink mail", "dead-shipped shipped", 2),
+        ("delivered --sink mail --label placed", "", 0),
+        ("outstanding --label placed", "new-placed", 1),
+        ("all --label placed placed shipped", "placed", 1),
+        // The sink `gone` is no longer registered.
+        ("dead --sink gone --label placed", "dead-placed", 1),
+    ] {
+        let listed = run(&format!("list --json --state {filter}")).await.json();
+        let mut ids = Vec::from_iter(listed.iter().map(|row| row["id"].as_str().unwrap()));
+        ids.sort_unstable();
+        assert_eq!(ids.join(" "), expected, "{filter}");
+        let replay = format!("replay --json --dry-run --state {filter}");
+        let mut lines = fixture.run(&Vec::from_iter(replay.split(' '))).await.json();
+        assert_eq!(lines.pop().unwrap()["truncated"], false, "{filter}");
+        assert_eq!(lines.len(), deliveries, "{filter}");
+    }
+
+    run("discard --sink gone --label placed")
+        .await
+        .line("discarded 1 rows");
+    assert!(
+        run("list --state dead")
+            .await
+            .line("dead-")
+            .contains("\tshipped\t")
+    );
+    let output = fixture.run(&["discard", "placed"]).await.assert_code(1);
+    assert!(output.stderr.contains("not a dead letter"), "{output:?}");
 }
 
 #[tokio::test]

@@ -395,7 +395,7 @@ async fn ordered_sink_supports_operator_commands() {
             let is_warehouse = |sink: &&Value| sink["sink"] == "warehouse";
             let sink = status.iter().find(is_warehouse).unwrap();
             assert_eq!(
-                (&sink["mode"], &sink["isServed"]),
+                (&sink["order"], &sink["isServed"]),
                 (&"commit".into(), &true.into())
             );
             sink["outstanding"] == 3
@@ -411,7 +411,7 @@ async fn ordered_sink_supports_operator_commands() {
     assert!(
         status
             .iter()
-            .any(|line| line["sink"] == "warehouse" && line["mode"] == "commit")
+            .any(|line| line["sink"] == "warehouse" && line["order"] == "commit")
     );
     let output = fixture.cli(&["check"]).await;
     let output = String::from_utf8(output.stdout).unwrap();

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::{
-    failure::{CliError, CliResult, print_stderr},
+    failure::{CliError, CliResult},
     options::Options,
     output::{Column, Output, or_dash},
     target::Target,
@@ -12,10 +12,10 @@ use crate::{
     admin::{
         Date, format_millis, format_secs,
         rows::{
-            Delivery, Rendered, RowDetails, amqp_exchange, amqp_properties, body_json, row_details,
-            search,
+            Delivery, Rendered, RowDetails, amqp_exchange, body_json, message_properties,
+            row_details, search,
         },
-        sinks::unknown_sink_hint,
+        sinks::require_sink,
     },
     app::config::mask_uris,
     model::row::now_millis,
@@ -34,11 +34,12 @@ pub(super) struct Selector {
     pub(super) target: Target,
 }
 
-const ROW_COLUMNS: [Column<RowMatch>; 5] = [
+const ROW_COLUMNS: [Column<RowMatch>; 6] = [
     ("ID", |item| item.row.id.clone()),
     ("COMPONENT", |item| item.component.clone()),
     ("LANE", |item| or_dash(item.row.lane)),
     ("STATE", |item| format_state(&item.row)),
+    ("EVENT", |item| or_dash(item.row.name.as_ref())),
     ("UNDELIVERED", |item| {
         item.problem
             .clone()
@@ -47,7 +48,7 @@ const ROW_COLUMNS: [Column<RowMatch>; 5] = [
 ];
 
 /// Rows are streamed, so the column widths are fixed.
-const WIDTHS: [usize; 5] = [36, 20, 4, 34, 0];
+const WIDTHS: [usize; 6] = [36, 20, 4, 34, 16, 0];
 
 const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
     ("SINK", |delivery| delivery.route.sink.to_string()),
@@ -85,11 +86,9 @@ pub(super) async fn list(Selector { filter, target }: &Selector, options: &Optio
         is_empty = false;
         output.row(&item, &ROW_COLUMNS, &WIDTHS)?;
     }
-    if is_empty
-        && let Some(sink) = &filter.sink
-        && let Some(hint) = unknown_sink_hint(sink, &registry, &outboxes.database)
-    {
-        print_stderr(&format!("{}: {hint}", mask_uris(sink)));
+    // A removed sink can still have dead letters, so its name is checked only if nothing matched.
+    if is_empty && let Some(sink) = &filter.sink {
+        require_sink(sink, &registry, &outboxes.database)?;
     }
     Ok(())
 }
@@ -158,20 +157,22 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
     for (delivery, rendered) in &row.routes {
         let text = match rendered {
             Rendered::Filtered => continue,
-            Rendered::Failed(problem) => format!("cannot be rendered: {problem}"),
-            Rendered::Unknown | Rendered::Hidden => "the label is not in this configuration".into(),
+            Rendered::Failed(problem) => format!(": cannot be rendered: {problem}"),
+            Rendered::Unknown | Rendered::Hidden => {
+                ": the label is not in this configuration".into()
+            }
             Rendered::Message(message) => {
                 let exchange =
-                    amqp_exchange(delivery, message).map(|name| format!("to exchange {name}"));
+                    amqp_exchange(delivery, message).map(|name| format!(": to exchange {name}"));
                 format!(
                     "{}\n{:#}\n{:#}",
                     exchange.unwrap_or_default(),
-                    amqp_properties(message),
+                    message_properties(delivery, message),
                     body_json(message)
                 )
             }
         };
-        output.line(format_args!("\n{}: {text}", delivery.route))?;
+        output.line(format_args!("\n{}{text}", delivery.route))?;
     }
     Ok(())
 }

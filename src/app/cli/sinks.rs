@@ -39,9 +39,12 @@ pub(super) enum SinksCommand {
     /// Resume delivery to a paused sink.
     ///
     /// Delivery restarts within TOA_OUTBOX_INTERVAL. The circuit id ensures that you lift only the
-    /// pause you reviewed. The sink stays paused if its backlog exceeds --max-rows or --max-bytes.
-    /// With --canary or --max-time, the command waits, and restores the pause if no message is
-    /// delivered or the backlog does not drain in time.
+    /// pause you reviewed. --max-rows and --max-bytes are preconditions, and a backlog of 10,000
+    /// rows or more always fails them. With --canary or --max-time, the command waits, and restores
+    /// the pause if no message is delivered or the backlog does not drain in time. Ctrl-C during
+    /// that wait leaves the sink resumed.
+    #[command(mut_arg("max_rows", |arg| arg.help("Resume only if the backlog has at most this many rows")))]
+    #[command(mut_arg("max_bytes", |arg| arg.help("Resume only if the backlog has at most this many bytes")))]
     #[command(after_help = "Example:
   toa-outbox sinks resume billing --circuit 0190163d8694739b8f0c1d3a9d2b6c11 --canary")]
     Resume {
@@ -81,7 +84,7 @@ pub(super) const COLUMNS: [Column<SinkStatus>; 10] = [
     ("SINK", |sink| sink.sink.clone()),
     ("COLLECTION", |sink| sink.collection.clone()),
     ("KIND", |sink| sink.kind.into()),
-    ("MODE", |sink| sink.mode.clone()),
+    ("ORDER", |sink| sink.order.clone()),
     ("STATE", format_state),
     ("OUTSTANDING", |sink| {
         format_count(sink.outstanding, sink.outstanding_more)

@@ -15,8 +15,8 @@ use crate::admin::{
     diff::FieldChange,
     format_secs, invalid_arg,
     rows::{
-        Delivery, DeliveryState, Rendered, RowDetails, amqp_exchange, amqp_properties, body_json,
-        row_details,
+        Delivery, DeliveryState, Rendered, RowDetails, amqp_exchange, body_json,
+        message_properties, row_details,
     },
 };
 
@@ -190,7 +190,7 @@ fn render_message(delivery: &Delivery, rendered: &Rendered) -> Markup {
             Rendered::Message(message) => details {
                 summary { (name) @if let Some(exchange) = amqp_exchange(delivery, message) { ", exchange " (exchange) } }
                 pre { (format!("{:#}", body_json(message))) }
-                pre { (format!("{:#}", amqp_properties(message))) }
+                pre { (format!("{:#}", message_properties(delivery, message))) }
             },
             Rendered::Failed(problem) => p.error { (name) " failed to render: " (problem) },
             Rendered::Unknown => p { (name) ": cannot render the message because this instance has no such label configured." },

@@ -210,8 +210,8 @@ impl Rows {
             @if self.params.get("state") == Some("retrying") {
                 p.lead { "This search scans at most " (SCAN_WINDOW) " rows per collection." }
             }
-            @if is_delivered && self.has_any_param(&["sink", "label", "reason"]) {
-                p.lead { "The sink, label and reason filters are ignored for delivered rows." }
+            @if is_delivered && self.has_any_param(&["sink", "reason"]) {
+                p.lead { "The sink and reason filters are ignored for delivered rows." }
             }
             @if self.page.rows.is_empty() {
                 (empty_state("No matching rows."))

@@ -24,7 +24,7 @@ pub(crate) fn duration<'de, D: Deserializer<'de>, T: From<Duration>>(
     input: D,
 ) -> Result<T, D::Error> {
     let convert = |text: &str| humantime::parse_duration(text).ok();
-    parse(input, "a duration such as \"30s\"", convert)
+    parse(input, "a duration such as \"5s\"", convert)
 }
 
 pub(crate) fn positive<'de, D: Deserializer<'de>, T: From<u32>>(input: D) -> Result<T, D::Error> {

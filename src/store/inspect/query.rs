@@ -15,7 +15,12 @@ use serde::Serialize;
 use super::{RowSummary, id_candidates, summary_projection};
 use crate::{
     error::Result,
-    model::{lane::LANES, route::RouteId, row::EventKind},
+    model::{
+        lane::LANES,
+        route::{NAMED_PREFIX, RouteId},
+        row::EventKind,
+    },
+    routing::routes::matches_name,
     store::{
         DeadDelivery, Store,
         backlog::RowFilter,
@@ -63,7 +68,7 @@ pub(crate) struct Filter {
     /// Only deliveries to this sink
     #[arg(long, value_name = "NAME")]
     pub(crate) sink: Option<String>,
-    /// Only deliveries with this label; can be repeated
+    /// Only deliveries with this label, or of named events with this name; can be repeated
     #[arg(long = "label", value_name = "LABEL")]
     pub(crate) labels: Vec<String>,
     /// Only deliveries whose last error is exactly this text
@@ -136,9 +141,14 @@ impl Filter {
         (self.limit > 0 && self.ids.is_empty()).then_some(self.limit)
     }
 
-    pub(crate) fn matches(&self, route: &RouteId, error: Option<&str>) -> bool {
+    pub(crate) fn matches(&self, row: &RowSummary, route: &RouteId, error: Option<&str>) -> bool {
+        let name = row
+            .name
+            .as_ref()
+            .filter(|_| route.kind() == EventKind::Named);
+        let is_match = |label: &String| **label == *route.label || Some(label) == name;
         self.sink.as_ref().is_none_or(|sink| **sink == *route.sink)
-            && (self.labels.is_empty() || self.labels.iter().any(|label| **label == *route.label))
+            && (self.labels.is_empty() || self.labels.iter().any(is_match))
             && (self.reason.is_none() || self.reason.as_deref() == error)
     }
 
@@ -151,7 +161,7 @@ impl Filter {
             let is_listed = |(collection, id, route): &(String, String, RouteId)| {
                 (collection, id, route) == (&matched.collection, &matched.row.id, &dead.route)
             };
-            self.matches(&dead.route, Some(&dead.error))
+            self.matches(&matched.row, &dead.route, Some(&dead.error))
                 && self.since.is_none_or(|since| at >= since)
                 && self.until.is_none_or(|until| at < until)
                 && (self.dead_letters.is_empty() || self.dead_letters.iter().any(is_listed))
@@ -182,9 +192,42 @@ impl Filter {
         doc! { field: bounds }
     }
 
-    /// Returns the scans that answer this filter. New and delivered rows do not name their sinks,
-    /// so they match only if the collection `feeds_sink`.
-    fn scans(&self, store: &Store, feeds_sink: bool) -> Vec<Scan> {
+    /// Returns the condition that a selected route carries the row's event, or `None` if no row can
+    /// match. New and delivered rows do not store their routes, so they are matched by this.
+    fn implied(&self, routes: &[&RouteId]) -> Option<Document> {
+        if self.reason.is_some() {
+            return None;
+        }
+        if self.sink.is_none() && self.labels.is_empty() {
+            return Some(doc! {});
+        }
+        let is_change = doc! { "$type": "object" };
+        let named = |name| doc! { "event.name": name, "event.state": { "$not": &is_change } };
+        let branch = |route: &&RouteId| {
+            if self.sink.as_ref().is_some_and(|sink| **sink != *route.sink) {
+                return None;
+            }
+            if !self.labels.is_empty() && !self.labels.iter().any(|label| **label == *route.label) {
+                let names = self.labels.iter().filter(|name| matches_name(route, name));
+                let names = Vec::from_iter(names);
+                return (!names.is_empty()).then(|| named(doc! { "$in": names }));
+            }
+            if route.kind() == EventKind::Change {
+                return Some(doc! { "event.state": &is_change });
+            }
+            let pattern = route
+                .label
+                .split_once(':')
+                .map_or("*", |(_, pattern)| pattern);
+            let regex = format!(r"^\Q{}\E$", pattern.replace('*', r"\E.*\Q"));
+            Some(named(doc! { "$regex": regex }))
+        };
+        let branches = Vec::from_iter(routes.iter().filter_map(branch));
+        (!branches.is_empty()).then(|| doc! { "$or": branches })
+    }
+
+    /// Returns the scans that answer this filter, given the collection's `routes`.
+    fn scans(&self, store: &Store, routes: &[&RouteId]) -> Vec<Scan> {
         let state = self.state();
         let mut entry = Document::new();
         if let Some(sink) = &self.sink {
@@ -202,7 +245,15 @@ impl Filter {
             if entry.is_empty() {
                 return Document::new();
             }
-            doc! { field: { "$elemMatch": entry } }
+            let by_label = doc! { field: { "$elemMatch": entry } };
+            if self.labels.is_empty() {
+                return by_label;
+            }
+            let mut named = entry.clone();
+            named.insert("label", doc! { "$regex": format!(r"^\Q{NAMED_PREFIX}") });
+            let by_name =
+                doc! { "event.name": { "$in": &self.labels }, field: { "$elemMatch": named } };
+            doc! { "$or": [by_label, by_name] }
         };
         let scan = |base, index, time_field, is_sorted, residual: Document| Scan {
             residual: doc! { "$and": [residual, self.time_range(time_field)] },
@@ -216,21 +267,36 @@ impl Filter {
             scan(kind.filter(), index, "pending", false, residual)
         };
 
+        let implied = self.implied(routes);
+        let is_implied = implied.is_some();
+        let implied = implied.unwrap_or_default();
         // Listing every lane lets the server merge the index ranges in `pending` order.
         let mut new = RowFilter::New.filter();
         new.insert("lane", doc! { "$in": Vec::from_iter(0..i32::from(LANES)) });
-        let new = scan(new, Some(RowFilter::New.index()), "pending", true, doc! {});
+        let new = scan(
+            new,
+            Some(RowFilter::New.index()),
+            "pending",
+            true,
+            implied.clone(),
+        );
         let delivered = doc! { "published": true, "publishedAt": { "$gte": DateTime::MIN } };
-        let delivered = scan(delivered, Some(TTL_INDEX), "publishedAt", true, doc! {});
+        let delivered = scan(
+            delivered,
+            Some(TTL_INDEX),
+            "publishedAt",
+            true,
+            implied.clone(),
+        );
         let partial = self
             .sink
             .as_deref()
             .map_or(RowFilter::Partial, RowFilter::OutstandingFor);
         let partial = by_pending(partial, elem_match("deliveries", &entry));
-        let is_implied = feeds_sink && self.reason.is_none();
         let unfinished = |residual: Document| {
             [RowFilter::Partial, RowFilter::Dead].map(|kind| by_pending(kind, residual.clone()))
         };
+        let stored = vec![elem_match("deliveries", &entry), elem_match("dead", &entry)];
 
         let mut scans = Vec::new();
         match state {
@@ -252,21 +318,15 @@ impl Filter {
             StateFilter::Delivered if is_implied => {
                 scans.push(delivered);
                 if self.sink.is_some() {
-                    scans.extend(unfinished(
-                        doc! { "$nor": [elem_match("deliveries", &entry), elem_match("dead", &entry)] },
-                    ));
+                    scans.extend(unfinished(doc! { "$and": [&implied], "$nor": stored }));
                 }
             }
             StateFilter::Delivered => {}
             StateFilter::All if is_implied => {
                 scans.extend([new, delivered]);
-                scans.extend(unfinished(doc! {}));
+                scans.extend(unfinished(doc! { "$or": [&implied, { "$or": stored }] }));
             }
-            StateFilter::All => {
-                scans.extend(unfinished(
-                    doc! { "$or": [elem_match("deliveries", &entry), elem_match("dead", &entry)] },
-                ));
-            }
+            StateFilter::All => scans.extend(unfinished(doc! { "$or": stored })),
             StateFilter::Unreadable => {
                 let suspects = store.suspect_filters(true).into_iter();
                 scans.extend(
@@ -283,15 +343,12 @@ impl Filter {
         let ids: Vec<Bson> = self.ids.iter().flat_map(|id| id_candidates(id)).collect();
         let branches = scans
             .iter()
-            .map(|scan| doc! { "$and": [&scan.base, &scan.residual] });
+            .map(|scan| doc! { "$and": [&scan.base, &scan.residual] })
+            .chain((is_any && is_implied).then_some(implied));
         vec![Scan {
             base: doc! { "_id": { "$in": ids } },
             index: Some(ID_INDEX),
-            residual: if is_any && is_implied {
-                doc! {}
-            } else {
-                doc! { "$or": Vec::from_iter(branches) }
-            },
+            residual: doc! { "$or": Vec::from_iter(branches) },
             time_field: scans[0].time_field,
             is_sorted: false,
         }]
@@ -344,7 +401,7 @@ impl Store {
         &self,
         component: &str,
         filter: &Filter,
-        feeds_sink: bool,
+        routes: &[&RouteId],
     ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
         let options = AggregateOptions::builder()
             .allow_disk_use(true)
@@ -353,7 +410,7 @@ impl Store {
             .build();
         let (needs_validation, state) = (filter.needs_validation(), filter.state());
         let mut streams = Vec::new();
-        for scan in filter.scans(self, feeds_sink) {
+        for scan in filter.scans(self, routes) {
             let (index, stages) = (scan.index.unwrap_or(ID_INDEX), filter.pipeline(scan));
             let cursor = self.aggregate(&stages, index, options.clone());
             let cursor = timed(&self.rows, "querying rows", cursor).await?;
