@@ -386,9 +386,7 @@ impl Sidecar {
             .with_stream_database(&self.streams)
             .require_digest(component.integrity);
         access::check(&self.database, store.collection(), WriteKind::Update).await?;
-        if settings.auto_migrate {
-            store.ensure_schema(settings.retention).await?;
-        }
+        store.ensure_schema(settings).await?;
         register_outbox(
             &self.registry,
             snapshot,

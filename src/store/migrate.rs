@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
-    model::{lane::LANES, retention::Retention},
+    model::{lane::LANES, retention::Retention, settings::Settings},
 };
 
 // MongoDB error codes.
@@ -47,7 +47,8 @@ pub(super) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "
 ///
 /// # Errors
 ///
-/// - [`Error::Unsupported`] if the collection holds documents that are not outbox rows.
+/// - [`Error::Unsupported`] if the collection holds documents that are not outbox rows, or has a
+///   different index under the name of an outbox index.
 /// - [`Error::Store`] if a MongoDB operation fails, for example for lack of a privilege.
 pub async fn init(
     database: &Database,
@@ -62,15 +63,25 @@ pub async fn init(
     }
     let store = Store::new(database, collection);
     let to_error = |error| store.error("initializing the outbox collection", error);
+    store.check_index_conflicts().await?;
     store.migrate(retention).await.map_err(to_error)?;
     store.install_validator().await.map_err(to_error)
 }
 
 impl Store {
-    /// Creates the collection and any missing indexes, and applies `retention` if set. Safe to run
-    /// concurrently. Missing privileges are logged as a warning rather than returned.
-    pub(crate) async fn ensure_schema(&self, retention: Option<Retention>) -> Result<()> {
-        match self.migrate(retention).await {
+    /// Prepares the outbox at startup. With `auto_migrate`, creates the collection and any missing
+    /// indexes, and applies the retention if one is set. Safe to run concurrently. Missing
+    /// privileges are logged as a warning rather than returned.
+    pub(crate) async fn ensure_schema(&self, settings: &Settings) -> Result<()> {
+        if !settings.auto_migrate {
+            return self.check_index_conflicts().await;
+        }
+        let retention = settings.retention;
+        let result = self.migrate(retention).await;
+        if result.is_err() {
+            self.check_index_conflicts().await?;
+        }
+        match result {
             Ok(()) => Ok(()),
             Err(error) if code(&error) == Some(UNAUTHORIZED) => {
                 let retention =
@@ -88,6 +99,23 @@ impl Store {
                 Ok(())
             }
             Err(error) => Err(self.error("creating the outbox collection and its indexes", error)),
+        }
+    }
+
+    /// Fails if one of our index names is taken by a different index. Passes if the user may not
+    /// list indexes.
+    async fn check_index_conflicts(&self) -> Result<()> {
+        let indexes = match self.indexes().await {
+            Err(error) if code(&error) == Some(UNAUTHORIZED) => return Ok(()),
+            result => result.map_err(|error| self.error("listing indexes", error))?,
+        };
+        let is_conflict = |drift: &SchemaDrift| matches!(drift, SchemaDrift::IndexConflict(_));
+        match schema_check::index_drift(&indexes).find(is_conflict) {
+            None => Ok(()),
+            Some(drift) => Err(Error::Unsupported {
+                database: self.database.name().to_owned(),
+                problem: format!("{drift}; {}", drift.remedy(self.collection())),
+            }),
         }
     }
 

@@ -16,8 +16,11 @@ const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400))
 pub(crate) enum SchemaDrift {
     #[error("the collection does not exist")]
     Collection,
-    #[error("index {0} is missing or different, so polls may scan the whole collection")]
+    #[error("index {0} is missing, so polls may scan the whole collection")]
     Index(String),
+    /// Queries hint indexes by name, and a partial index returns only the rows that it covers.
+    #[error("index {0} has a different definition, so polls would miss rows")]
+    IndexConflict(String),
     #[error("the retention of published rows is {actual}, expected {expected}")]
     Retention {
         actual: Retention,
@@ -42,6 +45,9 @@ impl SchemaDrift {
                 "to let toa-outbox manage retention, run db.{collection}.dropIndex({name:?}), \
                  then: {init} --retention DURATION"
             ),
+            Self::IndexConflict(name) => {
+                format!("run db.{collection}.dropIndex({name:?}), then: {init}")
+            }
             _ => format!("run: {init}"),
         }
     }
@@ -60,8 +66,7 @@ impl Store {
         let (Some(collection), indexes) = query.await.map_err(to_error)? else {
             return Ok(vec![SchemaDrift::Collection]);
         };
-        let mut drift: Vec<_> = missing_indexes(&indexes)
-            .filter_map(|index| index.options?.name.map(SchemaDrift::Index))
+        let mut drift: Vec<_> = index_drift(&indexes)
             .chain(ttl_drift(&indexes, retention))
             .collect();
         if collection.options.validator != Some(migrate::validator()) {
@@ -82,6 +87,19 @@ pub(super) fn missing_indexes(existing: &[IndexModel]) -> impl Iterator<Item = I
                 index.keys.keys().eq(expected.keys.keys()) && filter(index) == filter(expected)
             })
         })
+}
+
+/// Reports each query index that is missing, or whose name is taken by a different index.
+pub(super) fn index_drift(existing: &[IndexModel]) -> impl Iterator<Item = SchemaDrift> {
+    let name = |index: &IndexModel| index.options.clone()?.name;
+    missing_indexes(existing).filter_map(move |index| {
+        let is_taken = existing.iter().any(|other| name(other) == name(&index));
+        name(&index).map(if is_taken {
+            SchemaDrift::IndexConflict
+        } else {
+            SchemaDrift::Index
+        })
+    })
 }
 
 /// Compares the TTL indexes on `publishedAt` with `retention`. Our own index is never requested

@@ -1,6 +1,7 @@
 //! `init`: which collections it accepts.
 
 use bson::doc;
+use toa_outbox::{Component, Outbox, Settings};
 
 use crate::fixture::{Fixture, row};
 
@@ -68,4 +69,36 @@ async fn declared_outbox_can_have_any_name() {
         output.stderr.contains("did you mean letters?"),
         "{output:?}"
     );
+}
+
+#[tokio::test]
+async fn different_index_under_our_name_is_refused() {
+    let fixture = Fixture::new().await;
+    fixture.insert([row("x", 1)]).await;
+    let index = doc! {
+        "name": "toa_outbox_due",
+        "key": { "lane": 1, "pending": 1 },
+        "partialFilterExpression": { "lane": 0 },
+    };
+    let rows = fixture.rows();
+    let database = rows.client().database(&rows.namespace().db);
+    let command = doc! { "createIndexes": rows.name(), "indexes": [index] };
+    database.run_command(command).await.unwrap();
+
+    let remedy = r#"dropIndex("toa_outbox_due")"#;
+    fixture.run(&["check"]).await.assert_code(1).line(remedy);
+    let output = fixture.run(&["init"]).await.assert_code(1);
+    assert!(output.stderr.contains(remedy), "{output:?}");
+
+    for auto_migrate in [false, true] {
+        let settings = Settings {
+            amqp: vec![fixture.amqp.clone()],
+            auto_migrate,
+            ..Settings::default()
+        };
+        let component = Component::new(database.name(), "pots");
+        let error = Outbox::open(&database, component, settings).await.err();
+        let error = error.expect("the outbox opened").to_string();
+        assert!(error.contains(remedy), "{error}");
+    }
 }

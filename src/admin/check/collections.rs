@@ -66,7 +66,9 @@ impl Findings {
         let drift = store.drift(ctx.topology.settings.retention).await?;
         for drift in &drift {
             match drift {
-                SchemaDrift::Index(_) => self.error(&name, drift.to_string(), drift.remedy(outbox)),
+                SchemaDrift::Index(_) | SchemaDrift::IndexConflict(_) => {
+                    self.error(&name, drift.to_string(), drift.remedy(outbox))
+                }
                 _ => self.warn(&name, drift.to_string(), drift.remedy(outbox)),
             }
         }

@@ -428,8 +428,8 @@ impl Builder {
             );
         }
         // Without sinks, leave creating the collection to the relay that registers the first one.
-        if self.settings.auto_migrate && is_consumed {
-            store.ensure_schema(self.settings.retention).await?;
+        if is_consumed {
+            store.ensure_schema(&self.settings).await?;
         }
         let workers = self.build_workers(&routes)?;
         register_outbox(
