@@ -614,10 +614,9 @@ pub(crate) async fn release_route(
 pub(crate) async fn prune_dead(store: &Store, sink: &str, cutoff: DateTime) -> Result<()> {
     loop {
         let rows = store.dead_ids_before(sink, cutoff).await?;
-        if rows.is_empty() {
+        if rows.is_empty() || store.apply(state::expire_dead(&rows, sink, cutoff)).await? == 0 {
             return Ok(());
         }
-        store.apply(state::expire_dead(&rows, sink, cutoff)).await?;
     }
 }
 

@@ -314,7 +314,11 @@ pub(crate) fn expire_dead(ids: &[Bson], sink: &str, before: DateTime) -> Transit
         { "$eq": ["$$this.sink", { "$literal": sink }] },
         { "$lt": ["$$this.at", before] },
     ] };
-    let filter = doc! { "_id": { "$in": ids.to_vec() }, "dead": { "$exists": true } };
+    let filter = doc! {
+        "_id": { "$in": ids.to_vec() },
+        "dead": { "$exists": true },
+        "$or": lists_its_deliveries(),
+    };
     let change = doc! { "$set": { "dead": without("$dead", &is_expired) } };
     Transition::new(filter, &[], [change])
 }
@@ -327,7 +331,7 @@ pub(crate) fn reopen(id: &Bson, route: &RouteId) -> Transition {
     let absent = doc! { "$not": { "$elemMatch": { "sink": sink, "label": label } } };
     let filter = doc! {
         "_id": id.clone(),
-        "$or": [{ "published": true }, { "deliveries": { "$type": "array" } }],
+        "$or": lists_its_deliveries(),
         "deliveries": &absent,
         "dead": &absent,
     };
@@ -390,6 +394,12 @@ fn unfinished_filter(ids: &[RowId], registry: &RegisteredRoutes) -> Document {
         "$nor": [{ "published": true, "dead": null }],
         "$expr": is_fresh(registry.read_at),
     }
+}
+
+/// Returns the `$or` clauses that exclude a row which is outstanding on every registered route. A
+/// transition without a registry snapshot would otherwise complete those routes.
+fn lists_its_deliveries() -> Bson {
+    bson::bson!([{ "published": true }, { "deliveries": { "$type": "array" } }])
 }
 
 fn is_fresh(read_at: i64) -> Document {
@@ -499,7 +509,7 @@ fn matches_attempt(route: &RouteId, attempt: Attempt) -> Document {
 #[cfg(feature = "sidecar")]
 fn dead_letter_filter(id: &Bson, dead: &DeadDelivery) -> Document {
     let entry = doc! { "sink": &*dead.route.sink, "label": &*dead.route.label, "at": dead.at };
-    doc! { "_id": id.clone(), "dead": { "$elemMatch": entry } }
+    doc! { "_id": id.clone(), "dead": { "$elemMatch": entry }, "$or": lists_its_deliveries() }
 }
 
 /// Returns `[sink, label]` of an entry. Unlike `$concat`, this cannot fail on a non-string.
