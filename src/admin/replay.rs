@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -14,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     AdminError, OutboxHandle,
     limits::{Limits, POLL_INTERVAL},
-    rows::search,
+    rows::{Rendered, render, search},
     sinks::{OrphanedLabel, require_sink},
 };
 use crate::{
@@ -138,7 +139,8 @@ impl<'a> Plan<'a> {
                 break;
             }
             scanned += 1;
-            let steps = plan_steps(operation, &filter, &row, &registry);
+            let mut steps = plan_steps(operation, &filter, &row, &registry);
+            drop_empty_resends(&mut steps, collection, &row).await?;
             summary.remaining += steps.len() as u64;
             if !steps.is_empty() {
                 items.push(PlanItem {
@@ -437,6 +439,29 @@ fn plan_steps(
         Some((route.clone(), step))
     };
     routes.into_iter().filter_map(plan_route).collect()
+}
+
+/// Removes the resends whose label condition the event does not meet. The relay would complete
+/// them without sending anything, which would also pass for a successful canary.
+async fn drop_empty_resends(
+    steps: &mut Vec<(RouteId, Step)>,
+    collection: &OutboxHandle,
+    stored: &RowMatch,
+) -> Result<()> {
+    let is_resend = |step: &Step| matches!(step, Step::Resend);
+    if !steps.iter().any(|(_, step)| is_resend(step)) {
+        return Ok(());
+    }
+    let (store, id) = (&collection.store, std::slice::from_ref(&stored.stored_id));
+    if let Some(raw) = store.find_by_ids(id).await?.first()
+        && let Ok((row, _)) = store.decode(raw)
+    {
+        let row = Arc::new(row);
+        let is_empty =
+            |route: &RouteId| matches!(render(collection, &row, route), Rendered::Filtered);
+        steps.retain(|(route, step)| !(is_resend(step) && is_empty(route)));
+    }
+    Ok(())
 }
 
 /// Waits until the replayed deliveries of `item` are delivered, or `stop` is cancelled.

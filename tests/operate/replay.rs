@@ -205,3 +205,17 @@ async fn arguments_are_printed_without_passwords() {
         );
     }
 }
+
+#[tokio::test]
+async fn replay_ignores_labels_that_the_event_does_not_have() {
+    let fixture = Fixture::new().await;
+    for route in ["amqp/created", "till/deleted"] {
+        state::register(&fixture.rows(), route, false).await;
+    }
+    fixture.insert([published(row("new", 1))]).await;
+
+    let deleted = ["replay", "new", "--label", "deleted"];
+    fixture.run(&deleted).await.assert_code(1);
+    let output = fixture.run(&["replay", "new"]).await.assert_code(0);
+    output.line("replayed 1 rows (1 deliveries");
+}
