@@ -620,7 +620,7 @@ pub(crate) async fn prune_dead(store: &Store, sink: &str, cutoff: DateTime) -> R
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "sidecar"))]
 mod property_tests;
 #[cfg(test)]
 mod tests;

@@ -135,7 +135,7 @@ impl RegistryCache {
         Ok(())
     }
 
-    #[cfg(test)]
+    #[cfg(all(test, feature = "sidecar"))]
     pub(super) fn inject_stale(&self, stale: Arc<RegistrySnapshot>) {
         *self.stale.lock().expect("lock poisoned") = Some(stale);
     }

@@ -557,6 +557,7 @@ mod tests {
         assert!(!is_match("placed", "placed"));
     }
 
+    #[cfg(feature = "sidecar")]
     #[test]
     fn misspelled_pattern_gets_suggestion() {
         let suggest_prefix = |pattern| pots().suggest_prefix(pattern);

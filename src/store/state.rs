@@ -162,6 +162,7 @@ impl Transition {
         &mut self.filter
     }
 
+    #[cfg(feature = "sidecar")]
     pub(crate) fn update_mut(&mut self) -> &mut [Document] {
         match &mut self.update {
             mongodb::options::UpdateModifications::Pipeline(stages) => stages,
@@ -169,6 +170,7 @@ impl Transition {
         }
     }
 
+    #[cfg(feature = "sidecar")]
     pub(crate) async fn execute(
         self,
         rows: &mongodb::Collection<Document>,

@@ -81,7 +81,7 @@ impl Claims {
         Some(&claim.owner)
     }
 
-    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
+    #[cfg_attr(not(any(test, feature = "sidecar")), expect(dead_code))]
     pub(crate) fn owner(&self, route: &RouteId) -> Option<&ClaimOwner> {
         self.owner_by_name(&route.to_string())
             .or_else(|| self.owner_by_name(&format!("{}/", route.sink)))
