@@ -67,6 +67,10 @@ use source::{
 use supervisor::Supervisor;
 use worker::{SinkHandle, Worker, Workers};
 
+#[cfg(feature = "sidecar")]
+pub(crate) use source::ordered::Watermarks;
+pub(crate) use source::ordered::create_cursors;
+
 /// Upper bound on the time a completion waits to be batched with others.
 const MAX_LINGER: Duration = Duration::from_millis(500);
 

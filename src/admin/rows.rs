@@ -278,6 +278,7 @@ fn find_issue(
     let mut issues = registry.issues(collection, &delivery.route.sink);
     let issue = issues.find(|issue| match &issue.scope {
         IssueScope::Sink => is_outstanding,
+        IssueScope::Order => false,
         IssueScope::Exchange(name) | IssueScope::Dropping(name) => Some(&**name) == exchange,
     })?;
     Some(issue.reason.clone())

@@ -28,6 +28,7 @@ use crate::{
     store::{
         Store,
         backlog::{BacklogStats, OldestRow, RowFilter},
+        cursors::Watermark,
         inspect::RouteState,
         members::snapshot::{Group, MembershipSnapshot},
         registry::{
@@ -634,6 +635,7 @@ pub(crate) async fn remove(
         registry.reset_sink(name).await?;
         if args.collection.is_none() && args.label.is_none() {
             registry.forget_start(name).await?;
+            Watermark::delete(database, name).await?;
         }
     }
     Ok(reports)

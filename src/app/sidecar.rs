@@ -29,7 +29,7 @@ use crate::{
     error::{Error, Result},
     model::lock::lock,
     relay::{
-        Relay, ShutdownReport,
+        Relay, ShutdownReport, Watermarks,
         lease::Membership,
         registry::{RegistryCache, register_outbox},
         worker::Workers,
@@ -66,6 +66,7 @@ pub(crate) struct Sidecar {
     registry: Registry,
     /// The first start of each `start = "now"` sink, by name. Empty if components are declared.
     first_starts: HashMap<String, FirstStart>,
+    watermarks: Watermarks,
     relay: Relay,
     /// Notified when the change stream sees a row in an unknown collection.
     new_outbox: Arc<Notify>,
@@ -107,6 +108,7 @@ impl Sidecar {
         let started_at = DateTime::from_millis(cache.snapshot().read_at);
         let mut sidecar = Self {
             first_starts: HashMap::new(),
+            watermarks: Watermarks::default(),
             database: database.clone(),
             streams: connections.streams.clone(),
             relay: Relay::start(settings, membership, workers, cache),
@@ -155,6 +157,9 @@ impl Sidecar {
                 Ok(outboxes) => self.try_attach(self.filter_attachable(outboxes)).await,
                 Err(error) => vec![error.to_string()],
             };
+            if let Err(error) = self.watermarks.advance().await {
+                problems.push(error.to_string());
+            }
             // Restores the records if the registry was deleted. Otherwise this writes nothing.
             for (sink, start) in &self.first_starts {
                 if let Err(error) = self.registry.record_start(sink, start).await {
@@ -232,6 +237,7 @@ impl Sidecar {
         };
         let components = self.filter_attachable(outboxes);
         self.check_ordering(&components).await?;
+        self.watermarks = Watermarks::open(&self.database, &self.relay.dispatchers.workers).await?;
         let sinks = self.config.sinks.iter();
         for sink in sinks.filter(|sink| sink.options.starts_now) {
             let first = self.registry.record_start(&sink.name, &start).await?;
@@ -387,6 +393,9 @@ impl Sidecar {
             .require_digest(component.integrity);
         access::check(&self.database, store.collection(), WriteKind::Update).await?;
         store.ensure_schema(settings).await?;
+        self.watermarks
+            .create_cursors(&store, &routes, &self.relay.dispatchers.workers, &[])
+            .await?;
         register_outbox(
             &self.registry,
             snapshot,

@@ -180,6 +180,8 @@ pub(crate) struct OrderOptions {
     pub(crate) bisect: bool,
     /// Sends the whole event instead of the label's payload.
     pub(crate) full_event: bool,
+    /// Waits for an operator before falling back to id order.
+    pub(crate) pauses_on_order_loss: bool,
 }
 
 impl OrderOptions {
@@ -188,12 +190,14 @@ impl OrderOptions {
         interval: Duration::ZERO,
         bisect: true,
         full_event: false,
+        pauses_on_order_loss: false,
     };
     pub(crate) const AUDIT: Self = Self {
         batch_size: 500,
         interval: Duration::from_secs(5),
         bisect: false,
         full_event: true,
+        pauses_on_order_loss: true,
     };
 }
 
@@ -235,6 +239,9 @@ impl SinkOptions {
     /// The body is the whole event, `{ origin, state, trailers, input }`. Sends up to 500 rows
     /// every 5 s, or continuously while batches are full. A failed batch is retried unchanged, with
     /// backoff from 1 s to 5 minutes. A canary is sent only if the sink has a [`RateLimit`].
+    ///
+    /// If the oplog rolls over while rows are outstanding, the sink is paused. Resuming it delivers
+    /// those rows in id order.
     pub fn audit() -> Self {
         Self {
             retry: RetryPolicy::forever(),

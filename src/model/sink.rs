@@ -21,4 +21,6 @@ pub(crate) enum IssueScope {
     Exchange(String),
     /// One exchange, whose messages the broker drops because no queue is bound.
     Dropping(String),
+    /// The order of delivery, which fell back from commit order to id order.
+    Order,
 }

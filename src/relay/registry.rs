@@ -36,8 +36,7 @@ use crate::{
     routing::routes::Routes,
     sink::SinkDriver,
     store::{
-        Store, access, change_stream,
-        cursors::CursorStore,
+        Store,
         registry::{
             DEFAULT_GRACE, ISSUE_TTL, PROPAGATION_DELAY, RENEW_INTERVAL, Registration, Registry,
             RegistrySnapshot, SinkRecord,
@@ -440,8 +439,7 @@ fn needs_renewal(dispatcher: &Dispatcher, snapshot: &RegistrySnapshot) -> bool {
 /// Registers the local sinks for one outbox and sets the start times in `routes`. Idempotent.
 ///
 /// From then on, rows are outstanding for these sinks even while no instance runs. Registered
-/// routes that a widened pattern covers are added to `routes`. Ordered sinks get a cursor, but
-/// their snapshot, which can take minutes, runs later.
+/// routes that a widened pattern covers are added to `routes`.
 ///
 /// A sink that starts now does so once for all outboxes, and gets every row of a later outbox.
 /// `snapshot` must therefore predate the registration of all outboxes that are attached together.
@@ -465,27 +463,9 @@ pub(crate) async fn register_outbox(
     routes.adopt_covered(registered.map(|registration| &registration.route));
     let has_routes = |sink: &&Arc<Worker>| !routes.for_sink(&sink.name).is_empty();
     let sinks: Vec<_> = sinks.iter().filter(has_routes).collect();
-    let is_new = snapshot.sinks_for(store.collection()).next().is_none();
-    // Create cursors before registering, so that every row for an ordered sink is either already in
-    // the outbox or committed after the cursor's start.
-    let mut new_cursors = Vec::new();
     for sink in sinks.iter().filter(|sink| sink.options.order.is_some()) {
-        let name = &sink.name;
-        let sink_routes = routes.for_sink_mut(name);
+        let sink_routes = routes.for_sink_mut(&sink.name);
         sink_routes.for_each(|route| route.is_ordered = true);
-        let cursors = CursorStore::new(store, name);
-        // Check before registering: rows would pile up for a sink that cannot read its stream.
-        access::ensure_authorized(change_stream::InsertStream::open_outbox(store).await)?;
-        let start = change_stream::operation_time_for(store).await?;
-        let mut existing = snapshot
-            .sinks_named(name)
-            .filter(|entry| !entry.is_removed());
-        // A registered sink had a cursor. If that was deleted, the new one must not skip any rows.
-        let has_started = existing.any(|entry| is_new || entry.collection == store.collection());
-        let starts_now =
-            sink.options.starts_now && !has_started && !first_starts.contains_key(&**name);
-        cursors.create(start, starts_now).await?;
-        new_cursors.push(cursors);
     }
     for sink in sinks {
         let start = first_starts.get(&*sink.name).copied();
@@ -498,9 +478,6 @@ pub(crate) async fn register_outbox(
             let sink_routes = routes.for_sink_mut(&sink.name);
             sink_routes.for_each(|route| route.start_at = Some(earliest.timestamp_millis()));
         }
-    }
-    for cursors in new_cursors {
-        cursors.stream_if_empty().await?;
     }
     Ok(())
 }

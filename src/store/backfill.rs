@@ -59,6 +59,11 @@ impl CursorStore {
                 return Ok(());
             }
         }
+        self.end_snapshot().await
+    }
+
+    /// Ends the `snapshot` phase, if any. The backlog is then whatever is outstanding.
+    pub(crate) async fn end_snapshot(&self) -> Result<()> {
         self.finish_snapshot(self.max_id().await?).await
     }
 
@@ -229,13 +234,23 @@ impl CursorStore {
         self.scan_ids(vec![implicit, explicit])
     }
 
-    /// Returns those of `rows` that are still outstanding on `routes` without `nextAttemptAt`, each
-    /// with `true` if it can be decoded.
+    /// Returns `true` if any row is outstanding on `routes` without `nextAttemptAt`.
+    pub(crate) async fn has_outstanding(&self, routes: &[RouteId]) -> Result<bool> {
+        let mut scan = self.scan_outstanding(routes);
+        while let Some(rows) = scan.next_row_ids().await? {
+            if !self.filter_outstanding(&rows, routes).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns those of `rows` that are still outstanding on `routes` without `nextAttemptAt`.
     pub(crate) async fn filter_outstanding(
         &self,
         rows: &[RowId],
         routes: &[RouteId],
-    ) -> Result<Vec<(RowId, bool)>> {
+    ) -> Result<Vec<RowId>> {
         let filter = doc! {
             "_id": { "$in": rows.iter().map(codec::id).collect::<Vec<_>>() },
             "published": false,
@@ -243,10 +258,9 @@ impl CursorStore {
         };
         let query = self.outbox.rows.find(codec::exclude_toa_managed(filter));
         let query = query.read_concern(ReadConcern::majority());
-        let to_entry = |row: RawDocumentBuf| {
-            Some((codec::read_row_id(&row)?, self.outbox.decode(&row).is_ok()))
-        };
-        let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
+        let query = query.projection(doc! { "_id": 1 });
+        let to_id = |row: RawDocumentBuf| codec::read_row_id(&row);
+        let query = async { query.await?.map_ok(to_id).try_collect::<Vec<_>>().await };
         let rows = timed(&self.cursors, READ_OPERATION, query).await?;
         Ok(rows.into_iter().flatten().collect())
     }
@@ -299,7 +313,7 @@ mod tests {
     use super::*;
     use crate::{
         routing::{component::Component, label::Label},
-        store::{REGISTRY_MAX_AGE, Store},
+        store::{REGISTRY_MAX_AGE, Store, cursors::Phase},
         support::{shared_mongo, unique},
     };
 
@@ -338,7 +352,7 @@ mod tests {
             time: 1,
             increment: 0,
         };
-        cursors.create(start, false).await.unwrap();
+        cursors.create(Phase::Snapshot, start).await.unwrap();
         let rows = database.collection::<Document>(OUTBOX);
         let delivery = doc! { "sink": "other", "label": "created", "nextAttemptAt": 0_i64 };
         let row = doc! { "published": false, "deliveries": [delivery], "event": { "state": {} } };

@@ -186,6 +186,13 @@ pub(crate) async fn operation_time(database: &Database) -> Result<Timestamp> {
         .ok_or_else(|| to_error(missing_time()))
 }
 
+/// Returns the earliest cluster time that is after every write majority-committed so far.
+pub(super) async fn next_operation_time(database: &Database) -> Result<Timestamp> {
+    let mut time = operation_time(database).await?;
+    time.increment += 1;
+    Ok(time)
+}
+
 pub(crate) fn parse_token(token: &Bson) -> Result<ResumeToken, String> {
     bson::deserialize_from_bson(token.clone()).map_err(|error| error.to_string())
 }

@@ -2,26 +2,40 @@
 //!
 //! ```js
 //! { _id: { cursor: { collection, sink } },
-//!   epoch,    // fencing token, incremented by each new owner
-//!   version,  // incremented by each save, so that a delayed write has no effect
-//!   phase,    // 'snapshot' -> 'backlog' -> 'stream', or 'skip' -> 'stream' for `start = "now"`
-//!   start,    // the cluster time at which the change stream starts
-//!   maxId,    // the highest id of the backlog
-//!   row,      // the id of the last delivered row
-//!   token,    // the resume token; if absent, the stream opens at `start`
-//!   failure,  // { row, count, error, since } of the row that blocks the sink
-//!   at }      // the time of the last save
+//!   epoch,     // fencing token, incremented by each new owner
+//!   version,   // incremented by each save, so that a delayed write has no effect
+//!   phase,     // 'snapshot' -> 'backlog' -> 'stream'
+//!   start,     // the cluster time at which the change stream starts
+//!   maxId,     // the highest id of the backlog
+//!   row,       // the id of the last delivered row
+//!   token,     // the resume token; if absent, the stream opens at `start`
+//!   failure,   // { row, count, error, since } of the row that blocks the sink
+//!   orderLoss, // { at, reason, recoveredAt } of the last fallback to id order
+//!   at }       // the time of the last save
 //! ```
+
+mod order_loss;
+#[cfg(feature = "sidecar")]
+mod watermark;
 
 use bson::{Bson, DateTime, Document, Timestamp, doc};
 use mongodb::{Collection, options::ReturnDocument};
 
 use super::{
-    Store, codec,
+    Store, change_stream, codec,
     registry::{self, HealthIssue},
     sanitize_error, timed, upsert,
 };
-use crate::{error::Result, model::row::RowId};
+use crate::{
+    error::Result,
+    model::{row::RowId, sink::IssueScope},
+};
+
+pub(crate) use order_loss::OrderLoss;
+#[cfg(feature = "sidecar")]
+pub(crate) use watermark::Watermark;
+
+const SAVE_OPERATION: &str = "saving the cursor of an ordered sink";
 
 #[derive(Clone)]
 pub(crate) struct CursorStore {
@@ -41,9 +55,27 @@ pub(crate) struct Cursor {
     pub(crate) row: Option<Bson>,
     pub(crate) token: Option<Bson>,
     pub(crate) failure: Option<Document>,
+    pub(crate) order_loss: Option<OrderLoss>,
 }
 
 impl Cursor {
+    /// Returns `true` if no owner has ever saved the cursor.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.version == 0
+    }
+
+    /// Returns `true` if the sink has lost commit order and not yet returned to it.
+    pub(crate) fn is_out_of_order(&self) -> bool {
+        let loss = self.order_loss.as_ref();
+        loss.is_some_and(|loss| loss.recovered_at.is_none())
+    }
+
+    /// Starts over in `phase`, with a backlog up to `max_id` and a stream from `start`.
+    pub(crate) fn reset(&mut self, phase: Phase, start: Timestamp, max_id: Option<Bson>) {
+        (self.phase, self.start, self.max_id) = (phase, start, max_id);
+        (self.row, self.token, self.failure) = (None, None, None);
+    }
+
     /// Returns how often `row` has failed when sent on its own, including under earlier owners.
     pub(crate) fn failures(&self, row: &RowId) -> u32 {
         let failure = self.failure.as_ref();
@@ -59,8 +91,6 @@ pub(crate) enum Phase {
     Snapshot,
     /// Existing rows are delivered in `_id` order.
     Backlog,
-    /// Like `Stream`, while the rows that predate the sink are being skipped.
-    Skip,
     /// New rows are delivered in commit order.
     Stream,
 }
@@ -70,7 +100,6 @@ impl Phase {
         match self {
             Self::Snapshot => "snapshot",
             Self::Backlog => "backlog",
-            Self::Skip => "skip",
             Self::Stream => "stream",
         }
     }
@@ -78,7 +107,6 @@ impl Phase {
     fn parse(name: &str) -> Self {
         match name {
             "snapshot" => Self::Snapshot,
-            "skip" => Self::Skip,
             "stream" => Self::Stream,
             // Also the safe choice for an unknown phase, because it delivers all outstanding rows.
             _ => Self::Backlog,
@@ -99,14 +127,14 @@ impl CursorStore {
         id_filter(self.outbox.collection(), &self.sink)
     }
 
+    /// Returns the `start` of a stream that returns only future commits.
+    pub(crate) async fn next_start(&self) -> Result<Timestamp> {
+        change_stream::next_operation_time(&self.outbox.database).await
+    }
+
     /// Creates the cursor unless it exists. The write is majority-acknowledged, so later majority
     /// reads see every row committed before `start`.
-    pub(crate) async fn create(&self, start: Timestamp, from_now: bool) -> Result<()> {
-        let phase = if from_now {
-            Phase::Skip
-        } else {
-            Phase::Snapshot
-        };
+    pub(crate) async fn create(&self, phase: Phase, start: Timestamp) -> Result<()> {
         let update = doc! { "$setOnInsert": {
             "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str(), "start": start,
         } };
@@ -166,19 +194,20 @@ impl CursorStore {
         self.write(cursor).await
     }
 
-    /// Returns to the `backlog` phase for ids up to `max_id`, followed by a stream from `start`.
-    pub(crate) async fn restart(
-        &self,
-        cursor: &mut Cursor,
-        start: Timestamp,
-        max_id: Option<Bson>,
-    ) -> Result<bool> {
-        (cursor.phase, cursor.start, cursor.max_id) = (Phase::Backlog, start, max_id);
-        (cursor.row, cursor.token, cursor.failure) = (None, None, None);
-        self.write(cursor).await
+    async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
+        let (filter, update) = self.next_write(cursor);
+        let request = self.cursors.update_one(filter, update);
+        let result = timed(&self.cursors, SAVE_OPERATION, request).await?;
+        Ok(result.matched_count > 0)
     }
 
-    async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
+    /// Returns the filter and update that store the next version of `cursor`.
+    fn next_write(&self, cursor: &mut Cursor) -> (Document, Vec<Document>) {
+        if let Some(loss) = &mut cursor.order_loss
+            && cursor.phase == Phase::Stream
+        {
+            loss.recovered_at.get_or_insert_with(DateTime::now);
+        }
         cursor.version += 1;
         let mut filter = self.id_filter();
         filter.extend(doc! { "epoch": cursor.epoch, "version": { "$lt": cursor.version } });
@@ -190,12 +219,10 @@ impl CursorStore {
             "row": set_or_remove(cursor.row.clone()),
             "token": set_or_remove(cursor.token.clone()),
             "failure": set_or_remove(cursor.failure.clone().map(Bson::from)),
+            "orderLoss": set_or_remove(cursor.order_loss.as_ref().map(|loss| loss.encode().into())),
             "at": "$$NOW",
         } }];
-        let request = self.cursors.update_one(filter, update);
-        let operation = "saving the cursor of an ordered sink";
-        let result = timed(&self.cursors, operation, request).await?;
-        Ok(result.matched_count > 0)
+        (filter, update)
     }
 }
 
@@ -210,19 +237,30 @@ pub(super) fn id_filter(collection: &str, sink: &str) -> Document {
     doc! { "_id": { "cursor": { "collection": collection, "sink": sink } } }
 }
 
-pub(super) fn parse_issue(document: &Document) -> Option<HealthIssue> {
+/// Returns the health issues that a cursor records. Returns `None` for other registry documents.
+pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let id = document.get_document("_id").ok()?;
     let key = id.get_document("cursor").ok()?;
-    let failure = document.get_document("failure").ok()?;
-    let row = codec::decode_id(failure.get("row")?)?;
-    let error = failure.get_str("error").unwrap_or_default();
-    Some(HealthIssue {
-        sink: key.get_str("sink").ok()?.to_owned(),
-        collection: Some(key.get_str("collection").ok()?.to_owned()),
-        scope: crate::model::sink::IssueScope::Sink,
-        reason: format!("blocked by row {row}: {error}"),
-        since: registry::get_date(failure, "since"),
-    })
+    let (sink, collection) = (key.get_str("sink").ok()?, key.get_str("collection").ok()?);
+    let issue = |scope, reason, since| HealthIssue {
+        sink: sink.to_owned(),
+        collection: Some(collection.to_owned()),
+        scope,
+        reason,
+        since,
+    };
+    let blocked = document.get_document("failure").ok().and_then(|failure| {
+        let row = codec::decode_id(failure.get("row")?)?;
+        let error = failure.get_str("error").unwrap_or_default();
+        let reason = format!("blocked by row {row}: {error}");
+        let since = registry::get_date(failure, "since");
+        Some(issue(IssueScope::Sink, reason, since))
+    });
+    let lost = OrderLoss::parse(document).and_then(|loss| {
+        let reason = loss.describe(collection, *document.get_datetime("now").ok()?)?;
+        Some(issue(IssueScope::Order, reason, Some(loss.at.into())))
+    });
+    Some(blocked.into_iter().chain(lost).collect())
 }
 
 fn parse_cursor(document: &Document) -> Cursor {
@@ -239,5 +277,6 @@ fn parse_cursor(document: &Document) -> Cursor {
         row: document.get("row").cloned(),
         token: document.get("token").cloned(),
         failure: document.get_document("failure").ok().cloned(),
+        order_loss: OrderLoss::parse(document),
     }
 }

@@ -134,7 +134,7 @@ pub(crate) struct HealthIssue {
 }
 
 impl HealthIssue {
-    /// Returns `true` if only one exchange is affected. Its delayed rows carry their own error.
+    /// Returns `true` if the issue does not block the whole sink.
     #[cfg(feature = "sidecar")]
     pub(crate) fn is_partial(&self) -> bool {
         self.scope != IssueScope::Sink
@@ -336,7 +336,7 @@ impl Registry {
         let requested_at = BootInstant::now();
         let projection = doc! {
             "kind": 1, "order": 1, "routes": 1, "removed": 1, "since": 1, "paused": 1, "health": 1, "failure": 1,
-            "now": "$$NOW",
+            "orderLoss": 1, "now": "$$NOW",
         };
         let query = self.sinks.find(doc! {}).projection(projection);
         let query = query.read_concern(ReadConcern::majority());
@@ -353,7 +353,8 @@ impl Registry {
             snapshot.paused.extend(parse_pause(document));
             let issues = parse_issues(document).unwrap_or_default();
             snapshot.issues.extend(issues);
-            snapshot.issues.extend(cursors::parse_issue(document));
+            let issues = cursors::parse_issues(document).unwrap_or_default();
+            snapshot.issues.extend(issues);
         }
         if documents.is_empty() {
             let database = self.sinks.client().database(&self.sinks.namespace().db);
@@ -483,16 +484,22 @@ impl Registry {
 
     /// Pauses a sink on all instances. An existing pause is left unchanged.
     pub(crate) async fn pause(&self, sink: &str, pause: &Pause) -> Result<()> {
-        let update = doc! { "$setOnInsert": { "paused": {
-            "circuit": &pause.circuit,
-            "reason": &pause.reason,
-            "since": pause.since,
-            "retryAfter": pause.retry_after_seconds.and_then(|seconds| i64::try_from(seconds).ok()),
-        } } };
-        let id = doc! { "_id": { "sink": sink } };
+        let (id, fields) = encode_pause(sink, pause);
+        let update = doc! { "$setOnInsert": fields };
         let result = upsert(&self.sinks, "pausing a sink", id, update).await;
         result.map(drop)
     }
+}
+
+/// Returns the filter and the fields of a pause document.
+pub(super) fn encode_pause(sink: &str, pause: &Pause) -> (Document, Document) {
+    let fields = doc! { "paused": {
+        "circuit": &pause.circuit,
+        "reason": &pause.reason,
+        "since": pause.since,
+        "retryAfter": pause.retry_after_seconds.and_then(|seconds| i64::try_from(seconds).ok()),
+    } };
+    (doc! { "_id": { "sink": sink } }, fields)
 }
 
 fn encode_routes(routes: &[RouteId]) -> Vec<String> {

@@ -502,9 +502,30 @@ pub async fn take_over(rows: &Rows, sink: &str) {
     set_cursor(rows, sink, doc! { "$inc": { "epoch": 1_i64 } }).await;
 }
 
-/// Puts the cursor in the `skip` phase: rows that its change stream does not return are skipped.
-pub async fn start_from_now(rows: &Rows, sink: &str) {
-    set_cursor(rows, sink, doc! { "$set": { "phase": "skip" } }).await;
+/// Moves the watermark of a discovering ordered sink into the distant past.
+pub async fn backdate_watermark(database: &Database, sink: &str) {
+    let start = bson::Timestamp {
+        time: 1,
+        increment: 0,
+    };
+    let (sinks, filter) = (sinks(database), doc! { "_id": { "watermark": sink } });
+    let result = sinks
+        .update_one(filter, doc! { "$set": { "start": start } })
+        .await;
+    assert_eq!(result.expect("a successful query").matched_count, 1);
+}
+
+/// Returns the time from which a discovering ordered sink would stream a new outbox.
+pub async fn watermark(database: &Database, sink: &str) -> Option<bson::Timestamp> {
+    let (sinks, filter) = (sinks(database), doc! { "_id": { "watermark": sink } });
+    let document = sinks.find_one(filter).await.expect("a successful query")?;
+    document.get_timestamp("start").ok()
+}
+
+/// Gives an ordered sink a position from which the server cannot resume its change stream.
+pub async fn invalidate_cursor(rows: &Rows, sink: &str) {
+    let update = doc! { "$set": { "token": { "_data": "nonsense" } } };
+    set_cursor(rows, sink, update).await;
 }
 
 async fn set_cursor(rows: &Rows, sink: &str, update: Document) {

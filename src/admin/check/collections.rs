@@ -298,16 +298,25 @@ impl Findings {
             }
             for issue in &sink.issues {
                 // Report each issue once, even if several collections use the sink.
-                if reported.insert(issue.reason.clone()) {
+                if reported.insert(format!("{name}: {}", issue.reason)) {
                     let remedy = match issue.scope {
                         IssueScope::Dropping(_) => {
                             "bind a queue, then resend the dropped messages: `toa-outbox replay --sink amqp --state delivered --since TIME`"
+                        }
+                        IssueScope::Order => {
+                            "check whether the destination needs repair, and size the oplog for the longest outage; this warning ends 24 hours after commit order is restored"
                         }
                         IssueScope::Sink | IssueScope::Exchange(_) => {
                             "fix the cause; delivery then resumes automatically"
                         }
                     };
-                    self.warn(&format!("sink {name}"), issue.reason.clone(), remedy);
+                    let message = match (&issue.scope, issue.since) {
+                        (IssueScope::Order, Some(since)) => {
+                            format!("{} (since {since})", issue.reason)
+                        }
+                        _ => issue.reason.clone(),
+                    };
+                    self.warn(&format!("sink {name}"), message, remedy);
                 }
             }
             // A pause applies to the sink in all collections, so report it once.

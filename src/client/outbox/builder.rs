@@ -28,7 +28,7 @@ use crate::{
         sink::{AMQP, SinkKind},
     },
     relay::{
-        Relay,
+        Relay, create_cursors,
         lease::Membership,
         registry::{RegistryCache, register_outbox},
         worker::Workers,
@@ -432,6 +432,7 @@ impl Builder {
             store.ensure_schema(&self.settings).await?;
         }
         let workers = self.build_workers(&routes)?;
+        create_cursors(&store, &routes, &workers.workers, &[]).await?;
         register_outbox(
             &registry,
             &snapshot,

@@ -4,9 +4,9 @@
 //! in id order. Later rows follow the change stream, which, unlike paging by id, cannot miss a
 //! transaction that commits late with an older id.
 //!
-//! - **No gaps.** The cursor's `start` precedes the sink's registration. The snapshot covers the
-//!   rows committed before it and the stream covers the rest. A row in both is delivered twice only
-//!   if id order differed from commit order, or if the owner changed in between.
+//! - **No gaps.** The snapshot covers the rows committed before the cursor's [start] and the stream
+//!   covers the rest. A row in both is delivered twice only if id order differed from commit order,
+//!   or if the owner changed in between.
 //! - **Missed rows**, such as a malformed row that was fixed later, are found by the [reader] and
 //!   get a `nextAttemptAt`. The owner's pump then delivers them like any retry, out of order.
 //! - **One owner.** An ordered sink has a single [lane](crate::relay::lease). Leases do not
@@ -17,6 +17,10 @@
 
 mod bisection;
 mod reader;
+mod recovery;
+mod start;
+#[cfg(feature = "sidecar")]
+mod watermarks;
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
@@ -48,13 +52,17 @@ use crate::{
     },
     sink::{BatchError, MAX_RETRY_AFTER, MIN_BACKOFF, Outcome, SendResult, SinkDriver},
     store::{
-        Attempt, DeliveryUpdate, change_stream,
+        Attempt, DeliveryUpdate,
         cursors::{Cursor, CursorStore, Phase},
         documents, retry_delays,
     },
     telemetry::{log::LogThrottle, metrics},
 };
 use bisection::{Action, BatchPlan, BatchStatus, Bisection};
+
+pub(crate) use start::create_cursors;
+#[cfg(feature = "sidecar")]
+pub(crate) use watermarks::Watermarks;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -136,8 +144,7 @@ impl OrderedStream {
         let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
         let mut log_throttle = LogThrottle::default();
         // Every instance snapshots, because retention could delete rows before an owner is chosen.
-        let snapshot = self.cursors.snapshot(self.routes());
-        if let Some(Err(error)) = stop.run_until_cancelled(snapshot).await {
+        if let Some(Err(error)) = stop.run_until_cancelled(self.snapshot()).await {
             self.log_stop(&StopReason::Failed(error), &mut log_throttle);
         }
         while !stop.is_cancelled() {
@@ -159,6 +166,15 @@ impl OrderedStream {
                 () = lanes.changed() => {}
                 () = sleep(RETRY_DELAY) => {}
             }
+        }
+    }
+
+    /// Completes the snapshot phase. A sink that starts now gets only rows that are outstanding.
+    async fn snapshot(&self) -> Result<(), Error> {
+        if self.sink.worker.options.starts_now {
+            self.cursors.end_snapshot().await
+        } else {
+            self.cursors.snapshot(self.routes()).await
         }
     }
 
@@ -207,20 +223,20 @@ struct Owner<'a> {
 impl Owner<'_> {
     async fn run(&self, log_throttle: &mut LogThrottle) -> Result<(), StopReason> {
         let mut cursor = self.take_over().await?;
-        while cursor.phase == Phase::Snapshot {
-            // A snapshot can be slow, so check the lease and acquire the cursor again afterwards.
-            let snapshot = self.stream.cursors.snapshot(self.stream.routes());
-            let result = self.stop.run_until_cancelled(snapshot).await;
-            result.ok_or(StopReason::Cancelled)??;
-            self.check_lease()?;
-            cursor = self.take_over().await?;
-        }
         loop {
+            while cursor.phase == Phase::Snapshot {
+                // A snapshot can be slow, so check the lease and acquire the cursor again after it.
+                let result = self.stop.run_until_cancelled(self.stream.snapshot()).await;
+                result.ok_or(StopReason::Cancelled)??;
+                self.check_lease()?;
+                cursor = self.take_over().await?;
+            }
+            self.wait_for_operator(&cursor).await?;
             match DeliveryLoop::new(self, &mut cursor, log_throttle)
                 .run()
                 .await
             {
-                Err(StopReason::HistoryLost(reason)) => self.restart(&mut cursor, &reason).await?,
+                Err(StopReason::HistoryLost(reason)) => self.recover(&mut cursor, &reason).await?,
                 result => return result,
             }
         }
@@ -239,25 +255,9 @@ impl Owner<'_> {
                 return Ok(cursor);
             }
             // The cursor was deleted. Starting over repeats rows, but never loses any.
-            let start = change_stream::operation_time_for(&self.stream.dispatcher.store).await?;
-            self.stream.cursors.create(start, false).await?;
+            let start = self.stream.cursors.next_start().await?;
+            self.stream.cursors.create(Phase::Snapshot, start).await?;
         }
-    }
-
-    /// Resets the cursor to deliver the outstanding rows in id order, then stream from now.
-    async fn restart(&self, cursor: &mut Cursor, reason: &str) -> Result<(), StopReason> {
-        tracing::error!(
-            collection = self.stream.dispatcher.store.name(),
-            sink = self.stream.driver.name(),
-            reason,
-            "change stream history lost, delivering outstanding rows in id order before resuming commit order"
-        );
-        let cursors = &self.stream.cursors;
-        let start = change_stream::operation_time_for(&self.stream.dispatcher.store).await?;
-        // This majority write makes every commit before `start` visible to the next read.
-        check_saved(cursors.restart(cursor, start, None).await?)?;
-        let upper = cursors.max_id().await?;
-        check_saved(cursors.restart(cursor, start, upper).await?)
     }
 
     fn check_lease(&self) -> Result<(), StopReason> {
@@ -300,22 +300,18 @@ impl Owner<'_> {
         result.map(drop).map_err(|_| StopReason::Cancelled)
     }
 
-    /// Skips or reschedules rows that the stream has passed but that are still outstanding.
-    async fn complete_passed(&self, rows: &[RowId], phase: Phase) -> Result<(), StopReason> {
+    /// Reschedules rows that the stream has passed but that are still outstanding.
+    async fn complete_passed(&self, rows: &[RowId]) -> Result<(), StopReason> {
         let sink_routes = self.stream.sink.routes;
         let (cursors, routes) = (&self.stream.cursors, self.stream.routes().ids(sink_routes));
         let outstanding = cursors.filter_outstanding(rows, &routes).await?;
-        let completions = outstanding.iter().map(|(row, is_readable)| {
-            let update = match phase {
-                // The row predates a sink that is configured to start now.
-                Phase::Skip if *is_readable => DeliveryUpdate::Delivered,
-                // Due immediately, so the pump delivers it (a malformed row only once it is fixed).
-                _ => DeliveryUpdate::Postponed {
-                    attempt: Attempt::default(),
-                    delay: Duration::ZERO,
-                    error: "not delivered by the change stream".into(),
-                },
-            };
+        // Due immediately, so the pump delivers it (a malformed row only once it is fixed).
+        let update = DeliveryUpdate::Postponed {
+            attempt: Attempt::default(),
+            delay: Duration::ZERO,
+            error: "not delivered by the change stream".into(),
+        };
+        let completions = outstanding.iter().map(|row| {
             let mut completion = Completion::new(row, Attempts::first(sink_routes));
             sink_routes
                 .iter()
@@ -685,9 +681,7 @@ impl<'a> DeliveryLoop<'a> {
                     .all(|queued| queued.row.as_ref() != Some(row))
             });
             if !item.passed_rows.is_empty() {
-                self.owner
-                    .complete_passed(&item.passed_rows, item.phase)
-                    .await?;
+                self.owner.complete_passed(&item.passed_rows).await?;
             }
         }
         let Some(last) = completed.last().filter(|_| start == 0) else {

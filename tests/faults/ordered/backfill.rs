@@ -165,7 +165,6 @@ async fn start_now_delivers_malformed_rows_after_repair() {
     sink.wait_for(1).await;
     fixture.drained().await;
     outbox.shutdown().await;
-    state::start_from_now(&fixture.rows(), SINK).await;
     let corrupt = |row: &mut Document, _| {
         let event = row.get_document_mut("event").unwrap();
         event.insert("state", "not a document");

@@ -1,9 +1,9 @@
 //! Prefetches and renders the rows of an ordered sink: the backlog, then the change stream.
 //!
 //! The stream misses some outstanding rows: those that were malformed, had an unknown label, were
-//! reset by hand, or predate a sink that starts now. To find them, the reader lists the outstanding
-//! rows every interval and then reads the cluster time as a fence. Once the stream passes the
-//! fence, the delivery loop handles the listed rows that are still outstanding.
+//! reset by hand, or predate its start. To find them, the reader lists the outstanding rows every
+//! interval and then reads the cluster time as a fence. Once the stream passes the fence, the
+//! delivery loop handles the listed rows that are still outstanding.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -67,7 +67,7 @@ impl OrderedStream {
 
     async fn read_stream(
         &self,
-        mut cursor: Cursor,
+        cursor: Cursor,
         mut dedup: BacklogDedup,
         deadline: &LeaseDeadline,
         items: &mpsc::Sender<Item>,
@@ -100,12 +100,8 @@ impl OrderedStream {
                         fenced = Some((rows, change_stream::operation_time_for(store).await?))
                     }
                     result => {
-                        match result {
-                            // The scan is complete, which ends the `Skip` phase.
-                            Ok(_) => cursor.phase = Phase::Stream,
-                            Err(error) => {
-                                tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
-                            }
+                        if let Err(error) = result {
+                            tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
                         }
                         scan = self.cursors.scan_outstanding(&route_ids);
                         next_scan = Instant::now() + self.dispatcher.interval;
