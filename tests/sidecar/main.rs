@@ -16,6 +16,7 @@ mod health;
 mod integrity;
 mod offline;
 mod ordered;
+mod ordered_history;
 mod ownership;
 mod privileges;
 mod process;
