@@ -42,8 +42,8 @@ lint: ## check formatting, clippy, licenses, module layering, docs and the compo
 	cargo fmt --check
 	@python3 $(support)/layers.py
 	.servers/deny/bin/cargo-deny --log-level error check licenses bans
-	@! $(others) | xargs grep -nE '"(deliveries|dead)(\.[a-zA-Z]+)?" *:' || { echo 'only src/store may name the stored delivery fields'; exit 1; }
-	@! $(others) ! -path 'src/membership*' ! -path src/admin/replay.rs | xargs grep -nE '\bstate::' || { echo 'only the completer and replay may change delivery state'; exit 1; }
+	@! $(others) | xargs grep -nE '"((deliveries|dead|reopened)(\.[a-zA-Z]+)?|skipped\.[a-zA-Z]+|routedAt)" *:' || { echo 'only src/store may name the stored delivery fields'; exit 1; }
+	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer and replay may change delivery state'; exit 1; }
 	cargo clippy --workspace --all-targets --features micro,opentelemetry -- -D warnings
 	cargo clippy --no-default-features --features amqp,opentelemetry --all-targets -- -D warnings
 	cargo clippy --no-default-features -- -D warnings

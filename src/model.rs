@@ -13,3 +13,4 @@ pub(crate) mod route;
 pub(crate) mod row;
 pub(crate) mod settings;
 pub(crate) mod sink;
+pub(crate) mod transition;

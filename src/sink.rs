@@ -161,6 +161,12 @@ impl Unavailable {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SendResult {
     Delivered,
+    /// The broker accepted the message, but no queue received it. It is not retried.
+    #[cfg_attr(
+        not(feature = "amqp"),
+        expect(dead_code, reason = "only the broker returns messages")
+    )]
+    Unroutable,
     Retry(String),
     Reject(String),
     /// A temporary failure that counts no attempt. The message may still have been delivered.
@@ -184,6 +190,7 @@ impl SendResult {
     pub(crate) fn reason(&self) -> &str {
         match self {
             Self::Delivered => "",
+            Self::Unroutable => "no queue is bound",
             Self::Retry(reason) | Self::Reject(reason) | Self::Throttled { reason, .. } => reason,
         }
     }

@@ -45,11 +45,14 @@ use crate::{
         lock::lock,
         route::RouteId,
         row::{Row, RowId},
+        transition::Transition,
     },
     telemetry::log::LogThrottle,
 };
-use state::Transition;
+use state::{RowUpdate, StoredId};
 
+#[cfg(feature = "sidecar")]
+pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
 pub(crate) use codec::{Malformed, decode, encode, encode_with_digest, read_row_id as row_id};
 #[cfg(feature = "sidecar")]
 pub(crate) use discover::{
@@ -61,8 +64,6 @@ pub(crate) use state::REGISTRY_MAX_AGE;
 pub(crate) use state::{
     Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
 };
-#[cfg(feature = "sidecar")]
-pub(crate) use state::{DeadDelivery, PendingDelivery};
 
 /// The client-side timeout of one request. `maxTimeMS` is unsuitable because it accumulates over
 /// the life of a cursor, and would abort a long drain.
@@ -91,7 +92,7 @@ pub(crate) struct Store {
 
 #[cfg(test)]
 pub(crate) type Interceptor =
-    Arc<dyn Fn(Transition) -> futures::future::BoxFuture<'static, Transition> + Send + Sync>;
+    Arc<dyn Fn(RowUpdate) -> futures::future::BoxFuture<'static, RowUpdate> + Send + Sync>;
 
 impl Store {
     pub(crate) fn new(database: &Database, collection: &str) -> Self {
@@ -336,16 +337,20 @@ impl Store {
     }
 
     /// Applies a transition with majority write concern, and returns the number of matched rows.
-    pub(crate) async fn apply(&self, transition: Transition) -> Result<u64> {
+    pub(crate) async fn apply(
+        &self,
+        ids: &[impl StoredId],
+        transition: &Transition<'_>,
+    ) -> Result<u64> {
+        let update = RowUpdate::new(ids, transition);
         #[cfg(test)]
-        let transition = match &self.interceptor {
-            Some(interceptor) => interceptor(transition).await,
-            None => transition,
+        let update = match &self.interceptor {
+            Some(interceptor) => interceptor(update).await,
+            None => update,
         };
-        let filter = codec::exclude_toa_managed(transition.filter);
         let request = self
             .rows
-            .update_many(filter, transition.update)
+            .update_many(update.filter, update.update)
             .hint(Hint::Keys(doc! { "_id": 1 }))
             .write_concern(WriteConcern::majority());
         let result = timed(&self.rows, "updating delivery state", request).await?;

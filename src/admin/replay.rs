@@ -20,15 +20,12 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{route::RouteId, row::EventKind, settings::mask_uris},
-    relay::completer,
-    routing::routes::matches_name,
+    model::{route::RouteId, settings::mask_uris, transition::Transition},
     store::{
         DeadDelivery, Store,
         inspect::{Filter, RouteState, RowMatch, RowSummary, StateFilter, id_candidates},
         members::snapshot::MembershipSnapshot,
         registry::{Registry, RegistrySnapshot},
-        state,
     },
 };
 
@@ -47,8 +44,10 @@ pub(crate) enum Operation {
 enum Step {
     /// Replay or discard a dead letter.
     Dead(DeadDelivery),
-    /// Make a completed delivery outstanding again.
+    /// Make a delivered delivery outstanding again.
     Resend,
+    /// Make a skipped delivery outstanding again.
+    Unskip,
     /// Retry an outstanding delivery now.
     ClearBackoff,
     Skip(SkipReason),
@@ -99,9 +98,11 @@ pub(crate) struct Outcomes {
     pub(crate) delivered: u64,
     pub(crate) retrying: u64,
     pub(crate) dead: u64,
+    pub(crate) skipped: u64,
     /// Not attempted yet.
     pub(crate) outstanding: u64,
-    last_error: Option<String>,
+    /// What happened to a delivery that is dead or skipped.
+    problem: Option<String>,
 }
 
 /// The deliveries that an operation applies to.
@@ -130,6 +131,8 @@ impl<'a> Plan<'a> {
         }
         let max_rows = filter.max_rows().unwrap_or(MAX_ROWS).min(MAX_ROWS);
         filter.limit = max_rows + 1;
+        // `plan_steps` selects each delivery by its own state.
+        filter.allows_skipped = true;
         let registry = Registry::new(database).load().await?;
         let (mut items, mut summary, mut scanned) = (Vec::new(), Summary::default(), 0);
         let mut rows = search(collections, &registry, &filter).await?;
@@ -141,6 +144,10 @@ impl<'a> Plan<'a> {
             scanned += 1;
             let mut steps = plan_steps(operation, &filter, &row, &registry);
             drop_empty_resends(&mut steps, collection, &row).await?;
+            // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
+            if !is_explicit(&filter) && steps.iter().any(|(_, step)| matches!(step, Step::Unskip)) {
+                steps.retain(|(_, step)| !matches!(step, Step::Resend));
+            }
             summary.remaining += steps.len() as u64;
             if !steps.is_empty() {
                 items.push(PlanItem {
@@ -208,15 +215,19 @@ impl<'a> Plan<'a> {
                 break;
             }
             for (route, step) in &item.steps {
-                let id = &item.stored_id;
-                let (store, is_replay) = (item.store, self.operation == Operation::Replay);
-                let is_applied = match step {
-                    Step::Skip(_) => false,
-                    _ if dry_run => true,
-                    Step::Dead(dead) if is_replay => completer::replay(store, id, dead).await?,
-                    Step::Dead(dead) => completer::discard(store, id, dead).await?,
-                    Step::Resend => store.apply(state::reopen(id, route)).await? > 0,
-                    Step::ClearBackoff => store.apply(state::clear_backoff(id, route)).await? > 0,
+                let transition = match step {
+                    Step::Skip(_) => None,
+                    Step::Dead(dead) if self.operation == Operation::Replay => {
+                        Some(Transition::Replay(dead))
+                    }
+                    Step::Dead(dead) => Some(Transition::Discard(dead)),
+                    Step::Resend | Step::Unskip => Some(Transition::Reopen(route)),
+                    Step::ClearBackoff => Some(Transition::ClearBackoff(route)),
+                };
+                let ids = std::slice::from_ref(&item.stored_id);
+                let is_applied = match transition {
+                    Some(transition) => dry_run || item.store.apply(ids, &transition).await? > 0,
+                    None => false,
                 };
                 let skipped = match step {
                     Step::Skip(reason) => Some(reason),
@@ -245,7 +256,9 @@ impl<'a> Plan<'a> {
 
     /// Checks and records the approval. Clearing a backoff sends nothing new, so it needs none.
     async fn authorize(&self, limits: &Limits) -> Result<()> {
-        let is_send = |(_, step): &(RouteId, Step)| matches!(step, Step::Dead(_) | Step::Resend);
+        let is_send = |(_, step): &(RouteId, Step)| {
+            matches!(step, Step::Dead(_) | Step::Resend | Step::Unskip)
+        };
         let rows = self
             .items
             .iter()
@@ -361,7 +374,11 @@ impl Outcomes {
                 RouteState::Delivered => self.delivered += 1,
                 RouteState::Dead(dead) => {
                     self.dead += 1;
-                    self.last_error = Some(dead.error.clone());
+                    self.problem = Some(format!("was dead-lettered again: {}", dead.error));
+                }
+                RouteState::Skipped(skipped) => {
+                    self.skipped += 1;
+                    self.problem = Some(format!("was skipped: {}", skipped.cause.as_str()));
                 }
                 RouteState::Outstanding(entry) if entry.attempt.attempts > 0 => self.retrying += 1,
                 RouteState::Unattempted | RouteState::Outstanding(_) => self.outstanding += 1,
@@ -369,6 +386,11 @@ impl Outcomes {
         }
         self
     }
+}
+
+/// Returns `true` if the filter selects deliveries, rather than only rows.
+fn is_explicit(filter: &Filter) -> bool {
+    filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty()
 }
 
 fn plan_steps(
@@ -384,12 +406,12 @@ fn plan_steps(
         .sinks_for(&stored.collection)
         .flat_map(|sink| &sink.routes)
         .map(|registration| &registration.route)
-        .filter(|route| match (stored.kind, &row.name) {
-            (EventKind::Named, Some(name)) => matches_name(route, name),
-            _ => route.kind() == stored.kind,
-        })
+        .chain(row.skipped.iter().map(|skipped| &skipped.route))
+        .filter(|route| stored.is_carried_by(route))
         .chain(row.unfinished().map(|(_, route, _)| route))
         .collect();
+    // An id alone replays only unfinished deliveries, so other sinks get no duplicates.
+    let may_reopen = is_explicit(filter) || row.unfinished().next().is_none();
     let step = |route: &RouteId| match row.state(route) {
         RouteState::Dead(dead) => {
             let is_selected = selects(StateFilter::Dead)
@@ -420,12 +442,17 @@ fn plan_steps(
         RouteState::Unattempted => (selects(StateFilter::Outstanding)
             && filter.matches(row, route, None))
         .then_some(Step::Skip(SkipReason::Outstanding)),
+        RouteState::Skipped(skipped) => {
+            let is_selected = selects(StateFilter::Skipped) && may_reopen;
+            let step = match registry.registration(&stored.collection, route) {
+                Some(_) => Step::Unskip,
+                None => Step::Skip(SkipReason::Orphaned),
+            };
+            let reason = Some(skipped.cause.as_str());
+            (is_selected && filter.matches(row, route, reason)).then_some(step)
+        }
         RouteState::Delivered => {
-            // An id alone replays only unfinished deliveries, so other sinks get no duplicates.
-            let is_explicit =
-                filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty();
-            let is_selected = selects(StateFilter::Delivered)
-                && (is_explicit || row.unfinished().next().is_none());
+            let is_selected = selects(StateFilter::Delivered) && may_reopen;
             (is_selected && filter.matches(row, route, None)).then_some(Step::Resend)
         }
     };
@@ -448,7 +475,7 @@ async fn drop_empty_resends(
     collection: &OutboxHandle,
     stored: &RowMatch,
 ) -> Result<()> {
-    let is_resend = |step: &Step| matches!(step, Step::Resend);
+    let is_resend = |step: &Step| matches!(step, Step::Resend | Step::Unskip);
     if !steps.iter().any(|(_, step)| is_resend(step)) {
         return Ok(());
     }
@@ -475,8 +502,8 @@ async fn await_canary(
     while !stop.is_cancelled() {
         let rows = item.store.summaries(ids).await?;
         let outcomes = Outcomes::default().add(item, rows.first());
-        let problem = match outcomes.last_error {
-            Some(error) => format!("was dead-lettered again: {error}"),
+        let problem = match outcomes.problem {
+            Some(problem) => problem,
             None if outcomes.retrying + outcomes.outstanding == 0 => break,
             None if started.elapsed() < timeout => {
                 sleep(POLL_INTERVAL).await;

@@ -20,6 +20,7 @@ use crate::{
         route::RouteId,
         row::Row,
         sink::{AMQP, IssueScope},
+        transition::{SkipCause, SkippedDelivery},
     },
     routing::message::Message,
     store::{
@@ -28,7 +29,7 @@ use crate::{
             Filter, MergedStream, RouteState, RowMatch, RowSummary, SCAN_WINDOW, id_candidates,
         },
         members::snapshot::MembershipSnapshot,
-        registry::{Registration, Registry, RegistrySnapshot},
+        registry::{Registry, RegistrySnapshot},
     },
 };
 
@@ -43,10 +44,12 @@ pub(crate) async fn search<'a: 'f, 'f>(
         let registered = registry
             .sinks_for(collection.name())
             .flat_map(|sink| &sink.routes);
-        let mut routes = Vec::from_iter(registered.map(|registration| &registration.route));
+        let mut routes =
+            Vec::from_iter(registered.map(|entry| (entry.route.clone(), entry.since.into())));
         // Until a relay registers, the configuration is the only source of labels.
         if routes.is_empty() && filter.sink.is_none() {
-            routes.extend(collection.routes.list.iter().map(|route| &route.id));
+            let configured = collection.routes.list.iter();
+            routes.extend(configured.map(|route| (route.id.clone(), Date(i64::MIN))));
         }
         let (store, component) = (&collection.store, collection.component.id());
         for stream in store.query(&component, filter, &routes).await? {
@@ -105,6 +108,11 @@ pub(crate) struct Delivery {
     pub(crate) next_attempt_at: Option<Date>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_at: Option<Date>,
+    /// A [`SkipCause`], or `filtered` if the route does not apply to the row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) skip_reason: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) skipped_at: Option<Date>,
     /// The last error, or the reason why the delivery was skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
@@ -122,7 +130,6 @@ pub(crate) enum DeliveryState {
     Delivered,
     Outstanding,
     Dead,
-    /// The route does not apply to the row.
     Skipped,
 }
 
@@ -138,7 +145,6 @@ impl DeliveryState {
 }
 
 const CONDITION_UNMET: &str = "the label's condition does not match";
-const BEFORE_REGISTRATION: &str = "the row was published before the label was registered";
 
 impl Delivery {
     fn new(route: &RouteId, state: DeliveryState, attempt: Attempt, error: Option<&str>) -> Self {
@@ -148,6 +154,8 @@ impl Delivery {
             attempt,
             next_attempt_at: None,
             dead_at: None,
+            skip_reason: None,
+            skipped_at: None,
             error: error.map(str::to_owned),
             dead_in_seconds: None,
             issue: None,
@@ -167,6 +175,32 @@ impl Delivery {
         Self {
             dead_at: Some(dead.at),
             ..Self::new(&dead.route, DeliveryState::Dead, dead.attempt, error)
+        }
+    }
+
+    fn from_skipped(skipped: &SkippedDelivery) -> Self {
+        let details = match skipped.cause {
+            SkipCause::Discarded => "an operator discarded the dead letter",
+            SkipCause::Expired => "the dead letter outlived its retention",
+            SkipCause::Cancelled => "an operator removed the sink or label",
+            SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
+            SkipCause::BeforeStart => "the row predates the sink or label",
+        };
+        let reason = skipped.cause.as_str();
+        let attempt = Attempt {
+            replays: skipped.replays,
+            attempts: 0,
+        };
+        let error = format!("{reason}: {details}");
+        Self {
+            skip_reason: Some(reason),
+            skipped_at: Some(skipped.at),
+            ..Self::new(
+                &skipped.route,
+                DeliveryState::Skipped,
+                attempt,
+                Some(&error),
+            )
         }
     }
 
@@ -227,7 +261,7 @@ fn describe_row(
     let group = membership.group_for(name).unwrap_or_default();
     let decoded = collection.store.decode(raw);
     let decoded = decoded.ok().map(|(row, _)| Arc::new(row));
-    let summary = RowSummary::from_raw(raw);
+    let mut summary = RowSummary::from_raw(raw);
     let mut deliveries = Vec::new();
     if let Some(row) = &decoded {
         let mut routes = candidate_routes(collection, &summary, registry);
@@ -235,7 +269,10 @@ fn describe_row(
         for route in routes {
             let rendered = render(collection, row, &route);
             let registration = registry.registration(name, &route);
-            let mut delivery = delivery_status(&summary, &route, &rendered, registration);
+            if let Some(registration) = registration {
+                summary.skip_if_predates(&route, registration.since.into());
+            }
+            let mut delivery = delivery_status(&summary, &route, &rendered);
             delivery.issue = find_issue(&delivery, &rendered, registry, name);
             if delivery.state == DeliveryState::Outstanding
                 && let Some(registration) = registration
@@ -301,6 +338,7 @@ fn candidate_routes(
     let configured: Vec<&RouteId> = configured.collect();
     let mut others = registered;
     others.extend(row.unfinished().map(|(_, route, _)| route));
+    others.extend(row.skipped.iter().map(|skipped| &skipped.route));
     others.retain(|route| !configured.contains(route));
     configured.into_iter().chain(others).cloned().collect()
 }
@@ -321,29 +359,28 @@ pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) ->
     }
 }
 
-fn delivery_status(
-    row: &RowSummary,
-    route: &RouteId,
-    rendered: &Rendered,
-    registration: Option<&Registration>,
-) -> Delivery {
+fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rendered) -> Delivery {
     let unattempted = |state, reason| Delivery::new(route, state, Attempt::default(), reason);
     match row.state(route) {
         RouteState::Dead(dead) => Delivery::from_dead(dead),
-        _ if matches!(rendered, Rendered::Filtered) => {
-            unattempted(DeliveryState::Skipped, Some(CONDITION_UNMET))
-        }
+        _ if matches!(rendered, Rendered::Filtered) => Delivery {
+            skip_reason: Some("filtered"),
+            ..unattempted(DeliveryState::Skipped, Some(CONDITION_UNMET))
+        },
         RouteState::Outstanding(pending) => Delivery::from_pending(pending),
         RouteState::Unattempted => Delivery {
             next_attempt_at: row.pending,
             ..unattempted(DeliveryState::Outstanding, None)
         },
-        RouteState::Delivered => match row.published_at.zip(registration) {
-            Some((published_at, registration)) if published_at < registration.since.into() => {
-                unattempted(DeliveryState::Skipped, Some(BEFORE_REGISTRATION))
-            }
-            _ => unattempted(DeliveryState::Delivered, None),
-        },
+        RouteState::Skipped(skipped) => Delivery::from_skipped(skipped),
+        RouteState::Delivered => {
+            let replays = row.replays(route).unwrap_or(0);
+            let attempt = Attempt {
+                replays,
+                attempts: 0,
+            };
+            Delivery::new(route, DeliveryState::Delivered, attempt, None)
+        }
     }
 }
 

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{pause::Pause, route::RouteId, sink::AMQP},
+    model::{pause::Pause, route::RouteId, sink::AMQP, transition::SkipCause},
     relay::completer,
     store::{
         Store,
@@ -627,7 +627,7 @@ pub(crate) async fn remove(
             {}
         }
         if args.discard_dead {
-            completer::prune_dead(store, name, DateTime::MAX).await?;
+            completer::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
         }
     }
     // With `--force`, an instance may still serve the sink and must keep its position.

@@ -117,7 +117,7 @@ enum Command {
         #[command(flatten)]
         limits: Limits,
     },
-    /// Permanently discard dead letters.
+    /// Discard dead letters, marking them as skipped.
     ///
     /// A row with no outstanding or dead deliveries left expires after the retention period.
     /// Exits with 1 if a row given by id was not changed.

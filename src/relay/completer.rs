@@ -19,8 +19,6 @@ use std::{
     time::Duration,
 };
 
-#[cfg(feature = "sidecar")]
-use bson::Bson;
 use bson::{DateTime, RawDocument};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -33,22 +31,16 @@ use super::{
     registry::RegistryCache,
     worker::SinkHandle,
 };
-#[cfg(feature = "sidecar")]
-use crate::store::DeadDelivery;
 use crate::{
     error::Result,
     model::{
         clock::sleep_until_opt,
         route::RouteId,
         row::{EventData, EventKind, RowId},
+        transition::{RegisteredRoute, SkipCause, Transition},
     },
     routing::routes::{RouteSet, Routes, matches_name},
-    store::{
-        DeliveryUpdate, RegisteredRoutes, Store,
-        registry::Registry,
-        retry_delays,
-        state::{self, RegisteredRoute},
-    },
+    store::{DeliveryUpdate, RegisteredRoutes, Store, registry::Registry, retry_delays},
     telemetry::log::TaskErrors,
 };
 
@@ -101,14 +93,14 @@ impl Completion {
         self.ack.is_none()
     }
 
-    /// Returns `true` if this completion delivers the last of one sink's `routes`.
+    /// Returns `true` if this completion finishes the last of one sink's `routes`.
     fn finishes(&self, routes: RouteSet) -> bool {
-        !self.outcome.done.intersection(routes).is_empty()
+        !self.outcome.finished().intersection(routes).is_empty()
             && self.outstanding().intersection(routes).is_empty()
     }
 
     fn outstanding(&self) -> RouteSet {
-        let outstanding = self.attempts.routes.difference(self.outcome.done);
+        let outstanding = self.attempts.routes.difference(self.outcome.finished());
         outstanding.union(self.unreported)
     }
 
@@ -186,6 +178,17 @@ pub(super) struct RowOutcome {
 }
 
 impl RowOutcome {
+    /// Returns the routes that were delivered or skipped.
+    fn finished(&self) -> RouteSet {
+        let failures = self.failures.iter();
+        let skipped =
+            failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Unroutable { .. }));
+        skipped
+            .map(|(route, _)| *route)
+            .collect::<RouteSet>()
+            .union(self.done)
+    }
+
     fn routes(&self) -> RouteSet {
         let failures = self.failures.iter().map(|(route, _)| *route);
         failures.collect::<RouteSet>().union(self.done)
@@ -409,18 +412,21 @@ impl Completer {
         }
         let mut registered = registrations.routes.iter().map(|entry| &entry.route);
         if outcome.failures.is_empty() && registered.all(|route| self.is_done(outcome, route)) {
-            let published = self
-                .store
-                .apply(state::mark_published(ids, &registrations))
-                .await?;
+            let transition = Transition::Publish {
+                registry: &registrations,
+            };
+            let published = self.store.apply(ids, &transition).await?;
             if published == ids.len() as u64 {
                 return Ok(true);
             }
         }
         // This also publishes rows that have no outstanding deliveries left.
         let updates = self.route_updates(outcome, &registrations);
-        let transition = state::complete(ids, &registrations, &updates);
-        let matched = self.store.apply(transition).await?;
+        let transition = Transition::Complete {
+            registry: &registrations,
+            updates: &updates,
+        };
+        let matched = self.store.apply(ids, &transition).await?;
         // Any match proves that the server accepted the update, however late it was acknowledged.
         Ok(matched > 0 || snapshot.is_fresh())
     }
@@ -521,18 +527,6 @@ impl Batch {
     }
 }
 
-/// Schedules a dead letter for redelivery. Returns `false` if it changed since it was read.
-#[cfg(feature = "sidecar")]
-pub(crate) async fn replay(store: &Store, row: &Bson, dead: &DeadDelivery) -> Result<bool> {
-    Ok(store.apply(state::replay(row, dead)).await? > 0)
-}
-
-/// Discards a dead letter permanently. Returns `false` if it changed since it was read.
-#[cfg(feature = "sidecar")]
-pub(crate) async fn discard(store: &Store, row: &Bson, dead: &DeadDelivery) -> Result<bool> {
-    Ok(store.apply(state::discard(row, dead)).await? > 0)
-}
-
 /// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
 ///
 /// A delivery is completed instead if its label filters out the event, or if the same message is
@@ -579,17 +573,19 @@ pub(crate) async fn expire_route(
         .partition(|(_, is_skippable)| *is_skippable);
     let ids = |rows: Vec<(RowId, bool)>| rows.into_iter().map(|(id, _)| id).collect::<Vec<_>>();
     if !skippable.is_empty() {
-        let transition = state::complete(
-            &ids(skippable),
-            registrations,
-            &[(route.clone(), DeliveryUpdate::Delivered)],
-        );
-        store.apply(transition).await?;
+        let transition = Transition::Complete {
+            registry: registrations,
+            updates: &[(route.clone(), DeliveryUpdate::Delivered)],
+        };
+        store.apply(&ids(skippable), &transition).await?;
     }
     if !outstanding.is_empty() {
-        let transition = state::dead_letter_orphans(&ids(outstanding), registrations, route);
+        let transition = Transition::DeadLetterOrphans {
+            registry: registrations,
+            route,
+        };
         // No match may mean that the server refused the update for a stale snapshot.
-        has_more |= store.apply(transition).await? == 0;
+        has_more |= store.apply(&ids(outstanding), &transition).await? == 0;
     }
     Ok(has_more)
 }
@@ -606,15 +602,28 @@ pub(crate) async fn release_route(
     if rows.is_empty() || snapshot.registration(store.collection(), route).is_some() {
         return Ok(None);
     }
-    let transition = state::remove_route(&rows, route, snapshot.read_at);
-    store.apply(transition).await.map(Some)
+    let transition = Transition::Cancel {
+        route,
+        read_at: snapshot.read_at,
+    };
+    store.apply(&rows, &transition).await.map(Some)
 }
 
-/// Deletes the sink's dead letters that are older than `cutoff`.
-pub(crate) async fn prune_dead(store: &Store, sink: &str, cutoff: DateTime) -> Result<()> {
+/// Marks the sink's dead letters that are older than `cutoff` as skipped.
+pub(crate) async fn prune_dead(
+    store: &Store,
+    sink: &str,
+    cutoff: DateTime,
+    cause: SkipCause,
+) -> Result<()> {
+    let transition = Transition::PruneDead {
+        sink,
+        before: cutoff.into(),
+        cause,
+    };
     loop {
         let rows = store.dead_ids_before(sink, cutoff).await?;
-        if rows.is_empty() || store.apply(state::expire_dead(&rows, sink, cutoff)).await? == 0 {
+        if rows.is_empty() || store.apply(&rows, &transition).await? == 0 {
             return Ok(());
         }
     }

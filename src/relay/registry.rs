@@ -32,6 +32,7 @@ use crate::{
         route::RouteId,
         settings::Settings,
         sink::{IssueScope, SinkKind},
+        transition::SkipCause,
     },
     routing::routes::Routes,
     sink::SinkDriver,
@@ -403,7 +404,7 @@ impl RegistryMaintainer {
             let cutoff = DateTime::from_millis(self.cache.now().saturating_sub(retention));
             for dispatcher in self.dispatchers.list() {
                 if !dispatcher.routes.for_sink(&worker.name).is_empty() {
-                    prune_dead(&dispatcher.store, &worker.name, cutoff).await?;
+                    prune_dead(&dispatcher.store, &worker.name, cutoff, SkipCause::Expired).await?;
                 }
             }
         }

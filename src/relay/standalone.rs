@@ -64,7 +64,7 @@ async fn deliver_to(
         let (mut retries, mut delay) = (attempts.restrict(completion.unattempted()), RETRY_DELAY);
         for (route, update) in completion.outcome.failures {
             let (increment, retry_after, error) = match update {
-                DeliveryUpdate::Delivered => continue,
+                DeliveryUpdate::Delivered | DeliveryUpdate::Unroutable { .. } => continue,
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),
                 DeliveryUpdate::Postponed { delay, error, .. } => (0, delay, error),
                 DeliveryUpdate::Failed { delay, error, .. } => (1, delay, error),

@@ -289,7 +289,7 @@ impl SinkHandle {
         let route = self.all_routes.list.get(route);
         let (sink, label) = (&*worker.name, route.map_or("", |route| &*route.id.label));
         match &result {
-            SendResult::Delivered => drop(lock(&worker.issue).take()),
+            SendResult::Delivered | SendResult::Unroutable => drop(lock(&worker.issue).take()),
             SendResult::Throttled {
                 reason,
                 retry_after,
@@ -339,7 +339,7 @@ impl SinkHandle {
             metrics.retried.increment(1);
         }
         match result {
-            SendResult::Delivered => metrics.record_published(
+            SendResult::Delivered | SendResult::Unroutable => metrics.record_published(
                 route,
                 row.timestamp_millis()
                     .map(|created_at| now_millis() - created_at),
@@ -373,6 +373,7 @@ pub(super) fn add_message(messages: &mut Vec<(RouteSet, Message)>, route: usize,
 fn to_update(result: SendResult, attempt: Attempt, policy: &RetryPolicy) -> Option<DeliveryUpdate> {
     let (reason, decision) = match result {
         SendResult::Delivered => return Some(DeliveryUpdate::Delivered),
+        SendResult::Unroutable => return Some(DeliveryUpdate::Unroutable { attempt }),
         SendResult::Throttled {
             reason,
             retry_after,

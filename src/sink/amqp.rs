@@ -16,6 +16,7 @@ mod mandatory;
 mod monitor;
 #[cfg(feature = "sidecar")]
 pub(crate) mod probe;
+mod returns;
 mod session;
 mod tls;
 

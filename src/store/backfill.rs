@@ -15,12 +15,12 @@ use super::{
     cursors::{self, CursorStore},
     registry::Registry,
     retry_delays,
-    state::{self, RegisteredRoutes},
+    state::{RegisteredRoutes, RowUpdate},
     timed, timed_with,
 };
 use crate::{
     error::Result,
-    model::{route::RouteId, row::RowId},
+    model::{route::RouteId, row::RowId, transition::Transition},
     routing::routes::Routes,
 };
 
@@ -76,18 +76,13 @@ impl CursorStore {
     /// Restarts the retention period of published rows. This is much faster than the snapshot,
     /// during which they could otherwise expire.
     async fn renew_ttl(&self) -> Result<()> {
-        // Dead letters have no `publishedAt` and must not get one, or the TTL index deletes them.
-        // The update repeats the condition, because a row can be dead-lettered after it was listed.
         let expiring = doc! { "published": true, "publishedAt": { "$type": "date" } };
         let expiring = codec::exclude_toa_managed(expiring);
         // `$$NOW` is fixed for the cursor, so it does not return renewed rows again.
         let stale = doc! { "$and": [&expiring, { "$expr": { "$lt": ["$publishedAt", "$$NOW"] } }] };
         let mut scan = self.scan_ids(vec![(stale, doc! { "publishedAt": 1 })]);
         while let Some(ids) = scan.next_batch().await? {
-            let filter = doc! { "$and": [{ "_id": { "$in": ids } }, &expiring] };
-            let update = vec![doc! { "$set": { "publishedAt": "$$NOW" } }];
-            let request = self.outbox.rows.update_many(filter, update);
-            timed(&self.cursors, SNAPSHOT_OPERATION, request).await?;
+            self.outbox.apply(&ids, &Transition::RenewTtl).await?;
         }
         Ok(())
     }
@@ -144,9 +139,12 @@ impl CursorStore {
                 session.abort_transaction().await?;
                 return Ok(None);
             }
-            let transition = state::add_routes(ids, sink_routes, registrations);
-            let filter = codec::exclude_toa_managed(transition.filter);
-            let request = self.outbox.rows.update_many(filter, transition.update);
+            let transition = Transition::AddRoutes {
+                routes: sink_routes,
+                registry: registrations,
+            };
+            let RowUpdate { filter, update } = RowUpdate::new(ids, &transition);
+            let request = self.outbox.rows.update_many(filter, update);
             let count = request.session(&mut session).await?.matched_count;
             session.commit_transaction().await?;
             Ok(Some(count))

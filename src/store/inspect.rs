@@ -17,12 +17,16 @@ use serde::Serialize;
 
 use super::{
     Store, codec, fetch_all,
-    state::{self, DeadDelivery, PendingDelivery, RemainingRoutes},
+    state::{self, RemainingRoutes},
     timed, with_hint,
 };
 use crate::{
     error::Result,
-    model::{route::RouteId, row::Date},
+    model::{
+        route::RouteId,
+        row::Date,
+        transition::{DeadDelivery, PendingDelivery, SkipCause, SkippedDelivery},
+    },
 };
 
 pub(crate) use failures::FailureStats;
@@ -46,6 +50,11 @@ pub(crate) struct RowSummary {
     /// `None` if the row is outstanding on every registered route.
     pub(crate) outstanding: Option<Vec<PendingDelivery>>,
     pub(crate) dead: Vec<DeadDelivery>,
+    pub(crate) skipped: Vec<SkippedDelivery>,
+    #[serde(skip)]
+    reopened: Vec<(RouteId, u32)>,
+    #[serde(skip)]
+    routed_at: Option<Date>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -53,12 +62,13 @@ pub(crate) struct RowSummary {
 }
 
 pub(crate) enum RouteState<'a> {
-    /// Neither outstanding nor dead, which includes routes that never applied to the row.
+    /// Not outstanding, dead or skipped, which includes routes that never applied to the row.
     Delivered,
     /// Implicitly outstanding, because the row has no `deliveries`.
     Unattempted,
     Outstanding(&'a PendingDelivery),
     Dead(&'a DeadDelivery),
+    Skipped(&'a SkippedDelivery),
 }
 
 fn summary_projection() -> Document {
@@ -85,6 +95,13 @@ impl RowSummary {
                 Ok(RemainingRoutes::All) | Err(_) => None,
             },
             dead: state::parse_dead(raw),
+            skipped: state::parse_skipped(raw),
+            reopened: state::parse_reopened(raw),
+            routed_at: raw
+                .get_datetime("routedAt")
+                .ok()
+                .or(published_at)
+                .map(Date::from),
             name: event.and_then(|event| Some(event.get_str("name").ok()?.to_owned())),
             key: event.and_then(|event| match event.get("key").ok()?? {
                 RawBsonRef::Null => None,
@@ -109,7 +126,34 @@ impl RowSummary {
             return RouteState::Unattempted;
         };
         let delivery = outstanding.iter().find(|delivery| delivery.route == *route);
-        delivery.map_or(RouteState::Delivered, RouteState::Outstanding)
+        let skipped = self.skipped.iter().find(|skipped| skipped.route == *route);
+        match (delivery, skipped) {
+            (Some(delivery), _) => RouteState::Outstanding(delivery),
+            (None, Some(skipped)) => RouteState::Skipped(skipped),
+            (None, None) => RouteState::Delivered,
+        }
+    }
+
+    /// Returns how often `route` was replayed, or `None` if it was never replayed or backfilled.
+    pub(crate) fn replays(&self, route: &RouteId) -> Option<u32> {
+        let entry = self.reopened.iter().find(|(other, _)| other == route);
+        entry.map(|(_, replays)| *replays)
+    }
+
+    /// Adds `route` to `skipped` if it was registered, at `since`, after the row was routed. Must
+    /// agree with the query's `predates`.
+    pub(crate) fn skip_if_predates(&mut self, route: &RouteId, since: Date) {
+        if self.routed_at.is_some_and(|at| at < since)
+            && self.replays(route).is_none()
+            && matches!(self.state(route), RouteState::Delivered)
+        {
+            self.skipped.push(SkippedDelivery {
+                route: route.clone(),
+                replays: 0,
+                cause: SkipCause::BeforeStart,
+                at: since,
+            });
+        }
     }
 }
 

@@ -253,7 +253,9 @@ pub(super) fn validator() -> Document {
             "published": { "bsonType": "bool" },
             "pending": number,
             "deliveries": routes.clone(),
-            "dead": routes,
+            "dead": routes.clone(),
+            "skipped": routes.clone(),
+            "reopened": routes,
             "event": {
                 "bsonType": "object",
                 // An entity change or a named event.

@@ -1,57 +1,48 @@
-//! A row's delivery state and its transitions. Each transition is atomic per row.
+//! The stored format of a row's delivery state, and the MongoDB update for each [`Transition`].
 //!
 //! ```js
 //! { _id, lane, pending, event,
 //!   published: false,  // without `deliveries`: outstanding on every registered route
 //!   deliveries: [{ sink, label, nextAttemptAt, replays, attempts, error }],  // still outstanding
 //!   dead: [{ sink, label, replays, attempts, error, at }],                   // dead letters
+//!   skipped: [{ sink, label, replays, reason, at }],  // ended without being delivered
+//!   reopened: [{ sink, label, replays }],             // ever replayed or backfilled
+//!   routedAt,          // the time of the registry snapshot that decided the row's routes
 //!   publishedAt }      // set once nothing is outstanding or dead; the TTL index uses it
 //! ```
 //!
 //! Empty arrays are removed. `published` is `true` once nothing is outstanding.
 //!
-//! Instances may complete the same row concurrently, because an update changes only its own routes.
-//! A failure applies only to the [`Attempt`] it belongs to, so a late one cannot undo newer state.
-//! A success always applies.
-//!
-//! Completing a row without `deliveries` requires knowing every registered route. Such updates
-//! therefore carry the time of the registry snapshot, and match nothing once it is
-//! [`REGISTRY_MAX_AGE`] old by the server's clock. A row that another instance has completed does
-//! not match either, so the caller tells the two cases apart by its own clock.
+//! A delivered route has no entry. `routedAt` and `reopened` tell it from a route that was
+//! registered too late for the row. They affect only what is shown, never what is delivered.
 //!
 //! `nextAttemptAt` is the earliest time at which any instance may attempt the delivery, in Unix
 //! milliseconds of server time. It starts as the row's `pending`. It is absent for deliveries that
 //! an ordered sink's cursor schedules.
 
+#[cfg(all(test, feature = "sidecar"))]
+mod property_tests;
+
 use std::{sync::Arc, time::Duration};
 
 use bson::{Bson, DateTime, Document, RawBsonRef, RawDocument, doc};
-use serde::{Serialize, Serializer};
+use mongodb::options::UpdateModifications;
 
 use super::{codec, millis, server_now};
+pub(crate) use crate::model::transition::{
+    Attempt, DeliveryUpdate, PendingDelivery, REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes,
+};
+#[cfg(feature = "sidecar")]
+use crate::model::transition::{DeadDelivery, SkippedDelivery};
 use crate::model::{
     route::RouteId,
     row::{Date, EventKind, RowId},
-};
-
-/// How long a registry snapshot may be used to complete rows, by the server's clock.
-pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
-    // Shortened so that tests can outwait it.
-    Duration::from_millis(400)
-} else {
-    Duration::from_secs(10)
+    transition::{ORPHANED, SkipCause, Transition},
 };
 
 const MAX_ERROR_LEN: usize = 256;
 
-/// Identifies one attempt of a delivery. Later attempts compare greater.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-pub(crate) struct Attempt {
-    /// The number of operator replays before this attempt.
-    pub(crate) replays: u32,
-    /// The number of failed attempts since the last replay.
-    pub(crate) attempts: u32,
-}
+const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RemainingRoutes {
@@ -71,354 +62,327 @@ impl RemainingRoutes {
     }
 }
 
-/// An entry of a row's `deliveries` array.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct PendingDelivery {
-    #[serde(flatten)]
-    pub(crate) route: RouteId,
-    /// In Unix milliseconds. `None` if an ordered sink's cursor schedules the delivery.
-    #[serde(serialize_with = "as_date")]
-    pub(crate) next_attempt_at: Option<i64>,
-    #[serde(flatten)]
-    pub(crate) attempt: Attempt,
-    pub(crate) error: Option<String>,
+/// A row's `_id`. Operators can also address malformed rows, whose ids may have any type.
+pub(crate) trait StoredId {
+    fn to_bson(&self) -> Bson;
 }
 
-fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, S::Error> {
-    millis.map(Date).serialize(serializer)
-}
-
-/// An entry of a row's `dead` array.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[cfg(feature = "sidecar")]
-pub(crate) struct DeadDelivery {
-    #[serde(flatten)]
-    pub(crate) route: RouteId,
-    #[serde(flatten)]
-    pub(crate) attempt: Attempt,
-    pub(crate) error: String,
-    /// When it was dead-lettered. Distinguishes successive dead letters on the same route.
-    #[serde(rename = "deadAt")]
-    pub(crate) at: Date,
-}
-
-/// The result of a delivery attempt, to be recorded in the row.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum DeliveryUpdate {
-    Delivered,
-    Failed {
-        attempt: Attempt,
-        delay: Duration,
-        error: Arc<str>,
-    },
-    Dead {
-        attempt: Attempt,
-        error: Arc<str>,
-    },
-    /// Retry after `delay`, without counting a failed attempt.
-    Postponed {
-        attempt: Attempt,
-        delay: Duration,
-        error: Arc<str>,
-    },
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct RegisteredRoute {
-    pub(crate) route: RouteId,
-    pub(crate) is_ordered: bool,
-    /// Set by a row's writer on routes that it does not serve. Other instances may then deliver
-    /// immediately instead of waiting until `pending`.
-    pub(crate) is_remote: bool,
-}
-
-/// The routes registered for one outbox as of `read_at` (server time, Unix milliseconds).
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RegisteredRoutes {
-    pub(crate) routes: Vec<RegisteredRoute>,
-    pub(crate) read_at: i64,
-}
-
-impl RegisteredRoutes {
-    pub(crate) fn for_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {
-        for registered in &mut self.routes {
-            registered.is_remote = !serves(&registered.route);
-        }
-        self
+impl StoredId for RowId {
+    fn to_bson(&self) -> Bson {
+        codec::id(self)
     }
 }
 
-/// A state change of rows, as a MongoDB filter and update.
+impl StoredId for Bson {
+    fn to_bson(&self) -> Bson {
+        self.clone()
+    }
+}
+
+/// A [`Transition`] of some rows, as a MongoDB filter and update.
 #[derive(Clone)]
-pub(crate) struct Transition {
-    pub(super) filter: Document,
-    pub(super) update: mongodb::options::UpdateModifications,
+pub(crate) struct RowUpdate {
+    pub(crate) filter: Document,
+    pub(crate) update: UpdateModifications,
 }
 
-#[cfg(test)]
-impl Transition {
-    pub(crate) fn filter_mut(&mut self) -> &mut Document {
-        &mut self.filter
-    }
-
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn update_mut(&mut self) -> &mut [Document] {
-        match &mut self.update {
-            mongodb::options::UpdateModifications::Pipeline(stages) => stages,
-            _ => &mut [],
-        }
-    }
-
-    #[cfg(feature = "sidecar")]
-    pub(crate) async fn execute(
-        self,
-        rows: &mongodb::Collection<Document>,
-    ) -> mongodb::error::Result<()> {
-        rows.update_many(self.filter, self.update).await.map(drop)
-    }
-}
-
-impl Transition {
-    /// Builds a pipeline that expands a missing `deliveries` to the `registered` routes, applies
-    /// `changes`, and recomputes `published` and `publishedAt`.
-    fn new(
-        filter: Document,
-        registered: &[RegisteredRoute],
-        changes: impl IntoIterator<Item = Document>,
-    ) -> Self {
-        let stages = [expand_deliveries(registered)].into_iter();
-        let stages = stages.chain(changes).chain(finalize_stages());
+impl RowUpdate {
+    pub(super) fn new(ids: &[impl StoredId], transition: &Transition<'_>) -> Self {
+        let ids: Vec<Bson> = ids.iter().map(StoredId::to_bson).collect();
+        let mut filter = doc! { "_id": { "$in": ids } };
+        filter.extend(to_filter(transition));
         Self {
-            filter,
-            update: stages.collect::<Vec<_>>().into(),
+            filter: codec::exclude_toa_managed(filter),
+            update: to_update(transition),
         }
     }
 }
 
-/// Marks rows as delivered on every registered route. This cheap update covers the common case.
-/// It skips rows that have `deliveries` or `dead` or are already published; use [`complete`] then.
-pub(crate) fn mark_published(ids: &[RowId], registry: &RegisteredRoutes) -> Transition {
-    let filter = doc! {
-        "_id": { "$in": encode_ids(ids) },
-        "published": false,
-        "deliveries": null,
-        "dead": null,
-        "$expr": is_fresh(registry.read_at),
-    };
-    let update = doc! { "$set": { "published": true }, "$currentDate": { "publishedAt": true } };
-    Transition {
-        filter,
-        update: update.into(),
+fn to_filter(transition: &Transition<'_>) -> Document {
+    match *transition {
+        Transition::Publish { registry } => doc! {
+            "published": false,
+            "deliveries": null,
+            "dead": null,
+            "skipped": null,
+            "$expr": is_fresh(registry.read_at),
+        },
+        // Ignores `publishedAt`, which may remain after an operator resets `published` by hand.
+        Transition::Complete { registry, .. } | Transition::DeadLetterOrphans { registry, .. } => {
+            doc! {
+                "$or": [
+                    { "published": { "$ne": true } },
+                    { "dead": { "$type": "array" } },
+                    { "skipped": { "$type": "array" } },
+                ],
+                "$expr": is_fresh(registry.read_at),
+            }
+        }
+        Transition::SkipBacklog { registry, .. } => {
+            doc! { "published": false, "deliveries": null, "$expr": is_fresh(registry.read_at) }
+        }
+        Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.read_at) },
+        Transition::Cancel { route, read_at } => {
+            doc! { "deliveries": has_entry(route), "$expr": is_fresh(read_at) }
+        }
+        Transition::PruneDead { sink, before, .. } => {
+            let entry = doc! { "sink": sink, "at": { "$lt": before } };
+            doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
+        }
+        Transition::RenewTtl => doc! {
+            "published": true,
+            "publishedAt": { "$type": "date" },
+            "deliveries": { "$not": { "$type": "array" } },
+            "dead": { "$not": { "$type": "array" } },
+        },
+        // Matches on `at`, so a delivery that was replayed and dead-lettered again does not match.
+        #[cfg(feature = "sidecar")]
+        Transition::Replay(dead) | Transition::Discard(dead) => {
+            let route = &dead.route;
+            let entry = doc! { "sink": &*route.sink, "label": &*route.label, "at": dead.at };
+            doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::Reopen(route) => {
+            let absent = doc! { "$not": has_entry(route) };
+            doc! { "$or": is_routed(), "deliveries": &absent, "dead": &absent }
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::ClearBackoff(route) => {
+            let failed = doc! {
+                "sink": &*route.sink,
+                "label": &*route.label,
+                "error": { "$exists": true },
+                "nextAttemptAt": { "$type": "number" },
+            };
+            doc! { "published": false, "deliveries": { "$elemMatch": failed } }
+        }
     }
 }
 
-/// Records the results of some routes. Idempotent, and safe to apply out of order.
-pub(crate) fn complete(
-    ids: &[RowId],
-    registry: &RegisteredRoutes,
-    updates: &[(RouteId, DeliveryUpdate)],
-) -> Transition {
-    let delivered = updates
-        .iter()
-        .filter(|(_, update)| *update == DeliveryUpdate::Delivered);
-    let delivered: Vec<Bson> = delivered.map(|(route, _)| route_key(route)).collect();
-    let mut changes = Vec::new();
+fn to_update(transition: &Transition<'_>) -> UpdateModifications {
+    let (registry, changes) = match *transition {
+        Transition::Publish { registry } => {
+            let fields = doc! { "published": true, "routedAt": Date(registry.read_at) };
+            return doc! { "$set": fields, "$currentDate": { "publishedAt": true } }.into();
+        }
+        Transition::RenewTtl => {
+            let fields = doc! { "routedAt": routed_at(), "publishedAt": "$$NOW" };
+            return vec![doc! { "$set": fields }].into();
+        }
+        Transition::Complete { registry, updates } => (Some(registry), complete(updates)),
+        Transition::DeadLetterOrphans { registry, route } => {
+            let fields = doc! {
+                "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
+                "error": { "$ifNull": ["$$this.error", ORPHANED] },
+            };
+            let change = move_entries("deliveries", "dead", &matches_route(route), fields);
+            (Some(registry), vec![change])
+        }
+        Transition::SkipBacklog { routes, registry } => {
+            let change = skip("deliveries", &matches_any(routes), SkipCause::BeforeStart);
+            (Some(registry), vec![change])
+        }
+        Transition::AddRoutes { routes, registry } => {
+            (Some(registry), routes.iter().map(add_route).collect())
+        }
+        Transition::Cancel { route, .. } => {
+            let change = skip("deliveries", &matches_route(route), SkipCause::Cancelled);
+            (None, vec![change])
+        }
+        Transition::PruneDead {
+            sink,
+            before,
+            cause,
+        } => {
+            let is_old = doc! { "$and": [
+                { "$eq": ["$$this.sink", literal(sink)] },
+                { "$lt": ["$$this.at", before] },
+            ] };
+            (None, vec![skip("dead", &is_old, cause)])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::Replay(DeadDelivery { route, .. }) | Transition::Reopen(route) => {
+            (None, vec![reopen(route)])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::Discard(dead) => {
+            let change = skip("dead", &matches_route(&dead.route), SkipCause::Discarded);
+            (None, vec![change])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::ClearBackoff(route) => {
+            let due = doc! { "nextAttemptAt": { "$min": ["$$this.nextAttemptAt", server_now()] } };
+            (None, vec![update_deliveries(&matches_route(route), &due)])
+        }
+    };
+    let stages = [expand(registry)]
+        .into_iter()
+        .chain(changes)
+        .chain(finalize());
+    let stages = stages.map(|fields| doc! { "$set": fields });
+    stages.collect::<Vec<_>>().into()
+}
+
+// The functions below that change a row return the fields of one `$set` stage.
+
+fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
+    let (mut delivered, mut changes) = (Vec::new(), Vec::new());
+    for (route, update) in updates {
+        let is_current = |attempt: &Attempt| matches_attempt(route, *attempt);
+        let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;
+        match update {
+            DeliveryUpdate::Delivered => delivered.push(route.clone()),
+            DeliveryUpdate::Postponed {
+                attempt,
+                delay,
+                error,
+            } => {
+                let fields = doc! { "nextAttemptAt": now_plus(*delay), "error": literal(error) };
+                changes.push(update_deliveries(&is_current(attempt), &fields));
+            }
+            DeliveryUpdate::Failed {
+                attempt,
+                delay,
+                error,
+            } => {
+                let fields = doc! {
+                    "nextAttemptAt": now_plus(*delay),
+                    "attempts": next(attempt),
+                    "error": literal(error),
+                };
+                changes.push(update_deliveries(&is_current(attempt), &fields));
+            }
+            DeliveryUpdate::Dead { attempt, error } => {
+                let fields = doc! { "attempts": next(attempt), "error": literal(error) };
+                changes.push(move_entries(
+                    "deliveries",
+                    "dead",
+                    &is_current(attempt),
+                    fields,
+                ));
+            }
+            DeliveryUpdate::Unroutable { attempt } => {
+                changes.push(skip(
+                    "deliveries",
+                    &is_current(attempt),
+                    SkipCause::Unroutable,
+                ));
+            }
+        }
+    }
     if !delivered.is_empty() {
-        let is_delivered = doc! { "$in": [entry_key(), delivered] };
-        changes.push(doc! { "$set": {
+        let is_delivered = matches_any(&delivered);
+        changes.push(doc! {
             "deliveries": without("$deliveries", &is_delivered),
             "dead": without("$dead", &is_delivered),
-        } });
+            "skipped": without("$skipped", &is_delivered),
+        });
     }
-    changes.extend(
-        updates
-            .iter()
-            .filter_map(|(route, update)| failure_stage(route, update)),
-    );
-    Transition::new(unfinished_filter(ids, registry), &registry.routes, changes)
+    changes
 }
 
-fn failure_stage(route: &RouteId, update: &DeliveryUpdate) -> Option<Document> {
-    Some(match update {
-        DeliveryUpdate::Delivered => return None,
-        DeliveryUpdate::Postponed {
-            attempt,
-            delay,
-            error,
-        } => {
-            let fields = doc! { "nextAttemptAt": now_plus(*delay), "error": literal(error) };
-            doc! { "$set": { "deliveries": update_entries(&matches_attempt(route, *attempt), &fields) } }
-        }
-        DeliveryUpdate::Failed {
-            attempt,
-            delay,
-            error,
-        } => {
-            let fields = doc! {
-                "nextAttemptAt": now_plus(*delay),
-                "attempts": i64::from(attempt.attempts) + 1,
-                "error": literal(error),
-            };
-            doc! { "$set": { "deliveries": update_entries(&matches_attempt(route, *attempt), &fields) } }
-        }
-        DeliveryUpdate::Dead { attempt, error } => {
-            let fields = doc! {
-                "attempts": i64::from(attempt.attempts) + 1,
-                "error": literal(error),
-                "at": "$$NOW",
-            };
-            move_to_dead(&matches_attempt(route, *attempt), fields)
-        }
-    })
-}
-
-/// Dead-letters the deliveries on an orphaned route, attempted or not, so they can be replayed.
-pub(crate) fn dead_letter_orphans(
-    ids: &[RowId],
-    registry: &RegisteredRoutes,
-    route: &RouteId,
-) -> Transition {
-    let error = doc! { "$ifNull": ["$$this.error", "no instance serves this sink and label"] };
-    let fields = doc! {
-        "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
-        "error": error,
-        "at": "$$NOW",
-    };
-    let stage = move_to_dead(&matches_route(route), fields);
-    Transition::new(unfinished_filter(ids, registry), &registry.routes, [stage])
-}
-
-/// Makes a dead letter outstanding again, unless it has changed since `dead` was read.
-#[cfg(feature = "sidecar")]
-pub(crate) fn replay(id: &Bson, dead: &DeadDelivery) -> Transition {
-    let replays = doc! { "$add": [{ "$ifNull": ["$$this.replays", 0_i64] }, 1_i64] };
-    let entry = doc! { "sink": "$$this.sink", "label": "$$this.label", "nextAttemptAt": server_now(), "replays": replays };
-    let is_replayed = matches_route(&dead.route);
-    let entries = doc! { "$filter": { "input": "$dead", "cond": is_replayed.clone() } };
-    let entries = doc! { "$map": { "input": entries, "in": entry } };
-    let change = doc! { "$set": {
-        "deliveries": { "$concatArrays": ["$deliveries", entries] },
-        "dead": without("$dead", &is_replayed),
-    } };
-    Transition::new(dead_letter_filter(id, dead), &[], [change])
-}
-
-/// Removes a dead letter, unless it has changed since `dead` was read.
-#[cfg(feature = "sidecar")]
-pub(crate) fn discard(id: &Bson, dead: &DeadDelivery) -> Transition {
-    let change = doc! { "$set": { "dead": without("$dead", &matches_route(&dead.route)) } };
-    Transition::new(dead_letter_filter(id, dead), &[], [change])
-}
-
-pub(crate) fn expire_dead(ids: &[Bson], sink: &str, before: DateTime) -> Transition {
-    let is_expired = doc! { "$and": [
-        { "$eq": ["$$this.sink", { "$literal": sink }] },
-        { "$lt": ["$$this.at", before] },
-    ] };
-    let filter = doc! {
-        "_id": { "$in": ids.to_vec() },
-        "dead": { "$exists": true },
-        "$or": lists_its_deliveries(),
-    };
-    let change = doc! { "$set": { "dead": without("$dead", &is_expired) } };
-    Transition::new(filter, &[], [change])
-}
-
-/// Makes a completed delivery outstanding again, leaving the row's other deliveries as they are.
-/// Does not match if the delivery is outstanding or dead.
-#[cfg(feature = "sidecar")]
-pub(crate) fn reopen(id: &Bson, route: &RouteId) -> Transition {
-    let (sink, label) = (&*route.sink, &*route.label);
-    let absent = doc! { "$not": { "$elemMatch": { "sink": sink, "label": label } } };
-    let filter = doc! {
-        "_id": id.clone(),
-        "$or": lists_its_deliveries(),
-        "deliveries": &absent,
-        "dead": &absent,
-    };
-    // A completed delivery has no entry, so there is no earlier `replays` to increment.
-    let entry = doc! { "sink": literal(sink), "label": literal(label), "nextAttemptAt": server_now(), "replays": 1_i64 };
-    let change = doc! { "$set": { "deliveries": { "$concatArrays": ["$deliveries", [entry]] } } };
-    Transition::new(filter, &[], [change])
-}
-
-/// Makes a failed delivery due now. Does not match a delivery that was never attempted, which
-/// keeps its schedule, or one that an ordered sink's cursor schedules.
-#[cfg(feature = "sidecar")]
-pub(crate) fn clear_backoff(id: &Bson, route: &RouteId) -> Transition {
-    let failed = doc! {
-        "sink": &*route.sink,
-        "label": &*route.label,
-        "error": { "$exists": true },
-        "nextAttemptAt": { "$type": "number" },
-    };
-    let filter =
-        doc! { "_id": id.clone(), "published": false, "deliveries": { "$elemMatch": failed } };
-    let fields = doc! { "nextAttemptAt": { "$min": ["$$this.nextAttemptAt", server_now()] } };
-    let change = doc! { "$set": { "deliveries": update_entries(&matches_route(route), &fields) } };
-    Transition::new(filter, &[], [change])
-}
-
-/// Drops a removed route from `deliveries`, keeping its dead letters. Does not match if `read_at`
-/// is stale, because the route may have been registered again.
-pub(crate) fn remove_route(ids: &[Bson], route: &RouteId, read_at: i64) -> Transition {
-    let has_route = doc! { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } };
-    let filter = doc! { "_id": { "$in": ids.to_vec() }, "deliveries": has_route, "$expr": is_fresh(read_at) };
-    let change = doc! { "$set": { "deliveries": without("$deliveries", &matches_route(route)) } };
-    Transition::new(filter, &[], [change])
-}
-
-/// Makes rows outstanding on `routes`, even if they are published. Backfills a new ordered sink.
-pub(super) fn add_routes(
-    ids: &[Bson],
-    routes: &[RouteId],
-    registry: &RegisteredRoutes,
-) -> Transition {
-    let filter = doc! { "_id": { "$in": ids.to_vec() }, "$expr": is_fresh(registry.read_at) };
-    let changes = routes.iter().map(|route| {
-        let route_keys = |field: &str| doc! { "$map": { "input": field, "in": entry_key() } };
-        let existing = doc! { "$concatArrays": [route_keys("$deliveries"), route_keys("$dead")] };
-        let entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
-        let appended = doc! { "$concatArrays": ["$deliveries", [entry]] };
-        let is_other_kind = doc! { "$ne": [is_named(), route.kind() == EventKind::Named] };
-        let unchanged = doc! { "$or": [is_other_kind, { "$in": [route_key(route), existing] }] };
-        doc! { "$set": { "deliveries": { "$cond": [unchanged, "$deliveries", appended] } } }
-    });
-    Transition::new(filter, &registry.routes, changes)
-}
-
-/// Matches rows with outstanding or dead deliveries. Ignores `publishedAt`, which an operator who
-/// resets `published` by hand may leave in place.
-fn unfinished_filter(ids: &[RowId], registry: &RegisteredRoutes) -> Document {
+/// Adds an unscheduled delivery, unless the route is outstanding, dead or of the wrong kind. It is
+/// not a replay: an ordered sink reports its outcome as that of a first attempt.
+fn add_route(route: &RouteId) -> Document {
+    let is_in = |list: &str| doc! { "$in": [route_key(route), entry_keys(list)] };
+    let is_other_kind = doc! { "$ne": [is_named(), route.kind() == EventKind::Named] };
+    let is_unchanged = doc! { "$or": [is_other_kind, is_in("$deliveries"), is_in("$dead")] };
+    let entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
+    let append = |list: &str| doc! { "$concatArrays": [list, [&entry]] };
+    let was_reopened = doc! { "$or": [&is_unchanged, is_in("$reopened")] };
+    let skipped = without("$skipped", &matches_route(route));
     doc! {
-        "_id": { "$in": encode_ids(ids) },
-        "$nor": [{ "published": true, "dead": null }],
-        "$expr": is_fresh(registry.read_at),
+        "deliveries": { "$cond": [&is_unchanged, "$deliveries", append("$deliveries")] },
+        "skipped": { "$cond": [&is_unchanged, "$skipped", skipped] },
+        "reopened": { "$cond": [was_reopened, "$reopened", append("$reopened")] },
     }
 }
 
-/// Returns the `$or` clauses that exclude a row which is outstanding on every registered route. A
-/// transition without a registry snapshot would otherwise complete those routes.
-fn lists_its_deliveries() -> Bson {
-    bson::bson!([{ "published": true }, { "deliveries": { "$type": "array" } }])
+/// Makes the route due now, with one replay more than any of its entries has.
+#[cfg(feature = "sidecar")]
+fn reopen(route: &RouteId) -> Document {
+    let is_route = matches_route(route);
+    let entries = doc! { "$concatArrays": LISTS.map(|list| format!("${list}")).to_vec() };
+    let entries = doc! { "$filter": { "input": entries, "cond": &is_route } };
+    let counts = doc! { "$map": { "input": entries, "in": "$$this.replays" } };
+    let count = doc! { "$convert": {
+        "input": { "$max": counts }, "to": "long", "onError": 0_i64, "onNull": 0_i64,
+    } };
+    let reopened = doc! {
+        "sink": literal(&route.sink),
+        "label": literal(&route.label),
+        "replays": { "$add": [count, 1_i64] },
+    };
+    let mut delivery = reopened.clone();
+    delivery.insert("nextAttemptAt", server_now());
+    doc! {
+        "deliveries": { "$concatArrays": [without("$deliveries", &is_route), [delivery]] },
+        "dead": without("$dead", &is_route),
+        "skipped": without("$skipped", &is_route),
+        "reopened": { "$concatArrays": [without("$reopened", &is_route), [reopened]] },
+    }
 }
 
-fn is_fresh(read_at: i64) -> Document {
-    let until = DateTime::from_millis(read_at.saturating_add(millis(REGISTRY_MAX_AGE)));
-    doc! { "$lt": ["$$NOW", until] }
+fn skip(from: &str, condition: &Document, cause: SkipCause) -> Document {
+    move_entries(
+        from,
+        "skipped",
+        condition,
+        doc! { "reason": cause.as_str() },
+    )
 }
 
-/// Turns `deliveries` and `dead` into arrays. A missing `deliveries` becomes the registered routes
-/// for the row's event kind, or an empty array if the row is published.
-fn expand_deliveries(registered: &[RegisteredRoute]) -> Document {
-    let all_routes: Vec<Document> = registered.iter().map(new_entry).collect();
+/// Moves the matching entries to another list, where they replace those of the same route.
+fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) -> Document {
+    let mut entry = doc! {
+        "sink": "$$this.sink", "label": "$$this.label", "replays": "$$this.replays", "at": "$$NOW",
+    };
+    entry.extend(fields);
+    let source = format!("${from}");
+    let matching = doc! { "$filter": { "input": &source, "cond": condition } };
+    let is_replaced = doc! { "$in": [entry_key(), "$$keys"] };
+    let target = doc! { "$let": {
+        "vars": { "keys": entry_keys(&matching) },
+        "in": { "$concatArrays": [
+            without(&format!("${to}"), &is_replaced),
+            { "$map": { "input": &matching, "in": entry } },
+        ] },
+    } };
+    doc! { from: without(&source, condition), to: target }
+}
+
+fn update_deliveries(condition: &Document, fields: &Document) -> Document {
+    let merged = doc! { "$mergeObjects": ["$$this", fields] };
+    let entry = doc! { "$cond": [condition, merged, "$$this"] };
+    doc! { "deliveries": { "$map": { "input": "$deliveries", "in": entry } } }
+}
+
+/// Turns every list into an array, and routes a new row: its `deliveries` become the registered
+/// routes for its event kind. Without a `registry`, the filter must exclude new rows.
+fn expand(registry: Option<&RegisteredRoutes>) -> Document {
+    // Another writer may have stored a non-array such as `dead: false`. It must not fail the batch.
+    let array_or_empty = |list: &str| {
+        let field = format!("${list}");
+        let array = doc! { "$cond": [{ "$isArray": &field }, &field, []] };
+        (list.to_owned(), Bson::from(array))
+    };
+    let mut fields = Document::from_iter(LISTS.map(array_or_empty));
+    let Some(registry) = registry else {
+        fields.insert("routedAt", routed_at());
+        return fields;
+    };
+    let all_routes: Vec<Document> = registry.routes.iter().map(new_entry).collect();
     let routes_for = |kind: EventKind| {
-        let routes = registered.iter().filter(|route| route.route.kind() == kind);
+        let routes = registry
+            .routes
+            .iter()
+            .filter(|route| route.route.kind() == kind);
         routes.map(new_entry).collect::<Vec<_>>()
     };
-    let implicit = doc! { "$switch": {
+    let deliveries = doc! { "$switch": {
         "branches": [
+            { "case": { "$isArray": "$deliveries" }, "then": "$deliveries" },
             { "case": "$published", "then": [] },
             { "case": is_named(), "then": routes_for(EventKind::Named) },
             { "case": { "$eq": [{ "$type": "$event.state" }, "object"] }, "then": routes_for(EventKind::Change) },
@@ -426,10 +390,50 @@ fn expand_deliveries(registered: &[RegisteredRoute]) -> Document {
         // A malformed row may turn out to be of either kind once it is repaired.
         "default": all_routes,
     } };
-    // Another writer may have stored a non-array such as `dead: false`. It must not fail the batch.
-    let array_or =
-        |field: &str, default: Bson| doc! { "$cond": [{ "$isArray": field }, field, default] };
-    doc! { "$set": { "deliveries": array_or("$deliveries", implicit.into()), "dead": array_or("$dead", Bson::Array(vec![])) } }
+    let is_routed = doc! { "$or": ["$published", { "$isArray": "$deliveries" }] };
+    fields.extend(doc! {
+        "deliveries": deliveries,
+        "routedAt": { "$cond": [is_routed, routed_at(), Date(registry.read_at)] },
+    });
+    fields
+}
+
+/// Returns when a row was routed. A row that Toa completed has only `publishedAt`.
+fn routed_at() -> Document {
+    doc! { "$ifNull": ["$routedAt", "$publishedAt"] }
+}
+
+/// Recomputes `published` and `publishedAt`, and removes empty lists.
+fn finalize() -> [Document; 2] {
+    let is_finished = doc! { "$eq": [["$deliveries", "$dead"], [[], []]] };
+    let remove_if_empty = |list: &str| {
+        let field = format!("${list}");
+        let value = doc! { "$cond": [{ "$eq": [&field, []] }, "$$REMOVE", &field] };
+        (list.to_owned(), Bson::from(value))
+    };
+    [
+        doc! {
+            "published": { "$eq": ["$deliveries", []] },
+            "publishedAt": { "$cond": [is_finished, "$$NOW", "$$REMOVE"] },
+        },
+        Document::from_iter(LISTS.map(remove_if_empty)),
+    ]
+}
+
+/// Returns the `$or` clauses that exclude a row which is outstanding on every registered route. A
+/// transition without a registry snapshot would otherwise complete those routes.
+fn is_routed() -> Bson {
+    bson::bson!([{ "published": true }, { "deliveries": { "$type": "array" } }])
+}
+
+/// Returns the query condition that a list has an entry for `route`.
+pub(super) fn has_entry(route: &RouteId) -> Document {
+    doc! { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } }
+}
+
+fn is_fresh(read_at: i64) -> Document {
+    let until = DateTime::from_millis(read_at.saturating_add(millis(REGISTRY_MAX_AGE)));
+    doc! { "$lt": ["$$NOW", until] }
 }
 
 /// Returns an expression that is true for a named event. Must agree with [`codec::decode`].
@@ -458,38 +462,8 @@ fn new_entry(registered: &RegisteredRoute) -> Document {
     entry
 }
 
-fn finalize_stages() -> [Document; 2] {
-    let is_complete = doc! { "$eq": [["$deliveries", "$dead"], [[], []]] };
-    let remove_if_empty =
-        |field: &str| doc! { "$cond": [{ "$eq": [field, []] }, "$$REMOVE", field] };
-    [
-        doc! { "$set": {
-            "published": { "$eq": ["$deliveries", []] },
-            "publishedAt": { "$cond": [is_complete, "$$NOW", "$$REMOVE"] },
-        } },
-        doc! { "$set": { "deliveries": remove_if_empty("$deliveries"), "dead": remove_if_empty("$dead") } },
-    ]
-}
-
 fn without(list: &str, condition: &Document) -> Document {
     doc! { "$filter": { "input": list, "cond": { "$not": [condition.clone()] } } }
-}
-
-fn update_entries(condition: &Document, fields: &Document) -> Document {
-    let merged = doc! { "$mergeObjects": ["$$this", fields.clone()] };
-    doc! { "$map": { "input": "$deliveries", "in": { "$cond": [condition.clone(), merged, "$$this"] } } }
-}
-
-fn move_to_dead(condition: &Document, fields: Document) -> Document {
-    let mut dead =
-        doc! { "sink": "$$this.sink", "label": "$$this.label", "replays": "$$this.replays" };
-    dead.extend(fields);
-    let entries = doc! { "$filter": { "input": "$deliveries", "cond": condition.clone() } };
-    let entries = doc! { "$map": { "input": entries, "in": dead } };
-    doc! { "$set": {
-        "deliveries": without("$deliveries", condition),
-        "dead": { "$concatArrays": ["$dead", entries] },
-    } }
 }
 
 fn matches_route(route: &RouteId) -> Document {
@@ -507,11 +481,12 @@ fn matches_attempt(route: &RouteId, attempt: Attempt) -> Document {
     ] }
 }
 
-/// Matches on `at` too, so a delivery that was replayed and dead-lettered again does not match.
-#[cfg(feature = "sidecar")]
-fn dead_letter_filter(id: &Bson, dead: &DeadDelivery) -> Document {
-    let entry = doc! { "sink": &*dead.route.sink, "label": &*dead.route.label, "at": dead.at };
-    doc! { "_id": id.clone(), "dead": { "$elemMatch": entry }, "$or": lists_its_deliveries() }
+fn matches_any(routes: &[RouteId]) -> Document {
+    doc! { "$in": [entry_key(), Vec::from_iter(routes.iter().map(route_key))] }
+}
+
+fn entry_keys(list: impl Into<Bson>) -> Document {
+    doc! { "$map": { "input": list.into(), "in": entry_key() } }
 }
 
 /// Returns `[sink, label]` of an entry. Unlike `$concat`, this cannot fail on a non-string.
@@ -530,10 +505,6 @@ fn literal(text: &str) -> Bson {
 
 fn now_plus(delay: Duration) -> Document {
     doc! { "$add": [server_now(), millis(delay)] }
-}
-
-fn encode_ids(ids: &[RowId]) -> Vec<Bson> {
-    ids.iter().map(codec::id).collect()
 }
 
 /// Normalizes an error for storage to one line of at most [`MAX_ERROR_LEN`] characters. It is
@@ -559,9 +530,7 @@ pub(super) fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'st
 
 #[cfg(feature = "sidecar")]
 pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
-    let entries = raw.get_array("dead").into_iter().flatten();
-    let entry = |entry: RawBsonRef<'_>| {
-        let entry = entry.as_document()?;
+    let entry = |entry: &RawDocument| {
         Some(DeadDelivery {
             route: parse_route(entry)?,
             attempt: parse_attempt(entry),
@@ -569,7 +538,39 @@ pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
             at: entry.get_datetime("at").ok()?.into(),
         })
     };
-    entries.filter_map(|value| entry(value.ok()?)).collect()
+    entries(raw, "dead").filter_map(entry).collect()
+}
+
+#[cfg(feature = "sidecar")]
+pub(super) fn parse_skipped(raw: &RawDocument) -> Vec<SkippedDelivery> {
+    let entry = |entry: &RawDocument| {
+        let reason = entry.get_str("reason").ok()?;
+        Some(SkippedDelivery {
+            route: parse_route(entry)?,
+            replays: parse_attempt(entry).replays,
+            cause: *SkipCause::ALL
+                .iter()
+                .find(|cause| cause.as_str() == reason)?,
+            at: entry.get_datetime("at").ok()?.into(),
+        })
+    };
+    entries(raw, "skipped").filter_map(entry).collect()
+}
+
+/// Returns the routes that were made outstanding after routing, with their replay counts.
+#[cfg(feature = "sidecar")]
+pub(super) fn parse_reopened(raw: &RawDocument) -> Vec<(RouteId, u32)> {
+    let entry = |entry| Some((parse_route(entry)?, parse_attempt(entry).replays));
+    entries(raw, "reopened").filter_map(entry).collect()
+}
+
+#[cfg(feature = "sidecar")]
+fn entries<'a>(
+    raw: &'a RawDocument,
+    field: &str,
+) -> impl Iterator<Item = &'a RawDocument> + use<'a> {
+    let values = raw.get_array(field).ok().into_iter().flatten();
+    values.filter_map(|value| value.ok()?.as_document())
 }
 
 fn parse_delivery(entry: &RawDocument) -> Option<PendingDelivery> {

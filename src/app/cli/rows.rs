@@ -56,7 +56,10 @@ const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
     ("STATE", |delivery| delivery.state.as_str().into()),
     ("ATTEMPTS", |delivery| delivery.attempt.attempts.to_string()),
     ("WHEN", |delivery| {
-        match (delivery.dead_at, delivery.next_attempt_at) {
+        match (
+            delivery.dead_at.or(delivery.skipped_at),
+            delivery.next_attempt_at,
+        ) {
             (None, Some(Date(due))) if due > now_millis() => {
                 format!("in {}", format_millis(due - now_millis()))
             }
@@ -95,7 +98,12 @@ pub(super) async fn list(Selector { filter, target }: &Selector, options: &Optio
 
 fn format_state(row: &RowSummary) -> String {
     if let Some(at) = row.published_at {
-        return format!("delivered {at}");
+        let state = if row.skipped.is_empty() {
+            "delivered"
+        } else {
+            "skipped"
+        };
+        return format!("{state} {at}");
     }
     if let Some(dead) = row.dead.last().filter(|_| row.is_published) {
         return format!("dead {}", dead.at);
@@ -109,13 +117,17 @@ fn format_state(row: &RowSummary) -> String {
     }
 }
 
-/// Formats the outstanding and dead routes of a row, each with its last error.
+/// Formats the outstanding, dead and skipped routes of a row, each with its last error or reason.
 fn format_undelivered(row: &RowSummary) -> String {
     let routes = row.unfinished().map(|(is_dead, route, error)| {
         let dead = if is_dead { "dead: " } else { "" };
         let error = error.map_or_else(String::new, |error| format!(" ({error})"));
         format!("{dead}{route}{error}")
     });
+    let skipped = row.skipped.iter();
+    let skipped =
+        skipped.map(|entry| format!("skipped: {} ({})", entry.route, entry.cause.as_str()));
+    let routes = routes.chain(skipped);
     match (&row.outstanding, routes.collect::<Vec<_>>().join(",")) {
         (None, _) => "all".into(),
         (Some(_), routes) if routes.is_empty() => "none".into(),

@@ -123,9 +123,18 @@ fn action_filter(fields: &Fields) -> Result<Filter, AdminError> {
         return Err(AdminError::Failed(problem.into()));
     }
     Ok(Filter {
+        state: Some(target(fields).0),
         until: fields.parse_field("until", parse::timestamp)?,
         ..dead_letter_filter(fields)
     })
+}
+
+/// Returns the state of the deliveries that an action applies to, and their name.
+fn target(fields: &Fields) -> (StateFilter, &'static str) {
+    match (fields.get("action"), fields.get("state")) {
+        (Some("replay"), Some("skipped")) => (StateFilter::Skipped, "skipped deliveries"),
+        _ => (StateFilter::Dead, "dead letters"),
+    }
 }
 
 pub(super) fn dead_letter_filter(fields: &Fields) -> Filter {
@@ -179,7 +188,7 @@ fn describe_subject(fields: &Fields) -> String {
     let filters = filters.filter_map(|name| Some(format!("{name} {}", fields.get(name)?)));
     let parts: Vec<String> = rows.into_iter().chain(filters).collect();
     if parts.is_empty() {
-        "all dead letters".into()
+        format!("all {}", target(fields).1)
     } else {
         parts.join(", ")
     }
@@ -326,6 +335,7 @@ async fn apply(
                 (outcomes.delivered, "delivered"),
                 (outcomes.retrying, "failed and will be retried"),
                 (outcomes.dead, "dead-lettered again"),
+                (outcomes.skipped, "skipped again"),
                 (outcomes.outstanding, "still outstanding"),
             ]
         }
@@ -430,7 +440,7 @@ impl View for Review {
 
     fn title(&self) -> String {
         match self.kind {
-            ActionKind::Replay => "Replay dead letters?",
+            ActionKind::Replay => return format!("Replay {}?", target(&self.params).1),
             ActionKind::Discard => "Discard dead letters?",
             ActionKind::Pause => "Pause sink?",
             ActionKind::Resume => "Resume sink?",
@@ -446,12 +456,15 @@ impl View for Review {
     fn render(&self, session: &Session) -> Markup {
         let number = format_count(self.count, self.truncated);
         let subject = describe_subject(&self.params);
+        let (_, deliveries) = target(&self.params);
         let summary = match self.kind {
             ActionKind::Replay => {
-                format!("{number} dead letters will be replayed ({subject}).")
+                format!("{number} {deliveries} will be replayed ({subject}).")
             }
             ActionKind::Discard => {
-                format!("{number} dead letters will be permanently discarded ({subject}).")
+                format!(
+                    "{number} dead letters will be discarded ({subject}). They can be replayed only until their rows expire."
+                )
             }
             ActionKind::Pause => format!(
                 "Delivery will stop, and {number} outstanding rows will be retained ({subject})."
@@ -468,7 +481,7 @@ impl View for Review {
             p.lead { (summary) }
             @for warning in &self.warnings { p.error { (warning) } }
             @if self.count == 0 && self.kind.targets_dead_letters() {
-                (empty_state("No matching dead letters."))
+                (empty_state(&format!("No matching {deliveries}.")))
             } @else if session.can_write {
                 form.card method="post" action="/actions" {
                     (session.csrf_input())
@@ -493,7 +506,7 @@ impl Review {
         let number = format_count(self.count, self.truncated);
         match self.kind {
             ActionKind::Replay => format!("Replay {number}"),
-            ActionKind::Discard => format!("Discard {number} permanently"),
+            ActionKind::Discard => format!("Discard {number}"),
             ActionKind::Pause => "Pause".into(),
             ActionKind::Resume => "Resume".into(),
             ActionKind::Retry => "Retry now".into(),

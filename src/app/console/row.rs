@@ -74,7 +74,7 @@ impl View for Row {
 }
 
 impl Row {
-    /// Renders the buttons for a dead letter. Replay is immediate; discard asks for confirmation.
+    /// Renders the buttons for a dead or skipped delivery. Only discard asks for confirmation.
     fn actions(&self, row: &RowDetails, delivery: &Delivery, session: &Session) -> Markup {
         let fields = [
             ("id", self.id.as_str()),
@@ -89,6 +89,12 @@ impl Row {
                     (hidden_inputs(fields))
                     button name="action" value="replay" { "Replay" }
                     a.button href=(url("/review", fields.into_iter().chain([("action", "discard")]))) { "Discard …" }
+                }
+            } @else if delivery.skipped_at.is_some() && session.can_write {
+                form.inline-form method="post" action="/actions" {
+                    (session.csrf_input())
+                    (hidden_inputs(fields.into_iter().chain([("state", "skipped")])))
+                    button name="action" value="replay" { "Replay" }
                 }
             }
         }
@@ -134,7 +140,7 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
             @if delivery.attempt.attempts > 0 { " after " (format_attempts(delivery.attempt.attempts)) }
         },
         html! {
-            @match (delivery.dead_at, delivery.next_attempt_at) {
+            @match (delivery.dead_at.or(delivery.skipped_at), delivery.next_attempt_at) {
                 (Some(at), _) => (relative_time(at)),
                 (None, Some(due)) => { "due " (relative_time(due)) },
                 (None, None) => "-",

@@ -38,11 +38,12 @@ pub(super) struct Rows {
 }
 
 /// The `state` parameter value, display name and filter of each state. The first is the default.
-const STATES: [(&str, &str, StateFilter); 4] = [
+const STATES: [(&str, &str, StateFilter); 5] = [
     ("outstanding", "Outstanding", StateFilter::Outstanding),
     ("retrying", "Retrying", StateFilter::Retrying),
     ("dead", "Dead", StateFilter::Dead),
     ("delivered", "Delivered", StateFilter::Delivered),
+    ("skipped", "Skipped", StateFilter::Skipped),
 ];
 
 const DEAD_COLUMNS: [&str; 5] = [
@@ -101,6 +102,9 @@ impl View for Rows {
             @if self.filter.state() == StateFilter::Dead {
                 (self.render_dead(session))
             } @else {
+                @if self.filter.state() == StateFilter::Skipped && session.can_write {
+                    (self.replay_skipped_link())
+                }
                 (self.render_rows())
             }
         }
@@ -142,7 +146,7 @@ fn parse_filter(fields: &Fields, show_payloads: bool) -> Result<Filter, AdminErr
     filter.condition = field_condition(fields).filter(|_| show_payloads);
     if *kind == StateFilter::Delivered {
         (filter.sink, filter.reason) = (None, None);
-    } else {
+    } else if *kind != StateFilter::Skipped {
         filter.newest = filter.condition.is_some();
     }
     Ok(filter)
@@ -199,6 +203,21 @@ impl Rows {
 
     fn has_any_param(&self, names: &[&str]) -> bool {
         names.iter().any(|name| self.params.get(name).is_some())
+    }
+
+    /// Renders nothing if the search uses a filter that actions ignore.
+    fn replay_skipped_link(&self) -> Markup {
+        let param = |name| Some((name, self.params.get(name)?));
+        let filters = ["state", "collection", "sink", "label", "reason"].map(param);
+        let fields = filters
+            .into_iter()
+            .flatten()
+            .chain([("action", "replay"), ("all", "1")]);
+        html! {
+            @if !self.page.rows.is_empty() && !self.has_any_param(&["older_than", "field"]) {
+                div.actions { a.button href=(url("/review", fields)) { "Replay all matching …" } }
+            }
+        }
     }
 
     fn render_rows(&self) -> Markup {
@@ -298,6 +317,9 @@ pub(super) fn row_link(row: &str) -> Markup {
 fn cells(item: &RowMatch) -> Vec<Markup> {
     let row = &item.row;
     let state = match (row.published_at, row.pending) {
+        (Some(at), _) if !row.skipped.is_empty() => {
+            html! { (badge("plain", "skipped")) " " (relative_time(at)) }
+        }
         (Some(at), _) => html! { (badge("good", "delivered")) " " (relative_time(at)) },
         (None, _) if row.is_published => badge("bad", "dead"),
         (None, Some(due)) => html! { "due " (relative_time(due)) },
@@ -320,6 +342,9 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
                     @if is_dead { " " (badge("bad", "dead")) }
                     @if let Some(error) = error { ": " (error) }
                 }
+            }
+            @for skipped in &row.skipped {
+                p { (skipped.route) " " (badge("plain", "skipped")) ": " (skipped.cause.as_str()) }
             }
         },
     ]

@@ -15,7 +15,7 @@ use std::{
 
 use bson::{Bson, Document, doc};
 use futures::{TryStreamExt, future::join_all};
-use mongodb::{Collection, Database};
+use mongodb::{Collection, Database, options::UpdateModifications};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::*;
@@ -26,7 +26,7 @@ use crate::{
     store::{
         Attempt, DeadDelivery, REGISTRY_MAX_AGE, RemainingRoutes,
         registry::{DEFAULT_GRACE, Registry},
-        state::{self, Transition},
+        state::{self, RowUpdate},
     },
     support::{ReplicaSet, unique},
 };
@@ -83,7 +83,7 @@ fn flaky_network(
     seed: u64,
 ) -> crate::store::Interceptor {
     let rng = Arc::new(Mutex::new(StdRng::seed_from_u64(seed)));
-    Arc::new(move |transition: Transition| {
+    Arc::new(move |transition: RowUpdate| {
         let (rows, rng) = (rows.clone(), rng.clone());
         Box::pin(async move {
             let transition = inject_defect(transition, defect);
@@ -101,7 +101,7 @@ fn flaky_network(
                 let duplicate = transition.clone();
                 tokio::spawn(async move {
                     tokio::time::sleep(REGISTRY_MAX_AGE.mul_f64(lag)).await;
-                    let _ = duplicate.execute(&rows).await;
+                    let _ = rows.update_many(duplicate.filter, duplicate.update).await;
                 });
             }
             tokio::time::sleep(delay).await;
@@ -110,14 +110,18 @@ fn flaky_network(
     })
 }
 
-fn inject_defect(mut transition: Transition, defect: Defect) -> Transition {
+fn inject_defect(mut transition: RowUpdate, defect: Defect) -> RowUpdate {
     match defect {
         Defect::None => {}
-        Defect::NoTimeCheck => drop(transition.filter_mut().remove("$expr")),
-        Defect::NoAttempts => transition.update_mut().iter_mut().for_each(|stage| {
-            let stripped = strip_checks(Bson::from(stage.clone()));
-            *stage = stripped.as_document().cloned().unwrap_or_default();
-        }),
+        Defect::NoTimeCheck => drop(transition.filter.remove("$expr")),
+        Defect::NoAttempts => {
+            if let UpdateModifications::Pipeline(stages) = &mut transition.update {
+                for stage in stages {
+                    let stripped = strip_checks(Bson::from(stage.clone()));
+                    *stage = stripped.as_document().cloned().unwrap_or_default();
+                }
+            }
+        }
     }
     transition
 }
@@ -346,16 +350,17 @@ impl Simulation {
                 let letter: &DeadDelivery = letters.choose(&mut rng).unwrap();
                 let key = (id.clone(), letter.route.clone());
                 self.check_replay(&key, letter);
-                let (requested_at, id) = (Instant::now(), Bson::from(id));
+                let (requested_at, id) = (Instant::now(), [Bson::from(id)]);
+                let apply = async |transition| store.apply(&id, &transition).await.unwrap() > 0;
                 if rng.random_bool(0.6) {
-                    if replay(&store, &id, letter).await.unwrap() {
+                    if apply(Transition::Replay(letter)).await {
                         self.history
                             .lock()
                             .unwrap()
                             .replayed
                             .insert(key, requested_at);
                     }
-                } else if rng.random_bool(0.3) && discard(&store, &id, letter).await.unwrap() {
+                } else if rng.random_bool(0.3) && apply(Transition::Discard(letter)).await {
                     self.history.lock().unwrap().discarded.insert(key);
                 }
             }

@@ -8,7 +8,7 @@ use super::*;
 use crate::{
     relay::in_flight::Source,
     routing::{component::Component, label::Label},
-    store::state::Transition,
+    store::state::RowUpdate,
     support::{row, shared_mongo, unique},
 };
 
@@ -60,7 +60,7 @@ fn deliver(rows: usize, in_flight: &Arc<InFlight>, sender: &mpsc::UnboundedSende
 /// Otherwise a slow update would apply no backpressure, and completions would pile up.
 #[tokio::test]
 async fn completions_during_update_count_as_unwritten() {
-    let hang = |_: Transition| std::future::pending::<Transition>().boxed();
+    let hang = |_: RowUpdate| std::future::pending::<RowUpdate>().boxed();
     let (completer, in_flight) = completer(|store| store.with_interceptor(Arc::new(hang))).await;
     let (sender, receiver) = mpsc::unbounded_channel();
     let task = tokio::spawn(completer.run(receiver, CancellationToken::new()));
@@ -90,7 +90,7 @@ async fn completions_are_written_after_workers_stop() {
 #[tokio::test]
 async fn stream_update_keeps_pump_claim() {
     let (started, mut updates) = mpsc::unbounded_channel();
-    let gated = move |update: Transition| {
+    let gated = move |update: RowUpdate| {
         let (proceed, gate) = oneshot::channel::<()>();
         started.send(proceed).unwrap();
         gate.map(|_| update).boxed()
@@ -178,9 +178,9 @@ async fn slow_update_is_not_repeated() {
     row.extend(doc! { "_id": "x", "deliveries": deliveries.to_vec() });
     let (rows, store) = outbox_with(row).await;
     // Make the update outlast the registry snapshot's maximum age.
-    let slow_down = |mut update: Transition| {
+    let slow_down = |mut update: RowUpdate| {
         let sleep = "function() { sleep(500); return true; }";
-        update.filter_mut().insert("$where", sleep);
+        update.filter.insert("$where", sleep);
         std::future::ready(update).boxed()
     };
     let (completer, _) = completer(|_| store.with_interceptor(Arc::new(slow_down))).await;

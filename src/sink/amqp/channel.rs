@@ -14,7 +14,7 @@ use lapin::{
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::envelope::Envelope;
+use super::{envelope::Envelope, returns::Returns};
 use crate::model::lock::lock;
 
 /// Minimum time between opens, to avoid a tight loop if the broker keeps closing the channel.
@@ -31,6 +31,7 @@ pub(super) struct ConfirmChannel {
     pub(super) channel: Channel,
     /// Held while a publish is polled. See [`ConfirmChannel::publish`].
     publish_lock: Mutex<()>,
+    pub(super) returns: Returns,
     /// Cancelled when no more confirms are expected on this channel.
     pub(super) retired: CancellationToken,
 }
@@ -87,6 +88,7 @@ impl ChannelSlot {
         let channel = Arc::new(ConfirmChannel {
             channel,
             publish_lock: Mutex::default(),
+            returns: Returns::default(),
             retired: aborted.child_token(),
         });
         *lock(&self.current) = Some(channel.clone());

@@ -21,6 +21,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use super::{
     channel::ChannelSlot,
     envelope::{Envelope, MessageKey},
+    returns::message_key,
     session::{Channels, PublishResult, Session},
 };
 use crate::model::lock::lock;
@@ -138,9 +139,7 @@ fn returned_key(outcome: &PublishResult) -> Option<MessageKey> {
     else {
         return None;
     };
-    let properties = &message.delivery.properties;
-    let (row, label) = (properties.message_id(), properties.kind());
-    Some((row.as_ref()?.to_string(), label.as_ref()?.to_string()))
+    message_key(message)
 }
 
 #[cfg(test)]

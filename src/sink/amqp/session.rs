@@ -81,7 +81,7 @@ pub(super) enum PublishResult {
     /// lapin attaches a return to the next confirm, so it may belong to another message.
     Acked(Option<BasicReturnMessage>),
     Nacked(Option<BasicReturnMessage>),
-    /// This mandatory message was returned.
+    /// This message was returned.
     Returned,
     /// The broker closed the channel because of this or another message.
     ChannelClosed(String),
@@ -279,11 +279,11 @@ impl Session {
         outcome: PublishResult,
     ) -> SendResult {
         match outcome {
-            PublishResult::Acked(Some(_)) if !envelope.is_mandatory => {
+            PublishResult::Returned if !envelope.is_mandatory => {
                 exchange.on_return(envelope);
-                SendResult::Delivered
+                SendResult::Unroutable
             }
-            // For a mandatory message, an attached return belongs to another one in its batch.
+            // An attached return belongs to another message.
             PublishResult::Acked(_) => {
                 exchange.on_ack(envelope);
                 SendResult::Delivered
@@ -342,7 +342,7 @@ impl Session {
         }
         let timeout = exchange.confirm_timeout(self.sink.confirm_timeout);
         let sent_at = Instant::now();
-        tokio::select! {
+        let outcome = tokio::select! {
             // Prefer the broker's reason for closing the connection to the bare cancellation.
             biased;
             confirm = channel.publish(envelope) => match confirm {
@@ -366,7 +366,11 @@ impl Session {
                 slot.retire(&channel);
                 PublishResult::Unavailable(CONFIRM_TIMED_OUT.into())
             }
+        };
+        if envelope.is_mandatory {
+            return outcome;
         }
+        channel.match_return(envelope, sent_at, outcome).await
     }
 
     /// Declares the exchange, and blocks it if the broker refuses.

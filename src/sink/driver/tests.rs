@@ -117,7 +117,7 @@ enum Failure {
 
 fn failures(results: &[SendResult]) -> Vec<Option<Failure>> {
     let to_failure = |result: &SendResult| match result {
-        SendResult::Delivered => None,
+        SendResult::Delivered | SendResult::Unroutable => None,
         SendResult::Throttled { .. } => Some(Failure::Throttled),
         SendResult::Retry(_) => Some(Failure::Failed),
         SendResult::Reject(_) => Some(Failure::Rejected),

@@ -18,7 +18,8 @@ use crate::{
     model::{
         lane::LANES,
         route::{NAMED_PREFIX, RouteId},
-        row::EventKind,
+        row::{Date, EventKind},
+        transition::SkipCause,
     },
     routing::routes::matches_name,
     store::{
@@ -27,6 +28,7 @@ use crate::{
         codec,
         inspect::parse,
         migrate::{ID_INDEX, TTL_INDEX},
+        state::has_entry,
         timed,
     },
 };
@@ -48,11 +50,13 @@ pub(crate) enum StateFilter {
     Retrying,
     /// Dead-lettered
     Dead,
-    /// Delivered to every sink, or to the one given with --sink
+    /// Finished on every sink, or delivered to the one given with --sink
     Delivered,
+    /// Discarded, expired, cancelled, unroutable, or from before the sink's start
+    Skipped,
     /// Malformed or altered, so it cannot be delivered
     Unreadable,
-    /// Outstanding, dead-lettered or delivered
+    /// Outstanding, dead-lettered, delivered or skipped
     All,
 }
 
@@ -71,7 +75,7 @@ pub(crate) struct Filter {
     /// Only deliveries with this label, or of named events with this name; can be repeated
     #[arg(long = "label", value_name = "LABEL")]
     pub(crate) labels: Vec<String>,
-    /// Only deliveries whose last error is exactly this text
+    /// Only deliveries whose last error or skip reason is exactly this text
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
     /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such
@@ -99,6 +103,9 @@ pub(crate) struct Filter {
     /// Caps the cost of a console page by examining only [`SCAN_WINDOW`] rows where no index helps.
     #[arg(skip)]
     pub(crate) is_bounded: bool,
+    /// Makes [`StateFilter::Delivered`] keep rows on which some of the selected routes are skipped.
+    #[arg(skip)]
+    pub(crate) allows_skipped: bool,
 }
 
 #[derive(Serialize)]
@@ -113,7 +120,17 @@ pub(crate) struct RowMatch {
     #[serde(skip)]
     pub(crate) stored_id: Bson,
     #[serde(skip)]
-    pub(crate) kind: EventKind,
+    kind: EventKind,
+}
+
+impl RowMatch {
+    /// Returns `true` if `route` matches the row's event. Does not evaluate label conditions.
+    pub(crate) fn is_carried_by(&self, route: &RouteId) -> bool {
+        match (self.kind, &self.row.name) {
+            (EventKind::Named, Some(name)) => matches_name(route, name),
+            _ => route.kind() == self.kind,
+        }
+    }
 }
 
 /// The rows of a query that one index covers. The scans of a query are disjoint.
@@ -194,40 +211,43 @@ impl Filter {
 
     /// Returns the condition that a selected route carries the row's event, or `None` if no row can
     /// match. New and delivered rows do not store their routes, so they are matched by this.
-    fn implied(&self, routes: &[&RouteId]) -> Option<Document> {
+    fn implied(&self, routes: &[(RouteId, Date)]) -> Option<Document> {
         if self.reason.is_some() {
             return None;
         }
         if self.sink.is_none() && self.labels.is_empty() {
             return Some(doc! {});
         }
-        let is_change = doc! { "$type": "object" };
-        let named = |name| doc! { "event.name": name, "event.state": { "$not": &is_change } };
-        let branch = |route: &&RouteId| {
-            if self.sink.as_ref().is_some_and(|sink| **sink != *route.sink) {
-                return None;
-            }
-            if !self.labels.is_empty() && !self.labels.iter().any(|label| **label == *route.label) {
-                let names = self.labels.iter().filter(|name| matches_name(route, name));
-                let names = Vec::from_iter(names);
-                return (!names.is_empty()).then(|| named(doc! { "$in": names }));
-            }
-            if route.kind() == EventKind::Change {
-                return Some(doc! { "event.state": &is_change });
-            }
-            let pattern = route
-                .label
-                .split_once(':')
-                .map_or("*", |(_, pattern)| pattern);
-            let regex = format!(r"^\Q{}\E$", pattern.replace('*', r"\E.*\Q"));
-            Some(named(doc! { "$regex": regex }))
-        };
-        let branches = Vec::from_iter(routes.iter().filter_map(branch));
+        let branches = Vec::from_iter(routes.iter().filter_map(|(route, _)| self.carries(route)));
         (!branches.is_empty()).then(|| doc! { "$or": branches })
     }
 
-    /// Returns the scans that answer this filter, given the collection's `routes`.
-    fn scans(&self, store: &Store, routes: &[&RouteId]) -> Vec<Scan> {
+    /// Returns the condition that `route` carries the row's event, or `None` if it is not selected.
+    fn carries(&self, route: &RouteId) -> Option<Document> {
+        let is_change = doc! { "$type": "object" };
+        let named = |name| doc! { "event.name": name, "event.state": { "$not": &is_change } };
+        if self.sink.as_ref().is_some_and(|sink| **sink != *route.sink) {
+            return None;
+        }
+        if !self.labels.is_empty() && !self.labels.iter().any(|label| **label == *route.label) {
+            let names = self.labels.iter().filter(|name| matches_name(route, name));
+            let names = Vec::from_iter(names);
+            return (!names.is_empty()).then(|| named(doc! { "$in": names }));
+        }
+        if route.kind() == EventKind::Change {
+            return Some(doc! { "event.state": &is_change });
+        }
+        let pattern = route
+            .label
+            .split_once(':')
+            .map_or("*", |(_, pattern)| pattern);
+        let regex = format!(r"^\Q{}\E$", pattern.replace('*', r"\E.*\Q"));
+        Some(named(doc! { "$regex": regex }))
+    }
+
+    /// Returns the scans that answer this filter, given the collection's routes and when each was
+    /// registered.
+    fn scans(&self, store: &Store, routes: &[(RouteId, Date)]) -> Vec<Scan> {
         let state = self.state();
         let mut entry = Document::new();
         if let Some(sink) = &self.sink {
@@ -281,13 +301,15 @@ impl Filter {
             implied.clone(),
         );
         let delivered = doc! { "published": true, "publishedAt": { "$gte": DateTime::MIN } };
-        let delivered = scan(
-            delivered,
-            Some(TTL_INDEX),
-            "publishedAt",
-            true,
-            implied.clone(),
-        );
+        let finished = |residual| {
+            scan(
+                delivered.clone(),
+                Some(TTL_INDEX),
+                "publishedAt",
+                true,
+                residual,
+            )
+        };
         let partial = self
             .sink
             .as_deref()
@@ -297,6 +319,28 @@ impl Filter {
             [RowFilter::Partial, RowFilter::Dead].map(|kind| by_pending(kind, residual.clone()))
         };
         let stored = vec![elem_match("deliveries", &entry), elem_match("dead", &entry)];
+
+        let mut skip_entry = entry.clone();
+        if let Some(reason) = skip_entry.remove("error") {
+            skip_entry.insert("reason", reason);
+        }
+        let has_skip = doc! { "$and": [{ "skipped": { "$type": "array" } }, elem_match("skipped", &skip_entry)] };
+        let selected = routes
+            .iter()
+            .filter_map(|(route, since)| Some((self.carries(route)?, predates(route, *since))));
+        let mut skipped = vec![has_skip.clone()];
+        if self
+            .reason
+            .as_ref()
+            .is_none_or(|reason| reason == SkipCause::BeforeStart.as_str())
+        {
+            skipped.extend(
+                selected
+                    .clone()
+                    .map(|(carries, predates)| doc! { "$and": [carries, predates] }),
+            );
+        }
+        let skipped = doc! { "$or": skipped };
 
         let mut scans = Vec::new();
         match state {
@@ -315,18 +359,35 @@ impl Filter {
                     is_sorted: false,
                 });
             }
+            // Without a sink or label, this selects every finished row.
+            StateFilter::Delivered if is_implied && implied.is_empty() => {
+                scans.push(finished(doc! {}))
+            }
             StateFilter::Delivered if is_implied => {
-                scans.push(delivered);
+                let routed = selected
+                    .map(|(carries, predates)| doc! { "$and": [carries], "$nor": [predates] });
+                let mut delivered = doc! { "$or": Vec::from_iter(routed) };
+                if !self.allows_skipped {
+                    delivered.insert("$nor", vec![has_skip]);
+                }
+                scans.push(finished(delivered.clone()));
                 if self.sink.is_some() {
-                    scans.extend(unfinished(doc! { "$and": [&implied], "$nor": stored }));
+                    scans.extend(unfinished(doc! { "$and": [delivered], "$nor": stored }));
                 }
             }
             StateFilter::Delivered => {}
-            StateFilter::All if is_implied => {
-                scans.extend([new, delivered]);
-                scans.extend(unfinished(doc! { "$or": [&implied, { "$or": stored }] }));
+            StateFilter::Skipped => {
+                scans.push(finished(skipped.clone()));
+                scans.extend(unfinished(skipped));
             }
-            StateFilter::All => scans.extend(unfinished(doc! { "$or": stored })),
+            StateFilter::All => {
+                let mut clauses = vec![skipped];
+                clauses.extend(is_implied.then(|| implied.clone()));
+                scans.extend(is_implied.then_some(new));
+                scans.push(finished(doc! { "$or": &clauses }));
+                clauses.extend(stored);
+                scans.extend(unfinished(doc! { "$or": clauses }));
+            }
             StateFilter::Unreadable => {
                 let suspects = store.suspect_filters(true).into_iter();
                 scans.extend(
@@ -394,6 +455,15 @@ impl Filter {
     }
 }
 
+/// Matches the rows that [`RowSummary::skip_if_predates`] shows as skipped on `route`.
+fn predates(route: &RouteId, since: Date) -> Document {
+    let lists = ["deliveries", "dead", "skipped", "reopened"];
+    doc! {
+        "$or": [{ "routedAt": { "$lt": since } }, { "routedAt": null, "publishedAt": { "$lt": since } }],
+        "$nor": lists.map(|list| doc! { list: has_entry(route) }).to_vec(),
+    }
+}
+
 impl Store {
     /// Returns the rows that match `filter`, as streams that are each sorted by
     /// [`Filter::sort_key`].
@@ -401,7 +471,7 @@ impl Store {
         &self,
         component: &str,
         filter: &Filter,
-        routes: &[&RouteId],
+        routes: &[(RouteId, Date)],
     ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
         let options = AggregateOptions::builder()
             .allow_disk_use(true)
@@ -414,13 +484,13 @@ impl Store {
             let (index, stages) = (scan.index.unwrap_or(ID_INDEX), filter.pipeline(scan));
             let cursor = self.aggregate(&stages, index, options.clone());
             let cursor = timed(&self.rows, "querying rows", cursor).await?;
-            let component = component.to_owned();
+            let (component, routes) = (component.to_owned(), routes.to_vec());
             let rows = try_unfold(cursor, move |mut cursor| async move {
                 let next = timed(&self.rows, "reading rows", cursor.try_next()).await?;
                 Ok(next.map(|row| (row, cursor)))
             });
             let rows = rows.try_filter_map(move |raw| {
-                let matched = self.to_match(&component, &raw, needs_validation);
+                let matched = self.to_match(&component, &raw, &routes, needs_validation);
                 let is_match = state != StateFilter::Unreadable || matched.problem.is_some();
                 ready(Ok(is_match.then_some(matched)))
             });
@@ -429,10 +499,16 @@ impl Store {
         Ok(streams)
     }
 
-    fn to_match(&self, component: &str, raw: &RawDocument, needs_validation: bool) -> RowMatch {
+    fn to_match(
+        &self,
+        component: &str,
+        raw: &RawDocument,
+        routes: &[(RouteId, Date)],
+        needs_validation: bool,
+    ) -> RowMatch {
         let row = RowSummary::from_raw(raw);
         let is_named = row.name.is_some() && !raw.get_bool("_hasState").unwrap_or(false);
-        RowMatch {
+        let mut matched = RowMatch {
             component: component.to_owned(),
             collection: self.collection().to_owned(),
             problem: needs_validation.then(|| self.diagnose(raw)).flatten(),
@@ -444,6 +520,12 @@ impl Store {
                 EventKind::Change
             },
             row,
+        };
+        for (route, since) in routes {
+            if matched.is_carried_by(route) {
+                matched.row.skip_if_predates(route, *since);
+            }
         }
+        matched
     }
 }

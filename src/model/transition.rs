@@ -1,0 +1,233 @@
+//! The changes to a row's delivery state, independent of the storage format.
+//!
+//! Every write to that state is a [`Transition`], which is atomic per row. The `reference` module
+//! defines each variant as a pure function, and property tests compare the store with it.
+//!
+//! Instances may complete the same row concurrently, because a transition changes only its own
+//! routes. A failure applies only to the [`Attempt`] it belongs to, so a late one cannot undo newer
+//! state. A success always applies.
+//!
+//! A new row lists no deliveries and is outstanding on every registered route. The first transition
+//! *routes* it, which requires knowing all of them. Such transitions therefore carry a registry
+//! snapshot, and match nothing once it is [`REGISTRY_MAX_AGE`] old by the server's clock. A row
+//! that another instance has completed does not match either, so the caller tells the two cases
+//! apart by its own clock.
+
+#[cfg(all(test, feature = "sidecar"))]
+pub(crate) mod reference;
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Serialize, Serializer};
+
+use super::{route::RouteId, row::Date};
+
+/// How long a registry snapshot may be used to complete rows, by the server's clock.
+pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
+    // Shortened so that tests can outwait it.
+    Duration::from_millis(400)
+} else {
+    Duration::from_secs(10)
+};
+
+/// The error of an orphaned delivery that was never attempted.
+pub(crate) const ORPHANED: &str = "no instance serves this sink and label";
+
+/// A change to the delivery state of rows. It leaves rows that it does not match unchanged.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Transition<'a> {
+    /// Marks new rows as delivered on every registered route. This cheap update covers the common
+    /// case. Does not match a row that lists any delivery; use [`Complete`](Self::Complete) then.
+    Publish { registry: &'a RegisteredRoutes },
+    /// Records the results of some routes. Idempotent, and safe to apply out of order.
+    Complete {
+        registry: &'a RegisteredRoutes,
+        updates: &'a [(RouteId, DeliveryUpdate)],
+    },
+    /// Dead-letters the deliveries on an orphaned route, attempted or not.
+    DeadLetterOrphans {
+        registry: &'a RegisteredRoutes,
+        route: &'a RouteId,
+    },
+    /// Skips `routes` as [`SkipCause::BeforeStart`]. Matches only rows that are not routed yet.
+    SkipBacklog {
+        routes: &'a [RouteId],
+        registry: &'a RegisteredRoutes,
+    },
+    /// Makes rows outstanding on `routes`, even if they are published. Backfills an ordered sink.
+    AddRoutes {
+        routes: &'a [RouteId],
+        registry: &'a RegisteredRoutes,
+    },
+    /// Skips the outstanding deliveries of a removed route, keeping its dead letters. Does not
+    /// match if `read_at` is stale, because the route may have been registered again.
+    Cancel { route: &'a RouteId, read_at: i64 },
+    /// Skips the sink's dead letters that are older than `before`.
+    PruneDead {
+        sink: &'a str,
+        before: Date,
+        cause: SkipCause,
+    },
+    /// Restarts the retention period of finished rows.
+    RenewTtl,
+    /// Makes a dead letter outstanding again, unless it has changed since it was read.
+    #[cfg(feature = "sidecar")]
+    Replay(&'a DeadDelivery),
+    /// Skips a dead letter, unless it has changed since it was read.
+    #[cfg(feature = "sidecar")]
+    Discard(&'a DeadDelivery),
+    /// Makes a delivered or skipped delivery outstanding again.
+    #[cfg(feature = "sidecar")]
+    Reopen(&'a RouteId),
+    /// Makes a failed delivery due now. Does not match a delivery that was never attempted, which
+    /// keeps its schedule, or one that an ordered sink's cursor schedules.
+    #[cfg(feature = "sidecar")]
+    ClearBackoff(&'a RouteId),
+}
+
+/// Identifies one attempt of a delivery. Later attempts compare greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub(crate) struct Attempt {
+    /// The number of operator replays before this attempt.
+    pub(crate) replays: u32,
+    /// The number of failed attempts since the last replay.
+    pub(crate) attempts: u32,
+}
+
+/// An entry of a row's `deliveries` array.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct PendingDelivery {
+    #[serde(flatten)]
+    pub(crate) route: RouteId,
+    /// In Unix milliseconds. `None` if an ordered sink's cursor schedules the delivery.
+    #[serde(serialize_with = "as_date")]
+    pub(crate) next_attempt_at: Option<i64>,
+    #[serde(flatten)]
+    pub(crate) attempt: Attempt,
+    pub(crate) error: Option<String>,
+}
+
+fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, S::Error> {
+    millis.map(Date).serialize(serializer)
+}
+
+/// An entry of a row's `dead` array.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg(feature = "sidecar")]
+pub(crate) struct DeadDelivery {
+    #[serde(flatten)]
+    pub(crate) route: RouteId,
+    #[serde(flatten)]
+    pub(crate) attempt: Attempt,
+    pub(crate) error: String,
+    /// When it was dead-lettered. Distinguishes successive dead letters on the same route.
+    #[serde(rename = "deadAt")]
+    pub(crate) at: Date,
+}
+
+/// An entry of a row's `skipped` array: a delivery that ended without reaching its destination.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg(feature = "sidecar")]
+pub(crate) struct SkippedDelivery {
+    #[serde(flatten)]
+    pub(crate) route: RouteId,
+    pub(crate) replays: u32,
+    #[serde(rename = "reason")]
+    pub(crate) cause: SkipCause,
+    #[serde(rename = "skippedAt")]
+    pub(crate) at: Date,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SkipCause {
+    /// An operator discarded the dead letter.
+    #[cfg(feature = "sidecar")]
+    Discarded,
+    /// The dead letter outlived the sink's dead-letter retention.
+    Expired,
+    /// An operator removed the route while the delivery was outstanding.
+    Cancelled,
+    /// The broker returned the message, and `mandatory` is off.
+    Unroutable,
+    /// The row predates the route.
+    BeforeStart,
+}
+
+impl SkipCause {
+    #[cfg(feature = "sidecar")]
+    pub(crate) const ALL: [Self; 5] = [
+        Self::Discarded,
+        Self::Expired,
+        Self::Cancelled,
+        Self::Unroutable,
+        Self::BeforeStart,
+    ];
+
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            #[cfg(feature = "sidecar")]
+            Self::Discarded => "discarded",
+            Self::Expired => "expired",
+            Self::Cancelled => "cancelled",
+            Self::Unroutable => "unroutable",
+            Self::BeforeStart => "before start",
+        }
+    }
+}
+
+impl Serialize for SkipCause {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+/// The result of a delivery attempt, to be recorded in the row.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum DeliveryUpdate {
+    Delivered,
+    Failed {
+        attempt: Attempt,
+        delay: Duration,
+        error: Arc<str>,
+    },
+    Dead {
+        attempt: Attempt,
+        error: Arc<str>,
+    },
+    /// The broker confirmed the message, but no queue received it.
+    Unroutable {
+        attempt: Attempt,
+    },
+    /// Retry after `delay`, without counting a failed attempt.
+    Postponed {
+        attempt: Attempt,
+        delay: Duration,
+        error: Arc<str>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct RegisteredRoute {
+    pub(crate) route: RouteId,
+    pub(crate) is_ordered: bool,
+    /// Set by a row's writer on routes that it does not serve. Other instances may then deliver
+    /// immediately instead of waiting until `pending`.
+    pub(crate) is_remote: bool,
+}
+
+/// The routes registered for one outbox as of `read_at` (server time, Unix milliseconds).
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RegisteredRoutes {
+    pub(crate) routes: Vec<RegisteredRoute>,
+    pub(crate) read_at: i64,
+}
+
+impl RegisteredRoutes {
+    pub(crate) fn for_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {
+        for registered in &mut self.routes {
+            registered.is_remote = !serves(&registered.route);
+        }
+        self
+    }
+}

@@ -1,0 +1,328 @@
+//! The definition of every [`Transition`], as a pure function of a row's state and the time.
+
+use super::{
+    Attempt, DeadDelivery, DeliveryUpdate, ORPHANED, PendingDelivery, REGISTRY_MAX_AGE,
+    RegisteredRoutes, SkipCause, SkippedDelivery, Transition,
+};
+use crate::model::{
+    clock::millis,
+    route::RouteId,
+    row::{Date, EventKind},
+};
+
+/// The delivery state of a row, and the other fields that transitions read.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct RowState {
+    /// `None` if the event is malformed.
+    pub(crate) kind: Option<EventKind>,
+    /// `None` if it is not a number.
+    pub(crate) pending: Option<i64>,
+    /// Only Toa may change the row.
+    pub(crate) is_toa_managed: bool,
+    /// Another writer stored something other than a list as the dead letters.
+    pub(crate) has_malformed_dead: bool,
+    pub(crate) is_published: bool,
+    /// `None` on an unpublished row means outstanding on every registered route.
+    pub(crate) deliveries: Option<Vec<PendingDelivery>>,
+    pub(crate) dead: Vec<DeadDelivery>,
+    pub(crate) skipped: Vec<SkippedDelivery>,
+    /// The routes that were ever replayed or backfilled, with their replay counts.
+    pub(crate) reopened: Vec<(RouteId, u32)>,
+    pub(crate) routed_at: Option<Date>,
+    pub(crate) published_at: Option<Date>,
+}
+
+impl Transition<'_> {
+    /// Returns the row's next state, or `None` if the transition does not match the row.
+    pub(crate) fn apply(&self, row: &RowState, now: Date) -> Option<RowState> {
+        if row.is_toa_managed || !self.matches(row, now) {
+            return None;
+        }
+        let mut row = row.clone();
+        row.route(self.registry(), now);
+        match *self {
+            Self::Publish { .. } => row.deliveries = None,
+            Self::Complete { updates, .. } => {
+                for (route, update) in updates {
+                    row.record(route, update, now);
+                }
+            }
+            Self::DeadLetterOrphans { route, .. } => {
+                if let Some(entry) = row.take_delivery(route) {
+                    let error = entry.error.as_deref().unwrap_or(ORPHANED);
+                    row.dead_letter(route, entry.attempt, error, now);
+                }
+            }
+            Self::SkipBacklog { routes, .. } => {
+                for route in routes {
+                    row.skip_delivery(route, SkipCause::BeforeStart, now);
+                }
+            }
+            Self::AddRoutes { routes, .. } => routes.iter().for_each(|route| row.add_route(route)),
+            Self::Cancel { route, .. } => row.skip_delivery(route, SkipCause::Cancelled, now),
+            Self::PruneDead {
+                sink,
+                before,
+                cause,
+            } => {
+                row.skip_dead(
+                    |dead| *dead.route.sink == *sink && dead.at < before,
+                    cause,
+                    now,
+                );
+            }
+            Self::RenewTtl => {
+                row.published_at = Some(now);
+                return Some(row);
+            }
+            Self::Replay(DeadDelivery { route, .. }) | Self::Reopen(route) => {
+                row.reopen(route, now)
+            }
+            Self::Discard(letter) => {
+                row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
+            }
+            Self::ClearBackoff(route) => {
+                if let Some(entry) = row.delivery_mut(route) {
+                    entry.next_attempt_at = entry.next_attempt_at.min(Some(now.0));
+                }
+            }
+        }
+        row.finalize(now);
+        Some(row)
+    }
+
+    fn registry(&self) -> Option<&RegisteredRoutes> {
+        match *self {
+            Self::Publish { registry }
+            | Self::Complete { registry, .. }
+            | Self::DeadLetterOrphans { registry, .. }
+            | Self::SkipBacklog { registry, .. }
+            | Self::AddRoutes { registry, .. } => Some(registry),
+            _ => None,
+        }
+    }
+
+    fn matches(&self, row: &RowState, now: Date) -> bool {
+        let is_fresh = |read_at: i64| now.0 < read_at + millis(REGISTRY_MAX_AGE);
+        if self
+            .registry()
+            .is_some_and(|registry| !is_fresh(registry.read_at))
+        {
+            return false;
+        }
+        let has_ended_any = !row.dead.is_empty() || !row.skipped.is_empty();
+        match *self {
+            Self::Publish { .. } => !row.is_routed() && !has_ended_any && !row.has_malformed_dead,
+            Self::Complete { .. } | Self::DeadLetterOrphans { .. } => {
+                !row.is_published || has_ended_any
+            }
+            Self::SkipBacklog { .. } => !row.is_routed(),
+            Self::AddRoutes { .. } => true,
+            Self::Cancel { route, read_at } => is_fresh(read_at) && row.delivery(route).is_some(),
+            Self::PruneDead { sink, before, .. } => {
+                let is_old = |dead: &DeadDelivery| *dead.route.sink == *sink && dead.at < before;
+                row.is_routed() && row.dead.iter().any(is_old)
+            }
+            Self::RenewTtl => {
+                let is_finished = row.is_published && row.deliveries.is_none();
+                is_finished && row.dead.is_empty() && row.published_at.is_some()
+            }
+            Self::Replay(letter) | Self::Discard(letter) => {
+                let is_same =
+                    |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
+                row.is_routed() && row.dead.iter().any(is_same)
+            }
+            Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
+            Self::ClearBackoff(route) => {
+                let has_failed = |entry: &PendingDelivery| {
+                    entry.error.is_some() && entry.next_attempt_at.is_some()
+                };
+                !row.is_published && row.delivery(route).is_some_and(has_failed)
+            }
+        }
+    }
+}
+
+impl RowState {
+    fn is_routed(&self) -> bool {
+        self.is_published || self.deliveries.is_some()
+    }
+
+    fn is_unfinished(&self, route: &RouteId) -> bool {
+        self.delivery(route).is_some() || self.dead.iter().any(|dead| dead.route == *route)
+    }
+
+    fn delivery(&self, route: &RouteId) -> Option<&PendingDelivery> {
+        self.deliveries
+            .iter()
+            .flatten()
+            .find(|entry| entry.route == *route)
+    }
+
+    fn delivery_mut(&mut self, route: &RouteId) -> Option<&mut PendingDelivery> {
+        self.deliveries
+            .iter_mut()
+            .flatten()
+            .find(|entry| entry.route == *route)
+    }
+
+    fn take_delivery(&mut self, route: &RouteId) -> Option<PendingDelivery> {
+        let deliveries = self.deliveries.as_mut()?;
+        let index = deliveries.iter().position(|entry| entry.route == *route)?;
+        Some(deliveries.remove(index))
+    }
+
+    fn push_delivery(&mut self, route: &RouteId, next_attempt_at: Option<i64>, replays: u32) {
+        self.deliveries
+            .get_or_insert_default()
+            .push(PendingDelivery {
+                route: route.clone(),
+                next_attempt_at,
+                attempt: Attempt {
+                    replays,
+                    attempts: 0,
+                },
+                error: None,
+            });
+    }
+
+    /// Removes the route's outstanding, dead and skipped entries.
+    fn clear(&mut self, route: &RouteId) {
+        self.take_delivery(route);
+        self.dead.retain(|dead| dead.route != *route);
+        self.skipped.retain(|skipped| skipped.route != *route);
+    }
+
+    /// Makes a new row outstanding on the registered routes for its kind of event.
+    fn route(&mut self, registry: Option<&RegisteredRoutes>, now: Date) {
+        let Some(registry) = registry.filter(|_| !self.is_routed()) else {
+            self.routed_at = self.routed_at.or(self.published_at);
+            return;
+        };
+        self.routed_at = Some(Date(registry.read_at));
+        let pending = self.pending.unwrap_or(now.0);
+        for entry in &registry.routes {
+            if self.kind.is_none_or(|kind| kind == entry.route.kind()) {
+                let due = if entry.is_remote {
+                    pending.min(now.0)
+                } else {
+                    pending
+                };
+                self.push_delivery(&entry.route, (!entry.is_ordered).then_some(due), 0);
+            }
+        }
+    }
+
+    fn record(&mut self, route: &RouteId, update: &DeliveryUpdate, now: Date) {
+        let attempt = match *update {
+            DeliveryUpdate::Delivered => return self.clear(route),
+            DeliveryUpdate::Failed { attempt, .. }
+            | DeliveryUpdate::Dead { attempt, .. }
+            | DeliveryUpdate::Unroutable { attempt }
+            | DeliveryUpdate::Postponed { attempt, .. } => attempt,
+        };
+        // The stored count may be lower, because an ordered sink counts attempts in its cursor.
+        let is_current = |entry: &&mut PendingDelivery| {
+            entry.attempt.replays == attempt.replays && entry.attempt.attempts <= attempt.attempts
+        };
+        let Some(entry) = self.delivery_mut(route).filter(is_current) else {
+            return;
+        };
+        let next = Attempt {
+            attempts: attempt.attempts + 1,
+            ..attempt
+        };
+        match update {
+            DeliveryUpdate::Failed { delay, error, .. }
+            | DeliveryUpdate::Postponed { delay, error, .. } => {
+                entry.next_attempt_at = Some(now.0 + millis(*delay));
+                entry.error = Some(error.to_string());
+                if matches!(update, DeliveryUpdate::Failed { .. }) {
+                    entry.attempt = next;
+                }
+            }
+            DeliveryUpdate::Dead { error, .. } => {
+                self.take_delivery(route);
+                self.dead_letter(route, next, error, now);
+            }
+            DeliveryUpdate::Unroutable { .. } => {
+                self.skip_delivery(route, SkipCause::Unroutable, now)
+            }
+            DeliveryUpdate::Delivered => {}
+        }
+    }
+
+    fn dead_letter(&mut self, route: &RouteId, attempt: Attempt, error: &str, at: Date) {
+        let (route, error) = (route.clone(), error.to_owned());
+        self.dead.retain(|dead| dead.route != route);
+        self.dead.push(DeadDelivery {
+            route,
+            attempt,
+            error,
+            at,
+        });
+    }
+
+    fn skip(&mut self, route: RouteId, replays: u32, cause: SkipCause, at: Date) {
+        self.skipped.retain(|skipped| skipped.route != route);
+        self.skipped.push(SkippedDelivery {
+            route,
+            replays,
+            cause,
+            at,
+        });
+    }
+
+    fn skip_delivery(&mut self, route: &RouteId, cause: SkipCause, now: Date) {
+        if let Some(entry) = self.take_delivery(route) {
+            self.skip(entry.route, entry.attempt.replays, cause, now);
+        }
+    }
+
+    fn skip_dead(&mut self, selects: impl Fn(&DeadDelivery) -> bool, cause: SkipCause, now: Date) {
+        for dead in Vec::from_iter(self.dead.extract_if(.., |dead| selects(dead))) {
+            self.skip(dead.route, dead.attempt.replays, cause, now);
+        }
+    }
+
+    fn add_route(&mut self, route: &RouteId) {
+        if self.kind.unwrap_or(EventKind::Change) != route.kind() || self.is_unfinished(route) {
+            return;
+        }
+        self.clear(route);
+        self.push_delivery(route, None, 0);
+        if self.reopened.iter().all(|(other, _)| other != route) {
+            self.reopened.push((route.clone(), 0));
+        }
+    }
+
+    fn reopen(&mut self, route: &RouteId, now: Date) {
+        let deliveries = self.deliveries.iter().flatten();
+        let counts = deliveries
+            .map(|entry| (&entry.route, entry.attempt.replays))
+            .chain(
+                self.dead
+                    .iter()
+                    .map(|dead| (&dead.route, dead.attempt.replays)),
+            )
+            .chain(
+                self.skipped
+                    .iter()
+                    .map(|entry| (&entry.route, entry.replays)),
+            )
+            .chain(self.reopened.iter().map(|(route, count)| (route, *count)));
+        let counts = counts.filter_map(|(other, count)| (other == route).then_some(count));
+        let replays = counts.max().unwrap_or(0) + 1;
+        self.clear(route);
+        self.push_delivery(route, Some(now.0), replays);
+        self.reopened.retain(|(other, _)| other != route);
+        self.reopened.push((route.clone(), replays));
+    }
+
+    fn finalize(&mut self, now: Date) {
+        self.deliveries.take_if(|deliveries| deliveries.is_empty());
+        self.has_malformed_dead = false;
+        self.is_published = self.deliveries.is_none();
+        self.published_at = (self.is_published && self.dead.is_empty()).then_some(now);
+    }
+}
