@@ -114,7 +114,7 @@ Feature: AMQP
 
   Rule: Unroutable messages
 
-    Scenario: An unroutable message counts as delivered by default
+    Scenario: An unroutable message is not retried by default
       When the pot "blue" is created
       Then the row of the pot "blue" is marked published
 

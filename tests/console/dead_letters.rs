@@ -105,9 +105,9 @@ async fn discard_requires_confirmation_and_is_audited() {
         .open(&fixture.page("/rows?state=dead&sink=shop"))
         .await;
     browser.click("Discard all matching …").await;
-    browser.wait_for("will be permanently discarded").await;
+    browser.wait_for("will be discarded").await;
     assert_eq!(state::dead(&fixture.base.rows()).await.len(), 2);
-    browser.click("Discard 2 permanently").await;
+    browser.click("Discard 2").await;
     browser.wait_for("2 discarded").await;
     browser.wait_for("anna").await;
     assert!(state::dead(&fixture.base.rows()).await.is_empty());
@@ -146,7 +146,7 @@ async fn discard_affects_only_selected_deliveries() {
     browser.eval(script).await;
     browser.click("Discard selected …").await;
     browser.wait_for("to shop/created").await;
-    browser.click("Discard 1 permanently").await;
+    browser.click("Discard 1").await;
     browser.wait_for("1 discarded").await;
     let dead = state::dead(&rows).await;
     let routes: Vec<&str> = dead.iter().map(|letter| letter.route.as_str()).collect();
@@ -166,13 +166,11 @@ async fn selecting_full_page_keeps_url_short() {
     let script = "document.querySelectorAll('td input').forEach((box) => box.click())";
     browser.eval(script).await;
     browser.click("Discard selected …").await;
-    browser
-        .wait_for("100 dead letters will be permanently discarded")
-        .await;
+    browser.wait_for("100 dead letters will be discarded").await;
     let length = browser.eval("location.href.length").await;
     let length = length.and_then(|length| length.as_u64()).unwrap();
     assert!(length < 1000, "{length}");
-    browser.click("Discard 100 permanently").await;
+    browser.click("Discard 100").await;
     browser.wait_for("100 discarded").await;
     assert!(!state::has_dead(&rows).await);
 }
@@ -186,14 +184,14 @@ async fn discard_skips_dead_letters_created_after_review() {
     browser.wait_for("2 deliveries are dead-lettered").await;
     let review = "/review?action=discard&sink=shop";
     browser.open(&fixture.page(review)).await;
-    browser.wait_for("will be permanently discarded").await;
+    browser.wait_for("will be discarded").await;
     fixture.base.write(1).await;
     let rows = fixture.base.rows();
     eventually(TIMEOUT, "a third row is dead-lettered", async || {
         state::dead(&rows).await.len() == 3
     })
     .await;
-    browser.click("Discard 2 permanently").await;
+    browser.click("Discard 2").await;
     browser.wait_for("2 discarded").await;
     assert_eq!(state::dead(&rows).await.len(), 1);
 }
@@ -260,4 +258,35 @@ async fn bulk_replay_runs_in_background_and_can_stop() {
     let dead = state::dead(&rows).await.len();
     assert!((1..9000).contains(&dead), "{dead}");
     assert!(state::is_approved(&fixture.base.database, "shop", "OPS-17").await);
+}
+
+#[tokio::test]
+async fn discarded_dead_letters_are_listed_and_replayable() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.hook.respond_with(|_| Reply::status(400));
+    let ids = fixture.base.write(3).await;
+    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    browser.wait_for("3 deliveries are dead-lettered").await;
+    browser
+        .open(&fixture.page("/review?action=discard&sink=shop"))
+        .await;
+    browser.click("Discard 3").await;
+    browser.wait_for("3 discarded").await;
+    fixture.hook.respond_with(|_| Reply::status(204));
+
+    browser.open(&fixture.page("/rows?state=skipped")).await;
+    browser.click(&ids[0]).await;
+    browser
+        .wait_for("an operator discarded the dead letter")
+        .await;
+    browser.click("Replay").await;
+    browser.wait_for("1 delivered").await;
+
+    browser.open(&fixture.page("/rows?state=skipped")).await;
+    browser.click("Replay all matching …").await;
+    browser
+        .wait_for("2 skipped deliveries will be replayed")
+        .await;
+    browser.click("Replay 2").await;
+    browser.wait_for("2 delivered").await;
 }

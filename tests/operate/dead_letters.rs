@@ -9,7 +9,7 @@ use toa_outbox::{Component, Label, Outbox, Settings, SinkOptions};
 use crate::{
     fixture::Fixture,
     service::{Behavior, MockSink, create_pots},
-    support::state,
+    support::{TestConsumer, state},
 };
 
 /// Returns the row ids printed by `list --state dead`.
@@ -163,6 +163,7 @@ async fn show_reports_state_per_sink() {
         ("gone", &gone),
         ("stuck", &stuck),
     ];
+    let _created = TestConsumer::bind(&fixture.amqp, &fixture.exchange("created")).await;
     // A sink must be registered before it can be paused. Pause it before adding the other sinks.
     let service = fixture.service(&[("archive", &paused_sink)]).await;
     fixture

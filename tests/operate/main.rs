@@ -15,4 +15,5 @@ mod replay;
 mod scan;
 mod service;
 mod sinks;
+mod skipped;
 mod tail;
