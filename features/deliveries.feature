@@ -136,7 +136,7 @@ Feature: Retries and dead letters
   Rule: A sink can request a pause
 
     Scenario: A pause applies to all instances, including new ones, until the sink is resumed
-      Given dynamic lane assignment
+      Given no instance has ever run
       And a heartbeat interval of 2 s
       And a consumer of every label
       And a sink "bad" subscribed to "tea.pots.created", which requests a pause

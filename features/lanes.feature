@@ -5,7 +5,7 @@ Feature: Lane assignment
 
   Background:
     Given a pots component with the labels created, updated and deleted
-    And dynamic lane assignment
+    And no instance has ever run
     And a consumer of every label
 
   Rule: Every lane has one owner
@@ -36,12 +36,3 @@ Feature: Lane assignment
       When 20 pots are created by 4 tasks
       Then "created" arrives exactly once for each of the 20 pots
       And every row is marked published
-
-  Rule: Static slots and dynamic assignment are never mixed on one outbox
-
-    Scenario: An instance with a static slot stays idle while others assign lanes dynamically
-      Given the service is running
-      When every lane has an owner
-      And an instance with the slot 0/1 starts
-      And a crashed writer leaves 300 rows
-      Then "created" arrives exactly once for each of the 300 pots

@@ -61,7 +61,7 @@ Feature: Ordered sinks
       And no sink accepts anything else
 
     Scenario: It resumes on another instance
-      Given dynamic lane assignment
+      Given no instance has ever run
       And a heartbeat interval of 2 s
       And a consumer of every label
       And a sink "warehouse" subscribed to "tea.pots.created"

@@ -36,8 +36,8 @@ Feature: Publish
 
     Scenario: Two instances do not publish each other's rows
       Given a poll interval of 700 ms
-      And two instances with static slots
-      When each instance creates 40 pots
+      When 2 instances start concurrently
+      And each instance creates 40 pots
       Then "created" arrives exactly once for each of the 80 pots
 
     Scenario: The publication time comes from the server's clock

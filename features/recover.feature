@@ -98,26 +98,6 @@ Feature: Recovery
       When the service starts
       Then "created" arrives for the pot "whole"
 
-  Rule: An instance polls only the lanes it owns
-
-    Scenario: Rows in another instance's lanes are not touched
-      Given the service has the slot 0/2
-      And a crashed writer's row for the pot "mine", with "lane" as 4
-      And a crashed writer's row for the pot "theirs", with "lane" as 5
-      When the service starts
-      Then "created" arrives for the pot "mine"
-      When the pump runs
-      Then the row of the pot "theirs" is unchanged
-      And nothing else arrives
-      When an instance with the slot 1/2 starts
-      Then "created" arrives for the pot "theirs"
-      And nothing else arrives
-
-    Scenario: An instance writes rows to the lanes it owns
-      Given the service has the slot 1/2
-      When 50 pots are created by 4 tasks
-      Then every row is in an odd lane
-
   Rule: The pump retries a failed first send
 
     Scenario: Rows written during a broker outage are delivered after it ends

@@ -95,7 +95,7 @@ pub use client::{
 pub use error::{AsStdError, BoxError, Error, Result};
 pub use model::{
     backlog_limit::BacklogLimit,
-    lane::{LANES, Slot},
+    lane::LANES,
     rate_limit::RateLimit,
     retention::Retention,
     retry::{RetryPolicy, SinkOptions},

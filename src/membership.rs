@@ -11,9 +11,9 @@
 //!
 //! # Protocol
 //!
-//! A group is one document: an ordered member list and an epoch (number and nonce) that identifies
-//! that list. Every change to the list or to a member's routes starts a new epoch. Slots follow
-//! from list positions, so members in the same epoch never overlap. Between epochs:
+//! Each sink has a group, which is one document: a member list and an epoch (number and nonce) that
+//! identifies that list. Every change to the list or to a member's routes starts a new epoch. Slots
+//! follow from the list, so members in the same epoch never overlap. Between epochs:
 //!
 //! **A member owns its lanes of epoch E only while every member of E has acknowledged E, and only
 //! until a deadline on its own clock.** A member acknowledges E (`ackedEpoch == E`) only after it
@@ -22,7 +22,7 @@
 //!
 //! ```text
 //! outside ─ read ─┬─ missing: create, wait one lease ─┬─▶ member ◀─────────────┐
-//!    ▲            └─ found: join ─────────────────────┘     │ all acked        │ ack
+//!    ▲            └─ found: watch, join ──────────────┘     │ all acked        │ ack
 //!    │                                                      ▼                  │
 //!    └─ drain ◀── document dropped or rolled back ─────── owner ─ new epoch ─▶ drain
 //!                                                           │                  ▲
@@ -34,11 +34,22 @@
 //! lease; the longer one if their intervals differ). The owner counts from when it *sent* its last
 //! acknowledged heartbeat. A peer counts from when it *received* the first reply with that counter.
 //!
+//! # Admission
+//!
+//! A dead member never acknowledges, so a new epoch stalls the group until it is evicted. If every
+//! restart of a crash-looping process joined at once, the group would always hold such a member.
+//!
+//! **A joiner enters only once every member of its first read has sent a heartbeat, is gone, or has
+//! been silent for a lease.** That takes one heartbeat in a healthy group. It never takes much more
+//! than one lease, because the joiner does not wait for later members. The eviction timers start
+//! with these reads, so a joiner that finds only dead members takes over after one lease.
+//!
 //! # Assumptions
 //!
 //! - **Store:** writes to one document are atomic, and durable once a majority acknowledges them.
-//!   Only replies to a member's own acknowledged writes are authoritative. Reads only choose
-//!   between create, join and standby; change hints only trigger an earlier heartbeat.
+//!   Only replies to a member's own acknowledged writes grant lanes. Reads choose between create,
+//!   join and standby, and start eviction timers: a stale counter fails the eviction's filter.
+//!   Change hints only trigger an earlier heartbeat.
 //! - **Network:** requests may be lost, delayed or duplicated, and may outlive their sender. The
 //!   write filters make this harmless to safety. Replies later than 0.75 H are ignored.
 //! - **Clocks** need not agree, but their rates differ by at most 20% (3 H against 2.5 H).
@@ -112,11 +123,11 @@
 //!   fix would add 2.5 H to every election that expires a whole group.
 //! - Any other loss of a majority-acknowledged write.
 //! - A document dropped while members use different intervals: the creator waits only its own 3 H.
-//! - Exclusion between groups, or between a group and static slots. Route claims provide that
-//!   (`relay::lease::claims`), with a possible brief overlap after a suspension of minutes.
+//! - A restore while a deposed primary answers a joiner's reads with the counters of that backup.
 
 mod assignment;
 mod document;
+mod peers;
 mod request;
 mod state;
 mod timing;
@@ -134,6 +145,7 @@ pub use timing::Timing;
 
 use crate::model::clock::BootInstant;
 use document::IdGenerator;
+use peers::Admission;
 use state::Membership;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -164,6 +176,8 @@ pub struct Protocol {
     routes: Routes,
     now: BootInstant,
     state: State,
+    /// Empty unless this process is waiting to join.
+    admission: Admission,
     holding: Holding,
     /// When the last acknowledged heartbeat, join or create was sent. Deadlines count from here. It
     /// outlives the membership, so that remaining work is still aborted in time.
@@ -190,6 +204,10 @@ enum State {
 enum JoinStep {
     Read,
     Create,
+    /// Not admitted yet.
+    Watch {
+        retry_at: BootInstant,
+    },
     Join,
     Standby {
         protocol: u32,
@@ -225,6 +243,7 @@ impl Protocol {
             routes,
             now,
             state: State::Outside(JoinStep::Read),
+            admission: Admission::default(),
             holding: Holding::Nothing,
             renewed_at: None,
             in_flight: None,
@@ -289,7 +308,10 @@ impl Protocol {
     pub fn next_tick(&self) -> BootInstant {
         let request_at = match (&self.in_flight, &self.state) {
             (Some((sent_at, _)), _) => Some(*sent_at + self.timing.timeout),
-            (None, State::Outside(JoinStep::Standby { retry_at, .. })) => Some(*retry_at),
+            (
+                None,
+                State::Outside(JoinStep::Watch { retry_at } | JoinStep::Standby { retry_at, .. }),
+            ) => Some(*retry_at),
             (None, State::Outside(_)) => self.holding.is_empty().then_some(self.retry_at),
             (None, State::Member(member)) => {
                 Some(member.next_tick(self.now, &self.timing).max(self.retry_at))
@@ -376,18 +398,32 @@ impl Protocol {
         match response {
             Response::Written(document) => return self.on_written(sent_at, &request, document),
             Response::Unmatched => self.on_unmatched(&request),
-            Response::Found(_) => self.state = State::Outside(JoinStep::Join),
+            Response::Found(document) => self.on_found(&document),
             Response::Incompatible(protocol) => {
+                self.admission = Admission::default();
                 let retry_at = self.now + self.timing.heartbeat;
                 self.state = State::Outside(JoinStep::Standby { protocol, retry_at });
             }
-            Response::Missing => self.state = State::Outside(JoinStep::Create),
+            Response::Missing => {
+                self.admission = Admission::default();
+                self.state = State::Outside(JoinStep::Create);
+            }
             Response::Failed => {
                 self.on_no_reply();
                 self.retry_at = self.now + self.timing.retry_delay;
             }
         }
         false
+    }
+
+    fn on_found(&mut self, document: &GroupState) {
+        let step = if self.admission.observe(self.now, document, &self.timing) {
+            JoinStep::Join
+        } else {
+            let retry_at = self.now + self.timing.retry_delay;
+            JoinStep::Watch { retry_at }
+        };
+        self.state = State::Outside(step);
     }
 
     fn on_written(
@@ -436,10 +472,8 @@ impl Protocol {
     }
 
     fn on_changed(&mut self) {
-        match &mut self.state {
-            State::Member(member) => member.change_pending = true,
-            State::Outside(JoinStep::Standby { retry_at, .. }) => *retry_at = self.now,
-            State::Outside(_) | State::Left => {}
+        if let State::Member(member) = &mut self.state {
+            member.change_pending = true;
         }
     }
 
@@ -513,8 +547,14 @@ impl Protocol {
             return None;
         }
         match step {
-            JoinStep::Standby { retry_at, .. } if self.now < retry_at => return None,
-            JoinStep::Read | JoinStep::Standby { .. } => return Some(Request::Read),
+            JoinStep::Watch { retry_at } | JoinStep::Standby { retry_at, .. }
+                if self.now < retry_at =>
+            {
+                return None;
+            }
+            JoinStep::Read | JoinStep::Watch { .. } | JoinStep::Standby { .. } => {
+                return Some(Request::Read);
+            }
             JoinStep::Create | JoinStep::Join => {}
         }
         let member = Member {
@@ -525,7 +565,8 @@ impl Protocol {
             lease: self.timing.lease,
         };
         let nonce = self.ids.next_id();
-        self.state = State::Member(Membership::new(member.id.clone(), self.now));
+        let peers = std::mem::take(&mut self.admission).peers;
+        self.state = State::Member(Membership::new(member.id.clone(), peers, self.now));
         self.renewed_at = None;
         Some(if step == JoinStep::Join {
             Request::Join { member, nonce }

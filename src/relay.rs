@@ -48,7 +48,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::{
     error::Result,
     model::{lock::lock, settings::Settings},
-    routing::routes::Routes,
+    routing::routes::{RouteSet, Routes},
     store::Store,
     telemetry::log::{LogThrottle, TaskErrors},
 };
@@ -73,6 +73,9 @@ pub(crate) use source::ordered::create_cursors;
 
 /// Upper bound on the time a completion waits to be batched with others.
 const MAX_LINGER: Duration = Duration::from_millis(500);
+
+/// How long [`Relay::run_once`] waits for lanes. Longer than the default lease.
+const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Rows remembered for deduplication, as a multiple of `max_in_flight`.
 const DEDUP_FACTOR: usize = 10;
@@ -148,13 +151,13 @@ impl Relay {
         let rebalance = Rebalance {
             dispatchers: dispatchers.clone(),
             registry: registry.clone(),
-            revocations: membership.revocations,
+            draining: Mutex::default(),
             flush_tx,
             leave: membership.leave.clone(),
         };
         let mut lease_tasks = JoinSet::new();
         lease_tasks.spawn(membership.task);
-        lease_tasks.spawn(rebalance.run());
+        lease_tasks.spawn(rebalance.run(membership.groups));
         let supervisor = Supervisor {
             delivery_tasks,
             completion_tasks: JoinSet::new(),
@@ -185,6 +188,8 @@ impl Relay {
     }
 
     /// Starts delivering the rows of these outboxes, in the lanes assigned to this instance.
+    ///
+    /// If there is no outbox yet, joins the groups of all sinks in anticipation of the first one.
     pub(crate) async fn attach(
         &self,
         components: Vec<(Store, Arc<Routes>)>,
@@ -192,8 +197,8 @@ impl Relay {
         let total = self.dispatchers.list().len() + components.len();
         let (mut outboxes, mut subscribers) = (Vec::new(), Vec::new());
         for (store, routes) in components {
-            let (ownership, subscriber) = self.leases.subscribe(store.collection(), &routes);
-            subscribers.push(subscriber);
+            let ownership = self.leases.subscribe(store.collection(), &routes);
+            subscribers.push(ownership.clone());
             self.registry.attach(store.collection());
             let timer = Arc::<PumpTimer>::default();
             // Outboxes share the deduplication budget. Each gets at least `max_in_flight` rows and
@@ -244,11 +249,17 @@ impl Relay {
                 .into_iter()
                 .partition(|sink| sink.worker.options.order.is_some());
             let outbox = self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered));
+            outbox.dispatcher.serve(RouteSet::all());
             self.dispatchers.add(&outbox.dispatcher);
             outboxes.push(Arc::new(outbox));
         }
         // Join last, so that the dispatchers exist by the time lanes are assigned.
-        self.leases.join(subscribers).await;
+        self.leases.join(subscribers);
+        if total == 0 {
+            let workers = self.dispatchers.workers.iter();
+            self.leases
+                .join_early(workers.map(|worker| worker.name.clone()));
+        }
         outboxes
     }
 
@@ -331,6 +342,9 @@ impl Relay {
     /// Polls `outbox` once and waits until the outcomes are written or the relay has stopped.
     pub(crate) async fn run_once(&self, outbox: &AttachedOutbox) -> Result<()> {
         let poll = async {
+            let assigned = outbox.dispatcher.lanes.wait_assigned();
+            // Without an assignment, poll whatever lanes there are.
+            let _ = tokio::time::timeout(ASSIGNMENT_TIMEOUT, assigned).await;
             for pump in &outbox.pumps {
                 pump.lock().await.run_once().await?;
             }

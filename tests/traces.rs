@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use mongodb::Client;
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
-use toa_outbox::{Component, Event, Outbox, Settings, Slot};
+use toa_outbox::{Component, Event, Outbox, Settings};
 use tracing::Instrument;
 use tracing_subscriber::layer::SubscriberExt;
 
-use crate::support::{eventually, servers, unique};
+use crate::support::{eventually, servers, state, unique};
 
 /// Opens one instance of the service. With `defer`, it writes rows but does not deliver them.
 async fn open(namespace: &str, defer: bool) -> Outbox {
@@ -24,11 +24,12 @@ async fn open(namespace: &str, defer: bool) -> Outbox {
             Duration::from_millis(100)
         },
         defer,
-        slot: Some(Slot::ALL),
         ..Settings::default()
     };
     let component = Component::new(namespace, "pots");
-    Outbox::builder(&client.database(namespace), component, settings)
+    let database = client.database(namespace);
+    state::create_groups(&database, ["kitchen"]).await;
+    Outbox::builder(&database, component, settings)
         .consume("kitchen", format!("{namespace}.pots.*"), async |_| {
             tracing::info_span!("pour").in_scope(|| {});
             Ok(())

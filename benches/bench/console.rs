@@ -124,7 +124,7 @@ async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
 async fn drain_rate(fixture: &Fixture, db: &BenchDb, rows: usize, is_watched: bool) -> f64 {
     let port = ports::allocate(1);
     let listen = port.to_string();
-    let settings = [("SLOT", "0/1"), ("DEFER", "1"), ("LISTEN", listen.as_str())];
+    let settings = [("DEFER", "1"), ("LISTEN", listen.as_str())];
     let sidecar = Sidecar::start(fixture, db, &settings);
     wait_listening(port).await;
     let mut watchers = JoinSet::new();
@@ -133,7 +133,7 @@ async fn drain_rate(fixture: &Fixture, db: &BenchDb, rows: usize, is_watched: bo
             watchers.spawn(watch(port, page));
         }
     }
-    let start = sidecar.wait_started().await;
+    let start = sidecar.wait_for_lanes().await;
     let end = sidecar.wait_completed(rows).await;
     let completed = sidecar.completed();
     sidecar.stop().await;

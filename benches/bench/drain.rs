@@ -104,7 +104,7 @@ async fn measure(fixture: &Fixture, rows: usize, is_consumed: bool) -> DrainStat
     db.seed(rows).await;
     let before = fixture.cpu_time();
     let sidecar = Sidecar::pump_only(fixture, &db);
-    let start = sidecar.wait_started().await;
+    let start = sidecar.wait_for_lanes().await;
     let end = sidecar.wait_completed(rows).await;
     let after = fixture.cpu_time();
     let stats = DrainStats {
@@ -191,12 +191,13 @@ pub async fn instances(size: &Scale) -> Vec<Metric> {
 async fn measure_instances(fixture: &Fixture, rows: usize, count: usize) -> (f64, f64) {
     let db = fixture.create_db().await;
     db.seed(rows).await;
-    let slots: Vec<String> = (0..count).map(|slot| format!("{slot}/{count}")).collect();
-    let instances: Vec<Sidecar> = slots
-        .iter()
-        .map(|slot| Sidecar::start(fixture, &db, &[("SLOT", slot), ("DEFER", "1")]))
+    // All instances join while the creator of a new group waits, so they start together.
+    let groups = db.database.collection::<bson::Document>("outbox_members");
+    groups.drop().await.unwrap();
+    let instances: Vec<Sidecar> = (0..count)
+        .map(|_| Sidecar::pump_only(fixture, &db))
         .collect();
-    let start = join_all(instances.iter().map(Sidecar::wait_started)).await;
+    let start = join_all(instances.iter().map(Sidecar::wait_for_lanes)).await;
     crate::support::eventually(crate::fixture::TIMEOUT, "the backlog drains", async || {
         instances.iter().map(Sidecar::completed).sum::<usize>() >= rows
     })

@@ -15,7 +15,7 @@ use mongodb::{Collection, Database, options::CollectionOptions, options::WriteCo
 use tokio::task::AbortHandle;
 use uuid::Uuid;
 
-use crate::support::{Rabbit, ReplicaSet, eventually, unique};
+use crate::support::{Rabbit, ReplicaSet, eventually, state, unique};
 
 /// Upper bound on any wait in a benchmark.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
@@ -57,6 +57,7 @@ impl Fixture {
             namespace: name,
         };
         db.prepare("pots").await;
+        state::create_groups(&db.database, ["amqp"]).await;
         self.declare_queue(&db.exchange).await;
         db
     }

@@ -86,10 +86,10 @@ async fn measure_drain(fixture: &Fixture, rows: usize, is_routed: bool) -> (f64,
     )
     .unwrap();
     let file = file.path().display().to_string();
-    let settings = [("SLOT", "0/1"), ("DEFER", "1"), ("CONFIG", &*file)];
+    let settings = [("DEFER", "1"), ("CONFIG", &*file)];
     let before = fixture.cpu_time();
     let sidecar = Sidecar::start(fixture, &db, &settings);
-    let start = sidecar.wait_started().await;
+    let start = sidecar.wait_for_lanes().await;
     let elapsed = sidecar.wait_completed(rows).await - start;
     let after = fixture.cpu_time();
     let cpu = [

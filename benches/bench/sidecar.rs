@@ -22,23 +22,21 @@ pub struct Sidecar {
 
 #[derive(Default)]
 struct Progress {
-    /// When the sidecar first attached to an outbox.
+    /// When the sidecar first acquired lanes.
     started_at: Option<Instant>,
     /// Number of rows completed so far.
     completed: usize,
     completed_at: Option<Instant>,
-    /// Number of log lines that report lane ownership.
-    acquisitions: usize,
 }
 
 /// Enables only the log lines that `Progress` parses, because logging affects the measurement.
-const LOG_FILTER: &str = "warn,toa_outbox::app::sidecar=info,toa_outbox::relay::lease=info,\
+const LOG_FILTER: &str = "warn,toa_outbox::relay::lease=info,\
     toa_outbox::relay::completer=debug";
 
 impl Sidecar {
-    /// Starts a sidecar that statically owns all lanes and does not use a change stream.
+    /// Starts a sidecar that does not use a change stream.
     pub fn pump_only(fixture: &Fixture, db: &BenchDb) -> Self {
-        Self::start(fixture, db, &[("SLOT", "0/1"), ("DEFER", "1")])
+        Self::start(fixture, db, &[("DEFER", "1")])
     }
 
     /// Starts a sidecar. The names in `settings` are environment variables without `TOA_OUTBOX_`.
@@ -64,19 +62,12 @@ impl Sidecar {
         Self { child, progress }
     }
 
-    pub async fn wait_started(&self) -> Instant {
-        eventually(TIMEOUT, "the sidecar starts", async || {
+    /// Waits until the sidecar has acquired lanes, and returns when it first did.
+    pub async fn wait_for_lanes(&self) -> Instant {
+        eventually(TIMEOUT, "the sidecar owns lanes", async || {
             self.progress.lock().unwrap().started_at
         })
         .await
-    }
-
-    /// Waits until the sidecar has acquired lanes through the lease protocol.
-    pub async fn wait_for_lanes(&self) {
-        eventually(TIMEOUT, "the sidecar owns lanes", async || {
-            self.progress.lock().unwrap().acquisitions > 0
-        })
-        .await;
     }
 
     pub fn completed(&self) -> usize {
@@ -116,11 +107,8 @@ impl Sidecar {
 
 impl Progress {
     fn parse_line(&mut self, line: &str) {
-        if line.contains("attached outboxes") {
-            self.started_at.get_or_insert_with(Instant::now);
-        }
         if line.contains("acquired lanes") {
-            self.acquisitions += 1;
+            self.started_at.get_or_insert_with(Instant::now);
         }
         if line.contains(" WARN ") || line.contains(" ERROR ") || line.starts_with("toa-outbox:") {
             eprintln!("{line}");

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bson::Document;
 use futures::future::try_join_all;
 use mongodb::Collection;
-use toa_outbox::{Builder, Component, Event, Label, Outbox, Settings, Slot};
+use toa_outbox::{Builder, Component, Event, Label, Outbox, Settings};
 
 use crate::{
     Scale,
@@ -88,7 +88,7 @@ async fn vs_manual(name: &str, size: &Scale, settings: Settings) -> Metric {
         .note(format!("raw: {}", cost(1)))
 }
 
-/// Opens the `pots` outbox with a static slot that covers all lanes.
+/// Opens the `pots` outbox and waits until it owns all lanes.
 pub async fn open(fixture: &Fixture, db: &BenchDb, settings: Settings) -> Outbox {
     open_with(fixture, db, settings, |builder| builder).await
 }
@@ -102,12 +102,13 @@ pub async fn open_with(
 ) -> Outbox {
     let settings = Settings {
         amqp: vec![fixture.rabbit.uri()],
-        slot: Some(Slot::ALL),
         ..settings
     };
     let component = Component::new(&db.namespace, "pots").labels([Label::created()]);
     let builder = Outbox::builder(&db.database, component, settings);
-    configure(builder).open().await.unwrap()
+    let outbox = configure(builder).open().await.unwrap();
+    outbox.run_once().await.unwrap();
+    outbox
 }
 
 /// Runs `TASKS` writers for `seconds`, and returns the transaction count and the elapsed time.

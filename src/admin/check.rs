@@ -135,7 +135,7 @@ impl Findings {
         }
         for (collection, reason) in outboxes.skipped {
             let level = match reason {
-                SkipReason::Undeclared | SkipReason::EmbeddedOffline { .. } => Level::Warning,
+                SkipReason::Undeclared => Level::Warning,
                 _ => Level::Ok,
             };
             let subject = format!("{}.{collection}", database.name());

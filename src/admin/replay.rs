@@ -313,7 +313,6 @@ impl<'a> Plan<'a> {
         let mut warnings = BTreeSet::new();
         for (collection, route) in routes {
             let sink = &route.sink;
-            let group = membership.group_for(collection).unwrap_or_default();
             let registration = self.registry.registration(collection, route);
             if let Some(pause) = self.registry.paused.get(&**sink) {
                 let reason = &pause.reason;
@@ -321,7 +320,7 @@ impl<'a> Plan<'a> {
                     "sink {sink} is paused ({reason}); its deliveries wait until it is resumed"
                 ));
             } else if registration.is_none_or(|registration| {
-                OrphanedLabel::detect(registration, collection, &group, &membership).is_some()
+                OrphanedLabel::detect(registration, collection, &membership).is_some()
             }) {
                 warnings.insert(format!("no relay is running for sink {sink} of {collection}; its deliveries wait until one starts"));
             }

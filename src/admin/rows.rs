@@ -258,7 +258,6 @@ fn describe_row(
     membership: &MembershipSnapshot,
 ) -> RowDetails {
     let name = collection.name();
-    let group = membership.group_for(name).unwrap_or_default();
     let decoded = collection.store.decode(raw);
     let decoded = decoded.ok().map(|(row, _)| Arc::new(row));
     let mut summary = RowSummary::from_raw(raw);
@@ -277,7 +276,7 @@ fn describe_row(
             if delivery.state == DeliveryState::Outstanding
                 && let Some(registration) = registration
             {
-                let orphan = OrphanedLabel::detect(registration, name, &group, membership);
+                let orphan = OrphanedLabel::detect(registration, name, membership);
                 delivery.dead_in_seconds = orphan.map(|orphan| orphan.dead_in_seconds);
             }
             deliveries.push((delivery, rendered));

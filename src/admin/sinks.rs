@@ -2,11 +2,7 @@
 //!
 //! Actions are stored in the registry. Each instance applies them when it next reloads it.
 
-use std::{
-    collections::BTreeSet,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use bson::{Bson, DateTime};
 use clap::Args;
@@ -30,10 +26,8 @@ use crate::{
         backlog::{BacklogStats, OldestRow, RowFilter},
         cursors::Watermark,
         inspect::RouteState,
-        members::snapshot::{Group, MembershipSnapshot},
-        registry::{
-            self, HealthIssue, RENEW_INTERVAL, Registration, Registry, RegistrySnapshot, SinkRecord,
-        },
+        members::snapshot::MembershipSnapshot,
+        registry::{self, HealthIssue, Registration, Registry, RegistrySnapshot, SinkRecord},
     },
 };
 
@@ -46,9 +40,6 @@ pub(crate) const MAX_COUNT: u64 = 10_000;
 pub(crate) fn is_truncated(count: u64) -> bool {
     count >= MAX_COUNT
 }
-
-/// Static slots have no heartbeats, so a route counts as served for this long after a renewal.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2 * RENEW_INTERVAL.as_secs());
 
 /// The maximum length of a pause reason, in characters.
 const MAX_REASON_LEN: usize = 256;
@@ -156,17 +147,15 @@ impl SinkStatus {
         outstanding: BacklogStats,
         dead: u64,
     ) -> Self {
-        let group = membership.group_for(&sink.collection).unwrap_or_default();
         let mut routes = sink.routes.clone();
         routes.sort_by(|a, b| a.route.cmp(&b.route));
-        let orphaned = |registration| {
-            OrphanedLabel::detect(registration, &sink.collection, &group, membership)
-        };
+        let orphaned =
+            |registration| OrphanedLabel::detect(registration, &sink.collection, membership);
         let orphaned: Vec<OrphanedLabel> = routes.iter().filter_map(orphaned).collect();
-        let serving = group.members.iter().filter(|member| {
-            let mut routes = routes.iter();
-            routes.any(|registration| member.serves(&registration.route))
-        });
+        let serving = routes
+            .iter()
+            .flat_map(|registration| membership.served_by(&sink.collection, &registration.route));
+        let serving: BTreeSet<&str> = serving.collect();
         let last_seen = routes.iter().map(|registration| registration.age).min();
         Self {
             sink: sink.sink.clone(),
@@ -182,7 +171,7 @@ impl SinkStatus {
                 .collect(),
             since: sink.since.into(),
             is_served: orphaned.len() < sink.routes.len(),
-            served_by: serving.map(|member| member.id.clone()).collect(),
+            served_by: serving.into_iter().map(str::to_owned).collect(),
             last_served_seconds: last_seen.unwrap_or_default().as_secs(),
             orphaned,
             paused: snapshot.paused.get(&sink.sink).cloned(),
@@ -231,18 +220,14 @@ impl SinkStatus {
 }
 
 impl OrphanedLabel {
-    /// Returns `None` if a live member serves the route or, with static slots, if its registration
-    /// was renewed recently.
+    /// Returns `None` if a live member serves the route.
     pub(super) fn detect(
         registration: &Registration,
         collection: &str,
-        group: &Group,
         membership: &MembershipSnapshot,
     ) -> Option<Self> {
-        let is_served = group.serves(&registration.route)
-            || membership.has_static_slots(collection, &registration.route)
-                && registration.age < RENEWAL_TIMEOUT;
-        (!is_served).then(|| Self {
+        let served_by = membership.served_by(collection, &registration.route);
+        served_by.is_empty().then(|| Self {
             label: registration.route.label.to_string(),
             last_seen_seconds: registration.age.as_secs(),
             dead_in_seconds: registration
@@ -664,12 +649,9 @@ impl RemoveArgs {
         if self.force || routes.iter().all(is_orphaned) {
             return Ok(());
         }
-        let served_by = match sink.served_by.as_slice() {
-            [] => "may be served by instances with static slots".to_owned(),
-            members => format!("is served by {}", members.join(", ")),
-        };
+        let served_by = sink.served_by.join(", ");
         Err(AdminError::Failed(format!(
-            "cannot remove {} from {}: it {served_by}; stop those instances first, or pass --force",
+            "cannot remove {} from {}: it is served by {served_by}; stop those instances first, or pass --force",
             sink.sink, sink.collection
         )))
     }

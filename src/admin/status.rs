@@ -43,20 +43,21 @@ pub(crate) struct CollectionStatus {
     pub(crate) oldest_seconds: Option<i64>,
     /// An estimate. `None` if the unpublished count was truncated.
     pub(crate) published: Option<u64>,
-    pub(crate) delivered_by: Option<String>,
-    /// `None` if the collection has no membership group, for example with static slots.
-    pub(crate) instances: Option<usize>,
-    pub(crate) alive: Option<usize>,
-    /// Why this version cannot parse the group's membership document.
+    /// The instances that serve the collection, for any sink.
+    pub(crate) instances: usize,
+    pub(crate) alive: usize,
+    /// Whether no instance is listed and a group has a format that this version cannot parse.
     #[serde(skip)]
-    pub(crate) incompatible: Option<String>,
-    /// Sorted by instance, unowned lanes last. Instances with different labels can share lanes.
+    pub(crate) is_incompatible: bool,
+    /// Sorted by sink and instance, unowned lanes last. Instances with different labels can share
+    /// lanes.
     pub(crate) owners: Vec<LaneOwner>,
 }
 
-/// An instance's lanes and their backlog. `instance` is `None` for unowned lanes.
+/// An instance's lanes for one sink, and their backlog. `instance` is `None` for unowned lanes.
 #[derive(Clone, Serialize)]
 pub(crate) struct LaneOwner {
+    pub(crate) sink: String,
     pub(crate) instance: Option<String>,
     pub(crate) alive: bool,
     pub(crate) lanes: usize,
@@ -127,7 +128,10 @@ impl CollectionStatus {
         backlog: &LaneBacklog,
         membership: &MembershipSnapshot,
     ) -> Self {
-        let group = membership.group_for(collection.name());
+        let name = collection.name();
+        let (alive, instances) = membership.instance_counts(name);
+        let groups = membership.groups_for(name).into_iter();
+        let owners = groups.flat_map(|(sink, group)| lane_owners(sink, group, name, backlog));
         Self {
             component: collection.component.id(),
             collection: collection.name().to_owned(),
@@ -136,22 +140,17 @@ impl CollectionStatus {
             due: backlog.due,
             oldest_seconds: backlog.oldest.map(|millis| millis / 1000),
             published: backlog.published,
-            delivered_by: membership
-                .primary_owner(collection.name())
-                .map(ToString::to_string),
-            instances: group.as_ref().map(|group| group.members.len()),
-            alive: group.as_ref().map(Group::live_count),
-            owners: group
-                .as_ref()
-                .map_or_else(Vec::new, |group| lane_owners(group, backlog)),
-            incompatible: group.and_then(|group| group.parse_error),
+            instances,
+            alive,
+            owners: owners.collect(),
+            is_incompatible: instances == 0 && !membership.parse_errors.is_empty(),
         }
     }
 }
 
-/// A [`LaneOwner`] summed over all collections of its group.
+/// A [`LaneOwner`] summed over all collections.
 pub(crate) struct InstanceStatus {
-    pub(crate) group: String,
+    pub(crate) sink: String,
     pub(crate) name: Option<String>,
     pub(crate) alive: bool,
     /// The minimum and maximum lanes per collection, which differ if their configurations do.
@@ -168,15 +167,18 @@ impl InstanceStatus {
     }
 }
 
-/// Returns the lane owners sorted by group and name, with each group's unowned lanes last.
+/// Returns the lane owners sorted by sink and name, with each sink's unowned lanes last.
 pub(crate) fn instance_statuses(collections: &[CollectionStatus]) -> Vec<InstanceStatus> {
     let mut instances = BTreeMap::new();
     for collection in collections {
-        let group = collection.delivered_by.as_deref().unwrap_or_default();
         for owner in &collection.owners {
-            let key = (group, owner.instance.is_none(), owner.instance.as_deref());
+            let key = (
+                &owner.sink,
+                owner.instance.is_none(),
+                owner.instance.as_deref(),
+            );
             let entry = instances.entry(key).or_insert_with(|| InstanceStatus {
-                group: group.to_owned(),
+                sink: owner.sink.clone(),
                 name: owner.instance.clone(),
                 alive: owner.alive,
                 lanes: (owner.lanes, owner.lanes),
@@ -190,28 +192,29 @@ pub(crate) fn instance_statuses(collections: &[CollectionStatus]) -> Vec<Instanc
     instances.into_values().collect()
 }
 
-fn lane_owners(group: &Group, backlog: &LaneBacklog) -> Vec<LaneOwner> {
+fn lane_owners(
+    sink: &str,
+    group: &Group,
+    collection: &str,
+    backlog: &LaneBacklog,
+) -> Vec<LaneOwner> {
     let owner = |instance: Option<&str>, alive, lanes: &[u8]| {
         let unpublished = lanes.iter().filter_map(|lane| backlog.by_lane.get(lane));
         LaneOwner {
+            sink: sink.to_owned(),
             instance: instance.map(str::to_owned),
             alive,
             lanes: lanes.len(),
             unpublished: unpublished.sum(),
         }
     };
-    let members = group.members.iter().map(|member| {
-        let lanes = if group.is_stable {
-            member.lanes.as_slice()
-        } else {
-            &[]
-        };
-        owner(Some(&member.id), member.is_alive, lanes)
-    });
-    let mut owners: Vec<LaneOwner> = members.collect();
+    let (mut owners, mut unowned) = (Vec::new(), Vec::from_iter(0..LANES));
+    for member in group.serving(collection) {
+        let lanes = group.lanes(member, collection);
+        unowned.retain(|lane| !lanes.contains(lane));
+        owners.push(owner(Some(&member.id), group.is_alive(member), &lanes));
+    }
     owners.sort_by(|a, b| a.instance.cmp(&b.instance));
-    let unowned = (0..LANES).filter(|lane| group.owners(*lane).next().is_none());
-    let unowned: Vec<u8> = unowned.collect();
     if !unowned.is_empty() {
         owners.push(owner(None, false, &unowned));
     }

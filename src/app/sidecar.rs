@@ -1,8 +1,7 @@
 //! Runs the relay for services that write outbox rows themselves, in any language.
 //!
 //! A sidecar serves the declared outboxes of one database, or discovers all of them. They share a
-//! change stream, a membership group and one worker per sink. Each has its own dispatcher and
-//! completer.
+//! change stream, and one worker and group per sink. Each has its own dispatcher and completer.
 
 mod preflight;
 
@@ -101,7 +100,7 @@ impl Sidecar {
             let opened = sink.target.open().await?;
             workers.add_sink(&sink.name, opened, sink.options.clone(), settings);
         }
-        let membership = Membership::for_database(settings, &connections.membership);
+        let membership = Membership::new(settings, &connections.membership);
         let registry = Registry::new(database);
         let cache = RegistryCache::open(registry.clone()).await?;
         // `cache.now()` runs ahead by the latency of the read, which would skip new rows.
@@ -217,10 +216,8 @@ impl Sidecar {
             let text = format!("skipping collection {name}: {reason}");
             let kind = discriminant(&reason);
             let is_logged = lock(&self.skipped).insert(name, kind) == Some(kind);
-            match reason {
-                _ if is_logged => {}
-                SkipReason::EmbeddedOffline { .. } => tracing::warn!("{text}"),
-                _ => tracing::info!("{text}"),
+            if !is_logged {
+                tracing::info!("{text}");
             }
         }
         components

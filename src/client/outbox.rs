@@ -171,8 +171,8 @@ impl Outbox {
     /// not an error: the row stays in the outbox. The poll skips:
     ///
     /// - Sinks that are paused or unavailable. See [`Amqp::connected`](crate::Amqp::connected).
-    /// - Lanes that this instance does not own. The first instance owns none for three
-    ///   [heartbeats](Settings::heartbeat), unless [`Settings::slot`] is `0/1`.
+    /// - Lanes that this instance does not own. It first waits up to 10 seconds for an assignment,
+    ///   which takes three [heartbeats](Settings::heartbeat) for a new sink.
     /// - Rows that are not due yet. With [`Settings::defer`], a row is due when it is committed.
     /// - First attempts to ordered sinks, which are fed by a change stream.
     ///

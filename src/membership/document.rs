@@ -12,10 +12,10 @@ use crate::model::lane::{LANES, Slot};
 /// Every write filters on this version, so a document of another version is never modified.
 pub const PROTOCOL_VERSION: u32 = 1;
 
-/// A globally unique member id or epoch nonce.
+/// A member id or epoch nonce. Never reused within a group.
 pub type UniqueId = Arc<str>;
 
-/// A route name: `<sink>/<label>`, prefixed with `<collection>/` in a database-wide group.
+/// A route name: `<collection>/<sink>/<label>`.
 pub type Route = Arc<str>;
 
 pub type Routes = Arc<BTreeSet<Route>>;
@@ -90,7 +90,10 @@ impl GroupState {
             .is_some_and(|member| !member.routes.is_empty())
     }
 
-    /// Returns the position of `id` among the first 128 members that serve `route`.
+    /// Returns the rank of `id` among the first 128 members that serve `route`.
+    ///
+    /// Ranking by id instead of by arrival gives an instance the same lanes in all its groups, so
+    /// that one update usually completes a row for every sink.
     pub fn slot(&self, id: &str, route: &Route) -> Option<Slot> {
         let serving = || {
             self.members
@@ -98,7 +101,8 @@ impl GroupState {
                 .filter(|member| member.routes.contains(route))
                 .take(LANES.into())
         };
-        let i = serving().position(|member| &*member.id == id)?;
+        serving().find(|member| &*member.id == id)?;
+        let i = serving().filter(|member| &*member.id < id).count();
         Slot::new(u8::try_from(i).ok()?, u8::try_from(serving().count()).ok()?)
     }
 

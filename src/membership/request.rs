@@ -8,7 +8,7 @@ use super::document::{Epoch, GroupState, Member, Routes, UniqueId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Request {
-    /// A majority read, used only to choose between create, join and standby.
+    /// A majority read, used only before joining.
     Read,
     /// Inserts a group of one member without `ackedEpoch`. A duplicate key is `Unmatched`.
     Create(GroupState),

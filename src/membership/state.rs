@@ -1,9 +1,8 @@
 //! A member's view of its group, and the requests that follow from it.
 
-use std::{collections::BTreeMap, time::Duration};
-
 use super::{
     document::{Epoch, GroupState, Member, Routes, UniqueId},
+    peers::Peers,
     request::Request,
     timing::Timing,
 };
@@ -21,8 +20,7 @@ pub(super) struct Membership {
     /// The first epoch observed after an expiry or an unanswered join. Its acknowledgements may be
     /// stale, so it is renewed instead of owned.
     stale_epoch: Option<Epoch>,
-    replied_at: Option<BootInstant>,
-    peers: BTreeMap<UniqueId, PeerHeartbeat>,
+    peers: Peers,
     /// When the last heartbeat or join was sent, whether or not it was answered.
     heartbeat_at: BootInstant,
     /// Forces a heartbeat before the next one is due.
@@ -31,35 +29,19 @@ pub(super) struct Membership {
     pub change_pending: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct PeerHeartbeat {
-    heartbeat: u64,
-    /// When the first reply with this counter value arrived, on the local clock.
-    since: BootInstant,
-    lease: Duration,
-}
-
-impl PeerHeartbeat {
-    /// Returns when the peer may be evicted: after its own lease or ours, whichever is longer.
-    fn expires_at(&self, timing: &Timing) -> BootInstant {
-        self.since + self.lease.max(timing.lease)
-    }
-}
-
 /// The document was replaced or rolled back, or no longer lists this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MembershipLost;
 
 impl Membership {
-    pub fn new(id: UniqueId, now: BootInstant) -> Membership {
+    pub fn new(id: UniqueId, peers: Peers, now: BootInstant) -> Membership {
         Membership {
             id,
             group: None,
             waiting_since: None,
             lease_expired: false,
             stale_epoch: None,
-            replied_at: None,
-            peers: BTreeMap::new(),
+            peers,
             heartbeat_at: now,
             needs_refresh: false,
             change_pending: false,
@@ -82,7 +64,8 @@ impl Membership {
             .waiting_since
             .or(Some(now))
             .filter(|_| entry.acked_epoch.is_none());
-        self.track_peers(now, &document, timing);
+        let peers = document.members.iter().filter(|peer| peer.id != self.id);
+        self.peers.observe(now, peers, timing);
         let adopted = is_heartbeat && self.group.is_none();
         if self.lease_expired || adopted {
             self.stale_epoch = Some(document.epoch.clone());
@@ -92,30 +75,6 @@ impl Membership {
         }
         self.group = Some(document);
         Ok(())
-    }
-
-    /// Records when each peer's counter last changed. A long gap between replies restarts all
-    /// timers, because the same outage may have blocked the peers.
-    fn track_peers(&mut self, now: BootInstant, document: &GroupState, timing: &Timing) {
-        let mut previous = std::mem::take(&mut self.peers);
-        let last = self.replied_at.replace(now);
-        if last.is_some_and(|last| now.duration_since(last) > timing.stop_after) {
-            previous.clear();
-        }
-        let members = document.members.iter();
-        for member in members.filter(|member| member.id != self.id) {
-            let (heartbeat, lease) = (member.heartbeat, member.lease);
-            let since = match previous.get(&member.id) {
-                Some(peer) if peer.heartbeat == heartbeat => peer.since,
-                _ => now,
-            };
-            let peer = PeerHeartbeat {
-                heartbeat,
-                since,
-                lease,
-            };
-            self.peers.insert(member.id.clone(), peer);
-        }
     }
 
     /// Returns `false` if the epoch or our own heartbeat counter regressed, or the same epoch
@@ -155,10 +114,8 @@ impl Membership {
     /// Returns the first peer whose lease has expired. Call only right after a refresh.
     pub fn expired_peer(&self, now: BootInstant, timing: &Timing) -> Option<(&Member, &Epoch)> {
         let group = self.group.as_ref()?;
-        let expired = group.members.iter().find(|member| {
-            let peer = self.peers.get(&member.id);
-            peer.is_some_and(|peer| now >= peer.expires_at(timing))
-        });
+        let mut members = group.members.iter();
+        let expired = members.find(|member| self.peers.is_expired(&member.id, now, timing));
         Some((expired?, &group.epoch))
     }
 
@@ -190,11 +147,7 @@ impl Membership {
         let debounced = self
             .change_pending
             .then(|| self.heartbeat_at + timing.debounce(members));
-        let expiry = self
-            .peers
-            .values()
-            .map(|peer| peer.expires_at(timing))
-            .min();
+        let expiry = self.peers.next_expiry(timing);
         [immediate, debounced, expiry].into_iter().flatten().min()
     }
 

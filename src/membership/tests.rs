@@ -17,7 +17,7 @@ fn routes() -> Routes {
 }
 
 fn new_protocol() -> Protocol {
-    Protocol::new("me", routes(), Timing::new(HEARTBEAT), at(0))
+    Protocol::new("self", routes(), Timing::new(HEARTBEAT), at(0))
 }
 
 fn sent_request(outputs: &[Output]) -> Option<(u64, Request)> {
@@ -93,13 +93,11 @@ fn after_heartbeat(document: &GroupState) -> GroupState {
 fn owner() -> (Protocol, GroupState) {
     let mut protocol = new_protocol();
     let (request_id, _) = sent_request(&protocol.step(at(10), Input::Tick)).expect("a read");
-    let (request_id, join) = sent_request(&reply(
-        &mut protocol,
-        20,
-        request_id,
-        Response::Found(peer_group(true)),
-    ))
-    .expect("a join");
+    // The peer joins between the read and our join.
+    let mut empty = peer_group(true);
+    empty.members.clear();
+    let outputs = reply(&mut protocol, 20, request_id, Response::Found(empty));
+    let (request_id, join) = sent_request(&outputs).expect("a join");
     let document = joined(&join, true);
     reply(
         &mut protocol,
@@ -109,6 +107,53 @@ fn owner() -> (Protocol, GroupState) {
     );
     assert!(owns(&protocol, 1, 30) && !owns(&protocol, 2, 30));
     (protocol, document)
+}
+
+/// Answers the read that is due at `millis`, and returns the request that follows.
+fn read(protocol: &mut Protocol, millis: u64, document: &GroupState) -> Option<(u64, Request)> {
+    let (request_id, request) = sent_request(&protocol.step(at(millis), Input::Tick))?;
+    assert_eq!(request, Request::Read);
+    let found = Response::Found(document.clone());
+    sent_request(&reply(protocol, millis, request_id, found))
+}
+
+#[test]
+fn joiner_waits_only_for_members_of_its_first_read() {
+    let (mut protocol, mut document) = (new_protocol(), peer_group(true));
+    assert_eq!(read(&mut protocol, 0, &document), None);
+    assert_eq!(read(&mut protocol, 500, &document), None);
+    document.members[0].heartbeat += 1;
+    document.members.push(Member {
+        id: "later.1".into(),
+        ..document.members[0].clone()
+    });
+    let next = read(&mut protocol, 1000, &document);
+    assert!(matches!(next, Some((_, Request::Join { .. }))), "{next:?}");
+}
+
+#[test]
+fn joiner_evicts_dead_member_after_one_lease() {
+    let (mut protocol, document) = (new_protocol(), peer_group(true));
+    for millis in (0..6000).step_by(500) {
+        assert_eq!(read(&mut protocol, millis, &document), None);
+    }
+    let (request_id, join) = read(&mut protocol, 6000, &document).expect("a join");
+    let written = Response::Written(joined(&join, false));
+    let next = sent_request(&reply(&mut protocol, 6010, request_id, written));
+    assert!(matches!(next, Some((_, Request::Evict { .. }))), "{next:?}");
+}
+
+#[test]
+fn slots_do_not_depend_on_join_order() {
+    let mut document = peer_group(true);
+    document.members.push(Member {
+        id: "another.1".into(),
+        ..document.members[0].clone()
+    });
+    let route = Route::from("amqp/created");
+    assert_eq!(document.slot("another.1", &route), Slot::new(0, 2));
+    document.members.reverse();
+    assert_eq!(document.slot("another.1", &route), Slot::new(0, 2));
 }
 
 #[test]
@@ -248,7 +293,7 @@ fn first_128_serving_members_get_slots() {
     let no_routes: Routes = Routes::default();
     document.members = (0..140)
         .map(|i| Member {
-            id: format!("{i}").into(),
+            id: format!("{i:03}").into(),
             heartbeat: 0,
             acked_epoch: None,
             routes: if i == 0 { no_routes.clone() } else { routes() },
@@ -256,8 +301,8 @@ fn first_128_serving_members_get_slots() {
         })
         .collect();
     let route = Route::from("amqp/created");
-    assert_eq!(document.slot("0", &route), None);
-    assert_eq!(document.slot("1", &route), Slot::new(0, 128));
+    assert_eq!(document.slot("000", &route), None);
+    assert_eq!(document.slot("001", &route), Slot::new(0, 128));
     assert_eq!(document.slot("128", &route), Slot::new(127, 128));
     assert_eq!(document.slot("129", &route), None);
 }

@@ -14,7 +14,6 @@ use crate::{
     error::{Error, Result},
     model::{
         backlog_limit::{self, BacklogLimit},
-        lane::Slot,
         retention::{self, Retention},
     },
 };
@@ -70,11 +69,6 @@ pub struct Settings {
     /// to ten times as many row ids. Set by `TOA_OUTBOX_MAX_IN_FLIGHT`.
     #[serde(deserialize_with = "de::positive")]
     pub max_in_flight: u32,
-    /// Static lane assignment. By default, instances divide the lanes among themselves. If one
-    /// instance has a slot, every instance needs a distinct slot with the same `n`.
-    /// Set by `TOA_OUTBOX_SLOT` as `i/n`.
-    #[serde(deserialize_with = "de::from_str")]
-    pub slot: Option<Slot>,
     /// Heartbeat interval, from 10 ms to 1 minute. Defaults to 2 s. An instance loses its lanes
     /// after three missed heartbeats. Set by `TOA_ATOMICITY_INTERVAL`.
     #[serde(deserialize_with = "de::duration")]
@@ -135,7 +129,6 @@ impl Default for Settings {
             retention: None,
             defer: false,
             max_in_flight: 1000,
-            slot: None,
             heartbeat: Duration::from_secs(2),
             auto_migrate: true,
             backlog_limit: None,
@@ -164,7 +157,6 @@ impl fmt::Debug for Settings {
             .field("retention", &self.retention)
             .field("defer", &self.defer)
             .field("max_in_flight", &self.max_in_flight)
-            .field("slot", &self.slot)
             .field("heartbeat", &self.heartbeat)
             .field("auto_migrate", &self.auto_migrate)
             .field("backlog_limit", &self.backlog_limit)
@@ -266,7 +258,6 @@ mod tests {
             ("PATH", "/bin"),
             ("TOA_OUTBOX_INTERVAL", "100"),
             ("TOA_OUTBOX_AMQP", "amqp://a  amqp://b"),
-            ("TOA_OUTBOX_SLOT", "1/2"),
             ("TOA_OUTBOX_DEFER", "1"),
             ("TOA_ATOMICITY_INTERVAL", "500"),
             ("TOA_OUTBOX_BACKLOG_LIMIT", "64MiB"),
@@ -276,7 +267,6 @@ mod tests {
         .unwrap();
         assert_eq!(settings.gap(), Duration::from_millis(300));
         assert_eq!(settings.amqp, ["amqp://a", "amqp://b"]);
-        assert_eq!(settings.slot, Slot::new(1, 2));
         assert_eq!(settings.heartbeat, Duration::from_millis(500));
         assert!(settings.defer);
         assert_eq!(settings.backlog_limit, Some(BacklogLimit::Bytes(64 << 20)));
@@ -311,7 +301,6 @@ mod tests {
             ("TOA_OUTBOX_RETENTION", "1.5"),
             ("TOA_OUTBOX_RETENTION", "99999999999"),
             ("TOA_OUTBOX_DEFER", "maybe"),
-            ("TOA_OUTBOX_SLOT", "2/2"),
             ("TOA_OUTBOX_MAX_IN_FLIGHT", "1e3"),
             ("TOA_OUTBOX_BACKLOG_LIMIT", "0"),
             ("TOA_OUTBOX_BACKLOG_LIMIT", "64XB"),

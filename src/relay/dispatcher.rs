@@ -26,7 +26,7 @@ use crate::{
         lock::lock,
         row::{EventData, Row, now_millis},
     },
-    relay::lease::{Lease, Ownership},
+    relay::lease::{Lease, Ownership, leased_routes},
     routing::routes::{RouteSet, Routes},
     store::{Malformed, RemainingRoutes, Store},
     telemetry::log::LogThrottle,
@@ -68,26 +68,33 @@ impl Dispatcher {
     ///
     /// If a sink cannot accept the row now, the pump picks it up at its `pending` time.
     pub(crate) fn publish(&self, row: Row) {
-        if let Some(lease) = self.lease(&row)
-            && self.in_flight.has_capacity()
-        {
+        let leases = self.leases(&row);
+        if !leases.is_empty() && self.in_flight.has_capacity() {
             let attempts = self.outstanding(&row, &RemainingRoutes::All, |_| true);
-            self.dispatch(&Arc::new(row), &attempts, &lease, Source::Commit);
+            self.dispatch(&Arc::new(row), &attempts, &leases, Source::Commit);
         }
     }
 
-    /// Returns the lease for a row that this process wrote. It covers every route until one
-    /// interval before `pending`. After that, the lane's lease applies.
-    fn lease(&self, row: &Row) -> Option<Lease> {
+    /// Sets which of the outbox's routes this instance serves, including those to ordered sinks.
+    ///
+    /// No new poll or commit sends on a withdrawn route. Rows that were already read are drained in
+    /// the rebalance that moves the route to the remaining members.
+    pub(crate) fn serve(&self, routes: RouteSet) {
+        self.lanes.serve(routes);
+    }
+
+    /// Returns the leases for a row that this process wrote. One covers every served route until
+    /// one interval before `pending`. After that, the lane's leases apply.
+    fn leases(&self, row: &Row) -> Vec<Lease> {
         let remaining =
             i128::from(row.pending) - i128::from(now_millis()) - self.interval.as_millis() as i128;
         match u64::try_from(remaining) {
-            Ok(remaining @ 1..) => Some(Lease {
-                routes: routes_to(&self.sinks),
+            Ok(remaining @ 1..) => vec![Lease {
+                routes: self.lanes.served(),
                 deadline: LeaseDeadline::At(BootInstant::now() + Duration::from_millis(remaining)),
                 by_writer: true,
-            }),
-            _ => self.lanes.lanes().lease(row.lane),
+            }],
+            _ => self.lanes.lanes().leases(row.lane),
         }
     }
 
@@ -133,16 +140,16 @@ impl Dispatcher {
         attempts
     }
 
-    /// Queues a job for each route that `lease` covers, that is not already in flight, and whose
+    /// Queues a job for each route that `leases` cover, that is not already in flight, and whose
     /// worker has a free permit.
     pub(super) fn dispatch(
         &self,
         row: &Arc<Row>,
         attempts: &Attempts,
-        lease: &Lease,
+        leases: &[Lease],
         source: Source<'_>,
     ) {
-        let attempts = attempts.restrict(lease.routes);
+        let attempts = attempts.restrict(leased_routes(leases));
         if attempts.routes.is_empty() {
             return;
         }
@@ -154,27 +161,28 @@ impl Dispatcher {
             let mut claimed = RouteSet::default();
             for sink in &self.sinks {
                 let routes = sink.routes.intersection(free);
-                if routes.is_empty() {
+                let covers = |lease: &&Lease| !lease.routes.intersection(routes).is_empty();
+                let Some(lease) = leases.iter().find(covers) else {
                     continue;
-                }
+                };
                 let worker = &sink.worker;
                 if worker.is_available(is_new)
                     && let Some(permit) = worker.limit.try_acquire(is_new)
                 {
                     claimed = claimed.union(routes);
-                    permits.push((sink, routes, permit));
+                    permits.push((sink, routes, lease, permit));
                 }
             }
             claimed
         };
-        let leased = !lease.by_writer;
+        let leased = leases.iter().any(|lease| !lease.by_writer);
         self.in_flight
             .claim(&row.id, &attempts, source, leased, acquire);
         if is_duplicate {
             let sinks = self.sinks_for(attempts.routes);
             sinks.for_each(|sink| sink.metrics.deduplicated.increment(1));
         }
-        for (sink, routes, permit) in permits {
+        for (sink, routes, lease, permit) in permits {
             let result = sink.worker.jobs.send(Job {
                 row: row.clone(),
                 attempts: attempts.restrict(routes),
@@ -213,9 +221,9 @@ impl Dispatcher {
 
     /// Returns `true` if a worker has capacity for a streamed row. Waits only briefly, because the
     /// change listener also serves other outboxes. Cancel safe.
-    pub(super) async fn has_capacity_soon(&self) -> bool {
+    pub(super) async fn has_capacity_soon(&self, routes: RouteSet) -> bool {
         self.in_flight.has_capacity()
-            && any_permit_soon(&self.available_workers(RouteSet::all(), true), true).await
+            && any_permit_soon(&self.available_workers(routes, true), true).await
     }
 
     fn available_workers(&self, routes: RouteSet, is_new: bool) -> Vec<&Worker> {
@@ -269,7 +277,8 @@ impl Dispatcher {
     ///
     /// Otherwise the row should be due immediately, so that the pump does not wait for the gap.
     pub(crate) fn can_deliver(&self, event: &EventData) -> bool {
-        let mut sinks = self.sinks_for(self.routes.candidates(event));
+        let routes = self.routes.candidates(event);
+        let mut sinks = self.sinks_for(routes.intersection(self.lanes.served()));
         sinks.any(|sink| sink.worker.is_available(true))
     }
 

@@ -47,8 +47,7 @@ impl HealthTracker {
     fn check(&mut self, dispatchers: &Dispatchers, settings: &Settings) -> UnhealthySinks {
         let now = Instant::now();
         for (worker, available_at) in dispatchers.workers.iter().zip(&mut self.available_at) {
-            // Only the broker counts. Another sink may be no more reachable from elsewhere, and a
-            // rebalance delays every sink.
+            // Only the broker counts. Another sink may be no more reachable from elsewhere.
             if worker.driver.is_some() || worker.is_available(true) {
                 *available_at = now;
             }

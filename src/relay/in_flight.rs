@@ -98,6 +98,8 @@ pub(crate) struct InFlight {
 struct State {
     rows: HashMap<RowId, InFlightEntry>,
     counts: Counts,
+    /// The rows in flight to each ordered sink, keyed by the sink's routes.
+    ordered: HashMap<RouteSet, usize>,
     /// A logical clock that orders reads and write acknowledgements.
     clock: u64,
     /// Start times of the active reads.
@@ -128,17 +130,23 @@ enum Lag {
     UntilFence,
 }
 
-/// Row counts by state. The `_leased` counts cover only rows claimed under a lane lease.
+/// Row counts by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) sending: usize,
-    pub(crate) sending_leased: usize,
     /// Rows whose outcome is known but not yet written.
     pub(crate) unwritten: usize,
-    pub(crate) unwritten_leased: usize,
     unwritten_polled: usize,
     /// A running total, used to detect stalled writes.
     pub(crate) written: u64,
+}
+
+/// Row counts for some routes. The `_leased` counts cover only rows claimed under a lane lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RouteCounts {
+    pub(crate) sending: usize,
+    pub(crate) sending_leased: usize,
+    pub(crate) unwritten_leased: usize,
 }
 
 #[derive(Default)]
@@ -279,13 +287,14 @@ impl InFlight {
 
     /// Counts an ordered batch as in flight until the guard is dropped. Its rows have a single
     /// source, so they need no deduplication.
-    pub(crate) fn track_ordered(self: &Arc<Self>, rows: usize) -> OrderedGuard {
+    pub(crate) fn track_ordered(self: &Arc<Self>, routes: RouteSet, rows: usize) -> OrderedGuard {
         let mut state = lock(&self.state);
         state.counts.sending += rows;
-        state.counts.sending_leased += rows;
+        *state.ordered.entry(routes).or_default() += rows;
         drop(state);
         OrderedGuard {
             in_flight: self.clone(),
+            routes,
             rows,
         }
     }
@@ -344,12 +353,23 @@ impl InFlight {
         }
     }
 
-    pub(crate) fn leased_routes(&self) -> RouteSet {
+    /// Counts the rows in flight on the routes of one sink. Scans all tracked rows.
+    pub(crate) fn counts_for(&self, routes: RouteSet) -> RouteCounts {
         let state = lock(&self.state);
-        let rows = state.rows.values().filter(|entry| entry.leased);
-        rows.fold(RouteSet::default(), |routes, entry| {
-            routes.union(entry.sending)
-        })
+        let ordered = state.ordered.get(&routes).copied().unwrap_or(0);
+        let mut counts = RouteCounts {
+            sending: ordered,
+            sending_leased: ordered,
+            unwritten_leased: 0,
+        };
+        for entry in state.rows.values() {
+            let is_sending = !entry.sending.intersection(routes).is_empty();
+            let is_unwritten = !entry.unwritten.intersection(routes).is_empty();
+            counts.sending += usize::from(is_sending);
+            counts.sending_leased += usize::from(entry.leased && is_sending);
+            counts.unwritten_leased += usize::from(entry.leased && is_unwritten);
+        }
+        counts
     }
 
     /// Waits until the rows that are in flight now have their outcomes written. Cancel safe.
@@ -411,9 +431,7 @@ impl Counts {
         let is_unwritten = !entry.unwritten.is_empty();
         let counters = [
             (is_sending, &mut self.sending),
-            (entry.leased && is_sending, &mut self.sending_leased),
             (is_unwritten, &mut self.unwritten),
-            (entry.leased && is_unwritten, &mut self.unwritten_leased),
             (entry.is_polled && is_unwritten, &mut self.unwritten_polled),
         ];
         let active = counters.into_iter().filter(|(applies, _)| *applies);
@@ -499,6 +517,7 @@ impl Drop for HoldGuard {
 
 pub(crate) struct OrderedGuard {
     in_flight: Arc<InFlight>,
+    routes: RouteSet,
     rows: usize,
 }
 
@@ -506,7 +525,7 @@ impl Drop for OrderedGuard {
     fn drop(&mut self) {
         let mut state = lock(&self.in_flight.state);
         state.counts.sending -= self.rows;
-        state.counts.sending_leased -= self.rows;
+        *state.ordered.entry(self.routes).or_default() -= self.rows;
         drop(state);
         self.in_flight.changed.notify_waiters();
     }

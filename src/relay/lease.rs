@@ -1,45 +1,47 @@
 //! Lane ownership for this instance.
 //!
-//! An instance polls only the lanes that it owns. [`claims`] decides which group delivers a route.
-//! Within a group, [`member`] runs the protocol of [`crate::membership`] to divide the lanes.
-//! A static slot bypasses that protocol: two instances configured with the same slot both own it.
+//! Each sink has one group per database, shared by sidecars and services. [`member`] runs the
+//! protocol of [`crate::membership`] in each group that this instance joins. The groups are
+//! independent, so a rebalance pauses only its own sink.
 //!
 //! An outbox subscribes through [`Leases`] and reads its current [`Lanes`] from an [`Ownership`].
-//! Each row is then sent under a [`Lease`].
+//! Each row is then sent under one [`Lease`] per sink.
 
-mod claims;
 mod member;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+};
 
-use bson::Document;
-use futures::future::BoxFuture;
-use mongodb::{Collection, Database};
+use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use mongodb::Database;
 use rand::seq::IndexedRandom;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     model::{
-        clock::{BootInstant, LeaseDeadline},
+        clock::LeaseDeadline,
         lane::{LANES, Slot},
+        lock::lock,
         route::RouteId,
         settings::Settings,
     },
     routing::routes::{RouteSet, Routes},
-    store::members::{COLLECTION, claims::ClaimOwner, route_prefix},
+    store::members::COLLECTION,
     telemetry::log::TaskErrors,
 };
-use claims::{ClaimRequest, Grant, RouteClaims};
+use member::{GroupMember, Shared};
 
-/// This instance's group membership or static slot: per outbox in a service, shared in a sidecar.
+/// This instance's membership in the groups of one database.
 pub(crate) struct Membership {
     pub(crate) leases: Leases,
-    /// Each must be answered with [`Revocation::ack`].
-    pub(crate) revocations: mpsc::UnboundedReceiver<Revocation>,
+    /// Yields each sink whose group this instance joins, with the revocations from that group.
+    pub(crate) groups: mpsc::UnboundedReceiver<(Arc<str>, Revocations)>,
     /// Sinks that this instance cannot deliver to. It yields their lanes if a peer serves them.
     pub(crate) unhealthy: watch::Sender<UnhealthySinks>,
-    /// Has an entry while routes cannot be claimed.
+    /// Has an entry for each group whose requests have been failing for longer than a lease.
     pub(crate) errors: TaskErrors,
     /// Starts a graceful leave.
     pub(crate) leave: CancellationToken,
@@ -49,213 +51,189 @@ pub(crate) struct Membership {
 
 pub(crate) type UnhealthySinks = Arc<BTreeSet<Arc<str>>>;
 
+/// Each must be answered with [`Revocation::ack`].
+pub(crate) type Revocations = mpsc::UnboundedReceiver<Revocation>;
+
 /// A handle for subscribing outboxes to lane assignments. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Leases {
-    requests: mpsc::UnboundedSender<ClaimRequest>,
+    /// Also notified when an outbox changes the routes that it serves.
+    subscriptions: watch::Sender<Subscriptions>,
     assigned: watch::Receiver<()>,
-    /// Whether the group spans several outboxes, so that route names need a collection prefix.
-    is_shared: bool,
 }
 
-/// The membership task's handle to a subscribed outbox.
-pub(crate) struct LaneSubscriber {
+#[derive(Default)]
+struct Subscriptions {
+    outboxes: Vec<Arc<LaneSubscriber>>,
+    /// Sinks whose groups to join even without a route.
+    expected: BTreeSet<Arc<str>>,
+}
+
+/// The state that a subscribed outbox shares with the membership task.
+struct LaneSubscriber {
     collection: String,
-    /// The prefix of this outbox's route names in the group document.
-    prefix: String,
     /// In declaration order, as indexed by `RouteSet`.
     routes: Vec<RouteId>,
     /// The routes to ordered sinks.
     ordered: RouteSet,
-    lanes: watch::Sender<Lanes>,
+    served: Mutex<RouteSet>,
+    lanes: watch::Sender<LanesBySink>,
+}
+
+/// Has an entry for each sink whose group has settled on an assignment.
+type LanesBySink = BTreeMap<Arc<str>, Arc<SinkLanes>>;
+
+/// The lanes that one group has assigned to this instance in one outbox.
+struct SinkLanes {
+    /// The owned routes, indexed by lane.
+    routes: Vec<RouteSet>,
+    deadline: LeaseDeadline,
+}
+
+/// Returns `{host}-{pid}`, which starts every member id of this process.
+pub(crate) fn process_name() -> String {
+    let system = rustix::system::uname();
+    let host = system.nodename().to_string_lossy();
+    format!("{host}-{}", std::process::id())
 }
 
 impl Membership {
-    /// Creates a membership in the group of the service that relays `collection` itself.
-    pub(crate) fn for_outbox(settings: &Settings, database: &Database, collection: &str) -> Self {
-        let id = format!("{}.{collection}", database.name());
-        Self::new(settings, database, id, false)
-    }
-
-    /// Creates a membership in the group shared by all outboxes of `database`.
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn for_database(settings: &Settings, database: &Database) -> Self {
-        Self::new(settings, database, database.name().to_owned(), true)
-    }
-
-    /// Creates a membership that never owns a lane.
-    pub(crate) fn none() -> Self {
-        let leave = CancellationToken::new();
-        Self {
-            leases: Leases {
-                requests: mpsc::unbounded_channel().0,
-                assigned: watch::channel(()).1,
-                is_shared: false,
-            },
-            revocations: mpsc::unbounded_channel().1,
-            unhealthy: watch::channel(UnhealthySinks::default()).0,
-            errors: TaskErrors::default(),
-            task: Box::pin(leave.clone().cancelled_owned()),
-            leave,
-        }
-    }
-
-    fn new(settings: &Settings, database: &Database, id: String, is_shared: bool) -> Self {
-        let collection: Collection<Document> = database.collection(COLLECTION);
-        let (requests, request_rx) = mpsc::unbounded_channel();
+    /// Creates a membership that joins a sink's group once an outbox serves a route to that sink.
+    pub(crate) fn new(settings: &Settings, database: &Database) -> Self {
+        let (subscriptions, subscription_rx) = watch::channel(Subscriptions::default());
         let (assigned, assigned_rx) = watch::channel(());
-        let (revocations, revocation_rx) = mpsc::unbounded_channel();
+        let (groups, group_rx) = mpsc::unbounded_channel();
         let (unhealthy, unhealthy_rx) = watch::channel(UnhealthySinks::default());
-        let leave = CancellationToken::new();
-        let errors = TaskErrors::default();
-        let new_claims = |owner| {
-            RouteClaims::new(
-                collection.clone(),
-                owner,
-                settings.heartbeat,
-                request_rx,
-                errors.clone(),
-            )
-        };
-        let task: BoxFuture<'static, ()> = match settings.slot {
-            Some(slot) => {
-                let claims = new_claims(ClaimOwner::StaticSlots(slot.count()));
-                Box::pin(run_static_slot(
-                    slot,
-                    claims,
-                    assigned,
-                    revocations,
-                    leave.clone(),
-                ))
-            }
-            None => {
-                let claims = new_claims(ClaimOwner::Group(id.clone()));
-                let member = member::GroupMember::new(member::GroupHandle {
-                    id,
-                    collection: collection.clone(),
-                    heartbeat: settings.heartbeat,
-                    assigned,
-                    revocations,
-                    unhealthy: unhealthy_rx,
-                });
-                Box::pin(member.run(claims, leave.clone()))
-            }
+        let (leave, errors) = (CancellationToken::new(), TaskErrors::default());
+        let shared = Shared {
+            instance: format!("{}-{:016x}", process_name(), rand::random::<u64>()),
+            collection: database.collection(COLLECTION),
+            heartbeat: settings.heartbeat,
+            subscriptions: subscription_rx,
+            assigned,
+            unhealthy: unhealthy_rx,
+            errors: errors.clone(),
+            leave: leave.clone(),
         };
         Self {
             leases: Leases {
-                requests,
+                subscriptions,
                 assigned: assigned_rx,
-                is_shared,
             },
-            revocations: revocation_rx,
+            groups: group_rx,
             unhealthy,
             errors,
             leave,
-            task,
+            task: Box::pin(run_members(shared, groups)),
         }
     }
 }
 
-/// Owns `slot` on every route for as long as its claim is renewed. Never revokes, but holds
-/// `_revocations` so that the channel stays open until the task ends.
-async fn run_static_slot(
-    slot: Slot,
-    mut claims: RouteClaims,
-    assigned: watch::Sender<()>,
-    _revocations: mpsc::UnboundedSender<Revocation>,
-    leave: CancellationToken,
-) {
+/// Runs one member per sink, until all have left. A member stays when its routes are withdrawn.
+async fn run_members(mut shared: Shared, groups: mpsc::UnboundedSender<(Arc<str>, Revocations)>) {
+    let (mut joined, mut members) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
-        let grants = tokio::select! {
-            () = leave.cancelled() => return,
-            grants = claims.next() => grants,
-        };
-        for grant in grants {
-            let slots = vec![Some(slot); grant.subscriber.routes.len()];
-            let owned = grant.owned_lanes(&slots, LeaseDeadline::Shared(grant.deadline.clone()));
-            grant.subscriber.lanes.send_replace(owned);
+        tokio::select! {
+            biased;
+            () = shared.leave.cancelled() => break,
+            Ok(()) = shared.subscriptions.changed() => {}
+            Some(()) = members.next() => continue,
         }
-        assigned.send_replace(());
+        let sinks = shared.subscriptions.borrow().sinks();
+        for sink in sinks {
+            if joined.insert(sink.clone()) {
+                let (revocations, revocation_rx) = mpsc::unbounded_channel();
+                // The relay keeps the receiver for as long as this task runs.
+                let _ = groups.send((sink.clone(), revocation_rx));
+                members.push(GroupMember::new(sink, shared.clone(), revocations).run());
+            }
+        }
+    }
+    while members.next().await.is_some() {}
+}
+
+impl Subscriptions {
+    fn sinks(&self) -> BTreeSet<Arc<str>> {
+        let served = self.outboxes.iter().flat_map(|outbox| {
+            let routes = outbox.served().iter();
+            routes.map(|route| outbox.routes[route].sink.clone())
+        });
+        served.chain(self.expected.iter().cloned()).collect()
     }
 }
 
 impl LaneSubscriber {
-    fn all_routes(&self) -> RouteSet {
-        (0..self.routes.len()).collect()
+    fn served(&self) -> RouteSet {
+        *lock(&self.served)
     }
 
-    /// Returns the route's name in the group document.
-    fn route_name(&self, route: usize) -> String {
-        format!("{}{}", self.prefix, self.routes[route])
+    fn served_for(&self, sink: &str) -> RouteSet {
+        let routes = self.served().iter();
+        routes
+            .filter(|&route| *self.routes[route].sink == *sink)
+            .collect()
     }
 
-    /// All routes to an ordered sink share one claim, because a single instance delivers them.
-    fn claim_name(&self, route: usize) -> String {
-        if self.ordered.contains(route) {
-            format!("{}/", self.routes[route].sink)
-        } else {
-            self.routes[route].to_string()
-        }
+    /// Publishes the lanes of `sink`, given the slot of each route that has one. For an ordered
+    /// sink, the owner of [`ordered_lane`] gets all lanes.
+    fn assign(&self, sink: &Arc<str>, slots: &[(usize, Slot)], deadline: LeaseDeadline) {
+        let ordered_lane = ordered_lane(&self.collection, sink);
+        let owned_routes = |lane: u8| {
+            let owned = slots.iter().filter(|&&(route, slot)| {
+                let is_ordered = self.ordered.contains(route);
+                slot.owns(if is_ordered { ordered_lane } else { lane })
+            });
+            owned.map(|&(route, _)| route).collect()
+        };
+        let routes = (0..LANES).map(owned_routes).collect();
+        self.lanes.send_modify(|lanes| {
+            lanes.insert(sink.clone(), Arc::new(SinkLanes { routes, deadline }));
+        });
+    }
+
+    fn unassign(&self, sink: &str) {
+        self.lanes
+            .send_if_modified(|lanes| lanes.remove(sink).is_some());
     }
 }
 
 impl Leases {
-    /// Subscribes an outbox. It owns no lanes until it is passed to [`join`](Self::join).
-    pub(crate) fn subscribe(
-        &self,
-        collection: &str,
-        routes: &Routes,
-    ) -> (Ownership, Arc<LaneSubscriber>) {
-        let (lanes, receiver) = watch::channel(Lanes::none());
+    /// Subscribes an outbox. It owns no lanes until it [serves](Ownership::serve) a route and is
+    /// passed to [`join`](Self::join).
+    pub(crate) fn subscribe(&self, collection: &str, routes: &Routes) -> Ownership {
+        let (lanes, receiver) = watch::channel(LanesBySink::new());
         let subscriber = LaneSubscriber {
             collection: collection.to_owned(),
-            prefix: route_prefix(self.is_shared, collection),
             routes: routes.ids(RouteSet::all()),
             ordered: routes.select(|route| route.is_ordered),
+            served: Mutex::default(),
             lanes,
         };
-        let ownership = Ownership {
+        Ownership {
+            subscriber: Arc::new(subscriber),
+            subscriptions: self.subscriptions.clone(),
             lanes: receiver,
             filter: RouteSet::all(),
-        };
-        (ownership, Arc::new(subscriber))
+        }
     }
 
-    /// Claims the routes of these outboxes and waits for the first attempt to finish. The first
-    /// call also joins the group, even if `subscribers` is empty.
-    pub(crate) async fn join(&self, subscribers: Vec<Arc<LaneSubscriber>>) {
-        let claimed = CancellationToken::new();
-        let guard = claimed.clone().drop_guard();
-        // Fails if the membership task is gone, which drops the guard and ends the wait.
-        let _ = self.requests.send((subscribers, guard));
-        claimed.cancelled().await;
+    /// Adds the served routes of these outboxes to their groups, in one rebalance per group.
+    pub(crate) fn join(&self, outboxes: Vec<Ownership>) {
+        let outboxes = outboxes.into_iter().map(|outbox| outbox.subscriber);
+        self.subscriptions
+            .send_modify(|subscriptions| subscriptions.outboxes.extend(outboxes));
+    }
+
+    /// Joins the groups of `sinks` without any routes, so that the first outbox does not have to
+    /// wait for a new group's initial lease.
+    pub(crate) fn join_early(&self, sinks: impl Iterator<Item = Arc<str>>) {
+        self.subscriptions
+            .send_modify(|subscriptions| subscriptions.expected.extend(sinks));
     }
 
     /// Returns a receiver that is notified when lane ownership changes.
     pub(crate) fn assigned(&self) -> watch::Receiver<()> {
         self.assigned.clone()
-    }
-}
-
-impl Grant {
-    /// Computes the owned lanes from one slot per route. For an ordered sink, the owner of
-    /// [`ordered_lane`] gets all lanes.
-    fn owned_lanes(&self, slots: &[Option<Slot>], deadline: LeaseDeadline) -> Lanes {
-        let (subscriber, routes) = (&self.subscriber, self.routes);
-        let owns = |route: usize, lane: u8| {
-            let lane = if subscriber.ordered.contains(route) {
-                ordered_lane(&subscriber.collection, &subscriber.routes[route].sink)
-            } else {
-                lane
-            };
-            routes.contains(route) && slots[route].is_some_and(|slot| slot.owns(lane))
-        };
-        let owned = |lane| {
-            (0..slots.len())
-                .filter(|&route| owns(route, lane))
-                .collect()
-        };
-        Lanes::from_fn(owned, deadline)
     }
 }
 
@@ -271,7 +249,7 @@ fn ordered_lane(collection: &str, sink: &str) -> u8 {
     (hash % u32::from(LANES)) as u8
 }
 
-/// A request to release all work started under an earlier assignment.
+/// A request to release one sink's work that was started under an earlier assignment.
 pub(crate) struct Revocation {
     /// Whether to abort in-flight work instead of draining it.
     pub(crate) abort: bool,
@@ -280,7 +258,7 @@ pub(crate) struct Revocation {
 }
 
 impl Revocation {
-    /// Confirms that all work has been released.
+    /// Confirms that the work has been released.
     pub(crate) fn ack(self) {
         // The membership task may already have ended.
         let _ = self.acks.send(self.id);
@@ -290,16 +268,18 @@ impl Revocation {
 /// A live view of the lanes that this instance owns in one outbox.
 #[derive(Clone)]
 pub(crate) struct Ownership {
-    lanes: watch::Receiver<Lanes>,
+    subscriber: Arc<LaneSubscriber>,
+    subscriptions: watch::Sender<Subscriptions>,
+    lanes: watch::Receiver<LanesBySink>,
     filter: RouteSet,
 }
 
 impl Ownership {
-    /// Returns the current lanes. Rows read under them must not be sent after their deadline.
+    /// Returns the current lanes. Rows read under them must not be sent after their deadlines.
     pub(crate) fn lanes(&self) -> Lanes {
         Lanes {
-            filter: self.filter,
-            ..self.lanes.borrow().clone()
+            filter: self.served(),
+            sinks: self.lanes.borrow().values().cloned().collect(),
         }
     }
 
@@ -311,32 +291,64 @@ impl Ownership {
         }
     }
 
-    /// Picks a random lane for a new row. Prefers owned lanes, so that this instance also polls it.
+    /// Returns the routes of this view that the instance serves.
+    pub(crate) fn served(&self) -> RouteSet {
+        self.subscriber.served().intersection(self.filter)
+    }
+
+    /// Sets the routes that the instance serves in the whole outbox, whatever this view covers.
+    pub(crate) fn serve(&self, routes: RouteSet) {
+        let routes = routes.intersection((0..self.subscriber.routes.len()).collect());
+        let previous = std::mem::replace(&mut *lock(&self.subscriber.served), routes);
+        if previous != routes {
+            self.subscriptions.send_modify(|_| {});
+        }
+    }
+
+    /// Picks a random lane for a new row. Prefers the lanes in which this instance owns the most
+    /// routes, so that it also polls the row.
     pub(crate) fn pick_lane(&self) -> u8 {
-        let owned = self.lanes().list();
-        let lane = owned.choose(&mut rand::rng()).copied();
-        lane.unwrap_or_else(|| rand::random_range(0..LANES))
+        let lanes = self.lanes().valid();
+        let (mut best, mut max) = (Vec::new(), 0);
+        for lane in 0..LANES {
+            let count = lanes.routes(lane).iter().count();
+            if count > max {
+                best.clear();
+                max = count;
+            }
+            if count == max {
+                best.push(lane);
+            }
+        }
+        best.choose(&mut rand::rng()).copied().unwrap_or_default()
+    }
+
+    /// Waits until the group of every served sink has assigned its lanes. Cancel safe.
+    pub(crate) async fn wait_assigned(&self) {
+        let is_assigned = |lanes: &LanesBySink| {
+            let mut routes = self.subscriber.served().iter();
+            routes.all(|route| lanes.contains_key(&self.subscriber.routes[route].sink))
+        };
+        // `subscriber` keeps the sender alive, so this never fails.
+        let _ = self.lanes.clone().wait_for(is_assigned).await;
     }
 
     pub(crate) fn mark_unchanged(&mut self) {
         self.lanes.mark_unchanged();
     }
 
-    /// Waits until the assignment changes. Cancel safe.
+    /// Waits until the assignment of any sink changes. Cancel safe.
     pub(crate) async fn changed(&mut self) {
-        if self.lanes.changed().await.is_err() {
-            std::future::pending().await
-        }
+        // `subscriber` keeps the sender alive, so this never fails.
+        let _ = self.lanes.changed().await;
     }
 }
 
-/// The lanes of one assignment.
+/// The lanes of one assignment per sink.
 #[derive(Clone)]
 pub(crate) struct Lanes {
-    /// The owned routes, indexed by lane.
-    routes: Arc<[RouteSet]>,
+    sinks: Vec<Arc<SinkLanes>>,
     filter: RouteSet,
-    deadline: LeaseDeadline,
 }
 
 /// The time-limited right to deliver a row on some routes.
@@ -348,35 +360,37 @@ pub(crate) struct Lease {
     pub(crate) by_writer: bool,
 }
 
+impl SinkLanes {
+    fn routes(&self, lane: u8) -> RouteSet {
+        let routes = self.routes.get(usize::from(lane));
+        routes.copied().unwrap_or_default()
+    }
+}
+
 impl Lanes {
-    fn none() -> Self {
-        Self::from_fn(
-            |_| RouteSet::default(),
-            LeaseDeadline::At(BootInstant::default()),
-        )
-    }
-
-    fn from_fn(routes: impl Fn(u8) -> RouteSet, deadline: LeaseDeadline) -> Self {
-        Self {
-            routes: (0..LANES).map(routes).collect(),
-            filter: RouteSet::all(),
-            deadline,
-        }
-    }
-
-    /// Returns the owned lanes in ascending order, or none after the deadline.
+    /// Returns the lanes in which a route is owned, in ascending order.
     pub(crate) fn list(&self) -> Vec<u8> {
-        if !self.deadline.is_valid() {
-            return Vec::new();
-        }
+        self.list_for(RouteSet::all())
+    }
+
+    /// Returns the lanes in which one of `routes` is owned, in ascending order.
+    pub(crate) fn list_for(&self, routes: RouteSet) -> Vec<u8> {
+        let lanes = self.clone().valid();
         (0..LANES)
-            .filter(|&lane| !self.routes(lane).is_empty())
+            .filter(|&lane| !lanes.routes(lane).intersection(routes).is_empty())
             .collect()
     }
 
+    /// Drops the sinks whose deadline has passed.
+    fn valid(mut self) -> Self {
+        self.sinks.retain(|sink| sink.deadline.is_valid());
+        self
+    }
+
     fn routes(&self, lane: u8) -> RouteSet {
-        let owned = self.routes.get(usize::from(lane));
-        owned.map_or(RouteSet::default(), |owned| owned.intersection(self.filter))
+        let routes = self.sinks.iter().map(|sink| sink.routes(lane));
+        let routes = routes.fold(RouteSet::default(), RouteSet::union);
+        routes.intersection(self.filter)
     }
 
     /// Returns the routes owned in at least one of `lanes`.
@@ -385,12 +399,85 @@ impl Lanes {
         routes.fold(RouteSet::default(), RouteSet::union)
     }
 
+    /// Returns one lease for each sink for which `lane` is owned.
+    pub(crate) fn leases(&self, lane: u8) -> Vec<Lease> {
+        let leases = self.sinks.iter().filter_map(|sink| {
+            let routes = sink.routes(lane).intersection(self.filter);
+            (!routes.is_empty() && sink.deadline.is_valid()).then(|| Lease {
+                routes,
+                deadline: sink.deadline.clone(),
+                by_writer: false,
+            })
+        });
+        leases.collect()
+    }
+
+    /// Returns the lease for `lane` in a view that is restricted to one sink.
     pub(crate) fn lease(&self, lane: u8) -> Option<Lease> {
-        let routes = self.routes(lane);
-        (!routes.is_empty() && self.deadline.is_valid()).then(|| Lease {
-            routes,
-            deadline: self.deadline.clone(),
-            by_writer: false,
-        })
+        self.leases(lane).pop()
+    }
+}
+
+/// Returns the routes that `leases` cover.
+pub(crate) fn leased_routes(leases: &[Lease]) -> RouteSet {
+    let routes = leases.iter().map(|lease| lease.routes);
+    routes.fold(RouteSet::default(), RouteSet::union)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::clock::BootInstant;
+
+    /// Returns an outbox with one route to each of the sinks `a` and `b`.
+    fn outbox() -> Ownership {
+        let (lanes, receiver) = watch::channel(LanesBySink::new());
+        let subscriber = LaneSubscriber {
+            collection: "pots_outbox".into(),
+            routes: vec![RouteId::new("a", "created"), RouteId::new("b", "created")],
+            ordered: RouteSet::default(),
+            served: Mutex::default(),
+            lanes,
+        };
+        let outbox = Ownership {
+            subscriber: Arc::new(subscriber),
+            subscriptions: watch::Sender::default(),
+            lanes: receiver,
+            filter: RouteSet::all(),
+        };
+        outbox.serve(RouteSet::all());
+        outbox
+    }
+
+    fn assign(outbox: &Ownership, route: usize, (i, n): (u8, u8), deadline: LeaseDeadline) {
+        let (subscriber, slot) = (&outbox.subscriber, Slot::new(i, n).unwrap());
+        subscriber.assign(&subscriber.routes[route].sink, &[(route, slot)], deadline);
+    }
+
+    #[test]
+    fn sinks_have_independent_leases() {
+        let outbox = outbox();
+        assign(&outbox, 0, (0, 1), LeaseDeadline::Never);
+        assign(&outbox, 1, (1, 2), LeaseDeadline::Never);
+        assert_eq!(outbox.lanes().leases(4).len(), 1);
+        assert_eq!(outbox.lanes().leases(5).len(), 2);
+        assert!((0..100).all(|_| outbox.pick_lane() % 2 == 1));
+        let expired = LeaseDeadline::At(BootInstant::default());
+        assign(&outbox, 0, (0, 1), expired);
+        let leases = outbox.lanes().leases(5);
+        assert_eq!(leased_routes(&leases), RouteSet::single(1));
+        assert_eq!(outbox.lanes().list().len(), 64);
+    }
+
+    #[test]
+    fn withdrawn_route_has_no_lanes() {
+        let outbox = outbox();
+        assign(&outbox, 0, (0, 1), LeaseDeadline::Never);
+        let changes = outbox.subscriptions.subscribe();
+        outbox.serve(RouteSet::all());
+        assert!(!changes.has_changed().unwrap());
+        outbox.serve(RouteSet::single(1));
+        assert!(changes.has_changed().unwrap());
+        assert!(outbox.lanes().list().is_empty());
     }
 }

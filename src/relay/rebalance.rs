@@ -1,4 +1,4 @@
-//! Drains in-flight rows when this instance's lanes are revoked.
+//! Drains a sink's in-flight rows when its lanes are revoked. Other sinks keep sending.
 //!
 //! The leases have already ended, so no new sends start. Sends that outlast the drain are aborted
 //! so that they do not arrive under the next owner. The registry is then refreshed: a joining
@@ -7,16 +7,22 @@
 //! Rows sent by the commit hook are not drained: their `pending` time keeps the next owner away. A
 //! call that outlasts the drain, or that time, may be repeated by the next owner.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use futures::future::join_all;
+use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Dispatchers, dispatcher::Dispatcher, in_flight::Counts, registry::RegistryCache, worker::Worker,
+    Dispatchers,
+    in_flight::RouteCounts,
+    lease::{Revocation, Revocations},
+    registry::RegistryCache,
 };
-use crate::relay::lease::Revocation;
+use crate::model::lock::lock;
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -26,7 +32,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Rebalance {
     pub(crate) dispatchers: Dispatchers,
     pub(crate) registry: Arc<RegistryCache>,
-    pub(crate) revocations: mpsc::UnboundedReceiver<Revocation>,
+    /// The number of sinks that are draining.
+    pub(crate) draining: Mutex<usize>,
     /// Makes the completers write without lingering.
     pub(crate) flush_tx: watch::Sender<bool>,
     /// Cancelled once nothing more will be sent or written, which ends a drain early.
@@ -34,82 +41,100 @@ pub(crate) struct Rebalance {
 }
 
 impl Rebalance {
-    pub(crate) async fn run(mut self) {
-        while let Some(revocation) = self.revocations.recv().await {
-            self.handle(revocation).await;
+    /// Handles the revocations of each group until the membership task ends.
+    pub(crate) async fn run(self, mut groups: mpsc::UnboundedReceiver<(Arc<str>, Revocations)>) {
+        let mut sinks = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                Some((sink, revocations)) = groups.recv() => {
+                    sinks.push(self.run_sink(sink, revocations));
+                }
+                Some(()) = sinks.next() => {}
+                else => return,
+            }
         }
     }
 
-    async fn handle(&mut self, revocation: Revocation) {
-        let revocation = if revocation.abort {
-            revocation
-        } else {
-            self.drain(revocation).await
+    async fn run_sink(&self, sink: Arc<str>, mut revocations: Revocations) {
+        while let Some(mut revocation) = revocations.recv().await {
+            if !revocation.abort {
+                revocation = self.drain(&sink, revocation, &mut revocations).await;
+            }
+            self.abort_sends(&sink, revocation.abort).await;
+            if !revocation.abort {
+                // Failure is safe, because the server refuses updates based on a stale snapshot.
+                let _ = tokio::time::timeout(STEP_TIMEOUT, self.registry.refresh()).await;
+            }
+            revocation.ack();
+        }
+    }
+
+    /// Waits up to `DRAIN_TIMEOUT` for leased rows to be written. Returns the revocation to
+    /// acknowledge, which is a newer one if that interrupted the drain.
+    async fn drain(
+        &self,
+        sink: &str,
+        revocation: Revocation,
+        revocations: &mut Revocations,
+    ) -> Revocation {
+        self.update_draining(|count| *count += 1);
+        let leased = |counts: RouteCounts| counts.sending_leased + counts.unwritten_leased;
+        let revocation = tokio::select! {
+            biased;
+            Some(abort) = revocations.recv() => abort,
+            () = self.wait_none(sink, leased) => revocation,
+            () = self.leave.cancelled() => revocation,
+            () = tokio::time::sleep(DRAIN_TIMEOUT) => revocation,
         };
-        // If the lease expired, abort all in-flight sends, including rows this process wrote.
-        let in_flight = |counts: Counts| {
-            if revocation.abort {
+        self.update_draining(|count| *count -= 1);
+        revocation
+    }
+
+    fn update_draining(&self, update: impl FnOnce(&mut usize)) {
+        let mut draining = lock(&self.draining);
+        update(&mut draining);
+        self.flush_tx.send_replace(*draining > 0);
+    }
+
+    /// Aborts the sink's sends if a leased row is in flight. After an expiry, rows that this
+    /// process wrote count too.
+    async fn abort_sends(&self, sink: &str, is_expired: bool) {
+        let sending = |counts: RouteCounts| {
+            if is_expired {
                 counts.sending
             } else {
                 counts.sending_leased
             }
         };
-        let dispatchers = self.dispatchers.list();
-        let rows: usize = dispatchers
-            .iter()
-            .map(|dispatcher| in_flight(dispatcher.in_flight.counts()))
-            .sum();
-        if rows > 0 {
-            tracing::warn!(
-                rows,
-                "lanes revoked with rows still in flight, aborting sends"
-            );
-            let is_affected = |worker: &&Arc<Worker>| {
-                let is_sending = |dispatcher: &Arc<Dispatcher>| {
-                    let routes = dispatcher.routes.for_sink(&worker.name);
-                    !routes
-                        .intersection(dispatcher.in_flight.leased_routes())
-                        .is_empty()
-                };
-                let is_ordered = worker.options.order.is_some();
-                revocation.abort || is_ordered || dispatchers.iter().any(is_sending)
-            };
-            let affected = self.dispatchers.workers.iter().filter(is_affected);
-            affected.for_each(|worker| worker.transport.abort());
-            let aborted = join_all(dispatchers.iter().map(|dispatcher| {
-                dispatcher
-                    .in_flight
-                    .wait_until(|counts| in_flight(counts) == 0)
-            }));
-            // Aborted sends cannot go out any more, so a timeout here is harmless.
-            let _ = tokio::time::timeout(STEP_TIMEOUT, aborted).await;
+        let dispatchers = self.dispatchers.list().into_iter();
+        let counts = dispatchers.map(|dispatcher| {
+            let routes = dispatcher.routes.for_sink(sink);
+            dispatcher.in_flight.counts_for(routes)
+        });
+        let rows: usize = counts.map(sending).sum();
+        if rows == 0 {
+            return;
         }
-        if !revocation.abort {
-            // Failure is safe, because the server refuses updates based on a stale snapshot.
-            let _ = tokio::time::timeout(STEP_TIMEOUT, self.registry.refresh()).await;
-        }
-        revocation.ack();
+        tracing::warn!(
+            sink,
+            rows,
+            "lanes revoked with rows still in flight, aborting sends"
+        );
+        let workers = self.dispatchers.workers.iter();
+        workers
+            .filter(|worker| *worker.name == *sink)
+            .for_each(|worker| worker.transport.abort());
+        // Aborted sends cannot go out any more, so a timeout here is harmless.
+        let _ = tokio::time::timeout(STEP_TIMEOUT, self.wait_none(sink, sending)).await;
     }
 
-    /// Waits up to `DRAIN_TIMEOUT` for leased rows to be written. Returns the revocation to
-    /// acknowledge, which is a newer one if that interrupted the drain.
-    async fn drain(&mut self, revocation: Revocation) -> Revocation {
-        self.flush_tx.send_replace(true);
-        let is_drained = |counts: Counts| counts.sending_leased + counts.unwritten_leased == 0;
-        let dispatchers = self.dispatchers.list();
-        let drained = join_all(
-            dispatchers
-                .iter()
-                .map(|dispatcher| dispatcher.in_flight.wait_until(is_drained)),
-        );
-        let revocation = tokio::select! {
-            biased;
-            Some(abort) = self.revocations.recv() => abort,
-            _ = drained => revocation,
-            () = self.leave.cancelled() => revocation,
-            () = tokio::time::sleep(DRAIN_TIMEOUT) => revocation,
-        };
-        self.flush_tx.send_replace(false);
-        revocation
+    /// Waits until `count` has been zero for `sink` in every outbox.
+    async fn wait_none(&self, sink: &str, count: impl Fn(RouteCounts) -> usize) {
+        for dispatcher in self.dispatchers.list() {
+            let (in_flight, routes) = (&dispatcher.in_flight, dispatcher.routes.for_sink(sink));
+            in_flight
+                .wait_until(|_| count(in_flight.counts_for(routes)) == 0)
+                .await;
+        }
     }
 }

@@ -11,7 +11,6 @@ use super::{OUTBOX_PATTERN, fetch_all, majority_collection, migrate};
 use crate::{
     error::{Error, Result},
     routing::component::Component,
-    store::members::snapshot::MembershipSnapshot,
 };
 
 /// Documents sampled from each end of a collection, so that one malformed row cannot hide it.
@@ -32,9 +31,7 @@ pub(crate) struct Candidate {
     pub(crate) is_empty: bool,
     /// Set if the collection is not known to be an outbox.
     pub(crate) skip_reason: Option<SkipReason>,
-    /// Set if a sidecar in discovery mode must skip the collection. That includes outboxes that a
-    /// service relays itself, whose labels the sidecar does not know. Such a service claims its
-    /// routes before it writes, so the distinction is reliable once there is a row.
+    /// Set if a sidecar in discovery mode must skip the collection.
     pub(crate) sidecar_skip_reason: Option<SkipReason>,
 }
 
@@ -51,16 +48,6 @@ pub(crate) enum SkipReason {
     Empty,
     #[error("its documents are not outbox rows (missing fields: {missing})")]
     Foreign { missing: String },
-    #[error("it is relayed by the service that writes it ({service})")]
-    Embedded { service: String },
-    /// Like `Embedded`, but the service's claims have expired. Only an operator knows if it will
-    /// return.
-    #[error(
-        "it is relayed by the service that writes it ({service}), but no instance is running; if \
-         the service is retired, run db.outbox_members.deleteOne({{ _id: {{ collection: \
-         {collection:?} }} }}) so that `toa-outbox run` takes over"
-    )]
-    EmbeddedOffline { service: String, collection: String },
     #[cfg(feature = "sidecar")]
     #[error(
         "it has rows, but no [[component]] in the configuration file; add one, or remove all [[component]] tables to discover every outbox"
@@ -69,32 +56,15 @@ pub(crate) enum SkipReason {
 }
 
 impl Candidate {
-    fn new(
-        component: Component,
-        contents: Contents,
-        is_initialized: bool,
-        membership: &MembershipSnapshot,
-    ) -> Self {
-        let collection = component.outbox_collection();
-        let owners = membership.claim_owners(&collection);
-        let names: Vec<_> = owners.iter().map(ToString::to_string).collect();
+    fn new(component: Component, contents: Contents, is_initialized: bool) -> Self {
         let is_empty = matches!(contents, Contents::Empty);
         let skip_reason = match contents {
             Contents::Rows => None,
             _ if is_initialized => None,
-            Contents::Empty => names.is_empty().then_some(SkipReason::Empty),
+            Contents::Empty => Some(SkipReason::Empty),
             Contents::Foreign(missing) => Some(SkipReason::Foreign { missing }),
         };
-        let service = names.join(" and ");
-        let is_embedded = membership.is_embedded(&collection);
-        let sidecar_skip_reason = if is_embedded && membership.is_claimed(&collection) {
-            Some(SkipReason::Embedded { service })
-        } else if is_embedded {
-            Some(SkipReason::EmbeddedOffline {
-                service,
-                collection,
-            })
-        } else if is_empty && names.is_empty() {
+        let sidecar_skip_reason = if is_empty {
             Some(SkipReason::Empty)
         } else {
             skip_reason.clone()
@@ -132,15 +102,10 @@ pub(crate) async fn discover(
         Ok::<_, Error>((component, contents, is_initialized))
     });
     let sampled: Vec<_> = sampled.buffered(CONCURRENCY).try_collect().await?;
-    if sampled.is_empty() {
-        return Ok(Vec::new());
-    }
-    // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
-    let membership = MembershipSnapshot::load(database).await?;
     let candidates = sampled
         .into_iter()
         .map(|(component, contents, is_initialized)| {
-            Candidate::new(component, contents, is_initialized, &membership)
+            Candidate::new(component, contents, is_initialized)
         });
     Ok(candidates.collect())
 }

@@ -1,19 +1,16 @@
-//! The collection that stores membership groups and route claims.
+//! The collection that stores one membership group per sink.
 
-pub(crate) mod claims;
 pub(crate) mod codec;
-#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
+#[cfg(feature = "sidecar")]
 pub(crate) mod snapshot;
 pub(crate) mod watch;
+
+use std::fmt::Display;
 
 /// Lives in the same database as the outboxes.
 pub(crate) const COLLECTION: &str = "outbox_members";
 
-/// Returns the prefix for an outbox's route names, which only database-wide groups need.
-pub(crate) fn route_prefix(is_shared: bool, collection: &str) -> String {
-    if is_shared {
-        format!("{collection}/")
-    } else {
-        String::new()
-    }
+/// Returns the name of an outbox's route in a group document.
+pub(crate) fn route_name(collection: &str, route: impl Display) -> String {
+    format!("{collection}/{route}")
 }

@@ -187,8 +187,8 @@ pub(crate) fn set_failed_collections(collections: usize) {
     gauge!(FAILED_COLLECTIONS).set(collections as f64);
 }
 
-pub(crate) fn set_members(group: &str, members: usize) {
-    gauge!(MEMBERS, "group" => group.to_owned()).set(members as f64);
+pub(crate) fn set_members(sink: &str, members: usize) {
+    gauge!(MEMBERS, "sink" => sink.to_owned()).set(members as f64);
 }
 
 pub(crate) fn set_cursor_lag(component: &str, sink: &str, lag: Duration) {

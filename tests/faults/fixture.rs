@@ -5,12 +5,16 @@ use std::{collections::HashSet, time::Duration};
 use bson::{Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Client, Collection, Database};
-use toa_outbox::{Amqp, Builder, Component, Label, Outbox, Settings, Slot};
+use toa_outbox::{Amqp, Builder, Component, Label, Outbox, Settings};
 
-use crate::support::{TestConsumer, eventually, ids, row, unique};
+use crate::support::{TestConsumer, eventually, ids, row, state, unique};
 
 /// Default timeout for waiting on a condition.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The sinks whose groups exist from the start. Any other sink is first polled after one lease.
+const SINKS: &str = "amqp audit back billing bills both briefly busy fails-once for-ever half hook \
+    hung no open other panicking paused search slow throttled till warehouse well";
 
 /// A uniquely named component with its database and settings.
 pub struct Fixture {
@@ -25,13 +29,14 @@ impl Fixture {
     pub async fn new(mongodb: &str, amqp: &str) -> Self {
         let client = Client::with_uri_str(mongodb).await.unwrap();
         let namespace = unique("tea");
+        let database = client.database(&namespace);
+        state::create_groups(&database, SINKS.split_whitespace()).await;
         Self {
-            database: client.database(&namespace),
+            database,
             component: Component::new(&namespace, "pots").labels(Label::defaults()),
             settings: Settings {
                 amqp: vec![amqp.to_owned()],
                 interval: Duration::from_millis(100),
-                slot: Some(Slot::ALL),
                 ..Settings::default()
             },
             namespace,

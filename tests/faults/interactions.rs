@@ -147,7 +147,6 @@ async fn writer_may_start_before_consumer() {
 #[tokio::test]
 async fn joining_during_sink_pause_causes_no_duplicates() {
     let mut fixture = Fixture::shared().await;
-    fixture.settings.slot = None;
     fixture.settings.heartbeat = Duration::from_secs(1);
     fixture.settings.interval = Duration::from_secs(2);
     let created = fixture.consume("created").await;
@@ -240,7 +239,6 @@ async fn failed_first_sends_are_retried_once_writer_owns_lanes() {
     );
     let reader = builder.sink("other", ["*"], slow_sink(0, Duration::ZERO));
     let reader = reader.open().await.unwrap();
-    fixture.settings.slot = None;
     fixture.settings.heartbeat = Duration::from_secs(1);
     let has_failed = Arc::new(AtomicBool::new(false));
     let fails_once = RecordingSink::new(move || {
@@ -321,13 +319,15 @@ async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
     let mut fixture = Fixture::shared().await;
     fixture.settings.interval = Duration::from_secs(2);
     let handler = slow_sink(1, Duration::from_secs(14));
-    let open = async |slot: &str| {
-        let mut settings = fixture.settings.clone();
-        settings.slot = Some(slot.parse().unwrap());
-        let builder = Outbox::builder(&fixture.database, fixture.component.clone(), settings);
+    let open = async || {
+        let (component, settings) = (fixture.component.clone(), fixture.settings.clone());
+        let builder = Outbox::builder(&fixture.database, component, settings);
         builder.sink("slow", ["*"], handler.clone()).open().await
     };
-    let (first, second) = (open("0/2").await.unwrap(), open("1/2").await.unwrap());
+    let (first, second) = (open().await.unwrap(), open().await.unwrap());
+    // Each poll waits for an assignment.
+    second.run_once().await.unwrap();
+    first.run_once().await.unwrap();
     commit(&first, 1, |_| doc! {}).await;
     fixture.drained().await;
     assert_eq!(Vec::from_iter(handler.counts().into_values()), [1]);
@@ -338,7 +338,6 @@ async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
 #[tokio::test]
 async fn rebalance_repeats_only_the_in_flight_call() {
     let mut fixture = Fixture::shared().await;
-    fixture.settings.slot = None;
     fixture.settings.heartbeat = Duration::from_secs(1);
     fixture.settings.interval = Duration::from_secs(1);
     let (busy, idle) = (

@@ -41,7 +41,6 @@ TOA_OUTBOX_MAX_IN_FLIGHT=1e3 => TOA_OUTBOX_MAX_IN_FLIGHT | positive integer
 TOA_OUTBOX_DEFER=hunter2 => TOA_OUTBOX_DEFER | expected a boolean
 TOA_OUTBOX_AUTO_MIGRATE= => TOA_OUTBOX_AUTO_MIGRATE | expected a value
 TOA_OUTBOX_BACKLOG_LIMIT=64XB => `TOA_OUTBOX_BACKLOG_LIMIT` (environment) | such as 100000 | 64MiB
-TOA_OUTBOX_SLOT=3/3 => TOA_OUTBOX_SLOT | such as 0/2
 TOA_ATOMICITY_INTERVAL=2m => TOA_ATOMICITY_INTERVAL | from 10ms to 1m
 TOA_OUTBOX_DATABASE= => TOA_OUTBOX_DATABASE | omit it
 TOA_OUTBOX_MONGODB= => TOA_OUTBOX_MONGODB | omit it
@@ -77,7 +76,6 @@ fn rejects_invalid_flags() {
         r#"
 --interval 5000 => `--interval` (command line) | a duration such as
 --intervall 5 => --intervall | --interval
---slot half => --slot | such as 0/2
 --defer=maybe => --defer | a boolean
 --listen ::1 => --listen | [::]:9090
 --log-level infoo => --log-level | info
@@ -470,7 +468,6 @@ max_in_flight | 8 | command line: --max-in-flight
 defer | true | toa-outbox.toml line 6: defer
 listen | "127.0.0.1:9090" | toa-outbox.toml line 7: listen
 retention | null | default
-slot | null | default
 log_level | "info" | default
 config | "toa-outbox.toml" | default
 "#;

@@ -31,7 +31,7 @@ async fn persistent_completion_failure_releases_lanes() {
     let cluster = vec![start_named("faulty"), start_named("healthy")];
     fixture.wait_balanced(&cluster).await;
     set.fail_command(doc! { "mode": "alwaysOn", "data": {
-        "failCommands": ["update"], "appName": "faulty", "namespace": fixture.group_id(), "errorCode": 1,
+        "failCommands": ["update"], "appName": "faulty", "namespace": fixture.rows().namespace().to_string(), "errorCode": 1,
     } })
     .await;
     fixture.seed(1_000).await;

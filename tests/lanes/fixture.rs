@@ -93,9 +93,9 @@ impl Fixture {
         self.database.collection("outbox_members")
     }
 
-    /// The `_id` of the group's document.
-    pub fn group_id(&self) -> String {
-        self.rows().namespace().to_string()
+    /// The `_id` of the group's document, which is the sink's name.
+    pub fn group_id(&self) -> &'static str {
+        "amqp"
     }
 
     pub async fn group_document(&self) -> Option<Document> {

@@ -56,6 +56,7 @@ async fn in_flight_rows_block_takeover_until_aborted() {
         delay > Duration::from_secs(9) && delay < Duration::from_secs(14),
         "{delay:?}"
     );
+    assert!(cluster[1].count_logs("without lanes for longer than a lease") > 0);
     proxy.restore();
     let duplicates = fixture.wait_delivered(&consumer).await;
     println!(

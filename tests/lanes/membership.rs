@@ -191,7 +191,7 @@ async fn document_has_documented_shape() {
         assert_eq!(member.get_document("ackedEpoch").unwrap(), epoch);
         assert_eq!(
             member.get_array("routes").unwrap(),
-            &["amqp/*".into(), "amqp/created".into()]
+            &["*", "created"].map(|label| format!("{}/amqp/{label}", fixture.rows().name()).into())
         );
         let host = rustix::system::uname();
         assert!(
@@ -202,12 +202,6 @@ async fn document_has_documented_shape() {
         );
     }
     assert_eq!(group.get_i32("protocol").unwrap(), 1);
-    let entry = doc! { "_id": { "collection": fixture.rows().name() } };
-    let entry = fixture.membership().find_one(entry).await.unwrap().unwrap();
-    let claims = entry.get_array("claims").unwrap();
-    assert_eq!(claims.len(), 2);
-    for claim in claims {
-        let claimant = claim.as_document().unwrap().get_document("owner").unwrap();
-        assert_eq!(*claimant, doc! { "group": fixture.group_id() });
-    }
+    let documents = fixture.membership().count_documents(doc! {}).await;
+    assert_eq!(documents.unwrap(), 1);
 }

@@ -24,7 +24,6 @@ pub fn tests() -> Vec<Trial> {
     vec![
         trial!(suspended_instance_starts_no_sends),
         trial!(resumed_instance_reacquires_lanes),
-        trial!(suspended_static_slot_starts_no_sends),
     ]
 }
 
@@ -67,13 +66,6 @@ struct Scenario {
 
 impl Scenario {
     async fn new() -> Self {
-        let mut test = Self::single(|builder| builder).await;
-        test.cluster.push(test.fixture.instance().start());
-        test.fixture.wait_balanced(&test.cluster).await;
-        test
-    }
-
-    async fn single(configure: impl FnOnce(InstanceBuilder) -> InstanceBuilder) -> Self {
         let fixture = Fixture::shared().await;
         let (mongo, clock) = (servers().await.mongo, BootClock::new());
         let mongo_proxy = Proxy::start(mongo.port(mongo.primary_index().await)).await;
@@ -85,9 +77,12 @@ impl Scenario {
             .env("TOA_OUTBOX_MONGODB", fixture.mongo_uri(mongo_proxy.port()))
             .env("TOA_OUTBOX_AMQP", amqp)
             .env("TOA_OUTBOX_MAX_IN_FLIGHT", MAX_IN_FLIGHT);
+        let consumer = fixture.consume().await;
+        let cluster = vec![builder.start(), fixture.instance().start()];
+        fixture.wait_balanced(&cluster).await;
         Self {
-            consumer: fixture.consume().await,
-            cluster: vec![configure(builder).start()],
+            consumer,
+            cluster,
             fixture,
             clock,
             mongo_proxy,
@@ -186,22 +181,4 @@ async fn resumed_instance_reacquires_lanes() {
     }
     test.cluster[0].stop().await;
     assert_one_owner(&test.cluster);
-}
-
-/// The instance's route claims may have expired, and it cannot reach MongoDB to renew them.
-async fn suspended_static_slot_starts_no_sends() {
-    let mut test = Scenario::single(|builder| builder.env("TOA_OUTBOX_SLOT", "0/1")).await;
-    test.fixture.seed(ROWS).await;
-    test.consumer.wait_for(5 * MAX_IN_FLIGHT, TIMEOUT).await;
-    test.mongo_proxy.disconnect();
-    let duration = test.fixture.heartbeat * 80;
-    test.clock.suspend(&mut test.cluster[0], duration);
-    let sent = test.consumer.count();
-    // Long enough to send ten times the in-flight limit.
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    let late = test.consumer.count() - sent;
-    println!("long suspension: {late} messages sent after resuming");
-    assert!(late <= 2 * MAX_IN_FLIGHT, "{late}");
-    test.mongo_proxy.restore();
-    test.fixture.wait_delivered(&test.consumer).await;
 }

@@ -2,10 +2,10 @@
 
 use std::{
     collections::HashSet,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
-use bson::{Document, doc};
+use bson::Document;
 use libtest_mimic::Trial;
 
 use crate::{
@@ -25,7 +25,6 @@ pub fn tests() -> Vec<Trial> {
         trial!(group_scales_past_lane_count, exclusive),
         trial!(rolling_restart_has_no_duplicates),
         trial!(new_label_is_delivered_by_upgraded_instance),
-        trial!(static_slot_stands_by_for_group),
         trial!(mixed_heartbeat_intervals_keep_lanes),
     ]
 }
@@ -313,20 +312,6 @@ async fn mixed_heartbeat_intervals_keep_lanes() {
     fixture.wait_balanced(&cluster).await;
     cluster.push(fast.start());
     fixture.wait_balanced(&cluster).await;
-    // The fast instance wrote the claim last. It must not have shortened the expiry.
-    let claims = doc! { "_id": { "collection": fixture.rows().name() } };
-    let claims = fixture
-        .membership()
-        .find_one(claims)
-        .await
-        .unwrap()
-        .unwrap();
-    let claim = claims.get_array("claims").unwrap()[0]
-        .as_document()
-        .unwrap();
-    let until = claim.get_datetime("expiresAt").unwrap().to_system_time();
-    let remaining = until.duration_since(SystemTime::now()).unwrap();
-    assert!(remaining > fixture.heartbeat * 60, "{remaining:?}");
     // Long enough for the fast instance to evict the slow one, if it used its own lease period.
     tokio::time::sleep(fixture.heartbeat * 4).await;
     fixture.wait_balanced(&cluster).await;
@@ -340,34 +325,4 @@ async fn mixed_heartbeat_intervals_keep_lanes() {
         .filter_map(|line| line["member_id"].as_str())
         .collect();
     assert_eq!(names.len(), 1, "the slow instance had to rejoin: {names:?}");
-}
-
-async fn static_slot_stands_by_for_group() {
-    let fixture = Fixture::shared().await.slow_heartbeat();
-    let cluster = fixture.start(1);
-    fixture.wait_balanced(&cluster).await;
-    let other = fixture.instance().env("TOA_OUTBOX_SLOT", "0/2").start();
-    eventually(
-        TIMEOUT,
-        "the static slot instance logs that it is on standby",
-        async || other.count_logs("standing by:") == 1,
-    )
-    .await;
-    let consumer = fixture.consume().await;
-    fixture.seed(256).await;
-    assert!(fixture.wait_delivered(&consumer).await.is_empty());
-    assert_eq!(
-        other.count_logs("standing by:"),
-        1,
-        "standby must be logged only once"
-    );
-    // An operator deletes the group's claim, so that the static slot takes over.
-    drop(cluster);
-    let filter = doc! { "_id": { "collection": fixture.rows().name() } };
-    fixture.membership().delete_one(filter).await.unwrap();
-    fixture.seed(256).await;
-    eventually(TIMEOUT, "the static slot delivers its lanes", async || {
-        consumer.distinct() >= 256 + 128
-    })
-    .await;
 }

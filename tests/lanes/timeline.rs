@@ -3,7 +3,27 @@
 use std::{collections::HashMap, time::Duration};
 
 use serde_json::Value;
-use toa_outbox::{LANES, Slot};
+use toa_outbox::LANES;
+
+/// The lanes where `lane % count == index`.
+#[derive(Clone, Copy, Debug)]
+pub struct Slot {
+    index: u8,
+    count: u8,
+}
+
+impl Slot {
+    /// Parses `index/count`.
+    fn parse(text: &str) -> Option<Self> {
+        let (index, count) = text.split_once('/')?;
+        let (index, count) = (index.parse().ok()?, count.parse().ok()?);
+        Some(Self { index, count })
+    }
+
+    pub fn owns(self, lane: u8) -> bool {
+        lane % self.count == self.index
+    }
+}
 
 /// Returns `CLOCK_BOOTTIME`, which leases are measured with, in nanoseconds.
 pub fn now() -> u64 {
@@ -131,14 +151,17 @@ pub fn spans(
 
 /// Parses a single slot such as `1/3`, which applies to all routes, or a map from slots to routes.
 fn parse_slots(slots: &str, routes: &[String]) -> Vec<(String, Slot)> {
-    if let Ok(slot) = slots.parse() {
+    if let Some(slot) = Slot::parse(slots) {
         return routes.iter().map(|route| (route.clone(), slot)).collect();
     }
     let slots: std::collections::BTreeMap<String, Vec<String>> =
         serde_json::from_str(slots).unwrap();
     let pairs = slots.into_iter().flat_map(|(slot, routes)| {
-        let slot: Slot = slot.parse().unwrap();
-        routes.into_iter().map(move |route| (route, slot))
+        let slot = Slot::parse(&slot).unwrap();
+        // Logged route names start with the collection.
+        routes
+            .into_iter()
+            .map(move |route| (route.split_once('/').unwrap().1.to_owned(), slot))
     });
     pairs.collect()
 }

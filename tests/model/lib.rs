@@ -19,17 +19,3 @@ mod library {
     }
 }
 use library::model;
-
-/// Replaces the library's error type, which `lane` needs only to parse settings.
-mod error {
-    pub type Result<T> = std::result::Result<T, Error>;
-
-    #[derive(Debug)]
-    pub struct Error;
-
-    impl Error {
-        pub fn parse(_setting: &str, _value: &str, _expected: &str) -> Self {
-            Self
-        }
-    }
-}

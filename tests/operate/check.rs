@@ -375,15 +375,6 @@ async fn reports_missing_privileges() {
     command.env("TOA_OUTBOX_DEFER", "1");
     let output = run(command).await.assert_code(1);
     assert!(!output.stdout.contains("changeStream"), "{output:?}");
-    let group = format!("{}.{}", fixture.namespace, fixture.outbox());
-    let claim = state::claim_document(doc! { "group": group }, &fixture.outbox());
-    let members = admin
-        .client()
-        .database(&fixture.namespace)
-        .collection("outbox_members");
-    members.insert_one(claim).await.unwrap();
-    let output = fixture.run(&["check"]).await.assert_code(1);
-    assert!(!output.stdout.contains("changeStream"), "{output:?}");
 
     let fixture = Fixture {
         mongodb: mongo.uri(),
@@ -411,7 +402,7 @@ async fn reports_missing_privileges() {
 }
 
 #[tokio::test]
-async fn reports_dead_instances_and_conflicting_slot() {
+async fn reports_dead_instances() {
     let fixture = initialized().await;
     fixture.insert_group(&[("gone", &["amqp/created"])]).await;
     let output = fixture.run(&["check"]).await.assert_code(1);
@@ -420,16 +411,6 @@ async fn reports_dead_instances_and_conflicting_slot() {
         "error",
         "none of the 1 instances is alive",
         "start a relay",
-    );
-
-    let mut command = fixture.command(&["check"]);
-    command.env("TOA_OUTBOX_SLOT", "0/2");
-    let output = run(command).await.assert_code(1);
-    assert_finding(
-        &output,
-        "error",
-        "(static slots of 2) would stay on standby",
-        "the relay takes over",
     );
 }
 
@@ -462,7 +443,7 @@ async fn warns_about_unresponsive_instance() {
         .await;
     let heartbeats = async {
         loop {
-            let filter = doc! { "_id": &fixture.namespace };
+            let filter = doc! { "_id": "amqp" };
             let update = doc! { "$currentDate": { "members.0.heartbeatAt": true } };
             fixture.members().update_one(filter, update).await.unwrap();
         }
@@ -517,23 +498,6 @@ async fn warns_about_unmatched_events_variable() {
     assert_finding(&output, "warning", "TOA_EVENTS_TEA_POTZ", "rename it to");
 }
 
-#[tokio::test]
-async fn static_slots_pass_unless_settings_conflict() {
-    let fixture = initialized().await;
-    let claim = state::claim_document(doc! { "staticSlots": 2 }, &fixture.outbox());
-    fixture.members().insert_one(claim).await.unwrap();
-    let output = fixture.run(&["check"]).await.assert_code(0);
-    assert_finding(&output, "ok", "static slots of 2", "");
-    let mut command = fixture.command(&["check"]);
-    command.env("TOA_OUTBOX_SLOT", "0/3");
-    assert_finding(
-        &run(command).await.assert_code(1),
-        "error",
-        "would stay on standby",
-        "TOA_OUTBOX_SLOT",
-    );
-}
-
 /// Orphaned routes are listed per component.
 #[tokio::test]
 async fn warns_about_orphaned_routes() {
@@ -543,12 +507,10 @@ async fn warns_about_orphaned_routes() {
     fixture
         .insert_group(&[("alive", &["amqp/created", "amqp/updated"])])
         .await;
-    let claim = state::claim_document(doc! { "group": &fixture.namespace }, &cups);
-    fixture.members().insert_one(claim).await.unwrap();
     let heartbeats = async {
         loop {
             let update = doc! { "$currentDate": { "members.0.heartbeatAt": true } };
-            let filter = doc! { "_id": &fixture.namespace };
+            let filter = doc! { "_id": "amqp" };
             fixture.members().update_one(filter, update).await.unwrap();
         }
     };

@@ -42,7 +42,7 @@ impl Cluster {
         };
         eventually(TIMEOUT, "both instances own lanes", async || {
             let [cups, pots] = cluster.lane_counts().await;
-            cups == [0, 128] && pots == [64, 128]
+            cups == [128] && pots == [64, 128]
         })
         .await;
         cluster

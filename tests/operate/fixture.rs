@@ -92,10 +92,8 @@ impl Fixture {
         self.rows().insert_many(rows).await.unwrap();
     }
 
-    /// Inserts a membership group that claims the outbox. The group is named after the database,
-    /// and its members never send a heartbeat.
+    /// Inserts the group of the sink `amqp`, whose members never send a heartbeat.
     pub async fn insert_group(&self, members: &[(&str, &[&str])]) {
-        let claim = state::claim_document(doc! { "group": &self.namespace }, &self.outbox());
         let epoch = doc! { "number": 1_i64, "nonce": "x" };
         let outbox = self.outbox();
         let member = |(id, routes): &(&str, &[&str])| {
@@ -108,8 +106,9 @@ impl Fixture {
             }
         };
         let members: Vec<Document> = members.iter().map(member).collect();
-        let group = doc! { "_id": &self.namespace, "protocol": 1, "epoch": epoch.clone(), "members": members };
-        self.members().insert_many([claim, group]).await.unwrap();
+        let group =
+            doc! { "_id": "amqp", "protocol": 1, "epoch": epoch.clone(), "members": members };
+        self.members().insert_one(group).await.unwrap();
     }
 
     pub fn command(&self, args: &[&str]) -> Command {

@@ -333,14 +333,10 @@ async fn status_reports_backlog_and_owners() {
         (100..130).contains(&status["oldestSeconds"].as_i64().unwrap()),
         "{status}"
     );
-    assert_eq!(
-        status["deliveredBy"],
-        format!("group {}", fixture.namespace)
-    );
     let owners = status["owners"].as_array().unwrap();
     assert_eq!(
         owners[0],
-        serde_json::json!({ "instance": "one", "alive": false, "lanes": 64, "unpublished": 1 })
+        serde_json::json!({ "sink": "amqp", "instance": "one", "alive": false, "lanes": 64, "unpublished": 1 })
     );
     assert_eq!(owners[1]["unpublished"], 2);
     assert_eq!(lines[1]["state"], "up");

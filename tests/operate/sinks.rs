@@ -51,7 +51,7 @@ async fn resume_requires_matching_circuit() {
         "{table:?}"
     );
     assert!(table.stdout.contains(&oldest), "{table:?}");
-    assert!(table.line("amqp ").contains("broker"), "{table:?}");
+    assert!(table.line(" broker ").contains("amqp "), "{table:?}");
     let check = fixture.run_fast(&["check"]).await;
     assert!(
         check

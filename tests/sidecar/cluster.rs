@@ -41,10 +41,7 @@ async fn three_sidecars_send_no_duplicates() {
     let members = fixture
         .database
         .collection::<bson::Document>("outbox_members");
-    let group = members
-        .find_one(doc! { "_id": fixture.database.name() })
-        .await
-        .unwrap();
+    let group = members.find_one(doc! { "_id": "amqp" }).await.unwrap();
     assert!(group.unwrap().get_array("members").unwrap().is_empty());
 }
 

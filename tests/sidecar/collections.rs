@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bson::{Document, doc};
+use bson::doc;
 use rustix::process::Signal;
 use toa_outbox::{Component, Label, Outbox, Settings};
 use tokio::time::Instant;
@@ -35,25 +35,6 @@ async fn open_service(fixture: &Fixture, label: Label) -> Outbox {
     };
     let result = Outbox::open(&fixture.database, component, settings).await;
     result.unwrap()
-}
-
-#[tokio::test]
-async fn outbox_is_attached_once_other_group_releases_it() {
-    let fixture = Fixture::shared().await;
-    let claimed = sibling(&fixture).await;
-    let members = fixture.database.collection::<Document>("outbox_members");
-    let claim = state::claim_document(doc! { "group": "other" }, claimed.rows().name());
-    members.insert_one(&claim).await.unwrap();
-    fixture.write(1).await;
-    claimed.write(1).await;
-    let sidecar = fixture.sidecar();
-    fixture.wait_published().await;
-    sidecar.wait_for_log("is claimed by group other").await;
-    assert_eq!(claimed.unpublished().await, 1);
-    let id = claim.get_document("_id").unwrap();
-    members.delete_one(doc! { "_id": id }).await.unwrap();
-    claimed.wait_published().await;
-    assert!(sidecar.stop().await.success());
 }
 
 #[tokio::test]
@@ -153,13 +134,11 @@ async fn dropped_or_renamed_outbox_is_still_delivered() {
 }
 
 #[tokio::test]
-async fn static_slot_streams_first_collection() {
+async fn first_collection_is_streamed() {
     let mut fixture = Fixture::shared().await;
     fixture.interval = Duration::from_secs(30);
     let consumer = fixture.consumer().await;
-    let mut settings = fixture.settings();
-    settings.push(("SLOT", "0/1".into()));
-    let sidecar = Sidecar::start(&settings);
+    let sidecar = fixture.sidecar();
     sidecar.wait_for_log("no outbox collections found").await;
     fixture.write(1).await;
     consumer.wait_for(1, TIMEOUT).await;
@@ -176,8 +155,7 @@ async fn static_slot_streams_first_collection() {
     assert!(sidecar.stop().await.success());
 }
 
-/// A service on standby still completes its own rows. It must leave the sidecar's labels
-/// outstanding.
+/// A service completes its own rows. It must leave the sidecar's labels outstanding.
 #[tokio::test]
 async fn library_rows_reach_sidecar_labels() {
     let fixture = Fixture::shared().await;
@@ -244,7 +222,7 @@ async fn sidecar_only_sink_receives_library_rows() {
     service.shutdown().await;
 }
 
-/// Both serve the same label. The service cannot claim it until the sidecar's claim expires.
+/// Both serve the same label. The service evicts the sidecar from their group.
 #[tokio::test]
 async fn service_takes_over_from_stalled_sidecar() {
     let fixture = Fixture::shared().await;
@@ -256,7 +234,7 @@ async fn service_takes_over_from_stalled_sidecar() {
     sidecar.signal(Signal::STOP);
     fixture.write(10).await;
     consumer.wait_for(11, TIMEOUT).await;
-    // The sidecar resumes and finds that the service holds the claim.
+    // The sidecar resumes and joins the group again.
     sidecar.signal(Signal::CONT);
     fixture.wait_published().await;
     for _ in 0..10 {

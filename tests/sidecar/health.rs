@@ -91,7 +91,7 @@ async fn blocked_broker_is_reported_with_bounded_memory() {
         .database
         .collection::<bson::Document>("outbox_members");
     let group = groups
-        .find_one(doc! { "_id": fixture.database.name() })
+        .find_one(doc! { "_id": "amqp" })
         .await
         .unwrap()
         .unwrap();

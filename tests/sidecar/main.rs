@@ -14,6 +14,7 @@ mod file;
 mod fixture;
 mod health;
 mod integrity;
+mod membership;
 mod offline;
 mod ordered;
 mod ordered_history;

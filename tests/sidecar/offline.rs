@@ -16,15 +16,10 @@ use crate::{
 const CREATED: &str = "\"created\"";
 const CREATED_AND_SYNC: &str = "\"created\", \"sync\"";
 
-/// Waits until the group has shrunk to one member, then writes ten rows.
+/// Waits until only one instance holds a lease, then writes ten rows.
 async fn write_after_member_loss(fixture: &Fixture) {
-    let groups = fixture.database.collection::<Document>("outbox_members");
     eventually(TIMEOUT, "one sidecar is left", async || {
-        let group = groups
-            .find_one(doc! { "_id": fixture.database.name() })
-            .await;
-        let group = group.unwrap().unwrap();
-        group.get_array("members").unwrap().len() == 1
+        state::live_instances(&fixture.database).await == 1
     })
     .await;
     for _ in 0..10 {

@@ -328,12 +328,12 @@ async fn changing_registered_order_is_rejected() {
     }
 }
 
-/// With static slots, `sinks remove` cannot tell whether an instance still records deliveries for
-/// the sink, so it keeps the registration. Such an instance may still treat the sink as ordered.
+/// With `--force`, an instance may still record deliveries for the sink, so `sinks remove` keeps
+/// the registration. Such an instance may still treat the sink as ordered.
 #[tokio::test]
 async fn removed_sink_can_return_with_another_order() {
     let fixture = WebhookFixture::new().await;
-    let config = |order: &str| format!("slot = \"0/1\"\n{}", fixture.sink("warehouse", order));
+    let config = |order: &str| fixture.sink("warehouse", order);
     let (unordered, ordered) = (config(""), config("order = \"commit\""));
     let remove = ["sinks", "remove", "warehouse", "--force", "--yes", "--json"];
     for (count, toml) in [(2, &unordered), (4, &ordered), (6, &unordered)] {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Collection, IndexModel};
-use toa_outbox::{Component, Label, Outbox, Settings, Slot};
+use toa_outbox::{Component, Label, Outbox, Settings};
 
 use crate::{
     fixture::{Fixture, row},
@@ -264,7 +264,7 @@ async fn cli_skips_non_outbox_collections() {
 }
 
 /// Opens the outbox as an embedded relay, with a label that sidecars do not know.
-async fn open_service(fixture: &Fixture, slot: Option<Slot>) -> Outbox {
+async fn open_service(fixture: &Fixture) -> Outbox {
     let (namespace, name) = fixture.collection.split_once('_').unwrap();
     let component = Component::new(namespace, name).labels([Label::new("boiled")]);
     let settings = Settings {
@@ -272,7 +272,6 @@ async fn open_service(fixture: &Fixture, slot: Option<Slot>) -> Outbox {
         interval: fixture.interval,
         heartbeat: fixture.heartbeat,
         shutdown_timeout: Duration::from_millis(100),
-        slot,
         ..Settings::default()
     };
     Outbox::open(&fixture.database, component, settings)
@@ -297,7 +296,7 @@ async fn discovery_skips_outbox_relayed_by_service() {
 
     // Long enough for the rows to become due for any relay that polls the outbox.
     let outage = fixture.interval * 4;
-    let service = open_service(&fixture, None).await;
+    let service = open_service(&fixture).await;
     proxy.disconnect();
     for _ in 0..5 {
         service.create(doc! {}, doc! {}).await.unwrap();
@@ -331,7 +330,7 @@ async fn discovery_skips_outbox_relayed_by_service() {
     }
     tokio::time::sleep(outage).await;
     assert_eq!(fixture.unpublished().await, 5);
-    let service = open_service(&fixture, None).await;
+    let service = open_service(&fixture).await;
     boiled.wait_for(10, TIMEOUT).await;
     fixture.wait_published().await;
     assert_eq!(
@@ -340,60 +339,5 @@ async fn discovery_skips_outbox_relayed_by_service() {
         "the sidecar should not publish its default labels"
     );
     service.shutdown().await;
-    assert!(sidecar.stop().await.success());
-}
-
-/// With a static slot, the service's claim has the same owner as a static-slot sidecar's would.
-#[tokio::test]
-async fn discovery_skips_service_outbox_with_static_slot() {
-    let fixture = Fixture::shared().await;
-    let boiled = TestConsumer::bind(&fixture.amqp, &fixture.exchange("boiled")).await;
-    let service = open_service(&fixture, Some(Slot::ALL)).await;
-    service.create(doc! {}, doc! {}).await.unwrap();
-    let sidecar = fixture.sidecar();
-    let message = format!("skipping collection {}:", fixture.rows().name());
-    let line = sidecar.wait_for_log(&message).await;
-    assert!(
-        line.contains("relayed by the service that writes it"),
-        "{line}"
-    );
-    boiled.wait_for(1, TIMEOUT).await;
-    fixture.wait_published().await;
-    service.shutdown().await;
-    assert!(sidecar.stop().await.success());
-}
-
-/// The sidecar cannot tell whether the service will return, so it logs how to release the outbox.
-#[tokio::test]
-async fn operator_can_release_outbox_of_removed_service() {
-    let fixture = Fixture::shared().await;
-    let created = fixture.consumer().await;
-    let name = fixture.rows().name().to_owned();
-    let group = format!("{}.{name}", fixture.database.name());
-    let mut binding = state::claim_document(doc! { "group": group }, &name);
-    for claim in binding.get_array_mut("claims").unwrap() {
-        let long_ago = DateTime::from_millis(0);
-        claim
-            .as_document_mut()
-            .unwrap()
-            .insert("expiresAt", long_ago);
-    }
-    let members = fixture.database.collection::<Document>("outbox_members");
-    members.insert_one(binding).await.unwrap();
-    fixture.write(3).await;
-    let sidecar = fixture.sidecar();
-    let line = sidecar
-        .wait_for_log(&format!("skipping collection {name}:"))
-        .await;
-    let hint = format!("db.outbox_members.deleteOne({{ _id: {{ collection: {name:?} }} }})");
-    assert!(line.contains("WARN") && line.contains(&hint), "{line}");
-    let output = fixture.cli(&["check"], &[]).await;
-    let is_warning = |line: &str| line.starts_with("warning:") && line.contains(&hint);
-    assert!(output.lines().any(is_warning), "{output}");
-
-    let filter = doc! { "_id": { "collection": &name } };
-    members.delete_one(filter).await.unwrap();
-    created.wait_for(3, TIMEOUT).await;
-    fixture.wait_published().await;
     assert!(sidecar.stop().await.success());
 }

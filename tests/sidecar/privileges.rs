@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
 use bson::{Document, doc};
 use mongodb::{Client, Database};
-use toa_outbox::{Builder, Component, Error, Inbox, Label, Outbox, Settings, Slot};
+use toa_outbox::{Builder, Component, Error, Inbox, Label, Outbox, Settings};
 use tokio::process::Command;
 
 use crate::{
@@ -382,7 +382,6 @@ impl AuthFixture {
         let settings = Settings {
             amqp: vec![self.amqp.clone()],
             interval: Duration::from_millis(500),
-            slot: Some(Slot::ALL),
             ..Settings::default()
         };
         Outbox::builder(database, component, settings)

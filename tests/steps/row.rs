@@ -2,7 +2,6 @@
 
 use bson::{Bson, Document, doc, spec::BinarySubtype};
 use cucumber::then;
-use futures::TryStreamExt;
 
 use super::{
     json,
@@ -164,20 +163,6 @@ async fn assert_due_time(w: &mut TestWorld) {
 async fn assert_event(w: &mut TestWorld, expected: String) {
     let event = current_row(w).await.get_document("event").unwrap().clone();
     assert_eq!(json::relaxed(event), json::value(&expected));
-}
-
-#[then("every row is in an odd lane")]
-async fn all_lanes_are_odd(w: &mut TestWorld) {
-    let rows: Vec<Document> = w
-        .rows()
-        .find(doc! {})
-        .await
-        .unwrap()
-        .try_collect()
-        .await
-        .unwrap();
-    assert_eq!(rows.len(), w.pots.len());
-    assert!(rows.iter().all(|row| row.get_i32("lane").unwrap() % 2 == 1));
 }
 
 /// Watches the row, because the background pump usually retries before an explicit poll can.

@@ -34,29 +34,15 @@ async fn restart_with_retention(w: &mut TestWorld, retention: Retention) {
     restart(w).await;
 }
 
-#[given("two instances with static slots")]
-async fn start_two_slots(w: &mut TestWorld) {
-    for slot in ["0/2", "1/2"] {
-        w.settings.slot = Some(slot.parse().unwrap());
-        w.start().await;
-    }
-}
-
-#[when(regex = r"^an instance with the slot (\S+) starts$")]
-async fn start_with_slot(w: &mut TestWorld, slot: String) {
-    w.settings.slot = Some(slot.parse().unwrap());
-    w.start().await;
-}
-
 #[when(regex = r"^(\d+) instances start concurrently$")]
 async fn start_concurrently(w: &mut TestWorld, count: usize) {
     w.bind_consumer().await;
     w.services = try_join_all((0..count).map(|_| w.open())).await.unwrap();
 }
 
-#[given("dynamic lane assignment")]
-fn use_membership(w: &mut TestWorld) {
-    w.settings.slot = None;
+#[given("no instance has ever run")]
+fn use_new_groups(w: &mut TestWorld) {
+    w.has_new_groups = true;
     w.settings.heartbeat = Duration::from_millis(500);
 }
 

@@ -70,11 +70,6 @@ fn set_batch(w: &mut TestWorld, rows: u32) {
     w.settings.batch = rows;
 }
 
-#[given(regex = r"^the service has the slot (\S+)$")]
-fn set_slot(w: &mut TestWorld, slot: String) {
-    w.settings.slot = Some(slot.parse().unwrap());
-}
-
 #[given(regex = r"^a retention of (\w+ s|forever)$")]
 fn set_retention(w: &mut TestWorld, retention: Retention) {
     w.settings.retention = Some(retention);

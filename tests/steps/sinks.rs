@@ -21,7 +21,7 @@ use crate::support::{eventually, state};
 /// Records the messages it accepts. Clones share state, so all instances deliver to one sink.
 #[derive(Clone)]
 pub struct MockSink {
-    name: String,
+    pub name: String,
     patterns: Vec<String>,
     options: SinkOptions,
     is_handler: bool,

@@ -6,7 +6,7 @@ use bson::{Document, doc};
 use cucumber::World;
 use mongodb::{Client, Collection, Database};
 use serde_json::Value;
-use toa_outbox::{Amqp, Outbox, Result, Settings, ShutdownReport, Slot, Subscription};
+use toa_outbox::{Amqp, Outbox, Result, Settings, ShutdownReport, Subscription};
 use tokio::task::JoinHandle;
 
 use super::{consumer::Consumer, declare::ComponentSpec, seed, sinks::MockSink};
@@ -35,6 +35,8 @@ pub struct TestWorld {
     pub settings: Settings,
     /// If set, the pump polls once at startup and then only when a step triggers it.
     pub manual_pump: bool,
+    /// Whether the first instance has to create the membership groups, which takes one lease.
+    pub has_new_groups: bool,
 
     pub services: Vec<Outbox>,
     /// Labels to bind the consumer to when a service starts.
@@ -92,7 +94,6 @@ impl TestWorld {
             settings: Settings {
                 amqp: vec![format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())],
                 interval: Duration::from_millis(100),
-                slot: Some(Slot::ALL),
                 ..Settings::default()
             },
             namespace,
@@ -100,6 +101,7 @@ impl TestWorld {
             broker: BrokerState::Up,
             spec: ComponentSpec::default(),
             manual_pump: false,
+            has_new_groups: false,
             services: Vec::new(),
             consumed: ConsumedLabels::None,
             consumer: None,
@@ -156,6 +158,10 @@ impl TestWorld {
     pub async fn open(&self) -> Result<Outbox> {
         let (component, settings) = (self.spec.component(&self.namespace), self.settings.clone());
         let database = database(&self.mongodb, &self.namespace).await;
+        if !self.has_new_groups {
+            let sinks = self.sinks.iter().map(|sink| sink.name.as_str());
+            crate::support::state::create_groups(&database, sinks.chain(["amqp"])).await;
+        }
         let builder = Outbox::builder(&database, component, settings.clone());
         let builder = self.sinks.iter().fold(builder, |builder, sink| {
             sink.register(builder, |name| self.qualify(name))

@@ -11,9 +11,7 @@ use std::{
 
 use bson::{DateTime, Document, doc};
 use mongodb::{Client, Collection, Database};
-use toa_outbox::{
-    BoxError, Builder, Component, Label, Message, Outbox, Outcome, Settings, Sink, Slot,
-};
+use toa_outbox::{BoxError, Builder, Component, Label, Message, Outbox, Outcome, Settings, Sink};
 
 use uuid::{NoContext, Timestamp, Uuid};
 
@@ -172,12 +170,13 @@ impl SinkFixture {
     pub async fn new(mongodb: &str) -> Self {
         let client = Client::with_uri_str(mongodb).await.expect("a client");
         let namespace = unique("tea");
+        let database = client.database(&namespace);
+        state::create_groups(&database, ["hook"]).await;
         Self {
-            database: client.database(&namespace),
+            database,
             component: Component::new(&namespace, "pots").labels(Label::defaults()),
             settings: Settings {
                 interval: Duration::from_millis(100),
-                slot: Some(Slot::ALL),
                 // Short enough for a hanging sink to time out during the test.
                 sink_timeout: Duration::from_millis(500),
                 ..Settings::default()

@@ -31,20 +31,33 @@ impl Outstanding {
     }
 }
 
-/// Returns an `outbox_members` document in which `owner` claims the collection's AMQP routes until
-/// the far future.
-pub fn claim_document(owner: Document, collection: &str) -> Document {
-    let until = DateTime::from_millis(i64::from(u32::MAX) * 1000);
-    // An embedded relay's group is named after its collection.
-    let service = owner
-        .get_str("group")
-        .is_ok_and(|id| id.ends_with(&format!(".{collection}")));
-    let claim = |label| {
-        let route = format!("amqp/{label}");
-        doc! { "route": route, "owner": &owner, "service": service, "expiresAt": until }
-    };
-    let claims = ["created", "updated", "deleted", "*"].map(claim);
-    doc! { "_id": { "collection": collection }, "claims": claims.to_vec() }
+/// Creates the missing membership groups of `sinks`, without members. The first instance then owns
+/// its lanes at once, instead of waiting one lease as the creator of a group does.
+pub async fn create_groups(database: &Database, sinks: impl IntoIterator<Item = &str>) {
+    let group = doc! { "protocol": 1, "epoch": { "number": 1_i64, "nonce": "x" }, "members": [] };
+    let upsert =
+        |sink| doc! { "q": { "_id": sink }, "u": { "$setOnInsert": &group }, "upsert": true };
+    let updates: Vec<Document> = sinks.into_iter().map(upsert).collect();
+    let command = doc! { "update": "outbox_members", "updates": updates, "writeConcern": { "w": "majority" } };
+    database.run_command(command).await.expect("the groups");
+}
+
+/// Counts the instances that have sent a heartbeat to any group within their lease.
+pub async fn live_instances(database: &Database) -> usize {
+    let groups = database.collection::<Document>("outbox_members");
+    let groups = groups.find(doc! {}).await.expect("a cursor");
+    let groups: Vec<Document> = groups.try_collect().await.expect("the groups");
+    let members = groups
+        .iter()
+        .flat_map(|group| group.get_array("members").expect("members"));
+    let instances = members.filter_map(|member| {
+        let member = member.as_document()?;
+        let age = DateTime::now().timestamp_millis()
+            - member.get_datetime("heartbeatAt").ok()?.timestamp_millis();
+        let (instance, _) = member.get_str("id").ok()?.rsplit_once('.')?;
+        (age < member.get_i64("lease").ok()?).then_some(instance)
+    });
+    instances.collect::<BTreeSet<_>>().len()
 }
 
 pub fn outstanding(row: &Document) -> Outstanding {

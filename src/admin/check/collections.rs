@@ -10,10 +10,7 @@ use crate::{
     store::{
         backlog::RowFilter,
         inspect::{InvalidRows, MAX_UNREADABLE},
-        members::{
-            claims::{ClaimOwner, STATIC_SLOT_HINT},
-            snapshot::Group,
-        },
+        members::snapshot::{Group, MembershipSnapshot},
         schema_check::SchemaDrift,
     },
 };
@@ -25,33 +22,22 @@ const MAX_BACKLOG_ROWS: u64 = 100_000;
 
 impl Findings {
     pub(super) async fn check_outboxes(&mut self, ctx: &CheckContext<'_>) {
-        let (mut reported, membership) = (BTreeSet::new(), ctx.membership.as_ref());
+        let membership = ctx.membership.as_ref();
         for collection in &ctx.collections {
-            let group = membership.and_then(|membership| membership.group_for(collection.name()));
             let initial_len = self.0.len();
             let name = collection.store.name();
-            if let Err(error) = self.check_rows(ctx, collection, group.as_ref()).await {
+            if let Err(error) = self.check_rows(ctx, collection).await {
                 self.error(&name, error.to_string(), RETRY_HINT);
             }
             if self.0.len() == initial_len {
                 self.ok(&name, "indexes, validator and rows are valid");
             }
-            let Some(membership) = membership else {
-                continue;
-            };
-            let delivered_by = membership.primary_owner(collection.name());
-            if let Some(owner) = delivered_by
-                && membership.is_claimed(collection.name())
-            {
-                self.check_claim(ctx, collection.name(), owner);
+            if let Some(membership) = membership {
+                self.check_routes(ctx, collection, membership);
             }
-            // Report each group once, even if it serves several collections.
-            if reported.insert(delivered_by) {
-                self.check_members(delivered_by, group.as_ref());
-            }
-            if let Some(group) = &group {
-                self.check_routes(ctx, collection, group);
-            }
+        }
+        if let Some(membership) = membership {
+            self.check_members(membership, ctx.collections.iter().map(OutboxHandle::name));
         }
     }
 
@@ -59,7 +45,6 @@ impl Findings {
         &mut self,
         ctx: &CheckContext<'_>,
         collection: &OutboxHandle,
-        group: Option<&Group>,
     ) -> Result<()> {
         let (store, outbox) = (&collection.store, collection.name());
         let (name, component) = (store.name(), collection.component.id());
@@ -121,10 +106,10 @@ impl Findings {
             );
         }
         let configured = collection.routes.list.iter().map(|route| route.id.clone());
-        let live = group
-            .into_iter()
-            .flat_map(Group::routes)
-            .filter_map(RouteId::parse);
+        let live = ctx
+            .membership
+            .iter()
+            .flat_map(|membership| membership.routes(outbox));
         let registered = ctx
             .registry
             .sinks_for(outbox)
@@ -143,43 +128,27 @@ impl Findings {
         Ok(())
     }
 
-    /// Reports an error if the collection's current owner would keep a relay with this
-    /// configuration on standby.
-    fn check_claim(&mut self, ctx: &CheckContext<'_>, collection: &str, delivered_by: &ClaimOwner) {
-        let slot = ctx.topology.settings.slot;
-        let expected = match slot {
-            Some(slot) => ClaimOwner::StaticSlots(slot.count()),
-            None => ClaimOwner::Group(ctx.database.name().to_owned()),
-        };
-        let library = ClaimOwner::service(ctx.database.name(), collection);
-        // Without a slot, assume an operator is running the check. A relay logs conflicts itself.
-        let is_external =
-            *delivered_by == library || matches!(delivered_by, ClaimOwner::StaticSlots(_));
-        let is_allowed = slot.is_none() && is_external;
-        if *delivered_by == expected || is_allowed {
-            return;
-        }
-        self.error(
-            collection,
-            format!("rows are delivered by {delivered_by}, so a relay with these settings ({expected}) would stay on standby"),
-            format!("to share the rows, {STATIC_SLOT_HINT}; if the current owner has stopped, the relay takes over within minutes"),
-        );
-    }
-
-    /// Warns about configured routes that an active group does not serve. `check_sinks` covers
+    /// Warns about configured routes that no running instance serves. `check_sinks` covers
     /// registered routes.
-    fn check_routes(&mut self, ctx: &CheckContext<'_>, collection: &OutboxHandle, group: &Group) {
+    fn check_routes(
+        &mut self,
+        ctx: &CheckContext<'_>,
+        collection: &OutboxHandle,
+        membership: &MembershipSnapshot,
+    ) {
         let registered = ctx.registry.sinks_for(collection.name());
         let registered: Vec<&RouteId> = registered.flat_map(|sink| sink.all_routes()).collect();
         let (components, sinks) = (&ctx.topology.components, &ctx.topology.sinks);
         let is_relevant = !components.is_empty() || !sinks.is_empty() || registered.is_empty();
-        if group.live_count() == 0 || !is_serving(group) || !is_relevant {
+        let is_serving = membership
+            .live_members()
+            .any(|member| !member.routes.is_empty());
+        if !is_serving || !is_relevant {
             return;
         }
-        let served = group.routes();
+        let served = membership.routes(collection.name());
         let routes = collection.routes.list.iter().map(|route| &route.id);
-        let orphaned = routes
-            .filter(|id| !registered.contains(id) && !served.contains(id.to_string().as_str()));
+        let orphaned = routes.filter(|id| !registered.contains(id) && !served.contains(*id));
         let orphaned: Vec<String> = orphaned.map(RouteId::to_string).collect();
         if !orphaned.is_empty() {
             self.warn(
@@ -201,49 +170,73 @@ impl Findings {
         }
     }
 
-    fn check_members(&mut self, delivered_by: Option<&ClaimOwner>, group: Option<&Group>) {
-        let subject = &delivered_by.map_or("instances".into(), ClaimOwner::to_string);
-        let group = match group {
-            Some(group) => group,
-            None if matches!(delivered_by, Some(ClaimOwner::StaticSlots(_))) => {
-                return self.ok(
-                    subject,
-                    "lanes are assigned by each instance's `slot` setting",
-                );
-            }
-            None => &Group::default(),
-        };
-        if let Some(parse_error) = &group.parse_error {
-            return self.warn(
-                subject,
+    /// Reports outboxes without a live instance, and the state of each sink's group.
+    fn check_members<'a>(
+        &mut self,
+        membership: &MembershipSnapshot,
+        collections: impl Iterator<Item = &'a str>,
+    ) {
+        for (sink, parse_error) in &membership.parse_errors {
+            self.warn(
+                &format!("group {sink}"),
                 parse_error.clone(),
                 "use the same toa-outbox version as the running instances",
             );
         }
-        let (members, alive) = (group.members.len(), group.live_count());
-        if members == 0 {
-            return self.warn(
-                subject,
-                "no relay is running, so no rows are delivered",
-                "run `toa-outbox run`, or start a service that embeds the relay",
+        let is_running = membership.live_members().next().is_some();
+        // A member without routes may be about to serve any outbox.
+        let has_idle_member = membership
+            .live_members()
+            .any(|member| member.routes.is_empty());
+        let mut reported = BTreeSet::new();
+        for collection in collections {
+            let (alive, instances) = membership.instance_counts(collection);
+            let subject = if is_running { collection } else { "instances" };
+            if alive > 0 || !reported.insert((subject, instances)) {
+                continue;
+            }
+            if instances > 0 {
+                self.error(
+                    subject,
+                    format!("none of the {instances} instances is alive, so no rows are delivered"),
+                    "start a relay, or read its log if one is already running",
+                );
+            } else if !has_idle_member && membership.parse_errors.is_empty() {
+                self.warn(
+                    subject,
+                    "no relay is running, so no rows are delivered",
+                    "run `toa-outbox run`, or start a service that embeds the relay",
+                );
+            }
+        }
+        let mut routes = membership
+            .live_members()
+            .flat_map(|member| member.routes.iter());
+        if !reported.is_empty() && is_running && routes.next().is_none() {
+            self.error(
+                "instances",
+                "instances are alive but none is able to deliver, so no lane is owned",
+                "read their logs for a prolonged broker outage or failing row updates",
             );
         }
-        if alive == 0 {
-            return self.error(
-                subject,
-                format!("none of the {members} instances is alive, so no rows are delivered"),
-                "start a relay, or read its log if one is already running",
-            );
+        for (sink, group) in &membership.groups {
+            // `check_sinks` reports a registered sink without a live member.
+            if group.live_count() > 0 {
+                self.check_group(&format!("group {sink}"), group);
+            }
         }
-        for member in &group.members {
+    }
+
+    fn check_group(&mut self, subject: &str, group: &Group) {
+        for member in &group.state.members {
             let id = &member.id;
-            if !member.is_alive {
+            if !group.is_alive(member) {
                 self.warn(
                     subject,
                     format!("{id} has stopped sending heartbeats, so its lanes are not polled"),
                     "other instances take over within three heartbeats; if they do not, read their logs",
                 );
-            } else if !member.has_acknowledged {
+            } else if member.acked_epoch.as_ref() != Some(&group.state.epoch) {
                 self.warn(
                     subject,
                     format!("rebalancing: no lane is owned until {id} releases its previous lanes"),
@@ -251,13 +244,7 @@ impl Findings {
                 );
             }
         }
-        if !is_serving(group) {
-            self.error(
-                subject,
-                "instances are alive but none is able to deliver, so no lane is owned",
-                "read their logs for a prolonged broker outage or failing row updates",
-            );
-        }
+        let (members, alive) = (group.state.members.len(), group.live_count());
         self.ok(subject, format!("{alive} of {members} instances are alive"));
     }
 
@@ -359,22 +346,15 @@ impl Findings {
 
 /// Returns the warnings and errors that can be derived from `status` without further queries.
 pub(crate) fn quick_check(status: &Status) -> Findings {
-    let (mut findings, mut reported) = (Findings::default(), BTreeSet::new());
+    let mut findings = Findings::default();
     for outbox in &status.collections {
         let age = outbox.oldest_seconds.unwrap_or(0).max(0);
         let age = Duration::from_secs(age.unsigned_abs());
         findings.check_age(&outbox.collection, outbox.unpublished, age);
-        let delivered_by = status.membership.primary_owner(&outbox.collection);
-        if reported.insert(delivered_by) {
-            let group = status.membership.group_for(&outbox.collection);
-            findings.check_members(delivered_by, group.as_ref());
-        }
     }
+    let collections = status.collections.iter().map(|outbox| &*outbox.collection);
+    findings.check_members(&status.membership, collections);
     findings.check_sinks(&status.sinks);
     findings.0.retain(|finding| finding.level != Level::Ok);
     findings
-}
-
-fn is_serving(group: &Group) -> bool {
-    group.members.iter().any(|member| member.is_serving)
 }

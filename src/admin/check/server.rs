@@ -59,14 +59,8 @@ impl Findings {
     pub(super) async fn check_privileges(&mut self, ctx: &CheckContext<'_>) {
         let database = ctx.database;
         let mut results = vec![access::check_shared(database).await];
-        // Only sidecars watch the whole database.
-        let mut has_sidecar = ctx.collections.is_empty();
         for collection in &ctx.collections {
             let name = collection.name();
-            has_sidecar |= !ctx
-                .membership
-                .as_ref()
-                .is_some_and(|membership| membership.is_embedded(name));
             results.push(access::check(database, name, WriteKind::Update).await);
             if ctx.registry.sinks_for(name).any(SinkRecord::is_ordered) {
                 results.push(access::ensure_authorized(
@@ -74,7 +68,7 @@ impl Findings {
                 ));
             }
         }
-        if has_sidecar && !ctx.topology.settings.defer {
+        if !ctx.topology.settings.defer {
             let stream = InsertStream::open(database, &Collections::All, &[]).await;
             results.push(access::ensure_authorized(stream));
         }

@@ -69,7 +69,6 @@ fn summarize(config: &Config) -> Value {
         ("retention", json!(retention)),
         ("defer", json!(settings.defer)),
         ("max_in_flight", json!(settings.max_in_flight)),
-        ("slot", json!(settings.slot.map(|slot| slot.to_string()))),
         ("heartbeat", duration(settings.heartbeat)),
         ("auto_migrate", json!(settings.auto_migrate)),
         ("listen", json!(process.listen)),

@@ -71,9 +71,6 @@ pub(super) struct Options {
     #[arg(long, global = true, value_name = "BOOL", help_heading = RELAY, hide_short_help = true,
         num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     defer: Option<String>,
-    /// Deliver only rows where lane % n == i; default automatic assignment [TOA_OUTBOX_SLOT]
-    #[arg(long, global = true, value_name = "I/N", help_heading = RELAY, hide_short_help = true)]
-    slot: Option<String>,
     /// Heartbeat interval; leases expire after three misses; default 2s [TOA_ATOMICITY_INTERVAL]
     #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     heartbeat: Option<String>,

@@ -43,27 +43,21 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     Ok(())
 }
 
-const COMPONENT_COLUMNS: [Column<CollectionStatus>; 7] = [
+const COMPONENT_COLUMNS: [Column<CollectionStatus>; 6] = [
     ("COMPONENT", |outbox| outbox.component.clone()),
     ("UNPUBLISHED", |outbox| outbox.unpublished.to_string()),
     ("DUE", |outbox| outbox.due.to_string()),
     ("OLDEST", |outbox| or_dash(outbox.format_oldest())),
     ("PUBLISHED", |outbox| or_dash(outbox.published)),
-    ("DELIVERED BY", |outbox| {
-        or_dash(outbox.delivered_by.as_ref())
-    }),
-    ("INSTANCES", |outbox| {
-        match (outbox.instances, outbox.alive) {
-            _ if outbox.incompatible.is_some() => "incompatible version".into(),
-            (Some(instances), Some(alive)) => format!("{alive} of {instances} alive"),
-            _ if outbox.delivered_by.is_some() => "static".into(),
-            _ => "none".into(),
-        }
+    ("INSTANCES", |outbox| match outbox.instances {
+        _ if outbox.is_incompatible => "incompatible version".into(),
+        0 => "none".into(),
+        instances => format!("{} of {instances} alive", outbox.alive),
     }),
 ];
 
 const INSTANCE_COLUMNS: [Column<InstanceStatus>; 5] = [
-    ("DELIVERED BY", |instance| instance.group.clone()),
+    ("SINK", |instance| instance.sink.clone()),
     ("INSTANCE", |instance| {
         instance.name.clone().unwrap_or_else(|| "unassigned".into())
     }),

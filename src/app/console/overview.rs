@@ -78,7 +78,7 @@ impl View for Overview {
             @let instances = instance_statuses(collections);
             @if !instances.is_empty() {
                 h2 { "Instances" }
-                (table(&["Group", "Instance", "State", "Lanes (of 128)", "Unpublished"], instances.iter().map(instance_cells)))
+                (table(&["Sink", "Instance", "State", "Lanes (of 128)", "Unpublished"], instances.iter().map(instance_cells)))
             }
         }
     }
@@ -173,19 +173,18 @@ fn outbox_cells(outbox: &CollectionStatus) -> Vec<Markup> {
         html! { a href=(rows_url("outstanding")) { (format_count(outbox.unpublished, outbox.unpublished_more)) } },
         html! { (outbox.format_oldest().unwrap_or_else(|| "-".into())) },
         html! { a href=(rows_url("delivered")) { (outbox.published.map_or_else(|| "view".into(), |rows| format_count(rows, false))) } },
-        match (&outbox.incompatible, outbox.alive, outbox.instances) {
-            (Some(_), ..) => badge("warn", "incompatible version"),
-            (None, Some(alive), Some(total)) if alive == total && total > 0 => html! { (alive) },
-            (None, Some(alive), Some(total)) => badge("bad", &format!("{alive} of {total} alive")),
-            _ if outbox.delivered_by.is_some() => html! { "fixed slots" },
-            _ => badge("bad", "none"),
+        match (outbox.alive, outbox.instances) {
+            _ if outbox.is_incompatible => badge("warn", "incompatible version"),
+            (_, 0) => badge("bad", "none"),
+            (alive, total) if alive == total => html! { (alive) },
+            (alive, total) => badge("bad", &format!("{alive} of {total} alive")),
         },
     ]
 }
 
 fn instance_cells(instance: &InstanceStatus) -> Vec<Markup> {
     vec![
-        html! { (instance.group) },
+        html! { (instance.sink) },
         html! { code { (instance.name.as_deref().unwrap_or("unassigned")) } },
         match (&instance.name, instance.alive) {
             (None, _) => html! { "-" },

@@ -35,7 +35,7 @@ impl TestServer {
         let address = listener.local_addr().unwrap();
         let recorder = recorder().unwrap();
         metrics::with_local_recorder(&recorder, || {
-            crate::telemetry::metrics::set_members("tea", 3)
+            crate::telemetry::metrics::set_members("amqp", 3)
         });
         let stop = CancellationToken::new();
         let task = serve(
@@ -220,7 +220,7 @@ async fn serves_metrics_and_rejects_unknown_routes() {
         "{response}"
     );
     assert!(
-        response.contains("toa_outbox_members{group=\"tea\"} 3\n"),
+        response.contains("toa_outbox_members{sink=\"amqp\"} 3\n"),
         "{response}"
     );
     let (status, response) = server.get("/metrics/more").await;

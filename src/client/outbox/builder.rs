@@ -452,12 +452,7 @@ impl Builder {
                 "TOA_OUTBOX_DEFER is set, so rows are delivered by polling instead of on commit"
             );
         }
-        let membership = if routes.list.is_empty() {
-            // Joining without routes would only cause a needless rebalance.
-            Membership::none()
-        } else {
-            Membership::for_outbox(&self.settings, &self.database, store.collection())
-        };
+        let membership = Membership::new(&self.settings, &self.database);
         let has_driver = workers.workers.iter().any(|sink| sink.driver.is_some());
         let relay = Relay::start(&self.settings, membership, workers, cache);
         relay.start_registry();

@@ -188,6 +188,12 @@ fn restored_backup_after_join() {
         .verify("a join, restored backup");
 }
 
+/// The joiner's eviction timers start before it is a member.
+#[test]
+fn joiner_replaces_silent_member() {
+    Scenario::new(2, 1, 1, soak(6, 9), &[Pause, Crash]).verify("a join, silent member");
+}
+
 #[test]
 fn replayed_acks_after_drop() {
     let scenario = Scenario {

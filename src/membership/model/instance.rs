@@ -111,6 +111,10 @@ impl Instance {
     }
 
     fn mutate_state(&mut self) {
+        if self.mutation == Mutation::JoinerSkipsLease {
+            let peers = self.protocol.admission.peers.heartbeats.values_mut();
+            peers.for_each(|peer| peer.since = BootInstant::default());
+        }
         if let super::super::State::Member(member) = &mut self.protocol.state {
             member.lease_expired &= !self.mutation.ignores_expiry();
         }

@@ -144,6 +144,11 @@ fn catches_short_lease() {
     assert_caught(Mutation::ShortLease, Scenario::new(2, 2, 1, 6, &[Pause]));
 }
 
+#[test]
+fn catches_joiner_evicting_early() {
+    assert_caught(Mutation::JoinerSkipsLease, Scenario::new(2, 1, 0, 3, &[]));
+}
+
 /// Demonstrates a documented limitation: no member of the backup is left to detect the rollback.
 #[test]
 fn restore_without_surviving_member_is_unsafe() {

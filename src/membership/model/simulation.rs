@@ -15,6 +15,8 @@ use super::{
 
 pub const HEARTBEAT: Duration = Duration::from_secs(2);
 
+const ROUTES: [&str; 2] = ["amqp/created", "amqp/updated"];
+
 /// An injected event. The index selects a node.
 #[derive(Clone, Copy, Debug)]
 pub enum Event {
@@ -416,6 +418,18 @@ impl Sim {
         )
     }
 
+    /// Returns the lanes of the first route that node `i` owns, as a bitmask.
+    pub fn lanes(&self, i: usize) -> u128 {
+        let node = &self.nodes[i];
+        let owned = node
+            .instance
+            .as_ref()
+            .map(|instance| instance.owned(self.clock(node)));
+        let mut owned = owned.into_iter().flatten();
+        let first = owned.find(|(route, _)| &**route == ROUTES[0]);
+        first.map_or(0, |(_, lanes)| lanes)
+    }
+
     /// Returns the numbers of owners, spares and requests sent.
     pub fn stats(&self) -> (usize, usize, usize) {
         let count_where = |predicate: fn(&Assignment) -> bool| {
@@ -448,9 +462,8 @@ impl Sim {
 }
 
 fn routes_from_bits(bits: u8) -> Routes {
-    let names = ["amqp/created", "amqp/updated"];
     routes(
-        &names
+        &ROUTES
             .iter()
             .enumerate()
             .filter(|(i, _)| bits >> i & 1 == 1)

@@ -191,7 +191,14 @@ fn worst_gap(inject: impl Fn(&mut Sim)) -> f64 {
 #[test]
 fn takeover_time_is_bounded() {
     let heartbeat = HEARTBEAT.as_secs_f64();
-    let join = worst_gap(|sim| sim.inject(Event::Start(3)));
+    let join = worst_gap(|sim| {
+        sim.inject(Event::Start(3));
+        while sim.members().len() < 4 {
+            assert!(sim.is_covered(), "lanes must stay owned during admission");
+            sim.run(sim.now + Duration::from_millis(1))
+                .expect("one owner");
+        }
+    });
     let leave = worst_gap(|sim| sim.inject(Event::Leave(1)));
     let crash = worst_gap(|sim| sim.inject(Event::Crash(1)));
     let dropped = worst_gap(|sim| sim.inject(Event::Drop));
@@ -202,6 +209,65 @@ fn takeover_time_is_bounded() {
     // One lease on the slowest clock, plus one heartbeat and a few round trips.
     assert!(crash < 4.3 * heartbeat);
     assert!(dropped < 6.0 * heartbeat);
+}
+
+/// Restarts the third of three nodes every `period` with the routes in `bits`. Returns the longest
+/// time, in seconds, for which a lane of the first route had no owner.
+fn crash_loop_gap(mutation: Mutation, period: Duration, bits: u8, seed: u64) -> f64 {
+    let mut sim = Sim::new(3, seed, NO_FAULTS, mutation);
+    sim.max_drain_ms = 5;
+    (0..2).for_each(|i| sim.inject(Event::Start(i)));
+    sim.run(HEARTBEAT * 6 + Duration::from_millis(seed * 67 % 2000))
+        .expect("one owner");
+    let (mut owned_at, mut gap) = ([sim.now; 128], Duration::ZERO);
+    for _ in 0..12 {
+        sim.inject(Event::Crash(2));
+        // The last request of the previous process lands before the next one has started.
+        sim.run(sim.now + Duration::from_millis(20))
+            .expect("one owner");
+        sim.inject(Event::Start(2));
+        sim.inject(Event::SetRoutes(2, bits));
+        let until = sim.now + period;
+        while sim.now < until {
+            sim.run(sim.now + Duration::from_millis(50))
+                .expect("one owner");
+            let lanes = (0..3).fold(0, |lanes, i| lanes | sim.lanes(i));
+            for (lane, owned_at) in owned_at.iter_mut().enumerate() {
+                if lanes >> lane & 1 == 1 {
+                    *owned_at = sim.now;
+                }
+                gap = gap.max(sim.now - *owned_at);
+            }
+        }
+    }
+    gap.as_secs_f64()
+}
+
+#[test]
+fn crash_loop_does_not_stall_group() {
+    let lease = 3.0 * HEARTBEAT.as_secs_f64();
+    let worst = |bits| {
+        let runs = [1, 3, 4, 5, 7, 10].map(Duration::from_secs).into_iter();
+        let runs = runs.flat_map(|period| (1..=3).map(move |seed| (period, seed)));
+        runs.map(|(period, seed)| crash_loop_gap(Mutation::Correct, period, bits, seed))
+            .fold(0.0, f64::max)
+    };
+    let (shared, disjoint) = (worst(0b11), worst(0b10));
+    println!("longest gap in a crash loop: same routes {shared:.2} s, others {disjoint:.2} s");
+    assert!(shared < 2.0 * lease);
+    assert!(disjoint < 1.0);
+    let stalled = crash_loop_gap(Mutation::NoAdmission, HEARTBEAT * 2, 0b10, 1);
+    assert!(stalled > 4.0 * lease, "NoAdmission was not caught");
+}
+
+#[test]
+fn healthy_group_admits_within_one_heartbeat() {
+    for seed in 1..=30 {
+        let mut sim = stable_group(4, 3, seed);
+        sim.inject(Event::Start(3));
+        sim.run(sim.now + HEARTBEAT * 3 / 2).expect("one owner");
+        assert_ne!(sim.lanes(3), 0, "seed {seed}");
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::super::{Epoch, GroupState, Member, Request, Response, Routes, UniqueId};
 
-/// A deliberate protocol bug. Each has a test that finds two owners.
+/// A deliberate protocol bug. Each has a test that finds two owners or a stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mutation {
     Correct,
@@ -36,6 +36,10 @@ pub enum Mutation {
     DrainedTooEarly,
     /// Peers evict as soon as the owner stops sending, without the safety margin.
     ShortLease,
+    /// A joiner counts a member's silence from before its own first read.
+    JoinerSkipsLease,
+    /// A joiner enters without waiting for heartbeats. Safe, but a crash loop stalls the group.
+    NoAdmission,
 }
 
 impl Mutation {
@@ -226,8 +230,13 @@ pub fn mutate_request(mut request: Request, mutation: Mutation) -> Request {
 
 /// Applies the mutation to an incoming response.
 pub fn mutate_response(response: Response, me: Option<&Member>, mutation: Mutation) -> Response {
-    let Response::Written(mut document) = response else {
-        return response;
+    let mut document = match response {
+        Response::Found(mut document) if mutation == Mutation::NoAdmission => {
+            document.members.clear();
+            return Response::Found(document);
+        }
+        Response::Written(document) => document,
+        other => return other,
     };
     let epoch = document.epoch.clone();
     for member in &mut document.members {

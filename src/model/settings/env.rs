@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 const PREFIX: &str = "TOA_OUTBOX_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
-pub(crate) const KEYS: [&str; 23] = [
+pub(crate) const KEYS: [&str; 22] = [
     "mongodb",
     "mongodb_file",
     "database",
@@ -24,7 +24,6 @@ pub(crate) const KEYS: [&str; 23] = [
     "retention",
     "defer",
     "max_in_flight",
-    "slot",
     "heartbeat",
     "auto_migrate",
     "backlog_limit",

@@ -196,20 +196,27 @@ fn leased_rows_are_counted_separately() {
     let first = single(FIRST, 0);
     claim(&in_flight, "a", &first);
     in_flight.claim(&id("b"), &first, Source::Commit, false, |free| free);
-    let Counts {
-        sending,
-        sending_leased,
-        ..
-    } = in_flight.counts();
-    assert_eq!((sending, sending_leased), (2, 1));
+    let counts = |routes| {
+        let counts = in_flight.counts_for(routes);
+        (
+            counts.sending,
+            counts.sending_leased,
+            counts.unwritten_leased,
+        )
+    };
+    let other = both_routes().difference(first.routes);
+    assert_eq!(
+        (counts(first.routes), counts(other)),
+        ((2, 1, 0), (0, 0, 0))
+    );
     in_flight.mark_sent(&id("a"), first.routes, RouteSet::default());
-    let Counts {
-        sending,
-        unwritten,
-        unwritten_leased,
-        ..
-    } = in_flight.counts();
-    assert_eq!((sending, unwritten, unwritten_leased), (1, 1, 1));
+    let batch = in_flight.track_ordered(other, 5);
+    assert_eq!(
+        (counts(first.routes), counts(other)),
+        ((1, 0, 1), (5, 5, 0))
+    );
+    drop(batch);
+    assert_eq!(counts(other), (0, 0, 0));
     in_flight.mark_written(
         [(&id("a"), first.routes, &first)].into_iter(),
         &HashSet::new(),

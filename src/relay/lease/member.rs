@@ -1,16 +1,12 @@
-//! Runs the membership protocol against MongoDB.
+//! Runs the membership protocol for one sink against MongoDB.
 //!
-//! The loop has its own task, so delivery work cannot block it. It does share the database's
-//! connection pool: if the pool is exhausted, heartbeats time out and the lease expires.
+//! The members of an instance have their own task, so delivery work cannot block them. They do
+//! share the connection pool: if it is exhausted, heartbeats time out and the leases expire.
 
 mod log;
 mod requests;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bson::Document;
 use futures::{StreamExt, stream::BoxStream};
@@ -18,17 +14,16 @@ use mongodb::Collection;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    LaneSubscriber, Lanes, Revocation, UnhealthySinks,
-    claims::{Grant, RouteClaims},
-};
+use super::{LaneSubscriber, Revocation, Subscriptions, UnhealthySinks};
 use crate::{
     membership::{self, Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
     model::{
         clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
         lane::Slot,
     },
-    store::members,
+    routing::routes::RouteSet,
+    store::members::{self, route_name},
+    telemetry::log::TaskErrors,
 };
 use log::MembershipLog;
 use requests::RequestRunner;
@@ -37,28 +32,35 @@ use requests::RequestRunner;
 /// quadratically with the group size.
 const MAX_HINT_MEMBERS: usize = 32;
 
-/// The group's location, and the channels to the rest of the relay.
-pub(super) struct GroupHandle {
-    pub(super) id: String,
+/// What the members of one instance have in common.
+#[derive(Clone)]
+pub(super) struct Shared {
+    /// Starts every member id. Never reused, not even by a process with the same name.
+    pub(super) instance: String,
     pub(super) collection: Collection<Document>,
     pub(super) heartbeat: Duration,
+    pub(super) subscriptions: watch::Receiver<Subscriptions>,
     /// Notified when lane ownership changes.
     pub(super) assigned: watch::Sender<()>,
-    pub(super) revocations: mpsc::UnboundedSender<Revocation>,
     pub(super) unhealthy: watch::Receiver<UnhealthySinks>,
+    pub(super) errors: TaskErrors,
+    pub(super) leave: CancellationToken,
 }
 
 pub(super) struct GroupMember {
-    group: GroupHandle,
-    grants: Vec<Grant>,
-    /// Whether the current grants have been published to the subscribers.
+    sink: Arc<str>,
+    shared: Shared,
+    revocations: mpsc::UnboundedSender<Revocation>,
+    /// The outboxes with served routes to this sink.
+    outboxes: Vec<(Arc<LaneSubscriber>, RouteSet)>,
+    /// The names of those routes.
+    served: Routes,
+    /// Whether the current lanes have been published to `outboxes`.
     is_applied: bool,
-    granted: Routes,
-    routes_by_sink: BTreeMap<Arc<str>, BTreeSet<Route>>,
     protocol: Protocol,
     timing: Timing,
-    /// Unhealthy sinks whose lanes are left to other members.
-    yielded: BTreeSet<Arc<str>>,
+    /// Whether the sink is unhealthy and its lanes are left to other members.
+    is_yielding: bool,
     held: Option<(Epoch, Arc<SharedDeadline>)>,
     acks: (mpsc::UnboundedSender<u64>, mpsc::UnboundedReceiver<u64>),
     requests: RequestRunner,
@@ -67,35 +69,37 @@ pub(super) struct GroupMember {
 }
 
 impl GroupMember {
-    pub(super) fn new(group: GroupHandle) -> Self {
-        let timing = Timing::new(group.heartbeat);
+    pub(super) fn new(
+        sink: Arc<str>,
+        shared: Shared,
+        revocations: mpsc::UnboundedSender<Revocation>,
+    ) -> Self {
+        let timing = Timing::new(shared.heartbeat);
         let sample = ClockSample::now();
+        let (collection, errors) = (shared.collection.clone(), shared.errors.clone());
         Self {
-            protocol: Protocol::new(&process_id(), Routes::default(), timing, sample.now),
+            protocol: Protocol::new(&shared.instance, Routes::default(), timing, sample.now),
             timing,
-            yielded: BTreeSet::new(),
+            is_yielding: false,
             held: None,
             acks: mpsc::unbounded_channel(),
-            requests: RequestRunner::new(group.collection.clone(), &group.id, timing),
+            requests: RequestRunner::new(collection, &sink, timing, errors),
             last_sample: sample,
-            log: MembershipLog::new(&group.id),
-            group,
-            grants: Vec::new(),
+            log: MembershipLog::new(&sink, timing.lease),
+            sink,
+            shared,
+            revocations,
+            outboxes: Vec::new(),
+            served: Routes::default(),
             is_applied: false,
-            granted: Routes::default(),
-            routes_by_sink: BTreeMap::new(),
         }
     }
 
-    /// Joins after the first grant and runs until `leave` is cancelled. Leaving takes at most two
-    /// heartbeat intervals. If the task is aborted instead, peers evict the member.
-    pub(super) async fn run(mut self, mut claims: RouteClaims, leave: CancellationToken) {
-        tokio::select! {
-            grants = claims.next() => self.apply_grants(grants),
-            () = leave.cancelled() => return,
-        }
-        // Time spent waiting for the first grant does not count as time without a reply.
-        self.requests.last_reply = BootInstant::now();
+    /// Runs until `leave` is cancelled. Leaving takes at most two heartbeat intervals. If the task
+    /// is aborted instead, peers evict the member.
+    pub(super) async fn run(mut self) {
+        self.load_routes();
+        self.handle(Input::Tick);
         let mut hints = None;
         let mut leave_by = None;
         while !self.protocol.has_left()
@@ -104,7 +108,7 @@ impl GroupMember {
             self.update_hints(&mut hints);
             let delay = self.next_delay();
             let input = tokio::select! {
-                () = leave.cancelled(), if leave_by.is_none() => {
+                () = self.shared.leave.cancelled(), if leave_by.is_none() => {
                     leave_by = Some(BootInstant::now() + self.timing.stop_after);
                     Input::Leave
                 }
@@ -113,8 +117,8 @@ impl GroupMember {
                     Input::Reply { request_id, response }
                 }
                 Some(()) = async { hints.as_mut()?.next().await } => Input::Changed,
-                grants = claims.next() => {
-                    self.apply_grants(grants);
+                Ok(()) = self.shared.subscriptions.changed() => {
+                    self.load_routes();
                     Input::Tick
                 }
                 () = tokio::time::sleep(delay) => Input::Tick,
@@ -124,26 +128,30 @@ impl GroupMember {
         self.release();
     }
 
-    /// Replaces the previous grants of the same outboxes.
-    fn apply_grants(&mut self, grants: Vec<Grant>) {
-        for grant in grants {
-            self.grants
-                .retain(|existing| !Arc::ptr_eq(&existing.subscriber, &grant.subscriber));
-            self.grants.push(grant);
-        }
-        self.is_applied = false;
-        self.routes_by_sink.clear();
-        for grant in &self.grants {
-            let subscriber = &grant.subscriber;
-            for route in grant.routes.iter() {
-                let sink = subscriber.routes[route].sink.clone();
-                let routes = self.routes_by_sink.entry(sink).or_default();
-                routes.insert(subscriber.route_name(route).into());
+    fn load_routes(&mut self) {
+        let subscribers = self
+            .shared
+            .subscriptions
+            .borrow_and_update()
+            .outboxes
+            .clone();
+        let (mut outboxes, mut served) = (Vec::new(), BTreeSet::new());
+        for outbox in subscribers {
+            let routes = outbox.served_for(&self.sink);
+            if routes.is_empty() {
+                outbox.unassign(&self.sink);
+                continue;
             }
+            let name = |route: usize| route_name(&outbox.collection, &outbox.routes[route]);
+            served.extend(routes.iter().map(name).map(Route::from));
+            outboxes.push((outbox, routes));
         }
-        let routes = self.routes_by_sink.values().flatten();
-        self.granted = Arc::new(routes.cloned().collect());
-        self.log.route_count = self.granted.len();
+        self.outboxes = outboxes;
+        if served != *self.served {
+            self.log.route_count = served.len();
+            self.served = Arc::new(served);
+            self.is_applied = false;
+        }
     }
 
     fn member_count(&self) -> usize {
@@ -151,11 +159,11 @@ impl GroupMember {
     }
 
     fn update_hints(&self, hints: &mut Option<BoxStream<'static, ()>>) {
-        if self.member_count() > MAX_HINT_MEMBERS {
+        if !(1..=MAX_HINT_MEMBERS).contains(&self.member_count()) {
             *hints = None;
         } else if hints.is_none() {
-            let (collection, id) = (self.group.collection.clone(), self.group.id.clone());
-            *hints = Some(members::watch::watch(collection, id, self.group.heartbeat).boxed());
+            let (collection, id) = (self.shared.collection.clone(), self.sink.to_string());
+            *hints = Some(members::watch::watch(collection, id, self.timing.heartbeat).boxed());
         }
     }
 
@@ -176,6 +184,7 @@ impl GroupMember {
         self.update_routes(sample);
         self.log
             .on_abort_deadline(self.protocol.abort_deadline(), sample.now);
+        self.log.check_stalled(self.protocol.group(), sample.now);
     }
 
     fn step(&mut self, sample: ClockSample, input: Input) {
@@ -209,7 +218,7 @@ impl GroupMember {
             acks: self.acks.0.clone(),
         };
         // The relay keeps the receiver for as long as this loop runs.
-        let _ = self.group.revocations.send(revocation);
+        let _ = self.revocations.send(revocation);
     }
 
     fn acquire(&mut self, ownership: &Ownership, sample: ClockSample) {
@@ -225,17 +234,14 @@ impl GroupMember {
         if current.is_some() && self.is_applied {
             return;
         }
-        for grant in &self.grants {
-            let subscriber = &*grant.subscriber;
-            let slots: Vec<_> = (0..subscriber.routes.len())
-                .map(|route| self.slot(ownership, subscriber, route))
-                .collect();
-            let lanes = grant.owned_lanes(&slots, LeaseDeadline::Shared(deadline.clone()));
-            subscriber.lanes.send_replace(lanes);
+        for (outbox, routes) in &self.outboxes {
+            let slot = |route| Some((route, self.slot(ownership, outbox, route)?));
+            let slots: Vec<_> = routes.iter().filter_map(slot).collect();
+            outbox.assign(&self.sink, &slots, LeaseDeadline::Shared(deadline.clone()));
         }
         self.held = Some((ownership.epoch.clone(), deadline));
         self.is_applied = true;
-        self.group.assigned.send_replace(());
+        self.shared.assigned.send_replace(());
     }
 
     /// All routes to an ordered sink share one slot, because that sink receives whole rows.
@@ -245,61 +251,45 @@ impl GroupMember {
         subscriber: &LaneSubscriber,
         route: usize,
     ) -> Option<Slot> {
+        let collection = &subscriber.collection;
         if !subscriber.ordered.contains(route) {
-            return ownership.slot(&subscriber.route_name(route));
+            return ownership.slot(&route_name(collection, &subscriber.routes[route]));
         }
         // Ownership was derived from this document, so the epochs match.
         let snapshot = self.protocol.group()?;
-        let sink = format!("{}{}/", subscriber.prefix, subscriber.routes[route].sink);
-        snapshot.sink_slot(self.protocol.member_id()?, &sink)
+        snapshot.sink_slot(self.protocol.member_id()?, &route_name(collection, ""))
     }
 
     fn release(&mut self) {
         if let Some((_, deadline)) = self.held.take() {
             deadline.revoke();
-            for grant in &self.grants {
-                grant.subscriber.lanes.send_replace(Lanes::none());
+            for (outbox, _) in &self.outboxes {
+                outbox.unassign(&self.sink);
             }
-            self.group.assigned.send_replace(());
+            self.shared.assigned.send_replace(());
         }
     }
 
-    /// Withdraws the routes of unhealthy sinks that a peer serves, which starts a new epoch.
+    /// Offers the served routes to the group, or none while yielding. A change starts a new epoch.
     fn update_routes(&mut self, sample: ClockSample) {
-        for (sink, yields) in self.yield_changes() {
-            self.log.on_yield_change(&sink, yields);
-            if yields {
-                self.yielded.insert(sink);
-            } else {
-                self.yielded.remove(&sink);
+        let is_unhealthy = self.shared.unhealthy.borrow().contains(&self.sink);
+        let yields = match (self.protocol.group(), self.protocol.member_id()) {
+            (Some(snapshot), Some(member_id)) if is_unhealthy => {
+                should_yield(snapshot, member_id, &self.served).unwrap_or(self.is_yielding)
             }
+            _ => false,
+        };
+        if std::mem::replace(&mut self.is_yielding, yields) != yields {
+            self.log.on_yield_change(yields);
         }
-        let routes = if self.yielded.is_empty() {
-            self.granted.clone()
+        let routes = if yields {
+            Routes::default()
         } else {
-            let mut active = self.routes_by_sink.clone();
-            active.retain(|sink, _| !self.yielded.contains(sink));
-            Arc::new(active.into_values().flatten().collect())
+            self.served.clone()
         };
         if routes != *self.protocol.routes() {
             self.step(sample, Input::SetRoutes(routes));
         }
-    }
-
-    /// Returns the sinks whose yield state must change, each with its new state.
-    fn yield_changes(&self) -> Vec<(Arc<str>, bool)> {
-        let unhealthy = self.group.unhealthy.borrow().clone();
-        let (snapshot, member_id) = (self.protocol.group(), self.protocol.member_id());
-        let change = |(sink, routes): (&Arc<str>, &BTreeSet<Route>)| {
-            let yields = match (snapshot, member_id) {
-                (Some(snapshot), Some(member_id)) if unhealthy.contains(sink) => {
-                    should_yield(snapshot, member_id, routes)?
-                }
-                _ => false,
-            };
-            (yields != self.yielded.contains(sink)).then(|| (sink.clone(), yields))
-        };
-        self.routes_by_sink.iter().filter_map(change).collect()
     }
 }
 
@@ -324,17 +314,6 @@ fn should_yield(
         .first()
         .is_some_and(|first| *first.id == *member_id);
     is_first.then_some(false)
-}
-
-/// Returns an id that is unique to this process start and recognisable in logs.
-fn process_id() -> String {
-    let system = rustix::system::uname();
-    let host = system.nodename().to_string_lossy();
-    format!(
-        "{host}-{}-{:08x}",
-        std::process::id(),
-        rand::random::<u64>()
-    )
 }
 
 #[cfg(test)]

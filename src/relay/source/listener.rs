@@ -28,7 +28,7 @@ use super::{
 use crate::{
     error::Result,
     model::lock::lock,
-    relay::lease::Lanes,
+    relay::lease::{Lanes, leased_routes},
     store::change_stream::{Collections, InsertEvent, InsertStream, operation_time},
     telemetry::{
         log::LogThrottle,
@@ -252,14 +252,15 @@ impl WatchedOutbox {
         {
             return dispatcher.timer.wake_after(Duration::from_millis(delay));
         }
-        let Some(lease) = self.lanes.lease(row.lane) else {
+        let leases = self.lanes.leases(row.lane);
+        if leases.is_empty() {
             return;
-        };
-        if !dispatcher.has_capacity_soon().await {
+        }
+        if !dispatcher.has_capacity_soon(leased_routes(&leases)).await {
             return dispatcher.timer.wake_after(LAG_THRESHOLD);
         }
         let attempts = dispatcher.due_attempts(&row, &remaining);
-        dispatcher.dispatch(&row, &attempts, &lease, Source::Listener);
+        dispatcher.dispatch(&row, &attempts, &leases, Source::Listener);
         self.streamed.increment(1);
     }
 }

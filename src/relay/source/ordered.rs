@@ -443,7 +443,10 @@ impl<'a> DeliveryLoop<'a> {
         }
         let (rows, messages) = self.build_batch(range.clone());
         // Track the batch before checking the lease, so that a concurrent revocation sees it.
-        let guard = stream.dispatcher.in_flight.track_ordered(rows.len());
+        let guard = stream
+            .dispatcher
+            .in_flight
+            .track_ordered(stream.sink.routes, rows.len());
         let (started, abort_epoch) = (Instant::now(), stream.driver.abort_epoch());
         self.owner.check_lease()?;
         let outcomes = if messages.is_empty() {

@@ -20,7 +20,7 @@ use super::super::{
 use crate::{
     error::Result,
     model::clock::{sleep_until_opt, ticker},
-    relay::lease::Lanes,
+    relay::lease::{Lanes, leased_routes},
     routing::routes::RouteSet,
     sink::Availability,
     store::{BatchCursor, documents},
@@ -115,12 +115,17 @@ impl Pump {
     pub(in crate::relay) async fn run_once(&mut self) -> Result<u64> {
         let _timer = self.sinks().next().map(|sink| sink.metrics.time_poll());
         let lanes = self.dispatcher.lanes.restrict(self.routes()).lanes();
-        let owned = lanes.list();
-        self.sinks()
-            .for_each(|sink| sink.metrics.set_lanes(owned.len()));
+        for sink in self.sinks() {
+            let count = lanes.list_for(sink.routes).len();
+            sink.metrics.set_lanes(count);
+            if count == 0 {
+                sink.metrics.unassigned.increment(1);
+            }
+        }
+        // Sinks can own different lanes, and a poll stops at a row that no sink can accept.
+        let available = self.sinks().filter(|sink| sink.worker.is_available(false));
+        let owned = lanes.list_for(routes_to(available));
         if owned.is_empty() {
-            self.sinks()
-                .for_each(|sink| sink.metrics.unassigned.increment(1));
             return Ok(0);
         }
         let start_lane = mem::take(&mut self.start_lane);
@@ -145,8 +150,8 @@ impl Pump {
     /// Dispatches the due rows of `lanes`. Returns the number of rows and, if the poll was
     /// interrupted, the lane where it stopped.
     ///
-    /// `leases` must predate the query: once they expire, another instance may deliver these rows.
-    async fn dispatch(&self, lanes: &[u8], leases: &Lanes) -> Result<(u64, Option<u8>)> {
+    /// `owned` must predate the query: once it expires, another instance may deliver these rows.
+    async fn dispatch(&self, lanes: &[u8], owned: &Lanes) -> Result<(u64, Option<u8>)> {
         let (dispatcher, mut rows) = (&self.dispatcher, 0);
         let in_flight = &dispatcher.in_flight;
         // Begin the reads before querying. A document that did not fit in one batch is returned
@@ -159,18 +164,18 @@ impl Pump {
                 let Some((row, remaining)) = dispatcher.decode(raw) else {
                     continue;
                 };
-                let lease = leases.lease(row.lane);
-                let has_capacity = dispatcher.wait_capacity(self.routes()).await;
+                let leases = owned.leases(row.lane);
+                let has_capacity = dispatcher.wait_capacity(leased_routes(&leases)).await;
                 let is_valid = previous_read.is_valid();
-                let Some(lease) = lease.filter(|_| has_capacity && is_valid) else {
+                if !has_capacity || !is_valid {
                     // The read is too old to deduplicate against, so poll again immediately.
                     if !is_valid {
                         dispatcher.timer.wake();
                     }
                     return Ok((rows, Some(row.lane)));
-                };
+                }
                 let attempts = dispatcher.due_attempts(&row, &remaining);
-                dispatcher.dispatch(&row, &attempts, &lease, Source::Pump(&previous_read));
+                dispatcher.dispatch(&row, &attempts, &leases, Source::Pump(&previous_read));
                 rows += 1;
             }
             previous_read = mem::replace(&mut current_read, in_flight.begin_read());

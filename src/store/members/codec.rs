@@ -1,18 +1,19 @@
 //! Encodes membership requests as MongoDB commands and decodes their replies.
 //!
 //! ```js
-//! { _id: 'tea.tea_pots_outbox', protocol: 1, epoch: { number: 7, nonce: '…' },
+//! { _id: 'amqp',                               // the sink
+//!   protocol: 1, epoch: { number: 7, nonce: '…' },
 //!   members: [{ id: 'host-4711-9f3c….1', heartbeat: 42, ackedEpoch: { number: 7, nonce: '…' },
-//!               routes: ['amqp/created', …],
+//!               routes: ['tea_pots_outbox/amqp/created', …],
 //!               lease: 6000,                   // milliseconds
 //!               heartbeatAt: ISODate('…') }] } // for status reports; the protocol ignores it
 //! ```
 //!
 //! Raw commands bypass the driver's retries, read preference and error handling.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
-use bson::{Bson, DateTime, Document, doc};
+use bson::{Bson, Document, doc};
 
 use crate::{
     error::DUPLICATE_KEY,
@@ -228,23 +229,6 @@ pub(crate) fn decode(document: &Document) -> Result<membership::GroupState, Stri
     })
 }
 
-/// Returns the ids of members whose last heartbeat is within their lease at server time `now`.
-/// A member without `heartbeatAt` counts as alive.
-pub(crate) fn live_members(group: &Document, now: DateTime) -> BTreeSet<String> {
-    let members = group.get_array("members").into_iter().flatten();
-    let live_id = |member: &Bson| {
-        let member = member.as_document()?;
-        let lease = Duration::from_millis(get_u64(member, "lease").unwrap_or(0));
-        let heartbeat_at = member.get_datetime("heartbeatAt");
-        let is_alive = heartbeat_at.map_or(true, |heartbeat_at| {
-            now.saturating_duration_since(*heartbeat_at) < lease
-        });
-        let id = member.get_str("id").ok()?;
-        is_alive.then(|| id.to_owned())
-    };
-    members.filter_map(live_id).collect()
-}
-
 fn parse_member(member: &Bson) -> Result<Member, String> {
     let member = member.as_document().ok_or("a member is not a document")?;
     let routes = member.get_array("routes").map_err(decode_error)?.iter();
@@ -293,7 +277,7 @@ pub(crate) fn protocol_version(group: &Document) -> Result<u64, String> {
 }
 
 /// Accepts doubles and both integer types, in case the document was edited by hand.
-fn get_u64(document: &Document, field: &str) -> Result<u64, String> {
+pub(super) fn get_u64(document: &Document, field: &str) -> Result<u64, String> {
     let number = match document.get(field) {
         Some(Bson::Int32(number)) => i64::from(*number),
         Some(Bson::Int64(number)) => *number,

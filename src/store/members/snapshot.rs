@@ -1,19 +1,18 @@
-//! A read-only view of groups and route claims, for reporting and discovery.
+//! A read-only view of the groups, for reporting.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use bson::{Bson, DateTime, doc};
+use bson::{Bson, DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Collection, Database, options::ReadConcern};
 
-use super::{
-    COLLECTION,
-    claims::{self, ClaimOwner, Claims},
-    codec, route_prefix,
-};
+use super::{COLLECTION, codec, route_name};
 use crate::{
     error::{Error, Result},
-    membership::{self, GroupState},
+    membership::{GroupState, Member},
     model::{
         lane::{LANES, Slot},
         route::RouteId,
@@ -21,44 +20,24 @@ use crate::{
     store::primary,
 };
 
-#[derive(Debug)]
-pub(crate) struct MembershipSnapshot {
-    database: String,
-    groups: BTreeMap<String, Result<StoredGroup, String>>,
-    /// Keyed by outbox collection.
-    claims: BTreeMap<String, Claims>,
-}
-
-/// A group document and the ids of its live members.
-type StoredGroup = (GroupState, BTreeSet<String>);
-
-/// A group's members, with their routes limited to one outbox and stripped of its prefix.
 #[derive(Debug, Default)]
-pub(crate) struct Group {
-    pub(crate) members: Vec<Member>,
-    /// Whether all members have acknowledged the current epoch. Lanes are owned only then.
-    pub(crate) is_stable: bool,
-    /// Why the group document could not be decoded.
-    pub(crate) parse_error: Option<String>,
+pub(crate) struct MembershipSnapshot {
+    /// Keyed by sink.
+    pub(crate) groups: BTreeMap<String, Group>,
+    /// Why a sink's group document could not be decoded.
+    pub(crate) parse_errors: BTreeMap<String, String>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Member {
-    pub(crate) id: String,
-    /// Whether the member's last heartbeat is within its lease.
-    pub(crate) is_alive: bool,
-    /// Whether the member has acknowledged the current epoch.
-    pub(crate) has_acknowledged: bool,
-    /// Whether the member serves a route of any outbox.
-    pub(crate) is_serving: bool,
-    pub(crate) routes: BTreeSet<String>,
-    /// The lanes that the member owns on at least one route once the group is stable.
-    pub(crate) lanes: Vec<u8>,
+pub(crate) struct Group {
+    pub(crate) state: GroupState,
+    /// The ids of the members whose last heartbeat is within their lease.
+    alive: BTreeSet<String>,
 }
 
 impl MembershipSnapshot {
     pub(crate) async fn load(database: &Database) -> Result<Self> {
-        let collection: Collection<bson::Document> = database.collection(COLLECTION);
+        let collection: Collection<Document> = database.collection(COLLECTION);
         let query = async {
             // Compare with the server's clock, which also wrote the timestamps.
             let pipeline = vec![doc! { "$addFields": { "now": "$$NOW" } }];
@@ -71,157 +50,131 @@ impl MembershipSnapshot {
         };
         let namespace = collection.namespace().to_string();
         let to_error = |error| Error::store("reading group membership", namespace, error);
-        let documents = query.await.map_err(to_error)?;
-        let mut snapshot = Self {
-            database: database.name().to_owned(),
-            groups: BTreeMap::new(),
-            claims: BTreeMap::new(),
-        };
-        for document in &documents {
-            match document.get("_id") {
-                Some(Bson::String(id)) => {
+        let mut snapshot = Self::default();
+        for document in &query.await.map_err(to_error)? {
+            let Ok(sink) = document.get_str("_id").map(str::to_owned) else {
+                continue;
+            };
+            match codec::decode(document) {
+                Ok(state) => {
                     let now = document.get_datetime("now").copied();
-                    let now = now.unwrap_or_else(|_| DateTime::now());
-                    let alive = codec::live_members(document, now);
-                    let group = codec::decode(document).map(|group| (group, alive));
-                    snapshot.groups.insert(id.clone(), group);
+                    let alive = live_members(document, now.unwrap_or_else(|_| DateTime::now()));
+                    snapshot.groups.insert(sink, Group { state, alive });
                 }
-                _ => snapshot.claims.extend(claims::parse(document)),
+                Err(error) => {
+                    snapshot.parse_errors.insert(sink, error);
+                }
             }
         }
         Ok(snapshot)
     }
 
-    /// Returns the owners of the claims on a collection, live claims first.
-    pub(crate) fn claim_owners(&self, collection: &str) -> Vec<&ClaimOwner> {
-        let claims = self.claims.get(collection);
-        claims.map_or_else(Vec::new, Claims::owners)
+    /// Returns the sinks and groups with a member that serves the outbox.
+    ///
+    /// Nobody evicts the last members of a retired sink, so groups without a live member are
+    /// returned only if there is no other.
+    pub(crate) fn groups_for(&self, collection: &str) -> Vec<(&str, &Group)> {
+        let groups = self.groups.iter().map(|(sink, group)| (&**sink, group));
+        let groups = groups.filter(|(_, group)| group.serving(collection).next().is_some());
+        let (live, dead): (Vec<_>, Vec<_>) = groups.partition(|(_, group)| group.live_count() > 0);
+        if live.is_empty() { dead } else { live }
     }
 
-    /// Returns `true` if only the service that writes the outbox relays it, or last did.
-    pub(crate) fn is_embedded(&self, collection: &str) -> bool {
-        let claims = self.claims.get(collection);
-        claims.is_some_and(Claims::all_embedded)
+    /// Counts the live instances and all instances that serve the outbox, for any sink.
+    pub(crate) fn instance_counts(&self, collection: &str) -> (usize, usize) {
+        let mut instances = BTreeMap::new();
+        for (_, group) in self.groups_for(collection) {
+            for member in group.serving(collection) {
+                // The member ids of one instance differ only in their suffix.
+                let instance = member.id.rsplit_once('.').map_or(&*member.id, |id| id.0);
+                *instances.entry(instance).or_insert(false) |= group.is_alive(member);
+            }
+        }
+        let alive = instances.values().filter(|is_alive| **is_alive).count();
+        (alive, instances.len())
     }
 
-    /// Returns the first of the [`claim_owners`](Self::claim_owners).
-    pub(crate) fn primary_owner(&self, collection: &str) -> Option<&ClaimOwner> {
-        self.claim_owners(collection).first().copied()
+    /// Returns the ids of the live members that serve a route of the outbox.
+    pub(crate) fn served_by(&self, collection: &str, route: &RouteId) -> Vec<&str> {
+        let Some(group) = self.groups.get(&*route.sink) else {
+            return Vec::new();
+        };
+        let name = route_name(collection, route);
+        let members = group.live().filter(|member| member.routes.contains(&*name));
+        members.map(|member| &*member.id).collect()
     }
 
-    /// Returns `true` if any route of the outbox has a live claim.
-    pub(crate) fn is_claimed(&self, collection: &str) -> bool {
-        self.claims.get(collection).is_some_and(Claims::any_live)
+    /// Returns the routes of the outbox that any member serves, whether or not it is alive.
+    pub(crate) fn routes(&self, collection: &str) -> BTreeSet<RouteId> {
+        let prefix = route_name(collection, "");
+        let members = self.groups.values().flat_map(|group| &group.state.members);
+        let names = members.flat_map(|member| member.routes.iter());
+        names
+            .filter_map(|name| RouteId::parse(name.strip_prefix(&prefix)?))
+            .collect()
     }
 
-    /// Merges all groups with claims on the outbox. Instances with static slots are not included.
-    pub(crate) fn group_for(&self, collection: &str) -> Option<Group> {
-        let owners = self.claim_owners(collection);
-        let groups = owners.into_iter().filter_map(|owner| {
-            let ClaimOwner::Group(id) = owner else {
-                return None;
-            };
-            // A database-wide group prefixes its routes with the collection name.
-            let prefix = route_prefix(*id == self.database, collection);
-            Some(match self.groups.get(id)? {
-                Ok((group, alive)) => Group::new(group, alive, &prefix),
-                Err(error) => Group {
-                    parse_error: Some(error.clone()),
-                    ..Group::default()
-                },
-            })
-        });
-        groups.reduce(Group::merge)
-    }
-
-    /// Returns `true` if instances with static slots, whose liveness is unknown, deliver the route.
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn has_static_slots(&self, collection: &str, route: &RouteId) -> bool {
-        let claims = self.claims.get(collection);
-        let owner = claims.and_then(|claims| claims.owner(route));
-        owner
-            .or_else(|| self.primary_owner(collection))
-            .is_some_and(|owner| matches!(owner, ClaimOwner::StaticSlots(_)))
+    pub(crate) fn live_members(&self) -> impl Iterator<Item = &Member> {
+        self.groups.values().flat_map(Group::live)
     }
 }
 
 impl Group {
-    /// Merges two groups that deliver different routes. An unstable group owns no lanes.
-    fn merge(mut self, mut other: Self) -> Self {
-        for group in [&mut self, &mut other] {
-            if !group.is_stable {
-                let members = group.members.iter_mut();
-                members.for_each(|member| member.lanes.clear());
-            }
-        }
-        self.members.extend(other.members);
-        Self {
-            members: self.members,
-            is_stable: self.is_stable || other.is_stable,
-            parse_error: self.parse_error.or(other.parse_error),
-        }
+    pub(crate) fn is_alive(&self, member: &Member) -> bool {
+        self.alive.contains(&*member.id)
     }
 
-    fn new(group: &GroupState, alive: &BTreeSet<String>, prefix: &str) -> Self {
-        let members = group.members.iter().map(|member| Member {
-            id: member.id.to_string(),
-            is_alive: alive.contains(&*member.id),
-            has_acknowledged: member.acked_epoch.as_ref() == Some(&group.epoch),
-            is_serving: !member.routes.is_empty(),
-            routes: member
-                .routes
-                .iter()
-                .filter_map(|route| Some(route.strip_prefix(prefix)?.to_owned()))
-                .collect(),
-            lanes: owned_lanes(group, member, prefix),
-        });
-        Self {
-            members: members.collect(),
-            is_stable: group.is_stable(),
-            parse_error: None,
-        }
-    }
-
-    /// Returns the owners of `lane`. Different routes can have different owners.
-    pub(crate) fn owners(&self, lane: u8) -> impl Iterator<Item = &Member> {
-        let members = self.members.iter().filter(|_| self.is_stable);
-        members.filter(move |member| member.lanes.contains(&lane))
-    }
-
-    pub(crate) fn routes(&self) -> BTreeSet<&str> {
-        let routes = self.members.iter().flat_map(|member| &member.routes);
-        routes.map(String::as_str).collect()
-    }
-
-    /// Returns `true` if a live member serves `route`.
-    pub(crate) fn serves(&self, route: &RouteId) -> bool {
-        self.members.iter().any(|member| member.serves(route))
+    pub(crate) fn live(&self) -> impl Iterator<Item = &Member> {
+        let members = self.state.members.iter();
+        members.filter(|member| self.is_alive(member))
     }
 
     pub(crate) fn live_count(&self) -> usize {
-        self.members.iter().filter(|member| member.is_alive).count()
+        self.alive.len()
+    }
+
+    /// Returns the members that serve a route of the outbox.
+    pub(crate) fn serving(&self, collection: &str) -> impl Iterator<Item = &Member> {
+        let (prefix, members) = (route_name(collection, ""), self.state.members.iter());
+        members.filter(move |member| member.routes.iter().any(|route| route.starts_with(&prefix)))
+    }
+
+    /// Returns the lanes that `member` owns on at least one route of the outbox.
+    pub(crate) fn lanes(&self, member: &Member, collection: &str) -> Vec<u8> {
+        if !self.state.is_stable() {
+            return Vec::new();
+        }
+        let prefix = route_name(collection, "");
+        let routes = member.routes.iter();
+        let slots: Vec<Slot> = routes
+            .filter(|route| route.starts_with(&prefix))
+            .filter_map(|route| self.state.slot(&member.id, route))
+            .collect();
+        let is_owned = |lane: &u8| slots.iter().any(|slot| slot.owns(*lane));
+        (0..LANES).filter(is_owned).collect()
     }
 }
 
-impl Member {
-    pub(crate) fn serves(&self, route: &RouteId) -> bool {
-        self.is_alive && self.routes.contains(&route.to_string())
-    }
-}
-
-fn owned_lanes(group: &GroupState, member: &membership::Member, prefix: &str) -> Vec<u8> {
-    let routes = member.routes.iter();
-    let routes = routes.filter(|route| route.starts_with(prefix));
-    let slots: Vec<Slot> = routes
-        .filter_map(|route| group.slot(&member.id, route))
-        .collect();
-    let is_owned = |lane: &u8| slots.iter().any(|slot| slot.owns(*lane));
-    (0..LANES).filter(is_owned).collect()
+/// Returns the ids of members whose last heartbeat is within their lease at server time `now`.
+/// A member without `heartbeatAt` counts as alive.
+fn live_members(group: &Document, now: DateTime) -> BTreeSet<String> {
+    let members = group.get_array("members").into_iter().flatten();
+    let live_id = |member: &Bson| {
+        let member = member.as_document()?;
+        let lease = Duration::from_millis(codec::get_u64(member, "lease").unwrap_or(0));
+        let heartbeat_at = member.get_datetime("heartbeatAt");
+        let is_alive = heartbeat_at.map_or(true, |heartbeat_at| {
+            now.saturating_duration_since(*heartbeat_at) < lease
+        });
+        let id = member.get_str("id").ok()?;
+        is_alive.then(|| id.to_owned())
+    };
+    members.filter_map(live_id).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::Arc, time::Duration};
+    use std::sync::Arc;
 
     use super::*;
     use crate::membership::Epoch;
@@ -233,24 +186,32 @@ mod tests {
         }
     }
 
-    fn member(id: &str, heartbeat: u64, acked_epoch: u64, routes: &[&str]) -> membership::Member {
-        membership::Member {
+    const POTS: &str = "pots_outbox/amqp/created";
+    const CUPS: &str = "cups_outbox/amqp/boiled";
+
+    fn member(id: &str, acked_epoch: u64, routes: &[&str]) -> Member {
+        Member {
             id: id.into(),
-            heartbeat,
+            heartbeat: 5,
             acked_epoch: Some(epoch(acked_epoch)),
             routes: Arc::new(routes.iter().map(|&route| route.into()).collect()),
             lease: Duration::ZERO,
         }
     }
 
-    fn group(members: &[(&str, u64, u64)]) -> GroupState {
-        let member = |&(id, heartbeat, acked_epoch): &(&str, u64, u64)| {
-            member(id, heartbeat, acked_epoch, &["amqp/created"])
-        };
-        GroupState {
-            epoch: epoch(2),
-            members: members.iter().map(member).collect(),
+    fn group(members: Vec<Member>, alive: &[&str]) -> Group {
+        let epoch = epoch(2);
+        Group {
+            state: GroupState { epoch, members },
+            alive: alive.iter().map(|&id| id.to_owned()).collect(),
         }
+    }
+
+    fn lane_counts(group: &Group, collection: &str) -> Vec<usize> {
+        let members = group.serving(collection);
+        members
+            .map(|member| group.lanes(member, collection).len())
+            .collect()
     }
 
     #[test]
@@ -260,38 +221,50 @@ mod tests {
         let new = doc! { "id": "new" };
         let group = doc! { "members": [member("a", 100), member("b", 7000), new] };
         let alive = ["a", "new"].map(str::to_owned);
-        assert_eq!(codec::live_members(&group, now), alive.into());
+        assert_eq!(live_members(&group, now), alive.into());
     }
 
     #[test]
     fn lanes_are_unowned_until_all_members_ack() {
-        let rebalancing = Group::new(&group(&[("a", 5, 2), ("b", 5, 1)]), &BTreeSet::new(), "");
-        assert!(!rebalancing.is_stable && rebalancing.owners(0).next().is_none());
-        assert_eq!(rebalancing.members[0].lanes.len(), 64);
-        let stable = Group::new(&group(&[("a", 5, 2), ("b", 5, 2)]), &BTreeSet::new(), "");
-        let owners: Vec<&str> = stable.owners(1).map(|owner| owner.id.as_str()).collect();
-        assert_eq!(owners, ["b"]);
+        let group = |acked| {
+            group(
+                vec![member("a", 2, &[POTS]), member("b", acked, &[POTS])],
+                &[],
+            )
+        };
+        assert_eq!(lane_counts(&group(1), "pots_outbox"), [0, 0]);
+        assert_eq!(lane_counts(&group(2), "pots_outbox"), [64, 64]);
     }
 
     #[test]
     fn shared_group_is_filtered_by_collection() {
-        let (pots, cups) = (
-            "tea_pots_outbox/amqp/created",
-            "tea_cups_outbox/amqp/boiled",
+        let group = group(
+            vec![member("a", 2, &[POTS]), member("b", 2, &[POTS, CUPS])],
+            &[],
         );
-        let mut shared = group(&[]);
-        shared.members = vec![member("a", 5, 2, &[pots]), member("b", 5, 2, &[pots, cups])];
-        let group_for =
-            |collection| Group::new(&shared, &BTreeSet::new(), &route_prefix(true, collection));
-        let lanes = |group: &Group| -> Vec<usize> {
-            let members = group.members.iter();
-            members.map(|member| member.lanes.len()).collect()
+        assert_eq!(lane_counts(&group, "pots_outbox"), [64, 64]);
+        assert_eq!(lane_counts(&group, "cups_outbox"), [128]);
+        assert!(lane_counts(&group, "pots").is_empty());
+    }
+
+    #[test]
+    fn instance_in_several_groups_counts_once() {
+        let single = |id, route, alive| group(vec![member(id, 2, &[route])], alive);
+        let groups = [
+            ("amqp".into(), single("a.1", POTS, &["a.1"])),
+            ("hook".into(), single("a.3", "pots_outbox/hook/*", &["a.3"])),
+            (
+                "retired".into(),
+                single("b.1", "pots_outbox/retired/*", &[]),
+            ),
+        ];
+        let snapshot = MembershipSnapshot {
+            groups: groups.into(),
+            ..MembershipSnapshot::default()
         };
-        let (pots, cups) = (group_for("tea_pots_outbox"), group_for("tea_cups_outbox"));
-        assert_eq!(pots.routes(), ["amqp/created"].into());
-        assert_eq!(lanes(&pots), [64, 64]);
-        assert_eq!(lanes(&cups), [0, 128]);
-        assert!(cups.members[0].is_serving);
-        assert_eq!(lanes(&group_for("tea_outbox")), [0, 0]);
+        assert_eq!(snapshot.instance_counts("pots_outbox"), (1, 1));
+        let served_by = |sink| snapshot.served_by("pots_outbox", &RouteId::new(sink, "*"));
+        assert_eq!(served_by("hook"), ["a.3"]);
+        assert!(served_by("retired").is_empty());
     }
 }

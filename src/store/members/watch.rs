@@ -18,7 +18,7 @@ const STABLE_POLLS: u32 = 4;
 /// Polls per heartbeat interval during a rebalance.
 const REBALANCE_POLLS: u32 = 40;
 
-/// Yields after the first poll, and whenever the document changes in more than its heartbeats.
+/// Yields after the first poll, and whenever the epoch or an acknowledgement changes.
 pub(crate) fn watch(
     collection: Collection<Document>,
     group: String,
@@ -76,7 +76,7 @@ impl GroupWatcher {
     async fn load(&self) -> mongodb::error::Result<Option<Document>> {
         self.collection
             .find_one(doc! { "_id": &self.group })
-            .projection(doc! { "members.heartbeat": 0 })
+            .projection(doc! { "protocol": 1, "epoch": 1, "members.ackedEpoch": 1 })
             .max_time(self.heartbeat)
             .selection_criteria(primary())
             .await

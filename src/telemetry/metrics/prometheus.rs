@@ -68,7 +68,7 @@ pub(crate) fn describe() {
         ),
         (EXPIRES_IN, "Time until an orphaned route is dead-lettered"),
         (FAILED_COLLECTIONS, "Outboxes that the sidecar cannot relay"),
-        (MEMBERS, "Instances in the group that shares the lanes"),
+        (MEMBERS, "Instances in the sink's group"),
         (CONNECTED, "Open RabbitMQ connections"),
         (BLOCKED, "Connections blocked by RabbitMQ"),
         (
@@ -124,7 +124,7 @@ mod tests {
             sink.dead_lettered.increment(1);
             streamed_counter("tea.pots").increment(1);
             record_reopen();
-            set_members("tea", 2);
+            set_members("amqp", 2);
             set_failed_collections(1);
             let connection = ConnectionMetrics::new();
             connection.adjust(1, 1);
@@ -153,7 +153,7 @@ mod tests {
             "toa_outbox_owned_lanes{component=\"tea.pots\",sink=\"amqp\"} 128",
             "toa_outbox_change_stream_rows_total{component=\"tea.pots\"} 1",
             "toa_outbox_change_stream_reconnects_total 1",
-            "toa_outbox_members{group=\"tea\"} 2",
+            "toa_outbox_members{sink=\"amqp\"} 2",
             "toa_outbox_failed_collections 1",
             "toa_outbox_connected 1",
             "toa_outbox_blocked 0",

@@ -159,7 +159,6 @@ async fn owner_epoch(fixture: &Fixture) -> i64 {
 async fn commit_order_survives_owner_changes() {
     let mut fixture = fixture().await;
     let count = if is_soak() { 20_000 } else { 2_000 };
-    fixture.settings.slot = None;
     fixture.settings.heartbeat = Duration::from_millis(300);
     let sink = RecordingSink::default();
     let uri = crate::support::servers().await.mongo.uri();

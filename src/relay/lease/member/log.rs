@@ -1,16 +1,24 @@
 //! Logs membership events: changes at info level, lost ownership and failures as warnings.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
-    membership::{Assignment, Epoch, IdleReason, Ownership, Request, Response, UniqueId},
+    membership::{
+        Assignment, Epoch, GroupState, IdleReason, Ownership, Request, Response, UniqueId,
+    },
     model::clock::BootInstant,
     store::members::codec::RequestError,
     telemetry::{log::LogThrottle, metrics},
 };
 
+/// Leases between repeated warnings about one stall.
+const STALL_LOG_LEASES: u32 = 10;
+
 pub(super) struct MembershipLog {
-    group: String,
+    sink: String,
+    lease: Duration,
+    /// When to warn if the member is still waiting for lanes.
+    warn_at: Option<BootInstant>,
     pub(super) route_count: usize,
     /// The member id under which lanes were last owned.
     owner: Option<UniqueId>,
@@ -22,9 +30,11 @@ pub(super) struct MembershipLog {
 }
 
 impl MembershipLog {
-    pub(super) fn new(group: &str) -> Self {
+    pub(super) fn new(sink: &str, lease: Duration) -> Self {
         Self {
-            group: group.into(),
+            sink: sink.into(),
+            lease,
+            warn_at: None,
             route_count: 0,
             owner: None,
             held_until: None,
@@ -38,16 +48,16 @@ impl MembershipLog {
         request: &Request,
         outcome: &Result<Response, RequestError>,
     ) {
-        let group = &*self.group;
+        let sink = &*self.sink;
         let error = match outcome {
-            Ok(_) => return tracing::trace!(group, ?request, ?outcome, "membership request done"),
+            Ok(_) => return tracing::trace!(sink, ?request, ?outcome, "membership request done"),
             // Already logged by `on_muted`.
             Err(RequestError::NotSent) => return,
             Err(error) => error,
         };
         self.log_throttle.log_similar(&error.to_string(), |count| {
             tracing::warn!(
-                group,
+                sink,
                 %error,
                 count,
                 "membership request failed; check that the user has find, insert and update on \
@@ -66,7 +76,7 @@ impl MembershipLog {
         if assignment.is_ok() {
             self.owner = member_id.cloned();
         }
-        let group = &*self.group;
+        let sink = &*self.sink;
         let member_id = member_id.map_or("none", |member_id| member_id);
         let state = assignment.clone().map(|ownership| ownership.epoch);
         // A spare has no lanes to lose, so do not log every rebalance.
@@ -78,18 +88,18 @@ impl MembershipLog {
         if self.last_state.as_ref() == Some(&state) || (was_spare && !is_notable) {
             return;
         }
-        metrics::set_members(group, members);
+        metrics::set_members(sink, members);
         let slots = match assignment {
             Ok(ownership) => self.format_slots(ownership),
             Err(_) => String::new(),
         };
         // All processes on a machine share this clock, so their ownership periods can be compared.
         let now = now.0.as_nanos() as u64;
-        tracing::debug!(group, member_id, now, slots, "lane assignment changed");
+        tracing::debug!(sink, member_id, now, slots, "lane assignment changed");
         match assignment {
             Ok(ownership) => {
                 let epoch = ownership.epoch.number;
-                tracing::info!(group, member_id, slots, epoch, members, "acquired lanes");
+                tracing::info!(sink, member_id, slots, epoch, members, "acquired lanes");
             }
             Err(reason) => self.on_unassigned(*reason, member_id),
         }
@@ -97,48 +107,76 @@ impl MembershipLog {
     }
 
     fn on_unassigned(&self, reason: IdleReason, member_id: &str) {
-        let group = &*self.group;
+        let sink = &*self.sink;
         match reason {
-            IdleReason::Joining => tracing::debug!(group, member_id, "no lanes: joining the group"),
+            IdleReason::Joining => tracing::debug!(sink, member_id, "no lanes: joining the group"),
             IdleReason::Waiting => tracing::info!(
-                group,
+                sink,
                 member_id,
                 "no lanes: created the group, waiting for earlier leases to expire"
             ),
             IdleReason::Rebalancing => tracing::info!(
-                group,
+                sink,
                 member_id,
                 "no lanes: rebalancing, waiting for all members to acknowledge"
             ),
             IdleReason::Draining => {
-                tracing::info!(group, member_id, "no lanes: draining in-flight deliveries");
+                tracing::info!(sink, member_id, "no lanes: draining in-flight deliveries");
             }
             IdleReason::LeaseExpired => tracing::warn!(
-                group,
+                sink,
                 member_id,
                 "no lanes: lease expired, polling resumes when MongoDB acknowledges a heartbeat"
             ),
             IdleReason::NoRoutes => tracing::info!(
-                group,
+                sink,
                 member_id,
                 "no lanes: nothing to deliver until an outbox exists and a sink is available"
             ),
             IdleReason::Spare => tracing::info!(
-                group,
+                sink,
                 member_id,
                 "no lanes: 128 other members own them all, delivering only local writes"
             ),
             IdleReason::Incompatible(version) => tracing::error!(
-                group,
+                sink,
                 member_id,
                 version,
                 "no lanes: the group uses another protocol version; stop its members and delete \
                  its document from outbox_members"
             ),
             IdleReason::Left => {
-                tracing::info!(group, member_id, "no lanes: left the group")
+                tracing::info!(sink, member_id, "no lanes: left the group")
             }
         }
+    }
+
+    /// Warns once the member has waited for lanes for longer than a lease. The initial wait of a
+    /// new group does not count.
+    pub(super) fn check_stalled(&mut self, group: Option<&GroupState>, now: BootInstant) {
+        let members = group.map_or(&[][..], |group| &group.members);
+        let is_new_group = members.iter().any(|member| member.acked_epoch.is_none());
+        let reason = match self.last_state {
+            _ if is_new_group => None,
+            None | Some(Err(IdleReason::Joining)) => Some("waiting to join the group"),
+            Some(Err(IdleReason::Rebalancing | IdleReason::Draining)) => Some("rebalancing"),
+            Some(Err(IdleReason::LeaseExpired)) => Some("heartbeats are failing"),
+            Some(_) => None,
+        };
+        let Some(reason) = reason else {
+            self.warn_at = None;
+            return;
+        };
+        if now <= *self.warn_at.get_or_insert(now + self.lease) {
+            return;
+        }
+        self.warn_at = Some(now + self.lease * STALL_LOG_LEASES);
+        tracing::warn!(
+            sink = &*self.sink,
+            reason,
+            "without lanes for longer than a lease, so this instance polls no rows for the sink; \
+             run `toa-outbox check` to find an instance that is dead or slow to drain"
+        );
     }
 
     /// Logs changes of the abort deadline, which also applies while draining.
@@ -147,14 +185,14 @@ impl MembershipLog {
             return;
         };
         let previous = std::mem::replace(&mut self.held_until, until);
-        let (group, now) = (&*self.group, now.0.as_nanos() as u64);
+        let (sink, now) = (&*self.sink, now.0.as_nanos() as u64);
         match until {
             Some(until) if previous != Some(until) => {
                 let until = until.0.as_nanos() as u64;
-                tracing::debug!(group, member_id, now, until, "lease extended");
+                tracing::debug!(sink, member_id, now, until, "lease extended");
             }
             None if previous.is_some() => {
-                tracing::debug!(group, member_id, now, "released lanes")
+                tracing::debug!(sink, member_id, now, "released lanes")
             }
             Some(_) | None => {}
         }
@@ -162,28 +200,27 @@ impl MembershipLog {
 
     pub(super) fn on_muted(&self) {
         tracing::warn!(
-            group = &*self.group,
+            sink = &*self.sink,
             "membership writes are not reaching a majority, pausing heartbeats so peers can take over"
         );
     }
 
     pub(super) fn on_clock_jump(&self) {
         tracing::warn!(
-            group = &*self.group,
+            sink = &*self.sink,
             "wall clock jumped ahead (host suspended?), releasing lanes until the group rebalances"
         );
     }
 
-    pub(super) fn on_yield_change(&self, sink: &str, yields: bool) {
-        let group = &*self.group;
+    pub(super) fn on_yield_change(&self, yields: bool) {
+        let sink = &*self.sink;
         if yields {
             tracing::warn!(
-                group,
                 sink,
                 "cannot deliver or record deliveries, yielding lanes to other instances"
             );
         } else {
-            tracing::info!(group, sink, "reclaiming lanes for sink");
+            tracing::info!(sink, "reclaiming lanes for sink");
         }
     }
 

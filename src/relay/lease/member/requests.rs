@@ -10,9 +10,11 @@ use mongodb::Collection;
 
 use super::log::MembershipLog;
 use crate::{
+    error::Error,
     membership::{Request, Response, Timing},
     model::clock::BootInstant,
     store::members::codec::{self, RequestError},
+    telemetry::log::TaskErrors,
 };
 
 pub(super) struct RequestRunner {
@@ -22,9 +24,10 @@ pub(super) struct RequestRunner {
     /// May include requests that the protocol has abandoned. They time out shortly after.
     in_flight: FuturesUnordered<BoxFuture<'static, FinishedRequest>>,
     /// When the last successful reply arrived.
-    pub(super) last_reply: BootInstant,
+    last_reply: BootInstant,
     /// Until this time, requests fail without being sent.
     muted_until: BootInstant,
+    errors: TaskErrors,
 }
 
 struct FinishedRequest {
@@ -34,7 +37,12 @@ struct FinishedRequest {
 }
 
 impl RequestRunner {
-    pub(super) fn new(collection: Collection<Document>, group: &str, timing: Timing) -> Self {
+    pub(super) fn new(
+        collection: Collection<Document>,
+        group: &str,
+        timing: Timing,
+        errors: TaskErrors,
+    ) -> Self {
         let now = BootInstant::now();
         Self {
             collection,
@@ -43,6 +51,7 @@ impl RequestRunner {
             in_flight: FuturesUnordered::new(),
             last_reply: now,
             muted_until: now,
+            errors,
         }
     }
 
@@ -83,13 +92,22 @@ impl RequestRunner {
         let finished = self.in_flight.next().await?;
         log.on_response(&finished.request, &finished.outcome);
         let now = BootInstant::now();
+        let task = format!("membership {}", self.group);
         match &finished.outcome {
-            Ok(_) => self.last_reply = now,
-            Err(RequestError::Unacknowledged(_))
-                if now.duration_since(self.last_reply) > self.timing.lease =>
-            {
-                self.muted_until = now + self.timing.lease + self.timing.heartbeat;
-                log.on_muted();
+            Ok(_) => {
+                self.last_reply = now;
+                self.errors.set(&task, None);
+            }
+            Err(RequestError::NotSent) => {}
+            Err(error) if now.duration_since(self.last_reply) > self.timing.lease => {
+                let namespace = self.collection.namespace().to_string();
+                let cause = mongodb::error::Error::custom(error.to_string());
+                let failure = Error::store("maintaining the lease", namespace, cause);
+                self.errors.set(&task, Some(&failure));
+                if matches!(error, RequestError::Unacknowledged(_)) {
+                    self.muted_until = now + self.timing.lease + self.timing.heartbeat;
+                    log.on_muted();
+                }
             }
             Err(_) => {}
         }
