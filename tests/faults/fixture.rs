@@ -27,10 +27,16 @@ pub struct Fixture {
 impl Fixture {
     /// Creates the component `<unique>.pots` with the default labels and a 100 ms poll interval.
     pub async fn new(mongodb: &str, amqp: &str) -> Self {
+        let fixture = Self::without_groups(mongodb, amqp).await;
+        state::create_groups(&fixture.database, SINKS.split_whitespace()).await;
+        fixture
+    }
+
+    /// Like [`new`](Self::new), but writes nothing to the server.
+    pub async fn without_groups(mongodb: &str, amqp: &str) -> Self {
         let client = Client::with_uri_str(mongodb).await.unwrap();
         let namespace = unique("tea");
         let database = client.database(&namespace);
-        state::create_groups(&database, SINKS.split_whitespace()).await;
         Self {
             database,
             component: Component::new(&namespace, "pots").labels(Label::defaults()),

@@ -86,7 +86,7 @@ async fn inline_webhook_recovers_after_410() {
 #[tokio::test]
 async fn uninitiated_replica_set_is_not_standalone() {
     let mongo = Mongo::standalone_with(&["--replSet", "rs0"]).await;
-    let fixture = Fixture::new(&mongo.uri(), "amqp://127.0.0.1:1").await;
+    let fixture = Fixture::without_groups(&mongo.uri(), "amqp://127.0.0.1:1").await;
     let open = || {
         Outbox::open(
             &fixture.database,

@@ -14,7 +14,7 @@ use crate::{
     conformance::entities,
     log::LogCapture,
     mongodb,
-    support::{DeadLetter, Reply, Request, SinkFixture, WebhookServer, eventually, unique},
+    support::{DeadLetter, Reply, Request, SinkFixture, WebhookServer, eventually},
     webhook,
 };
 
@@ -177,7 +177,7 @@ async fn oversized_row_is_dead_lettered_or_blocks_audit() {
         );
         fixture.settings.sink_timeout = TIMEOUT;
         fixture.seed([100, 100, 3000, 100]).await;
-        let (log, name) = (LogCapture::start(), unique("hook"));
+        let (log, name) = (LogCapture::start(), fixture.unique_sink().await);
         let options = if dead_letters {
             SinkOptions::commit_order()
         } else {
@@ -229,7 +229,7 @@ async fn failing_neighbour_is_treated_as_outage() {
     );
     fixture.settings.sink_timeout = TIMEOUT;
     fixture.seed([100; 20]).await;
-    let name = unique("hook");
+    let name = fixture.unique_sink().await;
     // Fail all requests until the second row has been probed twice.
     let neighbour_calls = AtomicUsize::new(0);
     hook.respond_with(move |request| {

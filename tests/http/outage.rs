@@ -9,7 +9,7 @@ use crate::{
     conformance::entities,
     log::LogCapture,
     mongodb, retry_forever,
-    support::{DeadLetter, Reply, Request, SinkFixture, WebhookServer, eventually, unique},
+    support::{DeadLetter, Reply, Request, SinkFixture, WebhookServer, eventually},
     unlimited, webhook,
 };
 
@@ -70,7 +70,7 @@ async fn poison_exhausts_attempts_but_outage_does_not() {
     );
     fixture.settings.sink_timeout = TIMEOUT;
     hook.respond_with(|request| Reply::status(if is_poisoned(request) { 500 } else { 204 }));
-    let (log, name) = (LogCapture::start(), unique("hook"));
+    let (log, name) = (LogCapture::start(), fixture.unique_sink().await);
     let policy = RetryPolicy::schedule([Duration::from_millis(500); 3]);
     let sink = webhook(hook.url(PATH)).build().unwrap();
     let options = unlimited().retry(policy);
@@ -217,7 +217,7 @@ async fn run_outage(
     options: SinkOptions,
     expected: usize,
 ) -> Vec<usize> {
-    let (log, name) = (LogCapture::start(), unique("hook"));
+    let (log, name) = (LogCapture::start(), fixture.unique_sink().await);
     let debug = format!("{options:?}");
     let is_ordered = debug.contains("order: Some(");
     let sink = webhook(hook.url(PATH)).build().unwrap();
@@ -302,7 +302,7 @@ async fn paused_sink_sends_nothing_until_resumed() {
             WebhookServer::start().await,
         );
         fixture.settings.sink_timeout = TIMEOUT;
-        let name = unique("hook");
+        let name = fixture.unique_sink().await;
         hook.respond_with(move |_| reply.clone());
         let sink = webhook(hook.url(PATH)).build().unwrap();
         let builder =

@@ -33,7 +33,7 @@ async fn assert_retried(reply: Reply, reason: &str) {
     hook.respond_with(move |_| response.clone());
     let log = LogCapture::start();
     // A unique name identifies this sink's log lines.
-    let name = crate::support::unique("hook");
+    let name = fixture.unique_sink().await;
     let sink = short_timeout(hook.url(PATH)).build().unwrap();
     let builder =
         fixture

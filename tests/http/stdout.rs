@@ -15,7 +15,7 @@ use crate::{
     conformance::entity,
     log::LogCapture,
     mongodb, retry_forever,
-    support::{Behavior, SinkFixture, SinkHarness, assert_conforms, eventually, unique},
+    support::{Behavior, SinkFixture, SinkHarness, assert_conforms, eventually},
 };
 
 /// Environment variables that pass the MongoDB URI and the output path to the child.
@@ -102,7 +102,7 @@ async fn closed_stdout_keeps_rows_outstanding() {
 #[ignore = "run as a child process by another test"]
 async fn unread() {
     let fixture = SinkFixture::new(&env::var(MONGODB_VAR).unwrap()).await;
-    let (log, name) = (LogCapture::start(), unique("out"));
+    let (log, name) = (LogCapture::start(), fixture.unique_sink().await);
     let builder = fixture.builder();
     let builder = builder.sink_with(
         &name,

@@ -17,7 +17,7 @@ use crate::{
     conformance::entities,
     log::LogCapture,
     mongodb, retry_forever,
-    support::{CertAuthority, Identity, Reply, SinkFixture, WebhookServer, eventually, unique},
+    support::{CertAuthority, Identity, Reply, SinkFixture, WebhookServer, eventually},
     webhook,
 };
 
@@ -64,7 +64,7 @@ async fn only_configured_ca_is_trusted() {
     let (issuer, other) = (CertAuthority::new(), CertAuthority::new());
     let port = tls_proxy(&hook, &issuer.issue("hook", &["localhost"])).await;
     let url = format!("https://localhost:{port}{PATH}");
-    let (log, name) = (LogCapture::start(), unique("hook"));
+    let (log, name) = (LogCapture::start(), fixture.unique_sink().await);
     let sink = webhook(url).ca(other.ca_path()).build().unwrap();
     let builder =
         fixture

@@ -171,7 +171,7 @@ impl SinkFixture {
         let client = Client::with_uri_str(mongodb).await.expect("a client");
         let namespace = unique("tea");
         let database = client.database(&namespace);
-        state::create_groups(&database, ["hook"]).await;
+        state::create_groups(&database, ["hook", "subject", "sibling"]).await;
         Self {
             database,
             component: Component::new(&namespace, "pots").labels(Label::defaults()),
@@ -183,6 +183,13 @@ impl SinkFixture {
             },
             namespace,
         }
+    }
+
+    /// Returns a sink name that identifies this test's log lines, and creates the sink's group.
+    pub async fn unique_sink(&self) -> String {
+        let name = unique("hook");
+        state::create_groups(&self.database, [name.as_str()]).await;
+        name
     }
 
     pub fn builder(&self) -> Builder {
