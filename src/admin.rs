@@ -16,8 +16,15 @@ use mongodb::Database;
 use crate::{
     error::{Error, Result},
     model::settings::{Settings, mask_uris},
-    routing::{component::Component, routes::Routes},
-    store::{SkipReason, Store, discover, undeclared_outboxes},
+    routing::{
+        component::{Component, Origin},
+        routes::Routes,
+    },
+    store::{
+        SkipReason, Store, discover,
+        registry::{Registry, RegistrySnapshot},
+        undeclared_outboxes,
+    },
 };
 
 pub(crate) use crate::model::row::Date;
@@ -33,13 +40,23 @@ pub(crate) struct Topology<'a> {
 
 impl Topology<'_> {
     /// Returns the routes of `component`. The broker is a sink unless only others are configured.
-    pub(crate) fn routes(&self, component: &Component) -> Result<Routes> {
+    ///
+    /// Patterns also match a discovered component under the names that others declared for it.
+    pub(crate) fn routes(
+        &self,
+        component: &Component,
+        registry: &RegistrySnapshot,
+    ) -> Result<Routes> {
+        let aliases = match component.origin {
+            Origin::Discovered => registry.aliases(&component.outbox_collection()),
+            Origin::Declared { .. } => &[],
+        };
         let has_broker = !self.settings.amqp.is_empty() || self.sinks.is_empty();
         let sinks = self
             .sinks
             .iter()
             .map(|&(name, patterns)| (name.into(), patterns));
-        component.all_routes(has_broker, &self.settings.events, sinks)
+        component.all_routes(has_broker, &self.settings.events, sinks, aliases)
     }
 }
 
@@ -61,7 +78,9 @@ impl Outboxes {
         only: &[String],
     ) -> Result<Self> {
         let (mut components, mut skipped) = (topology.components.to_vec(), Vec::new());
+        let mut registry = RegistrySnapshot::default();
         if components.is_empty() {
+            registry = Registry::new(database).load().await?;
             for outbox in discover(database, |_| false).await? {
                 if let Some(reason) = outbox.sidecar_skip_reason {
                     skipped.push((outbox.component.outbox_collection(), reason));
@@ -78,7 +97,7 @@ impl Outboxes {
         if !only.is_empty() {
             retain_named(&mut components, &mut skipped, only, database)?;
         }
-        let open = |component| OutboxHandle::new(component, database, topology);
+        let open = |component| OutboxHandle::new(component, database, topology, &registry);
         let collections: Result<_> = components.into_iter().map(open).collect();
         Ok(Self {
             database: database.clone(),
@@ -86,6 +105,16 @@ impl Outboxes {
             skipped,
         })
     }
+}
+
+/// Reads the registry, and includes the sinks of those `outboxes` that no relay has attached yet.
+pub(crate) async fn load_registry(
+    database: &Database,
+    outboxes: &[OutboxHandle],
+) -> Result<RegistrySnapshot> {
+    let mut snapshot = Registry::new(database).load().await?;
+    outboxes.iter().for_each(|it| snapshot.include(it.name()));
+    Ok(snapshot)
 }
 
 /// Keeps only the components named in `only`. Fails on an unknown name.
@@ -126,9 +155,14 @@ pub(crate) struct OutboxHandle {
 }
 
 impl OutboxHandle {
-    fn new(component: Component, database: &Database, topology: &Topology<'_>) -> Result<Self> {
+    fn new(
+        component: Component,
+        database: &Database,
+        topology: &Topology<'_>,
+        registry: &RegistrySnapshot,
+    ) -> Result<Self> {
         Ok(Self {
-            routes: topology.routes(&component)?,
+            routes: topology.routes(&component, registry)?,
             store: Store::new(database, &component.outbox_collection())
                 .require_digest(component.integrity),
             component,

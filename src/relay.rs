@@ -48,8 +48,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::{
     error::Result,
     model::{lock::lock, settings::Settings},
-    routing::routes::{RouteSet, Routes},
-    store::Store,
+    routing::routes::Routes,
+    store::{Store, registry::Request},
     telemetry::log::{LogThrottle, TaskErrors},
 };
 use completer::{Completer, PumpTimer};
@@ -85,7 +85,7 @@ pub(crate) struct Relay {
     settings: Settings,
     pub(crate) leases: Leases,
     pub(crate) dispatchers: Dispatchers,
-    registry: Arc<RegistryCache>,
+    pub(crate) registry: Arc<RegistryCache>,
     pub(crate) errors: TaskErrors,
     tasks: mpsc::UnboundedSender<Task>,
     flush_rx: watch::Receiver<bool>,
@@ -190,16 +190,12 @@ impl Relay {
     /// Starts delivering the rows of these outboxes, in the lanes assigned to this instance.
     ///
     /// If there is no outbox yet, joins the groups of all sinks in anticipation of the first one.
-    pub(crate) async fn attach(
-        &self,
-        components: Vec<(Store, Arc<Routes>)>,
-    ) -> Vec<Arc<AttachedOutbox>> {
+    pub(crate) fn attach(&self, components: Vec<(Store, Arc<Routes>)>) -> Vec<Arc<AttachedOutbox>> {
         let total = self.dispatchers.list().len() + components.len();
         let (mut outboxes, mut subscribers) = (Vec::new(), Vec::new());
         for (store, routes) in components {
             let ownership = self.leases.subscribe(store.collection(), &routes);
             subscribers.push(ownership.clone());
-            self.registry.attach(store.collection());
             let timer = Arc::<PumpTimer>::default();
             // Outboxes share the deduplication budget. Each gets at least `max_in_flight` rows and
             // at least five completer batches.
@@ -249,8 +245,8 @@ impl Relay {
                 .into_iter()
                 .partition(|sink| sink.worker.options.order.is_some());
             let outbox = self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered));
-            outbox.dispatcher.serve(RouteSet::all());
             self.dispatchers.add(&outbox.dispatcher);
+            outbox.dispatcher.follow(&self.registry.snapshot());
             outboxes.push(Arc::new(outbox));
         }
         // Join last, so that the dispatchers exist by the time lanes are assigned.
@@ -293,8 +289,9 @@ impl Relay {
         AttachedOutbox { dispatcher, pumps }
     }
 
-    pub(crate) fn start_registry(&self) {
-        let maintainer = RegistryMaintainer::new(self);
+    /// Starts refreshing the registry and renewing `requests`, which must be registered already.
+    pub(crate) fn start_registry(&self, requests: Vec<Request>) {
+        let maintainer = RegistryMaintainer::new(self, requests);
         self.spawn(Task::Completion(
             maintainer.run(self.drained.clone()).boxed(),
         ));

@@ -7,3 +7,4 @@ pub(crate) mod label;
 pub(crate) mod message;
 pub(crate) mod redact;
 pub(crate) mod routes;
+pub(crate) mod selector;

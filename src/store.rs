@@ -53,7 +53,9 @@ use state::{RowUpdate, StoredId};
 
 #[cfg(feature = "sidecar")]
 pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
-pub(crate) use codec::{Malformed, decode, encode, encode_with_digest, read_row_id as row_id};
+pub(crate) use codec::{
+    Malformed, decode, encode, encode_with_digest, id as encode_id, read_row_id as row_id,
+};
 #[cfg(feature = "sidecar")]
 pub(crate) use discover::{
     Candidate, SkipReason, discover, is_row, other_databases, undeclared_outboxes,
@@ -229,6 +231,29 @@ impl Store {
         };
         self.find(filter, Some(migrate::DELIVERIES_INDEX), batch_size)
             .await
+    }
+
+    /// Passes the ids of the rows that are due and have no `deliveries` to `each`.
+    pub(crate) async fn list_due(&self, mut each: impl FnMut(RowId) -> Result<()>) -> Result<()> {
+        let filter = doc! {
+            "published": false,
+            "deliveries": null,
+            "lane": { "$gte": 0 },
+            "$expr": { "$lte": ["$pending", server_now()] },
+        };
+        let query = self.rows.find(filter).projection(doc! { "_id": 1 });
+        let query = query.read_concern(ReadConcern::majority()).batch();
+        let mut cursor = timed(&self.rows, "listing due rows", query).await?;
+        while let Some(batch) = self.next_batch(&mut cursor).await? {
+            let mut ids = documents(&batch).filter_map(codec::read_row_id);
+            ids.try_for_each(&mut each)?;
+        }
+        Ok(())
+    }
+
+    async fn has_rows(&self) -> Result<bool> {
+        let query = self.rows.find_one(doc! {}).projection(doc! { "_id": 1 });
+        Ok(timed(&self.rows, "reading a row", query).await?.is_some())
     }
 
     pub(crate) async fn find_unpublished(

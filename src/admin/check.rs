@@ -9,13 +9,13 @@ pub(crate) use collections::quick_check;
 use mongodb::Database;
 use serde::Serialize;
 
-use super::{OutboxHandle, Outboxes, Topology, sinks::sink_statuses};
+use super::{OutboxHandle, Outboxes, Topology, load_registry, sinks::sink_statuses};
 use crate::{
     error::{Error, Result},
     store::{
         SkipReason,
         members::{COLLECTION, snapshot::MembershipSnapshot},
-        registry::{Registry, RegistrySnapshot},
+        registry::RegistrySnapshot,
     },
 };
 
@@ -70,7 +70,7 @@ pub(crate) async fn check(
         }
         let membership = MembershipSnapshot::load(database).await;
         ctx.membership = findings.ok_or_report(database, COLLECTION, membership);
-        let registry = Registry::new(database).load().await;
+        let registry = load_registry(database, &ctx.collections).await;
         let registry = findings.ok_or_report(database, "outbox_sinks", registry);
         ctx.registry = registry.unwrap_or_default();
         findings.check_privileges(&ctx).await;

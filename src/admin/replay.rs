@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     AdminError, OutboxHandle,
     limits::{Limits, POLL_INTERVAL},
+    load_registry,
     rows::{Rendered, render, search},
     sinks::{OrphanedLabel, require_sink},
 };
@@ -133,7 +134,7 @@ impl<'a> Plan<'a> {
         filter.limit = max_rows + 1;
         // `plan_steps` selects each delivery by its own state.
         filter.allows_skipped = true;
-        let registry = Registry::new(database).load().await?;
+        let registry = load_registry(database, collections).await?;
         let (mut items, mut summary, mut scanned) = (Vec::new(), Summary::default(), 0);
         let mut rows = search(collections, &registry, &filter).await?;
         while let Some((collection, row)) = rows.next().await? {

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::{
     Date, OutboxHandle, Outboxes,
     diff::{FieldChange, diff},
+    load_registry,
     sinks::OrphanedLabel,
 };
 use crate::{
@@ -29,7 +30,7 @@ use crate::{
             Filter, MergedStream, RouteState, RowMatch, RowSummary, SCAN_WINDOW, id_candidates,
         },
         members::snapshot::MembershipSnapshot,
-        registry::{Registry, RegistrySnapshot},
+        registry::RegistrySnapshot,
     },
 };
 
@@ -240,7 +241,7 @@ pub(crate) enum Rendered {
 /// Loads every row whose id prints as `id`. There can be several, across collections and id types.
 pub(crate) async fn row_details(outboxes: &Outboxes, id: &str) -> Result<Vec<RowDetails>> {
     let (candidates, database) = (id_candidates(id), &outboxes.database);
-    let registry = Registry::new(database).load().await?;
+    let registry = load_registry(database, &outboxes.collections).await?;
     let membership = MembershipSnapshot::load(database).await?;
     let mut details = Vec::new();
     for collection in &outboxes.collections {

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     AdminError, Date, OutboxHandle, Outboxes, format_secs, invalid_arg,
     limits::{Limits, POLL_INTERVAL},
+    load_registry,
     rows::{Rendered, render},
 };
 use crate::{
@@ -27,7 +28,9 @@ use crate::{
         cursors::Watermark,
         inspect::RouteState,
         members::snapshot::MembershipSnapshot,
-        registry::{self, HealthIssue, Registration, Registry, RegistrySnapshot, SinkRecord},
+        registry::{
+            HealthIssue, Registration, RegistrationId, Registry, RegistrySnapshot, SinkRecord,
+        },
     },
 };
 
@@ -51,14 +54,18 @@ pub(crate) struct SinkStatus {
     pub(crate) sink: String,
     pub(crate) collection: String,
     pub(crate) kind: &'static str,
-    /// The ordering mode, such as `none`.
-    pub(crate) order: String,
+    pub(crate) order: &'static str,
+    /// `declared` for this outbox, or `discovered`.
+    pub(crate) scope: &'static str,
     pub(crate) labels: Vec<String>,
     pub(crate) since: Date,
+    pub(crate) active_at: Date,
     /// Whether at least one of the sink's labels is served.
     pub(crate) is_served: bool,
     /// The ids of the live instances that serve the sink.
     pub(crate) served_by: Vec<String>,
+    /// The number of distinct declarations among them. Above 1 during a rolling deploy.
+    pub(crate) declarations: usize,
     /// Time since the registration was last renewed.
     pub(crate) last_served_seconds: u64,
     pub(crate) orphaned: Vec<OrphanedLabel>,
@@ -162,16 +169,23 @@ impl SinkStatus {
             collection: sink.collection.clone(),
             kind: match sink.sink.as_str() {
                 AMQP => "broker",
-                _ => registry::kind_name(sink.kind),
+                _ => sink.kind.name(),
             },
-            order: sink.mode.clone(),
+            order: sink.order.name(),
+            scope: if sink.is_declared() {
+                "declared"
+            } else {
+                "discovered"
+            },
             labels: routes
                 .iter()
                 .map(|registration| registration.route.label.to_string())
                 .collect(),
             since: sink.since.into(),
+            active_at: sink.active_at.into(),
             is_served: orphaned.len() < sink.routes.len(),
             served_by: serving.into_iter().map(str::to_owned).collect(),
+            declarations: membership.declarations(&sink.collection, &sink.sink),
             last_served_seconds: last_seen.unwrap_or_default().as_secs(),
             orphaned,
             paused: snapshot.paused.get(&sink.sink).cloned(),
@@ -212,6 +226,12 @@ impl SinkStatus {
         paused.chain(issues).chain(failed).chain(orphaned)
     }
 
+    /// Returns a warning if the instances that serve the sink disagree about its outbox.
+    pub(crate) fn declaration_conflict(&self) -> Option<String> {
+        let count = self.declarations;
+        (count > 1).then(|| format!("running instances have {count} different declarations"))
+    }
+
     /// Returns the time until the first orphaned label expires.
     pub(crate) fn dead_in_seconds(&self) -> Option<u64> {
         let orphaned = self.orphaned.iter();
@@ -244,8 +264,7 @@ fn unknown_sink_hint(
     snapshot: &RegistrySnapshot,
     database: &Database,
 ) -> Option<String> {
-    let registered = snapshot.sinks.iter().filter(|sink| !sink.is_removed());
-    let names: BTreeSet<&str> = registered.map(|sink| sink.sink.as_str()).collect();
+    let names = snapshot.sink_names();
     if names.contains(name) {
         return None;
     }
@@ -303,7 +322,7 @@ pub(crate) async fn resume(
 ) -> Result<bool, AdminError> {
     let database = &outboxes.database;
     let registry = Registry::new(database);
-    let mut snapshot = registry.load().await?;
+    let mut snapshot = load_registry(database, &outboxes.collections).await?;
     let Some(pause) = snapshot.paused.remove(name) else {
         require_sink(name, &snapshot, database)?;
         return Ok(false);
@@ -498,6 +517,9 @@ pub(crate) struct RemoveArgs {
     /// Remove only this label
     #[arg(long, value_name = "LABEL", conflicts_with = "discard_dead")]
     pub(crate) label: Option<String>,
+    /// Remove only a discovering sidecar's earlier `events` setting that lists this pattern
+    #[arg(long, value_name = "PATTERN", conflicts_with_all = ["collection", "label", "discard_dead"])]
+    pub(crate) events: Option<String>,
     /// Print what would be removed, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
@@ -527,8 +549,9 @@ pub(crate) struct RemovalReport {
 
 /// Removes a sink, or one of its labels, and drops its outstanding deliveries.
 ///
-/// Instances with a stale registry snapshot may still record deliveries for it. They drop those
-/// within a minute, and then delete the registration.
+/// Removing only a declaration hands the outbox to discovering sidecars with the same sink, and
+/// keeps the deliveries that they can send. Instances with a stale registry snapshot may still
+/// record deliveries for a removed route. They drop those within a minute.
 pub(crate) async fn remove(
     outboxes: &Outboxes,
     args: &RemoveArgs,
@@ -536,7 +559,7 @@ pub(crate) async fn remove(
     let (database, collections) = (&outboxes.database, &outboxes.collections);
     let name = args.name.as_str();
     let registry = Registry::new(database);
-    let mut snapshot = registry.load().await?;
+    let mut snapshot = load_registry(database, collections).await?;
     if snapshot
         .sinks_named(name)
         .all(|sink| args.routes(sink).is_empty())
@@ -555,14 +578,28 @@ pub(crate) async fn remove(
     }
     require_sink(name, &snapshot, database)?;
     let membership = MembershipSnapshot::load(database).await?;
+    let selectors = match (&args.collection, &args.label) {
+        (None, None) => snapshot.selectors(name, args.events.as_deref()),
+        _ => Vec::new(),
+    };
+    let remaining = snapshot.without(&RegistrationId::new(None, name), &selectors);
     let (mut targets, mut reports) = (Vec::new(), Vec::new());
     for sink in snapshot.sinks_named(name) {
-        let routes = args.routes(sink);
+        let mut routes = args.routes(sink);
+        if args.events.is_some() {
+            routes.retain(|route| remaining.registration(&sink.collection, route).is_none());
+        }
         if routes.is_empty() {
             continue;
         }
         let store = Store::new(database, &sink.collection);
-        let outstanding = sink_backlog(&store, sink).await?;
+        let after = remaining.without(&sink.source(), &routes);
+        let is_kept = |route| after.registration(&sink.collection, route).is_some();
+        let outstanding = if sink.is_declared() && routes.iter().all(is_kept) {
+            BacklogStats::default()
+        } else {
+            sink_backlog(&store, sink).await?
+        };
         let dead = store.count_dead(name, MAX_COUNT).await?;
         reports.push(RemovalReport {
             sink: name.to_owned(),
@@ -581,11 +618,15 @@ pub(crate) async fn remove(
         }
         targets.push((sink, routes));
     }
-    if targets.is_empty() {
+    if targets.is_empty() && selectors.is_empty() {
         let expected = format!("sink {name} has no matching route; see `toa-outbox status`");
-        let (option, value) = match (args.label.as_deref(), args.collection.as_deref()) {
-            (Some(label), _) => ("--label", label),
-            (None, collection) => ("--collection", collection.unwrap_or_default()),
+        let (option, value) = match (&args.events, &args.label) {
+            (Some(pattern), _) => ("--events", &**pattern),
+            (None, Some(label)) => ("--label", &**label),
+            (None, None) => (
+                "--collection",
+                args.collection.as_deref().unwrap_or_default(),
+            ),
         };
         return Err(invalid_arg(option, value, expected).into());
     }
@@ -600,6 +641,7 @@ pub(crate) async fn remove(
         return Err(invalid_arg("sink", name, expected).into());
     }
     // Mark all routes as removed before updating rows, so that no instance adds them back.
+    registry.remove_selectors(name, &selectors).await?;
     for (sink, routes) in &targets {
         registry.remove(sink, routes).await?;
     }
@@ -618,8 +660,7 @@ pub(crate) async fn remove(
     // With `--force`, an instance may still serve the sink and must keep its position.
     if !args.force {
         registry.reset_sink(name).await?;
-        if args.collection.is_none() && args.label.is_none() {
-            registry.forget_start(name).await?;
+        if !selectors.is_empty() && args.events.is_none() {
             Watermark::delete(database, name).await?;
         }
     }

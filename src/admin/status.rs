@@ -6,7 +6,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
 use super::{
-    OutboxHandle, Outboxes, format_secs,
+    OutboxHandle, Outboxes, format_secs, load_registry,
     sinks::{SinkStatus, sink_statuses},
 };
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     store::{
         backlog::LaneBacklog,
         members::snapshot::{Group, MembershipSnapshot},
-        registry::Registry,
+        registry::RegistrySnapshot,
     },
 };
 
@@ -34,6 +34,8 @@ pub(crate) struct Status {
 pub(crate) struct CollectionStatus {
     pub(crate) component: String,
     pub(crate) collection: String,
+    /// Whether the service that writes the outbox relays it, which excludes it from discovery.
+    pub(crate) embedded: bool,
     pub(crate) unpublished: u64,
     /// Whether counting stopped at the limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -74,9 +76,10 @@ pub(crate) struct BrokerNode {
 /// Counting scans the unpublished rows, up to `max_count` per collection and row state.
 pub(crate) async fn load_status(outboxes: &Outboxes, max_count: Option<u64>) -> Result<Status> {
     let (database, collections) = (&outboxes.database, &outboxes.collections);
-    let registry = Registry::new(database);
-    let (membership, snapshot) =
-        tokio::try_join!(MembershipSnapshot::load(database), registry.load())?;
+    let (membership, snapshot) = tokio::try_join!(
+        MembershipSnapshot::load(database),
+        load_registry(database, collections)
+    )?;
     let backlogs = collections
         .iter()
         .map(|outbox| outbox.store.lane_backlog(max_count));
@@ -89,7 +92,9 @@ pub(crate) async fn load_status(outboxes: &Outboxes, max_count: Option<u64>) -> 
     Ok(Status {
         sinks,
         collections: pairs
-            .map(|(outbox, backlog)| CollectionStatus::new(outbox, &backlog, &membership))
+            .map(|(outbox, backlog)| {
+                CollectionStatus::new(outbox, &backlog, &membership, &snapshot)
+            })
             .collect(),
         membership,
     })
@@ -127,6 +132,7 @@ impl CollectionStatus {
         collection: &OutboxHandle,
         backlog: &LaneBacklog,
         membership: &MembershipSnapshot,
+        registry: &RegistrySnapshot,
     ) -> Self {
         let name = collection.name();
         let (alive, instances) = membership.instance_counts(name);
@@ -135,6 +141,9 @@ impl CollectionStatus {
         Self {
             component: collection.component.id(),
             collection: collection.name().to_owned(),
+            embedded: registry
+                .outbox(collection.name())
+                .is_some_and(|it| it.embedded),
             unpublished: backlog.unpublished,
             unpublished_more: backlog.published.is_none(),
             due: backlog.due,

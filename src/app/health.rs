@@ -49,7 +49,7 @@ const NOT_FOUND_BODY: &str = "\
 toa-outbox
 /         operator console
 /livez    200 unless a background task died and a restart is required
-/readyz   200 if the relay can deliver: the broker and MongoDB are available
+/readyz   200 if the relay can deliver: MongoDB and the broker are up, and the sinks are active
 /metrics  Prometheus metrics
 ";
 
@@ -73,12 +73,16 @@ struct HealthState {
 }
 
 impl Health {
-    /// Starts live, but not ready until MongoDB responds and the broker, if any, is connected.
+    /// Starts live, but not ready until MongoDB responds, the broker, if any, is connected, and the
+    /// sinks are active.
     pub(crate) fn new(broker: Option<BrokerState>) -> Self {
         Self(Arc::new(HealthState {
             broker,
             mongodb: Mutex::new(Err((Instant::now(), "not checked yet".into()))),
-            checks: Mutex::new(vec![Check::new(Status::Ok, "lanes", "not assigned yet")]),
+            checks: Mutex::new(vec![
+                Check::new(Status::Failed, "sinks", "not active yet"),
+                Check::new(Status::Ok, "lanes", "not assigned yet"),
+            ]),
             dead_task: OnceLock::new(),
         }))
     }
@@ -91,6 +95,11 @@ impl Health {
             Ok(()) => Instant::now(),
         };
         *state = result.map_err(|reason| (since, reason));
+    }
+
+    /// Records that every instance now keeps rows for this process's sinks.
+    pub(crate) fn set_active(&self) {
+        self.set_check("sinks", None);
     }
 
     /// Records the number of owned lanes, or why there are none. This never fails readiness, since

@@ -12,7 +12,6 @@ use std::{
     time::Duration,
 };
 
-use bson::DateTime;
 use futures::{StreamExt, stream};
 use mongodb::Database;
 use tokio::{
@@ -21,25 +20,25 @@ use tokio::{
 };
 
 use crate::{
-    app::{
-        config::{Config, sinks::SinkConfig},
-        health::Health,
-    },
+    app::{config::Config, health::Health},
     error::{Error, Result},
     model::lock::lock,
     relay::{
-        Relay, ShutdownReport, Watermarks,
+        Relay, ShutdownReport, Watermarks, create_cursors,
         lease::Membership,
-        registry::{RegistryCache, register_outbox},
-        worker::Workers,
+        registry::{
+            RegistryCache,
+            startup::{self, Activation},
+        },
+        worker::{Worker, Workers},
     },
-    routing::{component::Component, routes::Routes},
+    routing::{component::Component, routes::Routes, selector::Selector},
     sink::amqp::Amqp,
     store::{
         Candidate, SkipReason, Store,
         access::{self, WriteKind},
         discover,
-        registry::{FirstStart, Registry, RegistrySnapshot},
+        registry::{Registry, RegistrySnapshot, Request},
         undeclared_outboxes,
     },
     telemetry::{log::LogThrottle, metrics},
@@ -63,14 +62,15 @@ pub(crate) struct Sidecar {
     streams: Database,
     config: Arc<Config>,
     registry: Registry,
-    /// The first start of each `start = "now"` sink, by name. Empty if components are declared.
-    first_starts: HashMap<String, FirstStart>,
     watermarks: Watermarks,
+    activation: Activation,
     relay: Relay,
     /// Notified when the change stream sees a row in an unknown collection.
     new_outbox: Arc<Notify>,
-    /// Collections that discovery can ignore: they are attached or have no routes.
     attached: Mutex<HashSet<String>>,
+    /// The outboxes that no local sink matches, each with the number of its component names. A new
+    /// name may make it match.
+    unmatched: Mutex<HashMap<String, usize>>,
     /// The last logged skip reason of each skipped collection.
     skipped: Mutex<HashMap<String, Discriminant<SkipReason>>>,
     health: Health,
@@ -103,11 +103,10 @@ impl Sidecar {
         let membership = Membership::new(settings, &connections.membership);
         let registry = Registry::new(database);
         let cache = RegistryCache::open(registry.clone()).await?;
-        // `cache.now()` runs ahead by the latency of the read, which would skip new rows.
-        let started_at = DateTime::from_millis(cache.snapshot().read_at);
         let mut sidecar = Self {
-            first_starts: HashMap::new(),
             watermarks: Watermarks::default(),
+            activation: Activation::default(),
+            unmatched: Mutex::default(),
             database: database.clone(),
             streams: connections.streams.clone(),
             relay: Relay::start(settings, membership, workers, cache),
@@ -118,12 +117,12 @@ impl Sidecar {
             health: health.clone(),
             config,
         };
-        sidecar.relay.start_registry();
-        if is_discovering {
-            sidecar.attach_discovered(started_at).await?
+        let activation = if is_discovering {
+            sidecar.start_discovering().await
         } else {
-            sidecar.attach_declared().await?
-        }
+            sidecar.start_declared().await
+        };
+        sidecar.activation = activation.map_err(|error| sidecar.locate_error(error))?;
         if sidecar.config.settings.defer {
             tracing::info!("change stream disabled by TOA_OUTBOX_DEFER, relying on polling")
         } else {
@@ -137,8 +136,16 @@ impl Sidecar {
         Ok(sidecar)
     }
 
-    /// Discovers and attaches new outboxes. Never returns.
+    /// Reports when the sinks are active, and attaches new outboxes. Never returns.
     pub(crate) async fn run(&self) {
+        let activate = async {
+            self.activation.wait().await;
+            self.health.set_active();
+        };
+        tokio::join!(activate, self.discover_forever());
+    }
+
+    async fn discover_forever(&self) {
         if !self.config.components.is_empty() {
             return std::future::pending().await;
         }
@@ -151,19 +158,17 @@ impl Sidecar {
                 let remaining = interval.saturating_sub(MIN_DISCOVERY_INTERVAL);
                 let _ = timeout(remaining, self.new_outbox.notified()).await;
             }
-            let is_attached = |name: &str| lock(&self.attached).contains(name);
-            let mut problems = match discover(&self.database, is_attached).await {
-                Ok(outboxes) => self.try_attach(self.filter_attachable(outboxes)).await,
+            let snapshot = self.relay.registry.snapshot();
+            let is_known = |name: &str| {
+                lock(&self.attached).contains(name)
+                    || lock(&self.unmatched).get(name) == Some(&snapshot.aliases(name).len())
+            };
+            let mut problems = match discover(&self.database, is_known).await {
+                Ok(outboxes) => self.try_attach(self.filter_attachable(outboxes), &[]).await,
                 Err(error) => vec![error.to_string()],
             };
             if let Err(error) = self.watermarks.advance().await {
                 problems.push(error.to_string());
-            }
-            // Restores the records if the registry was deleted. Otherwise this writes nothing.
-            for (sink, start) in &self.first_starts {
-                if let Err(error) = self.registry.record_start(sink, start).await {
-                    problems.push(error.to_string());
-                }
             }
             for problem in problems {
                 log_throttle.log_similar(&problem, |count| {
@@ -206,99 +211,144 @@ impl Sidecar {
 
     /// Returns the discovered outboxes that this sidecar may attach. Logs each skipped one once.
     fn filter_attachable(&self, outboxes: Vec<Candidate>) -> Vec<Component> {
+        let is_local = |sink: &String| self.workers().iter().any(|it| *it.name == **sink);
         let mut components = Vec::new();
         for outbox in outboxes {
-            let Some(reason) = outbox.sidecar_skip_reason else {
-                components.push(outbox.component);
-                continue;
-            };
-            let name = outbox.component.outbox_collection();
-            let text = format!("skipping collection {name}: {reason}");
-            let kind = discriminant(&reason);
-            let is_logged = lock(&self.skipped).insert(name, kind) == Some(kind);
-            if !is_logged {
-                tracing::info!("{text}");
+            match outbox.sidecar_skip_reason {
+                None => components.push(outbox.component),
+                Some(SkipReason::Embedded { kept_by, .. }) if kept_by.iter().any(is_local) => {
+                    components.push(outbox.component);
+                }
+                Some(reason) => {
+                    let (name, kind) =
+                        (outbox.component.outbox_collection(), discriminant(&reason));
+                    if lock(&self.skipped).insert(name.clone(), kind) != Some(kind) {
+                        tracing::info!("skipping collection {name}: {reason}");
+                    }
+                }
             }
         }
         components
     }
 
-    async fn attach_discovered(&mut self, started_at: DateTime) -> Result<()> {
-        let outboxes = discover(&self.database, |_| false).await?;
-        let non_empty = outboxes.iter().filter(|outbox| !outbox.is_empty);
-        let start = FirstStart {
-            at: started_at,
-            non_empty_outboxes: non_empty
-                .map(|outbox| outbox.component.outbox_collection())
-                .collect(),
-        };
-        let components = self.filter_attachable(outboxes);
-        self.check_ordering(&components).await?;
-        self.watermarks = Watermarks::open(&self.database, &self.relay.dispatchers.workers).await?;
-        let sinks = self.config.sinks.iter();
-        for sink in sinks.filter(|sink| sink.options.starts_now) {
-            let first = self.registry.record_start(&sink.name, &start).await?;
-            self.first_starts.insert(sink.name.clone(), first);
-        }
+    /// Registers the sinks for all outboxes, present and future, and attaches the present ones.
+    async fn start_discovering(&mut self) -> Result<Activation> {
+        let requests: Vec<_> = self
+            .workers()
+            .iter()
+            .map(|it| self.selector_request(it))
+            .collect();
+        let snapshot = self.relay.registry.snapshot();
+        startup::check_orders(&requests, &snapshot)?;
+        self.watermarks = Watermarks::open(&self.database, self.workers()).await?;
+        let components = self.filter_attachable(discover(&self.database, |_| false).await?);
+        let stores: Vec<Store> = components.iter().map(|it| self.store(it)).collect();
+        let activation = startup::register(&self.relay.registry, &requests, &stores).await?;
+        self.relay.start_registry(requests.clone());
         if components.is_empty() {
             tracing::info!("no outbox collections found, watching for new ones");
-            self.relay.attach(Vec::new()).await;
+            self.relay.attach(Vec::new());
         }
-        for problem in self.try_attach(components).await {
+        let starting = startup::starting_now(&requests, None, &snapshot);
+        for problem in self.try_attach(components, &starting).await {
             tracing::error!(error = %problem, "outbox discovery failed, retrying");
         }
-        Ok(())
+        Ok(activation)
     }
 
-    /// Attaches all declared outboxes, or none if any of them fails.
-    async fn attach_declared(&self) -> Result<()> {
-        let declared = &self.config.components;
-        self.check_ordering(declared).await?;
-        let (mut prepared, snapshot) = (Vec::new(), self.registry.load().await?);
+    fn selector_request(&self, worker: &Worker) -> Request {
+        let (settings, mut sinks) = (&self.config.settings, self.config.sinks.iter());
+        let selector = match sinks.find(|sink| sink.name == *worker.name) {
+            Some(sink) => Selector::Patterns(sink.patterns.clone()),
+            None => Selector::Broker(settings.events.clone().into_iter().collect()),
+        };
+        startup::request(
+            worker,
+            None,
+            vec![selector.to_route(&worker.name)],
+            settings,
+        )
+    }
+
+    /// Registers and attaches all declared outboxes, or none if any of them fails.
+    async fn start_declared(&self) -> Result<Activation> {
+        let (declared, settings) = (&self.config.components, &self.config.settings);
+        let snapshot = self.relay.registry.snapshot();
+        let (mut outboxes, mut requests) = (Vec::new(), Vec::new());
         for component in declared {
-            prepared.extend(self.prepare(component, &snapshot).await?);
+            if let Some(routes) = self.routes(component, &snapshot)? {
+                let name = component.outbox_collection();
+                requests.extend(startup::declared_requests(
+                    &name,
+                    &routes,
+                    self.workers(),
+                    settings,
+                ));
+                outboxes.push((self.store(component), Arc::new(routes)));
+            }
         }
-        self.attach(prepared).await;
+        startup::check_orders(&requests, &snapshot)?;
+        for (store, routes) in &outboxes {
+            self.prepare(store).await?;
+            self.registry
+                .declare(store.collection(), routes.component())
+                .await?;
+            let starting = startup::starting_now(&requests, Some(store.collection()), &snapshot);
+            create_cursors(store, routes, self.workers(), &starting).await?;
+        }
+        let stores: Vec<Store> = outboxes.iter().map(|(store, _)| store.clone()).collect();
+        let activation = startup::register(&self.relay.registry, &requests, &stores).await?;
+        self.relay.start_registry(requests);
+        self.attach(outboxes);
         // Best effort: the user may lack the privilege to inspect other collections.
         let undeclared = undeclared_outboxes(&self.database, declared).await;
         for name in undeclared.unwrap_or_default() {
             tracing::warn!("skipping collection {name}: {}", SkipReason::Undeclared);
         }
-        Ok(())
+        Ok(activation)
     }
 
-    /// Attaches each outbox independently and returns the errors. The next discovery retries those
-    /// that failed.
-    async fn try_attach(&self, components: Vec<Component>) -> Vec<String> {
+    /// Attaches each discovered outbox independently and returns the errors. The next discovery
+    /// retries those that failed. `starting` names the sinks whose backlog was just skipped.
+    async fn try_attach(&self, components: Vec<Component>, starting: &[&str]) -> Vec<String> {
         let (mut problems, mut prepared) = (Vec::new(), Vec::new());
-        let snapshot = &match self.registry.load().await {
-            Ok(snapshot) => snapshot,
-            Err(error) => return vec![error.to_string()],
-        };
+        // The cached snapshot may lack the component name that a new outbox's writer declared.
+        if !components.is_empty()
+            && let Err(error) = self.relay.registry.refresh().await
+        {
+            return vec![error.to_string()];
+        }
+        let snapshot = &self.relay.registry.snapshot();
         let prepare = |component: Component| async move {
-            let result = self.prepare(&component, snapshot).await;
+            let result = self
+                .prepare_discovered(&component, snapshot, starting)
+                .await;
             (component.outbox_collection(), result)
         };
         let results = stream::iter(components).map(prepare).buffered(CONCURRENCY);
         for (name, result) in results.collect::<Vec<_>>().await {
             match result {
-                Ok(entry) => {
+                Ok(Some(outbox)) => {
                     lock(&self.attached).insert(name);
-                    prepared.extend(entry);
+                    prepared.push(outbox);
+                }
+                Ok(None) => {
+                    let names = snapshot.aliases(&name).len();
+                    lock(&self.unmatched).insert(name, names);
                 }
                 Err(error) => problems.push(format!(
                     "cannot attach {name}: {error}; run `toa-outbox check` for details"
                 )),
             }
         }
-        self.attach(prepared).await;
+        self.attach(prepared);
         metrics::set_failed_collections(problems.len());
         let attached = self.relay.dispatchers.list().len();
         self.health.set_collections(attached, &problems);
         problems
     }
 
-    async fn attach(&self, prepared: Vec<(Store, Arc<Routes>)>) {
+    fn attach(&self, prepared: Vec<(Store, Arc<Routes>)>) {
         if prepared.is_empty() {
             return;
         }
@@ -307,7 +357,7 @@ impl Sidecar {
         let (count, names) = (names.len(), names.join(" "));
         tracing::info!(count, collections = %names, "attached outboxes");
         self.warn_duplicates(&prepared);
-        self.relay.attach(prepared).await;
+        self.relay.attach(prepared);
     }
 
     /// Warns if two collections map to the same component name.
@@ -330,36 +380,16 @@ impl Sidecar {
         }
     }
 
-    /// Rejects a sink that is registered with a different `order`, before any outbox is modified.
-    async fn check_ordering(&self, components: &[Component]) -> Result<()> {
-        let sinks = &self.config.sinks;
-        if sinks.is_empty() {
-            return Ok(());
-        }
-        let snapshot = self.registry.load().await?;
-        for component in components {
-            // A routing error affects only this outbox, and `prepare` reports it.
-            let Ok(routes) = self.routes(component) else {
-                continue;
-            };
-            let has_routes = |sink: &&SinkConfig| !routes.for_sink(&sink.name).is_empty();
-            for sink in sinks.iter().filter(has_routes) {
-                let is_ordered = sink.options.order.is_some();
-                let result =
-                    snapshot.check_mode(&component.outbox_collection(), &sink.name, is_ordered);
-                result.map_err(|error| self.locate_error(error))?;
-            }
-        }
-        Ok(())
-    }
-
     /// Points a registration error at the sink's `order` key in the configuration file.
     fn locate_error(&self, error: Error) -> Error {
-        let Error::Setting {
-            value, expected, ..
-        } = &error
-        else {
-            return error;
+        let (value, expected) = match &error {
+            Error::Setting {
+                name,
+                value,
+                expected,
+                ..
+            } if name == "sink" => (value, expected),
+            _ => return error,
         };
         let mut sinks = self.config.sinks.iter();
         match sinks.find(|sink| sink.name == *value) {
@@ -371,13 +401,52 @@ impl Sidecar {
         }
     }
 
-    /// Checks access, migrates the schema and registers the sinks. Returns `None` without routes.
-    async fn prepare(
+    /// Returns `None` if no local sink matches the outbox.
+    async fn prepare_discovered(
         &self,
         component: &Component,
         snapshot: &RegistrySnapshot,
+        starting: &[&str],
     ) -> Result<Option<(Store, Arc<Routes>)>> {
-        let (mut routes, settings) = (self.routes(component)?, &self.config.settings);
+        let Some(routes) = self.routes(component, snapshot)? else {
+            return Ok(None);
+        };
+        let store = self.store(component);
+        self.prepare(&store).await?;
+        let sinks: Vec<&str> = self.workers().iter().map(|it| &*it.name).collect();
+        self.registry
+            .mark_discovered(store.collection(), &sinks)
+            .await?;
+        let served = snapshot.served(store.collection(), &routes);
+        let mut workers = self.workers().to_vec();
+        workers.retain(|it| !routes.for_sink(&it.name).intersection(served).is_empty());
+        let watermarks = &self.watermarks;
+        watermarks
+            .create_cursors(&store, &routes, &workers, starting)
+            .await?;
+        Ok(Some((store, Arc::new(routes))))
+    }
+
+    /// Checks access and migrates the schema.
+    async fn prepare(&self, store: &Store) -> Result<()> {
+        access::check(&self.database, store.collection(), WriteKind::Update).await?;
+        store.ensure_schema(&self.config.settings).await
+    }
+
+    fn workers(&self) -> &[Arc<Worker>] {
+        &self.relay.dispatchers.workers
+    }
+
+    fn store(&self, component: &Component) -> Store {
+        Store::new(&self.database, &component.outbox_collection())
+            .with_stream_database(&self.streams)
+            .require_digest(component.integrity)
+    }
+
+    /// Returns `None`, with a warning, if no local sink matches the component.
+    fn routes(&self, component: &Component, snapshot: &RegistrySnapshot) -> Result<Option<Routes>> {
+        let routes = self.config.topology().routes(component, snapshot)?;
+        let mut routes = routes.check_limit(component.id())?;
         if routes.list.is_empty() {
             tracing::warn!(
                 component = component.id(),
@@ -385,38 +454,8 @@ impl Sidecar {
             );
             return Ok(None);
         }
-        let store = Store::new(&self.database, &component.outbox_collection())
-            .with_stream_database(&self.streams)
-            .require_digest(component.integrity);
-        access::check(&self.database, store.collection(), WriteKind::Update).await?;
-        store.ensure_schema(settings).await?;
-        self.watermarks
-            .create_cursors(&store, &routes, &self.relay.dispatchers.workers, &[])
-            .await?;
-        register_outbox(
-            &self.registry,
-            snapshot,
-            &self.first_starts_for(&component.outbox_collection()),
-            &store,
-            &mut routes,
-            &self.relay.dispatchers.workers,
-            settings,
-        )
-        .await
-        .map_err(|error| self.locate_error(error))?;
-        Ok(Some((store, Arc::new(routes))))
-    }
-
-    /// Returns the first start of each sink that first ran before `outbox` had any rows.
-    fn first_starts_for(&self, outbox: &str) -> HashMap<&str, DateTime> {
-        self.first_starts
-            .iter()
-            .filter_map(|(sink, start)| Some((sink.as_str(), start.before_first_row(outbox)?)))
-            .collect()
-    }
-
-    fn routes(&self, component: &Component) -> Result<Routes> {
-        let routes = self.config.topology().routes(component)?;
-        routes.check_limit(component.id())
+        let name = component.outbox_collection();
+        startup::complete_routes(&mut routes, &name, snapshot, self.workers());
+        Ok(Some(routes))
     }
 }

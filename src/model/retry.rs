@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::{rate_limit::RateLimit, sink::SinkKind};
+use super::{
+    rate_limit::RateLimit,
+    sink::{Order, SinkKind},
+};
 
 const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(300);
@@ -261,12 +264,22 @@ impl SinkOptions {
         self
     }
 
-    /// Skips rows created before the sink was first registered.
+    /// Skips the rows that are due when the sink is first registered for an outbox.
     ///
-    /// This compares the writer's clock with the server's, so clock skew shifts the boundary.
+    /// The instance that creates the registration lists those rows and marks them as skipped, so
+    /// they can still be replayed. No clock or id is compared. The sink may receive part of the
+    /// backlog if that instance crashes, or if other instances are delivering the same rows.
     pub fn start_now(mut self) -> Self {
         self.starts_now = true;
         self
+    }
+
+    pub(crate) fn order_mode(&self) -> Order {
+        match self.order {
+            None => Order::None,
+            Some(order) if order.full_event => Order::Audit,
+            Some(_) => Order::Commit,
+        }
     }
 }
 

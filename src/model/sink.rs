@@ -1,9 +1,12 @@
 //! Sink metadata that the relay and the registry share.
 
+use serde::{Deserialize, Serialize};
+
 pub(crate) const AMQP: &str = "amqp";
 
 /// Determines when a sink's registration ends.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum SinkKind {
     /// Stays registered until it is removed.
     #[default]
@@ -12,8 +15,42 @@ pub(crate) enum SinkKind {
     Consumer,
 }
 
+impl SinkKind {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Sink => "sink",
+            Self::Consumer => "consumer",
+        }
+    }
+}
+
+/// A sink's ordering mode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Order {
+    #[default]
+    None,
+    Commit,
+    Audit,
+}
+
+impl Order {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Commit => "commit",
+            Self::Audit => "audit",
+        }
+    }
+
+    /// Returns `true` if a cursor tracks the sink's progress.
+    pub(crate) fn is_ordered(self) -> bool {
+        self != Self::None
+    }
+}
+
 /// The part of a sink that a health issue affects.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum IssueScope {
     Sink,

@@ -40,7 +40,11 @@ use crate::{
         transition::{RegisteredRoute, SkipCause, Transition},
     },
     routing::routes::{RouteSet, Routes, matches_name},
-    store::{DeliveryUpdate, RegisteredRoutes, Store, registry::Registry, retry_delays},
+    store::{
+        DeliveryUpdate, RegisteredRoutes, Store,
+        registry::{Registry, RegistrySnapshot},
+        retry_delays,
+    },
     telemetry::log::TaskErrors,
 };
 
@@ -167,7 +171,7 @@ impl Completion {
 }
 
 /// The update for a row. Rows with equal outcomes are written together.
-#[derive(Default, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub(super) struct RowOutcome {
     pub(super) done: RouteSet,
     pub(super) failures: Vec<(usize, DeliveryUpdate)>,
@@ -187,6 +191,13 @@ impl RowOutcome {
             .map(|(route, _)| *route)
             .collect::<RouteSet>()
             .union(self.done)
+    }
+
+    fn restrict(&self, routes: RouteSet) -> Self {
+        let mut subset = self.clone();
+        subset.done = self.done.intersection(routes);
+        subset.failures.retain(|(route, _)| routes.contains(*route));
+        subset
     }
 
     fn routes(&self) -> RouteSet {
@@ -406,6 +417,12 @@ impl Completer {
     /// Runs the update. Returns `false` if the server may have refused it for a stale snapshot.
     async fn try_complete(&self, ids: &[RowId], outcome: &RowOutcome) -> Result<bool> {
         let snapshot = self.registry.fresh_snapshot().await?;
+        // If a declaration has taken over a route, this instance may have sent its messages to the
+        // wrong place. They stay outstanding for the instances that follow the declaration.
+        let outcome = &outcome.restrict(snapshot.served(self.store.collection(), &self.routes));
+        if outcome.routes().is_empty() {
+            return Ok(true);
+        }
         let mut registrations = snapshot.registered_routes(self.store.collection(), &self.routes);
         if outcome.by_writer {
             registrations = registrations.for_writer(|route| self.routes.index_of(route).is_some());
@@ -529,18 +546,19 @@ impl Batch {
 
 /// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
 ///
-/// A delivery is completed instead if its label filters out the event, or if the same message is
-/// outstanding for the sink through another pattern.
+/// A delivery is completed instead if its route cannot carry the event, or if the same message is
+/// outstanding for the sink through another pattern. Label conditions are not evaluated, because
+/// the orphan's declaration may differ from ours.
 pub(crate) async fn expire_route(
     store: &Store,
     routes: &Routes,
     route: &RouteId,
-    registrations: &RegisteredRoutes,
+    snapshot: &RegistrySnapshot,
     registry: &Registry,
 ) -> Result<bool> {
+    let registrations = &snapshot.registered_routes(store.collection(), routes);
     let registered = || registrations.routes.iter().map(|entry| &entry.route);
-    let is_known = |route: &RouteId| registered().any(|known| known == route);
-    let is_registered = is_known(route);
+    let is_registered = registered().any(|known| known == route);
     let is_skippable = |raw: &RawDocument| {
         let Ok((row, remaining)) = store.decode(raw) else {
             return false;
@@ -551,18 +569,17 @@ pub(crate) async fn expire_route(
                 is_other && matches_name(other, name) && remaining.contains(other)
             })
         };
-        routes.filters_out(route, &row.event)
-            || match &row.event {
-                EventData::Change(_) => false,
-                EventData::Named(named) => has_other(&named.name),
-            }
+        match &row.event {
+            EventData::Change(_) => route.kind() != EventKind::Change,
+            EventData::Named(named) => !matches_name(route, &named.name) || has_other(&named.name),
+        }
     };
     let (rows, mut has_more) = store
         .find_outstanding(route, is_registered, is_skippable)
         .await?;
     // A route registered since `registrations` was read may need these rows, so start over.
-    let current = registry.routes(store.collection()).await?;
-    if !current.iter().all(is_known) {
+    let current = registry.load_routes(store.collection()).await?;
+    if !current.routes_alike(snapshot, store.collection()) {
         return Ok(true);
     }
     // While the route is registered, every new row matches it, so a busy outbox would never finish.
@@ -590,6 +607,17 @@ pub(crate) async fn expire_route(
     Ok(has_more)
 }
 
+/// Marks `routes` as skipped in those of `rows` that name no sink yet, and returns their number.
+pub(super) async fn skip_backlog(
+    store: &Store,
+    rows: &[RowId],
+    routes: &[RouteId],
+    registry: &RegisteredRoutes,
+) -> Result<u64> {
+    let transition = Transition::SkipBacklog { routes, registry };
+    store.apply(rows, &transition).await
+}
+
 /// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no
 /// rows remain or the route was registered again.
 pub(crate) async fn release_route(
@@ -598,7 +626,8 @@ pub(crate) async fn release_route(
     registry: &Registry,
 ) -> Result<Option<u64>> {
     let rows = store.outstanding_ids(route).await?;
-    let snapshot = registry.load().await?;
+    let mut snapshot = registry.load().await?;
+    snapshot.include(store.collection());
     if rows.is_empty() || snapshot.registration(store.collection(), route).is_some() {
         return Ok(None);
     }

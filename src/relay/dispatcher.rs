@@ -8,7 +8,7 @@
 //! message carries this lease, which is checked again just before sending. A call that outlasts
 //! the lease may be repeated by the lane's owner.
 
-use std::{cell::LazyCell, sync::Arc, time::Duration};
+use std::{cell::LazyCell, collections::BTreeSet, sync::Arc, time::Duration};
 
 use bson::RawDocument;
 use futures::future::{join_all, select_all};
@@ -16,7 +16,7 @@ use futures::future::{join_all, select_all};
 use super::{
     completer::PumpTimer,
     in_flight::{Attempts, InFlight, Source},
-    registry::RegistryCache,
+    registry::{RegistryCache, omit_window},
     source::listener::StreamProgress,
     worker::{Job, SinkHandle, Worker},
 };
@@ -28,7 +28,7 @@ use crate::{
     },
     relay::lease::{Lease, Ownership, leased_routes},
     routing::routes::{RouteSet, Routes},
-    store::{Malformed, RemainingRoutes, Store},
+    store::{Malformed, RemainingRoutes, Store, registry::RegistrySnapshot},
     telemetry::log::LogThrottle,
 };
 
@@ -75,12 +75,29 @@ impl Dispatcher {
         }
     }
 
-    /// Sets which of the outbox's routes this instance serves, including those to ordered sinks.
+    /// Serves those of the outbox's routes that the registry leaves to this instance, including
+    /// those to ordered sinks.
     ///
     /// No new poll or commit sends on a withdrawn route. Rows that were already read are drained in
     /// the rebalance that moves the route to the remaining members.
-    pub(crate) fn serve(&self, routes: RouteSet) {
-        self.lanes.serve(routes);
+    pub(super) fn follow(&self, snapshot: &RegistrySnapshot) {
+        let collection = self.store.collection();
+        let served = snapshot.served(collection, &self.routes);
+        if !self.lanes.serve(served) {
+            return;
+        }
+        let withheld = self.routes.ids(RouteSet::all().difference(served));
+        let withheld: BTreeSet<&str> = withheld.iter().map(|route| &*route.sink).collect();
+        let records = snapshot.records(collection);
+        for record in records.iter().filter(|it| withheld.contains(&*it.sink)) {
+            let sink = &record.sink;
+            tracing::warn!(
+                collection,
+                sink,
+                "leaving the sink to the instances that declare this outbox; if they are retired, \
+                 run `toa-outbox sinks remove {sink} --collection {collection}`"
+            );
+        }
     }
 
     /// Returns the leases for a row that this process wrote. One covers every served route until
@@ -282,10 +299,13 @@ impl Dispatcher {
         sinks.any(|sink| sink.worker.is_available(true))
     }
 
-    /// Returns `true` if this outbox has a local or registered sink. Without one, a new row would
-    /// stay unpublished forever.
+    /// Returns `false` if this outbox is known to have no sink, so that a new row would stay
+    /// unpublished forever.
     pub(crate) fn has_consumers(&self) -> bool {
-        let has_routes = !self.routes.list.is_empty();
-        has_routes || self.registry.snapshot().has_sinks(self.store.collection())
+        if !self.routes.list.is_empty() {
+            return true;
+        }
+        let snapshot = self.registry.snapshot();
+        snapshot.has_sinks(self.store.collection()) || snapshot.age() >= omit_window(self.interval)
     }
 }

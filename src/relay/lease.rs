@@ -76,7 +76,8 @@ struct LaneSubscriber {
     routes: Vec<RouteId>,
     /// The routes to ordered sinks.
     ordered: RouteSet,
-    served: Mutex<RouteSet>,
+    declaration: Option<String>,
+    served: Mutex<Option<RouteSet>>,
     lanes: watch::Sender<LanesBySink>,
 }
 
@@ -91,7 +92,7 @@ struct SinkLanes {
 }
 
 /// Returns `{host}-{pid}`, which starts every member id of this process.
-pub(crate) fn process_name() -> String {
+fn process_name() -> String {
     let system = rustix::system::uname();
     let host = system.nodename().to_string_lossy();
     format!("{host}-{}", std::process::id())
@@ -164,7 +165,7 @@ impl Subscriptions {
 
 impl LaneSubscriber {
     fn served(&self) -> RouteSet {
-        *lock(&self.served)
+        lock(&self.served).unwrap_or_default()
     }
 
     fn served_for(&self, sink: &str) -> RouteSet {
@@ -206,6 +207,7 @@ impl Leases {
             collection: collection.to_owned(),
             routes: routes.ids(RouteSet::all()),
             ordered: routes.select(|route| route.is_ordered),
+            declaration: routes.declaration.clone(),
             served: Mutex::default(),
             lanes,
         };
@@ -297,12 +299,13 @@ impl Ownership {
     }
 
     /// Sets the routes that the instance serves in the whole outbox, whatever this view covers.
-    pub(crate) fn serve(&self, routes: RouteSet) {
-        let routes = routes.intersection((0..self.subscriber.routes.len()).collect());
-        let previous = std::mem::replace(&mut *lock(&self.subscriber.served), routes);
-        if previous != routes {
+    /// Returns `true` if they changed, or are set for the first time.
+    pub(crate) fn serve(&self, routes: RouteSet) -> bool {
+        let is_changed = lock(&self.subscriber.served).replace(routes) != Some(routes);
+        if is_changed {
             self.subscriptions.send_modify(|_| {});
         }
+        is_changed
     }
 
     /// Picks a random lane for a new row. Prefers the lanes in which this instance owns the most
@@ -433,6 +436,7 @@ mod tests {
     fn outbox() -> Ownership {
         let (lanes, receiver) = watch::channel(LanesBySink::new());
         let subscriber = LaneSubscriber {
+            declaration: None,
             collection: "pots_outbox".into(),
             routes: vec![RouteId::new("a", "created"), RouteId::new("b", "created")],
             ordered: RouteSet::default(),
@@ -445,7 +449,7 @@ mod tests {
             lanes: receiver,
             filter: RouteSet::all(),
         };
-        outbox.serve(RouteSet::all());
+        outbox.serve([0, 1].into_iter().collect());
         outbox
     }
 
@@ -474,7 +478,7 @@ mod tests {
         let outbox = outbox();
         assign(&outbox, 0, (0, 1), LeaseDeadline::Never);
         let changes = outbox.subscriptions.subscribe();
-        outbox.serve(RouteSet::all());
+        outbox.serve([0, 1].into_iter().collect());
         assert!(!changes.has_changed().unwrap());
         outbox.serve(RouteSet::single(1));
         assert!(changes.has_changed().unwrap());

@@ -1,8 +1,8 @@
 //! Drains a sink's in-flight rows when its lanes are revoked. Other sinks keep sending.
 //!
 //! The leases have already ended, so no new sends start. Sends that outlast the drain are aborted
-//! so that they do not arrive under the next owner. The registry is then refreshed: a joining
-//! instance registers first, so no later completion can miss its routes to this sink.
+//! so that they do not arrive under the next owner. The registry is then refreshed, so that a
+//! discovering instance stops sending what a joining instance has declared.
 //!
 //! Rows sent by the commit hook are not drained: their `pending` time keeps the next owner away. A
 //! call that outlasts the drain, or that time, may be repeated by the next owner.

@@ -1,18 +1,16 @@
 //! Registers and renews this instance's routes, caches the registry, and expires orphaned routes.
 
 mod expiry;
+mod spool;
+pub(crate) mod startup;
 
-use std::{
-    collections::{HashMap, HashSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bson::DateTime;
 use futures::future::select_all;
 use tokio::{
     sync::{Mutex, watch},
-    time::{Instant, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -26,22 +24,16 @@ use super::{
 use crate::{
     error::Result,
     model::{
-        clock::ticker,
-        lock::lock,
-        pause::Pause,
-        route::RouteId,
-        settings::Settings,
-        sink::{IssueScope, SinkKind},
+        clock::ticker, pause::Pause, route::RouteId, settings::Settings, sink::IssueScope,
         transition::SkipCause,
     },
-    routing::routes::Routes,
     sink::SinkDriver,
     store::{
-        Store,
         registry::{
-            DEFAULT_GRACE, ISSUE_TTL, PROPAGATION_DELAY, RENEW_INTERVAL, Registration, Registry,
-            RegistrySnapshot, SinkRecord,
+            ISSUE_TTL, PROPAGATION_DELAY, RENEW_INTERVAL, Registration, Registry, RegistrySnapshot,
+            Request, SinkRecord,
         },
+        retry_delays,
     },
     telemetry::log::{LogThrottle, TaskErrors},
 };
@@ -49,6 +41,9 @@ use expiry::ExpiryTracker;
 
 /// Must stay well below the age at which a snapshot becomes stale.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(4);
+
+/// How late a refresh may be before a writer without sinks stops omitting rows.
+const OMIT_MARGIN: Duration = Duration::from_secs(2);
 
 /// How often to check for new health issues. Short, so that operators see failures promptly.
 const ISSUE_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,11 +58,9 @@ const CLEANUP_BUDGET: Duration = Duration::from_secs(1);
 const PRUNE_INTERVALS: u32 = 12;
 
 pub(crate) struct RegistryCache {
-    registry: Registry,
+    pub(crate) registry: Registry,
     snapshot: watch::Sender<Arc<RegistrySnapshot>>,
     load_lock: Mutex<()>,
-    /// The outboxes that this process completes rows for. Only their registrations are restored.
-    attached: std::sync::Mutex<HashSet<String>>,
     /// Returned once by `fresh_snapshot`, to simulate a process that froze after a registry read.
     #[cfg(test)]
     stale: std::sync::Mutex<Option<Arc<RegistrySnapshot>>>,
@@ -80,7 +73,6 @@ impl RegistryCache {
             registry,
             snapshot: watch::Sender::new(Arc::new(snapshot)),
             load_lock: Mutex::default(),
-            attached: std::sync::Mutex::default(),
             #[cfg(test)]
             stale: std::sync::Mutex::default(),
         }))
@@ -115,7 +107,7 @@ impl RegistryCache {
     }
 
     /// Reloads the snapshot. The result includes everything registered before this call.
-    pub(super) async fn refresh(&self) -> Result<Arc<RegistrySnapshot>> {
+    pub(crate) async fn refresh(&self) -> Result<Arc<RegistrySnapshot>> {
         // Serialize loads, so that an older snapshot never replaces a newer one.
         let _guard = self.load_lock.lock().await;
         self.load().await
@@ -126,10 +118,8 @@ impl RegistryCache {
     /// Call it between reading rows and updating them. An older snapshot may lack a sink that was
     /// registered before the rows were committed, and the update would complete them without it.
     pub(super) async fn sync_routes(&self, collection: &str) -> Result<()> {
-        let routes = self.registry.routes(collection).await?;
-        let snapshot = self.snapshot();
-        let is_new = |route| snapshot.registration(collection, route).is_none();
-        if routes.iter().any(is_new) {
+        let current = self.registry.load_routes(collection).await?;
+        if !current.routes_alike(&self.snapshot(), collection) {
             self.refresh().await?;
         }
         Ok(())
@@ -140,25 +130,11 @@ impl RegistryCache {
         *self.stale.lock().expect("lock poisoned") = Some(stale);
     }
 
-    pub(super) fn attach(&self, collection: &str) {
-        lock(&self.attached).insert(collection.to_owned());
-    }
-
     /// Loads the registry. Restores deleted registrations first, so no row completes without them.
     async fn load(&self) -> Result<Arc<RegistrySnapshot>> {
         let (registry, previous) = (&self.registry, self.snapshot());
         let mut snapshot = registry.load().await?;
-        let mut missing = snapshot.missing_since(&previous);
-        missing.retain(|sink| lock(&self.attached).contains(&sink.collection));
-        for sink in &missing {
-            tracing::warn!(
-                collection = sink.collection,
-                sink = sink.sink,
-                "sink registration was deleted, restoring it; use `toa-outbox sinks remove` to remove a sink"
-            );
-            registry.restore(&previous, sink).await?;
-        }
-        if !missing.is_empty() {
+        while registry.restore(&previous, &snapshot).await? {
             snapshot = registry.load().await?;
         }
         let snapshot = Arc::new(snapshot);
@@ -173,6 +149,10 @@ pub(super) struct RegistryMaintainer {
     cache: Arc<RegistryCache>,
     dispatchers: Dispatchers,
     settings: Settings,
+    /// This instance's registrations, which it renews.
+    requests: Vec<Request>,
+    /// After a failure to store a pause: the number of failures, and when to try again.
+    pause_backoff: Option<(usize, Instant)>,
     log_throttle: LogThrottle,
     errors: TaskErrors,
     pruned_at: Instant,
@@ -183,8 +163,10 @@ pub(super) struct RegistryMaintainer {
 }
 
 impl RegistryMaintainer {
-    pub(super) fn new(relay: &Relay) -> Self {
+    pub(super) fn new(relay: &Relay, requests: Vec<Request>) -> Self {
         Self {
+            requests,
+            pause_backoff: None,
             cache: relay.registry.clone(),
             dispatchers: relay.dispatchers.clone(),
             settings: relay.settings.clone(),
@@ -200,11 +182,26 @@ impl RegistryMaintainer {
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut tick = ticker(refresh_interval(self.settings.interval));
         let mut issue_tick = ticker(ISSUE_INTERVAL);
+        let mut snapshots = self.cache.snapshot.subscribe();
         while !stop.is_cancelled() {
+            let pause_due = async {
+                pause_requested(&self.dispatchers.workers).await;
+                if let Some((_, retry_at)) = self.pause_backoff {
+                    sleep_until(retry_at).await;
+                }
+            };
             tokio::select! {
                 () = stop.cancelled() => {}
                 _ = tick.tick() => {}
-                () = pause_requested(&self.dispatchers.workers) => {}
+                () = pause_due => {
+                    let _ = stop.run_until_cancelled(self.store_pauses()).await;
+                    continue;
+                }
+                Ok(()) = snapshots.changed() => {
+                    let snapshot = snapshots.borrow_and_update().clone();
+                    self.dispatchers.list().iter().for_each(|it| it.follow(&snapshot));
+                    continue;
+                }
                 _ = issue_tick.tick() => {
                     let _ = stop.run_until_cancelled(self.report_issues()).await;
                     continue;
@@ -240,36 +237,26 @@ impl RegistryMaintainer {
     }
 
     async fn run_once(&mut self) -> Result<()> {
-        self.store_pauses().await?;
         let snapshot = self.cache.refresh().await?;
         self.expiry.observe(&snapshot, Instant::now());
-        for dispatcher in self.dispatchers.list() {
-            if !needs_renewal(&dispatcher, &snapshot) {
-                continue;
-            }
-            let (collection, routes) = (dispatcher.store.collection(), &dispatcher.routes);
-            for sink in self.dispatchers.workers.iter() {
-                if !routes.for_sink(&sink.name).is_empty() {
-                    register_sink(
-                        &self.cache.registry,
-                        collection,
-                        routes,
-                        sink,
-                        None,
-                        &self.settings,
-                    )
-                    .await?;
-                }
+        apply_pauses(&self.dispatchers.workers, &snapshot);
+        for request in &self.requests {
+            if snapshot.needs_renewal(request) {
+                self.cache.registry.register(request, false).await?;
             }
         }
-        apply_pauses(&self.dispatchers.workers, &snapshot);
         let deadline = Instant::now() + CLEANUP_BUDGET;
-        for sink in &snapshot.sinks {
-            let dispatchers = self.dispatchers.list();
-            let is_match =
-                |dispatcher: &&Arc<Dispatcher>| dispatcher.store.collection() == sink.collection;
-            if let Some(dispatcher) = dispatchers.iter().find(is_match) {
-                self.clean_up(dispatcher, sink, deadline).await?;
+        for dispatcher in self.dispatchers.list() {
+            for sink in snapshot.sinks_for(dispatcher.store.collection()) {
+                self.clean_up(&dispatcher, sink, deadline).await?;
+            }
+        }
+        for selector in snapshot.open_selectors() {
+            if self.expiry.is_expired(None, &selector, Instant::now())
+                && let Err(error) = self.cache.registry.close_selector(&selector.route).await
+            {
+                // A service may lack the privilege to list collections. A sidecar has it.
+                tracing::debug!(%error, "cannot expire a discovering sink");
             }
         }
         if self.pruned_at.elapsed() >= self.settings.interval * PRUNE_INTERVALS {
@@ -305,7 +292,23 @@ impl RegistryMaintainer {
         }
     }
 
-    async fn store_pauses(&self) -> Result<()> {
+    /// Stores the pauses that sinks have requested. They send nothing in the meantime.
+    async fn store_pauses(&mut self) {
+        let result = self.try_store_pauses().await;
+        self.errors.set("pause", result.as_ref().err());
+        self.pause_backoff = result.err().map(|error| {
+            let failures = self.pause_backoff.map_or(0, |(failures, _)| failures);
+            // The delay reaches its maximum long before the tenth failure.
+            let retry_in = retry_delays().nth(failures.min(10)).unwrap_or_default();
+            let error = error.to_string();
+            self.log_throttle.log_similar(&error, |count| {
+                tracing::warn!(count, error, ?retry_in, "cannot store a pause, retrying");
+            });
+            (failures + 1, Instant::now() + retry_in)
+        });
+    }
+
+    async fn try_store_pauses(&self) -> Result<()> {
         for sink in drivers(&self.dispatchers.workers) {
             if let Some(request) = sink.requested_pause() {
                 // Start the pause now, so that it postdates the failures that caused it.
@@ -327,9 +330,13 @@ impl RegistryMaintainer {
         deadline: Instant,
     ) -> Result<()> {
         let (registry, now) = (&self.cache.registry, Instant::now());
+        let snapshot = self.cache.snapshot();
+        let served = snapshot.served(&sink.collection, &dispatcher.routes);
         let is_stale = |registration: &&Registration| {
-            self.expiry.is_expired(&sink.collection, registration, now)
-                && dispatcher.routes.index_of(&registration.route).is_none()
+            let index = dispatcher.routes.index_of(&registration.route);
+            self.expiry
+                .is_expired(Some(&sink.collection), registration, now)
+                && !index.is_some_and(|index| served.contains(index))
         };
         let stale = sink.routes.iter().filter(is_stale);
         let stale: Vec<RouteId> = stale
@@ -366,12 +373,10 @@ impl RegistryMaintainer {
             if !is_done? {
                 return Ok(());
             }
-            registry
-                .purge_route(&sink.collection, &removed.route)
-                .await?;
             if removed.by_operator {
                 registry.reset_sink(&sink.sink).await?;
             }
+            registry.mark_cleaned(sink, removed).await?;
         }
         Ok(())
     }
@@ -388,10 +393,9 @@ impl RegistryMaintainer {
             || snapshot
                 .registration(collection, route)
                 .is_some_and(Registration::is_expired);
-        let registered = snapshot.registered_routes(collection, &dispatcher.routes);
         let (store, routes) = (&dispatcher.store, &dispatcher.routes);
         Ok(is_orphaned
-            && expire_route(store, routes, route, &registered, &self.cache.registry).await?)
+            && expire_route(store, routes, route, &snapshot, &self.cache.registry).await?)
     }
 
     /// Deletes dead letters that are older than their sink's retention.
@@ -429,87 +433,9 @@ fn refresh_interval(interval: Duration) -> Duration {
     interval.clamp(Duration::from_secs(1), MAX_REFRESH_INTERVAL)
 }
 
-fn needs_renewal(dispatcher: &Dispatcher, snapshot: &RegistrySnapshot) -> bool {
-    let mut routes = dispatcher.routes.list.iter();
-    routes.any(|route| {
-        let registration = snapshot.registration(dispatcher.store.collection(), &route.id);
-        registration.is_none_or(Registration::needs_renewal)
-    })
-}
-
-/// Registers the local sinks for one outbox and sets the start times in `routes`. Idempotent.
-///
-/// From then on, rows are outstanding for these sinks even while no instance runs. Registered
-/// routes that a widened pattern covers are added to `routes`.
-///
-/// A sink that starts now does so once for all outboxes, and gets every row of a later outbox.
-/// `snapshot` must therefore predate the registration of all outboxes that are attached together.
-/// `first_starts` has the server time at which each sink first ran, if this outbox was empty then.
-///
-/// # Errors
-///
-/// Returns [`Error::Setting`](crate::Error::Setting) if a sink is registered with another ordering
-/// mode, and [`Error::Store`](crate::Error::Store) if a MongoDB operation fails.
-pub(crate) async fn register_outbox(
-    registry: &Registry,
-    snapshot: &RegistrySnapshot,
-    first_starts: &HashMap<&str, DateTime>,
-    store: &Store,
-    routes: &mut Routes,
-    sinks: &[Arc<Worker>],
-    settings: &Settings,
-) -> Result<()> {
-    let registered = snapshot.sinks_for(store.collection());
-    let registered = registered.flat_map(|sink| &sink.routes);
-    routes.adopt_covered(registered.map(|registration| &registration.route));
-    let has_routes = |sink: &&Arc<Worker>| !routes.for_sink(&sink.name).is_empty();
-    let sinks: Vec<_> = sinks.iter().filter(has_routes).collect();
-    for sink in sinks.iter().filter(|sink| sink.options.order.is_some()) {
-        let sink_routes = routes.for_sink_mut(&sink.name);
-        sink_routes.for_each(|route| route.is_ordered = true);
-    }
-    for sink in sinks {
-        let start = first_starts.get(&*sink.name).copied();
-        let since =
-            register_sink(registry, store.collection(), routes, sink, start, settings).await?;
-        // Ordered sinks start by commit time instead of by the row's creation time.
-        if sink.options.starts_now && sink.options.order.is_none() {
-            let start_times = snapshot.sinks_named(&sink.name).map(|entry| entry.since);
-            let earliest = start_times.chain([since]).min().unwrap_or(since);
-            let sink_routes = routes.for_sink_mut(&sink.name);
-            sink_routes.for_each(|route| route.start_at = Some(earliest.timestamp_millis()));
-        }
-    }
-    Ok(())
-}
-
-/// Registers or renews a sink's routes for one outbox. Returns the sink's start time.
-async fn register_sink(
-    registry: &Registry,
-    collection: &str,
-    routes: &Routes,
-    sink: &Worker,
-    started_at: Option<DateTime>,
-    settings: &Settings,
-) -> Result<DateTime> {
-    let grace = match sink.options.kind {
-        // Leave time for several renewals.
-        SinkKind::Consumer => settings
-            .consumer_grace
-            .max(refresh_interval(settings.interval) * 4),
-        SinkKind::Sink => DEFAULT_GRACE,
-    };
-    let route_ids = routes.ids(routes.for_sink(&sink.name));
-    registry
-        .register(
-            collection,
-            &sink.name,
-            &sink.options,
-            started_at,
-            grace,
-            &route_ids,
-        )
-        .await
+/// Returns how long a writer may rely on a snapshot that shows no sink, and omit rows.
+pub(crate) fn omit_window(interval: Duration) -> Duration {
+    refresh_interval(interval) + OMIT_MARGIN
 }
 
 /// Returns the time until the sink's first orphaned route expires, or `None` if it has none.

@@ -255,14 +255,12 @@ async fn next_results(
 }
 
 impl Job {
-    /// Renders the row for `route`. Returns `None` if the label's condition is false or the row
-    /// predates the route. Retries and replays skip the age check.
+    /// Renders the row for `route`. Returns `None` if the label's condition is false.
     fn render(&self, route: usize) -> Result<Option<Message>, BoxError> {
         let attempt = self.attempts.get(route);
         let is_first = attempt == Attempt::default();
-        let route = match self.sink.all_routes.list.get(route) {
-            Some(route) if !is_first || !route.starts_after(&self.row) => route,
-            _ => return Ok(None),
+        let Some(route) = self.sink.all_routes.list.get(route) else {
+            return Ok(None);
         };
         let order = self.sink.worker.options.order;
         let full_row = order.is_some_and(|order| order.full_event);

@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     error::{BoxError, Error, Result},
-    model::{route::NAMED_PREFIX, row::event_name_error, sink::AMQP},
+    model::{canonical, route::NAMED_PREFIX, row::event_name_error, sink::AMQP},
     routing::{
         label::{
             AddressFn, Encoding, Label,
@@ -49,6 +49,17 @@ pub struct Component {
     labels: Vec<Label>,
     pub(crate) integrity: bool,
     pub(crate) redactions: Vec<Redact>,
+    pub(crate) origin: Origin,
+}
+
+/// How an instance knows a component.
+#[derive(Clone)]
+pub(crate) enum Origin {
+    Declared {
+        /// The source text of settings that are held only in compiled form. Part of the digest.
+        expressions: String,
+    },
+    Discovered,
 }
 
 impl fmt::Debug for Component {
@@ -73,6 +84,9 @@ impl Component {
             labels: Label::defaults().into(),
             integrity: false,
             redactions: Vec::new(),
+            origin: Origin::Declared {
+                expressions: String::new(),
+            },
         }
     }
 
@@ -205,8 +219,9 @@ impl Component {
         let parts = entities.split_once('_');
         let parts = parts.filter(|(namespace, name)| !namespace.is_empty() && !name.is_empty());
         let (namespace, name) = parts.unwrap_or((database, entities));
-        (!name.is_empty()).then(|| {
-            Self::new(namespace, name)
+        (!name.is_empty()).then(|| Self {
+            origin: Origin::Discovered,
+            ..Self::new(namespace, name)
                 .collection(entities)
                 .outbox(collection)
         })
@@ -252,6 +267,14 @@ impl Component {
     /// labels if it is `None`. Named events are routed unless `consumed` is empty.
     pub(crate) fn broker_routes(&self, consumed: Option<&[String]>) -> Result<Routes> {
         self.validate(consumed)?;
+        Ok(Routes {
+            list: self.consumed_routes(consumed),
+            declaration: self.digest(),
+        })
+    }
+
+    /// Returns the routes of [`broker_routes`](Self::broker_routes) without validation.
+    pub(crate) fn consumed_routes(&self, consumed: Option<&[String]>) -> Vec<Route> {
         let is_selected = |label: &&Label| {
             consumed.is_none_or(|names| names.iter().any(|name| name == label.name()))
         };
@@ -260,19 +283,27 @@ impl Component {
         let labels = self.labels.iter().filter(is_selected);
         let labels = labels.map(|label| self.label_route(&sink, label));
         let named_route = (!is_unconsumed).then(|| self.named_route(&sink, NAMED_PREFIX));
-        Ok(Routes {
-            list: labels.chain(named_route).collect(),
-        })
+        labels.chain(named_route).collect()
+    }
+
+    /// Returns a short digest of the declaration, or `None` if the component was discovered.
+    fn digest(&self) -> Option<String> {
+        let Origin::Declared { expressions } = &self.origin else {
+            return None;
+        };
+        let text = format!("{}{expressions}", self.to_json());
+        Some(hex::encode(&canonical::digest(text.as_bytes())[..4]))
     }
 
     /// Returns the broker routes, filtered by [`events`](crate::Settings::events), followed by the
-    /// routes of each sink.
+    /// routes of each sink. The sinks' patterns also match under the component names in `aliases`.
     #[cfg(feature = "sidecar")]
     pub(crate) fn all_routes<'a>(
         &self,
         has_broker: bool,
         events: &HashMap<String, Vec<String>>,
         sinks: impl IntoIterator<Item = (Arc<str>, &'a [String])>,
+        aliases: &[String],
     ) -> Result<Routes> {
         let mut routes = self.broker_routes(if has_broker {
             events.get(&self.events_env_var()).map(Vec::as_slice)
@@ -280,9 +311,32 @@ impl Component {
             Some(&[])
         })?;
         for (name, patterns) in sinks {
-            routes.list.extend(self.sink_routes(&name, patterns));
+            let sink_routes = self.aliased_routes(&name, patterns, aliases);
+            routes.list.extend(sink_routes);
         }
         Ok(routes)
+    }
+
+    /// Returns the [routes](Self::sink_routes) that match under this component's name or one of its
+    /// `aliases`. A message carries the first name under which its route matched.
+    pub(crate) fn aliased_routes(
+        &self,
+        sink: &Arc<str>,
+        patterns: &[String],
+        aliases: &[String],
+    ) -> Vec<Route> {
+        let mut routes = self.sink_routes(sink, patterns);
+        for (namespace, name) in aliases.iter().filter_map(|alias| alias.split_once('.')) {
+            let alias = Self {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+                ..self.clone()
+            };
+            let mut added = alias.sink_routes(sink, patterns);
+            added.retain(|route| routes.iter().all(|known| known.id != route.id));
+            routes.extend(added);
+        }
+        routes
     }
 
     /// Returns the routes that match the sink's `patterns`. `TOA_EVENTS_*` does not apply to them.

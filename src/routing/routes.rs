@@ -21,6 +21,8 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     pub(crate) list: Vec<Route>,
+    /// A digest of the component's declaration, or `None` if the outbox was discovered.
+    pub(crate) declaration: Option<String>,
 }
 
 /// Connects one label, or one pattern of named events, to one sink.
@@ -32,8 +34,6 @@ pub(crate) struct Route {
     /// Set only for the AMQP sink.
     address: Option<Arc<AddressFn>>,
     pub(crate) message_type: Arc<MessageType>,
-    /// Rows created before this time, in Unix milliseconds, are skipped.
-    pub(crate) start_at: Option<i64>,
     pub(crate) is_ordered: bool,
 }
 
@@ -83,15 +83,8 @@ impl Route {
             label,
             address: address.filter(|_| **sink == *AMQP).cloned(),
             message_type: Arc::new(message_type),
-            start_at: None,
             is_ordered: false,
         }
-    }
-
-    /// Also checks `pending`, because a caller-supplied id can be older than its row.
-    pub(crate) fn starts_after(&self, row: &Row) -> bool {
-        self.start_at
-            .is_some_and(|start| row.created_at() < start && row.pending < start)
     }
 
     /// Returns the label or event name that this route would publish `event` under, if any. Does
@@ -266,19 +259,8 @@ impl Routes {
         self.list.iter().position(|route| route.id == *id)
     }
 
-    /// Returns `true` if `route` is known not to match `event`. A label's condition is the same for
-    /// all sinks, so any local route with that label can evaluate it.
-    pub(crate) fn filters_out(&self, route: &RouteId, event: &EventData) -> bool {
-        if route.kind() != event.kind() {
-            return true;
-        }
-        match event {
-            EventData::Named(named) => !matches_name(route, &named.name),
-            EventData::Change(_) => {
-                let first = self.list.iter().find(|other| other.id.label == route.label);
-                first.is_some_and(|route| matches!(route.matches(event), Ok(false)))
-            }
-        }
+    pub(crate) fn is_declared(&self) -> bool {
+        self.declaration.is_some()
     }
 
     pub(crate) fn component(&self) -> &str {

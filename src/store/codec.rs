@@ -95,7 +95,7 @@ fn raw_bson(value: &Bson) -> Result<RawBson, bson::error::Error> {
     }
 }
 
-pub(super) fn id(id: &RowId) -> Bson {
+pub(crate) fn id(id: &RowId) -> Bson {
     match id {
         RowId::Uuid(uuid) => bson::Uuid::from_bytes(*uuid.as_bytes()).into(),
         RowId::ObjectId(id) => (*id).into(),

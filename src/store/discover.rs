@@ -4,18 +4,22 @@
 #[cfg(feature = "sidecar")]
 use bson::RawDocument;
 use bson::{Document, doc};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::TryStreamExt;
+#[cfg(feature = "sidecar")]
+use futures::{StreamExt, stream};
 use mongodb::{Database, results::CollectionSpecification};
 
+#[cfg(feature = "sidecar")]
+use super::registry::{Registry, RegistrySnapshot};
 use super::{OUTBOX_PATTERN, fetch_all, majority_collection, migrate};
-use crate::{
-    error::{Error, Result},
-    routing::component::Component,
-};
+use crate::error::{Error, Result};
+#[cfg(feature = "sidecar")]
+use crate::routing::component::Component;
 
 /// Documents sampled from each end of a collection, so that one malformed row cannot hide it.
 const SAMPLE_SIZE: i64 = 10;
 
+#[cfg(feature = "sidecar")]
 const CONCURRENCY: usize = 16;
 
 #[cfg(feature = "sidecar")]
@@ -25,13 +29,13 @@ const SYSTEM_DATABASES: [&str; 3] = ["admin", "config", "local"];
 const MAX_DATABASES: usize = 100;
 
 /// A collection that is named like an outbox.
-#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
+#[cfg(feature = "sidecar")]
 pub(crate) struct Candidate {
     pub(crate) component: Component,
-    pub(crate) is_empty: bool,
     /// Set if the collection is not known to be an outbox.
     pub(crate) skip_reason: Option<SkipReason>,
-    /// Set if a sidecar in discovery mode must skip the collection.
+    /// Set if discovery must skip the collection. That includes embedded outboxes. A service flags
+    /// its outbox before it writes, so the flag is reliable once there is a row.
     pub(crate) sidecar_skip_reason: Option<SkipReason>,
 }
 
@@ -44,10 +48,22 @@ enum Contents {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SkipReason {
+    #[cfg(feature = "sidecar")]
     #[error("it is empty, and will be discovered when it has a row")]
     Empty,
     #[error("its documents are not outbox rows (missing fields: {missing})")]
     Foreign { missing: String },
+    #[cfg(feature = "sidecar")]
+    #[error(
+        "it is relayed by the service that writes it{}; if that service is retired, run \
+         `toa-outbox init --clear-embedded {collection}`",
+        except(.kept_by)
+    )]
+    Embedded {
+        collection: String,
+        /// The discovering sinks that were active on the outbox first.
+        kept_by: Vec<String>,
+    },
     #[cfg(feature = "sidecar")]
     #[error(
         "it has rows, but no [[component]] in the configuration file; add one, or remove all [[component]] tables to discover every outbox"
@@ -55,23 +71,41 @@ pub(crate) enum SkipReason {
     Undeclared,
 }
 
+#[cfg(feature = "sidecar")]
+fn except(sinks: &[String]) -> String {
+    match sinks {
+        [] => String::new(),
+        sinks => format!(" (sinks that had it before keep it: {})", sinks.join(", ")),
+    }
+}
+
+#[cfg(feature = "sidecar")]
 impl Candidate {
-    fn new(component: Component, contents: Contents, is_initialized: bool) -> Self {
+    fn new(
+        component: Component,
+        contents: Contents,
+        is_initialized: bool,
+        registry: &RegistrySnapshot,
+    ) -> Self {
+        let collection = component.outbox_collection();
+        let record = registry.outbox(&collection);
         let is_empty = matches!(contents, Contents::Empty);
         let skip_reason = match contents {
             Contents::Rows => None,
             _ if is_initialized => None,
-            Contents::Empty => Some(SkipReason::Empty),
+            Contents::Empty => record.is_none().then_some(SkipReason::Empty),
             Contents::Foreign(missing) => Some(SkipReason::Foreign { missing }),
         };
-        let sidecar_skip_reason = if is_empty {
-            Some(SkipReason::Empty)
-        } else {
-            skip_reason.clone()
+        let sidecar_skip_reason = match record {
+            Some(record) if record.embedded => Some(SkipReason::Embedded {
+                collection,
+                kept_by: record.discovered_by.clone(),
+            }),
+            None if is_empty => Some(SkipReason::Empty),
+            _ => skip_reason.clone(),
         };
         Self {
             component,
-            is_empty,
             skip_reason,
             sidecar_skip_reason,
         }
@@ -83,13 +117,12 @@ impl Candidate {
 /// # Errors
 ///
 /// [`Error::Store`] if the collections cannot be listed or read.
-#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
+#[cfg(feature = "sidecar")]
 pub(crate) async fn discover(
     database: &Database,
     is_known: impl Fn(&str) -> bool,
 ) -> Result<Vec<Candidate>> {
-    let filter = doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" };
-    let mut collections = list_collections(database, filter).await?;
+    let mut collections = list_collections(database, outbox_filter()).await?;
     collections.retain(|collection| !is_known(&collection.name));
     collections.sort_by(|a, b| a.name.cmp(&b.name));
     let outboxes = collections.iter().filter_map(|collection| {
@@ -102,10 +135,15 @@ pub(crate) async fn discover(
         Ok::<_, Error>((component, contents, is_initialized))
     });
     let sampled: Vec<_> = sampled.buffered(CONCURRENCY).try_collect().await?;
+    if sampled.is_empty() {
+        return Ok(Vec::new());
+    }
+    // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
+    let registry = Registry::new(database).load().await?;
     let candidates = sampled
         .into_iter()
         .map(|(component, contents, is_initialized)| {
-            Candidate::new(component, contents, is_initialized)
+            Candidate::new(component, contents, is_initialized, &registry)
         });
     Ok(candidates.collect())
 }
@@ -134,9 +172,8 @@ pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
     names.retain(|name| name != database.name() && !SYSTEM_DATABASES.contains(&name.as_str()));
     names.truncate(MAX_DATABASES);
     let sampled = stream::iter(names).map(async |name| {
-        let filter = doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" };
         let other = database.client().database(&name);
-        let collections = list_collections(&other, filter).await.ok()?;
+        let collections = list_collections(&other, outbox_filter()).await.ok()?;
         (!collections.is_empty()).then_some(name)
     });
     sampled
@@ -144,6 +181,16 @@ pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
         .filter_map(async |name| name)
         .collect()
         .await
+}
+
+/// Returns the names of all collections that are named like an outbox.
+pub(super) async fn outbox_names(database: &Database) -> Result<Vec<String>> {
+    let collections = list_collections(database, outbox_filter()).await?;
+    Ok(collections.into_iter().map(|it| it.name).collect())
+}
+
+fn outbox_filter() -> Document {
+    doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" }
 }
 
 pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Option<SkipReason>> {

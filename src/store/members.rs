@@ -14,3 +14,9 @@ pub(crate) const COLLECTION: &str = "outbox_members";
 pub(crate) fn route_name(collection: &str, route: impl Display) -> String {
     format!("{collection}/{route}")
 }
+
+/// Returns the name under which a member lists its declaration of an outbox among its routes. It
+/// cannot be mistaken for a route, because a collection name contains no `$`.
+pub(crate) fn declaration_name(collection: &str, digest: &str) -> String {
+    format!("${collection}/{digest}")
+}

@@ -1,51 +1,43 @@
-//! The sink registry, which keeps rows outstanding for a sink even while no instance serves it.
+//! The sink registry, which decides which sinks get a row, whether or not an instance serves them.
 //!
 //! The collection holds several kinds of documents, distinguished by `_id`:
 //!
-//! - `{ collection, sink }`: a sink's routes from one outbox, and tombstones of removed routes
+//! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records)
 //! - `{ sink }`: a pause, which applies to all outboxes
 //! - `{ health }`: a sink's latest health issues
-//! - `{ cursor }`: the [position](super::cursors) of an ordered sink
-//! - `{ firstStart }` and `{ approval, .. }`: first starts and operator approvals
+//! - `{ cursor }` and `{ watermark }`: the [positions](super::cursors) of an ordered sink
+//! - `{ approval, .. }`: an operator's approval
 //!
-//! Every instance polls the registry, so a change takes effect once all of them have reloaded it.
+//! Every instance polls the registry, and checks it again before it completes rows.
 
 #[cfg(feature = "sidecar")]
 mod admin;
-#[cfg(feature = "sidecar")]
-mod first_start;
+mod outboxes;
+mod records;
 mod recovery;
+mod removal;
+mod snapshot;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use bson::{Bson, DateTime, Document, doc};
-use mongodb::{
-    Collection, Database,
-    options::{ReadConcern, ReturnDocument},
-};
+use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
+use mongodb::{Collection, Database, error::Error as DriverError, options::ReadConcern};
 use serde::Serialize;
 
-use super::{
-    cursors, fetch_all, millis,
-    server::Hello,
-    state::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
-    timed, upsert,
-};
+use super::{cursors, fetch_all, millis, server::Hello, state::REGISTRY_MAX_AGE, timed, upsert};
 use crate::{
     error::{Error, Result},
     model::{
         clock::BootInstant,
         pause::Pause,
-        retry::SinkOptions,
         route::RouteId,
         row::Date,
-        sink::{IssueScope, SinkKind},
+        sink::{IssueScope, Order, SinkKind},
     },
-    routing::routes::Routes,
 };
 
-#[cfg(feature = "sidecar")]
-pub(crate) use first_start::FirstStart;
+pub(crate) use records::RegistrationId;
+pub(crate) use snapshot::{Registration, RegistrySnapshot, RemovedRegistration, SinkRecord};
 
 pub(crate) const COLLECTION: &str = "outbox_sinks";
 
@@ -61,63 +53,56 @@ pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// are stale, and updates based on them have finished.
 pub(crate) const PROPAGATION_DELAY: Duration = Duration::from_secs(45);
 
-/// The tolerated clock skew between replica set members. Beyond it, an instance may mistake an
-/// update that was rejected as stale for one whose rows were already completed.
-const SKEW_MARGIN: Duration = REGISTRY_MAX_AGE
-    .checked_div(5)
-    .expect("the divisor is not zero");
+/// The fields that a snapshot needs. The rest, such as resume tokens, can be large.
+const FIELDS: [&str; 15] = [
+    "kind",
+    "order",
+    "since",
+    "activeAt",
+    "routes",
+    "removed",
+    "components",
+    "embedded",
+    "clearedAt",
+    "discoveredBy",
+    "omitWindow",
+    "paused",
+    "health",
+    "failure",
+    "orderLoss",
+];
 
 #[derive(Clone)]
 pub(crate) struct Registry {
+    database: Database,
     sinks: Collection<Document>,
 }
 
+/// What an instance registers for one sink and scope.
 #[derive(Clone, Debug)]
-pub(crate) struct SinkRecord {
-    pub(crate) collection: String,
-    pub(crate) sink: String,
+pub(crate) struct Request {
+    pub(crate) id: RegistrationId,
     pub(crate) kind: SinkKind,
-    /// The ordering mode: `none`, or `commit` for any ordered sink.
-    pub(crate) mode: String,
-    pub(crate) routes: Vec<Registration>,
-    /// Tombstones of removed routes, which rows may still list in `deliveries`.
-    pub(crate) removed: Vec<RemovedRegistration>,
-    /// When the sink was registered, or `DateTime::MAX` after [`Registry::reset_sink`].
-    pub(crate) since: DateTime,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct Registration {
-    pub(crate) route: RouteId,
-    /// The time since the last renewal.
-    pub(crate) age: Duration,
-    /// How long the route stays registered without renewal. Set by the last instance to renew it.
+    pub(crate) order: Order,
+    /// How long the routes stay registered without renewal.
     pub(crate) grace: Duration,
-    pub(crate) since: DateTime,
+    /// The declared routes, or one [selector](crate::routing::selector::Selector).
+    pub(crate) routes: Vec<RouteId>,
+    pub(crate) starts_now: bool,
 }
 
-impl Registration {
-    pub(crate) fn is_expired(&self) -> bool {
-        self.age > self.grace
+impl Request {
+    /// Returns the error for a sink that is already `registered` with a conflicting order.
+    pub(crate) fn order_error(&self, registered: Order) -> Error {
+        let (requested, registered) = (self.order.name(), registered.name());
+        let scope = self.id.collection.as_deref();
+        let scope = scope.unwrap_or("discovered outboxes");
+        let expected = format!(
+            "its order is {requested:?}, but it is registered for {scope} with order \
+             {registered:?}; rename the sink, or remove the registered one with `toa-outbox sinks remove`"
+        );
+        Error::setting("sink", "builder", &self.id.sink, expected)
     }
-
-    pub(crate) fn needs_renewal(&self) -> bool {
-        self.age >= self.renew_interval()
-    }
-
-    /// Uses the stored grace period, which another instance may have set shorter than ours.
-    pub(crate) fn renew_interval(&self) -> Duration {
-        RENEW_INTERVAL.min(self.grace / 3)
-    }
-}
-
-/// The tombstone of a removed or expired route.
-#[derive(Clone, Debug)]
-pub(crate) struct RemovedRegistration {
-    pub(crate) route: RouteId,
-    pub(crate) age: Duration,
-    /// If `true`, the route's outstanding deliveries are dropped rather than dead-lettered.
-    pub(crate) by_operator: bool,
 }
 
 /// A problem, other than a pause, that keeps a sink from delivering.
@@ -141,190 +126,95 @@ impl HealthIssue {
     }
 }
 
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RegistrySnapshot {
-    pub(crate) sinks: Vec<SinkRecord>,
-    pub(crate) paused: BTreeMap<String, Pause>,
-    pub(crate) issues: Vec<HealthIssue>,
-    /// The server's time at the read, in Unix milliseconds.
-    pub(crate) read_at: i64,
-    /// The local time at which the read began.
-    pub(crate) requested_at: BootInstant,
-}
-
 impl RegistrySnapshot {
-    /// Estimates the server's time in Unix milliseconds. May be ahead by the read's latency.
-    pub(crate) fn now(&self) -> i64 {
-        let elapsed = BootInstant::now().duration_since(self.requested_at);
-        self.read_at.saturating_add(millis(elapsed))
-    }
-
-    /// Returns `true` if the server still accepts updates based on this snapshot.
-    pub(crate) fn is_fresh(&self) -> bool {
-        BootInstant::now().duration_since(self.requested_at) + SKEW_MARGIN < REGISTRY_MAX_AGE
-    }
-
-    pub(crate) fn sinks_named(&self, name: &str) -> impl Iterator<Item = &SinkRecord> {
-        self.sinks.iter().filter(move |sink| sink.sink == name)
-    }
-
-    pub(crate) fn sinks_for(&self, collection: &str) -> impl Iterator<Item = &SinkRecord> {
-        self.sinks
-            .iter()
-            .filter(move |sink| sink.collection == collection)
-    }
-
-    /// Returns the routes registered for `collection`, plus the local `routes`. The snapshot may
-    /// lack those if it predates their registration or the registry was dropped.
-    pub(crate) fn registered_routes(&self, collection: &str, routes: &Routes) -> RegisteredRoutes {
-        let registered = self.sinks_for(collection).flat_map(|sink| {
-            let routes = sink.routes.iter();
-            routes.map(|entry| (&entry.route, sink.is_ordered()))
-        });
-        let local = routes
-            .list
-            .iter()
-            .map(|local| (&local.id, local.is_ordered));
-        let mut routes: Vec<RegisteredRoute> = Vec::new();
-        for (route, is_ordered) in registered.chain(local) {
-            if routes.iter().all(|existing| existing.route != *route) {
-                routes.push(RegisteredRoute {
-                    route: route.clone(),
-                    is_ordered,
-                    is_remote: false,
-                });
-            }
-        }
-        RegisteredRoutes {
-            routes,
-            read_at: self.read_at,
-        }
-    }
-
-    pub(crate) fn has_sinks(&self, collection: &str) -> bool {
-        self.sinks_for(collection).any(|sink| !sink.is_removed())
-    }
-
-    pub(crate) fn registration(&self, collection: &str, route: &RouteId) -> Option<&Registration> {
-        let mut routes = self.sinks_for(collection).flat_map(|sink| &sink.routes);
-        routes.find(|entry| entry.route == *route)
-    }
-
-    /// Fails if `sink` is registered with a different ordering mode and has not been removed.
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn check_mode(&self, collection: &str, sink: &str, is_ordered: bool) -> Result<()> {
-        let mode = mode_name(is_ordered);
-        let conflicts = |existing: &SinkRecord| {
-            existing.sink == sink && existing.mode != mode && !existing.is_removed()
-        };
-        if self.sinks_for(collection).any(conflicts) {
-            Err(mode_conflict(collection, sink, is_ordered))
+    /// Adds a registry document. Ignores unknown kinds.
+    fn insert(&mut self, document: Document) -> bson::error::Result<()> {
+        let id = document.get_document("_id").ok();
+        if let Some(name) = id.and_then(|id| id.get_str("outbox").ok()) {
+            let name = name.to_owned();
+            let outbox = bson::deserialize_from_document(document)?;
+            self.outboxes.insert(name, outbox);
+        } else if id.is_some_and(|id| id.contains_key("collection")) {
+            let sink: records::StoredSink = bson::deserialize_from_document(document)?;
+            self.stored.insert(sink.id.clone(), sink);
         } else {
-            Ok(())
+            self.paused.extend(parse_pause(&document));
+            let issues = parse_issues(&document).unwrap_or_default();
+            self.issues.extend(issues);
+            let issues = cursors::parse_issues(&document).unwrap_or_default();
+            self.issues.extend(issues);
         }
-    }
-}
-
-impl SinkRecord {
-    pub(crate) fn all_routes(&self) -> impl Iterator<Item = &RouteId> {
-        let removed = self.removed.iter().map(|entry| &entry.route);
-        self.routes.iter().map(|entry| &entry.route).chain(removed)
-    }
-
-    /// Returns `true` if all routes were removed or have expired. The record remains until no row
-    /// lists them.
-    pub(crate) fn is_removed(&self) -> bool {
-        self.routes.is_empty()
-    }
-
-    pub(crate) fn is_ordered(&self) -> bool {
-        self.mode != mode_name(false)
+        Ok(())
     }
 }
 
 impl Registry {
     pub(crate) fn new(database: &Database) -> Self {
         Self {
+            database: database.clone(),
             sinks: super::majority_collection(database, COLLECTION),
         }
     }
 
-    /// Registers or renews `routes` of a sink, keeping routes that other instances registered.
-    /// Idempotent.
+    /// Registers or renews the routes of `request`, keeping those that other instances registered.
+    /// Returns `true` if this call created the registration.
     ///
-    /// Returns the sink's start time: the earliest of the stored one, `started_at` and now.
+    /// With `adds_routes`, the sink becomes active only after the longest time for which a writer
+    /// may trust an older snapshot. [`activate`](Self::activate) shortens that.
     ///
     /// # Errors
     ///
-    /// [`Error::Setting`] if the sink is registered with a different ordering mode, which tracks
-    /// progress differently.
-    pub(crate) async fn register(
-        &self,
-        collection: &str,
-        sink: &str,
-        options: &SinkOptions,
-        started_at: Option<DateTime>,
-        grace: Duration,
-        routes: &[RouteId],
-    ) -> Result<DateTime> {
-        let route_ids = doc! { "$literal": encode_routes(routes) };
+    /// [`Error::Setting`] if the sink is registered with a conflicting order.
+    pub(crate) async fn register(&self, request: &Request, adds_routes: bool) -> Result<bool> {
         let previous = doc! { "$filter": {
             "input": { "$ifNull": ["$routes", []] },
             "as": "existing",
             "cond": { "$eq": ["$$existing.route", "$$this"] },
         } };
-        let previous = doc! { "$min": { "$map": { "input": previous, "as": "existing", "in": "$$existing.since" } } };
-        let since = doc! { "$ifNull": [previous, "$$NOW"] };
-        let entry =
-            doc! { "route": "$$this", "at": "$$NOW", "grace": millis(grace), "since": since };
-        let entries = doc! { "$map": { "input": route_ids.clone(), "in": entry } };
+        let previous =
+            doc! { "$map": { "input": previous, "as": "existing", "in": "$$existing.since" } };
+        let since = doc! { "$ifNull": [{ "$min": previous }, "$$NOW"] };
+        let grace = millis(request.grace);
+        let entry = doc! { "route": "$$this", "at": "$$NOW", "grace": grace, "since": since };
+        let entries = doc! { "$map": { "input": encode_routes(&request.routes), "in": entry } };
+        let is_new = doc! { "$eq": [{ "$ifNull": ["$routes", []] }, []] };
+        let token = ObjectId::new();
+        let delayed = doc! { "$add": ["$$NOW", millis(REGISTRY_MAX_AGE)] };
         let update = vec![doc! { "$set": {
-            "kind": kind_name(options.kind),
-            "since": { "$min": ["$since", started_at, "$$NOW"] },
-            "routes": { "$concatArrays": [without("$routes", &route_ids), entries] },
-            "removed": without("$removed", &route_ids),
+            "kind": request.kind.name(),
+            "order": request.order.name(),
+            "since": { "$cond": [&is_new, "$$NOW", "$since"] },
+            "creator": { "$cond": [&is_new, token, "$creator"] },
+            "activeAt": { "$cond": [adds_routes, delayed, { "$ifNull": ["$activeAt", "$$NOW"] }] },
+            "routes": { "$concatArrays": [without("$routes", &request.routes), entries] },
+            "removed": without("$removed", &request.routes),
         } }];
-        let is_ordered = options.order.is_some();
-        // A record with another ordering mode does not match, so the upsert hits a duplicate key.
-        let mut filter = id(collection, sink);
-        filter.insert("order", mode_name(is_ordered));
-        let result = upsert(&self.sinks, "registering a sink", filter, update.clone()).await;
-        let document = match result {
-            Err(error) if error.is_duplicate() => {
-                let document = self
-                    .replace_removed(collection, sink, is_ordered, update)
-                    .await?;
-                Some(document.ok_or_else(|| mode_conflict(collection, sink, is_ordered))?)
-            }
-            result => result?,
+        // With a conflicting order, the filter does not match and the upsert hits a duplicate key.
+        let (operator, conflicting) = if request.order.is_ordered() {
+            ("$ne", Order::None)
+        } else {
+            ("$eq", Order::Commit)
         };
-        let since = document.and_then(|sink| get_datetime(&sink, "since"));
-        Ok(since.unwrap_or_else(DateTime::now))
+        let mut filter = request.id.filter();
+        let is_compatible = doc! { "order": { operator: Order::None.name() } };
+        filter.insert("$or", [is_compatible, doc! { "routes": [] }]);
+        match upsert(&self.sinks, "registering a sink", filter, update).await {
+            Ok(stored) => Ok(stored.is_some_and(|it| it.get("creator") == Some(&token.into()))),
+            Err(error) if error.is_duplicate() => Err(request.order_error(conflicting)),
+            Err(error) => Err(error),
+        }
     }
 
-    /// Replaces the record of a removed sink that had a different ordering mode. Returns `None` if
-    /// that sink still has routes. The old record can remain if no instance has run since the
-    /// removal to purge it.
-    async fn replace_removed(
-        &self,
-        collection: &str,
-        sink: &str,
-        is_ordered: bool,
-        update: Vec<Document>,
-    ) -> Result<Option<Document>> {
-        let mut filter = id(collection, sink);
-        filter.extend(doc! { "routes": [] });
-        let reset = doc! { "$set": { "order": mode_name(is_ordered), "since": "$$NOW" } };
+    /// Makes sinks active after `delay`, unless they are active sooner.
+    pub(crate) async fn activate(&self, ids: &[&RegistrationId], delay: Duration) -> Result<()> {
+        let ids: Vec<Document> = ids.iter().map(|id| id.encode()).collect();
+        let active_at = doc! { "$min": ["$activeAt", { "$add": ["$$NOW", millis(delay)] }] };
+        let update = vec![doc! { "$set": { "activeAt": active_at } }];
         let request = self
             .sinks
-            .find_one_and_update(filter, [vec![reset], update].concat())
-            .return_document(ReturnDocument::After);
-        let document = timed(&self.sinks, "registering a sink", request).await?;
-        if document.is_some() && !is_ordered {
-            let cursor = cursors::id_filter(collection, sink);
-            self.delete("removing the cursor of a sink", cursor).await?;
-        }
-        Ok(document)
+            .update_many(doc! { "_id": { "$in": ids } }, update);
+        let result = timed(&self.sinks, "activating a sink", request).await;
+        result.map(drop)
     }
 
     /// Reads the whole registry with majority read concern.
@@ -333,125 +223,61 @@ impl Registry {
     ///
     /// [`Error::Store`] if it cannot be read. Callers must not complete any row then.
     pub(crate) async fn load(&self) -> Result<RegistrySnapshot> {
-        let requested_at = BootInstant::now();
-        let projection = doc! {
-            "kind": 1, "order": 1, "routes": 1, "removed": 1, "since": 1, "paused": 1, "health": 1, "failure": 1,
-            "orderLoss": 1, "now": "$$NOW",
+        let mut snapshot = self.read(doc! {}).await?;
+        if snapshot.read_at == 0 {
+            let hello = Hello::fetch(&self.database).await?;
+            snapshot.read_at = hello.local_time().unwrap_or(0);
+        }
+        snapshot.include_recorded();
+        Ok(snapshot)
+    }
+
+    /// Reads only what decides the routes of `collection`. Much cheaper than [`load`](Self::load)
+    /// in a database with many outboxes.
+    pub(crate) async fn load_routes(&self, collection: &str) -> Result<RegistrySnapshot> {
+        // A range, because a filter on `_id.collection` cannot use the `_id` index.
+        let scope = |collection: Option<&str>| {
+            let bound = |sink: Bson| doc! { "collection": collection, "sink": sink };
+            doc! { "_id": { "$gte": bound(Bson::MinKey), "$lte": bound(Bson::MaxKey) } }
         };
-        let query = self.sinks.find(doc! {}).projection(projection);
-        let query = query.read_concern(ReadConcern::majority());
-        let documents = fetch_all(&self.sinks, "reading the sink registry", query).await?;
+        let (declared, discovered) = (scope(Some(collection)), scope(None));
+        let filter = doc! { "$or": [declared, discovered, outboxes::filter(collection)] };
+        self.read(filter).await
+    }
+
+    async fn read(&self, filter: Document) -> Result<RegistrySnapshot> {
+        let operation = "reading the sink registry";
         let mut snapshot = RegistrySnapshot {
-            requested_at,
+            database: self.database.name().to_owned(),
+            requested_at: BootInstant::now(),
             ..RegistrySnapshot::default()
         };
-        for document in &documents {
-            if let Ok(now) = document.get_datetime("now") {
-                snapshot.read_at = snapshot.read_at.max(now.timestamp_millis());
+        let mut projection: Document = FIELDS.map(|it| (it.into(), 1.into())).into_iter().collect();
+        projection.insert("now", "$$NOW");
+        let query = self.sinks.find(filter).projection(projection);
+        let query = query.read_concern(ReadConcern::majority());
+        for document in fetch_all(&self.sinks, operation, query).await? {
+            if let Some(now) = get_datetime(&document, "now") {
+                snapshot.read_at = now.timestamp_millis();
             }
-            snapshot.sinks.extend(parse_sink(document));
-            snapshot.paused.extend(parse_pause(document));
-            let issues = parse_issues(document).unwrap_or_default();
-            snapshot.issues.extend(issues);
-            let issues = cursors::parse_issues(document).unwrap_or_default();
-            snapshot.issues.extend(issues);
-        }
-        if documents.is_empty() {
-            let database = self.sinks.client().database(&self.sinks.namespace().db);
-            snapshot.read_at = Hello::fetch(&database).await?.local_time().unwrap_or(0);
+            let id = document.get("_id").cloned().unwrap_or_default();
+            // Ignoring a damaged registration would complete rows without its sink.
+            snapshot.insert(document).map_err(|error| {
+                let problem = format!("document {id} is damaged ({error}); repair or delete it");
+                self.error(operation, problem)
+            })?;
         }
         Ok(snapshot)
     }
 
-    /// Returns the routes that are registered for one outbox. Much cheaper than
-    /// [`load`](Self::load) in a database with many outboxes.
-    pub(crate) async fn routes(&self, collection: &str) -> Result<Vec<RouteId>> {
-        // A range, because a filter on `_id.collection` cannot use the `_id` index.
-        let bound = |sink: Bson| doc! { "collection": collection, "sink": sink };
-        let query = self
-            .sinks
-            .find(doc! { "_id": { "$gte": bound(Bson::MinKey), "$lte": bound(Bson::MaxKey) } })
-            .projection(doc! { "kind": 1, "routes": 1, "now": "$$NOW" })
-            .read_concern(ReadConcern::majority());
-        let documents = fetch_all(&self.sinks, "reading the routes of an outbox", query).await?;
-        let sinks = documents.iter().filter_map(parse_sink);
-        let routes = sinks.flat_map(|sink| sink.routes);
-        Ok(routes.map(|entry| entry.route).collect())
-    }
-
-    /// Removes those of `routes` that were not renewed within their grace period. Idempotent.
-    pub(crate) async fn expire_routes(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
-        let grace = doc! { "$ifNull": ["$$this.grace", millis(DEFAULT_GRACE)] };
-        let is_listed = doc! { "$in": ["$$this.route", { "$literal": encode_routes(routes) }] };
-        let is_served = doc! { "$gte": ["$$this.at", { "$subtract": ["$$NOW", grace] }] };
-        let keep = doc! { "$or": [{ "$not": [is_listed] }, is_served] };
-        self.remove_routes(sink, &keep, false).await
-    }
-
-    /// Deletes the start times and cursors of a sink that an operator removed, so that it starts
-    /// over if registered again. Also deletes its pause once it is removed from every outbox.
-    pub(crate) async fn reset_sink(&self, sink: &str) -> Result<()> {
-        let (snapshot, operation) = (self.load().await?, "removing a sink");
-        let is_removed = |sink: &&SinkRecord| {
-            sink.is_removed() && sink.removed.iter().all(|entry| entry.by_operator)
-        };
-        for record in snapshot.sinks_named(sink).filter(is_removed) {
-            let mut filter = id(&record.collection, sink);
-            filter.extend(doc! { "routes": [] });
-            let update = doc! { "$unset": { "since": "" } };
-            let request = self.sinks.update_one(filter, update);
-            timed(&self.sinks, operation, request).await?;
-            let cursor = cursors::id_filter(&record.collection, sink);
-            self.delete(operation, cursor).await?;
-        }
-        if snapshot.sinks_named(sink).all(|sink| is_removed(&sink)) {
-            let pause = doc! { "_id": { "sink": sink } };
-            self.delete(operation, pause).await?;
-        }
-        Ok(())
+    fn error(&self, operation: &'static str, problem: String) -> Error {
+        let namespace = self.sinks.namespace().to_string();
+        Error::store(operation, namespace, DriverError::custom(problem))
     }
 
     async fn delete(&self, operation: &'static str, filter: Document) -> Result<bool> {
         let result = timed(&self.sinks, operation, self.sinks.delete_one(filter)).await?;
         Ok(result.deleted_count > 0)
-    }
-
-    /// Replaces the routes that do not match `keep` with tombstones.
-    async fn remove_routes(
-        &self,
-        sink: &SinkRecord,
-        keep: &Document,
-        by_operator: bool,
-    ) -> Result<()> {
-        let dropped = doc! { "$filter": { "input": "$routes", "cond": { "$not": [keep] } } };
-        let entry = doc! { "route": "$$this.route", "at": "$$NOW", "byOperator": by_operator };
-        let dropped = doc! { "$map": { "input": dropped, "in": entry } };
-        let removed = doc! { "$concatArrays": [{ "$ifNull": ["$removed", []] }, dropped] };
-        let fields = doc! {
-            "removed": removed,
-            "routes": { "$filter": { "input": "$routes", "cond": keep } },
-        };
-        let update = vec![doc! { "$set": fields }];
-        let filter = id(&sink.collection, &sink.sink);
-        let request = self.sinks.update_one(filter, update);
-        timed(&self.sinks, "removing routes from a sink", request).await?;
-        Ok(())
-    }
-
-    /// Deletes a route's tombstone, and the sink's record and cursor if nothing else remains. Call
-    /// this only once no row lists the route.
-    pub(crate) async fn purge_route(&self, collection: &str, route: &RouteId) -> Result<()> {
-        let (sink, operation) = (&*route.sink, "purging a removed route");
-        let mut filter = id(collection, sink);
-        let pull = doc! { "$pull": { "removed": { "route": route.to_string() } } };
-        let request = self.sinks.update_one(filter.clone(), pull);
-        timed(&self.sinks, operation, request).await?;
-        filter.extend(doc! { "routes": [], "removed": [] });
-        if self.delete(operation, filter).await? {
-            let cursor = cursors::id_filter(collection, sink);
-            self.delete(operation, cursor).await?;
-        }
-        Ok(())
     }
 
     /// Stores the health issues that `instance` observes, or clears them if `reasons` is empty.
@@ -502,85 +328,19 @@ pub(super) fn encode_pause(sink: &str, pause: &Pause) -> (Document, Document) {
     (doc! { "_id": { "sink": sink } }, fields)
 }
 
-fn encode_routes(routes: &[RouteId]) -> Vec<String> {
-    routes.iter().map(RouteId::to_string).collect()
+fn encode_routes(routes: &[RouteId]) -> Document {
+    doc! { "$literal": routes.iter().map(RouteId::to_string).collect::<Vec<_>>() }
 }
 
-fn mode_name(is_ordered: bool) -> &'static str {
-    if is_ordered { "commit" } else { "none" }
+/// Returns an expression that is true if the entry `$$this` is for one of `routes`.
+fn is_listed(routes: &[RouteId]) -> Document {
+    doc! { "$in": ["$$this.route", encode_routes(routes)] }
 }
 
-fn mode_conflict(collection: &str, sink: &str, is_ordered: bool) -> Error {
-    let (requested, registered) = (mode_name(is_ordered), mode_name(!is_ordered));
-    let expected = format!(
-        "its order is {requested:?}, but it is registered for {collection} with order \
-         {registered:?}; rename the sink, or remove the registered one with `toa-outbox sinks remove`"
-    );
-    Error::setting("sink", "builder", sink, expected)
-}
-
-pub(crate) fn kind_name(kind: SinkKind) -> &'static str {
-    match kind {
-        SinkKind::Sink => "sink",
-        SinkKind::Consumer => "consumer",
-    }
-}
-
-fn without(field: &str, routes: &Document) -> Document {
-    let keep = doc! { "$not": [{ "$in": ["$$this.route", routes] }] };
+/// Returns an expression for the array `field` without the entries for `routes`.
+fn without(field: &str, routes: &[RouteId]) -> Document {
+    let keep = doc! { "$not": [is_listed(routes)] };
     doc! { "$filter": { "input": { "$ifNull": [field, []] }, "cond": keep } }
-}
-
-fn id(collection: &str, sink: &str) -> Document {
-    doc! { "_id": { "collection": collection, "sink": sink } }
-}
-
-/// Returns `None` for other kinds of registry documents.
-fn parse_sink(document: &Document) -> Option<SinkRecord> {
-    let id = document.get_document("_id").ok()?;
-    let now = get_datetime(document, "now")?;
-    let kind = match document.get_str("kind").ok()? {
-        "consumer" => SinkKind::Consumer,
-        _ => SinkKind::Sink,
-    };
-    Some(SinkRecord {
-        collection: id.get_str("collection").ok()?.to_owned(),
-        sink: id.get_str("sink").ok()?.to_owned(),
-        kind,
-        mode: document.get_str("order").unwrap_or_default().to_owned(),
-        routes: parse_entries(document, "routes", now, |route, age, entry| Registration {
-            route,
-            age,
-            grace: entry.get_i64("grace").map_or(DEFAULT_GRACE, |grace| {
-                Duration::from_millis(grace.unsigned_abs())
-            }),
-            since: get_datetime(entry, "since").unwrap_or(DateTime::MIN),
-        }),
-        removed: parse_entries(document, "removed", now, |route, age, entry| {
-            RemovedRegistration {
-                route,
-                age,
-                by_operator: entry.get_bool("byOperator").unwrap_or(false),
-            }
-        }),
-        since: get_datetime(document, "since").unwrap_or(DateTime::MAX),
-    })
-}
-
-fn parse_entries<T>(
-    document: &Document,
-    field: &str,
-    now: DateTime,
-    build: impl Fn(RouteId, Duration, &Document) -> T,
-) -> Vec<T> {
-    let entry = |value: &Bson| {
-        let value = value.as_document()?;
-        let route = RouteId::parse(value.get_str("route").ok()?)?;
-        let at = get_datetime(value, "at")?;
-        Some(build(route, now.saturating_duration_since(at), value))
-    };
-    let values = document.get_array(field).into_iter().flatten();
-    values.filter_map(entry).collect()
 }
 
 /// Returns `None` unless the document is a health report younger than [`ISSUE_TTL`].

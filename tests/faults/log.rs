@@ -27,9 +27,15 @@ impl LogCapture {
         }
     }
 
-    /// Returns the captured lines of this crate that contain `needle`.
+    /// Returns the captured lines of this crate that contain `needle`, except those about
+    /// activation and lane assignment, which name every sink.
     pub fn crate_lines(&self, needle: &str) -> Vec<String> {
-        self.filter(|line| line.contains(" toa_outbox") && line.contains(needle))
+        self.filter(|line| {
+            line.contains(" toa_outbox")
+                && !line.contains(" toa_outbox::relay::lease")
+                && !line.contains("sink is active")
+                && line.contains(needle)
+        })
     }
 
     /// Returns the captured lines that contain `needle`, including those of the AMQP client.

@@ -189,10 +189,12 @@ async fn document_has_documented_shape() {
     for member in group.get_array("members").unwrap() {
         let member = member.as_document().unwrap();
         assert_eq!(member.get_document("ackedEpoch").unwrap(), epoch);
-        assert_eq!(
-            member.get_array("routes").unwrap(),
-            &["*", "created"].map(|label| format!("{}/amqp/{label}", fixture.rows().name()).into())
-        );
+        let (declaration, routes) = member.get_array("routes").unwrap().split_first().unwrap();
+        let outbox = fixture.rows().name().to_owned();
+        let declaration = declaration.as_str().unwrap();
+        assert!(declaration.starts_with(&format!("${outbox}/")));
+        let expected = ["*", "created"].map(|label| format!("{outbox}/amqp/{label}").into());
+        assert_eq!(routes, expected);
         let host = rustix::system::uname();
         assert!(
             member

@@ -375,6 +375,10 @@ async fn reports_missing_privileges() {
     command.env("TOA_OUTBOX_DEFER", "1");
     let output = run(command).await.assert_code(1);
     assert!(!output.stdout.contains("changeStream"), "{output:?}");
+    let database = admin.client().database(&fixture.namespace);
+    state::embed(&database, &fixture.outbox()).await;
+    let output = fixture.run(&["check"]).await.assert_code(1);
+    assert!(!output.stdout.contains("changeStream"), "{output:?}");
 
     let fixture = Fixture {
         mongodb: mongo.uri(),

@@ -442,6 +442,13 @@ pub async fn reregister(rows: &Rows, route: &str) {
     assert_eq!(result.expect("a successful query").matched_count, 1);
 }
 
+/// Flags an outbox as relayed by the service that writes it.
+pub async fn embed(database: &Database, outbox: &str) {
+    let record = doc! { "_id": { "outbox": outbox }, "embedded": true };
+    let result = sinks(database).insert_one(record).await;
+    result.expect("a successful query");
+}
+
 /// Replaces the registry with `snapshot`.
 pub async fn restore_registry(database: &Database, snapshot: Vec<Document>) {
     let sinks = sinks(database);

@@ -283,6 +283,10 @@ impl Findings {
                     format!("start a relay that serves {target} or, if no longer needed, run `{remove}`"),
                 );
             }
+            if let Some(conflict) = sink.declaration_conflict() {
+                let remedy = "this is normal during a rolling deploy; otherwise give all instances the same component and events";
+                self.warn(&subject, conflict, remedy);
+            }
             for issue in &sink.issues {
                 // Report each issue once, even if several collections use the sink.
                 if reported.insert(format!("{name}: {}", issue.reason)) {

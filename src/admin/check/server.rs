@@ -68,7 +68,11 @@ impl Findings {
                 ));
             }
         }
-        if !ctx.topology.settings.defer {
+        // Only sidecars watch the whole database.
+        let is_embedded = |name| ctx.registry.outbox(name).is_some_and(|it| it.embedded);
+        let mut names = ctx.collections.iter().map(|outbox| outbox.name());
+        let has_sidecar = ctx.collections.is_empty() || !names.all(is_embedded);
+        if has_sidecar && !ctx.topology.settings.defer {
             let stream = InsertStream::open(database, &Collections::All, &[]).await;
             results.push(access::ensure_authorized(stream));
         }

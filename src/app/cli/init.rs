@@ -14,7 +14,7 @@ use crate::{
     app::config::Config,
     error::Error,
     routing::component::Component,
-    store::{Store, init, schema_check::SchemaDrift},
+    store::{Store, init, registry::Registry, schema_check::SchemaDrift},
 };
 
 /// Create outbox collections with their indexes, retention and validator.
@@ -28,6 +28,10 @@ pub(super) struct Init {
     /// The outbox collections, such as tea_pots_outbox [default: those of all components]
     #[arg(value_name = "COLLECTION")]
     collections: Vec<String>,
+    /// Also let discovering sidecars take over these outboxes from a retired service that relayed
+    /// them itself
+    #[arg(long, requires = "collections")]
+    clear_embedded: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -65,6 +69,9 @@ impl Init {
                 .map(|drift| format!("{drift}; {}", drift.remedy(collection)))
                 .collect();
             let mut lines = vec![format!("{collection}: ready")];
+            if self.clear_embedded && Registry::new(&database).clear_embedded(collection).await? {
+                lines.push(format!("{collection}: no longer embedded"));
+            }
             lines.extend(warnings.iter().map(|text| format!("warning: {text}")));
             let json = json!({ "collection": collection, "warnings": warnings });
             output.print(&json, lines.join("\n"))?;

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     admin::{
-        Date, format_millis, format_secs,
+        Date, format_millis, format_secs, load_registry,
         rows::{
             Delivery, Rendered, RowDetails, amqp_exchange, body_json, message_properties,
             row_details, search,
@@ -19,10 +19,7 @@ use crate::{
     },
     app::config::mask_uris,
     model::row::now_millis,
-    store::{
-        inspect::{Filter, RowMatch, RowSummary},
-        registry::Registry,
-    },
+    store::inspect::{Filter, RowMatch, RowSummary},
 };
 
 /// The row selection that `list`, `replay` and `discard` share.
@@ -80,7 +77,7 @@ const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
 
 pub(super) async fn list(Selector { filter, target }: &Selector, options: &Options) -> CliResult {
     let (_, outboxes) = target.open(options).await?;
-    let registry = Registry::new(&outboxes.database).load().await?;
+    let registry = load_registry(&outboxes.database, &outboxes.collections).await?;
     let mut rows = search(&outboxes.collections, &registry, filter).await?;
     let mut output = Output::new(options.json);
     output.header(&ROW_COLUMNS, &WIDTHS)?;

@@ -11,7 +11,7 @@ use super::{
     target::Target,
 };
 use crate::admin::{
-    Date, format_millis, format_secs,
+    Date, Outboxes, format_millis, format_secs,
     limits::Limits,
     sinks::{self, RemovalReport, RemoveArgs, SinkStatus},
 };
@@ -84,7 +84,7 @@ pub(super) const COLUMNS: [Column<SinkStatus>; 10] = [
     ("SINK", |sink| sink.sink.clone()),
     ("COLLECTION", |sink| sink.collection.clone()),
     ("KIND", |sink| sink.kind.into()),
-    ("ORDER", |sink| sink.order.clone()),
+    ("ORDER", |sink| sink.order.into()),
     ("STATE", format_state),
     ("OUTSTANDING", |sink| {
         format_count(sink.outstanding, sink.outstanding_more)
@@ -119,7 +119,11 @@ fn format_reasons(sink: &SinkStatus) -> String {
         Some(since) => format!("{reason} (since {since})"),
         None => reason,
     };
-    sink.reasons().map(reason).collect::<Vec<_>>().join("; ")
+    let reasons = sink
+        .reasons()
+        .map(reason)
+        .chain(sink.declaration_conflict());
+    reasons.collect::<Vec<_>>().join("; ")
 }
 
 pub(super) fn format_count(count: u64, truncated: bool) -> String {
@@ -173,10 +177,18 @@ async fn resume(name: &str, circuit: &str, limits: &Limits, options: &Options) -
 }
 
 async fn remove(args: &RemoveArgs, options: &Options) -> CliResult {
-    let (_, outboxes) = Target::default().open(options).await?;
+    // A discovering sink is registered even if the database has no outbox.
+    let config = options.load_config()?;
+    let outboxes = Outboxes::find(&config.connect().await?, &config.topology(), &[]).await?;
     let mut output = Output::best_effort(options.json);
-    for report in &sinks::remove(&outboxes, args).await? {
+    let reports = sinks::remove(&outboxes, args).await?;
+    for report in &reports {
         output.print(report, format_removal(report, args))?;
+    }
+    if reports.is_empty() {
+        let (name, would) = (&args.name, if args.dry_run { "would be " } else { "" });
+        let text = format!("{name}: {would}removed, no outbox is affected");
+        output.print(&json!({ "sink": name, "done": !args.dry_run }), text)?;
     }
     Ok(())
 }
@@ -185,7 +197,11 @@ fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
     let outstanding = format_count(report.outstanding, report.outstanding_more);
     let dead = format_count(report.dead, report.dead_more);
     // The count covers all of the sink's labels.
-    let qualifier = if args.label.is_some() { "at most " } else { "" };
+    let qualifier = if args.label.is_some() || args.events.is_some() {
+        "at most "
+    } else {
+        ""
+    };
     let would = if report.done { "" } else { "would be " };
     let action = if args.discard_dead {
         "discarded"

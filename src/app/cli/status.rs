@@ -44,7 +44,10 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
 }
 
 const COMPONENT_COLUMNS: [Column<CollectionStatus>; 6] = [
-    ("COMPONENT", |outbox| outbox.component.clone()),
+    ("COMPONENT", |outbox| {
+        let flag = if outbox.embedded { " (embedded)" } else { "" };
+        format!("{}{flag}", outbox.component)
+    }),
     ("UNPUBLISHED", |outbox| outbox.unpublished.to_string()),
     ("DUE", |outbox| outbox.due.to_string()),
     ("OLDEST", |outbox| or_dash(outbox.format_oldest())),

@@ -14,7 +14,7 @@ use crate::{
     error::{Error, Result},
     model::settings::Settings,
     routing::{
-        component::{Component, template_error},
+        component::{Component, Origin, template_error},
         label::{Encoding, Label, address::ExchangeType, cel},
     },
 };
@@ -77,7 +77,7 @@ pub(super) fn build_all(
     let (mut ids, mut outboxes, mut exchanges) = (HashSet::new(), HashSet::new(), BTreeMap::new());
     let build = |(index, table): (usize, &ComponentTable)| {
         let section = root.element("component", index);
-        let (component, origin) = (table.build(&section)?, section.location("name"));
+        let (mut component, origin) = (table.build(&section)?, section.location("name"));
         let consumed = settings.events.get(&component.events_env_var());
         let problem = if !ids.insert(component.id()) {
             Some("declared twice; remove one declaration".to_owned())
@@ -97,16 +97,24 @@ pub(super) fn build_all(
             let (component, problem) = (component.id(), format!("{problem} ({origin})"));
             return Err(Error::Component { component, problem });
         }
-        let raw_keys = json!({
-            "routing_key": table.routing_key, "headers": table.headers, "priority": table.priority,
-            "expiration": table.expiration, "label": table.label,
-        });
+        let raw_keys = table.raw_keys();
+        if raw_keys != ComponentTable::default().raw_keys() {
+            let expressions = raw_keys.to_string();
+            component.origin = Origin::Declared { expressions };
+        }
         Ok((component, Source { origin, raw_keys }))
     };
     tables.iter().enumerate().map(build).collect()
 }
 
 impl ComponentTable {
+    fn raw_keys(&self) -> Value {
+        json!({
+            "routing_key": self.routing_key, "headers": self.headers, "priority": self.priority,
+            "expiration": self.expiration, "label": self.label,
+        })
+    }
+
     fn build(&self, section: &Section<'_>) -> Result<Component> {
         section.require("namespace", &self.namespace)?;
         section.require("name", &self.name)?;

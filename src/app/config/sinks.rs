@@ -14,6 +14,7 @@ use crate::{
         rate_limit::RateLimit,
         retry::{RetryPolicy, SinkOptions},
         settings::{de, layer::join},
+        sink::Order,
     },
     routing::component::Component,
     sink::{DynSink, file::JsonLines, http::Http, name_error, stdout::Stdout},
@@ -115,14 +116,6 @@ enum Kind {
     Http,
     File,
     Stdout,
-}
-
-#[derive(Clone, Copy, PartialEq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Order {
-    None,
-    Commit,
-    Audit,
 }
 
 #[derive(Clone, Copy, PartialEq, Deserialize, Serialize)]

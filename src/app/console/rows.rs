@@ -15,13 +15,12 @@ use super::{
 };
 use crate::{
     admin::{
-        AdminError, OutboxHandle, Outboxes, invalid_arg,
+        AdminError, OutboxHandle, Outboxes, invalid_arg, load_registry,
         rows::{MAX_PAGES, Page, load_page},
     },
     store::{
         DeadDelivery,
         inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter, id_candidates, parse},
-        registry::Registry,
     },
 };
 
@@ -69,7 +68,7 @@ impl View for Rows {
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
         let outboxes = console.outboxes().await?;
-        let registry = Registry::new(&console.database).load().await?;
+        let registry = load_registry(&console.database, &outboxes.collections).await?;
         let collections = selected_outboxes(&outboxes, fields);
         let show_payloads = console.config.process.console_payloads;
         let page_index = parse_page(fields)?;
@@ -80,7 +79,7 @@ impl View for Rows {
         }
         // A removed sink may still have dead letters. Keep it in the dropdown, or the next search
         // would silently cover all sinks.
-        let sinks = registry.sinks.into_iter().map(|sink| sink.sink);
+        let sinks = registry.sinks().map(|sink| sink.sink.clone());
         Ok(Self {
             params: fields.clone(),
             outboxes,

@@ -59,6 +59,7 @@ impl TestServer {
         let server = Self::start().await;
         server.broker.send_replace(broker_up());
         server.health.set_mongodb(Ok(()));
+        server.health.set_active();
         server
     }
 
@@ -92,6 +93,18 @@ async fn live_but_not_ready_at_startup() {
         response.contains("mongodb: failed: unreachable for 0 s: not checked yet\n"),
         "{response}"
     );
+}
+
+#[tokio::test]
+async fn not_ready_until_sinks_are_active() {
+    let server = TestServer::start().await;
+    server.broker.send_replace(broker_up());
+    server.health.set_mongodb(Ok(()));
+    let (status, response) = server.get("/readyz").await;
+    assert_eq!(status, 503);
+    assert!(response.contains("sinks: failed: "), "{response}");
+    server.health.set_active();
+    assert_eq!(server.get("/readyz").await.0, 200);
 }
 
 #[tokio::test]

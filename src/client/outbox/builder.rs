@@ -1,7 +1,7 @@
 //! Configures sinks and handlers, and starts an [`Outbox`].
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashSet,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -30,7 +30,10 @@ use crate::{
     relay::{
         Relay, create_cursors,
         lease::Membership,
-        registry::{RegistryCache, register_outbox},
+        registry::{
+            RegistryCache, omit_window,
+            startup::{self, Activation},
+        },
         worker::Workers,
     },
     routing::{component::Component, message::Message, routes::Routes},
@@ -99,8 +102,8 @@ impl Builder {
     /// `name` is 1 to 100 ASCII letters, digits or `. _ - @`. Delivery state is stored under it, so
     /// renaming a sink creates a new one. [`Settings::events`] does not apply.
     ///
-    /// Opening registers the sink. Every instance sees that within one
-    /// [interval](Settings::interval), and then keeps rows for it even while no instance serves it.
+    /// [Opening](Self::open) registers the sink. From then on, rows are kept for it even while no
+    /// instance serves it.
     /// Instances deliver concurrently and in no order, with up to [`Settings::max_in_flight`] rows
     /// in flight per sink.
     pub fn sink(
@@ -244,6 +247,10 @@ impl Builder {
 
     /// Creates the outbox collection and indexes if needed, and starts the relay.
     ///
+    /// Returns once the sinks are active: from then on, no instance completes or omits a row
+    /// without knowing them. That is immediate, unless a sink is new and the outbox has had a writer
+    /// without sinks, which gets up to 6 seconds to notice.
+    ///
     /// Must be called within a Tokio runtime. An unreachable broker is retried in the background.
     ///
     /// # Errors
@@ -261,10 +268,11 @@ impl Builder {
             0 => None,
             _ => Some(Inbox::open(&self.database).await?),
         };
-        let (routes, mode) = if is_transactional {
+        let (routes, mode, activation) = if is_transactional {
             self.start_relay(routes).await?
         } else {
-            self.start_inline(routes)?
+            let (routes, mode) = self.start_inline(routes)?;
+            (routes, mode, Activation::default())
         };
         let (store, limit) = (self.store(), self.settings.backlog_limit);
         let inner = Arc::new(Inner {
@@ -285,6 +293,7 @@ impl Builder {
             let outbox = Arc::downgrade(&inner);
             self.context.send_replace(Some((outbox, inbox)));
         }
+        activation.wait().await;
         Ok(Outbox { inner })
     }
 
@@ -413,39 +422,36 @@ impl Builder {
     }
 
     /// Registers the routes and starts the relay. A widened pattern also serves its earlier routes.
-    async fn start_relay(&mut self, mut routes: Routes) -> Result<(Arc<Routes>, Mode)> {
+    async fn start_relay(&mut self, mut routes: Routes) -> Result<(Arc<Routes>, Mode, Activation)> {
         let store = self.store();
-        let registry = Registry::new(&self.database);
-        access::check(&self.database, store.collection(), WriteKind::Upsert).await?;
+        let (collection, registry) = (store.collection(), Registry::new(&self.database));
+        access::check(&self.database, collection, WriteKind::Upsert).await?;
         access::check_shared(&self.database).await?;
-        let snapshot = registry.load().await?;
-        let is_consumed = !routes.list.is_empty() || snapshot.has_sinks(store.collection());
-        if !is_consumed {
+        let cache = RegistryCache::open(registry.clone()).await?;
+        let (snapshot, workers) = (cache.snapshot(), self.build_workers(&routes)?);
+        let settings = &self.settings;
+        startup::complete_routes(&mut routes, collection, &snapshot, &workers.workers);
+        let requests = startup::declared_requests(collection, &routes, &workers.workers, settings);
+        startup::check_orders(&requests, &snapshot)?;
+        if !requests.is_empty() || snapshot.has_sinks(collection) {
+            store.ensure_schema(settings).await?;
+        } else {
             tracing::info!(
                 component = self.component.id(),
-                "no sink is registered, so no rows are written until one is; to deliver with \
-                 `toa-outbox run`, declare a [[component]] in its configuration"
+                "no sink is registered, so no rows are written until one is"
             );
         }
-        // Without sinks, leave creating the collection to the relay that registers the first one.
-        if is_consumed {
-            store.ensure_schema(&self.settings).await?;
+        if requests.is_empty() {
+            let window = omit_window(settings.interval);
+            registry.allow_omitting(collection, window).await?;
+        } else {
+            registry.embed(&store, &snapshot).await?;
         }
-        let workers = self.build_workers(&routes)?;
-        create_cursors(&store, &routes, &workers.workers, &[]).await?;
-        register_outbox(
-            &registry,
-            &snapshot,
-            &HashMap::new(),
-            &store,
-            &mut routes,
-            &workers.workers,
-            &self.settings,
-        )
-        .await?;
+        registry.declare(collection, &self.component.id()).await?;
+        let starting = startup::starting_now(&requests, Some(collection), &snapshot);
+        create_cursors(&store, &routes, &workers.workers, &starting).await?;
+        let activation = startup::register(&cache, &requests, std::slice::from_ref(&store)).await?;
         let routes = Arc::new(routes);
-        // Reload after registering, to include sinks that other instances registered meanwhile.
-        let cache = RegistryCache::open(registry).await?;
         if self.settings.defer {
             tracing::info!(
                 component = self.component.id(),
@@ -455,13 +461,13 @@ impl Builder {
         let membership = Membership::new(&self.settings, &self.database);
         let has_driver = workers.workers.iter().any(|sink| sink.driver.is_some());
         let relay = Relay::start(&self.settings, membership, workers, cache);
-        relay.start_registry();
+        relay.start_registry(requests);
         if has_driver {
             relay.start_gauges(false);
         }
-        let mut collections = relay.attach(vec![(store, routes.clone())]).await;
+        let mut collections = relay.attach(vec![(store, routes.clone())]);
         let mode = Mode::Relayed(Box::new(relay), collections.swap_remove(0));
-        Ok((routes, mode))
+        Ok((routes, mode, activation))
     }
 
     fn start_inline(&mut self, routes: Routes) -> Result<(Arc<Routes>, Mode)> {

@@ -20,12 +20,12 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::*;
 use crate::{
-    model::{retry::SinkOptions, row::Row},
+    model::row::Row,
     relay::in_flight::Source,
     routing::{component::Component, label::Label},
     store::{
         Attempt, DeadDelivery, REGISTRY_MAX_AGE, RemainingRoutes,
-        registry::{DEFAULT_GRACE, Registry},
+        registry::{DEFAULT_GRACE, RegistrationId, Registry, Request},
         state::{self, RowUpdate},
     },
     support::{ReplicaSet, unique},
@@ -154,6 +154,18 @@ fn strip_checks(value: Bson) -> Bson {
     }
 }
 
+async fn register(registry: &Registry, sink: &str, routes: Vec<RouteId>) {
+    let request = Request {
+        id: RegistrationId::new(Some(COLLECTION), sink),
+        kind: Default::default(),
+        order: Default::default(),
+        grace: DEFAULT_GRACE,
+        routes,
+        starts_now: false,
+    };
+    registry.register(&request, false).await.unwrap();
+}
+
 fn routes(sinks: &[&str]) -> Routes {
     let pots = Component::new("storm", "pots").labels([Label::created(), Label::sync()]);
     let mut routes = pots.broker_routes(Some(&[])).unwrap();
@@ -177,17 +189,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
     let registry = Registry::new(&sim.database);
     for sink in sinks {
         let route_ids = routes.ids(routes.for_sink(sink));
-        registry
-            .register(
-                COLLECTION,
-                sink,
-                &SinkOptions::new(),
-                None,
-                DEFAULT_GRACE,
-                &route_ids,
-            )
-            .await
-            .unwrap();
+        register(&registry, sink, route_ids).await;
     }
     if sinks.contains(&"new") {
         sim.history.lock().unwrap().registered_at = Some(Instant::now() + REGISTRY_MAX_AGE * 5 / 4);
@@ -460,17 +462,7 @@ async fn simulate(seconds: f64, seed: u64, defect: Defect) -> HashMap<&'static s
     let registry = Registry::new(&sim.database);
     for sink in base {
         let route_ids = routes(&[sink]).ids(RouteSet::all());
-        registry
-            .register(
-                COLLECTION,
-                sink,
-                &SinkOptions::new(),
-                None,
-                DEFAULT_GRACE,
-                &route_ids,
-            )
-            .await
-            .unwrap();
+        register(&registry, sink, route_ids).await;
     }
     let duration = Duration::from_secs_f64(seconds);
     let instances = (0..INSTANCES).map(|number| run_instance(sim.clone(), number, seed, &base));

@@ -140,17 +140,16 @@ async fn stream_update_keeps_pump_claim() {
 async fn orphaned_route_expires_under_constant_writes() {
     let (rows, store) = outbox_with(row(doc! { "material": "clay" })).await;
     let (completer, _) = completer(|_| store).await;
-    let snapshot = completer.registry.snapshot();
-    let mut registrations = snapshot.registered_routes("pots_outbox", &completer.routes);
+    let mut snapshot = (*completer.registry.snapshot()).clone();
     // Keep the snapshot fresh even if the test runs slowly.
-    registrations.read_at += 60_000;
+    snapshot.read_at += 60_000;
     let route = &completer.routes.list[0].id;
     let registry = Registry::new(&rows.client().database(&rows.namespace().db));
     let has_more = expire_route(
         &completer.store,
         &completer.routes,
         route,
-        &registrations,
+        &snapshot,
         &registry,
     )
     .await;

@@ -22,7 +22,7 @@ use crate::{
         lane::Slot,
     },
     routing::routes::RouteSet,
-    store::members::{self, route_name},
+    store::members::{self, declaration_name, route_name},
     telemetry::log::TaskErrors,
 };
 use log::MembershipLog;
@@ -53,7 +53,7 @@ pub(super) struct GroupMember {
     revocations: mpsc::UnboundedSender<Revocation>,
     /// The outboxes with served routes to this sink.
     outboxes: Vec<(Arc<LaneSubscriber>, RouteSet)>,
-    /// The names of those routes.
+    /// The names of those routes, and of their declarations.
     served: Routes,
     /// Whether the current lanes have been published to `outboxes`.
     is_applied: bool,
@@ -144,6 +144,8 @@ impl GroupMember {
             }
             let name = |route: usize| route_name(&outbox.collection, &outbox.routes[route]);
             served.extend(routes.iter().map(name).map(Route::from));
+            let marker = |digest| declaration_name(&outbox.collection, digest).into();
+            served.extend(outbox.declaration.as_deref().map(marker));
             outboxes.push((outbox, routes));
         }
         self.outboxes = outboxes;

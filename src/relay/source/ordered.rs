@@ -144,8 +144,8 @@ impl OrderedStream {
         let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
         let mut log_throttle = LogThrottle::default();
         // Every instance snapshots, because retention could delete rows before an owner is chosen.
-        if let Some(Err(error)) = stop.run_until_cancelled(self.snapshot()).await {
-            self.log_stop(&StopReason::Failed(error), &mut log_throttle);
+        if let Some(Err(reason)) = stop.run_until_cancelled(self.snapshot()).await {
+            self.log_stop(&reason, &mut log_throttle);
         }
         while !stop.is_cancelled() {
             match lanes.lanes().lease(0) {
@@ -170,11 +170,19 @@ impl OrderedStream {
     }
 
     /// Completes the snapshot phase. A sink that starts now gets only rows that are outstanding.
-    async fn snapshot(&self) -> Result<(), Error> {
-        if self.sink.worker.options.starts_now {
-            self.cursors.end_snapshot().await
+    async fn snapshot(&self) -> Result<(), StopReason> {
+        let (registry, collection) = (
+            &self.dispatcher.registry,
+            self.dispatcher.store.collection(),
+        );
+        let served = registry.snapshot().served(collection, self.routes());
+        if served.intersection(self.sink.routes).is_empty() {
+            // The cursor belongs to a declaration, whose routes may differ from ours.
+            Err(StopReason::Cancelled)
+        } else if self.sink.worker.options.starts_now {
+            Ok(self.cursors.end_snapshot().await?)
         } else {
-            self.cursors.snapshot(self.routes()).await
+            Ok(self.cursors.snapshot(self.routes()).await?)
         }
     }
 

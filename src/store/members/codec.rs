@@ -4,7 +4,8 @@
 //! { _id: 'amqp',                               // the sink
 //!   protocol: 1, epoch: { number: 7, nonce: '…' },
 //!   members: [{ id: 'host-4711-9f3c….1', heartbeat: 42, ackedEpoch: { number: 7, nonce: '…' },
-//!               routes: ['tea_pots_outbox/amqp/created', …],
+//!               routes: ['$tea_pots_outbox/6143d5d6',  // the digest of a declaration
+//!                        'tea_pots_outbox/amqp/created', …],
 //!               lease: 6000,                   // milliseconds
 //!               heartbeatAt: ISODate('…') }] } // for status reports; the protocol ignores it
 //! ```

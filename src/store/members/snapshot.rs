@@ -9,7 +9,7 @@ use bson::{Bson, DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Collection, Database, options::ReadConcern};
 
-use super::{COLLECTION, codec, route_name};
+use super::{COLLECTION, codec, declaration_name, route_name};
 use crate::{
     error::{Error, Result},
     membership::{GroupState, Member},
@@ -102,6 +102,20 @@ impl MembershipSnapshot {
         let name = route_name(collection, route);
         let members = group.live().filter(|member| member.routes.contains(&*name));
         members.map(|member| &*member.id).collect()
+    }
+
+    /// Counts the distinct declarations of the outbox among the live members that serve `sink`.
+    pub(crate) fn declarations(&self, collection: &str, sink: &str) -> usize {
+        let prefixes = [declaration_name(collection, ""), route_name(collection, "")];
+        let members = self.groups.get(sink).into_iter().flat_map(Group::live);
+        let declarations = members.filter_map(|member| {
+            let names = member.routes.iter();
+            let names = names.filter(|name| prefixes.iter().any(|it| name.starts_with(it)));
+            let names: Vec<_> = names.collect();
+            let is_declared = names.iter().any(|name| name.starts_with(&prefixes[0]));
+            is_declared.then_some(names)
+        });
+        declarations.collect::<BTreeSet<_>>().len()
     }
 
     /// Returns the routes of the outbox that any member serves, whether or not it is alive.

@@ -1,16 +1,17 @@
 //! Registry operations for operator commands.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bson::{DateTime, doc};
 
 use super::{
-    HealthIssue, Registration, Registry, RegistrySnapshot, RouteId, SinkRecord, encode_routes,
-    mode_name, upsert,
+    HealthIssue, Registration, RegistrationId, Registry, RegistrySnapshot, RouteId, SinkRecord,
+    is_listed, upsert,
 };
-use crate::{error::Result, model::sink::SinkKind};
+use crate::{error::Result, routing::selector::Selector};
 
 impl RegistrySnapshot {
+    /// Returns the issues of a sink in one outbox.
     pub(crate) fn issues(
         &self,
         collection: &str,
@@ -22,26 +23,61 @@ impl RegistrySnapshot {
         })
     }
 
+    /// Returns the names of the registered sinks, including those that match no outbox yet.
+    pub(crate) fn sink_names(&self) -> BTreeSet<&str> {
+        let discovering = self.stored_in(None).filter(|sink| !sink.routes.is_empty());
+        let in_effect = self.sinks().filter(|sink| !sink.is_removed());
+        let names = discovering.map(|sink| sink.id.sink.as_str());
+        names.chain(in_effect.map(|sink| &*sink.sink)).collect()
+    }
+
+    /// Returns the selectors of `sink`, or only those that list `pattern`.
+    pub(crate) fn selectors(&self, sink: &str, pattern: Option<&str>) -> Vec<RouteId> {
+        let is_selected = |route: &RouteId| match (Selector::from_route(route), pattern) {
+            (_, None) => true,
+            (Selector::Patterns(patterns), Some(pattern)) => patterns.contains(&pattern.into()),
+            (Selector::Broker(_), Some(_)) => false,
+        };
+        let stored = self.stored_sink(None, sink).into_iter();
+        let routes = stored.flat_map(|sink| &sink.routes);
+        let routes = routes.map(|entry| entry.route.clone());
+        routes.filter(is_selected).collect()
+    }
+
+    /// Returns a copy of the snapshot as it would be if `id` did not store `routes`.
+    pub(crate) fn without(&self, id: &RegistrationId, routes: &[RouteId]) -> Self {
+        let mut snapshot = self.clone();
+        if let Some(sink) = snapshot.stored.get_mut(id) {
+            sink.routes.retain(|entry| !routes.contains(&entry.route));
+        }
+        for name in self.resolved.keys().filter(|name| id.covers(name)) {
+            let records = snapshot.resolve(name);
+            snapshot.resolved.insert(name.clone(), records);
+        }
+        snapshot
+    }
+
     /// Adds a route that rows list but that is not registered. Changes only this snapshot.
     pub(crate) fn add_orphan(&mut self, collection: &str, route: RouteId) {
-        let is_match =
-            |sink: &&mut SinkRecord| sink.collection == collection && sink.sink == *route.sink;
         let orphan = Registration {
             age: Duration::MAX,
             grace: Duration::ZERO,
             since: DateTime::MIN,
             route: route.clone(),
         };
-        match self.sinks.iter_mut().find(is_match) {
+        let sinks = self.resolved.entry(collection.to_owned()).or_default();
+        match sinks.iter_mut().find(|sink| sink.sink == *route.sink) {
             Some(sink) => sink.routes.push(orphan),
-            None => self.sinks.push(SinkRecord {
+            None => sinks.push(SinkRecord {
                 collection: collection.to_owned(),
                 sink: route.sink.to_string(),
-                kind: SinkKind::Sink,
-                mode: mode_name(false).to_owned(),
+                kind: Default::default(),
+                order: Default::default(),
                 routes: vec![orphan],
                 removed: Vec::new(),
                 since: DateTime::MIN,
+                active_at: DateTime::MIN,
+                selectors: None,
             }),
         }
     }
@@ -61,10 +97,14 @@ impl Registry {
         self.delete("resuming a sink", filter).await
     }
 
-    /// Unregisters `routes`. A relay drops their outstanding deliveries about a minute later.
+    /// Unregisters `routes`. A relay cancels their remaining deliveries about a minute later.
     pub(crate) async fn remove(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
-        let keep =
-            doc! { "$not": [{ "$in": ["$$this.route", { "$literal": encode_routes(routes) }] }] };
-        self.remove_routes(sink, &keep, true).await
+        let condition = is_listed(routes);
+        self.remove_routes(sink, routes, &condition, true).await
+    }
+
+    pub(crate) async fn remove_selectors(&self, sink: &str, selectors: &[RouteId]) -> Result<()> {
+        let id = RegistrationId::new(None, sink);
+        self.bury(&id, &is_listed(selectors), true).await
     }
 }

@@ -1,166 +1,133 @@
-//! Restores registrations that were lost because the registry was deleted or restored from a
-//! backup. An offline sink cannot register again, so rows would be completed without it.
+//! Restores registrations that were lost because the registry was edited, dropped or restored from
+//! a backup. An offline sink cannot register again, so rows would be completed without it.
 //!
-//! A regular removal leaves a tombstone for long enough that every running instance sees it. A
-//! route that disappears without one was therefore lost.
+//! Removal always leaves a tombstone, so a route that disappears without one was lost.
 
-use std::time::Duration;
-
-use bson::{DateTime, Document, doc};
+use bson::doc;
 
 use super::{
-    PROPAGATION_DELAY, Registration, Registry, RegistrySnapshot, SinkRecord, id, kind_name, millis,
-    upsert,
+    Registry, RegistrySnapshot,
+    outboxes::{self, union},
+    records::{OutboxRecord, StoredRoute, StoredSink},
+    upsert, without,
 };
-use crate::{error::Result, model::clock::BootInstant};
-
-/// How far a renewal time may appear to go back due to clock skew between replica set members.
-const MAX_SKEW: Duration = Duration::from_secs(10);
+use crate::error::Result;
 
 impl RegistrySnapshot {
     /// Returns the sinks of `previous` that have lost routes, each with only those routes.
-    pub(crate) fn missing_since(&self, previous: &Self) -> Vec<SinkRecord> {
-        let is_recent =
-            BootInstant::now().duration_since(previous.requested_at) < PROPAGATION_DELAY;
-        if !is_recent && !self.is_rolled_back(previous) {
-            return Vec::new();
-        }
-        let missing = |sink: &SinkRecord| {
-            let is_present = |entry: &Registration| {
-                let mut sinks = self.sinks_for(&sink.collection);
-                sinks.any(|record| record.all_routes().any(|route| *route == entry.route))
-            };
-            let routes = sink.routes.iter().filter(|entry| !is_present(entry));
-            let routes: Vec<Registration> = routes.cloned().collect();
-            (!routes.is_empty()).then(|| SinkRecord {
-                routes,
-                ..sink.clone()
-            })
-        };
-        previous.sinks.iter().filter_map(missing).collect()
-    }
-
-    /// Returns `true` if the registry is empty, or a renewal time is earlier than in `previous`.
-    fn is_rolled_back(&self, previous: &Self) -> bool {
-        let regressed = |sink: &SinkRecord| {
-            sink.routes.iter().any(|old| {
-                let new = self.registration(&sink.collection, &old.route);
-                new.is_some_and(|new| {
-                    self.renewed_at(new) + millis(MAX_SKEW) < previous.renewed_at(old)
+    fn lost_sinks(&self, previous: &Self) -> Vec<StoredSink> {
+        let lost = |old: &StoredSink| {
+            let is_lost = |entry: &&StoredRoute| {
+                self.stored.get(&old.id).is_none_or(|new| {
+                    // A backup can contain the tombstone of an earlier registration.
+                    let mut tombstones = new.removed.iter();
+                    new.route(&entry.route).is_none()
+                        && !tombstones.any(|it| it.route == entry.route && it.at >= entry.since)
                 })
+            };
+            let routes: Vec<_> = old.routes.iter().filter(is_lost).cloned().collect();
+            (!routes.is_empty()).then(|| StoredSink {
+                routes,
+                ..old.clone()
             })
         };
-        self.sinks.is_empty() || previous.sinks.iter().any(regressed)
+        previous.stored.values().filter_map(lost).collect()
     }
 
-    fn renewed_at(&self, entry: &Registration) -> i64 {
-        self.read_at.saturating_sub(millis(entry.age))
+    fn has_lost(&self, name: &str, old: &OutboxRecord) -> bool {
+        let is_subset = |old: &[String], new: &[String]| old.iter().all(|name| new.contains(name));
+        self.outbox(name).is_none_or(|new| {
+            !is_subset(&old.components, &new.components)
+                || !is_subset(&old.discovered_by, &new.discovered_by)
+                || new.omit_window < old.omit_window
+        })
     }
 }
 
 impl Registry {
-    /// Adds the routes of `sink` that are neither registered nor removed, with their renewal times
-    /// from `snapshot`. Idempotent.
+    /// Writes back what `previous` has and `current` has lost. Returns `true` if there was any.
     pub(crate) async fn restore(
         &self,
-        snapshot: &RegistrySnapshot,
-        sink: &SinkRecord,
-    ) -> Result<()> {
-        let encode = |entry: &Registration| {
-            doc! {
-                "route": entry.route.to_string(),
-                "at": DateTime::from_millis(snapshot.renewed_at(entry)),
-                "grace": millis(entry.grace),
-                "since": entry.since,
-            }
-        };
-        let routes: Vec<Document> = sink.routes.iter().map(encode).collect();
-        let or_empty = |field: &str| doc! { "$ifNull": [field, []] };
-        let existing =
-            doc! { "$concatArrays": [or_empty("$routes.route"), or_empty("$removed.route")] };
-        let is_missing = doc! { "$not": [{ "$in": ["$$this.route", existing] }] };
+        previous: &RegistrySnapshot,
+        current: &RegistrySnapshot,
+    ) -> Result<bool> {
+        let (sinks, outboxes) = (current.lost_sinks(previous), previous.outboxes.iter());
+        let outboxes: Vec<_> = outboxes
+            .filter(|(name, old)| current.has_lost(name, old))
+            .collect();
+        for (name, outbox) in &outboxes {
+            let update = vec![doc! { "$set": {
+                "components": union("$components", &outbox.components),
+                "discoveredBy": union("$discoveredBy", &outbox.discovered_by),
+                "embedded": { "$ifNull": ["$embedded", outbox.embedded] },
+                "omitWindow": { "$max": ["$omitWindow", outbox.omit_window] },
+            } }];
+            let operation = "restoring the record of an outbox";
+            upsert(&self.sinks, operation, outboxes::filter(name), update).await?;
+        }
+        for sink in &sinks {
+            tracing::warn!(
+                collection = sink.id.collection,
+                sink = sink.id.sink,
+                "sink registration was deleted, restoring it; use `toa-outbox sinks remove` to remove a sink"
+            );
+            self.restore_sink(sink).await?;
+        }
+        Ok(!sinks.is_empty() || !outboxes.is_empty())
+    }
+
+    /// Adds the routes of `sink` that are not registered, with their old renewal times. Idempotent.
+    async fn restore_sink(&self, sink: &StoredSink) -> Result<()> {
+        let operation = "restoring a sink registration";
+        let routes = bson::serialize_to_bson(&sink.routes);
+        let routes = routes.map_err(|error| self.error(operation, error.to_string()))?;
+        let registered = doc! { "$ifNull": ["$routes.route", []] };
+        let is_missing = doc! { "$not": [{ "$in": ["$$this.route", registered] }] };
         let missing = doc! { "$filter": { "input": { "$literal": routes }, "cond": is_missing } };
+        let restored: Vec<_> = sink.routes.iter().map(|it| it.route.clone()).collect();
         let update = vec![doc! { "$set": {
-            "kind": { "$ifNull": ["$kind", kind_name(sink.kind)] },
-            "order": { "$ifNull": ["$order", &sink.mode] },
+            "kind": { "$ifNull": ["$kind", sink.kind.name()] },
+            "order": { "$ifNull": ["$order", sink.order.name()] },
             "since": { "$ifNull": ["$since", sink.since] },
-            "routes": { "$concatArrays": [or_empty("$routes"), missing] },
-            "removed": or_empty("$removed"),
+            "activeAt": { "$ifNull": ["$activeAt", sink.active_at] },
+            "routes": { "$concatArrays": [{ "$ifNull": ["$routes", []] }, missing] },
+            "removed": without("$removed", &restored),
         } }];
-        let id = id(&sink.collection, &sink.sink);
-        let result = upsert(&self.sinks, "restoring a sink registration", id, update).await;
+        let result = upsert(&self.sinks, operation, sink.id.filter(), update).await;
         result.map(drop)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bson::Document;
+
     use super::*;
-    use crate::{
-        model::{route::RouteId, sink::SinkKind},
-        store::registry::RemovedRegistration,
-    };
+    use crate::store::registry::snapshot::tests::{at, declared, snapshot};
 
-    const MINUTE: Duration = Duration::from_secs(60);
+    fn lost(current: &[Document]) -> Vec<String> {
+        let previous = snapshot(&[declared(&["created", "deleted"])]);
+        let sinks = snapshot(current).lost_sinks(&previous);
+        let routes = sinks.iter().flat_map(|sink| &sink.routes);
+        routes.map(|entry| entry.route.to_string()).collect()
+    }
 
-    /// Builds a snapshot read `age` ago from pairs of sink name and minutes since renewal.
-    fn snapshot(sinks: &[(&str, u32)], age: Duration) -> RegistrySnapshot {
-        let sink = |(name, minutes): &(&str, u32)| SinkRecord {
-            collection: "pots".into(),
-            sink: (*name).into(),
-            kind: SinkKind::Sink,
-            mode: "none".into(),
-            routes: vec![Registration {
-                route: RouteId::new(name, "created"),
-                age: MINUTE * *minutes,
-                grace: MINUTE * 15,
-                since: DateTime::MIN,
-            }],
-            removed: Vec::new(),
-            since: DateTime::MIN,
+    #[test]
+    fn route_missing_without_tombstone_is_lost() {
+        assert_eq!(lost(&[]), ["hook/created", "hook/deleted"]);
+        assert_eq!(lost(&[declared(&["created"])]), ["hook/deleted"]);
+        assert!(lost(&[declared(&["created", "deleted"])]).is_empty());
+    }
+
+    #[test]
+    fn tombstone_counts_only_if_it_follows_the_registration() {
+        let removed_at = |seconds| {
+            let mut sink = declared(&["created"]);
+            let tombstone = doc! { "route": "hook/deleted", "at": at(seconds), "cleaned": true };
+            sink.insert("removed", [tombstone]);
+            [sink]
         };
-        let requested_at = BootInstant(BootInstant::now().0.saturating_sub(age));
-        RegistrySnapshot {
-            sinks: sinks.iter().map(sink).collect(),
-            read_at: 1_000_000_000 - millis(age),
-            requested_at,
-            ..RegistrySnapshot::default()
-        }
-    }
-
-    fn missing(current: &RegistrySnapshot, previous: &RegistrySnapshot) -> Vec<String> {
-        current
-            .missing_since(previous)
-            .into_iter()
-            .map(|sink| sink.sink)
-            .collect()
-    }
-
-    #[test]
-    fn route_missing_without_tombstone_is_restored() {
-        let previous = snapshot(&[("billing", 1), ("search", 1)], Duration::from_secs(4));
-        let mut current = snapshot(&[("billing", 1)], Duration::ZERO);
-        assert_eq!(missing(&current, &previous), ["search"]);
-        assert_eq!(missing(&previous, &previous), [""; 0]);
-
-        let mut removed = previous.sinks[1].clone();
-        removed.removed = vec![RemovedRegistration {
-            route: removed.routes.remove(0).route,
-            age: Duration::ZERO,
-            by_operator: true,
-        }];
-        current.sinks.push(removed);
-        assert_eq!(missing(&current, &previous), [""; 0], "has a tombstone");
-    }
-
-    #[test]
-    fn stale_snapshot_restores_only_after_rollback() {
-        let previous = snapshot(&[("billing", 1), ("search", 1)], MINUTE * 10);
-        let removed = snapshot(&[("billing", 2)], Duration::ZERO);
-        assert_eq!(missing(&removed, &previous), [""; 0]);
-        let restored = snapshot(&[("billing", 30)], Duration::ZERO);
-        assert_eq!(missing(&restored, &previous), ["search"]);
-        let deleted = snapshot(&[], Duration::ZERO);
-        assert_eq!(missing(&deleted, &previous), ["billing", "search"]);
+        assert!(lost(&removed_at(20)).is_empty());
+        assert_eq!(lost(&removed_at(1)), ["hook/deleted"]);
     }
 }

@@ -9,7 +9,7 @@ use bson::Timestamp;
 use mongodb::Database;
 use tokio::{sync::Mutex, time::Instant};
 
-use super::start::{create_cursor, create_cursors, ordered_sinks};
+use super::start::{create_cursor, ordered_sinks};
 use crate::{
     error::Result,
     relay::worker::Worker,
@@ -20,7 +20,7 @@ use crate::{
 /// How often to advance the watermarks, so that they stay within the oplog.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The watermarks of a sidecar's ordered sinks. The default has none, as for declared outboxes.
+/// The watermarks of a sidecar's ordered sinks. Empty if it has no such sinks.
 #[derive(Default)]
 pub(crate) struct Watermarks(Option<Inner>);
 
@@ -55,7 +55,7 @@ impl Watermarks {
         })))
     }
 
-    /// Like [`create_cursors`], but may be called after registering the sinks.
+    /// Like [`create_cursors`](super::create_cursors), but may be called after registering the sinks.
     pub(crate) async fn create_cursors(
         &self,
         store: &Store,
@@ -64,7 +64,7 @@ impl Watermarks {
         starts_now: &[&str],
     ) -> Result<()> {
         let Some(inner) = &self.0 else {
-            return create_cursors(store, routes, sinks, starts_now).await;
+            return Ok(());
         };
         for sink in ordered_sinks(routes, sinks) {
             let start = if starts_now.contains(&sink) {

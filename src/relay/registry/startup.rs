@@ -1,0 +1,259 @@
+//! Registers this instance's sinks when it starts.
+//!
+//! A registration takes effect for completions at once, because completers check the registry
+//! before every update. Only a writer that omits rows while it knows of no sink needs time to
+//! notice, which delays the sink's [`Activation`].
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+use bson::DateTime;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::{Instant, sleep_until};
+
+use super::{
+    RegistryCache, refresh_interval,
+    spool::{SpoolReader, SpoolWriter},
+};
+use crate::{
+    error::{BoxError, Error, Result, UNAUTHORIZED},
+    model::{route::RouteId, row::Date, settings::Settings, sink::SinkKind},
+    relay::{
+        completer::{BATCH_SIZE, skip_backlog},
+        worker::Worker,
+    },
+    routing::routes::Routes,
+    store::{
+        Store,
+        registry::{DEFAULT_GRACE, RegistrationId, RegistrySnapshot, Request},
+    },
+};
+
+/// The number of concurrent registrations.
+const CONCURRENCY: usize = 16;
+
+/// Marks the routes of ordered sinks, and adds the registered routes that a local pattern covers.
+pub(crate) fn complete_routes(
+    routes: &mut Routes,
+    collection: &str,
+    snapshot: &RegistrySnapshot,
+    workers: &[Arc<Worker>],
+) {
+    let records = snapshot.records(collection);
+    let registered = records.iter().flat_map(|sink| &sink.routes);
+    routes.adopt_covered(registered.map(|registration| &registration.route));
+    for worker in workers.iter().filter(|it| it.options.order.is_some()) {
+        let sink_routes = routes.for_sink_mut(&worker.name);
+        sink_routes.for_each(|route| route.is_ordered = true);
+    }
+}
+
+/// Returns the registration of `worker` for one declared outbox, or for all discovered ones.
+pub(crate) fn request(
+    worker: &Worker,
+    collection: Option<&str>,
+    routes: Vec<RouteId>,
+    settings: &Settings,
+) -> Request {
+    let grace = match worker.options.kind {
+        // Leave time for several renewals.
+        SinkKind::Consumer => settings
+            .consumer_grace
+            .max(refresh_interval(settings.interval) * 4),
+        SinkKind::Sink => DEFAULT_GRACE,
+    };
+    Request {
+        id: RegistrationId::new(collection, &worker.name),
+        kind: worker.options.kind,
+        order: worker.options.order_mode(),
+        grace,
+        routes,
+        starts_now: worker.options.starts_now,
+    }
+}
+
+/// Returns the registrations of the sinks that have `routes` from a declared outbox.
+pub(crate) fn declared_requests(
+    collection: &str,
+    routes: &Routes,
+    workers: &[Arc<Worker>],
+    settings: &Settings,
+) -> Vec<Request> {
+    let requests = workers.iter().map(|worker| {
+        let ids = routes.ids(routes.for_sink(&worker.name));
+        request(worker, Some(collection), ids, settings)
+    });
+    requests.filter(|it| !it.routes.is_empty()).collect()
+}
+
+/// Fails if a sink is registered with a conflicting order. Call this before modifying anything.
+pub(crate) fn check_orders(requests: &[Request], snapshot: &RegistrySnapshot) -> Result<()> {
+    requests.iter().try_for_each(|request| {
+        let conflict = snapshot.conflicting_order(request);
+        conflict.map_or(Ok(()), |order| Err(request.order_error(order)))
+    })
+}
+
+/// Returns the sinks that skip the backlog of `collection`, or of all discovered outboxes, provided
+/// that this instance is the first to register them.
+pub(crate) fn starting_now<'a>(
+    requests: &'a [Request],
+    collection: Option<&str>,
+    snapshot: &RegistrySnapshot,
+) -> Vec<&'a str> {
+    let requests = requests.iter();
+    let requests = requests.filter(|it| collection.is_none_or(|name| it.id.covers(name)));
+    let starting = requests.filter(|it| it.starts_now && snapshot.is_first(&it.id));
+    starting.map(|request| &*request.id.sink).collect()
+}
+
+/// The times at which this instance's sinks become active.
+#[derive(Clone, Default)]
+pub(crate) struct Activation(Vec<(Instant, String, DateTime)>);
+
+impl Activation {
+    fn new(requests: &[Request], snapshot: &RegistrySnapshot) -> Self {
+        let mut latest = BTreeMap::new();
+        for Request { id, .. } in requests {
+            let active_at = latest.entry(id.sink.clone()).or_insert(None);
+            *active_at = snapshot.active_at(id).max(*active_at);
+        }
+        let sinks = latest.into_iter().filter_map(|(sink, active_at)| {
+            // `read_at` is never ahead of the server's clock, so this does not end early.
+            let remaining = active_at?.timestamp_millis() - snapshot.read_at;
+            let remaining = Duration::from_millis(remaining.try_into().unwrap_or(0));
+            Some((Instant::now() + remaining, sink, active_at?))
+        });
+        let mut sinks: Vec<_> = sinks.collect();
+        sinks.sort();
+        Self(sinks)
+    }
+
+    /// Waits until every instance writes and keeps rows for the sinks.
+    pub(crate) async fn wait(&self) {
+        for (deadline, sink, since) in &self.0 {
+            sleep_until(*deadline).await;
+            tracing::info!(sink, since = %Date::from(*since), "sink is active");
+        }
+    }
+}
+
+/// Registers `requests`. From then on, rows stay outstanding for these sinks even while no instance
+/// runs. The cache's snapshot must predate all of these registrations.
+///
+/// `outboxes` are the existing outboxes in their scopes. If this call creates the registration of a
+/// sink that starts now, it skips the rows that were due there beforehand.
+///
+/// # Errors
+///
+/// [`Error::Setting`] if a sink is registered with a conflicting order, and [`Error::Store`] or
+/// [`Error::File`] if the registry cannot be written or a backlog cannot be listed.
+pub(crate) async fn register(
+    cache: &RegistryCache,
+    requests: &[Request],
+    outboxes: &[Store],
+) -> Result<Activation> {
+    let (registry, before) = (&cache.registry, cache.snapshot());
+    let mut backlogs = Vec::new();
+    for store in outboxes {
+        if !starting_now(requests, Some(store.collection()), &before).is_empty() {
+            backlogs.extend(list_backlog(store).await?.map(|ids| (store, ids)));
+        }
+    }
+    let register = |request| registry.register(request, before.adds_routes(request));
+    let registered = stream::iter(requests.iter().map(register).collect::<Vec<_>>());
+    let created: Vec<bool> = registered.buffered(CONCURRENCY).try_collect().await?;
+    let activation = activate(cache, requests).await?;
+    // Skipping fixes a row's routes, so it must follow the registration of all sinks.
+    let created = requests.iter().zip(created).filter(|(_, is_new)| *is_new);
+    let created: Vec<&RegistrationId> = created.map(|(request, _)| &request.id).collect();
+    for (store, ids) in backlogs {
+        let collection = store.collection();
+        let starting = starting_now(requests, Some(collection), &before);
+        let mut sinks = created.clone();
+        sinks.retain(|id| starting.contains(&&*id.sink));
+        if let Err(error) = skip(cache, store, &sinks, ids).await {
+            tracing::warn!(collection, %error, "cannot skip the backlog, delivering the rest of it");
+        }
+    }
+    // A removed sink that returns unordered may have left a cursor behind.
+    for sink in cache.snapshot().sinks().filter(|sink| !sink.is_ordered()) {
+        let id = sink.source();
+        if created.contains(&&id) && before.active_at(&id).is_some() {
+            registry.delete_cursor(sink).await?;
+        }
+    }
+    Ok(activation)
+}
+
+/// Brings the activation of each sink forward to when the writers in its scope will have seen it.
+async fn activate(cache: &RegistryCache, requests: &[Request]) -> Result<Activation> {
+    // Read after registering. A writer that announces itself later sees the registrations.
+    let mut snapshot = cache.refresh().await?;
+    let mut pending = BTreeMap::<_, Vec<_>>::new();
+    for Request { id, .. } in requests {
+        let active_at = snapshot.active_at(id);
+        if active_at.is_some_and(|at| at.timestamp_millis() > snapshot.read_at) {
+            let delay = snapshot.omit_window(id);
+            pending.entry(delay).or_default().push(id);
+        }
+    }
+    for (delay, ids) in &pending {
+        cache.registry.activate(ids, *delay).await?;
+    }
+    if !pending.is_empty() {
+        snapshot = cache.refresh().await?;
+    }
+    Ok(Activation::new(requests, &snapshot))
+}
+
+/// Returns `None` if the outbox may not be read. Attaching it reports that.
+async fn list_backlog(store: &Store) -> Result<Option<SpoolReader>> {
+    let to_error = |source: io::Error| Error::File {
+        path: std::env::temp_dir(),
+        source,
+    };
+    let mut spool = SpoolWriter::new();
+    match store.list_due(|id| spool.push(&id).map_err(to_error)).await {
+        Ok(()) => spool.finish().map(Some).map_err(to_error),
+        Err(error) if error.has_code(UNAUTHORIZED) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Skips the listed rows for those of `sinks` whose registration is in effect for the outbox.
+async fn skip(
+    cache: &RegistryCache,
+    store: &Store,
+    sinks: &[&RegistrationId],
+    mut ids: SpoolReader,
+) -> Result<(), BoxError> {
+    let collection = store.collection();
+    let mut records = cache.snapshot().records(collection).into_owned();
+    records.retain(|record| sinks.contains(&&record.source()));
+    let routes = records.iter().flat_map(|record| &record.routes);
+    let routes: Vec<RouteId> = routes.map(|entry| entry.route.clone()).collect();
+    if routes.is_empty() {
+        return Ok(());
+    }
+    let mut rows = 0;
+    loop {
+        let batch = ids.take(BATCH_SIZE)?;
+        if batch.is_empty() {
+            break;
+        }
+        // Every snapshot from here on was read after the rows were listed.
+        let snapshot = cache.fresh_snapshot().await?;
+        let registered = snapshot.registered_routes(collection, &Routes::default());
+        rows += skip_backlog(store, &batch, &routes, &registered).await?;
+    }
+    for record in &records {
+        let sink = &record.sink;
+        tracing::info!(
+            collection,
+            sink,
+            rows,
+            "skipped the backlog of a sink that starts now"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,159 @@
+//! The stored form of registrations and outboxes.
+//!
+//! ```js
+//! { _id: { collection, sink },  // `collection` is null for a sink of all discovered outboxes
+//!   kind, order, since, activeAt, creator,
+//!   routes: [{ route, at, grace, since, outboxes }],
+//!   removed: [{ route, at, byOperator, masks, cleaned }] }
+//!
+//! { _id: { outbox }, components, embedded, clearedAt, discoveredBy, omitWindow }
+//! ```
+//!
+//! For discovered outboxes, the label of each `route` is a [`Selector`] instead.
+//!
+//! [`Selector`]: crate::routing::selector::Selector
+
+use std::time::Duration;
+
+use bson::{DateTime, Document, doc};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+
+use super::{DEFAULT_GRACE, millis};
+use crate::model::{
+    route::RouteId,
+    sink::{Order, SinkKind},
+};
+
+/// Identifies a registration.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+pub(crate) struct RegistrationId {
+    /// The declared outbox, or `None` for all discovered outboxes, present and future.
+    pub(crate) collection: Option<String>,
+    pub(crate) sink: String,
+}
+
+impl RegistrationId {
+    pub(crate) fn new(collection: Option<&str>, sink: &str) -> Self {
+        Self {
+            collection: collection.map(str::to_owned),
+            sink: sink.to_owned(),
+        }
+    }
+
+    /// Returns `true` if `collection` can be in this registration's scope.
+    pub(crate) fn covers(&self, collection: &str) -> bool {
+        self.collection.as_ref().is_none_or(|own| own == collection)
+    }
+
+    pub(super) fn encode(&self) -> Document {
+        doc! { "collection": &self.collection, "sink": &self.sink }
+    }
+
+    pub(super) fn filter(&self) -> Document {
+        doc! { "_id": self.encode() }
+    }
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct StoredSink {
+    #[serde(rename = "_id")]
+    pub(super) id: RegistrationId,
+    #[serde(default)]
+    pub(super) kind: SinkKind,
+    #[serde(default)]
+    pub(super) order: Order,
+    #[serde(default = "earliest")]
+    pub(super) since: DateTime,
+    /// From this time on, every instance writes and keeps rows for the sink.
+    #[serde(default = "earliest")]
+    pub(super) active_at: DateTime,
+    #[serde(default)]
+    pub(super) routes: Vec<StoredRoute>,
+    #[serde(default)]
+    pub(super) removed: Vec<Tombstone>,
+}
+
+impl StoredSink {
+    pub(super) fn route(&self, route: &RouteId) -> Option<&StoredRoute> {
+        self.routes.iter().find(|entry| entry.route == *route)
+    }
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct StoredRoute {
+    #[serde(deserialize_with = "parse_route", serialize_with = "format_route")]
+    pub(super) route: RouteId,
+    /// The time of the last renewal.
+    pub(super) at: DateTime,
+    /// In milliseconds.
+    #[serde(default = "default_grace")]
+    pub(super) grace: i64,
+    #[serde(default = "earliest")]
+    pub(super) since: DateTime,
+    /// Set on an expired selector, which covers only the outboxes that existed when it expired.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) outboxes: Option<Vec<String>>,
+}
+
+/// Records that a route was removed or has expired. Only registering the route again deletes it.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Tombstone {
+    #[serde(deserialize_with = "parse_route")]
+    pub(super) route: RouteId,
+    pub(super) at: DateTime,
+    #[serde(default)]
+    pub(super) by_operator: bool,
+    /// The renewal times of the selectors that no longer yield this route for this outbox. A
+    /// renewal therefore brings the route back.
+    #[serde(default)]
+    pub(super) masks: Vec<DateTime>,
+    /// Set once no row lists the route as outstanding.
+    #[serde(default)]
+    pub(super) cleaned: bool,
+}
+
+/// What the registry knows about an outbox.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct OutboxRecord {
+    /// The component names under which it was declared.
+    pub(crate) components: Vec<String>,
+    /// Whether a service relays it itself, which excludes it from discovery.
+    pub(crate) embedded: bool,
+    /// When an operator last cleared `embedded`.
+    pub(super) cleared_at: Option<DateTime>,
+    /// The discovering sinks that were active on it while it was not embedded. They keep it.
+    pub(crate) discovered_by: Vec<String>,
+    /// Set by a writer without sinks: for how many milliseconds after reading the registry it may
+    /// omit rows.
+    pub(super) omit_window: i64,
+}
+
+impl OutboxRecord {
+    /// Returns `true` if the outbox is in the scope of the discovering `sink`.
+    pub(crate) fn is_discoverable_by(&self, sink: &str) -> bool {
+        !self.embedded || self.discovered_by.iter().any(|name| name == sink)
+    }
+}
+
+pub(super) fn duration(millis: i64) -> Duration {
+    Duration::from_millis(millis.try_into().unwrap_or(0))
+}
+
+fn earliest() -> DateTime {
+    DateTime::from_millis(0)
+}
+
+fn default_grace() -> i64 {
+    millis(DEFAULT_GRACE)
+}
+
+fn parse_route<'de, D: Deserializer<'de>>(input: D) -> Result<RouteId, D::Error> {
+    RouteId::parse(&String::deserialize(input)?).ok_or_else(|| Error::custom("expected sink/label"))
+}
+
+fn format_route<S: Serializer>(route: &RouteId, output: S) -> Result<S::Ok, S::Error> {
+    output.collect_str(route)
+}
