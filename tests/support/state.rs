@@ -140,6 +140,16 @@ pub async fn count_other_routes(rows: &Rows, routes: &[&str]) -> u64 {
         .count() as u64
 }
 
+/// Counts the rows that are outstanding for `sink`, including those without any recorded result.
+pub async fn count_outstanding_for(rows: &Rows, sink: &str) -> usize {
+    let is_outstanding = |row: &&Document| match outstanding(row) {
+        Outstanding::All => true,
+        Outstanding::Only(routes) => routes.iter().any(|route| route_sink(route) == sink),
+    };
+    let rows = unpublished(rows).await;
+    rows.iter().filter(is_outstanding).count()
+}
+
 async fn unpublished(rows: &Rows) -> Vec<Document> {
     let cursor = rows
         .find(doc! { "published": false })
@@ -447,6 +457,19 @@ pub async fn embed(database: &Database, outbox: &str) {
     let record = doc! { "_id": { "outbox": outbox }, "embedded": true };
     let result = sinks(database).insert_one(record).await;
     result.expect("a successful query");
+}
+
+/// Deletes all registrations of a sink, declared and discovered, without leaving a tombstone.
+pub async fn delete_registrations(database: &Database, sink: &str) {
+    let filter = doc! { "_id.sink": sink, "_id.collection": { "$exists": true } };
+    let result = sinks(database).delete_many(filter).await;
+    assert!(result.expect("a successful query").deleted_count > 0);
+}
+
+/// Returns the `data` of a `failCommand` fail point that matches every write to the registry.
+pub fn registry_writes(database: &Database) -> Document {
+    let namespace = sinks(database).namespace().to_string();
+    doc! { "failCommands": ["insert", "update", "findAndModify"], "namespace": namespace }
 }
 
 /// Replaces the registry with `snapshot`.

@@ -1,0 +1,165 @@
+//! A declared sink takes precedence over a discovering sink of the same name, per outbox.
+
+use crate::{
+    fleet::ALL,
+    process::{Sidecar, TIMEOUT},
+    support::{TestConsumer, eventually, unique},
+    webhook::WebhookFixture,
+};
+
+/// An outbox whose declaration publishes to another exchange than discovery would.
+struct Exchanges {
+    fixture: WebhookFixture,
+    declaration: String,
+    declared: TestConsumer,
+    default: TestConsumer,
+}
+
+impl Exchanges {
+    async fn new(fixture: WebhookFixture) -> Self {
+        let exchange = unique("shop");
+        Self {
+            declaration: declaration(&fixture, &exchange),
+            declared: TestConsumer::bind(&fixture.base.amqp, &exchange).await,
+            default: fixture.base.consumer().await,
+            fixture,
+        }
+    }
+
+    async fn start_declared(&self) -> Sidecar {
+        let toml = &self.declaration;
+        self.fixture.start_ready_with_broker(toml).await
+    }
+
+    /// Starts a discovering sidecar, and waits until it has relayed a row of another outbox.
+    async fn start_discovering(&self, toml: &str) -> Sidecar {
+        let other = self.fixture.base.sibling();
+        other.write(1).await;
+        let sidecar = self.fixture.start_ready_with_broker(toml).await;
+        other.wait_published().await;
+        sidecar
+    }
+
+    /// Writes `count` rows and waits until they are published.
+    async fn publish(&self, count: usize) -> Vec<String> {
+        let ids = self.fixture.base.write(count).await;
+        self.fixture.base.wait_published().await;
+        ids
+    }
+
+    /// Asserts that all of `ids` reach the declared exchange, and none the default one.
+    async fn assert_declaration_is_followed(&self, ids: &[String]) {
+        let counts = || [&self.declared, &self.default].map(|queue| count_received(queue, ids));
+        eventually(TIMEOUT, "every row reaches an exchange", async || {
+            counts().iter().sum::<usize>() >= ids.len()
+        })
+        .await;
+        assert_eq!(counts(), [ids.len(), 0], "[declared, default]");
+    }
+}
+
+fn declaration(fixture: &WebhookFixture, exchange: &str) -> String {
+    let routing = format!("exchange = {exchange:?}\nmandatory = true");
+    fixture.component("\"created\"", &routing)
+}
+
+fn count_received(consumer: &TestConsumer, ids: &[String]) -> usize {
+    let received = consumer.received();
+    let is_received = |id: &&String| received.iter().any(|message| message.message_id == **id);
+    ids.iter().filter(is_received).count()
+}
+
+#[tokio::test]
+async fn discovering_sidecar_leaves_declared_outbox_alone() {
+    let exchanges = Exchanges::new(WebhookFixture::with_default_timers().await).await;
+    let _declared = exchanges.start_declared().await;
+    exchanges.publish(1).await;
+    let _discovering = exchanges.start_discovering("").await;
+
+    let ids = exchanges.publish(60).await;
+    exchanges.assert_declaration_is_followed(&ids).await;
+}
+
+#[tokio::test]
+async fn declaration_takes_outbox_from_running_sidecar() {
+    let exchanges = Exchanges::new(WebhookFixture::with_default_timers().await).await;
+    let _discovering = exchanges.start_discovering("").await;
+    exchanges.publish(1).await;
+    exchanges.default.wait_for(1, TIMEOUT).await;
+    let _declared = exchanges.start_declared().await;
+
+    // Until the discovering sidecar sees the declaration it may send duplicates, but it must not
+    // complete a row.
+    let first = exchanges.publish(60).await;
+    let second = exchanges.publish(60).await;
+    exchanges.assert_declaration_is_followed(&second).await;
+    eventually(TIMEOUT, "the first rows follow it too", async || {
+        count_received(&exchanges.declared, &first) == 60
+    })
+    .await;
+}
+
+/// The discovering sidecar still serves its other sink there, which shows that it saw the rows.
+#[tokio::test]
+async fn stopped_declaration_keeps_its_outbox() {
+    let exchanges = Exchanges::new(WebhookFixture::with_default_timers().await).await;
+    let (fixture, base) = (&exchanges.fixture, &exchanges.fixture.base);
+    let declared = exchanges.start_declared().await;
+    exchanges.publish(1).await;
+    assert!(declared.stop().await.success());
+    let hook = fixture.sink_for("hook", ALL, "");
+    let _discovering = exchanges.start_discovering(&hook).await;
+
+    let ids = base.write(20).await;
+    base.wait_recorded("hook").await;
+    assert_eq!(fixture.count_received("hook", &ids), 20);
+    assert_eq!(base.unpublished().await, 20);
+
+    let _declared = exchanges.start_declared().await;
+    base.wait_published().await;
+    exchanges.assert_declaration_is_followed(&ids).await;
+}
+
+#[tokio::test]
+async fn discovering_sidecar_takes_over_removed_declaration() {
+    let exchanges = Exchanges::new(WebhookFixture::new().await).await;
+    let declared = exchanges.start_declared().await;
+    exchanges.publish(1).await;
+    let _discovering = exchanges.start_discovering("").await;
+    assert!(declared.stop().await.success());
+
+    let rows = exchanges.fixture.base.rows();
+    let args = ["amqp", "--collection", rows.name()];
+    exchanges.fixture.remove_sink(&args).await;
+    let ids = exchanges.publish(20).await;
+    exchanges.default.wait_for(20, TIMEOUT).await;
+    assert_eq!(count_received(&exchanges.default, &ids), 20);
+    assert_eq!(count_received(&exchanges.declared, &ids), 0);
+}
+
+#[tokio::test]
+async fn different_live_declarations_are_reported() {
+    let fixture = WebhookFixture::new().await;
+    let wait_for_report = async |expected: bool| {
+        for command in ["status", "check"] {
+            let description = format!("`{command}` reports different declarations: {expected}");
+            eventually(TIMEOUT, &description, async || {
+                let output = fixture.base.cli(&[command], &[]).await;
+                output.contains(fixture.base.rows().name())
+                    && output.contains("different declarations") == expected
+            })
+            .await;
+        }
+    };
+    fixture.base.write(1).await;
+    let [old, new] = ["old", "new"].map(|name| declaration(&fixture, &unique(name)));
+    let old_sidecar = fixture.start_ready_with_broker(&old).await;
+    let _first = fixture.start_ready_with_broker(&new).await;
+    let second = fixture.start_ready_with_broker(&new).await;
+    fixture.base.wait_for_lanes(&second).await;
+    wait_for_report(true).await;
+
+    // The two that remain have the same declaration.
+    assert!(old_sidecar.stop().await.success());
+    wait_for_report(false).await;
+}
