@@ -10,12 +10,8 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::NamedTempFile;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-};
 
-use crate::support::{cpu_time, eventually, memory};
+use crate::support::{cpu_time, eventually, http_get, memory};
 
 /// The default timeout for waits, generous enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,15 +68,7 @@ impl Sidecar {
     pub async fn get(&self, path: &str) -> (u16, String) {
         let line = self.wait_for_log("serving /livez").await;
         let (_, address) = line.split_once("address=").unwrap();
-        let mut stream = TcpStream::connect(address.trim()).await.unwrap();
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await.unwrap();
-        let (head, body) = response.split_once("\r\n\r\n").unwrap();
-        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        (status, body.to_owned())
+        http_get(address.trim(), path).await.unwrap()
     }
 
     /// Returns the CPU time used so far.

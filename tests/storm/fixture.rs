@@ -12,7 +12,7 @@ use crate::{
     history::{History, LABELS, count_by_route},
     instance::{Addresses, INSTANCES, Instance, InstanceConfig, TIMEOUT},
     receivers::{Arrival, Files, HOOK, MessageKey, Queue, Webhook},
-    support::{CommitLog, Rabbit, ReplicaSet, eventually},
+    support::{CommitLog, Rabbit, ReplicaSet, eventually, is_soak, seed},
     writers::{ENTITIES, ROWS, Writers},
 };
 
@@ -21,10 +21,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum number of messages that a failure report describes in detail.
 const MAX_EXAMPLES: usize = 3;
-
-pub fn is_soak() -> bool {
-    std::env::var_os("SOAK").is_some()
-}
 
 pub struct Servers {
     mongodb: ReplicaSet,
@@ -64,10 +60,7 @@ pub struct Fixture {
 
 impl Fixture {
     pub async fn new(servers: Servers, configs: [InstanceConfig; INSTANCES]) -> Self {
-        let seed = match std::env::var("SEED") {
-            Ok(seed) => seed.parse().expect("SEED should be a number"),
-            Err(_) => rand::random_range(0..1_000_000),
-        };
+        let seed = seed();
         println!("SEED={seed}");
         let Servers { mongodb, brokers } = servers;
         let webhook = Webhook::start(seed).await;

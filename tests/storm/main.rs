@@ -17,8 +17,9 @@ mod instance;
 mod receivers;
 mod writers;
 
-use fixture::{Fixture, Servers, is_soak};
+use fixture::{Fixture, Servers};
 use instance::{INSTANCES, InstanceConfig};
+use support::is_soak;
 
 /// An instance that serves every label and sink.
 const FULL: InstanceConfig = InstanceConfig {

@@ -25,12 +25,14 @@ mod clock;
 mod commits;
 mod conformance;
 mod eventually;
+mod http_get;
 mod mongo;
 pub mod ports;
 mod proxy;
 mod rabbit;
 mod replica_set;
 mod rows;
+mod seed;
 pub mod state;
 mod usage;
 mod webhook_server;
@@ -44,11 +46,13 @@ pub use conformance::{
     Behavior, DeadLetter, MockSink, SinkFixture, SinkHarness, assert_conforms, is_poison,
 };
 pub use eventually::{Condition, eventually};
+pub use http_get::http_get;
 pub use mongo::Mongo;
 pub use proxy::Proxy;
 pub use rabbit::Rabbit;
 pub use replica_set::ReplicaSet;
 pub use rows::{id, ids, row};
+pub use seed::{is_soak, seed};
 pub use usage::{cpu_time, memory, peak_memory};
 pub use webhook_server::{Reply, Request, WebhookServer};
 
