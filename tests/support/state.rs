@@ -388,6 +388,14 @@ pub async fn is_registered(database: &Database, sink: &str) -> bool {
     count(&sinks(database), filter).await > 0
 }
 
+/// Deletes a sink's registrations without leaving a tombstone, as a careless operator would.
+pub async fn delete_registration(database: &Database, sink: &str) {
+    let filter = doc! { "_id.sink": sink, "_id.collection": { "$exists": true } };
+    let result = sinks(database).delete_many(filter).await;
+    let deleted = result.expect("a successful query").deleted_count;
+    assert!(deleted > 0, "{sink} is not registered");
+}
+
 /// Returns `true` if the registry records this approval for the sink.
 pub async fn is_approved(database: &Database, sink: &str, approval: &str) -> bool {
     let filter = doc! { "_id.approval": approval, "_id.sink": sink };

@@ -14,6 +14,7 @@ declare -A core=(
     [features]=''
     [http]='_conform'
     [inputs]='settings::'
+    [lifecycle]='short_seed'
     [operate]='help:: init:: inspect::'
     [sidecar]='file:: delivery:: discovery:: toa:: failing_polls'
     [storm]='identical_instances'
