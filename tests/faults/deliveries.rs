@@ -196,7 +196,7 @@ async fn reregistering_consumer_stops_orphan_expiry() {
             row.extend(state::outstanding_fields(["billing/created"]));
         })
         .await;
-    // Routes expire in order, so the removal of `mailing` shows that `billing` was processed.
+    // Routes expire in order, so the cleanup of `mailing` shows that `billing` was processed.
     for route in ["billing/created", "mailing/created"] {
         state::register(&fixture.rows(), route, true).await;
     }
@@ -207,7 +207,7 @@ async fn reregistering_consumer_stops_orphan_expiry() {
     .await;
     state::reregister(&fixture.rows(), "billing/created").await;
     eventually(TIMEOUT, "the second route has expired", async || {
-        !state::has_sink(&fixture.database, "mailing").await
+        state::is_cleaned_up(&fixture.rows(), "mailing").await
     })
     .await;
     let dead = state::dead(&fixture.rows()).await.len() as u64;
@@ -219,30 +219,32 @@ async fn reregistering_consumer_stops_orphan_expiry() {
     outbox.shutdown().await;
 }
 
+/// The orphan's declaration is unknown, so its `updated` may match a creation. A route for named
+/// events never does.
 #[tokio::test]
-async fn orphan_expiry_dead_letters_only_matching_labels() {
+async fn orphan_expiry_dead_letters_every_route_that_may_match() {
     let mut fixture = Fixture::shared().await;
     fixture.settings.interval = Duration::from_millis(200);
-    // These rows are creations, so the label `updated` does not match them.
+    let routes = ["billing/created", "mailing/updated", "search/*"];
     fixture
-        .seed(3, |row, _| {
-            row.extend(state::outstanding_fields([
-                "billing/created",
-                "mailing/updated",
-            ]));
-        })
+        .seed(3, |row, _| row.extend(state::outstanding_fields(routes)))
         .await;
-    for route in ["billing/created", "mailing/updated"] {
+    for route in routes {
         state::register(&fixture.rows(), route, true).await;
     }
     let outbox = fixture.open().await;
-    eventually(TIMEOUT, "both routes have expired", async || {
-        !state::has_sink(&fixture.database, "billing").await
-            && !state::has_sink(&fixture.database, "mailing").await
-    })
-    .await;
+    for sink in ["billing", "mailing", "search"] {
+        eventually(TIMEOUT, &format!("{sink} has expired"), async || {
+            state::is_cleaned_up(&fixture.rows(), sink).await
+        })
+        .await;
+    }
     let dead = state::dead(&fixture.rows()).await;
-    let routes: Vec<&str> = dead.iter().map(|dead| dead.route.as_str()).collect();
-    assert_eq!(routes, ["billing/created"; 3]);
+    let mut routes: Vec<&str> = dead.iter().map(|dead| dead.route.as_str()).collect();
+    routes.sort_unstable();
+    assert_eq!(
+        routes,
+        [["billing/created"; 3], ["mailing/updated"; 3]].concat()
+    );
     outbox.shutdown().await;
 }

@@ -129,15 +129,11 @@ async fn writer_may_start_before_consumer() {
     );
     let created = fixture.consume("created").await;
     let relay = fixture.open().await;
-    eventually(TIMEOUT, "a message arrives", async || {
-        commit(&outbox, 1, |_| doc! {}).await;
-        created.count() > 0
-    })
-    .await;
-    let before = fixture.count(doc! {}).await;
+    // The sink is active once `open` has returned, so the writer omits none of these rows.
     commit(&outbox, 20, |_| doc! {}).await;
+    assert_eq!(fixture.count(doc! {}).await, 20);
     fixture.drained().await;
-    created.wait_for(before as usize + 20, TIMEOUT).await;
+    created.wait_for(20, TIMEOUT).await;
     outbox.shutdown().await;
     relay.shutdown().await;
 }
@@ -399,17 +395,15 @@ async fn service_without_sinks_writes_for_other_services() {
     join_all([web.shutdown(), worker.shutdown()]).await;
 }
 
-/// A sidecar discovers an outbox only after its first row, which a service without sinks never
-/// writes. The log must explain how to declare the component.
 #[tokio::test]
-async fn service_without_sinks_logs_sidecar_hint() {
+async fn service_without_sinks_logs_that_it_omits_rows() {
     let log = LogCapture::start();
     let mut fixture = Fixture::shared().await;
     let env_var = format!("TOA_EVENTS_{}_POTS", fixture.namespace().to_uppercase());
     fixture.settings.events = [(env_var, Vec::new())].into();
     let outbox = fixture.open().await;
     let lines = log.crate_lines(&format!("{}.pots", fixture.namespace()));
-    let has_remedy = |line: &String| line.contains("no sink") && line.contains("[[component]]");
-    assert!(lines.iter().any(has_remedy), "{lines:?}");
+    let is_notice = |line: &String| line.contains("no sink") && line.contains("no rows");
+    assert!(lines.iter().any(is_notice), "{lines:?}");
     outbox.shutdown().await;
 }

@@ -100,7 +100,8 @@ async fn transaction_is_atomic_without_sinks() {
         .unwrap();
     assert_eq!(stock_count(&stock).await, 0);
     let names = fixture.database.list_collection_names().await.unwrap();
-    assert_eq!(names, [stock.name()], "no outbox collection should exist");
+    let has_outbox = names.iter().any(|name| name == fixture.rows().name());
+    assert!(!has_outbox, "no outbox collection should exist");
 }
 
 /// A hundred concurrent transactions decrement the same document.

@@ -15,12 +15,12 @@ use crate::{
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Two outboxes, pots and cups, and two instances. One instance discovers both outboxes. The other
+/// Two outboxes, pots and cups, and two instances. One instance declares both outboxes. The other
 /// declares only pots, with the extra label `boiled`.
 struct Cluster {
     fixture: Fixture,
     _relays: [Child; 2],
-    _file: NamedTempFile,
+    _files: [NamedTempFile; 2],
 }
 
 impl Cluster {
@@ -30,15 +30,14 @@ impl Cluster {
             fixture.run(&["init", rows.name()]).await.assert_code(0);
             rows.insert_one(published(row("first", 1))).await.unwrap();
         }
-        let file = boiled_config(&fixture);
-        let relays = [
-            fixture.spawn_relay(&[]),
-            fixture.spawn_relay(&["--config", file.path().to_str().unwrap()]),
-        ];
+        let files = [default_config(&fixture), boiled_config(&fixture)];
+        let relays = files
+            .each_ref()
+            .map(|file| fixture.spawn_relay(&["--config", file.path().to_str().unwrap()]));
         let cluster = Self {
             fixture,
             _relays: relays,
-            _file: file,
+            _files: files,
         };
         eventually(TIMEOUT, "both instances own lanes", async || {
             let [cups, pots] = cluster.lane_counts().await;
@@ -67,6 +66,20 @@ impl Cluster {
         };
         [lanes(&statuses[0]), lanes(&statuses[1])]
     }
+}
+
+/// Writes a config file that declares pots and cups with the default labels.
+fn default_config(fixture: &Fixture) -> NamedTempFile {
+    let mut file = NamedTempFile::new().unwrap();
+    let namespace = &fixture.namespace;
+    for name in ["pots", "cups"] {
+        writeln!(
+            file,
+            "[[component]]\nnamespace = {namespace:?}\nname = {name:?}"
+        )
+        .unwrap();
+    }
+    file
 }
 
 /// Writes a config file that declares the pots component with the extra label `boiled`.

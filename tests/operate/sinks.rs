@@ -268,9 +268,9 @@ async fn removing_orphaned_sink_releases_its_rows() {
             .unwrap(),
         30
     );
-    // The tombstone is deleted only after every instance has had time to see it.
-    eventually(2 * TIMEOUT, "the tombstone is deleted", async || {
-        !state::has_sink(&fixture.database, "till").await
+    // A relay checks the rows again once every instance has had time to see the tombstone.
+    eventually(2 * TIMEOUT, "the removal is cleaned up", async || {
+        state::is_cleaned_up(&fixture.rows(), "till").await
     })
     .await;
     service.shutdown().await;

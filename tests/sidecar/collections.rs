@@ -24,6 +24,13 @@ async fn sibling(fixture: &Fixture) -> Fixture {
     }
 }
 
+/// Starts a sidecar that declares the outbox. A discovering one would yield to a service.
+fn start_declared(fixture: &Fixture) -> Sidecar {
+    let (namespace, name) = fixture.collection.split_once('_').unwrap();
+    let toml = format!("[[component]]\nnamespace = {namespace:?}\nname = {name:?}\n");
+    Sidecar::start_with_config(fixture.settings(), &toml)
+}
+
 /// Opens the outbox as an embedded relay with a single label.
 async fn open_service(fixture: &Fixture, label: Label) -> Outbox {
     let (namespace, name) = fixture.collection.split_once('_').unwrap();
@@ -161,7 +168,7 @@ async fn library_rows_reach_sidecar_labels() {
     let fixture = Fixture::shared().await;
     fixture.write(1).await;
     let consumer = fixture.consumer().await;
-    let sidecar = fixture.sidecar();
+    let sidecar = start_declared(&fixture);
     fixture.wait_published().await;
     let service = open_service(&fixture, Label::sync()).await;
     service
@@ -179,16 +186,12 @@ async fn library_rows_reach_sidecar_labels() {
 async fn foreign_rows_reach_library_only_label() {
     let fixture = Fixture::shared().await;
     fixture.write(1).await;
-    let sidecar = fixture.sidecar();
+    let sidecar = start_declared(&fixture);
     fixture.wait_published().await;
     let sync = TestConsumer::bind(&fixture.amqp, &fixture.exchange("sync")).await;
     let service = open_service(&fixture, Label::sync()).await;
-    // Rows are only guaranteed to reach a label a few seconds after it is registered.
-    eventually(TIMEOUT, "a `sync` message arrives", async || {
-        fixture.write(1).await;
-        sync.count() > 0
-    })
-    .await;
+    fixture.write(10).await;
+    sync.wait_for(10, TIMEOUT).await;
     fixture.wait_published().await;
     service.shutdown().await;
     assert!(sidecar.stop().await.success());
@@ -228,7 +231,7 @@ async fn service_takes_over_from_stalled_sidecar() {
     let fixture = Fixture::shared().await;
     let consumer = fixture.consumer().await;
     fixture.write(1).await;
-    let sidecar = fixture.sidecar();
+    let sidecar = start_declared(&fixture);
     fixture.wait_published().await;
     let service = open_service(&fixture, Label::created()).await;
     sidecar.signal(Signal::STOP);

@@ -118,7 +118,7 @@ async fn discovering_sidecar_keeps_deliveries_of_unavailable_sink() {
 async fn discovering_sidecar_keeps_dead_letters_of_other_sink() {
     let (fixture, hook) = (Fixture::shared().await, WebhookServer::start().await);
     hook.respond_with(|_| Reply::status(400));
-    state::register(&fixture.rows(), "log/*", false).await;
+    run_without_rows(&fixture, LOG_SINK).await;
     let _declared = start_declared(&fixture, &webhook(&hook, "shop.orders.placed")).await;
     fixture.emit("placed", 3).await;
     eventually(TIMEOUT, "the rows are dead-lettered", async || {
@@ -220,12 +220,9 @@ async fn start_now_survives_deleted_registry() {
     let sink = webhook(&hook, "*") + "start = 'now'";
     let sidecar = fixture.sidecar_with_config(&sink);
     sidecar.wait_for_log("no outbox collections found").await;
-    let registry = fixture
-        .database
-        .collection::<bson::Document>("outbox_sinks");
-    registry.drop().await.unwrap();
-    eventually(TIMEOUT, "the first start is restored", async || {
-        state::has_sink(&fixture.database, "hook").await
+    state::restore_registry(&fixture.database, Vec::new()).await;
+    eventually(TIMEOUT, "the registration is restored", async || {
+        state::is_registered(&fixture.database, "hook").await
     })
     .await;
     sidecar.stop().await;
@@ -233,12 +230,11 @@ async fn start_now_survives_deleted_registry() {
 }
 
 #[tokio::test]
-async fn removing_sink_forgets_its_first_start() {
+async fn removed_sink_starts_now_again() {
     let (fixture, hook) = (Fixture::shared().await, WebhookServer::start().await);
     fixture.cli(&["init", fixture.rows().name()], &[]).await;
     let sink = webhook(&hook, "*") + "start = 'now'";
     run_without_rows(&fixture, &sink).await;
-    state::register(&fixture.rows(), "hook/*", false).await;
     let output = fixture
         .cli(&["sinks", "remove", "hook", "--yes"], &[])
         .await;

@@ -315,7 +315,7 @@ async fn changing_registered_order_is_rejected() {
         let [line] = lines.as_slice() else {
             panic!("{:?}", sidecar.logs(""));
         };
-        for expected in ["toml line ", fixture.base.rows().name(), "rename the sink"] {
+        for expected in ["toml line ", "discovered outboxes", "rename the sink"] {
             assert!(line.contains(expected), "{line}");
         }
         let after = state::registry(&fixture.base.database).await;
@@ -563,18 +563,17 @@ async fn disabling_integrity_releases_rows_to_ordered_sinks() {
 
 /// The row is written before the sink starts but is due afterwards. It must not block the sink.
 #[tokio::test]
-async fn start_now_ignores_earlier_scheduled_row() {
+async fn start_now_is_not_blocked_by_earlier_scheduled_row() {
     let fixture = WebhookFixture::new().await;
     let (_, mut scheduled) = row(doc! { "material": "iron" });
     let now = bson::DateTime::now().timestamp_millis();
-    scheduled.extend(doc! { "_id": "tells no time", "id without timestamp": now + 5_000 });
+    scheduled.extend(doc! { "_id": "tells no time", "pending": now + 5_000 });
     fixture.base.rows().insert_one(scheduled).await.unwrap();
     let sidecar = fixture.start(&fixture.sink("search", "order = \"commit\"\nstart = \"now\""));
     fixture.base.wait_for_lanes(&sidecar).await;
     let id = fixture.base.commit_change().await;
-    fixture.wait_for("search", 1).await;
-    assert!(fixture.row_ids("search").contains(&id));
     fixture.base.wait_published().await;
+    assert!(fixture.row_ids("search").contains(&id));
     assert!(sidecar.stop().await.success());
 }
 

@@ -191,7 +191,9 @@ async fn ordered_sink_requires_change_stream_privilege() {
         line.contains(expected) && line.contains("grantPrivilegesToRole"),
         "{line}"
     );
-    assert!(!state::has_sink(&auth.database, "log").await);
+    // The sink is registered all the same, so its rows are kept until the privilege is granted.
+    assert!(state::is_registered(&auth.database, "log").await);
+    assert_eq!(fixture.unpublished().await, 1);
     auth.grant(&user, "tea_pots_outbox", &["changeStream"])
         .await;
     fixture.wait_published().await;

@@ -375,10 +375,9 @@ pub async fn resume(database: &Database, sink: &str) {
     assert_eq!(result.expect("a successful query").deleted_count, 1);
 }
 
-/// Returns `true` if the registry has a registration, pause, cursor or first-start marker for the
-/// sink.
+/// Returns `true` if the registry has a registration, tombstone, pause or cursor for the sink.
 pub async fn has_sink(database: &Database, sink: &str) -> bool {
-    let filter = doc! { "$or": [{ "_id.sink": sink }, { "_id.cursor.sink": sink }, { "_id.firstStart": sink }] };
+    let filter = doc! { "$or": [{ "_id.sink": sink }, { "_id.cursor.sink": sink }] };
     count(&sinks(database), filter).await > 0
 }
 
@@ -388,12 +387,14 @@ pub async fn is_registered(database: &Database, sink: &str) -> bool {
     count(&sinks(database), filter).await > 0
 }
 
-/// Deletes a sink's registrations without leaving a tombstone, as a careless operator would.
-pub async fn delete_registration(database: &Database, sink: &str) {
-    let filter = doc! { "_id.sink": sink, "_id.collection": { "$exists": true } };
-    let result = sinks(database).delete_many(filter).await;
-    let deleted = result.expect("a successful query").deleted_count;
-    assert!(deleted > 0, "{sink} is not registered");
+/// Returns `true` if the sink has only tombstones, and a relay has cleared them from all rows.
+pub async fn is_cleaned_up(rows: &Rows, sink: &str) -> bool {
+    let filter = doc! {
+        "_id": { "collection": rows.name(), "sink": sink },
+        "routes": [],
+        "removed": { "$not": { "$elemMatch": { "cleaned": { "$ne": true } } } },
+    };
+    count(&sinks(&database(rows)), filter).await == 1
 }
 
 /// Returns `true` if the registry records this approval for the sink.
@@ -410,8 +411,9 @@ pub async fn registry(database: &Database) -> Vec<Document> {
     documents.expect("the registry")
 }
 
-/// Registers an orphaned route. If `is_removed`, it is instead stored as a removed consumer route
-/// that has yet to be cleared from rows.
+/// Declares an orphaned route, which keeps discovering sidecars from serving its sink in this
+/// outbox. If `is_removed`, it is instead stored as a removed consumer route that has yet to be
+/// cleared from rows.
 pub async fn register(rows: &Rows, route: &str, is_removed: bool) {
     // One hour is too short for an orphaned route to expire.
     let renewed_at = if is_removed {
