@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use serde::{Serialize, Serializer, ser::SerializeStruct};
 
-use super::row::EventKind;
+use super::{canonical, row::EventKind};
 
 /// Starts the label of a route for named events: `*` matches all names, and `*:<pattern>` some.
 /// The label of a change cannot contain it.
@@ -30,6 +30,12 @@ impl RouteId {
         } else {
             EventKind::Change
         }
+    }
+
+    /// Returns a short, stable hash, by which a row records that it was routed here.
+    pub(crate) fn fingerprint(&self) -> i32 {
+        let [a, b, c, d, ..] = canonical::digest(self.to_string().as_bytes());
+        i32::from_be_bytes([a, b, c, d])
     }
 
     /// Parses `<sink>/<label>`. Sink names cannot contain a slash.

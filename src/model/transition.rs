@@ -224,6 +224,11 @@ pub(crate) struct RegisteredRoutes {
 }
 
 impl RegisteredRoutes {
+    pub(crate) fn fingerprints(&self) -> Vec<i32> {
+        let routes = self.routes.iter();
+        routes.map(|entry| entry.route.fingerprint()).collect()
+    }
+
     pub(crate) fn for_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {
         for registered in &mut self.routes {
             registered.is_remote = !serves(&registered.route);

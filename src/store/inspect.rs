@@ -54,7 +54,7 @@ pub(crate) struct RowSummary {
     #[serde(skip)]
     reopened: Vec<(RouteId, u32)>,
     #[serde(skip)]
-    routed_at: Option<Date>,
+    routed: Option<Vec<i32>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -97,11 +97,7 @@ impl RowSummary {
             dead: state::parse_dead(raw),
             skipped: state::parse_skipped(raw),
             reopened: state::parse_reopened(raw),
-            routed_at: raw
-                .get_datetime("routedAt")
-                .ok()
-                .or(published_at)
-                .map(Date::from),
+            routed: state::parse_routed(raw),
             name: event.and_then(|event| Some(event.get_str("name").ok()?.to_owned())),
             key: event.and_then(|event| match event.get("key").ok()?? {
                 RawBsonRef::Null => None,
@@ -140,10 +136,15 @@ impl RowSummary {
         entry.map(|(_, replays)| *replays)
     }
 
-    /// Adds `route` to `skipped` if it was registered, at `since`, after the row was routed. Must
-    /// agree with the query's `predates`.
+    /// Adds `route` to `skipped` if it was not in effect when the row was routed. A row that Toa
+    /// completed does not record its routes, so its time is compared with the registration's,
+    /// `since`. Must agree with the query's `predates`.
     pub(crate) fn skip_if_predates(&mut self, route: &RouteId, since: Date) {
-        if self.routed_at.is_some_and(|at| at < since)
+        let predates = match &self.routed {
+            Some(routed) => !routed.contains(&route.fingerprint()),
+            None => self.published_at.is_some_and(|at| at < since),
+        };
+        if predates
             && self.replays(route).is_none()
             && matches!(self.state(route), RouteState::Delivered)
         {

@@ -54,7 +54,7 @@ pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 pub(crate) const PROPAGATION_DELAY: Duration = Duration::from_secs(45);
 
 /// The fields that a snapshot needs. The rest, such as resume tokens, can be large.
-const FIELDS: [&str; 15] = [
+const FIELDS: [&str; 14] = [
     "kind",
     "order",
     "since",
@@ -63,7 +63,6 @@ const FIELDS: [&str; 15] = [
     "removed",
     "components",
     "embedded",
-    "clearedAt",
     "discoveredBy",
     "omitWindow",
     "paused",

@@ -7,14 +7,14 @@
 //!   dead: [{ sink, label, replays, attempts, error, at }],                   // dead letters
 //!   skipped: [{ sink, label, replays, reason, at }],  // ended without being delivered
 //!   reopened: [{ sink, label, replays }],             // ever replayed or backfilled
-//!   routedAt,          // the time of the registry snapshot that decided the row's routes
+//!   routed,            // fingerprints of the routes that were registered when it was routed
 //!   publishedAt }      // set once nothing is outstanding or dead; the TTL index uses it
 //! ```
 //!
 //! Empty arrays are removed. `published` is `true` once nothing is outstanding.
 //!
-//! A delivered route has no entry. `routedAt` and `reopened` tell it from a route that was
-//! registered too late for the row. They affect only what is shown, never what is delivered.
+//! A delivered route has no entry. `routed` and `reopened` tell it from a route that was
+//! not in effect for the row. They affect only what is shown, never what is delivered.
 //!
 //! `nextAttemptAt` is the earliest time at which any instance may attempt the delivery, in Unix
 //! milliseconds of server time. It starts as the row's `pending`. It is absent for deliveries that
@@ -163,13 +163,10 @@ fn to_filter(transition: &Transition<'_>) -> Document {
 fn to_update(transition: &Transition<'_>) -> UpdateModifications {
     let (registry, changes) = match *transition {
         Transition::Publish { registry } => {
-            let fields = doc! { "published": true, "routedAt": Date(registry.read_at) };
+            let fields = doc! { "published": true, "routed": registry.fingerprints() };
             return doc! { "$set": fields, "$currentDate": { "publishedAt": true } }.into();
         }
-        Transition::RenewTtl => {
-            let fields = doc! { "routedAt": routed_at(), "publishedAt": "$$NOW" };
-            return vec![doc! { "$set": fields }].into();
-        }
+        Transition::RenewTtl => return doc! { "$currentDate": { "publishedAt": true } }.into(),
         Transition::Complete { registry, updates } => (Some(registry), complete(updates)),
         Transition::DeadLetterOrphans { registry, route } => {
             let fields = doc! {
@@ -369,7 +366,6 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
     };
     let mut fields = Document::from_iter(LISTS.map(array_or_empty));
     let Some(registry) = registry else {
-        fields.insert("routedAt", routed_at());
         return fields;
     };
     let all_routes: Vec<Document> = registry.routes.iter().map(new_entry).collect();
@@ -393,14 +389,9 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
     let is_routed = doc! { "$or": ["$published", { "$isArray": "$deliveries" }] };
     fields.extend(doc! {
         "deliveries": deliveries,
-        "routedAt": { "$cond": [is_routed, routed_at(), Date(registry.read_at)] },
+        "routed": { "$cond": [is_routed, "$routed", registry.fingerprints()] },
     });
     fields
-}
-
-/// Returns when a row was routed. A row that Toa completed has only `publishedAt`.
-fn routed_at() -> Document {
-    doc! { "$ifNull": ["$routedAt", "$publishedAt"] }
 }
 
 /// Recomputes `published` and `publishedAt`, and removes empty lists.
@@ -512,6 +503,12 @@ fn now_plus(delay: Duration) -> Document {
 pub(crate) fn sanitize_error(reason: &str) -> Arc<str> {
     let line = reason.chars().map(|c| if c.is_control() { ' ' } else { c });
     line.take(MAX_ERROR_LEN).collect::<String>().trim().into()
+}
+
+#[cfg(feature = "sidecar")]
+pub(super) fn parse_routed(raw: &RawDocument) -> Option<Vec<i32>> {
+    let entries = raw.get_array("routed").ok()?.into_iter();
+    Some(entries.filter_map(|entry| entry.ok()?.as_i32()).collect())
 }
 
 pub(super) fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'static str> {

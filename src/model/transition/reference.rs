@@ -28,7 +28,8 @@ pub(crate) struct RowState {
     pub(crate) skipped: Vec<SkippedDelivery>,
     /// The routes that were ever replayed or backfilled, with their replay counts.
     pub(crate) reopened: Vec<(RouteId, u32)>,
-    pub(crate) routed_at: Option<Date>,
+    /// The fingerprints of the routes that were registered when the row was routed.
+    pub(crate) routed: Option<Vec<i32>>,
     pub(crate) published_at: Option<Date>,
 }
 
@@ -196,10 +197,9 @@ impl RowState {
     /// Makes a new row outstanding on the registered routes for its kind of event.
     fn route(&mut self, registry: Option<&RegisteredRoutes>, now: Date) {
         let Some(registry) = registry.filter(|_| !self.is_routed()) else {
-            self.routed_at = self.routed_at.or(self.published_at);
             return;
         };
-        self.routed_at = Some(Date(registry.read_at));
+        self.routed = Some(registry.fingerprints());
         let pending = self.pending.unwrap_or(now.0);
         for entry in &registry.routes {
             if self.kind.is_none_or(|kind| kind == entry.route.kind()) {

@@ -459,7 +459,10 @@ impl Filter {
 fn predates(route: &RouteId, since: Date) -> Document {
     let lists = ["deliveries", "dead", "skipped", "reopened"];
     doc! {
-        "$or": [{ "routedAt": { "$lt": since } }, { "routedAt": null, "publishedAt": { "$lt": since } }],
+        "$or": [
+            { "routed": { "$type": "array", "$ne": route.fingerprint() } },
+            { "routed": null, "publishedAt": { "$lt": since } },
+        ],
         "$nor": lists.map(|list| doc! { list: has_entry(route) }).to_vec(),
     }
 }

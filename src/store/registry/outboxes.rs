@@ -52,7 +52,7 @@ impl Registry {
     pub(crate) async fn clear_embedded(&self, collection: &str) -> Result<bool> {
         let mut filter = filter(collection);
         filter.insert("embedded", true);
-        let update = doc! { "$set": { "embedded": false }, "$currentDate": { "clearedAt": true } };
+        let update = doc! { "$set": { "embedded": false } };
         let request = self.sinks.update_one(filter, update);
         let result = super::timed(&self.sinks, "clearing the embedded flag", request).await?;
         Ok(result.matched_count > 0)

@@ -6,7 +6,7 @@
 //!   routes: [{ route, at, grace, since, outboxes }],
 //!   removed: [{ route, at, byOperator, masks, cleaned }] }
 //!
-//! { _id: { outbox }, components, embedded, clearedAt, discoveredBy, omitWindow }
+//! { _id: { outbox }, components, embedded, discoveredBy, omitWindow }
 //! ```
 //!
 //! For discovered outboxes, the label of each `route` is a [`Selector`] instead.
@@ -122,8 +122,6 @@ pub(crate) struct OutboxRecord {
     pub(crate) components: Vec<String>,
     /// Whether a service relays it itself, which excludes it from discovery.
     pub(crate) embedded: bool,
-    /// When an operator last cleared `embedded`.
-    pub(super) cleared_at: Option<DateTime>,
     /// The discovering sinks that were active on it while it was not embedded. They keep it.
     pub(crate) discovered_by: Vec<String>,
     /// Set by a writer without sinks: for how many milliseconds after reading the registry it may

@@ -350,26 +350,16 @@ impl RegistrySnapshot {
 
     fn resolve_sink(&self, collection: &str, sink: &str) -> Option<SinkRecord> {
         let declared = self.stored_sink(Some(collection), sink);
-        let outbox = self.outbox(collection);
         let discovered = self.stored_sink(None, sink);
-        let discovered = discovered.filter(|_| outbox.is_none_or(|it| it.is_discoverable_by(sink)));
-        let selected = discovered.map(|sink| self.selected_routes(collection, sink, declared));
-        let mut routes = selected.unwrap_or_default();
         let discovered = discovered.filter(|_| self.is_discoverable(collection, sink));
         let source = discovered.or(declared)?;
-        if discovered.is_none() {
-            let declare = |entry: &StoredRoute| {
-                // A route that was discovered before it was declared is that much older.
-                let earlier = routes.iter().filter(|it| it.route == entry.route);
-                let since = earlier.map(|it| it.since).fold(entry.since, DateTime::min);
-                let registration = self.to_registration(&entry.route, entry);
-                Registration {
-                    since,
-                    ..registration
-                }
-            };
-            routes = source.routes.iter().map(declare).collect();
-        }
+        let routes = if discovered.is_some() {
+            self.selected_routes(collection, source, declared)
+        } else {
+            let entries = source.routes.iter();
+            let routes = entries.map(|entry| self.to_registration(&entry.route, entry));
+            routes.collect()
+        };
         let tombstones = declared.into_iter().flat_map(|declared| &declared.removed);
         let removed: Vec<_> = tombstones
             .filter(|removed| !removed.cleaned)
@@ -417,9 +407,7 @@ impl RegistrySnapshot {
                 if tombstones.any(|mask| mask.route == route && mask.masks.contains(&entry.at)) {
                     continue;
                 }
-                let mut new = self.to_registration(&route, entry);
-                let handed_over = self.handed_over_at(collection, &route, own);
-                new.since = handed_over.map_or(new.since, |at| at.max(new.since));
+                let new = self.to_registration(&route, entry);
                 match routes.iter_mut().find(|known| known.route == route) {
                     Some(known) => {
                         known.age = known.age.min(new.age);
@@ -430,22 +418,6 @@ impl RegistrySnapshot {
             }
         }
         routes
-    }
-
-    /// Returns when a declaration without `route`, or the embedded flag, last stopped keeping the
-    /// route out of `collection`.
-    fn handed_over_at(
-        &self,
-        collection: &str,
-        route: &RouteId,
-        own: Option<&StoredSink>,
-    ) -> Option<DateTime> {
-        let tombstones = own.into_iter().flat_map(|own| &own.removed);
-        let declared = tombstones.filter(|removed| removed.masks.is_empty());
-        let was_declared = declared.clone().any(|removed| removed.route == *route);
-        let ended_at = declared.map(|removed| removed.at).max();
-        let cleared_at = self.outbox(collection).and_then(|it| it.cleared_at);
-        ended_at.filter(|_| !was_declared).max(cleared_at)
     }
 
     fn to_registration(&self, route: &RouteId, entry: &StoredRoute) -> Registration {

@@ -125,10 +125,11 @@ impl Generator {
                 row.insert(list, entries);
             }
         }
-        for field in ["routedAt", "publishedAt"] {
-            if self.chance(0.5) {
-                row.insert(field, self.past());
-            }
+        if self.chance(0.5) {
+            row.insert("routed", self.registry().fingerprints());
+        }
+        if self.chance(0.5) {
+            row.insert("publishedAt", self.past());
         }
         match self.rng.random_range(0..20) {
             0 => row.insert("dead", false),
@@ -212,7 +213,7 @@ fn parse(raw: &RawDocument) -> RowState {
         dead: parse_dead(raw),
         skipped: parse_skipped(raw),
         reopened: parse_reopened(raw),
-        routed_at: date("routedAt"),
+        routed: parse_routed(raw),
         published_at: date("publishedAt"),
     };
     let parsed = [state.dead.len(), state.skipped.len(), state.reopened.len()];
@@ -238,12 +239,7 @@ fn normalize(mut row: RowState, now: i64) -> RowState {
         .filter_map(|entry| entry.next_attempt_at.as_mut())
         .chain(row.dead.iter_mut().map(|dead| &mut dead.at.0))
         .chain(row.skipped.iter_mut().map(|skipped| &mut skipped.at.0))
-        .chain(
-            row.published_at
-                .iter_mut()
-                .chain(&mut row.routed_at)
-                .map(|at| &mut at.0),
-        )
+        .chain(row.published_at.iter_mut().map(|at| &mut at.0))
         .for_each(round);
     if let Some(deliveries) = &mut row.deliveries {
         deliveries.sort_by_key(|entry| entry.route.clone());
