@@ -27,8 +27,10 @@ use crate::{
         clock::ticker, pause::Pause, route::RouteId, settings::Settings, sink::IssueScope,
         transition::SkipCause,
     },
+    routing::routes::Routes,
     sink::SinkDriver,
     store::{
+        Store,
         registry::{
             ISSUE_TTL, PROPAGATION_DELAY, RENEW_INTERVAL, Registration, Registry, RegistrySnapshot,
             Request, SinkRecord,
@@ -128,6 +130,20 @@ impl RegistryCache {
     #[cfg(all(test, feature = "sidecar"))]
     pub(super) fn inject_stale(&self, stale: Arc<RegistrySnapshot>) {
         *self.stale.lock().expect("lock poisoned") = Some(stale);
+    }
+
+    /// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
+    /// Does nothing if the route is served again.
+    async fn expire_route(&self, store: &Store, local: &Routes, route: &RouteId) -> Result<bool> {
+        let (collection, snapshot) = (store.collection(), self.refresh().await?);
+        let mut removals = snapshot
+            .sinks_for(collection)
+            .flat_map(|sink| &sink.removed);
+        let is_orphaned = removals.any(|removed| removed.route == *route)
+            || snapshot
+                .registration(collection, route)
+                .is_some_and(Registration::is_expired);
+        Ok(is_orphaned && expire_route(store, local, route, &snapshot, &self.registry).await?)
     }
 
     /// Loads the registry. Restores deleted registrations first, so no row completes without them.
@@ -242,7 +258,7 @@ impl RegistryMaintainer {
         apply_pauses(&self.dispatchers.workers, &snapshot);
         for request in &self.requests {
             if snapshot.needs_renewal(request) {
-                self.cache.registry.register(request, false).await?;
+                self.cache.registry.register(request, &snapshot).await?;
             }
         }
         let deadline = Instant::now() + CLEANUP_BUDGET;
@@ -330,6 +346,7 @@ impl RegistryMaintainer {
         deadline: Instant,
     ) -> Result<()> {
         let (registry, now) = (&self.cache.registry, Instant::now());
+        let (store, routes) = (&dispatcher.store, &*dispatcher.routes);
         let snapshot = self.cache.snapshot();
         let served = snapshot.served(&sink.collection, &dispatcher.routes);
         let is_stale = |registration: &&Registration| {
@@ -343,7 +360,7 @@ impl RegistryMaintainer {
             .map(|registration| registration.route.clone())
             .collect();
         for route in &stale {
-            if !repeat_until(deadline, || self.expire_route(dispatcher, route)).await? {
+            if !repeat_until(deadline, || self.cache.expire_route(store, routes, route)).await? {
                 return Ok(());
             }
         }
@@ -368,7 +385,10 @@ impl RegistryMaintainer {
             let is_done = if removed.by_operator {
                 repeat_until(deadline, release).await
             } else {
-                repeat_until(deadline, || self.expire_route(dispatcher, &removed.route)).await
+                repeat_until(deadline, || {
+                    self.cache.expire_route(store, routes, &removed.route)
+                })
+                .await
             };
             if !is_done? {
                 return Ok(());
@@ -379,23 +399,6 @@ impl RegistryMaintainer {
             registry.mark_cleaned(sink, removed).await?;
         }
         Ok(())
-    }
-
-    /// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
-    /// Does nothing if the route is served again.
-    async fn expire_route(&self, dispatcher: &Dispatcher, route: &RouteId) -> Result<bool> {
-        let collection = dispatcher.store.collection();
-        let snapshot = self.cache.refresh().await?;
-        let mut removals = snapshot
-            .sinks_for(collection)
-            .flat_map(|sink| &sink.removed);
-        let is_orphaned = removals.any(|removed| removed.route == *route)
-            || snapshot
-                .registration(collection, route)
-                .is_some_and(Registration::is_expired);
-        let (store, routes) = (&dispatcher.store, &dispatcher.routes);
-        Ok(is_orphaned
-            && expire_route(store, routes, route, &snapshot, &self.cache.registry).await?)
     }
 
     /// Deletes dead letters that are older than their sink's retention.

@@ -158,13 +158,20 @@ impl Registry {
     /// Registers or renews the routes of `request`, keeping those that other instances registered.
     /// Returns `true` if this call created the registration.
     ///
-    /// With `adds_routes`, the sink becomes active only after the longest time for which a writer
-    /// may trust an older snapshot. [`activate`](Self::activate) shortens that.
+    /// If the request adds routes to `snapshot`, the sink becomes active only after the longest time
+    /// for which a writer may trust an older one. [`activate`](Self::activate) shortens that.
+    ///
+    /// A first declaration also registers the discovered routes that it displaces, without a grace
+    /// period. Rows that are outstanding on them are then dead-lettered rather than dropped.
     ///
     /// # Errors
     ///
     /// [`Error::Setting`] if the sink is registered with a conflicting order.
-    pub(crate) async fn register(&self, request: &Request, adds_routes: bool) -> Result<bool> {
+    pub(crate) async fn register(
+        &self,
+        request: &Request,
+        snapshot: &RegistrySnapshot,
+    ) -> Result<bool> {
         let previous = doc! { "$filter": {
             "input": { "$ifNull": ["$routes", []] },
             "as": "existing",
@@ -177,6 +184,15 @@ impl Registry {
         let entry = doc! { "route": "$$this", "at": "$$NOW", "grace": grace, "since": since };
         let entries = doc! { "$map": { "input": encode_routes(&request.routes), "in": entry } };
         let is_new = doc! { "$eq": [{ "$ifNull": ["$routes", []] }, []] };
+        let displaced = snapshot.displaced_by(request);
+        let orphan = doc! { "route": "$$this", "at": "$$NOW", "grace": 0_i64, "since": "$$NOW" };
+        let orphans = doc! { "$map": { "input": encode_routes(&displaced), "in": orphan } };
+        let kept = doc! { "$cond": [&is_new, orphans, without("$routes", &request.routes)] };
+        let removed = doc! { "$cond": [
+            &is_new,
+            without("$removed", &[&request.routes[..], &displaced].concat()),
+            without("$removed", &request.routes),
+        ] };
         let token = ObjectId::new();
         let delayed = doc! { "$add": ["$$NOW", millis(REGISTRY_MAX_AGE)] };
         let update = vec![doc! { "$set": {
@@ -184,9 +200,9 @@ impl Registry {
             "order": request.order.name(),
             "since": { "$cond": [&is_new, "$$NOW", "$since"] },
             "creator": { "$cond": [&is_new, token, "$creator"] },
-            "activeAt": { "$cond": [adds_routes, delayed, { "$ifNull": ["$activeAt", "$$NOW"] }] },
-            "routes": { "$concatArrays": [without("$routes", &request.routes), entries] },
-            "removed": without("$removed", &request.routes),
+            "activeAt": { "$cond": [snapshot.adds_routes(request), delayed, { "$ifNull": ["$activeAt", "$$NOW"] }] },
+            "routes": { "$concatArrays": [kept, entries] },
+            "removed": removed,
         } }];
         // With a conflicting order, the filter does not match and the upsert hits a duplicate key.
         let (operator, conflicting) = if request.order.is_ordered() {

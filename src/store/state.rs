@@ -36,7 +36,7 @@ pub(crate) use crate::model::transition::{
 use crate::model::transition::{DeadDelivery, SkippedDelivery};
 use crate::model::{
     route::RouteId,
-    row::{Date, EventKind, RowId},
+    row::{EventKind, RowId},
     transition::{ORPHANED, SkipCause, Transition},
 };
 

@@ -154,6 +154,33 @@ async fn sink_restarted_after_removal_receives_rows_of_empty_outbox() {
     assert_eq!(fixture.count_received("hook", &ids), 5);
 }
 
+#[tokio::test]
+async fn rows_missed_while_removed_from_an_outbox_are_shown_as_skipped() {
+    let fixture = WebhookFixture::new().await;
+    let (base, hook) = (&fixture.base, fixture.sink_for("hook", ALL, ""));
+    let sidecar = fixture.start_ready(&hook).await;
+    base.write(2).await;
+    base.wait_published().await;
+    assert!(sidecar.stop().await.success());
+    let rows = base.rows();
+    fixture
+        .remove_sink(&["hook", "--collection", rows.name()])
+        .await;
+    let _other = fixture.start_ready(&fixture.sink_for("log", ALL, "")).await;
+    base.write(5).await;
+    base.wait_published().await;
+
+    let _restarted = fixture.start_ready(&hook).await;
+    for (state, count) in [("delivered", 2), ("skipped", 5)] {
+        let args = ["list", "--sink", "hook", "--state", state];
+        assert_eq!(
+            fixture.cli_unconfigured(&args).await.len(),
+            count,
+            "{state}"
+        );
+    }
+}
+
 /// Returns `true` if `status` reports a label of the sink `hook` as orphaned.
 async fn has_orphaned_label(fixture: &WebhookFixture) -> bool {
     let status = fixture.cli_unconfigured(&["status"]).await;

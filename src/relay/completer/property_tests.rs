@@ -163,7 +163,10 @@ async fn register(registry: &Registry, sink: &str, routes: Vec<RouteId>) {
         routes,
         starts_now: false,
     };
-    registry.register(&request, false).await.unwrap();
+    registry
+        .register(&request, &Default::default())
+        .await
+        .unwrap();
 }
 
 fn routes(sinks: &[&str]) -> Routes {

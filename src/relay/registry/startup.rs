@@ -159,7 +159,7 @@ pub(crate) async fn register(
             backlogs.extend(list_backlog(store).await?.map(|ids| (store, ids)));
         }
     }
-    let register = |request| registry.register(request, before.adds_routes(request));
+    let register = |request| registry.register(request, &before);
     let registered = stream::iter(requests.iter().map(register).collect::<Vec<_>>());
     let created: Vec<bool> = registered.buffered(CONCURRENCY).try_collect().await?;
     let activation = activate(cache, requests).await?;
@@ -174,6 +174,9 @@ pub(crate) async fn register(
         if let Err(error) = skip(cache, store, &sinks, ids).await {
             tracing::warn!(collection, %error, "cannot skip the backlog, delivering the rest of it");
         }
+    }
+    for store in outboxes {
+        expire_displaced(cache, store).await?;
     }
     // A removed sink that returns unordered may have left a cursor behind.
     for sink in cache.snapshot().sinks().filter(|sink| !sink.is_ordered()) {
@@ -204,6 +207,33 @@ async fn activate(cache: &RegistryCache, requests: &[Request]) -> Result<Activat
         snapshot = cache.refresh().await?;
     }
     Ok(Activation::new(requests, &snapshot))
+}
+
+/// Dead-letters the deliveries on the routes that a declaration has displaced, and removes those
+/// routes. The registry maintainer would do the same, but only after new rows have arrived.
+async fn expire_displaced(cache: &RegistryCache, store: &Store) -> Result<()> {
+    let collection = store.collection();
+    for sink in cache.snapshot().sinks_for(collection) {
+        let displaced = sink.routes.iter().filter(|entry| entry.grace.is_zero());
+        let displaced: Vec<RouteId> = displaced.map(|entry| entry.route.clone()).collect();
+        if displaced.is_empty() {
+            continue;
+        }
+        for route in &displaced {
+            while cache.expire_route(store, &Routes::default(), route).await? {}
+        }
+        cache.registry.expire_routes(sink, &displaced).await?;
+        let labels: Vec<&str> = displaced.iter().map(|route| &*route.label).collect();
+        tracing::warn!(
+            collection,
+            sink = sink.sink,
+            ?labels,
+            "the declaration leaves out labels that were discovered; any outstanding deliveries on \
+             them were dead-lettered"
+        );
+        cache.refresh().await?;
+    }
+    Ok(())
 }
 
 /// Returns `None` if the outbox may not be read. Attaching it reports that.

@@ -126,5 +126,5 @@ impl Registry {
 /// Returns an expression that is true if the route `$$this` was not renewed in time.
 fn is_expired() -> Document {
     let grace = doc! { "$ifNull": ["$$this.grace", millis(DEFAULT_GRACE)] };
-    doc! { "$lt": ["$$this.at", { "$subtract": ["$$NOW", grace] }] }
+    doc! { "$lte": ["$$this.at", { "$subtract": ["$$NOW", grace] }] }
 }

@@ -96,7 +96,7 @@ pub(crate) struct Registration {
 
 impl Registration {
     pub(crate) fn is_expired(&self) -> bool {
-        self.age > self.grace
+        self.age >= self.grace
     }
 
     pub(crate) fn needs_renewal(&self) -> bool {
@@ -275,8 +275,20 @@ impl RegistrySnapshot {
         })
     }
 
+    /// Returns the discovered routes that a first declaration takes out of effect.
+    pub(super) fn displaced_by(&self, request: &Request) -> Vec<RouteId> {
+        let Some(collection) = &request.id.collection else {
+            return Vec::new();
+        };
+        let record = self.resolve_sink(collection, &request.id.sink);
+        let discovered = record.filter(|record| record.selectors.is_some());
+        let routes = discovered.into_iter().flat_map(|record| record.routes);
+        let routes = routes.map(|entry| entry.route);
+        routes.filter(|it| !request.routes.contains(it)).collect()
+    }
+
     /// Returns `true` if `request` may give some outbox a route that it does not have yet.
-    pub(crate) fn adds_routes(&self, request: &Request) -> bool {
+    pub(super) fn adds_routes(&self, request: &Request) -> bool {
         let stored = self.stored.get(&request.id);
         let is_masked = |entry: &StoredRoute| {
             let mut tombstones = self.stored.values().flat_map(|sink| &sink.removed);
