@@ -20,7 +20,12 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{pause::Pause, route::RouteId, sink::AMQP, transition::SkipCause},
+    model::{
+        pause::Pause,
+        route::RouteId,
+        sink::{AMQP, Order},
+        transition::SkipCause,
+    },
     relay::completer,
     store::{
         Store,
@@ -54,7 +59,7 @@ pub(crate) struct SinkStatus {
     pub(crate) sink: String,
     pub(crate) collection: String,
     pub(crate) kind: &'static str,
-    pub(crate) order: &'static str,
+    pub(crate) order: Order,
     /// `declared` for this outbox, or `discovered`.
     pub(crate) scope: &'static str,
     pub(crate) labels: Vec<String>,
@@ -171,7 +176,7 @@ impl SinkStatus {
                 AMQP => "broker",
                 _ => sink.kind.name(),
             },
-            order: sink.order.name(),
+            order: sink.order,
             scope: if sink.is_declared() {
                 "declared"
             } else {
@@ -229,7 +234,14 @@ impl SinkStatus {
     /// Returns a warning if the instances that serve the sink disagree about its outbox.
     pub(crate) fn declaration_conflict(&self) -> Option<String> {
         let count = self.declarations;
-        (count > 1).then(|| format!("running instances have {count} different declarations"))
+        let effect = if self.order.is_ordered() {
+            "; only one of them delivers to an ordered sink, so the others' events may wait"
+        } else {
+            ""
+        };
+        (count > 1).then(|| {
+            format!("running instances have {count} different declarations or `events`{effect}")
+        })
     }
 
     /// Returns the time until the first orphaned label expires.

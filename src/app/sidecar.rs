@@ -32,7 +32,11 @@ use crate::{
         },
         worker::{Worker, Workers},
     },
-    routing::{component::Component, routes::Routes, selector::Selector},
+    routing::{
+        component::Component,
+        routes::{RouteSet, Routes},
+        selector::Selector,
+    },
     sink::amqp::Amqp,
     store::{
         Candidate, SkipReason, Store,
@@ -189,7 +193,9 @@ impl Sidecar {
             let dispatchers = self.relay.dispatchers.list();
             let lanes = dispatchers
                 .iter()
-                .map(|dispatcher| dispatcher.lanes.lanes().list().len())
+                // Include ordered sinks, which have another dispatcher.
+                .map(|dispatcher| dispatcher.lanes.restrict(RouteSet::all()))
+                .map(|ownership| ownership.lanes().list().len())
                 .max();
             self.health.set_lanes(match lanes {
                 Some(0) => Err("not delivering: this instance holds no lease; see the log"),

@@ -163,3 +163,55 @@ async fn different_live_declarations_are_reported() {
     assert!(old_sidecar.stop().await.success());
     wait_for_report(false).await;
 }
+
+#[tokio::test]
+async fn narrower_declaration_dead_letters_the_backlog_it_displaces() {
+    let fixture = WebhookFixture::new().await;
+    let base = &fixture.base;
+    let declare = |labels| {
+        let component = fixture.component("\"created\", \"updated\"", "");
+        format!("{component}{}", fixture.sink_for("hook", labels, ""))
+    };
+    let run = async |toml: &str| assert!(fixture.start_ready(toml).await.stop().await.success());
+    // An earlier handover leaves tombstones, which must not cancel later deliveries.
+    run(&declare(ALL)).await;
+    run(&fixture.sink_for("hook", ALL, "")).await;
+    let rows = base.rows();
+    fixture
+        .remove_sink(&["hook", "--collection", rows.name()])
+        .await;
+    let backlog = base.emit("placed", 5).await;
+
+    let narrow = fixture.start_ready(&declare("\"*.created\"")).await;
+    base.emit("placed", 3).await;
+    base.wait_published().await;
+    let dead = fixture
+        .cli_json(&["list", "--state", "dead", "--json"])
+        .await;
+    assert_eq!(dead.len(), 5, "{dead:?}");
+    assert!(narrow.stop().await.success());
+
+    let _wide = fixture.start_ready(&declare(ALL)).await;
+    fixture
+        .cli_json(&["replay", "--sink", "hook", "--json"])
+        .await;
+    fixture.wait_for("hook", 5).await;
+    assert_eq!(fixture.count_received("hook", &backlog), 5);
+    let skipped = ["list", "--state", "skipped", "--sink", "hook", "--json"];
+    assert_eq!(fixture.cli_json(&skipped).await.len(), 3);
+}
+
+/// Only one instance delivers to an ordered sink, so the other's events wait.
+#[tokio::test]
+async fn ordered_sink_with_different_events_is_reported() {
+    let fixture = WebhookFixture::new().await;
+    fixture.base.write(1).await;
+    let sink = |labels| fixture.sink_for("hook", labels, "order = \"commit\"");
+    let _first = fixture.start_ready(&sink("\"*.created\"")).await;
+    let _second = fixture.start_ready(&sink("\"*.updated\"")).await;
+    eventually(TIMEOUT, "`status` reports the conflict", async || {
+        let output = fixture.base.cli(&["status"], &[]).await;
+        output.contains("only one of them delivers")
+    })
+    .await;
+}

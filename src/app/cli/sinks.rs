@@ -84,7 +84,7 @@ pub(super) const COLUMNS: [Column<SinkStatus>; 10] = [
     ("SINK", |sink| sink.sink.clone()),
     ("COLLECTION", |sink| sink.collection.clone()),
     ("KIND", |sink| sink.kind.into()),
-    ("ORDER", |sink| sink.order.into()),
+    ("ORDER", |sink| sink.order.name().into()),
     ("STATE", format_state),
     ("OUTSTANDING", |sink| {
         format_count(sink.outstanding, sink.outstanding_more)

@@ -104,7 +104,8 @@ impl MembershipSnapshot {
         members.map(|member| &*member.id).collect()
     }
 
-    /// Counts the distinct declarations of the outbox among the live members that serve `sink`.
+    /// Counts the distinct combinations of declaration and routes with which live members serve
+    /// `sink` for the outbox.
     pub(crate) fn declarations(&self, collection: &str, sink: &str) -> usize {
         let prefixes = [declaration_name(collection, ""), route_name(collection, "")];
         let members = self.groups.get(sink).into_iter().flat_map(Group::live);
@@ -112,8 +113,7 @@ impl MembershipSnapshot {
             let names = member.routes.iter();
             let names = names.filter(|name| prefixes.iter().any(|it| name.starts_with(it)));
             let names: Vec<_> = names.collect();
-            let is_declared = names.iter().any(|name| name.starts_with(&prefixes[0]));
-            is_declared.then_some(names)
+            (!names.is_empty()).then_some(names)
         });
         declarations.collect::<BTreeSet<_>>().len()
     }

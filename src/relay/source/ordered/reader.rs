@@ -81,7 +81,11 @@ impl OrderedStream {
         let store = &self.dispatcher.store;
         let classify = |error: Error, is_closed| {
             if is_closed || error.is_history_lost() {
-                StopReason::HistoryLost(error.to_string())
+                StopReason::HistoryLost(match error {
+                    // Leave out the operation, whose mention of privileges would mislead.
+                    Error::Store { source, .. } => source.kind.to_string(),
+                    error => error.to_string(),
+                })
             } else {
                 StopReason::Failed(error)
             }

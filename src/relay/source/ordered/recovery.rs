@@ -56,9 +56,8 @@ impl Owner<'_> {
                 collection,
                 sink,
                 reason,
-                "commit order was lost, sink paused; to deliver the outstanding rows in id order: \
-                 toa-outbox sinks resume {sink} --circuit {}",
-                pause.circuit
+                "commit order was lost, sink paused; `toa-outbox status` shows how to resume it in \
+                 id order"
             );
         } else {
             check_saved(cursors.save(cursor, None, None).await?)?;
