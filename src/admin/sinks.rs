@@ -60,8 +60,7 @@ pub(crate) struct SinkStatus {
     pub(crate) collection: String,
     pub(crate) kind: &'static str,
     pub(crate) order: Order,
-    /// `declared` for this outbox, or `discovered`.
-    pub(crate) scope: &'static str,
+    pub(crate) scope: Scope,
     pub(crate) labels: Vec<String>,
     pub(crate) since: Date,
     pub(crate) active_at: Date,
@@ -86,6 +85,14 @@ pub(crate) struct SinkStatus {
     pub(crate) issues: Vec<HealthIssue>,
     pub(crate) dead: u64,
     pub(crate) dead_more: bool,
+}
+
+/// Whether a sink is registered for the outbox by name, or for all discovered outboxes.
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Scope {
+    Declared,
+    Discovered,
 }
 
 /// A registered label that no instance serves.
@@ -178,9 +185,9 @@ impl SinkStatus {
             },
             order: sink.order,
             scope: if sink.is_declared() {
-                "declared"
+                Scope::Declared
             } else {
-                "discovered"
+                Scope::Discovered
             },
             labels: routes
                 .iter()
@@ -219,11 +226,10 @@ impl SinkStatus {
         let paused = paused.map(|pause| (pause.reason.clone(), Some(pause.since)));
         let issues = self.issues.iter();
         let issues = issues.map(|issue| (issue.reason.clone(), issue.since));
-        let orphaned = self.orphaned.iter().map(|orphan| {
-            let remaining = format_secs(orphan.dead_in_seconds);
-            let label = &orphan.label;
+        let orphaned = self.dead_in_seconds().map(|remaining| {
+            let (labels, remaining) = (self.orphaned_labels().join(", "), format_secs(remaining));
             let reason = format!(
-                "no instance serves label {label}; its deliveries will be dead-lettered in {remaining}"
+                "no instance serves {labels}; deliveries will be dead-lettered in {remaining}"
             );
             (reason, None)
         });
@@ -541,7 +547,7 @@ pub(crate) struct RemoveArgs {
     /// Remove the sink even if a running relay serves it and will re-register it within 5 minutes
     #[arg(long)]
     pub(crate) force: bool,
-    /// Confirm that the sink's outstanding deliveries are dropped and never sent
+    /// Confirm that the sink's outstanding deliveries are cancelled
     #[arg(long)]
     pub(crate) yes: bool,
 }

@@ -274,7 +274,7 @@ async fn show_reports_state_per_sink() {
         .run_fast(&["replay", &id, "--sink", "archive"])
         .await
         .assert_code(1);
-    paused.line("archive/created: skipped: already outstanding");
+    paused.line("archive/created: unchanged: already outstanding");
     assert!(
         paused.stderr.contains("sink archive is paused"),
         "{paused:?}"

@@ -66,7 +66,7 @@ async fn replay_reports_unchanged_ids_and_missing_relays() {
     for id in ["scheduled", "partial"] {
         let before = stored(id).await;
         let output = fixture.run(&["replay", id]).await.assert_code(1);
-        output.line("skipped: already outstanding");
+        output.line("unchanged: already outstanding");
         assert_eq!(stored(id).await, before);
     }
     let output = fixture

@@ -331,11 +331,14 @@ async fn suggested_removal_affects_only_that_collection() {
     cups.insert_one(boiled("cup")).await.unwrap();
     state::register(&cups, "amqp/boiled", false).await;
     let outbox = fixture.outbox();
-    let remove = format!("sinks remove amqp --collection {outbox} --label boiled");
+    let remove = format!("sinks remove amqp --collection {outbox} --label 'boiled'");
     let check = fixture.run_fast(&["check"]).await;
     let line = check.line("1 rows are outstanding for unknown route amqp/boiled");
     assert!(line.contains(&remove), "{check:?}");
-    let mut remove: Vec<&str> = remove.split(' ').collect();
+    let mut remove: Vec<&str> = remove
+        .split(' ')
+        .map(|word| word.trim_matches('\''))
+        .collect();
     remove.push("--yes");
     let removed = fixture.run_fast(&remove).await.assert_code(0);
     removed.line("1 outstanding rows dropped");

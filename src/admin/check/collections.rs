@@ -4,7 +4,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::{CheckContext, Findings, Level, RETRY_HINT};
 use crate::{
-    admin::{OutboxHandle, format_secs, sinks::SinkStatus, status::Status},
+    admin::{
+        OutboxHandle, format_secs,
+        sinks::{Scope, SinkStatus},
+        status::Status,
+    },
     error::Result,
     model::{route::RouteId, sink::IssueScope},
     store::{
@@ -121,7 +125,7 @@ impl Findings {
                 &name,
                 format!("{count} rows are outstanding for unknown route {route}"),
                 format!(
-                    "run a relay that declares this label, or drop the deliveries with `toa-outbox sinks remove {sink} --collection {outbox} --label {label}`"
+                    "run a relay that declares this label, or drop the deliveries with `toa-outbox sinks remove {sink} --collection {outbox} --label '{label}'`"
                 ),
             );
         }
@@ -239,7 +243,7 @@ impl Findings {
             } else if member.acked_epoch.as_ref() != Some(&group.state.epoch) {
                 self.warn(
                     subject,
-                    format!("rebalancing: no lane is owned until {id} releases its previous lanes"),
+                    format!("starting or rebalancing: no lane is owned until {id} is ready"),
                     "run the check again in about ten seconds",
                 );
             }
@@ -265,13 +269,24 @@ impl Findings {
                 );
                 let (target, remove) = if sink.is_served {
                     let commands = labels.iter();
-                    let commands = commands.map(|label| format!("{remove} --label {label} --yes"));
+                    let commands =
+                        commands.map(|label| format!("{remove} --label '{label}' --yes"));
                     (
                         format!("labels {}", labels.join(", ")),
                         commands.collect::<Vec<_>>().join(" && "),
                     )
                 } else {
                     ("this sink".to_owned(), format!("{remove} --yes"))
+                };
+                let alternative = match sink.scope {
+                    Scope::Declared if sink.is_served => String::new(),
+                    Scope::Declared => {
+                        "; a discovering sidecar with this sink then takes over its deliveries"
+                            .into()
+                    }
+                    Scope::Discovered => format!(
+                        "; after a change of `events`, run `toa-outbox sinks remove {name} --events 'OLD' --yes` instead"
+                    ),
                 };
                 self.warn(
                     &subject,
@@ -280,7 +295,7 @@ impl Findings {
                         sink.outstanding,
                         format_secs(remaining)
                     ),
-                    format!("start a relay that serves {target} or, if no longer needed, run `{remove}`"),
+                    format!("start a relay that serves {target} or, if no longer needed, run `{remove}`{alternative}"),
                 );
             }
             if let Some(conflict) = sink.declaration_conflict() {

@@ -70,7 +70,7 @@ impl ReplayArgs {
             bar.inc(1);
             let skipped = skipped.map(ToString::to_string);
             let text = match &skipped {
-                Some(reason) => format!("{id} {route}: skipped: {reason}"),
+                Some(reason) => format!("{id} {route}: unchanged: {reason}"),
                 None if self.dry_run => format!("{id} {route}"),
                 None => return,
             };
@@ -85,7 +85,7 @@ impl ReplayArgs {
 
         let summary = &plan.summary;
         let text = format!(
-            "{verb} {} rows ({} deliveries, {} bytes); {} deliveries skipped, {} remaining",
+            "{verb} {} rows ({} deliveries, {} bytes); {} deliveries unchanged, {} remaining",
             summary.rows, summary.deliveries, summary.bytes, summary.skipped, summary.remaining
         );
         let mut document = json!(summary);

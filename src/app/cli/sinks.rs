@@ -203,13 +203,15 @@ fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
         ""
     };
     let would = if report.done { "" } else { "would be " };
+    let part = args.label.as_ref().or(args.events.as_ref());
+    let part = part.map(|part| format!("`{part}` ")).unwrap_or_default();
     let action = if args.discard_dead {
         "discarded"
     } else {
         "kept"
     };
     format!(
-        "{} of {}: {would}removed, deliveries of {qualifier}{outstanding} outstanding rows {would}dropped, {dead} dead letters {would}{action}",
+        "{} of {}: {part}{would}removed, deliveries of {qualifier}{outstanding} outstanding rows {would}dropped, {dead} dead letters {would}{action}",
         report.sink, report.collection
     )
 }

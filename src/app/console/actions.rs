@@ -312,7 +312,7 @@ async fn apply(
     let report = |_: &str, _: &RouteId, reason: Option<&SkipReason>| {
         progress.done.fetch_add(1, Ordering::Relaxed);
         if let Some(reason) = reason {
-            *skipped.entry(format!("skipped: {reason}")).or_default() += 1;
+            *skipped.entry(format!("unchanged: {reason}")).or_default() += 1;
         }
     };
     let result = plan.run(&limits, false, &progress.stop, report).await;
