@@ -163,7 +163,7 @@ impl Fixture {
             Step::Recover => self.receiver.recover(),
             Step::Remove(sink, removal) => self.remove(sink, removal).await,
             Step::DeleteRegistration { sink, frozen } => {
-                self.delete_registrations(sink, frozen).await;
+                self.delete_registration(sink, frozen).await;
             }
             Step::Replay => self.replay().await,
             Step::Discard(sink) => self.discard(sink).await,
@@ -297,7 +297,7 @@ impl Fixture {
     }
 
     /// Deletes a stopped sink's registration, and waits until a running instance has restored it.
-    async fn delete_registrations(&mut self, sink: Name, frozen: Option<Name>) {
+    async fn delete_registration(&mut self, sink: Name, frozen: Option<Name>) {
         let outboxes = async |cli: &Cli| -> BTreeSet<String> {
             let lines = cli.sinks().await;
             let lines = lines.iter().filter(|line| line["sink"] == sink);

@@ -423,7 +423,7 @@ impl Generator {
         Some(())
     }
 
-    fn delete_registrations(&mut self) -> Option<()> {
+    fn delete_registration(&mut self) -> Option<()> {
         // Deleting a tombstone would undo a removal.
         let sinks = self.sinks().into_iter();
         let sinks = Vec::from_iter(sinks.filter(|sink| !self.removed.contains(sink)));
