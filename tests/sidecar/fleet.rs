@@ -41,9 +41,19 @@ impl WebhookFixture {
         self.cli_json(&[args, &["--json"]].concat()).await
     }
 
+    /// Removes a stopped sink. An instance that stopped while it was joining its group still counts
+    /// as serving the sink until its lease ends.
     pub async fn remove_sink(&self, args: &[&str]) {
+        fs::write(self.config_path(), "").unwrap();
         let args = [&["sinks", "remove", "--yes"], args].concat();
-        self.cli_unconfigured(&args).await;
+        eventually(TIMEOUT, "the sink is no longer served", async || {
+            let output = self.cli(&args).await;
+            let error = String::from_utf8_lossy(&output.stderr);
+            let is_removed = output.status.success();
+            assert!(is_removed || error.contains("is served by"), "{error}");
+            is_removed
+        })
+        .await;
     }
 
     /// Counts the `ids` that the webhook accepted for sink `name`.

@@ -91,7 +91,7 @@ mod tests {
             let now = start + MINUTE * minute;
             tracker.track(snapshot(minute), now);
             let is_expired = tracker.is_expired(Some("pots"), &registration(minute), now);
-            assert_eq!(is_expired, minute > 15, "{minute}");
+            assert_eq!(is_expired, minute >= 15, "{minute}");
         }
     }
 

@@ -11,7 +11,10 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use super::*;
 use crate::{
-    model::{row::now_millis, transition::reference::RowState},
+    model::{
+        row::{Date, now_millis},
+        transition::reference::RowState,
+    },
     store::Store,
     support::{shared_mongo, unique},
 };
