@@ -125,7 +125,8 @@ impl Outbox {
     ///
     /// Prefer [`transaction`](Self::transaction) unless you manage transactions yourself. After the
     /// commit, pass the result to [`publish`](Self::publish). If it is dropped instead, a later
-    /// poll delivers the row. Returns `None` if no sink is registered.
+    /// poll delivers the row. Returns `None`, and stores nothing, if no sink is registered. Unlike
+    /// `transaction`, it does not check again before the commit.
     ///
     /// # Errors
     ///
@@ -254,6 +255,11 @@ impl Outbox {
     /// Returns the component's entity collection.
     pub fn entities(&self) -> &Collection<Document> {
         &self.inner.entities
+    }
+
+    /// Returns `true` if events must be stored as rows.
+    fn has_sinks(&self) -> bool {
+        matches!(&self.inner.mode, Mode::Relayed(_, outbox) if outbox.dispatcher.has_consumers())
     }
 
     /// Inserts the row for `event`, using `id` unless the event has its own.

@@ -112,15 +112,36 @@ async fn disconnect_beside_busy_sink_loses_no_completions() {
     assert_eq!(outbox.shutdown().await, ShutdownReport::default());
 }
 
-#[tokio::test]
-async fn writer_may_start_before_consumer() {
-    let fixture = Fixture::shared().await;
+async fn open_without_sinks(fixture: &Fixture) -> Outbox {
     let mut settings = fixture.settings.clone();
     settings.amqp.clear();
     let env_var = format!("TOA_EVENTS_{}_POTS", fixture.namespace()).to_uppercase();
     settings.events.insert(env_var, Vec::new());
     let outbox = Outbox::open(&fixture.database, fixture.component.clone(), settings);
-    let outbox = outbox.await.unwrap();
+    outbox.await.unwrap()
+}
+
+#[tokio::test]
+async fn open_transaction_writes_its_events_for_a_new_sink() {
+    let fixture = Fixture::shared().await;
+    let outbox = open_without_sinks(&fixture).await;
+    let created = fixture.consume("created").await;
+    let mut relay = None;
+    let body = async |tx: &mut toa_outbox::Transaction| {
+        tx.emit(Event::created(doc! { "_id": 1 })).await?;
+        relay = Some(fixture.open().await);
+        Ok::<_, toa_outbox::Error>(())
+    };
+    outbox.transaction(body).await.unwrap();
+    assert_eq!(fixture.count(doc! {}).await, 1);
+    created.wait_for(1, TIMEOUT).await;
+    drop(relay);
+}
+
+#[tokio::test]
+async fn writer_may_start_before_consumer() {
+    let fixture = Fixture::shared().await;
+    let outbox = open_without_sinks(&fixture).await;
     commit(&outbox, 1, |_| doc! {}).await;
     assert_eq!(
         fixture.count(doc! {}).await,

@@ -12,7 +12,10 @@ use std::{
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use bson::{Document, doc};
-use futures::FutureExt;
+use futures::{
+    FutureExt,
+    future::{BoxFuture, ready},
+};
 use mongodb::{
     Client, ClientSession,
     error::{Error as DriverError, TRANSIENT_TRANSACTION_ERROR, UNKNOWN_TRANSACTION_COMMIT_RESULT},
@@ -47,6 +50,11 @@ pub(crate) trait TransactionContext {
 
     /// Called before each attempt.
     fn reset(&mut self) {}
+
+    /// Called after the body has succeeded. An error fails the attempt like one from the body.
+    fn before_commit(&mut self) -> BoxFuture<'_, Result<()>> {
+        ready(Ok(())).boxed()
+    }
 }
 
 /// Runs `body` and commits it with majority write concern, retrying until `timeout`.
@@ -75,7 +83,12 @@ where
         if let Err(error) = begin(collection, timeout, context.session()).await {
             break Err(error.into());
         }
-        let (error, is_transient) = match AssertUnwindSafe(body(context)).catch_unwind().await {
+        let attempt = async {
+            let value = body(context).await?;
+            context.before_commit().await?;
+            Ok::<T, E>(value)
+        };
+        let (error, is_transient) = match AssertUnwindSafe(attempt).catch_unwind().await {
             Ok(Ok(value)) => {
                 match commit_with_retry(collection, timeout, context.session(), &mut backoff).await
                 {

@@ -3,7 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bson::Document;
-use futures::future::join_all;
+use futures::{
+    FutureExt,
+    future::{BoxFuture, join_all},
+};
 use mongodb::{ClientSession, Collection, Database};
 
 use super::{
@@ -26,6 +29,8 @@ pub struct Transaction {
     emitted: usize,
     /// Set for `consume_once` handlers, which must be able to emit for a full backlog to drain.
     pub(super) bypass_limit: bool,
+    /// Events for outboxes that have no sink. One may be registered before the commit.
+    unwritten: Vec<(Outbox, Event, RowId)>,
     staged: Vec<(Outbox, StagedRow)>,
     /// Rows to publish inline on a standalone server.
     inline_rows: Vec<(Outbox, Row)>,
@@ -75,10 +80,10 @@ impl Transaction {
         match outbox.inner.mode {
             Mode::Relayed(..) => {
                 let id = self.row_ids[index].clone();
-                let staged = outbox.write_row(&mut self.session, event, id, self.bypass_limit);
-                let staged = staged.await?;
-                self.staged
-                    .extend(staged.map(|staged| (outbox.clone(), staged)));
+                self.unwritten.push((outbox.clone(), event, id));
+                if outbox.has_sinks() {
+                    self.write_rows().await?;
+                }
             }
             Mode::Inline { .. } if event.delayed_until().is_some() => {
                 let reason = "stores no rows, so events cannot be scheduled";
@@ -92,6 +97,22 @@ impl Transaction {
         }
         Ok(())
     }
+
+    /// Writes the unwritten events whose outbox has a sink, in the order they were emitted.
+    async fn write_rows(&mut self) -> Result<()> {
+        let mut index = 0;
+        while let Some((outbox, ..)) = self.unwritten.get(index) {
+            if !outbox.has_sinks() {
+                index += 1;
+                continue;
+            }
+            let (outbox, event, id) = self.unwritten.remove(index);
+            let staged = outbox.write_row(&mut self.session, event, id, self.bypass_limit);
+            let staged = staged.await?;
+            self.staged.extend(staged.map(|staged| (outbox, staged)));
+        }
+        Ok(())
+    }
 }
 
 impl TransactionContext for Transaction {
@@ -100,8 +121,13 @@ impl TransactionContext for Transaction {
     }
 
     fn reset(&mut self) {
+        self.unwritten.clear();
         self.staged.clear();
         self.emitted = 0;
+    }
+
+    fn before_commit(&mut self) -> BoxFuture<'_, Result<()>> {
+        self.write_rows().boxed()
     }
 }
 
@@ -159,6 +185,7 @@ impl Outbox {
             row_ids: Vec::new(),
             emitted: 0,
             bypass_limit: false,
+            unwritten: Vec::new(),
             staged: Vec::new(),
             inline_rows: Vec::new(),
         };
