@@ -49,7 +49,7 @@ use crate::{
     error::Result,
     model::{lock::lock, settings::Settings},
     routing::routes::Routes,
-    store::{Store, registry::Request},
+    store::{Store, registry::RegistrationRequest},
     telemetry::log::{LogThrottle, TaskErrors},
 };
 use completer::{Completer, PumpTimer};
@@ -290,7 +290,7 @@ impl Relay {
     }
 
     /// Starts refreshing the registry and renewing `requests`, which must be registered already.
-    pub(crate) fn start_registry(&self, requests: Vec<Request>) {
+    pub(crate) fn start_registry(&self, requests: Vec<RegistrationRequest>) {
         let maintainer = RegistryMaintainer::new(self, requests);
         self.spawn(Task::Completion(
             maintainer.run(self.drained.clone()).boxed(),

@@ -42,7 +42,7 @@ use crate::{
         Candidate, SkipReason, Store,
         access::{self, WriteKind},
         discover,
-        registry::{Registry, RegistrySnapshot, Request},
+        registry::{RegistrationRequest, Registry, RegistrySnapshot},
         undeclared_outboxes,
     },
     telemetry::{log::LogThrottle, metrics},
@@ -262,7 +262,7 @@ impl Sidecar {
         Ok(activation)
     }
 
-    fn selector_request(&self, worker: &Worker) -> Request {
+    fn selector_request(&self, worker: &Worker) -> RegistrationRequest {
         let (settings, mut sinks) = (&self.config.settings, self.config.sinks.iter());
         let selector = match sinks.find(|sink| sink.name == *worker.name) {
             Some(sink) => Selector::Patterns(sink.patterns.clone()),

@@ -1,4 +1,4 @@
-//! Tracks the heartbeats of other members, to decide when to join and whom to evict.
+//! Tracks the heartbeats of other members, to decide when to join and which to evict.
 
 use std::{collections::BTreeMap, time::Duration};
 

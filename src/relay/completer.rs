@@ -579,7 +579,7 @@ pub(crate) async fn expire_route(
         .await?;
     // A route registered since `registrations` was read may need these rows, so start over.
     let current = registry.load_routes(store.collection()).await?;
-    if !current.routes_alike(snapshot, store.collection()) {
+    if !current.has_same_routes(snapshot, store.collection()) {
         return Ok(true);
     }
     // While the route is registered, every new row matches it, so a busy outbox would never finish.

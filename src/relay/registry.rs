@@ -32,8 +32,8 @@ use crate::{
     store::{
         Store,
         registry::{
-            ISSUE_TTL, PROPAGATION_DELAY, RENEW_INTERVAL, Registration, Registry, RegistrySnapshot,
-            Request, SinkRecord,
+            ISSUE_TTL, PROPAGATION_DELAY, RENEW_INTERVAL, Registration, RegistrationRequest,
+            Registry, RegistrySnapshot, SinkRecord,
         },
         retry_delays,
     },
@@ -121,7 +121,7 @@ impl RegistryCache {
     /// registered before the rows were committed, and the update would complete them without it.
     pub(super) async fn sync_routes(&self, collection: &str) -> Result<()> {
         let current = self.registry.load_routes(collection).await?;
-        if !current.routes_alike(&self.snapshot(), collection) {
+        if !current.has_same_routes(&self.snapshot(), collection) {
             self.refresh().await?;
         }
         Ok(())
@@ -166,7 +166,7 @@ pub(super) struct RegistryMaintainer {
     dispatchers: Dispatchers,
     settings: Settings,
     /// This instance's registrations, which it renews.
-    requests: Vec<Request>,
+    requests: Vec<RegistrationRequest>,
     /// After a failure to store a pause: the number of failures, and when to try again.
     pause_backoff: Option<(usize, Instant)>,
     log_throttle: LogThrottle,
@@ -179,7 +179,7 @@ pub(super) struct RegistryMaintainer {
 }
 
 impl RegistryMaintainer {
-    pub(super) fn new(relay: &Relay, requests: Vec<Request>) -> Self {
+    pub(super) fn new(relay: &Relay, requests: Vec<RegistrationRequest>) -> Self {
         Self {
             requests,
             pause_backoff: None,

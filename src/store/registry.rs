@@ -44,7 +44,7 @@ pub(crate) const COLLECTION: &str = "outbox_sinks";
 /// How long a health report stays valid, since the reporting instance may have crashed.
 pub(crate) const ISSUE_TTL: Duration = Duration::from_secs(120);
 
-/// How long a route stays registered without renewal, unless its registration says otherwise.
+/// How long a route stays registered without renewal, by default.
 pub(crate) const DEFAULT_GRACE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -77,9 +77,9 @@ pub(crate) struct Registry {
     sinks: Collection<Document>,
 }
 
-/// What an instance registers for one sink and scope.
+/// The routes and options that an instance registers for one sink and scope.
 #[derive(Clone, Debug)]
-pub(crate) struct Request {
+pub(crate) struct RegistrationRequest {
     pub(crate) id: RegistrationId,
     pub(crate) kind: SinkKind,
     pub(crate) order: Order,
@@ -90,7 +90,7 @@ pub(crate) struct Request {
     pub(crate) starts_now: bool,
 }
 
-impl Request {
+impl RegistrationRequest {
     /// Returns the error for a sink that is already `registered` with a conflicting order.
     pub(crate) fn order_error(&self, registered: Order) -> Error {
         let (requested, registered) = (self.order.name(), registered.name());
@@ -169,7 +169,7 @@ impl Registry {
     /// [`Error::Setting`] if the sink is registered with a conflicting order.
     pub(crate) async fn register(
         &self,
-        request: &Request,
+        request: &RegistrationRequest,
         snapshot: &RegistrySnapshot,
     ) -> Result<bool> {
         let previous = doc! { "$filter": {

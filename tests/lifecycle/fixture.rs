@@ -93,7 +93,7 @@ impl Fixture {
         }
     }
 
-    pub async fn run(mut self, steps: Vec<Step>, min_owed: usize) {
+    pub async fn run(mut self, steps: Vec<Step>, min_expected: usize) {
         self.create_foreign_data().await;
         let foreign = self.foreign_data().await;
         let (total, mut done) = (steps.len(), 0);
@@ -118,7 +118,7 @@ impl Fixture {
         let (coverage, failures) = (self.oracle.coverage(), self.oracle.failures());
         println!("{title}: {done} of {total} steps in {elapsed:.0?}; {coverage}");
         assert!(failures.is_empty(), "{title} failed:\n{failures}");
-        for (what, min) in [("owed", min_owed), ("rows expired", 1)] {
+        for (what, min) in [("expected", min_expected), ("rows expired", 1)] {
             let is_enough = self.oracle.count(what) >= min;
             assert!(is_enough, "{title} is vacuous: fewer than {min} {what}");
         }
@@ -348,7 +348,7 @@ impl Fixture {
         self.oracle.discarded.extend(discarded);
     }
 
-    /// Serves every active route again, replays dead letters, and waits for all owed messages.
+    /// Serves every active route again, replays dead letters, and waits for all expected messages.
     async fn heal(&mut self) {
         self.note("healing");
         self.receiver.recover();

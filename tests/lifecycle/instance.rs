@@ -104,7 +104,7 @@ impl Instance {
     pub fn assert_running(&mut self) {
         if let Some(status) = self.child.try_wait().unwrap() {
             let log = fs::read_to_string(&self.log).unwrap();
-            panic!("{} exited by itself with {status}:\n{log}", self.name);
+            panic!("{} exited unexpectedly with {status}:\n{log}", self.name);
         }
     }
 

@@ -34,7 +34,7 @@ const SOAK_SEEDS: u64 = 20;
 const SHORT_SEED: u64 = 1;
 const SHORT_ACTIONS: usize = 10;
 
-/// The minimum number of owed messages, below which a run proves too little to pass.
+/// The minimum number of expected messages, below which a run proves too little to pass.
 const MIN_OWED_RANDOM: usize = 100;
 const MIN_OWED_DIRECTED: usize = 20;
 
@@ -57,12 +57,17 @@ fn main() -> ExitCode {
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
 
-fn trial(name: &str, seed: u64, steps: Vec<Step>, min_owed: usize) -> Trial {
+fn trial(name: &str, seed: u64, steps: Vec<Step>, min_expected: usize) -> Trial {
     let title = format!("{name} (SEED={seed})");
     Trial::test(name, move || {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
-        runtime.block_on(async { Fixture::new(title, seed).await.run(steps, min_owed).await });
+        runtime.block_on(async {
+            Fixture::new(title, seed)
+                .await
+                .run(steps, min_expected)
+                .await
+        });
         Ok(())
     })
 }

@@ -1,7 +1,7 @@
-//! Decides which messages are owed, and compares that with the receiver's log and the CLI.
+//! Decides which messages are expected, and compares that with the receiver's log and the CLI.
 //!
-//! A message is owed if its transaction committed, and one of its routes has been active ever since
-//! the transaction started. An audit precedes every step that can end a route, so such a step
+//! A message is expected if its transaction committed, and one of its routes has been active ever
+//! since the transaction started. An audit precedes every step that can end a route, so such a step
 //! excuses only what was visibly outstanding shortly before.
 
 use std::{
@@ -27,8 +27,9 @@ const CONFIRMATIONS: usize = 3;
 
 const MAX_EXAMPLES: usize = 3;
 
-const LOST: &str = "guarantee 1 or 3: an owed message is neither received, outstanding nor dead";
-pub const STUCK: &str = "guarantee 1: an owed message was not received after healing";
+const LOST: &str =
+    "guarantee 1 or 3: an expected message is neither received, outstanding nor dead";
+pub const STUCK: &str = "guarantee 1: an expected message was not received after healing";
 pub const NOT_RESTORED: &str = "guarantee 1: a deleted registration was not restored";
 const PHANTOM: &str = "guarantee 2: a rolled-back event was received";
 const EXPIRING: &str = "guarantee 3: a row with an outstanding or dead delivery has `publishedAt`";
@@ -55,7 +56,7 @@ struct Delivery {
     write: Write,
     route: Route,
     key: MessageKey,
-    is_owed: bool,
+    is_expected: bool,
 }
 
 pub struct Oracle {
@@ -113,18 +114,18 @@ impl Oracle {
         counts.collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the components and sinks for which an owed message was received.
+    /// Returns the components and sinks for which an expected message was received.
     pub fn attached(&self, receiver: &Receiver) -> BTreeSet<(Name, Name)> {
         let accepted = receiver.accepted();
         let deliveries = self.deliveries().into_iter();
         deliveries
-            .filter(|delivery| delivery.is_owed && accepted.contains(&delivery.key))
+            .filter(|delivery| delivery.is_expected && accepted.contains(&delivery.key))
             .map(|delivery| (delivery.route.component, delivery.route.sink))
             .collect()
     }
 
-    /// Returns the undelivered owed messages that are not yet known to be lost, each as its row id,
-    /// subject and details.
+    /// Returns the undelivered expected messages that are not yet known to be lost, each as its row
+    /// id, subject and details.
     pub fn missing(&self, receiver: &Receiver) -> Vec<(String, String, String)> {
         let accepted = receiver.accepted();
         let deliveries = self.deliveries().into_iter();
@@ -167,13 +168,13 @@ impl Oracle {
             let is_in = |field| row.is_some_and(|row| has_entry(row, field, event, key));
             let is_new = row.is_some_and(|row| row["outstanding"].is_null());
             let is_visible = is_new || is_in("outstanding") || is_in("dead");
-            if delivery.is_owed {
-                self.cover("owed", subject(key));
+            if delivery.is_expected {
+                self.cover("expected", subject(key));
                 if row.is_none() {
                     self.cover("rows expired", event.id.clone());
                 }
                 if let Some(row) = row {
-                    self.check_owed_skip(delivery, row);
+                    self.check_expected_skip(delivery, row);
                 }
             }
             if self.is_missing(delivery, &accepted) {
@@ -216,7 +217,7 @@ impl Oracle {
 
     /// A route that has been active since before the transaction neither postdates the row nor was
     /// removed.
-    fn check_owed_skip(&mut self, delivery: &Delivery, row: &Value) {
+    fn check_expected_skip(&mut self, delivery: &Delivery, row: &Value) {
         let route = &delivery.route;
         let is_untrue = |entry: &Value| {
             entry["sink"] == route.sink
@@ -300,7 +301,7 @@ impl Oracle {
 
     fn is_missing(&self, delivery: &Delivery, accepted: &HashSet<MessageKey>) -> bool {
         let (sink, id, _) = &delivery.key;
-        delivery.is_owed
+        delivery.is_expected
             && !accepted.contains(&delivery.key)
             && !self.discarded.contains(&(sink.clone(), id.clone()))
     }
@@ -320,7 +321,7 @@ impl Oracle {
                         write: write.clone(),
                         route: route.clone(),
                         key: (route.sink.into(), event.id.clone(), label.into()),
-                        is_owed: *since < write.started,
+                        is_expected: *since < write.started,
                     });
                 }
             }

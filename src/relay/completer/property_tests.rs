@@ -25,7 +25,7 @@ use crate::{
     routing::{component::Component, label::Label},
     store::{
         Attempt, DeadDelivery, REGISTRY_MAX_AGE, RemainingRoutes,
-        registry::{DEFAULT_GRACE, RegistrationId, Registry, Request},
+        registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, Registry},
         state::{self, RowUpdate},
     },
     support::{ReplicaSet, unique},
@@ -155,7 +155,7 @@ fn strip_checks(value: Bson) -> Bson {
 }
 
 async fn register(registry: &Registry, sink: &str, routes: Vec<RouteId>) {
-    let request = Request {
+    let request = RegistrationRequest {
         id: RegistrationId::new(Some(COLLECTION), sink),
         kind: Default::default(),
         order: Default::default(),

@@ -24,7 +24,7 @@ use crate::{
     routing::routes::Routes,
     store::{
         Store,
-        registry::{DEFAULT_GRACE, RegistrationId, RegistrySnapshot, Request},
+        registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, RegistrySnapshot},
     },
 };
 
@@ -53,7 +53,7 @@ pub(crate) fn request(
     collection: Option<&str>,
     routes: Vec<RouteId>,
     settings: &Settings,
-) -> Request {
+) -> RegistrationRequest {
     let grace = match worker.options.kind {
         // Leave time for several renewals.
         SinkKind::Consumer => settings
@@ -61,7 +61,7 @@ pub(crate) fn request(
             .max(refresh_interval(settings.interval) * 4),
         SinkKind::Sink => DEFAULT_GRACE,
     };
-    Request {
+    RegistrationRequest {
         id: RegistrationId::new(collection, &worker.name),
         kind: worker.options.kind,
         order: worker.options.order_mode(),
@@ -77,7 +77,7 @@ pub(crate) fn declared_requests(
     routes: &Routes,
     workers: &[Arc<Worker>],
     settings: &Settings,
-) -> Vec<Request> {
+) -> Vec<RegistrationRequest> {
     let requests = workers.iter().map(|worker| {
         let ids = routes.ids(routes.for_sink(&worker.name));
         request(worker, Some(collection), ids, settings)
@@ -86,7 +86,10 @@ pub(crate) fn declared_requests(
 }
 
 /// Fails if a sink is registered with a conflicting order. Call this before modifying anything.
-pub(crate) fn check_orders(requests: &[Request], snapshot: &RegistrySnapshot) -> Result<()> {
+pub(crate) fn check_orders(
+    requests: &[RegistrationRequest],
+    snapshot: &RegistrySnapshot,
+) -> Result<()> {
     requests.iter().try_for_each(|request| {
         let conflict = snapshot.conflicting_order(request);
         conflict.map_or(Ok(()), |order| Err(request.order_error(order)))
@@ -96,7 +99,7 @@ pub(crate) fn check_orders(requests: &[Request], snapshot: &RegistrySnapshot) ->
 /// Returns the sinks that skip the backlog of `collection`, or of all discovered outboxes, provided
 /// that this instance is the first to register them.
 pub(crate) fn starting_now<'a>(
-    requests: &'a [Request],
+    requests: &'a [RegistrationRequest],
     collection: Option<&str>,
     snapshot: &RegistrySnapshot,
 ) -> Vec<&'a str> {
@@ -111,9 +114,9 @@ pub(crate) fn starting_now<'a>(
 pub(crate) struct Activation(Vec<(Instant, String, DateTime)>);
 
 impl Activation {
-    fn new(requests: &[Request], snapshot: &RegistrySnapshot) -> Self {
+    fn new(requests: &[RegistrationRequest], snapshot: &RegistrySnapshot) -> Self {
         let mut latest = BTreeMap::new();
-        for Request { id, .. } in requests {
+        for RegistrationRequest { id, .. } in requests {
             let active_at = latest.entry(id.sink.clone()).or_insert(None);
             *active_at = snapshot.active_at(id).max(*active_at);
         }
@@ -149,7 +152,7 @@ impl Activation {
 /// [`Error::File`] if the registry cannot be written or a backlog cannot be listed.
 pub(crate) async fn register(
     cache: &RegistryCache,
-    requests: &[Request],
+    requests: &[RegistrationRequest],
     outboxes: &[Store],
 ) -> Result<Activation> {
     let (registry, before) = (&cache.registry, cache.snapshot());
@@ -189,11 +192,11 @@ pub(crate) async fn register(
 }
 
 /// Brings the activation of each sink forward to when the writers in its scope will have seen it.
-async fn activate(cache: &RegistryCache, requests: &[Request]) -> Result<Activation> {
+async fn activate(cache: &RegistryCache, requests: &[RegistrationRequest]) -> Result<Activation> {
     // Read after registering. A writer that announces itself later sees the registrations.
     let mut snapshot = cache.refresh().await?;
     let mut pending = BTreeMap::<_, Vec<_>>::new();
-    for Request { id, .. } in requests {
+    for RegistrationRequest { id, .. } in requests {
         let active_at = snapshot.active_at(id);
         if active_at.is_some_and(|at| at.timestamp_millis() > snapshot.read_at) {
             let delay = snapshot.omit_window(id);

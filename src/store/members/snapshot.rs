@@ -71,7 +71,7 @@ impl MembershipSnapshot {
 
     /// Returns the sinks and groups with a member that serves the outbox.
     ///
-    /// Nobody evicts the last members of a retired sink, so groups without a live member are
+    /// The last members of a retired sink are never evicted, so groups without a live member are
     /// returned only if there is no other.
     pub(crate) fn groups_for(&self, collection: &str) -> Vec<(&str, &Group)> {
         let groups = self.groups.iter().map(|(sink, group)| (&**sink, group));

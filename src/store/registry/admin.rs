@@ -105,6 +105,7 @@ impl Registry {
 
     pub(crate) async fn remove_selectors(&self, sink: &str, selectors: &[RouteId]) -> Result<()> {
         let id = RegistrationId::new(None, sink);
-        self.bury(&id, &is_listed(selectors), true).await
+        self.replace_with_tombstones(&id, &is_listed(selectors), true)
+            .await
     }
 }

@@ -114,7 +114,7 @@ pub(super) struct Tombstone {
     pub(super) cleaned: bool,
 }
 
-/// What the registry knows about an outbox.
+/// The component names and discovery state of an outbox.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct OutboxRecord {

@@ -43,7 +43,9 @@ impl Registry {
     ) -> Result<()> {
         let id = RegistrationId::new(Some(&sink.collection), &sink.sink);
         let Some(selectors) = &sink.selectors else {
-            return self.bury(&id, condition, by_operator).await;
+            return self
+                .replace_with_tombstones(&id, condition, by_operator)
+                .await;
         };
         let names: Vec<String> = routes.iter().map(RouteId::to_string).collect();
         let tombstone = doc! { "route": "$$this", "at": "$$NOW", "byOperator": by_operator, "masks": selectors };
@@ -57,15 +59,15 @@ impl Registry {
     }
 
     /// Replaces the stored routes that satisfy `condition` with tombstones.
-    pub(super) async fn bury(
+    pub(super) async fn replace_with_tombstones(
         &self,
         id: &RegistrationId,
         condition: &Document,
         by_operator: bool,
     ) -> Result<()> {
-        let buried = doc! { "$filter": { "input": "$routes", "cond": condition } };
+        let dropped = doc! { "$filter": { "input": "$routes", "cond": condition } };
         let tombstone = doc! { "route": "$$this.route", "at": "$$NOW", "byOperator": by_operator };
-        let tombstones = doc! { "$map": { "input": buried, "in": tombstone } };
+        let tombstones = doc! { "$map": { "input": dropped, "in": tombstone } };
         let fields = doc! {
             "removed": { "$concatArrays": [{ "$ifNull": ["$removed", []] }, tombstones] },
             "routes": { "$filter": { "input": "$routes", "cond": { "$not": [condition] } } },

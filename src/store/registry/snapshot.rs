@@ -15,7 +15,7 @@ use std::{
 use bson::DateTime;
 
 use super::{
-    HealthIssue, RENEW_INTERVAL, Request, millis,
+    HealthIssue, RENEW_INTERVAL, RegistrationRequest, millis,
     records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
 };
 use crate::{
@@ -254,7 +254,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns `true` if both snapshots give `collection` the same routes from the same scopes.
-    pub(crate) fn routes_alike(&self, other: &Self, collection: &str) -> bool {
+    pub(crate) fn has_same_routes(&self, other: &Self, collection: &str) -> bool {
         let routes = |snapshot: &Self| {
             let mut routes = BTreeSet::new();
             for sink in snapshot.records(collection).iter() {
@@ -267,7 +267,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns `true` if a route of `request` is missing or due for renewal.
-    pub(crate) fn needs_renewal(&self, request: &Request) -> bool {
+    pub(crate) fn needs_renewal(&self, request: &RegistrationRequest) -> bool {
         let stored = self.stored.get(&request.id);
         request.routes.iter().any(|route| {
             let entry = stored.and_then(|stored| stored.route(route));
@@ -276,7 +276,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns the discovered routes that a first declaration takes out of effect.
-    pub(super) fn displaced_by(&self, request: &Request) -> Vec<RouteId> {
+    pub(super) fn displaced_by(&self, request: &RegistrationRequest) -> Vec<RouteId> {
         let Some(collection) = &request.id.collection else {
             return Vec::new();
         };
@@ -288,7 +288,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns `true` if `request` may give some outbox a route that it does not have yet.
-    pub(super) fn adds_routes(&self, request: &Request) -> bool {
+    pub(super) fn adds_routes(&self, request: &RegistrationRequest) -> bool {
         let stored = self.stored.get(&request.id);
         let is_masked = |entry: &StoredRoute| {
             let mut tombstones = self.stored.values().flat_map(|sink| &sink.removed);
@@ -317,7 +317,7 @@ impl RegistrySnapshot {
 
     /// Returns the order that `request` conflicts with, if any. Ordered and unordered sinks track
     /// their progress differently, so one cannot turn into the other.
-    pub(crate) fn conflicting_order(&self, request: &Request) -> Option<Order> {
+    pub(crate) fn conflicting_order(&self, request: &RegistrationRequest) -> Option<Order> {
         let id = &request.id;
         let scopes = [id.collection.as_deref(), None].into_iter();
         let mut scopes = scopes.filter_map(|scope| self.stored_sink(scope, &id.sink));
