@@ -98,9 +98,10 @@ pub use model::{
     lane::LANES,
     rate_limit::RateLimit,
     retention::Retention,
-    retry::{RetryPolicy, SinkOptions},
+    retry::{AfterOutage, RetryPolicy, SinkOptions},
     row::{Change, RowId},
     settings::Settings,
+    sink::HealthIssue,
 };
 pub use relay::ShutdownReport;
 pub use routing::{
@@ -116,7 +117,7 @@ pub use routing::{
 pub use sink::amqp::Amqp;
 #[cfg(feature = "http")]
 pub use sink::http::{Http, HttpBuilder};
-pub use sink::{Outcome, Sink, Unavailable, file::JsonLines, stdout::Stdout};
+pub use sink::{BatchError, Limits, Outcome, Sink, file::JsonLines, stdout::Stdout};
 pub use store::init;
 
 /// Compiles the examples in the README and `docs/` as doctests.

@@ -1,13 +1,14 @@
 //! The relay: delivers outbox rows to sinks and records the outcomes.
 //!
 //! ```text
-//!  commit hook ─────┐               ┌─ worker: RabbitMQ ─┐
-//!  change listener ─┼─► dispatcher ─┼─ worker: webhook ──┼─► completer ─► batched row updates
-//!  pump ────────────┘               └─ worker: file ─────┘       ▲
-//!  ordered stream ─────► ordered sink ───────────────────────────┘
+//!  commit hook ─────┐
+//!  change listener ─┼─► dispatcher ─► worker ─┬─► driver ─► sink
+//!  pump ────────────┘                         │
+//!  ordered stream ────────────────────────────┘      outcomes ─► completer ─► row updates
 //! ```
 //!
-//! Each outbox has its own [dispatcher] and [completer]. Each sink has one [worker] per process.
+//! Each outbox has its own [dispatcher] and [completer]. Each sink has one [worker] and one
+//! [driver] per process.
 //!
 //! Only [in-flight rows](in_flight) and unwritten outcomes live in memory, so a crash needs no
 //! cleanup. Once the crashed instance's [lease] expires, another instance takes over its lanes and
@@ -18,10 +19,12 @@
 
 pub(crate) mod completer;
 pub(crate) mod dispatcher;
+pub(crate) mod driver;
 mod gauges;
 mod health;
 pub(crate) mod in_flight;
 pub(crate) mod lease;
+mod limit;
 mod rebalance;
 pub(crate) mod registry;
 mod source;

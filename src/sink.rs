@@ -1,15 +1,13 @@
 //! Sinks: named destinations that receive messages and report an outcome for each.
 //!
-//! Delivery state is keyed by sink name, so renaming a sink creates a new one. Each sink has its
-//! own in-flight limit and retry state. The relay sends single messages through a [`Transport`],
-//! and [`SinkDriver`] adapts a batch-oriented [`Sink`] to it.
+//! A sink speaks its protocol and classifies errors. Batching, concurrency, timeouts, retries and
+//! circuit breaking are the job of the relay's [driver](crate::relay::driver). Delivery state is
+//! keyed by sink name, so renaming a sink creates a new one.
 
 #[cfg(feature = "amqp")]
 pub(crate) mod amqp;
-mod attempt;
 #[cfg(any(feature = "amqp", feature = "http"))]
 mod connect;
-mod driver;
 pub(crate) mod file;
 #[cfg(test)]
 pub(crate) mod fixtures;
@@ -17,53 +15,51 @@ mod handler;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 mod json;
-mod limit;
 pub(crate) mod stdout;
 #[cfg(any(feature = "amqp", feature = "http"))]
 mod tls;
 
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
-use futures::future::BoxFuture;
+use futures::{FutureExt, future::BoxFuture};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::{
-    error::BoxError,
-    model::{
-        rate_limit::RateLimit,
-        sink::{AMQP, IssueScope},
-    },
+    model::sink::{AMQP, HealthIssue},
     routing::message::Message,
 };
 
-pub(crate) use attempt::BatchError;
-pub(crate) use driver::{DynSink, MAX_RETRY_AFTER, MIN_BACKOFF, SinkDriver};
 pub(crate) use handler::{Consumer, Handler};
-pub(crate) use limit::{InFlightLimit, Permit};
 
-/// A custom destination for messages.
+/// A destination for messages.
 ///
-/// A sink receives one batch at a time and returns an [`Outcome`] per message. Delivery is at least
-/// once, so deduplicate by [`row_id`](Message::row_id) and [`label`](Message::label) together.
+/// A sink sends a batch and reports what happened. The relay does the rest: it forms batches, runs
+/// them concurrently within the sink's [`Limits`], and retries. Delivery is at least once, so
+/// deduplicate by [`row_id`](Message::row_id) and [`label`](Message::label) together.
 ///
 /// | Result | Effect |
 /// | --- | --- |
-/// | [`Delivered`](Outcome::Delivered), [`Duplicate`](Outcome::Duplicate) | The message is complete. |
-/// | [`Reject`](Outcome::Reject) | The message is dead-lettered. A fully rejected batch is bisected first. |
-/// | [`Retry`](Outcome::Retry) | Counts an attempt and schedules a retry. |
+/// | [`Delivered`](Outcome::Delivered) | The message is complete. |
+/// | [`Retry`](Outcome::Retry) | Counts an attempt, and the [`RetryPolicy`](crate::RetryPolicy) schedules the next. |
+/// | [`Reject`](Outcome::Reject) | The message is dead-lettered. |
 /// | [`Throttled`](Outcome::Throttled) | Delays the message without counting an attempt. |
-/// | `Retry` or `Throttled` for the whole batch | The sink backs off. No attempt counts, except for `Retry` in a batch of one. |
-/// | `Throttled` without a delay for the whole batch | Also halves the next batch. A single message is retried after the others. |
 /// | [`Pause`](Outcome::Pause) | All instances stop sending until the sink is resumed. |
-/// | An [`Unavailable`] error | The sink backs off without counting an attempt. |
-/// | Another error, a panic or a [timeout](crate::Settings::sink_timeout) | The batch is bisected, and the failing message is treated as `Retry`. |
+/// | [`BatchError::Unavailable`] | Opens the circuit breaker without counting an attempt. |
+/// | [`BatchError::Failed`], a panic or a timeout | The batch is bisected. A single message is treated as `Retry`. |
 ///
-/// Unless the sink requests a delay, backoff starts at 100 ms and doubles until a delivery
-/// succeeds, up to the poll [interval](crate::Settings::interval).
-/// [`RetryPolicy`](crate::RetryPolicy) controls per-message retries and dead-lettering. With
-/// [`SinkOptions::commit_order`](crate::SinkOptions::commit_order), a failed message blocks later
-/// ones.
+/// After a bisection the batch size stays low and grows back gradually.
+///
+/// # Circuit breaker
+///
+/// Each [partition](Self::partition) has a circuit breaker. It opens if the sink is `Unavailable`,
+/// if a whole batch is `Throttled` with a delay, or if at least 90% of the last 5 to 20 messages
+/// failed their first attempt with `Retry` or `Throttled`. While it is open, messages wait in the
+/// outbox and use no attempts.
+///
+/// The relay then sends one message as a probe, after the requested delay or after a backoff that
+/// doubles from 100 ms up to the poll [interval](crate::Settings::interval). The probe varies, so a
+/// poison message cannot keep the breaker open. A delivered probe closes it, and the number of
+/// messages in flight doubles with each round trip until it reaches the limits.
 ///
 /// # Cancel safety
 ///
@@ -71,64 +67,117 @@ pub(crate) use limit::{InFlightLimit, Permit};
 /// undelivered. It must not block the thread.
 ///
 /// ```
-/// use toa_outbox::{BoxError, Message, Outcome, Sink};
+/// use toa_outbox::{BatchError, Message, Outcome, Sink};
 ///
 /// struct Printer;
 ///
 /// impl Sink for Printer {
-///     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+///     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
 ///         batch.iter().for_each(|message| println!("{} {}", message.label(), message.row_id()));
 ///         Ok(vec![Outcome::Delivered; batch.len()])
 ///     }
 /// }
 /// ```
 pub trait Sink: Send + Sync + 'static {
-    /// Delivers a non-empty batch and returns one outcome per message, in order.
-    ///
-    /// A batch has at most 100 messages, except in the `commit` and `audit` ordering modes, where
-    /// [`SinkOptions`](crate::SinkOptions) sets the number of rows.
+    /// Delivers a non-empty batch from one partition and returns one outcome per message, in order.
     ///
     /// # Errors
     ///
-    /// Return an error if the whole batch failed. Its text is logged.
+    /// Return an error if the messages have no individual outcomes.
     fn send(
         &self,
         batch: &[Message],
-    ) -> impl Future<Output = Result<Vec<Outcome>, BoxError>> + Send;
+    ) -> impl Future<Output = Result<Vec<Outcome>, BatchError>> + Send;
 
-    /// Returns how many leading messages fit in one [`send`](Self::send). Defaults to all.
-    ///
-    /// The result is raised to at least 1. This is called before every send, so keep it cheap.
-    fn batch_len(&self, batch: &[Message]) -> usize {
-        batch.len()
+    /// Returns the limits for calls to [`send`](Self::send). Called once, at startup.
+    fn limits(&self) -> Limits {
+        Limits::default()
     }
 
-    /// Returns the default rate limit for backlog messages, or `None` (the default) for no limit.
+    /// Returns the part of the destination that `message` goes to, such as an exchange or a topic.
     ///
-    /// [`SinkOptions::rate_limit`](crate::SinkOptions::rate_limit) overrides it.
-    fn rate_limit(&self) -> Option<RateLimit> {
+    /// Partitions fail independently: each has its own batches, concurrency and circuit breaker.
+    /// The default, an empty string, stands for the whole sink. Must not panic.
+    fn partition<'a>(&self, message: &'a Message) -> &'a str {
+        let _ = message;
+        ""
+    }
+
+    /// Returns a channel that tells whether the sink can send, if it maintains a connection of its
+    /// own. Called once, at startup. The default, `None`, means always.
+    ///
+    /// While the value is `false`, the relay sends nothing. If that lasts for two lease periods,
+    /// the sink's lanes move to an instance that can send.
+    fn readiness(&self) -> Option<watch::Receiver<bool>> {
         None
+    }
+
+    /// Returns current problems that the results of `send` do not show. Called every few seconds.
+    fn health(&self) -> Vec<HealthIssue> {
+        Vec::new()
+    }
+
+    /// Discards data that dropped `send` futures have left in buffers. Called when another instance
+    /// is about to take over the messages. Later sends must still work.
+    fn abort(&self) {}
+
+    /// Reads credential and certificate files again. The sidecar calls this on `SIGHUP`.
+    fn reload(&self) {}
+}
+
+/// Limits for calls to [`Sink::send`]. A zero counts as one.
+///
+/// ```
+/// use toa_outbox::Limits;
+///
+/// let limits = Limits { batch_size: 1, concurrency: 32, ..Limits::default() };
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Maximum messages per batch. Defaults to 100. The relay never waits for a batch to fill.
+    pub batch_size: usize,
+    /// Maximum total size of the bodies in a batch, in bytes. Defaults to 4 MiB. A larger message
+    /// is sent alone.
+    pub batch_bytes: usize,
+    /// Maximum concurrent calls per partition. Defaults to 1.
+    pub concurrency: usize,
+    /// Timeout for one call. The default, `None`, uses
+    /// [`Settings::sink_timeout`](crate::Settings::sink_timeout).
+    pub timeout: Option<Duration>,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            batch_size: 100,
+            batch_bytes: 4 * 1024 * 1024,
+            concurrency: 1,
+            timeout: None,
+        }
     }
 }
 
 /// The result of sending one message. See [`Sink`] for how the relay handles each variant.
+///
+/// Reasons are logged and stored in the row, so they must not contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// The destination acknowledged the message.
+    /// The destination acknowledged the message, or already had it.
     Delivered,
-    /// The destination had already received the message.
-    Duplicate,
-    /// The message failed permanently, for the given reason.
-    Reject(String),
+    /// The destination accepted the message but has no recipient for it. The delivery is recorded
+    /// as skipped and is not retried.
+    Unroutable,
     /// The message failed for the given reason and should be retried.
     Retry(String),
-    /// The destination is temporarily refusing messages. No attempt is counted.
+    /// The message failed permanently, for the given reason.
+    Reject(String),
+    /// The destination is temporarily refusing the message. No attempt is counted.
     Throttled {
         /// A one-line explanation.
         reason: String,
-        /// Minimum delay before a retry, clamped to between 100 ms and 24 hours. If `None` and the
-        /// rest of the batch succeeded, the message waits one poll interval.
+        /// Minimum delay before a retry, clamped to between 100 ms and 24 hours. If `None`, the
+        /// message waits up to one poll interval.
         retry_after: Option<Duration>,
     },
     /// Pauses the sink until an operator resumes it.
@@ -143,93 +192,92 @@ pub enum Outcome {
     },
 }
 
-/// An error for [`Sink::send`] to return when the destination is unreachable.
-///
-/// The sink backs off without bisecting the batch or counting an attempt.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Unavailable(String);
-
-impl Unavailable {
-    /// Creates the error from a one-line explanation.
-    pub fn new(reason: impl Into<String>) -> Self {
-        Self(reason.into())
-    }
-}
-
-/// The result of sending one message through a [`Transport`]. Reasons are single lines.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum SendResult {
-    Delivered,
-    /// The broker accepted the message, but no queue received it. It is not retried.
-    #[cfg_attr(
-        not(feature = "amqp"),
-        expect(dead_code, reason = "only the broker returns messages")
-    )]
-    Unroutable,
-    Retry(String),
-    Reject(String),
-    /// A temporary failure that counts no attempt. The message may still have been delivered.
-    Throttled {
-        reason: String,
-        /// The delay for this message. If `None`, the whole sink is affected, and
-        /// [`Transport::availability`] signals its recovery.
-        retry_after: Option<Duration>,
-    },
-}
-
-impl SendResult {
-    pub(crate) fn unavailable(reason: impl Into<String>) -> Self {
+impl Outcome {
+    /// Returns [`Throttled`](Self::Throttled).
+    pub fn throttled(reason: impl Into<String>, retry_after: Option<Duration>) -> Self {
         Self::Throttled {
             reason: reason.into(),
-            retry_after: None,
+            retry_after,
         }
     }
 
-    /// Returns the failure reason, or an empty string on success.
-    pub(crate) fn reason(&self) -> &str {
+    /// Returns why the message must be sent again or given up, or `None` if it was accepted.
+    pub(crate) fn error(&self) -> Option<&str> {
         match self {
-            Self::Delivered => "",
-            Self::Unroutable => "no queue is bound",
-            Self::Retry(reason) | Self::Reject(reason) | Self::Throttled { reason, .. } => reason,
-        }
-    }
-
-    pub(crate) fn throttled(retry_after: Duration, reason: impl Into<String>) -> Self {
-        Self::Throttled {
-            reason: reason.into(),
-            retry_after: Some(retry_after),
+            Self::Delivered | Self::Unroutable => None,
+            Self::Retry(reason)
+            | Self::Reject(reason)
+            | Self::Throttled { reason, .. }
+            | Self::Pause { reason, .. } => Some(reason),
         }
     }
 }
 
-/// Sends individual messages for a [worker](crate::relay::worker), many of them concurrently.
-pub(crate) trait Transport: Send + Sync + 'static {
-    /// Sends a message and waits for its result. Dropping the future may not stop the send.
-    fn deliver(&self, message: Message) -> BoxFuture<'_, SendResult>;
+/// The failure of a whole batch. The text is logged, so it must not contain secrets.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BatchError {
+    /// The destination cannot be reached, whatever the messages are. No attempt is counted.
+    ///
+    /// A [handler](crate::Builder::consume) can return this too, if one of its dependencies is down.
+    #[error("{0}")]
+    Unavailable(String),
+    /// One of the messages may be the cause, so the batch is bisected.
+    #[error("{0}")]
+    Failed(String),
+}
 
-    /// Subscribes to changes in availability.
-    fn availability(&self) -> watch::Receiver<Availability>;
-
-    /// Returns a one-line description of each current health issue.
-    fn health_issues(&self) -> Vec<(IssueScope, String)> {
-        Vec::new()
+impl BatchError {
+    /// Returns [`Unavailable`](Self::Unavailable) with the text of `error`.
+    pub fn unavailable(error: impl Display) -> Self {
+        Self::Unavailable(error.to_string())
     }
 
-    /// Cancelled when the background task exits, which is a bug while a handle exists.
-    fn stopped(&self) -> &CancellationToken;
+    /// Returns [`Failed`](Self::Failed) with the text of `error`.
+    pub fn failed(error: impl Display) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
 
-    /// Aborts all in-flight sends. Later sends are unaffected.
+/// A dyn-compatible version of [`Sink`].
+pub(crate) trait DynSink: Send + Sync {
+    fn send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Result<Vec<Outcome>, BatchError>>;
+    fn limits(&self) -> Limits;
+    fn partition<'a>(&self, message: &'a Message) -> &'a str;
+    fn readiness(&self) -> Option<watch::Receiver<bool>>;
+    fn health(&self) -> Vec<HealthIssue>;
     fn abort(&self);
+    fn reload(&self);
 }
 
-/// Which messages a sink currently accepts. `FreshOnly` means that the backlog is rate limited.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Availability {
-    /// Disconnected, backing off or paused.
-    Closed,
-    FreshOnly,
-    Open,
+impl<S: Sink> DynSink for S {
+    fn send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Result<Vec<Outcome>, BatchError>> {
+        // Call `send` inside the future, where the driver catches panics.
+        async move { Sink::send(self, batch).await }.boxed()
+    }
+
+    fn limits(&self) -> Limits {
+        Sink::limits(self)
+    }
+
+    fn partition<'a>(&self, message: &'a Message) -> &'a str {
+        Sink::partition(self, message)
+    }
+
+    fn readiness(&self) -> Option<watch::Receiver<bool>> {
+        Sink::readiness(self)
+    }
+
+    fn health(&self) -> Vec<HealthIssue> {
+        Sink::health(self)
+    }
+
+    fn abort(&self) {
+        Sink::abort(self);
+    }
+
+    fn reload(&self) {
+        Sink::reload(self);
+    }
 }
 
 /// Returns why `name` is not a valid sink name. Names appear in rows, routes and CLI arguments.

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use toa_outbox::{BoxError, Builder, Message, Outcome, Settings, Sink};
+use toa_outbox::{BatchError, Builder, Message, Outcome, Settings, Sink};
 
 use crate::{
     Scale,
@@ -22,7 +22,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 struct FailingSink;
 
 impl Sink for FailingSink {
-    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         Err("injected failure".into())
     }
 }
@@ -30,7 +30,7 @@ impl Sink for FailingSink {
 struct HangingSink;
 
 impl Sink for HangingSink {
-    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         std::future::pending().await
     }
 }

@@ -316,7 +316,7 @@ fn find_issue(
     let issue = issues.find(|issue| match &issue.scope {
         IssueScope::Sink => is_outstanding,
         IssueScope::Order => false,
-        IssueScope::Exchange(name) | IssueScope::Dropping(name) => Some(&**name) == exchange,
+        IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == exchange,
     })?;
     Some(issue.reason.clone())
 }

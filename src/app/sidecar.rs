@@ -98,11 +98,12 @@ impl Sidecar {
         preflight::check(database, settings).await?;
         let mut workers = Workers::default();
         if let Some(amqp) = &broker {
-            workers.add_broker(amqp);
+            let options = crate::SinkOptions::new().retry(crate::RetryPolicy::forever());
+            workers.add("amqp", Arc::new(amqp.clone()), options, settings);
         }
         for sink in &config.sinks {
             let opened = sink.target.open().await?;
-            workers.add_sink(&sink.name, opened, sink.options.clone(), settings);
+            workers.add(&sink.name, opened, sink.options.clone(), settings);
         }
         let membership = Membership::new(settings, &connections.membership);
         let registry = Registry::new(database);

@@ -102,10 +102,10 @@ impl Outbox {
     /// Returns a builder for an outbox with custom sinks, handlers or a shared RabbitMQ connection.
     ///
     /// ```no_run
-    /// # use toa_outbox::{BoxError, Component, Message, Outbox, Outcome, Result, Settings, Sink};
+    /// # use toa_outbox::{BatchError, Component, Message, Outbox, Outcome, Result, Settings, Sink};
     /// # struct Search;
     /// # impl Sink for Search {
-    /// #     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    /// #     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
     /// #         Ok(vec![Outcome::Delivered; batch.len()])
     /// #     }
     /// # }

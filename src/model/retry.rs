@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::{
     rate_limit::RateLimit,
     sink::{Order, SinkKind},
@@ -22,7 +24,7 @@ const WEBHOOK_RETENTION: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// When a failed message is retried, and when it becomes a dead letter.
 ///
 /// Only a failure of the individual message counts as an attempt, not a failed batch or an
-/// [`Unavailable`](crate::Unavailable) destination. A [rejected](crate::Outcome::Reject) message is
+/// [unavailable](crate::BatchError::Unavailable) destination. A [rejected](crate::Outcome::Reject) message is
 /// dead-lettered immediately. A dead letter stays in the outbox until it is replayed or discarded.
 ///
 /// ```
@@ -166,10 +168,24 @@ pub struct SinkOptions {
     pub(crate) order: Option<OrderOptions>,
     pub(crate) kind: SinkKind,
     pub(crate) starts_now: bool,
-    /// `None` uses the sink's own limit. `Some(None)` disables rate limiting.
-    pub(crate) rate_limit: Option<Option<RateLimit>>,
-    /// Overrides `Settings::sink_timeout`.
-    pub(crate) timeout: Option<Duration>,
+    pub(crate) rate_limit: Option<RateLimit>,
+    pub(crate) after_outage: AfterOutage,
+}
+
+/// What a sink does with its backlog after an outage. See [`SinkOptions::after_outage`].
+///
+/// An outage is an opening of the sink's [circuit breaker](crate::Sink#circuit-breaker), except for
+/// a single request to slow down. It is not remembered across restarts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AfterOutage {
+    /// Resumes delivery as soon as a probe succeeds. The default.
+    #[default]
+    Resume,
+    /// Pauses the sink on all instances once a probe has succeeded, until an operator resumes it.
+    Canary,
+    /// Pauses the sink on all instances when the outage begins, until an operator resumes it.
+    Hold,
 }
 
 /// Batching for a sink that receives rows in commit order from a single instance.
@@ -220,7 +236,7 @@ impl SinkOptions {
     /// A new sink first receives all retained rows in id order. Rows committed meanwhile may arrive
     /// twice. One instance delivers at a time, and a failover repeats everything after the last
     /// checkpoint. Batches also respect the sink's batch size and its
-    /// [rate limit](RateLimit#ordered-sinks).
+    /// [rate limit](RateLimit).
     ///
     /// A failed batch is bisected to isolate the failing row, which blocks later rows while it is
     /// retried with backoff from 1 s to 5 minutes. After five failures, the next row is sent alone.
@@ -258,9 +274,15 @@ impl SinkOptions {
         Self { retry, ..self }
     }
 
-    /// Overrides the sink's own [`RateLimit`] for backlogs and replays. `None` disables it.
-    pub fn rate_limit(mut self, rate_limit: impl Into<Option<RateLimit>>) -> Self {
-        self.rate_limit = Some(rate_limit.into());
+    /// Limits the rate of all requests to the sink. There is no limit by default.
+    pub fn rate_limit(mut self, rate_limit: RateLimit) -> Self {
+        self.rate_limit = Some(rate_limit);
+        self
+    }
+
+    /// Sets whether the backlog waits for an operator after an outage. By default it does not.
+    pub fn after_outage(mut self, after_outage: AfterOutage) -> Self {
+        self.after_outage = after_outage;
         self
     }
 

@@ -49,14 +49,31 @@ impl Order {
     }
 }
 
+/// A problem that `status`, the console and `/readyz` show for a sink.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthIssue {
+    pub(crate) scope: IssueScope,
+    pub(crate) reason: String,
+}
+
+impl HealthIssue {
+    /// Creates an issue of the whole sink from a one-line explanation without secrets.
+    pub fn new(reason: impl Into<String>) -> Self {
+        Self {
+            scope: IssueScope::Sink,
+            reason: reason.into(),
+        }
+    }
+}
+
 /// The part of a sink that a health issue affects.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum IssueScope {
     Sink,
-    /// One exchange, whose messages stay outstanding.
-    Exchange(String),
-    /// One exchange, whose messages the broker drops because no queue is bound.
+    /// One partition, such as an exchange, whose messages stay outstanding.
+    Partition(String),
+    /// One partition, whose messages the destination drops because it has no recipient.
     Dropping(String),
     /// The order of delivery, which fell back from commit order to id order.
     Order,

@@ -183,7 +183,7 @@ impl Dispatcher {
                     continue;
                 };
                 let worker = &sink.worker;
-                if worker.is_available(is_new)
+                if worker.driver.is_available()
                     && let Some(permit) = worker.limit.try_acquire(is_new)
                 {
                     claimed = claimed.union(routes);
@@ -204,7 +204,6 @@ impl Dispatcher {
                 row: row.clone(),
                 attempts: attempts.restrict(routes),
                 lease: lease.clone(),
-                is_new,
                 permit,
                 sink: sink.clone(),
             });
@@ -220,7 +219,7 @@ impl Dispatcher {
     pub(super) async fn wait_capacity(&self, routes: RouteSet) -> bool {
         self.in_flight.wait_capacity().await;
         loop {
-            let workers = self.available_workers(routes, false);
+            let workers = self.available_workers(routes);
             if workers.is_empty() || any_permit_soon(&workers, false).await {
                 return !workers.is_empty();
             }
@@ -240,13 +239,13 @@ impl Dispatcher {
     /// change listener also serves other outboxes. Cancel safe.
     pub(super) async fn has_capacity_soon(&self, routes: RouteSet) -> bool {
         self.in_flight.has_capacity()
-            && any_permit_soon(&self.available_workers(routes, true), true).await
+            && any_permit_soon(&self.available_workers(routes), true).await
     }
 
-    fn available_workers(&self, routes: RouteSet, is_new: bool) -> Vec<&Worker> {
+    fn available_workers(&self, routes: RouteSet) -> Vec<&Worker> {
         let workers = self.sinks_for(routes).map(|sink| &*sink.worker);
         workers
-            .filter(|worker| worker.is_available(is_new))
+            .filter(|worker| worker.driver.is_available())
             .collect()
     }
 
@@ -296,7 +295,7 @@ impl Dispatcher {
     pub(crate) fn can_deliver(&self, event: &EventData) -> bool {
         let routes = self.routes.candidates(event);
         let mut sinks = self.sinks_for(routes.intersection(self.lanes.served()));
-        sinks.any(|sink| sink.worker.is_available(true))
+        sinks.any(|sink| sink.worker.driver.is_available())
     }
 
     /// Returns `false` if this outbox is known to have no sink, so that a new row would stay

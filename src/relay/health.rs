@@ -43,12 +43,12 @@ pub(super) async fn run(
 }
 
 impl HealthTracker {
-    /// Returns the sinks unavailable for two lease periods, or all sinks if writes have stalled.
+    /// Returns the sinks not ready for two lease periods, or all sinks if writes have stalled.
     fn check(&mut self, dispatchers: &Dispatchers, settings: &Settings) -> UnhealthySinks {
         let now = Instant::now();
         for (worker, available_at) in dispatchers.workers.iter().zip(&mut self.available_at) {
-            // Only the broker counts. Another sink may be no more reachable from elsewhere.
-            if worker.driver.is_some() || worker.is_available(true) {
+            // An open breaker does not count: the destination is likely down for every instance.
+            if worker.driver.is_ready() {
                 *available_at = now;
             }
         }

@@ -123,7 +123,7 @@ impl Rebalance {
         let workers = self.dispatchers.workers.iter();
         workers
             .filter(|worker| *worker.name == *sink)
-            .for_each(|worker| worker.transport.abort());
+            .for_each(|worker| worker.driver.abort());
         // Aborted sends cannot go out any more, so a timeout here is harmless.
         let _ = tokio::time::timeout(STEP_TIMEOUT, self.wait_none(sink, sending)).await;
     }

@@ -27,8 +27,8 @@ use crate::{
         clock::ticker, pause::Pause, route::RouteId, settings::Settings, sink::IssueScope,
         transition::SkipCause,
     },
+    relay::driver::Driver,
     routing::routes::Routes,
-    sink::SinkDriver,
     store::{
         Store,
         registry::{
@@ -452,8 +452,8 @@ pub(crate) fn expires_in(sink: &SinkRecord) -> Option<Duration> {
         .min()
 }
 
-fn drivers(workers: &[Arc<Worker>]) -> impl Iterator<Item = &SinkDriver> {
-    workers.iter().filter_map(|worker| worker.driver.as_ref())
+fn drivers(workers: &[Arc<Worker>]) -> impl Iterator<Item = &Driver> {
+    workers.iter().map(|worker| &worker.driver)
 }
 
 pub(super) fn apply_pauses(workers: &[Arc<Worker>], snapshot: &RegistrySnapshot) {

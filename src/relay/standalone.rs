@@ -51,9 +51,8 @@ async fn deliver_to(
     while !attempts.routes.is_empty() {
         let completion = send_once(worker, routes, row, &attempts).await;
         // An operator cannot resume a sink in this mode, so clear the pause and fail instead.
-        if let Some(driver) = &worker.driver
-            && let Some(pause) = driver.requested_pause()
-        {
+        let driver = &worker.driver;
+        if let Some(pause) = driver.requested_pause() {
             driver.set_paused(true);
             driver.set_paused(false);
             // Another write may have caused the pause while these messages were delivered.
@@ -90,7 +89,9 @@ async fn send_once(
     attempts: &Attempts,
 ) -> Completion {
     let mut completion = Completion::new(&row.id, attempts.clone());
-    worker.wait_available().await;
+    let mut availability = worker.driver.availability();
+    // Cannot fail, because the driver owns the sender.
+    let _ = availability.wait_for(|is_available| *is_available).await;
     worker.limit.ready(true).await;
     let Some(permit) = worker.limit.try_acquire(true) else {
         return completion;
@@ -112,7 +113,6 @@ async fn send_once(
             deadline: LeaseDeadline::Never,
             by_writer: true,
         },
-        is_new: true,
         permit,
         sink: Arc::new(sink),
     });

@@ -1,8 +1,7 @@
 //! Supervises the relay's tasks and sequences their shutdown.
 
-use std::{fmt::Display, future::pending, sync::Arc, time::Duration};
+use std::{fmt::Display, time::Duration};
 
-use futures::future::select_all;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -10,7 +9,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Dispatchers, ShutdownReport, Task, worker::Worker};
+use super::{Dispatchers, ShutdownReport, Task};
 use crate::model::clock::sleep_until_opt;
 
 /// Time allowed for leaving the group, even if the shutdown timeout has already elapsed.
@@ -42,7 +41,7 @@ impl Supervisor {
         if !is_drained {
             // Abort the sends, so that none goes out after shutdown has returned.
             let workers = self.dispatchers.workers.iter();
-            workers.for_each(|worker| worker.transport.abort());
+            workers.for_each(|worker| worker.driver.abort());
             self.delivery_tasks.shutdown().await;
             self.completion_tasks.shutdown().await;
         }
@@ -75,9 +74,6 @@ impl Supervisor {
                 },
                 // If either task dies, the group would wait for this instance forever.
                 Some(result) = self.membership.join_next() => self.check_exit(result),
-                sink = crashed_sink(&self.dispatchers.workers), if !self.crashed.is_cancelled() => {
-                    self.check_exit(Err(format!("task of sink {sink} exited")));
-                }
                 () = self.stop.cancelled(), if deadline.is_none() => {
                     *deadline = Some(Instant::now() + self.shutdown_timeout);
                 }
@@ -114,23 +110,6 @@ impl Supervisor {
             self.stop.cancel();
             self.crashed.cancel();
         }
-    }
-}
-
-/// Waits for a sink's background task to exit and returns the sink's name. Cancel safe.
-///
-/// These tasks are not in a `JoinSet` here, because a broker connection may be shared.
-async fn crashed_sink(workers: &[Arc<Worker>]) -> &str {
-    let exits = workers.iter().map(|worker| {
-        Box::pin(async move {
-            worker.transport.stopped().cancelled().await;
-            &*worker.name
-        })
-    });
-    if workers.is_empty() {
-        pending().await
-    } else {
-        select_all(exits).await.0
     }
 }
 

@@ -1,28 +1,29 @@
-//! Renders rows, sends them to one sink, and passes the outcomes to each outbox's completer.
+//! Renders rows, sends them through a sink's driver, and passes the outcomes to the completers.
 //!
-//! A process has one worker per sink, shared by all outboxes. The in-flight limit counts rows. A
-//! permit is released when the sink responds, before the outcome is written.
+//! A process has one worker per sink, shared by all outboxes. A row's permit is released when the
+//! sink responds, before the outcome is written.
+
+mod queues;
 
 use std::{
-    future::poll_fn,
+    pin::pin,
     sync::{Arc, Mutex},
-    task::Poll,
 };
 
-use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use tokio::{
-    sync::{mpsc, watch},
-    task::JoinSet,
-};
+use futures::{StreamExt, stream::FuturesUnordered};
+use tokio::{sync::mpsc, task::JoinSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     completer::{Completion, EventKey},
+    driver::Driver,
     in_flight::Attempts,
+    limit::{InFlightLimit, Permit},
 };
 use crate::{
     error::BoxError,
     model::{
+        clock::sleep_until_opt,
         lock::lock,
         retry::{RetryDecision, RetryPolicy, SinkOptions},
         row::{EventData, Row, RowId, now_millis},
@@ -34,28 +35,25 @@ use crate::{
         message::Message,
         routes::{RouteSet, Routes},
     },
-    sink::{Availability, DynSink, InFlightLimit, Permit, SendResult, SinkDriver, Transport},
+    sink::{DynSink, Outcome},
     store::{Attempt, DeliveryUpdate, sanitize_error},
     telemetry::{
         log::LogThrottle,
-        metrics::{FailureKind, SinkMetrics},
+        metrics::{FailureKind, InFlightGuard, SinkMetrics},
     },
 };
-#[cfg(feature = "amqp")]
-use crate::{model::sink::AMQP, sink::amqp::Amqp};
+use queues::{Queues, Reply};
+
+/// How many jobs are rendered before the worker attends to the sink again.
+const RECEIVE_BATCH: usize = 256;
 
 pub(crate) struct Worker {
     pub(crate) name: Arc<str>,
     pub(crate) options: SinkOptions,
-    pub(super) transport: Arc<dyn Transport>,
-    /// The driver behind `transport`. `None` for RabbitMQ.
-    pub(crate) driver: Option<SinkDriver>,
-    pub(super) availability: watch::Receiver<Availability>,
+    pub(crate) driver: Driver,
     pub(super) limit: InFlightLimit,
     pub(super) jobs: mpsc::UnboundedSender<Job>,
     log_throttle: Mutex<LogThrottle>,
-    /// Why the sink is unavailable. Cleared by the next successful delivery.
-    issue: Mutex<Option<Arc<str>>>,
 }
 
 #[derive(Default)]
@@ -66,47 +64,21 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
-    #[cfg(feature = "amqp")]
-    pub(crate) fn add_broker(&mut self, amqp: &Amqp) {
-        let options = SinkOptions::new().retry(RetryPolicy::forever());
-        let limit = amqp.in_flight().clone();
-        self.add(AMQP, options, Arc::new(amqp.clone()), None, limit);
-    }
-
-    pub(crate) fn add_sink(
+    pub(crate) fn add(
         &mut self,
         name: &str,
         sink: Arc<dyn DynSink>,
         options: SinkOptions,
         settings: &Settings,
     ) {
-        let (driver, task) = SinkDriver::new(name, sink, &options, settings);
-        // The task exits when the last driver handle is dropped.
-        tokio::spawn(task);
-        let transport = Arc::new(driver.clone());
-        let limit = InFlightLimit::new(settings.max_in_flight);
-        self.add(name, options, transport, Some(driver), limit);
-    }
-
-    fn add(
-        &mut self,
-        name: &str,
-        options: SinkOptions,
-        transport: Arc<dyn Transport>,
-        driver: Option<SinkDriver>,
-        limit: InFlightLimit,
-    ) {
         let (jobs, receiver) = mpsc::unbounded_channel();
         let worker = Arc::new(Worker {
             name: name.into(),
+            driver: Driver::new(name, sink, &options, settings),
             options,
-            availability: transport.availability(),
-            transport,
-            driver,
-            limit,
+            limit: InFlightLimit::new(settings.max_in_flight),
             jobs,
             log_throttle: Mutex::default(),
-            issue: Mutex::default(),
         });
         self.workers.push(worker.clone());
         self.tasks.spawn(worker.run(receiver, self.stop.clone()));
@@ -123,8 +95,6 @@ pub(super) struct Job {
     pub(super) row: Arc<Row>,
     pub(super) attempts: Attempts,
     pub(super) lease: Lease,
-    /// Whether the row came from the commit hook or the change listener, as opposed to a pump.
-    pub(super) is_new: bool,
     pub(super) permit: Permit,
     pub(super) sink: Arc<SinkHandle>,
 }
@@ -140,125 +110,128 @@ pub(super) struct SinkHandle {
 }
 
 impl Worker {
-    pub(crate) fn is_available(&self, is_new: bool) -> bool {
-        match *self.availability.borrow() {
-            Availability::Closed => false,
-            Availability::FreshOnly => is_new,
-            Availability::Open => true,
-        }
-    }
-
-    /// Waits until the sink is no longer `Closed`. Cancel safe.
-    pub(crate) async fn wait_available(&self) {
-        // The sender lives as long as the transport.
-        let mut availability = self.availability.clone();
-        let _ = availability
-            .wait_for(|availability| *availability != Availability::Closed)
-            .await;
-    }
-
-    pub(super) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
-        let scoped = self.transport.health_issues().into_iter();
-        let scoped = scoped.map(|(scope, reason)| (scope, sanitize_error(&reason)));
-        let sink_issue = lock(&self.issue).clone();
-        let sink_issue = sink_issue.map(|reason| (IssueScope::Sink, reason));
-        sink_issue.into_iter().chain(scoped).collect()
+    pub(crate) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
+        let issues = self.driver.health_issues().into_iter();
+        let issues = issues.map(|issue| (issue.scope, sanitize_error(&issue.reason)));
+        issues.collect()
     }
 
     /// Processes jobs until `stop` is cancelled, then drains the queued and in-flight ones.
     async fn run(self: Arc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>, stop: CancellationToken) {
-        let mut in_flight = FuturesUnordered::new();
+        let (mut changes, mut aborts) = (self.driver.changes(), self.driver.aborts());
+        let (mut monitor, mut stopped) = (pin!(self.driver.monitor()), pin!(stop.cancelled()));
+        let (mut queues, mut sending) = (Queues::new(&self.driver), FuturesUnordered::new());
+        let mut received = Vec::new();
         loop {
+            changes.mark_unchanged();
+            let wake_at =
+                queues.start_batches(jobs.is_closed(), |batch| sending.push(batch.send()));
+            let is_receiving = !jobs.is_closed() || !jobs.is_empty();
+            if !is_receiving && sending.is_empty() && queues.is_empty() {
+                return;
+            }
             tokio::select! {
-                () = stop.cancelled(), if !jobs.is_closed() => jobs.close(),
-                job = jobs.recv(), if !jobs.is_closed() || !jobs.is_empty() => if let Some(job) = job {
-                    in_flight.push(self.deliver(job));
-                },
-                Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
-                else => return,
+                biased;
+                _ = aborts.changed() => queues.clear(),
+                () = &mut stopped, if !jobs.is_closed() => jobs.close(),
+                () = &mut monitor => {}
+                Some(finished) = sending.next() => queues.finish(finished),
+                _ = jobs.recv_many(&mut received, RECEIVE_BATCH), if is_receiving => {
+                    received.drain(..).for_each(|job| job.start(&mut queues));
+                }
+                _ = changes.changed() => {}
+                () = sleep_until_opt(wake_at) => {}
             }
         }
     }
+}
 
-    async fn deliver(&self, job: Job) {
-        let (row, sink) = (&job.row, &*job.sink);
-        let _guard = sink.metrics.track_in_flight();
-        let mut completion = Completion::new(&row.id, job.attempts.clone());
-        completion.outcome.by_writer = job.lease.by_writer;
+/// A job whose messages are queued or in flight. The last outcome drops it.
+struct ActiveJob {
+    row: RowId,
+    sink: Arc<SinkHandle>,
+    progress: Mutex<Progress>,
+    _gauge: InFlightGuard,
+}
+
+struct Progress {
+    /// The outcomes that the completer has yet to receive.
+    completion: Completion,
+    /// The routes that still await an outcome.
+    unacked: RouteSet,
+    permit: Option<Permit>,
+}
+
+impl ActiveJob {
+    /// Records the outcome of the message for `routes`.
+    fn record(&self, routes: RouteSet, outcome: &Outcome) {
+        let progress = &mut *lock(&self.progress);
+        for route in routes.iter() {
+            let attempt = progress.completion.attempts.get(route);
+            self.sink.record_metrics(&self.row, route, attempt, outcome);
+            let update = self.sink.resolve(&self.row, route, attempt, outcome);
+            progress.completion.record(route, update);
+        }
+        progress.unacked = progress.unacked.difference(routes);
+        self.submit(progress);
+    }
+
+    /// Submits the outcomes so far, so that one slow message does not delay recording the others.
+    fn submit(&self, progress: &mut Progress) {
+        if progress.unacked.is_empty() {
+            progress.permit = None;
+        }
+        let completion = progress.completion.split(progress.unacked);
+        // The completer outlives the workers.
+        let _ = self.sink.completions.send(completion);
+    }
+}
+
+impl Job {
+    /// Renders the row and queues its messages.
+    fn start(self, queues: &mut Queues<'_>) {
+        let (row, sink) = (&self.row, &*self.sink);
+        let mut completion = Completion::new(&row.id, self.attempts.clone());
+        completion.outcome.by_writer = self.lease.by_writer;
         completion.outcome.event = Some(EventKey::new(&row.event));
         let mut messages = Vec::new();
-        for route in job.attempts.routes.iter() {
-            match job.render(route) {
+        for route in self.attempts.routes.iter() {
+            match self.render(route) {
                 Ok(None) => completion.record(route, Some(DeliveryUpdate::Delivered)),
                 Ok(Some(message)) => add_message(&mut messages, route, message),
                 Err(error) => {
                     sink.metrics.record_failed(route, FailureKind::Render);
-                    let (attempt, reason) = (job.attempts.get(route), error.to_string());
-                    let update = sink.resolve(&row.id, route, attempt, SendResult::Retry(reason));
-                    completion.record(route, update);
+                    let (attempt, outcome) =
+                        (self.attempts.get(route), Outcome::Retry(error.to_string()));
+                    completion.record(route, sink.resolve(&row.id, route, attempt, &outcome));
                 }
             }
         }
-        let mut unacked = RouteSet::default();
-        let sends = messages.into_iter().map(|(routes, message)| {
-            unacked = unacked.union(routes);
-            (routes, self.transport.deliver(message))
+        let routes = messages.iter().map(|(routes, _)| *routes);
+        let unacked = routes.fold(RouteSet::default(), RouteSet::union);
+        let should_submit = unacked.is_empty() || !completion.outcome.failures.is_empty();
+        let job = Arc::new(ActiveJob {
+            row: row.id.clone(),
+            _gauge: sink.metrics.track_in_flight(),
+            sink: self.sink,
+            progress: Mutex::new(Progress {
+                completion,
+                unacked,
+                permit: Some(self.permit),
+            }),
         });
-        let mut sends: Vec<_> = sends.collect();
-        // Submit outcomes as they arrive, so one slow message does not delay recording the others.
-        let submit_partial = |completion: &mut Completion, unacked: RouteSet| {
-            if !unacked.is_empty() && completion.attempts.routes != unacked {
-                let _ = sink.completions.send(completion.split(unacked));
-            }
-        };
-        if !completion.outcome.failures.is_empty() {
-            submit_partial(&mut completion, unacked);
+        if should_submit {
+            job.submit(&mut lock(&job.progress));
         }
-        while !unacked.is_empty() {
-            for (routes, result) in next_results(&mut sends).await {
-                unacked = unacked.difference(routes);
-                for route in routes.iter() {
-                    let attempt = job.attempts.get(route);
-                    sink.record_metrics(&row.id, route, attempt, &result);
-                    let update = sink.resolve(&row.id, route, attempt, result.clone());
-                    completion.record(route, update);
-                }
-            }
-            submit_partial(&mut completion, unacked);
+        for (routes, message) in messages {
+            let job = job.clone();
+            queues.push(message, Reply { job, routes });
         }
-        drop(job.permit);
-        // The completer outlives the workers.
-        let _ = sink.completions.send(completion);
     }
-}
 
-/// Waits for at least one send to finish, then removes and returns the finished ones. Cancel safe.
-async fn next_results(
-    sends: &mut Vec<(RouteSet, BoxFuture<'_, SendResult>)>,
-) -> Vec<(RouteSet, SendResult)> {
-    poll_fn(|context| {
-        let mut results = Vec::new();
-        sends.retain_mut(|(routes, future)| match future.poll_unpin(context) {
-            Poll::Ready(result) => {
-                results.push((*routes, result));
-                false
-            }
-            Poll::Pending => true,
-        });
-        if results.is_empty() {
-            Poll::Pending
-        } else {
-            Poll::Ready(results)
-        }
-    })
-    .await
-}
-
-impl Job {
     /// Renders the row for `route`. Returns `None` if the label's condition is false.
     fn render(&self, route: usize) -> Result<Option<Message>, BoxError> {
         let attempt = self.attempts.get(route);
-        let is_first = attempt == Attempt::default();
         let Some(route) = self.sink.all_routes.list.get(route) else {
             return Ok(None);
         };
@@ -268,38 +241,30 @@ impl Job {
         Ok(message.map(|message| Message {
             attempt: attempt.attempts.saturating_add(1),
             is_replay: attempt.replays > 0,
-            is_live: self.is_new && is_first,
             ..message
         }))
     }
 }
 
 impl SinkHandle {
-    /// Converts a send result into a row update, and logs failures.
+    /// Converts an outcome into a row update, and logs failures.
     pub(super) fn resolve(
         &self,
         row: &RowId,
         route: usize,
         attempt: Attempt,
-        result: SendResult,
+        outcome: &Outcome,
     ) -> Option<DeliveryUpdate> {
         let worker = &*self.worker;
         let route = self.all_routes.list.get(route);
         let (sink, label) = (&*worker.name, route.map_or("", |route| &*route.id.label));
-        match &result {
-            SendResult::Delivered | SendResult::Unroutable => drop(lock(&worker.issue).take()),
-            SendResult::Throttled {
-                reason,
-                retry_after,
-            } => {
-                // `Transport::health_issues` already reports the backoff of a single exchange.
-                if retry_after.is_none() || worker.driver.is_some() {
-                    *lock(&worker.issue) = Some(sanitize_error(reason));
-                }
-                // Debug level, because the sink logs the cause itself.
+        match outcome {
+            Outcome::Delivered | Outcome::Unroutable => {}
+            // Debug level, because the driver logs outages and pauses.
+            Outcome::Throttled { reason, .. } | Outcome::Pause { reason, .. } => {
                 tracing::debug!(%row, sink, label, reason, "delivery deferred");
             }
-            SendResult::Retry(reason) | SendResult::Reject(reason) => {
+            Outcome::Retry(reason) | Outcome::Reject(reason) => {
                 let mut log_throttle = lock(&worker.log_throttle);
                 log_throttle.log_similar(&format!("{label}: {reason}"), |count| {
                     tracing::warn!(
@@ -309,7 +274,7 @@ impl SinkHandle {
                 });
             }
         }
-        let update = to_update(result, attempt, &worker.options.retry);
+        let update = to_update(outcome, attempt, &worker.options.retry);
         if let Some(DeliveryUpdate::Dead { error, .. }) = &update {
             self.metrics.dead_lettered.increment(1);
             tracing::error!(
@@ -330,27 +295,28 @@ impl SinkHandle {
         row: &RowId,
         route: usize,
         attempt: Attempt,
-        result: &SendResult,
+        outcome: &Outcome,
     ) {
         let metrics = &self.metrics;
         if attempt != Attempt::default() {
             metrics.retried.increment(1);
         }
-        match result {
-            SendResult::Delivered | SendResult::Unroutable => metrics.record_published(
+        match outcome {
+            Outcome::Delivered | Outcome::Unroutable => metrics.record_published(
                 route,
                 row.timestamp_millis()
                     .map(|created_at| now_millis() - created_at),
             ),
-            SendResult::Retry(_)
-            | SendResult::Throttled {
+            Outcome::Retry(_)
+            | Outcome::Throttled {
                 retry_after: Some(_),
                 ..
             } => metrics.record_failed(route, FailureKind::Unavailable),
-            SendResult::Reject(_) => metrics.record_failed(route, FailureKind::Rejected),
-            SendResult::Throttled {
+            Outcome::Reject(_) => metrics.record_failed(route, FailureKind::Rejected),
+            Outcome::Throttled {
                 retry_after: None, ..
-            } => metrics.record_failed(route, FailureKind::Interrupted),
+            }
+            | Outcome::Pause { .. } => metrics.record_failed(route, FailureKind::Interrupted),
         }
     }
 }
@@ -364,29 +330,29 @@ pub(super) fn add_message(messages: &mut Vec<(RouteSet, Message)>, route: usize,
     }
 }
 
-/// Applies the retry policy to a send result.
+/// Applies the retry policy to an outcome.
 ///
 /// Throttling never counts as an attempt. Without a `retry_after` it returns `None`: the row is
 /// left unchanged and is retried when the sink is available again.
-fn to_update(result: SendResult, attempt: Attempt, policy: &RetryPolicy) -> Option<DeliveryUpdate> {
-    let (reason, decision) = match result {
-        SendResult::Delivered => return Some(DeliveryUpdate::Delivered),
-        SendResult::Unroutable => return Some(DeliveryUpdate::Unroutable { attempt }),
-        SendResult::Throttled {
+fn to_update(outcome: &Outcome, attempt: Attempt, policy: &RetryPolicy) -> Option<DeliveryUpdate> {
+    let (reason, decision) = match outcome {
+        Outcome::Delivered => return Some(DeliveryUpdate::Delivered),
+        Outcome::Unroutable => return Some(DeliveryUpdate::Unroutable { attempt }),
+        Outcome::Pause { .. } => return None,
+        Outcome::Throttled {
             reason,
             retry_after,
         } => {
-            let error = sanitize_error(&reason);
             return retry_after.map(|delay| DeliveryUpdate::Postponed {
                 attempt,
                 delay,
-                error,
+                error: sanitize_error(reason),
             });
         }
-        SendResult::Retry(reason) => (reason, policy.after_failure(attempt.attempts + 1)),
-        SendResult::Reject(reason) => (reason, policy.after_rejection(attempt.attempts + 1)),
+        Outcome::Retry(reason) => (reason, policy.after_failure(attempt.attempts + 1)),
+        Outcome::Reject(reason) => (reason, policy.after_rejection(attempt.attempts + 1)),
     };
-    let error = sanitize_error(&reason);
+    let error = sanitize_error(reason);
     Some(match decision {
         RetryDecision::Retry(delay) => DeliveryUpdate::Failed {
             attempt,
@@ -411,12 +377,16 @@ mod tests {
         };
         let policy = RetryPolicy::backoff().max_attempts(4);
         assert_eq!(
-            to_update(SendResult::unavailable("connection lost"), attempt, &policy),
+            to_update(
+                &Outcome::throttled("connection lost", None),
+                attempt,
+                &policy
+            ),
             None
         );
         let delay = Duration::from_secs(5);
         let update = to_update(
-            SendResult::throttled(delay, "no exchange"),
+            &Outcome::throttled("no exchange", Some(delay)),
             attempt,
             &policy,
         );
@@ -437,10 +407,10 @@ mod tests {
             replays: 0,
             attempts: 3,
         };
-        let failure = || SendResult::Retry("500".into());
+        let failure = || Outcome::Retry("500".into());
         let is_dead = |policy| {
             matches!(
-                to_update(failure(), attempt, &policy),
+                to_update(&failure(), attempt, &policy),
                 Some(DeliveryUpdate::Dead { .. })
             )
         };
@@ -448,13 +418,8 @@ mod tests {
             is_dead(RetryPolicy::backoff().max_attempts(4))
                 && !is_dead(RetryPolicy::backoff().max_attempts(5))
         );
-        let reject = |policy| {
-            to_update(
-                SendResult::Reject("400".into()),
-                Attempt::default(),
-                &policy,
-            )
-        };
+        let reject =
+            |policy| to_update(&Outcome::Reject("400".into()), Attempt::default(), &policy);
         assert!(matches!(
             reject(RetryPolicy::backoff()),
             Some(DeliveryUpdate::Dead { .. })

@@ -33,7 +33,6 @@ pub struct Message {
     pub(crate) address: Option<Box<Address>>,
     pub(crate) attempt: u32,
     pub(crate) is_replay: bool,
-    pub(crate) is_live: bool,
     pub(crate) position: Option<Arc<str>>,
     /// The lease deadline. Check it immediately before sending, after any wait.
     pub(crate) deadline: LeaseDeadline,
@@ -129,14 +128,6 @@ impl Message {
     /// Returns `true` if an operator requested this delivery with a replay.
     pub fn is_replay(&self) -> bool {
         self.is_replay
-    }
-
-    /// Returns `true` for a new message, and `false` for a backlog, a retry or a replay.
-    ///
-    /// New messages come from the commit hook or the change stream. For an ordered sink, the commit
-    /// must be less than a minute old.
-    pub fn is_live(&self) -> bool {
-        self.is_live
     }
 
     /// Returns the row's opaque position in [commit order](crate::SinkOptions::commit_order).

@@ -139,7 +139,6 @@ impl Route {
             address: None,
             attempt: 1,
             is_replay: false,
-            is_live: true,
             position: None,
             deadline: deadline.clone(),
         };

@@ -23,14 +23,16 @@ mod tls;
 use std::{sync::Arc, time::Duration};
 
 use backon::{BackoffBuilder, ExponentialBuilder};
-use futures::{FutureExt, future::BoxFuture};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Availability, InFlightLimit, SendResult, Transport};
+use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
     error::Result,
-    model::{settings::Settings, sink::IssueScope},
+    model::{
+        settings::Settings,
+        sink::{HealthIssue, IssueScope},
+    },
     routing::message::Message,
     telemetry::log::LogThrottle,
 };
@@ -66,9 +68,8 @@ struct Shared {
     nodes: Vec<Node>,
     interval: Duration,
     confirm_timeout: Duration,
-    in_flight: InFlightLimit,
     exchanges: Exchanges,
-    availability: watch::Sender<Availability>,
+    availability: watch::Sender<bool>,
     monitor: ConnectionMonitor,
 }
 
@@ -87,9 +88,8 @@ impl Amqp {
             nodes: Node::from_settings(settings)?,
             interval: settings.interval,
             confirm_timeout: settings.confirm_timeout,
-            in_flight: InFlightLimit::new(settings.max_in_flight),
             exchanges: Exchanges::new(settings.max_in_flight, settings.interval),
-            availability: watch::Sender::new(Availability::Closed),
+            availability: watch::Sender::new(false),
             monitor: ConnectionMonitor::new(),
         });
         let session = watch::Sender::new(None);
@@ -131,35 +131,47 @@ impl Amqp {
     pub(crate) fn exchange_issues(&self) -> watch::Receiver<ExchangeIssues> {
         self.shared.exchanges.issues.subscribe()
     }
-
-    pub(crate) fn in_flight(&self) -> &InFlightLimit {
-        &self.shared.in_flight
-    }
 }
 
-impl Transport for Amqp {
-    /// Bounded only by the confirm timeout, which does not run while the connection is blocked.
-    fn deliver(&self, message: Message) -> BoxFuture<'_, SendResult> {
+fn unavailable(reason: impl Into<String>) -> Outcome {
+    Outcome::throttled(reason, None)
+}
+
+fn throttled(delay: Duration, reason: impl Into<String>) -> Outcome {
+    Outcome::throttled(reason, Some(delay))
+}
+
+impl Sink for Amqp {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let session = self.session.borrow().clone();
-        async move {
-            match session {
-                Some(session) => session.deliver(message).await,
-                None => SendResult::unavailable("not connected to the broker"),
-            }
+        let session = session.ok_or(BatchError::unavailable("not connected to the broker"))?;
+        let sends = batch.iter().map(|message| session.deliver(message.clone()));
+        Ok(futures::future::join_all(sends).await)
+    }
+
+    fn limits(&self) -> Limits {
+        Limits {
+            batch_size: 1,
+            concurrency: 200,
+            timeout: Some(Duration::MAX),
+            ..Limits::default()
         }
-        .boxed()
     }
 
-    fn availability(&self) -> watch::Receiver<Availability> {
-        self.shared.availability.subscribe()
+    fn partition<'a>(&self, message: &'a Message) -> &'a str {
+        &message.message_type.exchange
     }
 
-    fn health_issues(&self) -> Vec<(IssueScope, String)> {
+    fn readiness(&self) -> Option<watch::Receiver<bool>> {
+        Some(self.shared.availability.subscribe())
+    }
+
+    fn health(&self) -> Vec<HealthIssue> {
         let issues = self.shared.exchanges.issues.borrow();
         let entries = issues.iter().map(|(exchange, issue)| {
             let text = format!("exchange {exchange}: {}", issue.reason);
             if issue.retains {
-                (IssueScope::Exchange(exchange.clone()), text)
+                (IssueScope::Partition(exchange.clone()), text)
             } else {
                 let text = format!("{text}, its messages are dropped");
                 (IssueScope::Dropping(exchange.clone()), text)
@@ -167,13 +179,11 @@ impl Transport for Amqp {
         });
         // Exchange issues are stale while the connection is down.
         match self.shared.monitor.health_issue() {
-            Some(issue) => vec![(IssueScope::Sink, issue)],
-            None => entries.collect(),
+            Some(issue) => vec![HealthIssue::new(issue)],
+            None => entries
+                .map(|(scope, reason)| HealthIssue { scope, reason })
+                .collect(),
         }
-    }
-
-    fn stopped(&self) -> &CancellationToken {
-        &self.stopped
     }
 
     fn abort(&self) {
@@ -195,10 +205,10 @@ impl Shared {
             let session = Arc::new(Session::new(connection, self.clone()));
             self.monitor.on_connected();
             current.send_replace(Some(session.clone()));
-            self.availability.send_replace(Availability::Open);
+            self.availability.send_replace(true);
             let reconnect_at = Instant::now() + RECONNECT_INTERVAL;
             let reason = session.run(&stop).await;
-            self.availability.send_replace(Availability::Closed);
+            self.availability.send_replace(false);
             current.send_replace(None);
             session.abort();
             self.monitor.on_disconnected(reason.clone());

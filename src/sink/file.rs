@@ -14,9 +14,9 @@ use std::{
 
 use tokio::{sync::Mutex, time::Instant};
 
-use super::{Outcome, Sink, Unavailable, json::encode_lines};
+use super::{BatchError, Outcome, Sink, json::encode_lines};
 use crate::{
-    error::{BoxError, Error, Result},
+    error::{Error, Result},
     routing::message::Message,
 };
 
@@ -88,11 +88,11 @@ impl JsonLines {
 }
 
 impl Sink for JsonLines {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
-        let lines = encode_lines(batch)?;
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        let lines = encode_lines(batch).map_err(BatchError::failed)?;
         let Ok(mut writer) = self.writer.clone().try_lock_owned() else {
             let reason = "the previous write is still in progress; check for a stalled disk";
-            return Err(Unavailable::new(reason).into());
+            return Err(BatchError::unavailable(reason));
         };
         let rotation = self.rotation;
         // If `send` is cancelled, the write continues and the retry duplicates these lines.
@@ -101,12 +101,12 @@ impl Sink for JsonLines {
             // I/O errors such as a full disk must not count as attempts.
             result.map_err(|error| {
                 let path = writer.path.display();
-                Unavailable::new(format!(
+                BatchError::Unavailable(format!(
                     "cannot append to {path}: {error}; check disk space and permissions"
                 ))
             })
         });
-        task.await??;
+        task.await.map_err(BatchError::failed)??;
         Ok(vec![Outcome::Delivered; batch.len()])
     }
 }

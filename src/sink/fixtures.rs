@@ -42,7 +42,6 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         address: None,
         attempt: 1,
         is_replay: false,
-        is_live: true,
         position: None,
         deadline: LeaseDeadline::Never,
     }

@@ -28,12 +28,12 @@ use self::{
     signature::{SigningKey, batch_id},
 };
 use super::{
-    Outcome, Sink, Unavailable,
+    BatchError, Outcome, Sink,
     tls::{PemFile, config_builder},
 };
 use crate::{
     error::{BoxError, Error, Result},
-    model::{lock::lock, rate_limit::RateLimit},
+    model::lock::lock,
     routing::{
         cloud_event::{delivery_kind, message_id},
         message::Message,
@@ -174,7 +174,7 @@ impl Http {
         Ok(classify(&response, &ids, SystemTime::now())?)
     }
 
-    async fn connection(&self, deadline: Instant) -> Result<Connection, Unavailable> {
+    async fn connection(&self, deadline: Instant) -> Result<Connection, BatchError> {
         let idle = lock(&self.idle).take();
         if let Some((since, mut connection)) = idle
             && since.elapsed() < IDLE_TIMEOUT
@@ -183,8 +183,9 @@ impl Http {
             return Ok(connection);
         }
         let address = self.endpoint.address();
-        let connect_error =
-            |reason: String| Unavailable::new(format!("cannot connect to {address}: {reason}"));
+        let connect_error = |reason: String| {
+            BatchError::Unavailable(format!("cannot connect to {address}: {reason}"))
+        };
         let tls = if self.endpoint.is_secure {
             // Reload the CA file for each connection.
             let config = config_builder("ca", self.ca.as_ref());
@@ -248,10 +249,13 @@ impl Http {
 }
 
 impl Sink for Http {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
-        let body = self.format.encode(batch, MAX_BODY_BYTES)?;
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        let body = self
+            .format
+            .encode(batch, MAX_BODY_BYTES)
+            .map_err(BatchError::failed)?;
         if body.count < batch.len() {
-            return Err("the batch does not fit in one request".into());
+            return Err(BatchError::failed("the batch does not fit in one request"));
         }
         let size = body.bytes.len();
         if size > MAX_BODY_BYTES {
@@ -259,17 +263,11 @@ impl Sink for Http {
                 "413, not sent: the body is {size} bytes, over the limit of {MAX_BODY_BYTES}; make the payload smaller"
             ))]);
         }
-        self.post(batch, body).await
-    }
-
-    fn batch_len(&self, batch: &[Message]) -> usize {
-        // If encoding fails, let `send` report the error.
-        let body = self.format.encode(batch, MAX_BODY_BYTES);
-        body.map_or(batch.len(), |body| body.count)
-    }
-
-    fn rate_limit(&self) -> Option<RateLimit> {
-        Some(RateLimit::default())
+        self.post(batch, body).await.map_err(|error| {
+            error
+                .downcast()
+                .map_or_else(BatchError::failed, |error| *error)
+        })
     }
 }
 

@@ -8,8 +8,8 @@ use std::{
 
 use tokio::sync::Mutex;
 
-use super::{Outcome, Sink, Unavailable, json::encode_lines};
-use crate::{error::BoxError, routing::message::Message};
+use super::{BatchError, Outcome, Sink, json::encode_lines};
+use crate::routing::message::Message;
 
 /// A [`Sink`] that writes to standard output in the [`JsonLines`](crate::JsonLines) format.
 ///
@@ -31,15 +31,17 @@ impl Stdout {
 }
 
 impl Sink for Stdout {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
-        let lines = encode_lines(batch)?;
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        let lines = encode_lines(batch).map_err(BatchError::failed)?;
         let Ok(mut remainder) = self.remainder.clone().try_lock_owned() else {
-            return Err(write_error("the previous write is still blocked").into());
+            return Err(write_error("the previous write is still blocked"));
         };
         let task = tokio::task::spawn_blocking(move || {
             write(&mut io::stdout().lock(), &mut remainder, &lines)
         });
-        task.await?.map_err(write_error)?;
+        task.await
+            .map_err(BatchError::failed)?
+            .map_err(write_error)?;
         Ok(vec![Outcome::Delivered; batch.len()])
     }
 }
@@ -77,8 +79,8 @@ fn write(writer: &mut impl Write, remainder: &mut Vec<u8>, lines: &[u8]) -> io::
     result
 }
 
-fn write_error(error: impl fmt::Display) -> Unavailable {
-    Unavailable::new(format!(
+fn write_error(error: impl fmt::Display) -> BatchError {
+    BatchError::Unavailable(format!(
         "cannot write to standard output: {error}; unblock the reader, or restart this process with \
          a new reader"
     ))

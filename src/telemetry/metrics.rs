@@ -187,6 +187,14 @@ pub(crate) fn set_failed_collections(collections: usize) {
     gauge!(FAILED_COLLECTIONS).set(collections as f64);
 }
 
+pub(crate) fn set_circuit_open(sink: &str, partition: &str, is_open: bool) {
+    let tags = [
+        ("sink", sink.to_owned()),
+        ("partition", partition.to_owned()),
+    ];
+    gauge!(CIRCUIT_OPEN, &tags).set(u8::from(is_open));
+}
+
 pub(crate) fn set_members(sink: &str, members: usize) {
     gauge!(MEMBERS, "sink" => sink.to_owned()).set(members as f64);
 }
@@ -296,6 +304,7 @@ const ORPHANED: &str = "toa_outbox_sink_orphaned";
 const EXPIRES_IN: &str = "toa_outbox_sink_orphan_expiry_seconds";
 #[cfg(feature = "sidecar")]
 const FAILED_COLLECTIONS: &str = "toa_outbox_failed_collections";
+const CIRCUIT_OPEN: &str = "toa_outbox_circuit_open";
 const MEMBERS: &str = "toa_outbox_members";
 const STREAMED: &str = "toa_outbox_change_stream_rows_total";
 const REOPENED: &str = "toa_outbox_change_stream_reconnects_total";

@@ -10,7 +10,7 @@ use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::Collection;
 use toa_outbox::{
-    BoxError, Builder, Component, Label, Message, Outbox, Outcome, RetryPolicy, Sink, SinkOptions,
+    BatchError, Builder, Component, Label, Message, Outbox, Outcome, RetryPolicy, Sink, SinkOptions,
 };
 
 use crate::{
@@ -24,7 +24,7 @@ use crate::{
 struct AcceptingSink;
 
 impl Sink for AcceptingSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         Ok(vec![Outcome::Delivered; batch.len()])
     }
 }
@@ -32,7 +32,7 @@ impl Sink for AcceptingSink {
 struct RejectingSink;
 
 impl Sink for RejectingSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         Ok(vec![Outcome::Reject("not on the list".into()); batch.len()])
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bson::doc;
-use toa_outbox::{BoxError, Error, Event, Http, Message, Outbox, Outcome, Sink};
+use toa_outbox::{BatchError, Error, Event, Http, Message, Outbox, Outcome, Sink};
 use tokio::time::timeout;
 
 use crate::{
@@ -24,7 +24,7 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
 struct RejectingSink(Arc<AtomicUsize>);
 
 impl Sink for RejectingSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         self.0.fetch_add(batch.len(), Relaxed);
         let rejection = Outcome::Reject("no such account".into());
         Ok(vec![rejection; batch.len()])

@@ -12,7 +12,7 @@ use std::{
 use bson::{Document, doc};
 use futures::future::{BoxFuture, join_all};
 use toa_outbox::{
-    BoxError, Event, Message, Outbox, Outcome, Settings, ShutdownReport, Sink, SinkOptions,
+    BatchError, Event, Message, Outbox, Outcome, Settings, ShutdownReport, Sink, SinkOptions,
 };
 use tokio::time::{Instant, sleep};
 
@@ -54,7 +54,7 @@ where
     F: Fn() -> A + Send + Sync + 'static,
     A: Future<Output = Outcome> + Send,
 {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         for message in batch {
             let mut counts = self.counts.lock().unwrap();
             *counts.entry(message.row_id().to_owned()).or_default() += 1;
@@ -95,7 +95,7 @@ async fn disconnect_beside_busy_sink_loses_no_completions() {
         fixture.component.clone(),
         fixture.settings.clone(),
     );
-    let options = SinkOptions::new().rate_limit(None);
+    let options = SinkOptions::new();
     let builder = builder.sink_with("busy", ["*"], busy.clone(), options);
     let outbox = builder.open().await.unwrap();
     for _ in 0..30 {

@@ -2,7 +2,7 @@
 
 use bson::doc;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use toa_outbox::{BoxError, Message, Outbox, Outcome, Sink};
+use toa_outbox::{BatchError, Message, Outbox, Outcome, Sink};
 
 use crate::{
     fixture::{Fixture, TIMEOUT},
@@ -128,7 +128,7 @@ async fn paused_sink_reports_backlog() {
 struct FailingSink;
 
 impl Sink for FailingSink {
-    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BoxError> {
-        Err("the paused sink was called".into())
+    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        Err(BatchError::failed("the paused sink was called"))
     }
 }

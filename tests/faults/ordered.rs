@@ -17,7 +17,7 @@ use std::{
 };
 
 use bson::{Document, doc};
-use toa_outbox::{BoxError, Label, Message, Outbox, Outcome, Sink, SinkOptions};
+use toa_outbox::{BatchError, Label, Message, Outbox, Outcome, Sink, SinkOptions};
 use tokio::sync::watch;
 
 use crate::{
@@ -65,7 +65,7 @@ struct Record {
 }
 
 impl Sink for RecordingSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let inner = &self.0;
         inner.calls.fetch_add(1, Relaxed);
         inner.last_caller.store(self.1, Relaxed);
@@ -81,7 +81,7 @@ impl Sink for RecordingSink {
                 let attempt = (message.row_id().to_owned(), message.attempt());
                 inner.single_failures.lock().unwrap().push(attempt);
             }
-            return Err("injected failure".into());
+            return Err(BatchError::failed("injected failure"));
         }
         if contains_any(&inner.rejected) {
             return Ok(vec![
@@ -120,7 +120,7 @@ impl Record {
             position: message.position().map(ToOwned::to_owned),
             body: message.body().to_owned(),
             is_replay: message.is_replay(),
-            is_live: message.is_live(),
+            is_live: message.position().is_some(),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bson::doc;
-use toa_outbox::{BoxError, Event, Message, Outbox, Outcome, Settings, Sink, SinkOptions};
+use toa_outbox::{BatchError, Event, Message, Outbox, Outcome, Settings, Sink, SinkOptions};
 
 use crate::{
     fixture::{Fixture, TIMEOUT},
@@ -46,7 +46,7 @@ impl RecordingSink {
 }
 
 impl Sink for RecordingSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let outcome = |message: &Message| {
             if self.is_down.load(Relaxed) {
                 let retry_after = Some(Duration::from_millis(100));
@@ -176,7 +176,7 @@ async fn consume(
             let sink = sink.clone();
             async move {
                 if sink.is_down.load(Relaxed) {
-                    return Err(toa_outbox::Unavailable::new("handler is down").into());
+                    return Err(BatchError::unavailable("handler is down").into());
                 }
                 sink.received.lock().unwrap().push(message.payload()?);
                 Ok(())

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bson::doc;
-use toa_outbox::{BoxError, Message, Outbox, Outcome, RetryPolicy, Sink, SinkOptions};
+use toa_outbox::{BatchError, Message, Outbox, Outcome, RetryPolicy, Sink, SinkOptions};
 
 use crate::{
     fixture::{Fixture, TIMEOUT},
@@ -17,7 +17,7 @@ type Record = (bool, Vec<u8>);
 struct RecordingSink(Arc<Mutex<Vec<Record>>>);
 
 impl Sink for RecordingSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let records = batch
             .iter()
             .map(|message| (message.is_replay(), message.body().to_vec()));

@@ -14,7 +14,8 @@ use std::{
 use bson::{Document, doc};
 use mongodb::Client;
 use toa_outbox::{
-    BoxError, Builder, Error, Label, Message, Outbox, Outcome, RetryPolicy, Sink, SinkOptions,
+    BatchError, Builder, Error, Label, Limits, Message, Outbox, Outcome, RetryPolicy, Sink,
+    SinkOptions,
 };
 use tokio::sync::Notify;
 
@@ -32,7 +33,7 @@ const POLLS: usize = 5;
 struct ThrottledSink(Arc<Notify>);
 
 impl Sink for ThrottledSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         self.0.notify_one();
         let throttled = Outcome::Throttled {
             reason: "closed".into(),
@@ -46,7 +47,7 @@ impl Sink for ThrottledSink {
 struct HangingSink(Arc<Notify>);
 
 impl Sink for HangingSink {
-    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         self.0.notify_one();
         std::future::pending().await
     }
@@ -59,7 +60,7 @@ struct RecoveringSink {
 }
 
 impl Sink for RecoveringSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         if self.delivered.load(Relaxed) == 0 {
             self.delivered.store(1, Relaxed);
             self.hung.notified().await;
@@ -78,7 +79,7 @@ impl Sink for RecoveringSink {
 struct CountingSink(Arc<AtomicUsize>);
 
 impl Sink for CountingSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         self.0.fetch_add(batch.len(), Relaxed);
         Ok(vec![Outcome::Delivered; batch.len()])
     }
@@ -88,15 +89,18 @@ impl Sink for CountingSink {
 struct SyncHangingSink;
 
 impl Sink for SyncHangingSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         match batch[0].label() {
             "sync" => std::future::pending().await,
             _ => Ok(vec![Outcome::Delivered; batch.len()]),
         }
     }
 
-    fn batch_len(&self, _: &[Message]) -> usize {
-        1
+    fn limits(&self) -> Limits {
+        Limits {
+            batch_size: 1,
+            ..Limits::default()
+        }
     }
 }
 
@@ -113,7 +117,7 @@ impl Drop for PanicOnDrop {
 }
 
 impl Sink for PanicOnAbortSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let ids = batch
             .iter()
             .filter_map(|message| message.entity_id().as_i64());
@@ -193,7 +197,7 @@ async fn hanging_sink_does_not_block_recovering_sink() {
         fixture.settings.clone(),
     );
     let builder = builder.sink_with("hung", ["*"], HangingSink(hung), retry_forever());
-    let builder = builder.sink_with("back", ["*"], recovering, retry_forever().rate_limit(None));
+    let builder = builder.sink_with("back", ["*"], recovering, retry_forever());
     let outbox = builder.open().await.unwrap();
     eventually(TIMEOUT, "all rows are delivered", async || {
         delivered.load(Relaxed) > 50

@@ -41,7 +41,7 @@ fn webhook(url: impl Into<String>) -> HttpBuilder {
 
 /// Default options without a rate limit.
 fn unlimited() -> SinkOptions {
-    SinkOptions::new().rate_limit(None)
+    SinkOptions::new()
 }
 
 fn retry_forever() -> SinkOptions {

@@ -144,7 +144,7 @@ async fn oversized_batch_is_split() {
         fixture.settings.sink_timeout = TIMEOUT;
         fixture.seed([300 * 1024; 10]).await;
         let sink = webhook(hook.url(PATH)).build().unwrap();
-        let options = options.rate_limit(None);
+        let options = options;
         let builder = fixture
             .builder()
             .sink_with("hook", [fixture.label_pattern()], sink, options);

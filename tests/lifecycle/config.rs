@@ -146,7 +146,7 @@ impl Config {
             toml += &format!(
                 "[[sink]]\nname = '{name}'\nkind = 'http'\nevents = {patterns:?}\n\
                  url = '{receiver}{name}'\nsecret = 'a sufficiently long secret'\n\
-                 max_attempts = {MAX_ATTEMPTS}\nrate_limit = false\n"
+                 max_attempts = {MAX_ATTEMPTS}\n"
             );
             toml += match *name {
                 STARTS_NOW => "start = 'now'\n",

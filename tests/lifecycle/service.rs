@@ -98,7 +98,7 @@ async fn configure(launch: Launch) -> Builder {
             _ => SinkOptions::new(),
         };
         let retry = RetryPolicy::backoff().max_attempts(MAX_ATTEMPTS);
-        builder = builder.sink_with(name, patterns, http, options.retry(retry).rate_limit(None));
+        builder = builder.sink_with(name, patterns, http, options.retry(retry));
     }
     builder
 }

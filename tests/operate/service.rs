@@ -12,7 +12,8 @@ use std::{
 use bson::{Bson, Document, doc};
 use serde_json::Value;
 use toa_outbox::{
-    BoxError, Component, Label, Message, Outbox, Outcome, RetryPolicy, Settings, Sink, SinkOptions,
+    BatchError, Component, Label, Message, Outbox, Outcome, RetryPolicy, Settings, Sink,
+    SinkOptions,
 };
 
 use crate::{
@@ -63,10 +64,10 @@ impl MockSink {
 }
 
 impl Sink for MockSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let mut state = self.0.lock().unwrap();
         match state.behavior {
-            Behavior::Fail => return Err("printer jammed".into()),
+            Behavior::Fail => return Err(BatchError::failed("printer jammed")),
             Behavior::Reject => {
                 let rejected = Outcome::Reject("no such account".into());
                 return Ok(vec![rejected; batch.len()]);

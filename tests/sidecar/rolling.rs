@@ -23,7 +23,7 @@ const SECRET: &str = "c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==";
 fn hook_config(url: &str, labels: &str) -> String {
     format!(
         "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [{labels}]\nurl = \"{url}\"\n\
-         secret = \"whsec_{SECRET}\"\nrate_limit = false\n"
+         secret = \"whsec_{SECRET}\"\n"
     )
 }
 

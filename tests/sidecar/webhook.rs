@@ -54,7 +54,7 @@ impl WebhookFixture {
     /// Like [`sink`](Self::sink), with `labels` as the content of the `events` array.
     pub fn sink_for(&self, name: &str, labels: &str, extra: &str) -> String {
         format!(
-            "[[sink]]\nname = \"{name}\"\nkind = \"http\"\nevents = [{labels}]\nrate_limit = false\nurl = \"{}\"\n\
+            "[[sink]]\nname = \"{name}\"\nkind = \"http\"\nevents = [{labels}]\nurl = \"{}\"\n\
              secret = \"whsec_c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==\"\n{extra}\n",
             self.hook.url(&format!("/{name}"))
         )

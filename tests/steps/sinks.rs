@@ -8,9 +8,7 @@ use std::{
 
 use bson::doc;
 use cucumber::{given, then, when};
-use toa_outbox::{
-    BoxError, Builder, Message, Outcome, RetryPolicy, Sink, SinkOptions, Unavailable,
-};
+use toa_outbox::{BatchError, BoxError, Builder, Message, Outcome, RetryPolicy, Sink, SinkOptions};
 
 use super::{
     json,
@@ -108,7 +106,7 @@ fn pot_id(message: &Message) -> String {
 }
 
 impl Sink for MockSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let fault = self.state.lock().unwrap().fault.clone();
         let is_target = |target: &Option<String>, message: &Message| {
             target
@@ -121,10 +119,10 @@ impl Sink for MockSink {
             return Ok(self.accept(batch));
         };
         match action.as_str() {
-            "fails" => Err("injected failure".into()),
+            "fails" => Err(BatchError::failed("injected failure")),
             "panics" => panic!("injected panic"),
             "hangs" => std::future::pending().await,
-            "is unavailable" => Err(Unavailable::new("injected outage").into()),
+            "is unavailable" => Err(BatchError::unavailable("injected outage")),
             "requests a pause" => Ok(vec![
                 Outcome::Pause {
                     reason: "closed for tea".into(),

@@ -11,7 +11,7 @@ use std::{
 
 use bson::{DateTime, Document, doc};
 use mongodb::{Client, Collection, Database};
-use toa_outbox::{BoxError, Builder, Component, Label, Message, Outbox, Outcome, Settings, Sink};
+use toa_outbox::{BatchError, Builder, Component, Label, Message, Outbox, Outcome, Settings, Sink};
 
 use uuid::{NoContext, Timestamp, Uuid};
 
@@ -344,18 +344,21 @@ impl SinkHarness for MockSink {
 }
 
 impl Sink for MockSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let behavior = *self.shared.behavior.lock().unwrap();
         let ids: Vec<usize> = batch.iter().map(entity_id).collect();
         match behavior {
-            Behavior::Fails => return Err("simulated failure".into()),
+            Behavior::Fails => return Err(BatchError::failed("simulated failure")),
             Behavior::Hangs => std::future::pending().await,
             Behavior::RejectsOne if ids.iter().any(|&id| is_poison(id)) => {
-                return Ok(vec![Outcome::Reject("poison message".into()); ids.len()]);
+                return match ids[..] {
+                    [_] => Ok(vec![Outcome::Reject("poison message".into())]),
+                    _ => Err(BatchError::failed("poison message")),
+                };
             }
             Behavior::Panics => panic!("simulated sink panic"),
             Behavior::Unavailable => {
-                return Err(toa_outbox::Unavailable::new("simulated outage").into());
+                return Err(BatchError::unavailable("simulated outage"));
             }
             Behavior::Healthy | Behavior::RejectsOne => {}
         }

@@ -312,7 +312,7 @@ impl Findings {
                         IssueScope::Order => {
                             "check whether the destination needs repair, and size the oplog for the longest outage; this warning ends 24 hours after commit order is restored"
                         }
-                        IssueScope::Sink | IssueScope::Exchange(_) => {
+                        IssueScope::Sink | IssueScope::Partition(_) => {
                             "fix the cause; delivery then resumes automatically"
                         }
                     };

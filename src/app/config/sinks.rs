@@ -146,8 +146,6 @@ struct RateLimitTable {
     bytes: u64,
     #[serde(default, deserialize_with = "de::duration")]
     per: Option<Duration>,
-    #[serde(default, deserialize_with = "size")]
-    batch_bytes: Option<u64>,
 }
 
 /// Deserializes a nonzero size that has a unit.
@@ -232,7 +230,7 @@ impl SinkTable {
             options.retry = options.retry.max_attempts(attempts);
         }
         if let Some(value) = &self.rate_limit {
-            options = options.rate_limit(parse_rate_limit(value, section)?);
+            options.rate_limit = parse_rate_limit(value, section)?;
         }
         let summary = json!({
             "name": self.name, "kind": self.kind, "to": address, "events": patterns,
@@ -308,19 +306,12 @@ impl SinkTable {
 
 /// Parses `rate_limit`: `false` for no limit, `true` for the default limit, or a table.
 fn parse_rate_limit(value: &config::Value, section: &Section<'_>) -> Result<Option<RateLimit>> {
-    if let Ok(is_enabled) = value.clone().into_bool() {
-        return Ok(is_enabled.then(RateLimit::default));
-    }
     let path = join(&section.path, "rate_limit");
     let limit: RateLimitTable = section.layer.deserialize_value(&path, value.clone())?;
-    if limit.per.is_some_and(|per| per != Duration::from_secs(60)) {
-        let problem = "expected \"1m\", the only supported window";
-        return Err(section.error("rate_limit.per", problem));
-    }
-    let default_batch_bytes = RateLimit::default().batch_bytes().min(limit.bytes);
-    let batch_bytes = limit.batch_bytes.unwrap_or(default_batch_bytes);
-    if batch_bytes > limit.bytes {
-        return Err(section.error("rate_limit.batch_bytes", "expected at most `bytes`"));
-    }
-    RateLimit::new(batch_bytes, limit.requests, limit.bytes, 1).map(Some)
+    let per = limit.per.unwrap_or(Duration::from_secs(60));
+    Ok(Some(
+        RateLimit::per(per)
+            .requests(limit.requests)
+            .bytes(limit.bytes),
+    ))
 }

@@ -6,7 +6,6 @@ use std::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
 };
 
 use futures::{FutureExt, future::BoxFuture};
@@ -37,7 +36,7 @@ use crate::{
         worker::Workers,
     },
     routing::{component::Component, message::Message, routes::Routes},
-    sink::{Consumer, DynSink, Handler, Sink, Unavailable, name_error},
+    sink::{BatchError, Consumer, DynSink, Handler, Sink, name_error},
     store::{
         Store,
         access::{self, WriteKind},
@@ -220,7 +219,7 @@ impl Builder {
                 let context = context.ok().and_then(|context| context.clone());
                 let context = context.and_then(|(outbox, inbox)| Some((outbox.upgrade()?, inbox)));
                 let Some((inner, inbox)) = context else {
-                    return Err(Unavailable::new("the outbox is closed").into());
+                    return Err(BatchError::unavailable("the outbox is closed").into());
                 };
                 let has_run = Arc::new(AtomicBool::new(false));
                 let (tx_inbox, ran) = (inbox.clone(), has_run.clone());
@@ -239,7 +238,7 @@ impl Builder {
                 if is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
                     Err(error)
                 } else {
-                    Err(Unavailable::new(error.to_string()).into())
+                    Err(BatchError::unavailable(error).into())
                 }
             }
         })
@@ -299,7 +298,7 @@ impl Builder {
 
     /// Combines the handlers that share a name into one sink.
     fn group_handlers(&mut self) -> Result<()> {
-        let (component, timeout) = (&self.component, self.settings.sink_timeout);
+        let component = &self.component;
         let mut consumers: Vec<(Arc<str>, Consumer)> = Vec::new();
         for spec in self.handlers.drain(..) {
             let HandlerSpec {
@@ -314,11 +313,7 @@ impl Builder {
             let new_labels = labels(&pattern);
             let index = consumers.iter().position(|(other, _)| *other == name);
             let index = index.unwrap_or_else(|| {
-                let consumer = Consumer {
-                    handlers: Vec::new(),
-                    timeout,
-                };
-                consumers.push((name.clone(), consumer));
+                consumers.push((name.clone(), Consumer::default()));
                 consumers.len() - 1
             });
             let handlers = &mut consumers[index].1.handlers;
@@ -345,8 +340,6 @@ impl Builder {
                 options: SinkOptions {
                     retry: RetryPolicy::backoff().max_attempts(MAX_HANDLER_ATTEMPTS),
                     kind: SinkKind::Consumer,
-                    // The extra second lets the consumer report which handler timed out.
-                    timeout: Some(timeout.saturating_add(Duration::from_secs(1))),
                     ..SinkOptions::default()
                 },
             });
@@ -403,9 +396,13 @@ impl Builder {
         let mut workers = Workers::default();
         if !routes.for_sink(AMQP).is_empty() {
             #[cfg(feature = "amqp")]
-            match &self.amqp {
-                Some(amqp) => workers.add_broker(amqp),
-                None => workers.add_broker(&Amqp::start(&self.settings)?),
+            {
+                let amqp = match &self.amqp {
+                    Some(amqp) => amqp.clone(),
+                    None => Amqp::start(&self.settings)?,
+                };
+                let options = SinkOptions::new().retry(RetryPolicy::forever());
+                workers.add(AMQP, Arc::new(amqp), options, &self.settings);
             }
             #[cfg(not(feature = "amqp"))]
             return Err(Error::setting(
@@ -416,7 +413,7 @@ impl Builder {
             ));
         }
         for spec in self.sinks.drain(..) {
-            workers.add_sink(&spec.name, spec.sink, spec.options, &self.settings);
+            workers.add(&spec.name, spec.sink, spec.options, &self.settings);
         }
         Ok(workers)
     }
@@ -459,7 +456,7 @@ impl Builder {
             );
         }
         let membership = Membership::new(&self.settings, &self.database);
-        let has_driver = workers.workers.iter().any(|sink| sink.driver.is_some());
+        let has_driver = workers.workers.iter().any(|sink| *sink.name != *AMQP);
         let relay = Relay::start(&self.settings, membership, workers, cache);
         relay.start_registry(requests);
         if has_driver {

@@ -46,11 +46,12 @@ use crate::{
         retry::{OrderOptions, RetryPolicy},
         row::{RowId, now_millis},
     },
+    relay::driver::{Driver, Sent},
     routing::{
         message::Message,
         routes::{RouteSet, Routes},
     },
-    sink::{BatchError, MAX_RETRY_AFTER, MIN_BACKOFF, Outcome, SendResult, SinkDriver},
+    sink::Outcome,
     store::{
         Attempt, DeliveryUpdate,
         cursors::{Cursor, CursorStore, Phase},
@@ -77,7 +78,6 @@ const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 pub(in crate::relay) struct OrderedStream {
     dispatcher: Arc<Dispatcher>,
     sink: Arc<SinkHandle>,
-    driver: SinkDriver,
     order: OrderOptions,
     cursors: CursorStore,
 }
@@ -110,7 +110,7 @@ struct Item {
     /// Messages not yet delivered, each with the routes it covers.
     unsent: Vec<(RouteSet, Message)>,
     /// Final results for the other routes, from the sink or from rendering.
-    results: Vec<(usize, Attempt, SendResult)>,
+    results: Vec<(usize, Attempt, Outcome)>,
     /// Why the row can be neither delivered nor dead-lettered.
     blocked: Option<String>,
     /// The number of messages in the last failed batch, and the error.
@@ -119,8 +119,6 @@ struct Item {
     created_at: Option<i64>,
     /// `None` if the row could not be decoded.
     event: Option<EventKey>,
-    /// Until when the row counts as live traffic. `None` for backlog rows and after a failure.
-    live_until: Option<Instant>,
     /// Rows that the stream has passed by this point and that may still be outstanding.
     passed_rows: Vec<RowId>,
 }
@@ -133,7 +131,6 @@ impl OrderedStream {
         Some(Self {
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
-            driver: sink.worker.driver.clone()?,
             order: sink.worker.options.order?,
             cursors: CursorStore::new(&dispatcher.store, &sink.worker.name),
         })
@@ -186,6 +183,10 @@ impl OrderedStream {
         }
     }
 
+    fn driver(&self) -> &Driver {
+        &self.sink.worker.driver
+    }
+
     fn policy(&self) -> &RetryPolicy {
         &self.sink.worker.options.retry
     }
@@ -198,7 +199,7 @@ impl OrderedStream {
     fn record_lag(&self, created_at: Option<i64>) {
         let age = created_at.map_or(0, |created_at| now_millis() - created_at);
         let age = Duration::from_millis(age.try_into().unwrap_or(0));
-        metrics::set_cursor_lag(self.routes().component(), self.driver.name(), age);
+        metrics::set_cursor_lag(self.routes().component(), self.driver().name(), age);
     }
 
     fn log_stop(&self, stop_reason: &StopReason, log_throttle: &mut LogThrottle) {
@@ -208,7 +209,7 @@ impl OrderedStream {
             StopReason::HistoryLost(reason) => reason.clone(),
             StopReason::Failed(error) => error.to_string(),
         };
-        let (collection, sink) = (self.dispatcher.store.name(), self.driver.name());
+        let (collection, sink) = (self.dispatcher.store.name(), self.driver().name());
         log_throttle.log_similar(&message, |count| {
             tracing::warn!(
                 collection,
@@ -253,10 +254,9 @@ impl Owner<'_> {
     async fn take_over(&self) -> Result<Cursor, StopReason> {
         loop {
             if let Some(cursor) = self.stream.cursors.acquire().await? {
-                self.stream.driver.on_takeover();
                 tracing::info!(
                     collection = self.stream.dispatcher.store.name(),
-                    sink = self.stream.driver.name(),
+                    sink = self.stream.driver().name(),
                     phase = ?cursor.phase,
                     "acquired the cursor of an ordered sink"
                 );
@@ -449,52 +449,33 @@ impl<'a> DeliveryLoop<'a> {
                 return Err(self.stop_reason().await);
             }
         }
-        let (rows, messages) = self.build_batch(range.clone());
+        let attempt = self.failures(range.start) + 1;
+        let items = || self.queue.range(range.clone());
+        let mut messages: Vec<Message> = items().flat_map(|item| item.messages(attempt)).collect();
+        let slot = if messages.is_empty() {
+            None
+        } else {
+            let acquire = stream.driver().acquire(&messages);
+            Some(self.owner.wait(self.head_created_at(), acquire).await?)
+        };
+        let max_messages = slot.as_ref().map_or(0, |slot| slot.size);
+        let (count, size) = fit_rows(items().map(|item| item.unsent.len()), max_messages);
+        messages.truncate(size);
+        let rows = range.start..range.start + count;
         // Track the batch before checking the lease, so that a concurrent revocation sees it.
         let guard = stream
             .dispatcher
             .in_flight
             .track_ordered(stream.sink.routes, rows.len());
-        let (started, abort_epoch) = (Instant::now(), stream.driver.abort_epoch());
+        let started = Instant::now();
         self.owner.check_lease()?;
-        let outcomes = if messages.is_empty() {
-            Vec::new()
-        } else {
-            match stream.driver.send_batch(&messages, abort_epoch).await {
-                Ok(outcomes) => outcomes,
-                Err(BatchError::Aborted) => return Err(StopReason::Cancelled),
-                Err(BatchError::RateLimited(ready_at)) => {
-                    drop(guard);
-                    return self.wait_rate_limit(ready_at).await;
-                }
-                Err(BatchError::Paused) => {
-                    drop(guard);
-                    // Complete the leading rows that have nothing to send before waiting.
-                    self.complete_from(0).await?;
-                    return self
-                        .owner
-                        .wait(self.head_created_at(), stream.driver.resumed())
-                        .await;
-                }
-                // A rejected multi-row batch is bisected instead, to dead-letter only the bad row.
-                Err(BatchError::Rejected(reason))
-                    if rows.len() == 1
-                        || messages.len() == 1
-                        || !stream.policy().dead_letters() =>
-                {
-                    vec![Outcome::Reject(reason); messages.len()]
-                }
-                Err(BatchError::Rejected(reason) | BatchError::Failed(reason)) => {
-                    vec![Outcome::Retry(reason); messages.len()]
-                }
-                Err(BatchError::Unavailable(reason)) => {
-                    let throttled = Outcome::Throttled {
-                        reason,
-                        retry_after: None,
-                    };
-                    vec![throttled; messages.len()]
-                }
-            }
+        let outcomes = match slot {
+            None => Vec::new(),
+            Some(slot) => match slot.send(&messages).await {
+                Sent::Outcomes(outcomes) => outcomes,
+                Sent::Bisect => return Ok(()),
+                Sent::Aborted => return Err(StopReason::Cancelled),
+            },
         };
         let (status, reason) = if rows.is_empty() {
             (
@@ -506,8 +487,10 @@ impl<'a> DeliveryLoop<'a> {
         };
         let prior_failures = self.failures(0);
         let action = self.bisection.record(status, rows.len(), prior_failures);
-        if self.bisection.is_down() {
-            stream.driver.on_outage();
+        if self.bisection.is_down()
+            && let Some(message) = messages.first()
+        {
+            stream.driver().report_outage(message, &reason);
         }
         if let Action::DeadLetter(attempts) = action {
             self.dead_letter_head(attempts);
@@ -589,22 +572,6 @@ impl<'a> DeliveryLoop<'a> {
         self.queue.iter().take_while(|item| item.blocked.is_none())
     }
 
-    fn build_batch(&self, rows: Range<usize>) -> (Range<usize>, Vec<Message>) {
-        let attempt = self.failures(rows.start) + 1;
-        let now = Instant::now();
-        let items = || self.queue.range(rows.clone());
-        let mut messages: Vec<Message> = items()
-            .flat_map(|item| item.messages(attempt, now))
-            .collect();
-        if messages.is_empty() {
-            return (rows, messages);
-        }
-        let max_messages = self.owner.stream.driver.batch_len(&messages);
-        let (count, size) = fit_rows(items().map(|item| item.unsent.len()), max_messages);
-        messages.truncate(size);
-        (rows.start..rows.start + count, messages)
-    }
-
     /// Applies one outcome per message and returns the batch's status and error.
     ///
     /// A delivered message is not sent again, even if the rest of the batch failed.
@@ -620,7 +587,7 @@ impl<'a> DeliveryLoop<'a> {
         };
         let (is_single, sent) = (rows.len() == 1, outcomes.len());
         let is_delivered =
-            |outcome: &Outcome| matches!(outcome, Outcome::Delivered | Outcome::Duplicate);
+            |outcome: &Outcome| matches!(outcome, Outcome::Delivered | Outcome::Unroutable);
         let any_delivered = outcomes.iter().any(is_delivered);
         let (mut worst, mut reason) = (BatchStatus::Delivered, String::new());
         let mut outcomes = outcomes.into_iter();
@@ -631,14 +598,14 @@ impl<'a> DeliveryLoop<'a> {
                     item.unsent.push((routes, message));
                     continue;
                 };
-                let (status, result) = classify(outcome);
+                let (status, result) = (classify(&outcome), outcome);
                 for route in routes.iter() {
                     stream.sink.record_metrics(row, route, attempt, &result);
                 }
                 let is_dead = status == BatchStatus::Rejected && stream.policy().dead_letters();
                 let is_relevant = !is_dead || is_single && !any_delivered;
                 if is_relevant && status > worst {
-                    (worst, reason) = (status, result.reason().to_owned());
+                    (worst, reason) = (status, result.error().unwrap_or_default().to_owned());
                 }
                 if status == BatchStatus::Delivered || is_dead {
                     item.record(routes, attempt, &result)
@@ -647,7 +614,7 @@ impl<'a> DeliveryLoop<'a> {
                 }
             }
             if worst != BatchStatus::Delivered {
-                (item.live_until, item.last_failure) = (None, (sent, reason.clone()));
+                item.last_failure = (sent, reason.clone());
             }
         }
         match worst {
@@ -668,7 +635,7 @@ impl<'a> DeliveryLoop<'a> {
             };
             let failed: Vec<_> = head.unsent.drain(..count.min(head.unsent.len())).collect();
             for (routes, _) in failed {
-                head.record(routes, attempt, &SendResult::Retry(reason.clone()));
+                head.record(routes, attempt, &Outcome::Retry(reason.clone()));
             }
         }
     }
@@ -761,7 +728,7 @@ impl<'a> DeliveryLoop<'a> {
             .log(&format!("{row} {failures}: {reason}"), |_| {
                 tracing::warn!(
                     collection = stream.dispatcher.store.name(),
-                    sink = stream.driver.name(),
+                    sink = stream.driver().name(),
                     %row,
                     failures,
                     reason,
@@ -774,48 +741,20 @@ impl<'a> DeliveryLoop<'a> {
         check_saved(save.await?)
     }
 
-    async fn wait_rate_limit(&mut self, ready_at: Instant) -> Result<(), StopReason> {
-        if ready_at > Instant::now() {
-            let sink = self.owner.stream.driver.name();
-            self.log_throttle.log("rate limited", |count| {
-                tracing::info!(
-                    sink,
-                    count,
-                    "ordered sink reached its rate limit, delaying the backlog"
-                );
-            });
-        }
-        self.owner
-            .wait(self.head_created_at(), sleep_until(ready_at))
-            .await
-    }
-
     fn head_created_at(&self) -> Option<i64> {
         self.queue.front()?.created_at
     }
 }
 
-fn classify(outcome: Outcome) -> (BatchStatus, SendResult) {
+fn classify(outcome: &Outcome) -> BatchStatus {
     match outcome {
-        Outcome::Delivered | Outcome::Duplicate => (BatchStatus::Delivered, SendResult::Delivered),
-        Outcome::Reject(reason) => (BatchStatus::Rejected, SendResult::Reject(reason)),
-        Outcome::Retry(reason) => (BatchStatus::Failed, SendResult::Retry(reason)),
-        Outcome::Throttled {
-            reason,
-            retry_after,
-        } => {
-            let throttled = |retry_after: Duration| {
-                BatchStatus::Throttled(retry_after.clamp(MIN_BACKOFF, MAX_RETRY_AFTER))
-            };
-            (
-                retry_after.map_or(BatchStatus::Unavailable, throttled),
-                SendResult::unavailable(reason),
-            )
+        Outcome::Delivered | Outcome::Unroutable => BatchStatus::Delivered,
+        Outcome::Reject(_) => BatchStatus::Rejected,
+        Outcome::Retry(_) => BatchStatus::Failed,
+        Outcome::Throttled { retry_after, .. } => {
+            retry_after.map_or(BatchStatus::Unavailable, BatchStatus::Throttled)
         }
-        Outcome::Pause { reason, .. } => (
-            BatchStatus::Throttled(Duration::ZERO),
-            SendResult::unavailable(reason),
-        ),
+        Outcome::Pause { .. } => BatchStatus::Throttled(Duration::ZERO),
     }
 }
 
@@ -831,12 +770,11 @@ impl Item {
             blocked: None,
             last_failure: (0, String::new()),
             event: None,
-            live_until: None,
             passed_rows: Vec::new(),
         }
     }
 
-    fn record(&mut self, routes: RouteSet, attempt: Attempt, result: &SendResult) {
+    fn record(&mut self, routes: RouteSet, attempt: Attempt, result: &Outcome) {
         let results = routes.iter().map(|route| (route, attempt, result.clone()));
         self.results.extend(results);
     }
@@ -845,12 +783,9 @@ impl Item {
         self.unsent.is_empty() && self.blocked.is_none()
     }
 
-    fn messages(&self, attempt: u32, now: Instant) -> impl Iterator<Item = Message> {
-        // `attempt` also counts failures under previous owners.
-        let is_live = attempt == 1 && self.live_until.is_some_and(|until| now < until);
+    fn messages(&self, attempt: u32) -> impl Iterator<Item = Message> {
         self.unsent.iter().map(move |(_, message)| Message {
             attempt,
-            is_live,
             ..message.clone()
         })
     }
@@ -861,7 +796,7 @@ impl Item {
         completion.outcome.event = self.event.clone();
         for (route, attempt, result) in &self.results {
             completion.attempts.add(*route, *attempt);
-            let update = stream.sink.resolve(row, *route, *attempt, result.clone());
+            let update = stream.sink.resolve(row, *route, *attempt, result);
             completion.record(*route, update);
         }
         Some(completion)

@@ -22,7 +22,6 @@ use crate::{
     model::clock::{sleep_until_opt, ticker},
     relay::lease::{Lanes, leased_routes},
     routing::routes::RouteSet,
-    sink::Availability,
     store::{BatchCursor, documents},
     telemetry::log::TaskErrors,
 };
@@ -47,7 +46,7 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
     };
     let mut availability: Vec<_> = workers
         .iter()
-        .map(|worker| worker.availability.clone())
+        .map(|worker| worker.driver.availability())
         .collect();
     let mut tick = ticker(dispatcher.interval);
     let mut lanes = dispatcher.lanes.clone();
@@ -61,10 +60,7 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
         tokio::select! {
             _ = tick.tick() => {}
             _ = wakeups.changed() => {}
-            () = lanes.changed() => {
-                let drivers = workers.iter().filter_map(|worker| worker.driver.as_ref());
-                drivers.for_each(|driver| driver.on_takeover());
-            }
+            () = lanes.changed() => {}
             () = any_available(&mut availability) => {}
             () = sleep_until_opt(wake_at) => {}
             _ = scheduled.changed() => continue,
@@ -123,7 +119,9 @@ impl Pump {
             }
         }
         // Sinks can own different lanes, and a poll stops at a row that no sink can accept.
-        let available = self.sinks().filter(|sink| sink.worker.is_available(false));
+        let available = self
+            .sinks()
+            .filter(|sink| sink.worker.driver.is_available());
         let owned = lanes.list_for(routes_to(available));
         if owned.is_empty() {
             return Ok(0);
@@ -133,7 +131,7 @@ impl Pump {
             owned.into_iter().partition(|&lane| lane < start_lane);
         let mut rows = 0;
         for segment in [leading, wrapped] {
-            let is_available = self.sinks().any(|sink| sink.worker.is_available(false));
+            let is_available = self.sinks().any(|sink| sink.worker.driver.is_available());
             if segment.is_empty() || !is_available {
                 continue;
             }
@@ -205,7 +203,7 @@ impl Pump {
     }
 }
 
-async fn any_available(availability: &mut [watch::Receiver<Availability>]) {
+async fn any_available(availability: &mut [watch::Receiver<bool>]) {
     while !availability.is_empty() {
         let changes = availability
             .iter_mut()
@@ -214,7 +212,7 @@ async fn any_available(availability: &mut [watch::Receiver<Availability>]) {
         if result.is_err() {
             break;
         }
-        if *availability[index].borrow_and_update() == Availability::Open {
+        if *availability[index].borrow_and_update() {
             return;
         }
     }

@@ -21,8 +21,6 @@ pub(super) struct Envelope {
     pub(super) properties: BasicProperties,
     /// If `true`, the message is delivered only once it is routed to a queue.
     pub(super) is_mandatory: bool,
-    /// Whether this is the first attempt, made right after the commit.
-    pub(super) is_live: bool,
     /// Starts at 1 and grows with each rejection of this message.
     pub(super) attempt: u32,
     pub(super) body: Vec<u8>,
@@ -113,7 +111,6 @@ impl Envelope {
             key: short("the routing key", &address.key)?,
             properties,
             is_mandatory: route.mandatory,
-            is_live: message.is_live,
             attempt: message.attempt,
             identity: (message.row_id, route.label.clone()),
             body: message.body,

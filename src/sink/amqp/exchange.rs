@@ -31,7 +31,7 @@ use super::{
 use crate::{
     model::lock::lock,
     routing::label::address::ExchangeType,
-    sink::SendResult,
+    sink::Outcome,
     telemetry::{log::LogThrottle, metrics},
 };
 
@@ -182,7 +182,7 @@ pub(super) enum PublishMode {
     Shared,
     /// Alone on a channel, because it may close the channel.
     Isolated,
-    Blocked(SendResult),
+    Blocked(Outcome),
 }
 
 impl Exchange {
@@ -193,9 +193,9 @@ impl Exchange {
         &self,
         envelope: &Envelope,
         monitor: &ConnectionMonitor,
-    ) -> Result<(SemaphorePermit<'_>, Option<Probe>), SendResult> {
+    ) -> Result<(SemaphorePermit<'_>, Option<Probe>), Outcome> {
         // The wait is short because the message holds a sink permit that other exchanges need.
-        let slow = || SendResult::throttled(self.interval, "the exchange is slow or unresponsive");
+        let slow = || super::throttled(self.interval, "the exchange is slow or unresponsive");
         let permit = match self.permits.try_acquire() {
             Ok(permit) => permit,
             Err(_) if self.is_stalled(ACQUIRE_TIMEOUT, monitor) => return Err(slow()),
@@ -210,7 +210,7 @@ impl Exchange {
             state.last_progress = Some(now);
         }
         let has_capacity = state.timeouts == 0 || in_flight <= MAX_IN_FLIGHT_AFTER_TIMEOUT;
-        let exempt = envelope.is_live || state.backoff.exempts(&envelope.identity);
+        let exempt = state.backoff.exempts(&envelope.identity);
         match state.backoff.admit(exempt && has_capacity, now) {
             Ok(probe) => Ok((permit, probe)),
             Err(until) => Err(self.retry_at(&state, until)),
@@ -286,7 +286,7 @@ impl Exchange {
     }
 
     /// Backs off after the broker refused a message, and returns when to retry that message.
-    pub(super) fn on_refusal(&self, envelope: &Envelope, reason: &str) -> SendResult {
+    pub(super) fn on_refusal(&self, envelope: &Envelope, reason: &str) -> Outcome {
         let mut state = self.on_confirm(envelope);
         let until = state.backoff.on_failure(Instant::now());
         self.report(&mut state, reason, true);
@@ -358,13 +358,13 @@ impl Exchange {
     }
 
     /// Rounds the delay up to half intervals, so that many rows can share one update.
-    fn retry_at(&self, state: &State, until: Instant) -> SendResult {
+    fn retry_at(&self, state: &State, until: Instant) -> Outcome {
         let step = self.interval / 2;
         let delay = until.saturating_duration_since(Instant::now());
         let steps = delay.div_duration_f64(step).ceil().max(1.0);
         let issue = state.issue.as_ref();
         let reason = issue.map_or("the exchange is backing off", |issue| &issue.reason);
-        SendResult::throttled(step.mul_f64(steps), reason)
+        super::throttled(step.mul_f64(steps), reason)
     }
 
     /// Sets and logs the health issue, unless it is unchanged.
@@ -506,7 +506,7 @@ mod tests {
     #[tokio::test]
     async fn unroutable_message_is_reported_and_delays_no_other() {
         let (exchange, monitor, mut message) = (exchange(), connected(), envelope("1"));
-        (message.exchange_type, message.is_live) = (ExchangeType::Topic, false);
+        message.exchange_type = ExchangeType::Topic;
         exchange.on_return(&message);
         assert!(exchange.acquire(&message, &monitor).await.is_ok());
         exchange.on_ack(&message);
@@ -522,14 +522,13 @@ mod tests {
         let refused = exchange.on_refusal(&envelope("refused"), "nack");
         assert_eq!(
             refused,
-            SendResult::throttled(INTERVAL / 2 + INTERVAL, "nack")
+            super::super::throttled(INTERVAL / 2 + INTERVAL, "nack")
         );
         let mut held = 0;
         for row in 0..100 {
             let mut retry = envelope(&row.to_string());
-            retry.is_live = false;
             if let Err(result) = exchange.acquire(&retry, &monitor).await {
-                assert_eq!(result, SendResult::throttled(INTERVAL / 2, "nack"));
+                assert_eq!(result, super::super::throttled(INTERVAL / 2, "nack"));
                 held += 1;
             }
         }

@@ -30,7 +30,7 @@ use super::{
 use crate::{
     model::lock::lock,
     routing::{label::address::ExchangeType, message::Message},
-    sink::SendResult,
+    sink::Outcome,
 };
 
 /// How often one delivery is published while other messages keep closing its channel.
@@ -181,13 +181,13 @@ impl Session {
     }
 
     /// Publishes a message once its exchange admits it, and waits for the outcome.
-    pub(super) async fn deliver(self: &Arc<Self>, message: Message) -> SendResult {
+    pub(super) async fn deliver(self: &Arc<Self>, message: Message) -> Outcome {
         let configuration = self.broker.connection().configuration();
         // 4096 is the protocol's minimum frame size.
         let frame_max = configuration.frame_max().max(4096);
         let envelope = match Envelope::new(message, frame_max as usize) {
             Ok(envelope) => Arc::new(envelope),
-            Err(reason) => return SendResult::Reject(reason),
+            Err(reason) => return Outcome::Reject(reason),
         };
         let channels = self.channels(envelope.exchange.as_str());
         let (exchange, monitor) = (&channels.exchange, &self.sink.monitor);
@@ -199,14 +199,14 @@ impl Session {
         if exchange.needs_turn() {
             let _turn = tokio::select! {
                 turn = self.turn.lock() => turn,
-                () = self.aborted.cancelled() => return SendResult::unavailable(CONNECTION_LOST),
+                () = self.aborted.cancelled() => return super::unavailable(CONNECTION_LOST),
                 () = monitor.timeout(TURN_TIMEOUT) => {
                     return self.retry_later("sending one at a time after a connection error");
                 }
             };
             // The previous turn may have failed the connection, or cleared the last suspect.
             if self.has_failed.load(Relaxed) || !self.is_open() {
-                return SendResult::unavailable(CONNECTION_LOST);
+                return super::unavailable(CONNECTION_LOST);
             }
             if exchange.needs_turn() {
                 tokio::select! {
@@ -219,11 +219,7 @@ impl Session {
     }
 
     /// Publishes a message, and republishes it if its channel closes.
-    async fn send(
-        self: &Arc<Self>,
-        channels: &Arc<Channels>,
-        envelope: &Arc<Envelope>,
-    ) -> SendResult {
+    async fn send(self: &Arc<Self>, channels: &Arc<Channels>, envelope: &Arc<Envelope>) -> Outcome {
         let exchange = &channels.exchange;
         for _ in 0..MAX_PUBLISHES {
             let outcome = match exchange.publish_mode(envelope) {
@@ -244,7 +240,7 @@ impl Session {
     }
 
     /// Publishes a suspect alone on a channel, so any error or return is its own.
-    async fn send_isolated(&self, channels: &Channels, envelope: &Envelope) -> SendResult {
+    async fn send_isolated(&self, channels: &Channels, envelope: &Envelope) -> Outcome {
         let _guard = tokio::select! {
             biased;
             guard = channels.isolated_lock.lock() => guard,
@@ -262,7 +258,7 @@ impl Session {
         match self.publish(channels, &channels.isolated, envelope).await {
             PublishResult::ChannelClosed(reason) => {
                 exchange.on_channel_error(envelope);
-                SendResult::Reject(reason)
+                Outcome::Reject(reason)
             }
             PublishResult::Acked(Some(_)) if envelope.is_mandatory => {
                 self.record(exchange, envelope, PublishResult::Returned)
@@ -272,21 +268,16 @@ impl Session {
     }
 
     /// Updates the exchange's state with an outcome, and converts it for the relay.
-    fn record(
-        &self,
-        exchange: &Exchange,
-        envelope: &Envelope,
-        outcome: PublishResult,
-    ) -> SendResult {
+    fn record(&self, exchange: &Exchange, envelope: &Envelope, outcome: PublishResult) -> Outcome {
         match outcome {
             PublishResult::Returned if !envelope.is_mandatory => {
                 exchange.on_return(envelope);
-                SendResult::Unroutable
+                Outcome::Unroutable
             }
             // An attached return belongs to another message.
             PublishResult::Acked(_) => {
                 exchange.on_ack(envelope);
-                SendResult::Delivered
+                Outcome::Delivered
             }
             PublishResult::Nacked(_) => exchange.on_refusal(envelope, "a queue refused it (nack)"),
             // A fanout that returns one message returns all of them.
@@ -297,19 +288,19 @@ impl Session {
                 exchange.on_return(envelope);
                 let reason =
                     "no queue is bound for its routing key or headers (returned by the broker)";
-                SendResult::throttled(MAX_BACKOFF.max(self.sink.interval), reason)
+                super::throttled(MAX_BACKOFF.max(self.sink.interval), reason)
             }
             PublishResult::ChannelClosed(reason) | PublishResult::Unavailable(reason) => {
                 self.retry_later(reason)
             }
-            PublishResult::NotSent => SendResult::unavailable("the channel was closed"),
-            PublishResult::Interrupted => SendResult::unavailable(CONNECTION_LOST),
-            PublishResult::LeaseExpired => SendResult::unavailable("the lease on its lane expired"),
+            PublishResult::NotSent => super::unavailable("the channel was closed"),
+            PublishResult::Interrupted => super::unavailable(CONNECTION_LOST),
+            PublishResult::LeaseExpired => super::unavailable("the lease on its lane expired"),
         }
     }
 
-    fn retry_later(&self, reason: impl Into<String>) -> SendResult {
-        SendResult::throttled(self.sink.interval, reason)
+    fn retry_later(&self, reason: impl Into<String>) -> Outcome {
+        super::throttled(self.sink.interval, reason)
     }
 
     /// Publishes a message on the channel in `slot` and waits for its confirm.

@@ -176,7 +176,7 @@ async fn hung_write_makes_sink_unavailable() {
     let sink = JsonLines::open(path(&dir)).await.unwrap();
     let guard = sink.writer.lock().await;
     let error = sink.send(&messages(0..1)).await.unwrap_err();
-    assert!(error.is::<Unavailable>(), "{error}");
+    assert!(matches!(error, BatchError::Unavailable(_)), "{error}");
     drop(guard);
     append(&sink, &messages(0..1)).await;
     assert_eq!(rows(&path(&dir)), ["0"]);

@@ -96,7 +96,7 @@ impl Disposition {
         let reason = |kind: &str| format!("the destination returned disposition `{kind}`");
         match self.disposition {
             DispositionKind::Accepted => Outcome::Delivered,
-            DispositionKind::Duplicate => Outcome::Duplicate,
+            DispositionKind::Duplicate => Outcome::Delivered,
             DispositionKind::Rejected => Outcome::Reject(reason("rejected")),
             DispositionKind::Retry if delay.is_none() => Outcome::Retry(reason("retry")),
             DispositionKind::Retry => Outcome::Throttled {
@@ -211,7 +211,7 @@ mod tests {
             Ok(Outcome::Reject(_)) => "rejected",
             Ok(Outcome::Throttled { .. }) => "busy",
             Ok(Outcome::Pause { .. }) => "paused",
-            Ok(Outcome::Duplicate) => "duplicate",
+            Ok(Outcome::Unroutable) => "duplicate",
             Ok(Outcome::Retry(_)) | Err(_) => "failed",
         }
     }
@@ -323,7 +323,7 @@ mod tests {
     fn single_disposition_applies_to_whole_batch() {
         for (kind, outcome) in [
             ("accepted", Outcome::Delivered),
-            ("duplicate", Outcome::Duplicate),
+            ("duplicate", Outcome::Delivered),
         ] {
             let outcomes = classify_body(&format!(r#"{{"disposition":"{kind}"}}"#));
             assert_eq!(outcomes, Ok(vec![outcome; 2]));
@@ -373,7 +373,7 @@ mod tests {
         let body = r#"{"dispositions":[{"id":"b.x","disposition":"duplicate"},{"id":"a.x","disposition":"accepted"}]}"#;
         assert_eq!(
             classify_body(body),
-            Ok(vec![Outcome::Delivered, Outcome::Duplicate])
+            Ok(vec![Outcome::Delivered, Outcome::Delivered])
         );
         let partial = r#"{"dispositions":[{"id":"b.x","disposition":"retry"}]}"#;
         let first_outcome = |outcomes: Result<Vec<Outcome>, String>| match &outcomes.unwrap()[..] {

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
 };
 
-use toa_outbox::{BoxError, Message, Outbox, Outcome, Sink, SinkOptions, Unavailable};
+use toa_outbox::{BatchError, Message, Outbox, Outcome, Sink, SinkOptions};
 
 use super::{RecordingSink, SINK, fixture, open, write_rows};
 use crate::{
@@ -18,9 +18,9 @@ use crate::{
 struct UnavailableSink(Arc<AtomicUsize>, RecordingSink);
 
 impl Sink for UnavailableSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         match self.0.fetch_add(1, Relaxed) {
-            0 | 1 => Err(Box::new(Unavailable::new("connection refused"))),
+            0 | 1 => Err(BatchError::unavailable("connection refused")),
             _ => self.1.send(batch).await,
         }
     }
@@ -83,7 +83,7 @@ async fn backlog_and_retries_are_not_live() {
 struct PausingSink(Arc<AtomicBool>, RecordingSink);
 
 impl Sink for PausingSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         if self.0.load(Relaxed) {
             return self.1.send(batch).await;
         }

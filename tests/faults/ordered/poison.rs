@@ -7,7 +7,9 @@ use std::{
 };
 
 use bson::doc;
-use toa_outbox::{BoxError, Label, Message, Outbox, Outcome, RetryPolicy, Sink, SinkOptions};
+use toa_outbox::{
+    BatchError, Label, Limits, Message, Outbox, Outcome, RetryPolicy, Sink, SinkOptions,
+};
 
 use super::{
     RecordingSink, SINK, cursor, dead_letters, dead_row_id, fixture, long_timeout, open,
@@ -273,16 +275,16 @@ async fn stream_restarts_behind_failing_row() {
 struct FlakySink(Arc<Mutex<Vec<String>>>);
 
 impl Sink for FlakySink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let mut failed = self.0.lock().unwrap();
         let first = batch[0].row_id().to_owned();
         let has_failed = failed.contains(&first);
         if batch.len() == 1 && !has_failed && failed.len() < 2 {
             failed.push(first);
-            return Err("injected failure".into());
+            return Err(BatchError::failed("injected failure"));
         }
         if batch.len() > 1 && !has_failed {
-            return Err("batch too large".into());
+            return Err(BatchError::failed("batch too large"));
         }
         let throttled = Outcome::Throttled {
             reason: "one at a time".into(),
@@ -319,20 +321,23 @@ async fn failure_count_resets_between_rows() {
 struct UnbatchedSink(Arc<Mutex<Vec<(String, String)>>>, String);
 
 impl Sink for UnbatchedSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BoxError> {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let [message] = batch else {
-            return Err("expected a single message".into());
+            return Err(BatchError::failed("expected a single message"));
         };
         if message.row_id() == self.1 && message.label() == "created" {
-            return Err("injected failure".into());
+            return Err(BatchError::failed("injected failure"));
         }
         let delivery = (message.row_id().to_owned(), message.label().to_owned());
         self.0.lock().unwrap().push(delivery);
         Ok(vec![Outcome::Delivered])
     }
 
-    fn batch_len(&self, _: &[Message]) -> usize {
-        1
+    fn limits(&self) -> Limits {
+        Limits {
+            batch_size: 1,
+            ..Limits::default()
+        }
     }
 }
 

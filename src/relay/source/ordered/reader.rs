@@ -5,7 +5,7 @@
 //! interval and then reads the cluster time as a fence. Once the stream passes the fence, the
 //! delivery loop handles the listed rows that are still outstanding.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc};
 
 use bson::{Bson, RawDocument, Timestamp};
 use tokio::{sync::mpsc, time::Instant};
@@ -15,7 +15,7 @@ use crate::{
     error::Error,
     model::{clock::LeaseDeadline, row::RowId},
     relay::{completer::EventKey, source::has_passed, worker::add_message},
-    sink::SendResult,
+    sink::Outcome,
     store::{
         Attempt,
         change_stream::{self, InsertStream},
@@ -24,10 +24,6 @@ use crate::{
     },
     telemetry::metrics::FailureKind,
 };
-
-/// How long after its commit a row is live, and so exempt from the rate limit. This equals the rate
-/// limit window, so a takeover sends at most one minute of writes unthrottled.
-const LIVE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Clock skew between writers and MongoDB beyond which a backlog row may be delivered twice.
 const MAX_SKEW_MS: i64 = 60_000;
@@ -132,16 +128,10 @@ impl OrderedStream {
             let item = match &inserted {
                 Some(inserted) => {
                     let Some(row) = inserted.row() else { continue };
-                    let now = self.dispatcher.registry.now();
                     if row_id(row).is_some_and(|id| dedup.is_duplicate(&id)) {
                         Item::new(cursor.phase, None, inserted.resume_token())
                     } else {
-                        Item {
-                            live_until: inserted
-                                .cluster_time()
-                                .and_then(|commit_time| live_until(now, commit_time)),
-                            ..self.build_item(cursor.phase, row, inserted.resume_token(), deadline)
-                        }
+                        self.build_item(cursor.phase, row, inserted.resume_token(), deadline)
                     }
                 }
                 None => Item::new(cursor.phase, None, stream.resume_token()),
@@ -188,9 +178,9 @@ impl OrderedStream {
             let Some(route) = self.routes().list.get(index) else {
                 continue;
             };
-            let first_result = |result: SendResult| (index, Attempt::default(), result);
+            let first_result = |result: Outcome| (index, Attempt::default(), result);
             match route.render(&row, full_row, deadline) {
-                Ok(None) => item.results.push(first_result(SendResult::Delivered)),
+                Ok(None) => item.results.push(first_result(Outcome::Delivered)),
                 Ok(Some(mut message)) => {
                     message.position = position.clone();
                     add_message(&mut item.unsent, index, message);
@@ -199,7 +189,7 @@ impl OrderedStream {
                     metrics.record_failed(index, FailureKind::Render);
                     let reason = format!("label {}: {error}", route.id.label);
                     if dead_letters {
-                        item.results.push(first_result(SendResult::Reject(reason)))
+                        item.results.push(first_result(Outcome::Reject(reason)))
                     } else {
                         item.blocked = Some(reason)
                     }
@@ -248,15 +238,6 @@ fn position(token: &Bson) -> Option<&str> {
     token.as_document()?.get_str("_data").ok()
 }
 
-/// Returns the end of the row's live window, unless it has passed. `now` is the server time in Unix
-/// milliseconds.
-fn live_until(now: i64, commit_time: Timestamp) -> Option<Instant> {
-    let age_ms = u64::try_from(now - i64::from(commit_time.time) * 1000).unwrap_or(0);
-    let remaining = LIVE_WINDOW.checked_sub(Duration::from_millis(age_ms));
-    let remaining = remaining.filter(|remaining| !remaining.is_zero());
-    remaining.map(|remaining| Instant::now() + remaining)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -276,13 +257,5 @@ mod tests {
         assert_eq!(duplicates([&a, &b, &c, &d]), [true, true, true, false]);
         assert_eq!(duplicates([&b, &a, &c, &d]), [true, false, false, false]);
         assert_eq!(duplicates([&a, &d, &b, &c]), [true, false, false, false]);
-    }
-
-    #[test]
-    fn row_is_live_for_one_minute() {
-        let at = |time| Timestamp { time, increment: 1 };
-        assert!(live_until(1_000_000, at(990)).is_some());
-        assert!(live_until(1_050_000, at(990)).is_none());
-        assert!(live_until(1_000_000, at(1001)).is_some(), "clock skew");
     }
 }

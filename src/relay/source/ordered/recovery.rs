@@ -21,7 +21,7 @@ impl Owner<'_> {
         reason: &str,
     ) -> Result<(), StopReason> {
         let (stream, cursors) = (self.stream, &self.stream.cursors);
-        let (collection, sink) = (stream.dispatcher.store.name(), stream.driver.name());
+        let (collection, sink) = (stream.dispatcher.store.name(), stream.driver().name());
         // The stream was to stand in for the snapshot, but has returned nothing.
         let needs_snapshot = cursor.phase == Phase::Stream && cursor.is_unused();
         let start = cursors.next_start().await?;
@@ -78,7 +78,10 @@ impl Owner<'_> {
         if !self.stream.order.pauses_on_order_loss || !cursor.is_out_of_order() {
             return Ok(());
         }
-        let (registry, sink) = (&self.stream.dispatcher.registry, self.stream.driver.name());
+        let (registry, sink) = (
+            &self.stream.dispatcher.registry,
+            self.stream.driver().name(),
+        );
         registry.refresh().await?;
         let resumed = async {
             while registry.snapshot().paused.contains_key(sink) {

@@ -1,0 +1,538 @@
+//! Decides when a sink is called, and with how many messages, for every sink and ordering mode.
+//!
+//! A caller offers the messages it wants to send next and gets a [`Slot`] for a prefix of them, once
+//! the pause state, circuit breaker, concurrency limit and rate limit allow it. The
+//! [worker](super::worker) does so for unordered rows, and each
+//! [ordered stream](super::source::ordered) for its own.
+//!
+//! The driver holds no messages. It bisects a failed batch by lowering the partition's batch size
+//! and telling the caller to offer the messages again.
+
+mod breaker;
+mod call;
+mod partition;
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tokio::{sync::watch, time::Instant};
+
+use crate::{
+    model::{
+        clock::sleep_until_opt,
+        lock::lock,
+        pause::{Pause, PauseState},
+        rate_limit::SlidingWindow,
+        retry::{AfterOutage, SinkOptions},
+        settings::Settings,
+        sink::{HealthIssue, IssueScope},
+    },
+    routing::message::Message,
+    sink::{BatchError, DynSink, Limits, Outcome},
+    telemetry::{log::LogThrottle, metrics},
+};
+use breaker::CircuitState;
+use partition::{Partition, Signal, requested_delay};
+
+/// The partition of a sink that has no others. While its breaker is open, no rows are read.
+const WHOLE_SINK: &str = "";
+
+const PAUSED_AFTER_OUTAGE: &str = "the backlog needs operator approval after an outage";
+const PAUSED_AFTER_CANARY: &str =
+    "canary delivered after an outage; the remaining backlog needs operator approval";
+
+pub(crate) struct Driver {
+    name: Arc<str>,
+    sink: Arc<dyn DynSink>,
+    limits: Limits,
+    timeout: Duration,
+    /// The most messages in flight to a named partition, which leaves permits for the others.
+    partition_share: usize,
+    /// The poll interval, which is also the longest backoff.
+    interval: Duration,
+    after_outage: AfterOutage,
+    readiness: Option<watch::Receiver<bool>>,
+    state: Mutex<State>,
+    /// Signalled whenever a blocked caller may be able to proceed.
+    changes: watch::Sender<()>,
+    availability: watch::Sender<bool>,
+    pause_state: watch::Sender<PauseState>,
+    /// Signalled by each abort.
+    aborts: watch::Sender<()>,
+}
+
+struct State {
+    partitions: HashMap<String, Partition>,
+    rate_limit: Option<SlidingWindow>,
+    log_throttle: LogThrottle,
+}
+
+/// Why no batch can be sent now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Blocked {
+    /// The sink is paused or not ready.
+    Suspended,
+    /// The partition's breaker is open until the given time.
+    Open(Instant),
+    /// The partition is at its concurrency limit, and has not finished a batch since the given time.
+    Busy(Instant),
+    /// The rate limit is exhausted until the given time.
+    RateLimited(Instant),
+}
+
+/// The right to send one batch now. Dropping it frees the capacity.
+pub(super) struct Slot<'a> {
+    driver: &'a Driver,
+    partition: String,
+    /// How many of the offered messages the batch consists of.
+    pub(super) size: usize,
+    /// The breaker's generation. `None` once the batch has ended.
+    generation: Option<u64>,
+    aborts: watch::Receiver<()>,
+}
+
+/// How a batch ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Sent {
+    /// One outcome per message.
+    Outcomes(Vec<Outcome>),
+    /// The batch failed as a whole. Offer its messages again to send them in smaller batches.
+    Bisect,
+    /// [`Driver::abort`] cancelled the batch. The destination may have received it.
+    Aborted,
+}
+
+impl Driver {
+    pub(crate) fn new(
+        name: &str,
+        sink: Arc<dyn DynSink>,
+        options: &SinkOptions,
+        settings: &Settings,
+    ) -> Self {
+        let limits = sink.limits();
+        let max_bytes = options.rate_limit.map(|limit| limit.max_bytes());
+        let driver = Self {
+            name: name.into(),
+            limits: Limits {
+                batch_size: limits.batch_size.clamp(1, settings.max_in_flight as usize),
+                batch_bytes: limits.batch_bytes.min(max_bytes.unwrap_or(usize::MAX)),
+                concurrency: limits.concurrency.max(1),
+                ..limits
+            },
+            timeout: limits.timeout.unwrap_or(settings.sink_timeout),
+            partition_share: (settings.max_in_flight as usize / 2).max(1),
+            interval: settings.interval,
+            after_outage: options.after_outage,
+            readiness: sink.readiness(),
+            sink,
+            state: Mutex::new(State {
+                partitions: HashMap::new(),
+                rate_limit: options.rate_limit.map(SlidingWindow::new),
+                log_throttle: LogThrottle::default(),
+            }),
+            changes: watch::Sender::default(),
+            availability: watch::Sender::default(),
+            pause_state: watch::Sender::new(PauseState::Running),
+            aborts: watch::Sender::default(),
+        };
+        driver.notify();
+        driver
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(super) fn partition<'a>(&self, message: &'a Message) -> &'a str {
+        self.sink.partition(message)
+    }
+
+    /// Keeps [`availability`](Self::availability) current as the sink's readiness changes and
+    /// backoffs elapse. Never returns.
+    pub(super) async fn monitor(&self) {
+        let (mut readiness, mut availability) = (self.readiness.clone(), self.availability());
+        loop {
+            let probe_at = self.notify();
+            let readiness_changed = async { readiness.as_mut()?.changed().await.ok() };
+            tokio::select! {
+                Some(()) = readiness_changed => {}
+                _ = availability.changed() => {}
+                () = sleep_until_opt(probe_at) => {}
+            }
+        }
+    }
+
+    /// Publishes the availability and wakes blocked callers. Returns the end of the backoff if the
+    /// breaker of the whole sink is open.
+    fn notify(&self) -> Option<Instant> {
+        // Hold the lock, so that concurrent calls publish in the order in which they looked.
+        let state = lock(&self.state);
+        let whole_sink = state.partitions.get(WHOLE_SINK);
+        let probe_at = match whole_sink.map(|it| it.breaker.state(Instant::now())) {
+            Some(CircuitState::Open(until)) => Some(until),
+            _ => None,
+        };
+        let is_available = !self.is_suspended() && probe_at.is_none();
+        self.availability
+            .send_if_modified(|current| std::mem::replace(current, is_available) != is_available);
+        self.changes.send_replace(());
+        probe_at
+    }
+
+    /// Subscribes to whether it is worth reading rows for this sink.
+    pub(super) fn availability(&self) -> watch::Receiver<bool> {
+        self.availability.subscribe()
+    }
+
+    pub(crate) fn is_available(&self) -> bool {
+        *self.availability.borrow()
+    }
+
+    /// Returns `false` while the sink itself reports that it cannot send.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.readiness.as_ref().is_none_or(|ready| *ready.borrow())
+    }
+
+    fn is_suspended(&self) -> bool {
+        !self.is_ready() || *self.pause_state.borrow() != PauseState::Running
+    }
+
+    /// Subscribes to changes after which [`try_acquire`](Self::try_acquire) may succeed.
+    pub(super) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    /// Returns `true` if the next message to `partition` will be sent as a probe.
+    pub(super) fn needs_probe(&self, partition: &str) -> bool {
+        let state = lock(&self.state);
+        state.partitions.get(partition).is_some_and(|partition| {
+            let breaker = &partition.breaker;
+            breaker.state(Instant::now()) == CircuitState::HalfOpen && breaker.capacity() > 0
+        })
+    }
+
+    /// Reserves a slot for as many of the leading `messages` as fit in one batch. They must belong
+    /// to the partition `name`, and there must be at least one.
+    pub(super) fn try_acquire<'m>(
+        &self,
+        name: &str,
+        messages: impl Iterator<Item = &'m Message>,
+    ) -> Result<Slot<'_>, Blocked> {
+        let (mut state, now) = (lock(&self.state), Instant::now());
+        if self.is_suspended() {
+            return Err(Blocked::Suspended);
+        }
+        let State {
+            partitions,
+            rate_limit,
+            ..
+        } = &mut *state;
+        let partition = self.entry(partitions, name);
+        if let CircuitState::Open(until) = partition.breaker.state(now) {
+            return Err(Blocked::Open(until));
+        }
+        let mut capacity = partition.batch_size.min(partition.breaker.capacity());
+        if name != WHOLE_SINK {
+            capacity = capacity.min(self.partition_share.saturating_sub(partition.messages));
+        }
+        if capacity == 0 || partition.batches >= self.limits.concurrency {
+            return Err(Blocked::Busy(partition.progress_at));
+        }
+        let (mut size, mut bytes) = (0, 0);
+        for message in messages.take(capacity) {
+            if size > 0 && bytes + message.body().len() > self.limits.batch_bytes {
+                break;
+            }
+            (size, bytes) = (size + 1, bytes + message.body().len());
+        }
+        if let Some(window) = rate_limit {
+            let reserved = window.reserve(now, bytes as u64);
+            reserved.map_err(Blocked::RateLimited)?;
+        }
+        Ok(Slot {
+            driver: self,
+            partition: name.to_owned(),
+            size,
+            generation: Some(partition.begin(size, now)),
+            aborts: self.aborts.subscribe(),
+        })
+    }
+
+    /// Waits for a slot for a prefix of `messages`, which must not be empty. Cancel safe.
+    pub(super) async fn acquire(&self, messages: &[Message]) -> Slot<'_> {
+        let (name, mut changes) = (self.partition(&messages[0]), self.changes());
+        loop {
+            let prefix = messages.iter().take_while(|it| self.partition(it) == name);
+            let retry_at = match self.try_acquire(name, prefix) {
+                Ok(slot) => return slot,
+                Err(Blocked::Open(until) | Blocked::RateLimited(until)) => Some(until),
+                Err(Blocked::Suspended | Blocked::Busy(_)) => None,
+            };
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = sleep_until_opt(retry_at) => {}
+            }
+        }
+    }
+
+    fn entry<'a>(
+        &self,
+        partitions: &'a mut HashMap<String, Partition>,
+        name: &str,
+    ) -> &'a mut Partition {
+        let new = || Partition::new(self.limits.batch_size, self.interval, Instant::now());
+        partitions.entry(name.to_owned()).or_insert_with(new)
+    }
+
+    /// Returns how long to postpone a message that was not accepted and has no delay of its own.
+    ///
+    /// `None` means that the whole sink is unavailable. The row then needs no update, because the
+    /// pumps read nothing until the sink recovers.
+    pub(super) fn deferral(&self, name: &str) -> Option<Duration> {
+        let (mut state, now) = (lock(&self.state), Instant::now());
+        let partition = self.entry(&mut state.partitions, name);
+        let is_down = name == WHOLE_SINK && partition.breaker.opened_at().is_some();
+        (!is_down && !self.is_suspended()).then(|| partition.deferral(self.interval / 2, now))
+    }
+
+    /// Returns why messages to the partition `name` are waiting, if it is failing.
+    pub(super) fn last_error(&self, name: &str) -> Option<String> {
+        let state = lock(&self.state);
+        Some(state.partitions.get(name)?.issue(Instant::now())?.into())
+    }
+
+    /// Opens the breaker of the partition of `message`, for an outage that the caller has detected.
+    pub(super) fn report_outage(&self, message: &Message, reason: &str) {
+        let (mut state, name) = (lock(&self.state), self.partition(message));
+        let breaker = &self.entry(&mut state.partitions, name).breaker;
+        if breaker.opened_at().is_none() {
+            self.open(&mut state, name, reason, None);
+        }
+        drop(state);
+        self.notify();
+    }
+
+    fn open(&self, state: &mut State, name: &str, reason: &str, retry_after: Option<Duration>) {
+        let (partition, now) = (self.entry(&mut state.partitions, name), Instant::now());
+        // A single request to slow down is not an outage that an operator has to review.
+        let is_outage = retry_after.is_none() || partition.breaker.opened_at().is_some();
+        let retry_in = partition.breaker.open(now, retry_after);
+        partition.set_issue(reason, now + retry_in);
+        partition.is_outage |= is_outage;
+        metrics::set_circuit_open(&self.name, name, true);
+        let (sink, partition) = (self.name(), (name != WHOLE_SINK).then_some(name));
+        let key = format!("{name} {reason}");
+        state.log_throttle.log_similar(&key, |count| {
+            tracing::warn!(
+                sink,
+                partition,
+                reason,
+                ?retry_in,
+                count,
+                "delivery failed, backing off"
+            );
+        });
+        if is_outage && self.after_outage == AfterOutage::Hold {
+            self.pause(Pause::new(None, PAUSED_AFTER_OUTAGE.into(), None));
+        }
+    }
+
+    fn on_recovered(&self, state: &mut State, name: &str) {
+        metrics::set_circuit_open(&self.name, name, false);
+        let (sink, partition) = (self.name(), (name != WHOLE_SINK).then_some(name));
+        state
+            .log_throttle
+            .log(&format!("{name} recovered"), |count| {
+                tracing::info!(sink, partition, count, "delivery recovered");
+            });
+        let was_outage = std::mem::take(&mut self.entry(&mut state.partitions, name).is_outage);
+        if was_outage && self.after_outage == AfterOutage::Canary {
+            self.pause(Pause::new(None, PAUSED_AFTER_CANARY.into(), None));
+        }
+    }
+
+    /// Returns the sink's own issues, followed by those of its failing partitions.
+    pub(crate) fn health_issues(&self) -> Vec<HealthIssue> {
+        let mut issues = self.sink.health();
+        // While the sink cannot send, the state of its partitions is stale.
+        if !self.is_ready() {
+            return issues;
+        }
+        let (state, now) = (lock(&self.state), Instant::now());
+        let failing = state.partitions.iter().filter_map(|(name, partition)| {
+            let reason = partition.issue(now)?;
+            Some(match name.as_str() {
+                WHOLE_SINK => HealthIssue::new(reason),
+                _ => HealthIssue {
+                    scope: IssueScope::Partition(name.clone()),
+                    reason: format!("{name}: {reason}"),
+                },
+            })
+        });
+        let mut failing: Vec<_> = failing.filter(|issue| !issues.contains(issue)).collect();
+        failing.sort_by(|a, b| a.reason.cmp(&b.reason));
+        issues.append(&mut failing);
+        issues
+    }
+
+    /// Cancels the batches in flight, including what the sink has buffered. Later ones still work.
+    pub(super) fn abort(&self) {
+        self.aborts.send_replace(());
+        self.sink.abort();
+    }
+
+    pub(super) fn aborts(&self) -> watch::Receiver<()> {
+        self.aborts.subscribe()
+    }
+
+    /// Makes the sink read its credential files again.
+    pub(crate) fn reload(&self) {
+        self.sink.reload();
+    }
+
+    /// Returns a pause that was requested locally but is not yet stored in the registry.
+    pub(super) fn requested_pause(&self) -> Option<Pause> {
+        match &*self.pause_state.borrow() {
+            PauseState::Requested(pause) => Some(pause.clone()),
+            PauseState::Running | PauseState::Paused => None,
+        }
+    }
+
+    /// Waits until a pause is requested. Cancel safe.
+    pub(super) async fn pause_requested(&self) {
+        let is_requested = |state: &PauseState| matches!(state, PauseState::Requested(_));
+        // Cannot fail, because `self` owns the sender.
+        let _ = self.pause_state.subscribe().wait_for(is_requested).await;
+    }
+
+    /// Applies the registry's pause state. A locally requested pause lasts until it is stored.
+    ///
+    /// Resuming closes all breakers, so that one approval covers every instance.
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        let mut state = lock(&self.state);
+        if is_paused {
+            self.pause_state.send_replace(PauseState::Paused);
+        } else if *self.pause_state.borrow() == PauseState::Paused {
+            for (name, partition) in &mut state.partitions {
+                partition.breaker.reset();
+                partition.is_outage = false;
+                metrics::set_circuit_open(&self.name, name, false);
+            }
+            self.pause_state.send_replace(PauseState::Running);
+        }
+        drop(state);
+        self.notify();
+    }
+
+    /// Requests a pause, unless the sink is paused already. The caller must hold the state lock.
+    fn pause(&self, pause: Pause) {
+        if *self.pause_state.borrow() != PauseState::Running {
+            return;
+        }
+        let (sink, circuit) = (self.name(), &pause.circuit);
+        tracing::error!(
+            sink,
+            circuit,
+            reason = pause.reason,
+            retry_after_seconds = pause.retry_after_seconds,
+            "sink paused, messages stay in the outbox; resume it with: \
+             toa-outbox sinks resume {sink} --circuit {circuit}",
+        );
+        self.pause_state.send_replace(PauseState::Requested(pause));
+    }
+}
+
+impl Slot<'_> {
+    /// Sends `batch`, which must be the first [`size`](Self::size) of the offered messages.
+    ///
+    /// If the future is dropped, the messages count as undelivered.
+    pub(super) async fn send(mut self, batch: &[Message]) -> Sent {
+        let (driver, started_at) = (self.driver, Instant::now());
+        let result = tokio::select! {
+            biased;
+            _ = self.aborts.changed() => return Sent::Aborted,
+            result = call::call(&*driver.sink, batch, driver.timeout) => result,
+        };
+        let result = match result {
+            Err(BatchError::Failed(reason)) if batch.len() == 1 => Ok(vec![Outcome::Retry(reason)]),
+            result => result,
+        };
+        self.record(batch, &result, started_at.elapsed());
+        match result {
+            Ok(outcomes) => Sent::Outcomes(outcomes),
+            Err(BatchError::Unavailable(reason)) => {
+                Sent::Outcomes(vec![Outcome::throttled(reason, None); batch.len()])
+            }
+            Err(BatchError::Failed(_)) => Sent::Bisect,
+        }
+    }
+
+    /// Ends the batch and applies its result in one step, so that no other batch starts in between.
+    fn record(
+        &mut self,
+        batch: &[Message],
+        result: &Result<Vec<Outcome>, BatchError>,
+        elapsed: Duration,
+    ) {
+        let (driver, name, now) = (self.driver, &self.partition, Instant::now());
+        let state = &mut *lock(&driver.state);
+        let partition = driver.entry(&mut state.partitions, name);
+        let generation = self.generation.take();
+        let is_current = generation.is_some_and(|it| partition.end(it, self.size, now));
+        let outcomes = result.as_deref().unwrap_or_default();
+        let signal = if is_current {
+            partition.observe(batch, result, now)
+        } else {
+            // The breaker already knows of the outage, but must still honor a longer delay.
+            if let Some((_, delay)) = requested_delay(outcomes) {
+                partition.breaker.extend(now + delay);
+            }
+            Signal::None
+        };
+        if let Err(BatchError::Failed(reason)) = result {
+            partition.shrink(batch.len());
+            let (sink, messages, batch_size) = (driver.name(), batch.len(), partition.batch_size);
+            state.log_throttle.log_similar(reason, |count| {
+                tracing::warn!(
+                    sink,
+                    reason,
+                    messages,
+                    batch_size,
+                    count,
+                    "batch failed, sending smaller batches"
+                );
+            });
+        } else if outcomes.iter().any(|outcome| outcome.error().is_none()) {
+            partition.grow(batch.len(), elapsed.div_duration_f64(driver.timeout));
+        }
+        for outcome in outcomes {
+            if let Outcome::Pause {
+                reason,
+                circuit,
+                retry_after,
+            } = outcome
+            {
+                driver.pause(Pause::new(circuit.clone(), reason.clone(), *retry_after));
+            }
+        }
+        match signal {
+            Signal::None => {}
+            Signal::Recovered => driver.on_recovered(state, name),
+            Signal::Outage(reason, retry_after) => driver.open(state, name, reason, retry_after),
+        }
+    }
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        if let Some(generation) = self.generation {
+            let mut state = lock(&self.driver.state);
+            let partition = self.driver.entry(&mut state.partitions, &self.partition);
+            partition.end(generation, self.size, Instant::now());
+        }
+        self.driver.notify();
+    }
+}

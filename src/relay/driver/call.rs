@@ -1,0 +1,56 @@
+//! Calls [`Sink::send`](crate::Sink::send) with a timeout and panic isolation.
+
+use std::{
+    future::pending,
+    mem::replace,
+    panic::{AssertUnwindSafe, catch_unwind},
+    time::Duration,
+};
+
+use futures::{FutureExt, future::BoxFuture};
+
+use super::breaker::MIN_BACKOFF;
+use crate::{
+    routing::message::Message,
+    sink::{BatchError, DynSink, Outcome},
+};
+
+/// Upper bound for a delay that a sink requests.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Sends a batch. `Ok` has one outcome per message, with requested delays within their bounds.
+pub(super) async fn call(
+    sink: &dyn DynSink,
+    batch: &[Message],
+    timeout: Duration,
+) -> Result<Vec<Outcome>, BatchError> {
+    let mut send = PanicSafe(sink.send(batch));
+    let send = AssertUnwindSafe(&mut send.0).catch_unwind();
+    let mut outcomes = match tokio::time::timeout(timeout, send).await {
+        Ok(Ok(result)) => result?,
+        Ok(Err(_)) => return Err(BatchError::failed("the sink panicked")),
+        Err(_) => return Err(BatchError::Failed(format!("timed out after {timeout:?}"))),
+    };
+    if outcomes.len() != batch.len() {
+        let (actual, expected) = (outcomes.len(), batch.len());
+        let reason = format!("the sink returned {actual} outcomes for {expected} messages");
+        return Err(BatchError::Failed(reason));
+    }
+    for outcome in &mut outcomes {
+        if let Outcome::Throttled { retry_after, .. } = outcome {
+            *retry_after = retry_after.map(|delay| delay.clamp(MIN_BACKOFF, MAX_RETRY_AFTER));
+        }
+    }
+    Ok(outcomes)
+}
+
+/// Catches panics raised while the inner future is dropped.
+struct PanicSafe<'a, T: Send + 'a>(BoxFuture<'a, T>);
+
+impl<T: Send> Drop for PanicSafe<'_, T> {
+    fn drop(&mut self) {
+        let send = replace(&mut self.0, pending().boxed());
+        // The panic hook has already reported the panic.
+        let _ = catch_unwind(AssertUnwindSafe(|| drop(send)));
+    }
+}

@@ -1,0 +1,265 @@
+//! The rendered messages that wait for a slot, in one queue per partition.
+//!
+//! A queued message holds one of the sink's permits, so it stays only while the sink is making
+//! progress. Otherwise it is *deferred*: it goes back to the outbox without using an attempt.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::ActiveJob;
+use crate::{
+    relay::driver::{Blocked, Driver, Sent, Slot},
+    routing::{message::Message, routes::RouteSet},
+    sink::Outcome,
+};
+
+/// How long messages wait for a busy partition, while they hold permits that the others need.
+const MAX_PARTITION_WAIT: Duration = Duration::from_secs(3);
+
+/// How long to collect messages before choosing a probe among them.
+const PROBE_DELAY: Duration = Duration::from_millis(50);
+
+/// Lease expiry sends no notification, so the queues are checked at this interval.
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+const LEASE_EXPIRED: &str = "the lease ended while the message was queued";
+const UNAVAILABLE: &str = "not sent: the sink is temporarily unavailable";
+const SLOW: &str = "not sent: the destination is slow or unresponsive";
+
+/// Where the outcome of a message goes.
+pub(super) struct Reply {
+    pub(super) job: Arc<ActiveJob>,
+    pub(super) routes: RouteSet,
+}
+
+impl Reply {
+    fn send(self, outcome: &Outcome) {
+        self.job.record(self.routes, outcome);
+    }
+}
+
+struct Entry {
+    message: Message,
+    reply: Reply,
+    queued_at: Instant,
+}
+
+pub(super) struct Batch<'a> {
+    slot: Slot<'a>,
+    messages: Vec<Message>,
+    replies: Vec<Reply>,
+}
+
+pub(super) struct FinishedBatch {
+    sent: Sent,
+    messages: Vec<Message>,
+    replies: Vec<Reply>,
+}
+
+impl Batch<'_> {
+    pub(super) async fn send(self) -> FinishedBatch {
+        FinishedBatch {
+            sent: self.slot.send(&self.messages).await,
+            messages: self.messages,
+            replies: self.replies,
+        }
+    }
+}
+
+pub(super) struct Queues<'a> {
+    driver: &'a Driver,
+    by_partition: HashMap<String, Queue>,
+    check_leases_at: Instant,
+}
+
+#[derive(Default)]
+struct Queue(VecDeque<Entry>);
+
+impl<'a> Queues<'a> {
+    pub(super) fn new(driver: &'a Driver) -> Self {
+        Self {
+            driver,
+            by_partition: HashMap::new(),
+            check_leases_at: Instant::now(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_partition.is_empty()
+    }
+
+    pub(super) fn push(&mut self, message: Message, reply: Reply) {
+        let entry = Entry::new(message, reply);
+        self.queue_for(&entry.message).push_back(entry);
+    }
+
+    fn queue_for(&mut self, message: &Message) -> &mut VecDeque<Entry> {
+        let partition = self.driver.partition(message).to_owned();
+        &mut self.by_partition.entry(partition).or_default().0
+    }
+
+    /// Returns all queued messages to the outbox.
+    pub(super) fn clear(&mut self) {
+        for (_, mut queue) in self.by_partition.drain() {
+            queue.defer(LEASE_EXPIRED, None);
+        }
+    }
+
+    /// Passes every batch that may be sent now to `start`, and returns when to call this again.
+    pub(super) fn start_batches(
+        &mut self,
+        is_stopping: bool,
+        mut start: impl FnMut(Batch<'a>),
+    ) -> Option<Instant> {
+        let now = Instant::now();
+        if self.check_leases_at <= now {
+            self.check_leases_at = now + LEASE_CHECK_INTERVAL;
+            let queues = self.by_partition.values_mut();
+            queues.for_each(Queue::release_expired);
+        }
+        let mut wake_at = self.check_leases_at;
+        self.by_partition.retain(|partition, queue| {
+            let retry_at = queue.start_batches(self.driver, partition, is_stopping, &mut start);
+            wake_at = wake_at.min(retry_at.unwrap_or(wake_at));
+            !queue.0.is_empty()
+        });
+        (!self.is_empty()).then_some(wake_at)
+    }
+
+    /// Reports the outcomes of a batch, or queues its messages again for bisection.
+    pub(super) fn finish(&mut self, batch: FinishedBatch) {
+        let entries = batch.messages.into_iter().zip(batch.replies);
+        match batch.sent {
+            Sent::Outcomes(outcomes) => {
+                for ((message, reply), mut outcome) in entries.zip(outcomes) {
+                    if let Outcome::Throttled { retry_after, .. } = &mut outcome {
+                        let deferral = self.driver.deferral(self.driver.partition(&message));
+                        *retry_after = deferral.map(|delay| retry_after.unwrap_or(delay));
+                    }
+                    reply.send(&outcome);
+                }
+            }
+            Sent::Bisect => {
+                for (message, reply) in entries.rev() {
+                    let entry = Entry::new(message, reply);
+                    self.queue_for(&entry.message).push_front(entry);
+                }
+            }
+            Sent::Aborted => {
+                let outcome = Outcome::throttled(LEASE_EXPIRED, None);
+                entries.for_each(|(_, reply)| reply.send(&outcome));
+            }
+        }
+    }
+}
+
+impl Entry {
+    fn new(message: Message, reply: Reply) -> Self {
+        Self {
+            message,
+            reply,
+            queued_at: Instant::now(),
+        }
+    }
+}
+
+impl Queue {
+    /// Starts batches until the driver refuses. Returns when to try again, if that is known.
+    fn start_batches<'a>(
+        &mut self,
+        driver: &'a Driver,
+        partition: &str,
+        is_stopping: bool,
+        start: &mut impl FnMut(Batch<'a>),
+    ) -> Option<Instant> {
+        let now = Instant::now();
+        loop {
+            let queued_at = self.0.front()?.queued_at;
+            if driver.needs_probe(partition) {
+                if now < queued_at + PROBE_DELAY {
+                    return Some(queued_at + PROBE_DELAY);
+                }
+                self.choose_probe();
+            }
+            let head = &self.0.front()?.message;
+            if !head.deadline.is_valid() {
+                self.release_expired();
+                continue;
+            }
+            // Keep retries apart, so that a poison message does not fail new messages again.
+            let fits = |message: &&Message| {
+                (message.attempt > 1) == (head.attempt > 1) && message.deadline.is_valid()
+            };
+            let others = self.0.iter().skip(1).map(|entry| &entry.message);
+            let messages = std::iter::once(head).chain(others.take_while(fits));
+            let fallback = match driver.try_acquire(partition, messages) {
+                Ok(slot) => {
+                    let entries = self.0.drain(..slot.size);
+                    let (messages, replies) = entries.map(|it| (it.message, it.reply)).unzip();
+                    start(Batch {
+                        slot,
+                        messages,
+                        replies,
+                    });
+                    continue;
+                }
+                Err(Blocked::RateLimited(_)) if is_stopping => {
+                    self.defer(UNAVAILABLE, None);
+                    return None;
+                }
+                Err(Blocked::RateLimited(until)) => return Some(until),
+                Err(Blocked::Busy(_)) if partition.is_empty() => return None,
+                Err(Blocked::Busy(progress_at)) => {
+                    let give_up_at = progress_at.min(queued_at) + MAX_PARTITION_WAIT;
+                    if now < give_up_at {
+                        return Some(give_up_at);
+                    }
+                    SLOW
+                }
+                Err(Blocked::Suspended | Blocked::Open(_)) => UNAVAILABLE,
+            };
+            let reason = driver.last_error(partition);
+            let reason = reason.as_deref().unwrap_or(fallback);
+            self.defer(reason, driver.deferral(partition));
+        }
+    }
+
+    /// Moves the message that is most likely to succeed to the front.
+    ///
+    /// That is one with the fewest failed attempts. Among those it alternates at random between the
+    /// newest, which is least likely to belong to a run of poison messages, and any other.
+    fn choose_probe(&mut self) {
+        let prefers_newest: bool = rand::random();
+        let rank = |(_, entry): &(usize, &Entry)| {
+            let message = &entry.message;
+            let tiebreak = if prefers_newest {
+                message.row.created_at()
+            } else {
+                rand::random()
+            };
+            (std::cmp::Reverse(message.attempt), tiebreak)
+        };
+        let best = self.0.iter().enumerate().max_by_key(rank);
+        if let Some((index, _)) = best {
+            self.0.make_contiguous()[..=index].rotate_right(1);
+        }
+    }
+
+    fn defer(&mut self, reason: &str, delay: Option<Duration>) {
+        let outcome = Outcome::throttled(reason, delay);
+        self.0.drain(..).for_each(|it| it.reply.send(&outcome));
+    }
+
+    /// Releases the messages whose lease has ended, since another instance may now deliver them.
+    fn release_expired(&mut self) {
+        let entries = self.0.drain(..);
+        let (valid, expired) = entries.partition(|entry| entry.message.deadline.is_valid());
+        self.0 = valid;
+        Self(expired).defer(LEASE_EXPIRED, None);
+    }
+}
