@@ -40,12 +40,13 @@ pub(crate) use handler::{Consumer, Handler};
 /// | Result | Effect |
 /// | --- | --- |
 /// | [`Delivered`](Outcome::Delivered) | The message is complete. |
-/// | [`Retry`](Outcome::Retry) | Counts an attempt, and the [`RetryPolicy`](crate::RetryPolicy) schedules the next. |
+/// | [`Retry`](Outcome::Retry) | Counts an attempt. See [`RetryPolicy`](crate::RetryPolicy). |
 /// | [`Reject`](Outcome::Reject) | The message is dead-lettered. |
 /// | [`Throttled`](Outcome::Throttled) | Delays the message without counting an attempt. |
 /// | [`Pause`](Outcome::Pause) | All instances stop sending until the sink is resumed. |
 /// | [`BatchError::Unavailable`] | Opens the circuit breaker without counting an attempt. |
-/// | [`BatchError::Failed`], a panic or a timeout | The batch is bisected. A single message is treated as `Retry`. |
+/// | [`BatchError::Failed`] | Bisects the batch. A single message is treated as `Retry`. |
+/// | A panic or a timeout | The same as `Failed`. |
 ///
 /// After a bisection the batch size stays low and grows back gradually.
 ///
@@ -54,7 +55,7 @@ pub(crate) use handler::{Consumer, Handler};
 /// Each [partition](Self::partition) has a circuit breaker. It opens if the sink is `Unavailable`,
 /// if a whole batch is `Throttled` with a delay, or if at least 90% of the last 5 to 20 messages
 /// failed their first attempt with `Retry` or `Throttled`. While it is open, messages wait in the
-/// outbox and use no attempts.
+/// outbox and use no attempts, except for a probe that fails with `Retry`.
 ///
 /// The relay then sends one message as a probe, after the requested delay or after a backoff that
 /// doubles from 100 ms up to the poll [interval](crate::Settings::interval). The probe varies, so a
@@ -218,7 +219,7 @@ impl Outcome {
 pub enum BatchError {
     /// The destination cannot be reached, whatever the messages are. No attempt is counted.
     ///
-    /// A [handler](crate::Builder::consume) can return this too, if one of its dependencies is down.
+    /// A [handler](crate::Builder::consume) can return this too, if a dependency is down.
     #[error("{0}")]
     Unavailable(String),
     /// One of the messages may be the cause, so the batch is bisected.

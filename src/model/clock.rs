@@ -10,7 +10,7 @@ use std::{
 };
 
 use rustix::time::{ClockId, clock_gettime};
-use tokio::{sync::watch, time::sleep};
+use tokio::sync::watch;
 
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
@@ -113,30 +113,6 @@ impl LeaseDeadline {
             Self::Shared(deadline) => deadline.is_valid(ClockSample::now()),
         }
     }
-
-    /// Waits until the deadline expires or is revoked. Cancel safe.
-    pub(crate) async fn expired(&self) {
-        match self {
-            Self::Never => std::future::pending().await,
-            Self::At(end) => {
-                while self.is_valid() {
-                    sleep(end.duration_since(BootInstant::now())).await;
-                }
-            }
-            Self::Shared(deadline) => {
-                let mut expiry = deadline.expiry.subscribe();
-                while self.is_valid() {
-                    let until = expiry.borrow_and_update().map(|(until, _)| until);
-                    let remaining = until.unwrap_or_default().duration_since(BootInstant::now());
-                    tokio::select! {
-                        // `deadline` keeps the sender alive, so this never fails.
-                        _ = expiry.changed() => {}
-                        () = sleep(remaining) => {}
-                    }
-                }
-            }
-        }
-    }
 }
 
 impl SharedDeadline {
@@ -193,23 +169,6 @@ mod tests {
         );
         deadline.revoke();
         assert!(!deadline.is_valid(sample_at(9, 500)));
-    }
-
-    #[tokio::test]
-    async fn waiter_wakes_on_expiry_or_revoke() {
-        let soon = || BootInstant::now() + Duration::from_millis(50);
-        LeaseDeadline::At(soon()).expired().await;
-        let deadline = SharedDeadline::new(HEARTBEAT);
-        deadline.extend(soon(), ClockSample::now());
-        LeaseDeadline::Shared(deadline.clone()).expired().await;
-        deadline.extend(BootInstant::now() + HEARTBEAT, ClockSample::now());
-        let shared = LeaseDeadline::Shared(deadline.clone());
-        let revoke = async {
-            deadline.extend(BootInstant::now() + HEARTBEAT * 100, ClockSample::now());
-            deadline.revoke();
-        };
-        let both = async { tokio::join!(shared.expired(), revoke) };
-        tokio::time::timeout(HEARTBEAT, both).await.unwrap();
     }
 
     #[test]

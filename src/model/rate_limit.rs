@@ -120,7 +120,8 @@ mod tests {
             arrivals in vec((0u64..40_000, 1u64..=100), 1..200),
             requests in 1u64..6,
         ) {
-            let mut window = SlidingWindow::new(RateLimit::per(WINDOW).requests(requests).bytes(250));
+            let limit = RateLimit::per(WINDOW).requests(requests).bytes(250);
+            let mut window = SlidingWindow::new(limit);
             let mut now = Instant::now();
             let mut sent: Vec<(Instant, u64)> = Vec::new();
             for (millis, bytes) in arrivals {

@@ -13,6 +13,7 @@ const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(300);
 const DEFAULT_MAX_ATTEMPTS: u32 = 300;
 
+const MAX_SCHEDULED_DELAY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const MAX_FOREVER_DELAY: Duration = Duration::from_secs(30);
 
 /// Failures after which a commit-order sink sends the next row to test for a poison message.
@@ -24,8 +25,9 @@ const WEBHOOK_RETENTION: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// When a failed message is retried, and when it becomes a dead letter.
 ///
 /// Only a failure of the individual message counts as an attempt, not a failed batch or an
-/// [unavailable](crate::BatchError::Unavailable) destination. A [rejected](crate::Outcome::Reject) message is
-/// dead-lettered immediately. A dead letter stays in the outbox until it is replayed or discarded.
+/// [unavailable](crate::BatchError::Unavailable) destination. A
+/// [rejected](crate::Outcome::Reject) message is dead-lettered immediately. A dead letter stays in
+/// the outbox until it is replayed or discarded.
 ///
 /// ```
 /// use std::time::Duration;
@@ -74,9 +76,10 @@ impl RetryPolicy {
         }
     }
 
-    /// Retries once after each of `delays`, then dead-letters the message.
+    /// Retries once after each of `delays` (at most a year each), then dead-letters the message.
     pub fn schedule(delays: impl IntoIterator<Item = Duration>) -> Self {
-        let delays: Vec<Duration> = delays.into_iter().collect();
+        let delays = delays.into_iter().map(|it| it.min(MAX_SCHEDULED_DELAY));
+        let delays: Vec<Duration> = delays.collect();
         Self {
             max_attempts: u32::try_from(delays.len() + 1).unwrap_or(u32::MAX),
             strategy: Strategy::Schedule(delays),

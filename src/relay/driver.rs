@@ -1,7 +1,7 @@
 //! Decides when a sink is called, and with how many messages, for every sink and ordering mode.
 //!
-//! A caller offers the messages it wants to send next and gets a [`Slot`] for a prefix of them, once
-//! the pause state, circuit breaker, concurrency limit and rate limit allow it. The
+//! A caller offers the messages it wants to send next and gets a [`Slot`] for a prefix of them,
+//! once the pause state, circuit breaker, concurrency limit and rate limit allow it. The
 //! [worker](super::worker) does so for unordered rows, and each
 //! [ordered stream](super::source::ordered) for its own.
 //!
@@ -35,7 +35,9 @@ use crate::{
     telemetry::{log::LogThrottle, metrics},
 };
 use breaker::CircuitState;
-use partition::{Partition, Signal, requested_delay};
+use partition::{Partition, Signal};
+
+pub(super) use partition::requested_delay;
 
 /// The partition of a sink that has no others. While its breaker is open, no rows are read.
 const WHOLE_SINK: &str = "";
@@ -77,7 +79,7 @@ pub(super) enum Blocked {
     Suspended,
     /// The partition's breaker is open until the given time.
     Open(Instant),
-    /// The partition is at its concurrency limit, and has not finished a batch since the given time.
+    /// The partition is at its concurrency limit, and has finished no batch since the given time.
     Busy(Instant),
     /// The rate limit is exhausted until the given time.
     RateLimited(Instant),

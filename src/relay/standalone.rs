@@ -9,11 +9,12 @@ use tokio::{sync::mpsc, time::Instant};
 
 use super::{
     completer::Completion,
+    driver::Driver,
     in_flight::Attempts,
     worker::{Job, SinkHandle, Worker},
 };
 use crate::{
-    model::{clock::LeaseDeadline, row::Row},
+    model::{clock::LeaseDeadline, pause::Pause, row::Row},
     relay::lease::Lease,
     routing::routes::Routes,
     store::DeliveryUpdate,
@@ -33,32 +34,36 @@ pub(crate) async fn deliver(
     deadline: Instant,
 ) -> Result<(), String> {
     let deliveries = workers.iter().map(|worker| async move {
-        let mut last_error = format!("timed out waiting for sink {}", worker.name);
+        let mut last_error = None;
         let delivery = deliver_to(worker, routes, row, &mut last_error);
         let result = tokio::time::timeout_at(deadline, delivery).await;
-        result.unwrap_or(Err(last_error))
+        result.unwrap_or_else(|_| Err(last_error.unwrap_or_else(|| timeout_error(worker))))
     });
     join_all(deliveries).await.into_iter().collect()
+}
+
+fn timeout_error(worker: &Worker) -> String {
+    let error = format!("timed out waiting for sink {}", worker.name);
+    match worker.health_issues().first() {
+        Some((_, reason)) => format!("{error}: {reason}"),
+        None => error,
+    }
 }
 
 async fn deliver_to(
     worker: &Arc<Worker>,
     routes: &Arc<Routes>,
     row: &Arc<Row>,
-    last_error: &mut String,
+    last_error: &mut Option<String>,
 ) -> Result<(), String> {
     let mut attempts = Attempts::first(routes.for_sink(&worker.name));
     while !attempts.routes.is_empty() {
         let completion = send_once(worker, routes, row, &attempts).await;
-        // An operator cannot resume a sink in this mode, so clear the pause and fail instead.
-        let driver = &worker.driver;
-        if let Some(pause) = driver.requested_pause() {
-            driver.set_paused(true);
-            driver.set_paused(false);
-            // Another write may have caused the pause while these messages were delivered.
-            if !completion.unattempted().is_empty() {
-                return Err(pause.reason);
-            }
+        // Another write may have caused the pause while these messages were delivered.
+        if let Some(pause) = take_pause(&worker.driver)
+            && !completion.unattempted().is_empty()
+        {
+            return Err(pause.reason);
         }
         let (mut retries, mut delay) = (attempts.restrict(completion.unattempted()), RETRY_DELAY);
         for (route, update) in completion.outcome.failures {
@@ -70,7 +75,7 @@ async fn deliver_to(
             };
             let mut attempt = attempts.get(route);
             attempt.attempts += increment;
-            *last_error = error.to_string();
+            *last_error = Some(error.to_string());
             delay = delay.max(retry_after);
             retries.add(route, attempt);
         }
@@ -82,6 +87,14 @@ async fn deliver_to(
     Ok(())
 }
 
+/// Clears and returns a requested pause, because an operator cannot resume a sink in this mode.
+fn take_pause(driver: &Driver) -> Option<Pause> {
+    let pause = driver.requested_pause()?;
+    driver.set_paused(true);
+    driver.set_paused(false);
+    Some(pause)
+}
+
 async fn send_once(
     worker: &Arc<Worker>,
     routes: &Arc<Routes>,
@@ -90,8 +103,11 @@ async fn send_once(
 ) -> Completion {
     let mut completion = Completion::new(&row.id, attempts.clone());
     let mut availability = worker.driver.availability();
-    // Cannot fail, because the driver owns the sender.
-    let _ = availability.wait_for(|is_available| *is_available).await;
+    tokio::select! {
+        _ = availability.wait_for(|is_available| *is_available) => {}
+        // The write that caused the pause may have been cancelled before it could clear it.
+        () = worker.driver.pause_requested() => drop(take_pause(&worker.driver)),
+    }
     worker.limit.ready(true).await;
     let Some(permit) = worker.limit.try_acquire(true) else {
         return completion;

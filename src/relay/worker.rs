@@ -4,6 +4,10 @@
 //! sink responds, before the outcome is written.
 
 mod queues;
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;
 
 use std::{
     pin::pin,
@@ -361,72 +365,4 @@ fn to_update(outcome: &Outcome, attempt: Attempt, policy: &RetryPolicy) -> Optio
         },
         RetryDecision::Dead => DeliveryUpdate::Dead { attempt, error },
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn busy_sink_costs_no_attempt() {
-        let attempt = Attempt {
-            replays: 1,
-            attempts: 3,
-        };
-        let policy = RetryPolicy::backoff().max_attempts(4);
-        assert_eq!(
-            to_update(
-                &Outcome::throttled("connection lost", None),
-                attempt,
-                &policy
-            ),
-            None
-        );
-        let delay = Duration::from_secs(5);
-        let update = to_update(
-            &Outcome::throttled("no exchange", Some(delay)),
-            attempt,
-            &policy,
-        );
-        let error = "no exchange".into();
-        assert_eq!(
-            update,
-            Some(DeliveryUpdate::Postponed {
-                attempt,
-                delay,
-                error
-            })
-        );
-    }
-
-    #[test]
-    fn last_attempt_dead_letters_unless_retrying_forever() {
-        let attempt = Attempt {
-            replays: 0,
-            attempts: 3,
-        };
-        let failure = || Outcome::Retry("500".into());
-        let is_dead = |policy| {
-            matches!(
-                to_update(&failure(), attempt, &policy),
-                Some(DeliveryUpdate::Dead { .. })
-            )
-        };
-        assert!(
-            is_dead(RetryPolicy::backoff().max_attempts(4))
-                && !is_dead(RetryPolicy::backoff().max_attempts(5))
-        );
-        let reject =
-            |policy| to_update(&Outcome::Reject("400".into()), Attempt::default(), &policy);
-        assert!(matches!(
-            reject(RetryPolicy::backoff()),
-            Some(DeliveryUpdate::Dead { .. })
-        ));
-        assert!(matches!(
-            reject(RetryPolicy::forever()),
-            Some(DeliveryUpdate::Failed { .. })
-        ));
-    }
 }

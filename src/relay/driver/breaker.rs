@@ -126,11 +126,12 @@ impl Breaker {
 
     /// Opens the breaker for `retry_after`, or else for the next backoff. Returns the delay.
     pub(super) fn open(&mut self, now: Instant, retry_after: Option<Duration>) -> Duration {
-        let (since, backoff) = match self.outage {
-            Some(outage) => (outage.since, self.max_backoff.min(outage.backoff * 2)),
-            None => (now, MIN_BACKOFF),
+        let (since, not_before, backoff) = match self.outage {
+            Some(it) => (it.since, it.probe_at, self.max_backoff.min(it.backoff * 2)),
+            None => (now, now, MIN_BACKOFF),
         };
-        let delay = retry_after.unwrap_or(backoff);
+        // An earlier batch may have requested a longer delay while the probe was in flight.
+        let delay = retry_after.unwrap_or(backoff).max(not_before - now);
         self.outage = Some(Outage {
             since,
             probe_at: now + delay,

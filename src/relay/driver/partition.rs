@@ -146,7 +146,8 @@ impl Partition {
 
     pub(super) fn issue(&self, now: Instant) -> Option<&str> {
         let (reason, expires_at) = self.issue.as_ref()?;
-        (now < *expires_at).then_some(reason)
+        let is_open = matches!(self.breaker.state(now), CircuitState::Open(_));
+        (is_open || now < *expires_at).then_some(reason)
     }
 
     /// Returns how long to postpone a message that the partition cannot take now.
@@ -164,7 +165,7 @@ impl Partition {
 }
 
 /// Returns the longest requested delay if every message was throttled with one.
-pub(super) fn requested_delay(outcomes: &[Outcome]) -> Option<(&str, Duration)> {
+pub(in crate::relay) fn requested_delay(outcomes: &[Outcome]) -> Option<(&str, Duration)> {
     let mut longest = None;
     for outcome in outcomes {
         let Outcome::Throttled {

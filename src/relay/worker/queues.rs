@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::ActiveJob;
 use crate::{
-    relay::driver::{Blocked, Driver, Sent, Slot},
+    relay::driver::{Blocked, Driver, Sent, Slot, requested_delay},
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
 };
@@ -123,11 +123,14 @@ impl<'a> Queues<'a> {
             queues.for_each(Queue::release_expired);
         }
         let mut wake_at = self.check_leases_at;
-        self.by_partition.retain(|partition, queue| {
+        // Oldest first, because the partitions compete for the rate limit.
+        let mut queues: Vec<_> = self.by_partition.iter_mut().collect();
+        queues.sort_by_key(|(_, queue)| queue.0.front().map(|entry| entry.queued_at));
+        for (partition, queue) in queues {
             let retry_at = queue.start_batches(self.driver, partition, is_stopping, &mut start);
             wake_at = wake_at.min(retry_at.unwrap_or(wake_at));
-            !queue.0.is_empty()
-        });
+        }
+        self.by_partition.retain(|_, queue| !queue.0.is_empty());
         (!self.is_empty()).then_some(wake_at)
     }
 
@@ -136,10 +139,13 @@ impl<'a> Queues<'a> {
         let entries = batch.messages.into_iter().zip(batch.replies);
         match batch.sent {
             Sent::Outcomes(outcomes) => {
+                // The breaker waits for a delay that covers the batch, so its rows need no update.
+                let is_batch_delayed = requested_delay(&outcomes).is_some();
                 for ((message, reply), mut outcome) in entries.zip(outcomes) {
                     if let Outcome::Throttled { retry_after, .. } = &mut outcome {
                         let deferral = self.driver.deferral(self.driver.partition(&message));
-                        *retry_after = deferral.map(|delay| retry_after.unwrap_or(delay));
+                        let needs_update = deferral.is_some() || !is_batch_delayed;
+                        *retry_after = retry_after.or(deferral).filter(|_| needs_update);
                     }
                     reply.send(&outcome);
                 }
