@@ -57,12 +57,12 @@ groups:
           summary: '{{ $labels.component }} has malformed rows that cannot be delivered'
           description: 'Run: toa-outbox list --state unreadable'
 
-      - alert: ToaOutboxExchangeBackoff
-        expr: max by (exchange) (toa_outbox_exchange_backoff) > 0
+      - alert: ToaOutboxCircuitOpen
+        expr: max by (sink, partition) (toa_outbox_circuit_open) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: 'Publishing to exchange {{ $labels.exchange }} is failing'
+          summary: 'Delivery to {{ $labels.sink }} {{ $labels.partition }} is failing'
           description: 'Messages stay in the outbox and are retried. The Sinks page of the console shows the error.'
 
       - alert: ToaOutboxMessagesUnroutable

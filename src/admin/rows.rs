@@ -353,7 +353,10 @@ pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) ->
         return Rendered::Unknown;
     };
     match route.render(row, false, &LeaseDeadline::Never) {
-        Ok(Some(message)) => Rendered::Message(Box::new(message)),
+        Ok(Some(message)) => match (*id.sink == *AMQP).then(|| message.address()) {
+            Some(Err(error)) => Rendered::Failed(error.to_string()),
+            _ => Rendered::Message(Box::new(message)),
+        },
         Ok(None) => Rendered::Filtered,
         Err(error) => Rendered::Failed(error.to_string()),
     }
@@ -446,8 +449,9 @@ pub(crate) fn amqp_exchange<'a>(delivery: &Delivery, message: &'a Message) -> Op
 
 /// Returns the message's properties under their AMQP names. Only the broker gets routing fields.
 pub(crate) fn message_properties(delivery: &Delivery, message: &Message) -> Value {
-    let (message_type, address) = (&message.message_type, message.address.as_deref());
-    let headers = message.amqp_headers().unwrap_or_default();
+    let address = amqp_exchange(delivery, message).and_then(|_| message.address().ok());
+    let (message_type, address) = (&message.message_type, address.unwrap_or_default());
+    let headers = message.amqp_headers(&address).unwrap_or_default();
     let headers = Bson::Document(headers).into_relaxed_extjson();
     let mut properties = json!({
         "message_id": message.row_id,
@@ -457,9 +461,9 @@ pub(crate) fn message_properties(delivery: &Delivery, message: &Message) -> Valu
         "timestamp": message.timestamp(),
         "delivery_mode": 2,
         "exchange_type": message_type.exchange_type.name(),
-        "routing_key": address.map_or("", |address| &address.key),
-        "priority": address.and_then(|address| address.priority),
-        "expiration": address.and_then(|address| address.expiration.map(|ttl| ttl.as_millis())),
+        "routing_key": address.key,
+        "priority": address.priority,
+        "expiration": address.expiration.map(|ttl| ttl.as_millis()),
         "headers": headers,
         "mandatory": message_type.mandatory,
     });

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     model::{clock::ticker, lane::LANES, lock::lock},
-    sink::amqp::{ConnectionState, ExchangeIssues},
+    sink::amqp::ConnectionState,
 };
 
 // The interval plus the timeout must stay below 10 s, the target for detecting an outage.
@@ -53,10 +53,7 @@ toa-outbox
 /metrics  Prometheus metrics
 ";
 
-type BrokerState = (
-    watch::Receiver<ConnectionState>,
-    watch::Receiver<ExchangeIssues>,
-);
+type BrokerState = watch::Receiver<ConnectionState>;
 
 /// A shared handle to the health state of this process.
 #[derive(Clone)]
@@ -160,13 +157,12 @@ impl Health {
 
     fn readiness(&self) -> Vec<Check> {
         let mut checks = vec![self.broker_check(), self.mongodb_check()];
-        checks.extend(self.exchange_check());
         checks.extend(lock(&self.0.checks).iter().cloned());
         checks
     }
 
     fn broker_check(&self) -> Check {
-        let Some((broker, _)) = &self.0.broker else {
+        let Some(broker) = &self.0.broker else {
             return Check::new(Status::Ok, "broker", "not configured");
         };
         let (status, message) = match &*broker.borrow() {
@@ -178,23 +174,6 @@ impl Health {
             ),
         };
         Check::new(status, "broker", message)
-    }
-
-    /// Exchange issues are only warnings: they need a fix on the broker, and other exchanges work.
-    fn exchange_check(&self) -> Option<Check> {
-        let (_, issues) = self.0.broker.as_ref()?;
-        let issues = issues.borrow();
-        let messages = issues.iter().map(|(exchange, issue)| {
-            let drops = if issue.retains {
-                ""
-            } else {
-                ", its messages are dropped"
-            };
-            let elapsed = format_elapsed(issue.since);
-            format!("{exchange} {elapsed}: {}{drops}", issue.reason)
-        });
-        let message = messages.collect::<Vec<_>>().join("; ");
-        (!message.is_empty()).then(|| Check::new(Status::Warning, "exchanges", message))
     }
 
     fn mongodb_check(&self) -> Check {

@@ -44,6 +44,10 @@ pub struct Settings {
     /// `TOA_OUTBOX_AMQP_FILE`.
     #[serde(deserialize_with = "de::words")]
     pub amqp: Vec<String>,
+    /// File that contains the space-separated [`amqp`](Self::amqp) URIs. It is read again for each
+    /// connection, so credentials can rotate, and is ignored if `amqp` starts out with other URIs.
+    /// Set by `TOA_OUTBOX_AMQP_FILE`.
+    pub amqp_file: Option<PathBuf>,
     /// PEM file with the CA certificates that verify the broker. Defaults to the system roots.
     /// Set by `TOA_OUTBOX_AMQP_CA`.
     pub amqp_ca: Option<PathBuf>,
@@ -97,8 +101,8 @@ pub struct Settings {
     /// limit the transaction body. Defaults to 10 s.
     #[serde(skip)]
     pub transaction_timeout: Duration,
-    /// How long to wait for a publisher confirm on an unblocked connection before reopening the
-    /// channel and treating the message as unsent. Defaults to 60 s.
+    /// How long to wait for the publisher confirms of a batch on an unblocked connection before
+    /// treating its unconfirmed messages as unsent. Defaults to 60 s.
     #[serde(skip)]
     pub confirm_timeout: Duration,
     /// Timeout for one [`Sink`](crate::Sink) batch or one [handler](crate::Builder::consume) call.
@@ -121,6 +125,7 @@ impl Default for Settings {
             mongodb: None,
             database: None,
             amqp: Vec::new(),
+            amqp_file: None,
             amqp_ca: None,
             amqp_cert: None,
             amqp_key: None,
@@ -149,6 +154,7 @@ impl fmt::Debug for Settings {
             .field("mongodb", &self.mongodb.as_ref().map(|_| "…"))
             .field("database", &self.database)
             .field("amqp", &format_args!("{} nodes", self.amqp.len()))
+            .field("amqp_file", &self.amqp_file)
             .field("amqp_ca", &self.amqp_ca)
             .field("amqp_cert", &self.amqp_cert)
             .field("amqp_key", &self.amqp_key)

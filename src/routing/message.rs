@@ -9,7 +9,8 @@ use serde::de::DeserializeOwned;
 use super::cloud_event::attributes;
 use super::label::{
     Encoding,
-    address::{Address, ExchangeType},
+    address::{Address, AddressRule, ExchangeType},
+    catch_panic,
 };
 use crate::{
     error::BoxError,
@@ -29,8 +30,6 @@ pub struct Message {
     pub(crate) payload: Option<Bson>,
     pub(crate) body: Vec<u8>,
     pub(crate) message_type: Arc<MessageType>,
-    /// Used only by the AMQP sink.
-    pub(crate) address: Option<Box<Address>>,
     pub(crate) attempt: u32,
     pub(crate) is_replay: bool,
     pub(crate) position: Option<Arc<str>>,
@@ -98,13 +97,22 @@ impl Message {
         }
     }
 
+    /// Evaluates the address function, if there is one. A panic is returned as an error.
+    #[cfg_attr(not(feature = "amqp"), expect(dead_code))]
+    pub(crate) fn address(&self) -> Result<Address, BoxError> {
+        match &self.message_type.address {
+            Some(AddressRule(address)) => catch_panic(|| address(self)),
+            None => Ok(Address::default()),
+        }
+    }
+
     /// Merges the event, component, address and CloudEvents headers. Later ones take precedence.
     #[cfg(feature = "amqp")]
-    pub(crate) fn amqp_headers(&self) -> Result<Document, BoxError> {
+    pub(crate) fn amqp_headers(&self, address: &Address) -> Result<Document, BoxError> {
         let mut headers = self.headers().clone();
         let component_headers = self.message_type.headers.iter();
         headers.extend(component_headers.map(|(name, value)| (name.clone(), value.into())));
-        let address_headers = self.address.iter().flat_map(|address| &address.headers);
+        let address_headers = address.headers.iter();
         headers.extend(address_headers.map(|(name, value)| (name.clone(), value.clone())));
         if self.message_type.cloud_events {
             for (name, value) in attributes(self)? {
@@ -162,6 +170,8 @@ pub(crate) struct MessageType {
     pub(crate) encoding: Encoding,
     /// AMQP only. Treats an unroutable message as undelivered.
     pub(crate) mandatory: bool,
+    /// AMQP only. Evaluated when the message is published.
+    pub(crate) address: Option<AddressRule>,
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) cloud_events: bool,
 }

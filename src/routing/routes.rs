@@ -8,10 +8,9 @@ use crate::{
         clock::LeaseDeadline,
         route::{NAMED_PREFIX, RouteId},
         row::{EventData, Row},
-        sink::AMQP,
     },
     routing::{
-        label::{AddressFn, Label, catch_panic, pattern},
+        label::{AddressFn, Label, address::AddressRule, catch_panic, pattern},
         message::{Message, MessageType},
     },
     telemetry::metrics::SinkMetrics,
@@ -31,8 +30,6 @@ pub(crate) struct Route {
     pub(crate) id: RouteId,
     /// `None` for a route of named events.
     label: Option<Label>,
-    /// Set only for the AMQP sink.
-    address: Option<Arc<AddressFn>>,
     pub(crate) message_type: Arc<MessageType>,
     pub(crate) is_ordered: bool,
 }
@@ -81,8 +78,10 @@ impl Route {
                 label: message_type.label.as_str().into(),
             },
             label,
-            address: address.filter(|_| **sink == *AMQP).cloned(),
-            message_type: Arc::new(message_type),
+            message_type: Arc::new(MessageType {
+                address: address.cloned().map(AddressRule),
+                ..message_type
+            }),
             is_ordered: false,
         }
     }
@@ -127,7 +126,7 @@ impl Route {
             (None, EventData::Change(change)) => encoding.encode_document(&change.state),
             (None, EventData::Named(named)) => encoding.encode(&named.payload),
         })?;
-        let mut message = Message {
+        Ok(Some(Message {
             row_id: row.id.to_string(),
             row: row.clone(),
             payload,
@@ -136,16 +135,11 @@ impl Route {
                 EventData::Change(_) => self.message_type.clone(),
                 EventData::Named(named) => Arc::new(self.message_type.with_label(&named.name)),
             },
-            address: None,
             attempt: 1,
             is_replay: false,
             position: None,
             deadline: deadline.clone(),
-        };
-        if let Some(address) = &self.address {
-            message.address = Some(Box::new(catch_panic(|| address(&message))?));
-        }
-        Ok(Some(message))
+        }))
     }
 }
 

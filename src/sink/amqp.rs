@@ -1,76 +1,84 @@
 //! The AMQP 0-9-1 sink, which publishes to durable exchanges with publisher confirms.
 //!
-//! Each connection has a [`Session`] with separate channels per exchange: `main` for ordinary
-//! messages, `mandatory` for messages that must reach a queue, and `isolated` for messages
-//! suspected of closing a channel. Backoff and in-flight limits in [`exchange`] outlive it.
+//! Each exchange is a partition. A batch has a channel to itself, so every confirm, return and
+//! channel error on it belongs to that batch. See [`isolation`] for connection errors.
 //!
 //! lapin's automatic recovery is not used. When a connection ends, its unconfirmed messages count
-//! as undelivered and a new session starts.
+//! as undelivered and a new [`Session`](session::Session) starts.
 
-mod backoff;
-mod channel;
 mod connection;
+mod connector;
 mod envelope;
 mod exchange;
-mod mandatory;
+mod isolation;
 mod monitor;
 #[cfg(feature = "sidecar")]
 pub(crate) mod probe;
-mod returns;
+mod publish;
 mod session;
 mod tls;
+mod unrouted;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::HashSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use backon::{BackoffBuilder, ExponentialBuilder};
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
     error::Result,
-    model::{
-        settings::Settings,
-        sink::{HealthIssue, IssueScope},
-    },
+    model::{settings::Settings, sink::HealthIssue},
     routing::message::Message,
-    telemetry::log::LogThrottle,
 };
-use exchange::Exchanges;
+use connector::Connector;
+use isolation::Isolation;
 use monitor::ConnectionMonitor;
 use session::Session;
+use unrouted::Unrouted;
 
+#[cfg(feature = "sidecar")]
 pub(crate) use connection::{BrokerConnection, Node};
-#[cfg(all(test, feature = "sidecar"))]
-pub(crate) use exchange::ExchangeIssue;
 #[cfg(feature = "sidecar")]
-pub(crate) use exchange::{ExchangeIssues, declare_hint};
-#[cfg(feature = "sidecar")]
+pub(crate) use exchange::declare_hint;
 pub(crate) use monitor::ConnectionState;
 
-/// Minimum time between connections, to avoid a tight reconnect loop.
-const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+const DEFAULT_CONCURRENCY: usize = 8;
+const DEFAULT_BATCH_SIZE: usize = 50;
+
+/// RabbitMQ gives a channel credit for 400 messages and renews it in steps of 200. If a channel
+/// runs out because a queue is unresponsive, the broker stops reading the whole connection.
+const MAX_BATCH_SIZE: usize = 200;
 
 /// The AMQP sink. It reconnects automatically for as long as a handle exists.
 ///
-/// Handles are cheap to clone. Outboxes that share one also share its connection and its in-flight
-/// limit.
+/// Handles are cheap to clone, and outboxes that share one also share its connection. Each
+/// exchange has at most [`concurrency`](Self::concurrency) times [`batch_size`](Self::batch_size)
+/// unconfirmed messages, and at most half of [`Settings::max_in_flight`].
 #[derive(Clone)]
 pub struct Amqp {
     shared: Arc<Shared>,
-    /// Kept outside `shared`, which the session references, to avoid an `Arc` cycle.
-    session: watch::Sender<Option<Arc<Session>>>,
-    stopped: CancellationToken,
+    concurrency: usize,
+    batch_size: usize,
     _stop_guard: Arc<DropGuard>,
 }
 
 struct Shared {
-    nodes: Vec<Node>,
-    interval: Duration,
     confirm_timeout: Duration,
-    exchanges: Exchanges,
-    availability: watch::Sender<bool>,
+    /// How long a message waits after a nack or a timeout.
+    retry_delay: Duration,
+    /// The session that all exchanges share, or `None` while disconnected.
+    session: watch::Sender<Option<Arc<Session>>>,
+    /// The exchanges declared since the shared session began. Declaring a deleted exchange again
+    /// would bring it back without bindings, and it would drop every message.
+    declared: Mutex<HashSet<String>>,
+    isolation: Isolation,
+    unrouted: Unrouted,
     monitor: ConnectionMonitor,
+    reload: Notify,
 }
 
 impl Amqp {
@@ -85,74 +93,70 @@ impl Amqp {
     pub fn start(settings: &Settings) -> Result<Self> {
         settings.validate("builder")?;
         let shared = Arc::new(Shared {
-            nodes: Node::from_settings(settings)?,
-            interval: settings.interval,
             confirm_timeout: settings.confirm_timeout,
-            exchanges: Exchanges::new(settings.max_in_flight, settings.interval),
-            availability: watch::Sender::new(false),
+            retry_delay: settings.interval / 2,
+            session: watch::Sender::new(None),
+            declared: Mutex::default(),
+            isolation: Isolation::default(),
+            unrouted: Unrouted::default(),
             monitor: ConnectionMonitor::new(),
+            reload: Notify::new(),
         });
-        let session = watch::Sender::new(None);
         let stop = CancellationToken::new();
-        let stopped = CancellationToken::new();
-        let guard = stopped.clone().drop_guard();
-        let amqp = Self {
-            shared: shared.clone(),
-            session: session.clone(),
-            stopped,
-            _stop_guard: Arc::new(stop.clone().drop_guard()),
-        };
-        tokio::spawn(async move {
-            let _guard = guard;
-            shared.run(session, stop).await;
-        });
-        Ok(amqp)
+        tokio::spawn(Connector::new(shared.clone(), settings)?.run(stop.clone()));
+        Ok(Self {
+            shared,
+            concurrency: DEFAULT_CONCURRENCY,
+            batch_size: DEFAULT_BATCH_SIZE,
+            _stop_guard: Arc::new(stop.drop_guard()),
+        })
+    }
+
+    /// Sets the maximum number of unconfirmed batches per exchange for this handle. Defaults to 8.
+    ///
+    /// Each batch uses a channel. At the connection's channel limit, batches wait for a free one.
+    #[must_use]
+    pub fn concurrency(mut self, batches: usize) -> Self {
+        self.concurrency = batches;
+        self
+    }
+
+    /// Sets the maximum number of messages per batch for this handle. Defaults to 50.
+    ///
+    /// Values above 200 count as 200, because larger batches would let one unresponsive queue
+    /// stall the whole connection.
+    #[must_use]
+    pub fn batch_size(mut self, messages: usize) -> Self {
+        self.batch_size = messages.min(MAX_BATCH_SIZE);
+        self
     }
 
     /// Returns `true` if connected, even if the broker is blocking the connection.
     pub fn is_connected(&self) -> bool {
-        self.session.borrow().is_some()
+        self.state().borrow().is_connected()
     }
 
     /// Waits until the sink is connected. Cancel safe.
     pub async fn connected(&self) {
-        let mut session = self.session.subscribe();
         // Cannot fail, because `self` owns the sender.
-        let _ = session.wait_for(Option::is_some).await;
+        let _ = self.state().wait_for(ConnectionState::is_connected).await;
     }
 
-    #[cfg(feature = "sidecar")]
     pub(crate) fn state(&self) -> watch::Receiver<ConnectionState> {
         self.shared.monitor.state.subscribe()
     }
-
-    /// Subscribes to the set of exchanges that are failing or have no queue.
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn exchange_issues(&self) -> watch::Receiver<ExchangeIssues> {
-        self.shared.exchanges.issues.subscribe()
-    }
-}
-
-fn unavailable(reason: impl Into<String>) -> Outcome {
-    Outcome::throttled(reason, None)
-}
-
-fn throttled(delay: Duration, reason: impl Into<String>) -> Outcome {
-    Outcome::throttled(reason, Some(delay))
 }
 
 impl Sink for Amqp {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
-        let session = self.session.borrow().clone();
-        let session = session.ok_or(BatchError::unavailable("not connected to the broker"))?;
-        let sends = batch.iter().map(|message| session.deliver(message.clone()));
-        Ok(futures::future::join_all(sends).await)
+        self.shared.send(batch).await
     }
 
     fn limits(&self) -> Limits {
         Limits {
-            batch_size: 1,
-            concurrency: 200,
+            batch_size: self.batch_size,
+            concurrency: self.concurrency,
+            // The confirm timeout applies instead, which does not run while the broker blocks.
             timeout: Some(Duration::MAX),
             ..Limits::default()
         }
@@ -163,87 +167,25 @@ impl Sink for Amqp {
     }
 
     fn readiness(&self) -> Option<watch::Receiver<bool>> {
-        Some(self.shared.availability.subscribe())
+        Some(self.shared.monitor.readiness.subscribe())
     }
 
     fn health(&self) -> Vec<HealthIssue> {
-        let issues = self.shared.exchanges.issues.borrow();
-        let entries = issues.iter().map(|(exchange, issue)| {
-            let text = format!("exchange {exchange}: {}", issue.reason);
-            if issue.retains {
-                (IssueScope::Partition(exchange.clone()), text)
-            } else {
-                let text = format!("{text}, its messages are dropped");
-                (IssueScope::Dropping(exchange.clone()), text)
-            }
-        });
         // Exchange issues are stale while the connection is down.
         match self.shared.monitor.health_issue() {
             Some(issue) => vec![HealthIssue::new(issue)],
-            None => entries
-                .map(|(scope, reason)| HealthIssue { scope, reason })
-                .collect(),
+            None => self.shared.unrouted.health_issues(),
         }
     }
 
     fn abort(&self) {
-        if let Some(session) = self.session.borrow().as_ref() {
+        self.shared.isolation.abort();
+        if let Some(session) = self.shared.session.borrow().as_ref() {
             session.abort();
         }
     }
-}
 
-impl Shared {
-    async fn run(
-        self: Arc<Self>,
-        current: watch::Sender<Option<Arc<Session>>>,
-        stop: CancellationToken,
-    ) {
-        while let Some(connection) = stop.run_until_cancelled(self.connect()).await {
-            let address = connection.address.clone();
-            tracing::info!(address, "connected to the broker");
-            let session = Arc::new(Session::new(connection, self.clone()));
-            self.monitor.on_connected();
-            current.send_replace(Some(session.clone()));
-            self.availability.send_replace(true);
-            let reconnect_at = Instant::now() + RECONNECT_INTERVAL;
-            let reason = session.run(&stop).await;
-            self.availability.send_replace(false);
-            current.send_replace(None);
-            session.abort();
-            self.monitor.on_disconnected(reason.clone());
-            if stop.is_cancelled() {
-                return;
-            }
-            tracing::warn!(address, reason, "lost the connection to the broker");
-            let delay = tokio::time::sleep_until(reconnect_at);
-            let _ = stop.run_until_cancelled(delay).await;
-        }
-    }
-
-    /// Tries the nodes in turn until one connects, waiting at most two seconds between rounds.
-    async fn connect(&self) -> BrokerConnection {
-        let mut backoff = ExponentialBuilder::default()
-            .with_min_delay(Duration::from_millis(100))
-            .with_max_delay(Duration::from_secs(1))
-            .without_max_times()
-            .with_jitter()
-            .build();
-        let mut log_throttle = LogThrottle::default();
-        loop {
-            for node in &self.nodes {
-                let error = match BrokerConnection::open(node).await {
-                    Ok(connection) => return connection,
-                    Err(error) => error,
-                };
-                let address = node.address();
-                self.monitor.on_disconnected(format!("{address}: {error}"));
-                // Throttle per error, so that a different error is logged immediately.
-                log_throttle.log(&format!("{address}: {error}"), |count| {
-                    tracing::warn!(address, %error, count, "cannot connect to the broker, retrying");
-                });
-            }
-            tokio::time::sleep(backoff.next().unwrap_or_default()).await;
-        }
+    fn reload(&self) {
+        self.shared.reload.notify_one();
     }
 }

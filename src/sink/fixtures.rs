@@ -39,7 +39,6 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         payload: None,
         body: body.to_vec(),
         message_type: Arc::new(route),
-        address: None,
         attempt: 1,
         is_replay: false,
         position: None,

@@ -171,15 +171,9 @@ impl ConnectionMetrics {
     }
 }
 
-/// Adds `delta` to the exchange's backoff gauge, or else to its no-queue gauge.
 #[cfg(feature = "amqp")]
-pub(crate) fn adjust_exchange(exchange: &str, is_backoff: bool, delta: i8) {
-    let name = if is_backoff {
-        EXCHANGE_BACKOFF
-    } else {
-        UNBOUND
-    };
-    gauge!(name, "exchange" => exchange.to_owned()).increment(delta);
+pub(crate) fn adjust_exchange_without_queue(exchange: &str, delta: i8) {
+    gauge!(UNBOUND, "exchange" => exchange.to_owned()).increment(delta);
 }
 
 #[cfg(feature = "sidecar")]
@@ -310,8 +304,6 @@ const STREAMED: &str = "toa_outbox_change_stream_rows_total";
 const REOPENED: &str = "toa_outbox_change_stream_reconnects_total";
 #[cfg(feature = "amqp")]
 const CONNECTED: &str = "toa_outbox_connected";
-#[cfg(feature = "amqp")]
-const EXCHANGE_BACKOFF: &str = "toa_outbox_exchange_backoff";
 #[cfg(feature = "amqp")]
 const UNBOUND: &str = "toa_outbox_exchange_without_queue";
 #[cfg(feature = "amqp")]

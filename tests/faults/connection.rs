@@ -7,13 +7,13 @@ use std::{
 
 use bson::doc;
 use futures::future::join_all;
-use toa_outbox::{Amqp, Outbox};
+use toa_outbox::{Amqp, Outbox, Settings, Sink};
 
 use crate::{
     fixture::{Fixture, TIMEOUT},
     load::{commit, exclusive_broker, p50, padded, proxy_uri, run_isolated},
     log::LogCapture,
-    support::{Proxy, TestConsumer, eventually, memory, servers},
+    support::{BrokerAdmin, Proxy, TestConsumer, eventually, memory, servers},
 };
 
 fn closed_port() -> u16 {
@@ -301,8 +301,6 @@ async fn hung_channel_times_out() {
             .iter()
             .any(|line| line.contains("lost the connection"))
     );
-    // The other exchange opened its channel after the suspension, so it is unaffected.
-    assert!(log.crate_lines(&other.exchange("created")).is_empty());
     let resume = "[sys:resume(Channel) || Channel <- rabbit_channel:list_local()], ok.";
     rabbit.ctl(&["eval", resume]).await.unwrap();
     consumer.wait_for(60, TIMEOUT).await;
@@ -361,4 +359,68 @@ async fn rejected_frame_size_is_reported() {
     )
     .await;
     assert!(!sink.is_connected());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batches_wait_at_the_channel_limit() {
+    let mut fixture = Fixture::shared().await;
+    let consumer = fixture.consume("created").await;
+    let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
+    fixture.settings.amqp[0] += "?channel_max=2";
+    fixture.seed(1000, |_, _| {}).await;
+    let outbox = fixture.open().await;
+    fixture.drained().await;
+    consumer.wait_for(1000, TIMEOUT).await;
+    assert!(consumer.duplicates().is_empty());
+
+    // Each channel that the broker closes uses up an id, until the sink reconnects.
+    let log = LogCapture::start();
+    admin.delete_exchange(&fixture.exchange("created")).await;
+    fixture.seed(1, |_, _| {}).await;
+    fixture.drained().await;
+    assert!(!log.crate_lines("cannot open a channel").is_empty());
+    outbox.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uri_file_is_read_on_reload_and_reconnect() {
+    let port = servers().await.rabbit.port();
+    let (first, second) = (Proxy::start(port).await, Proxy::start(port).await);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let write = |uri: &str| std::fs::write(file.path(), uri).unwrap();
+    write(&proxy_uri(&first));
+    let settings = Settings {
+        amqp_file: Some(file.path().into()),
+        ..Settings::default()
+    };
+    let log = LogCapture::start();
+    let wait_for = async |proxy: &Proxy, text: &str, count: usize| {
+        eventually(TIMEOUT, text, async || {
+            let lines = log.crate_lines(&format!(":{}/", proxy.port()));
+            lines.iter().filter(|line| line.contains(text)).count() == count
+        })
+        .await;
+    };
+    let sink = Amqp::start(&settings).unwrap();
+    sink.connected().await;
+
+    write("invalid");
+    sink.reload();
+    eventually(TIMEOUT, "the invalid file is logged", async || {
+        !log.crate_lines("cannot reload").is_empty()
+    })
+    .await;
+    assert!(sink.is_connected());
+
+    write(&proxy_uri(&second));
+    sink.reload();
+    wait_for(&second, "connected to the broker", 1).await;
+    // Nothing has changed, so this does not reconnect.
+    sink.reload();
+    tokio::time::sleep(Duration::from_millis(200)).await;
+
+    write(&proxy_uri(&first));
+    tokio::task::block_in_place(|| second.disconnect());
+    wait_for(&first, "connected to the broker", 2).await;
+    wait_for(&second, "reconnecting", 0).await;
 }

@@ -1,9 +1,13 @@
 //! A failing exchange or message must not delay other exchanges and messages.
 
-use std::time::Instant;
+use std::{
+    collections::HashSet,
+    time::{Duration, Instant},
+};
 
 use bson::{Document, doc};
-use toa_outbox::{Amqp, Component, Label, Outbox};
+use lapin::ExchangeKind;
+use toa_outbox::{Address, Amqp, Component, ExchangeType, Label, Outbox};
 
 use crate::{
     fixture::{Fixture, TIMEOUT},
@@ -26,6 +30,31 @@ fn state_for(label: &str, size: usize) -> Document {
     let mut state = padded(size);
     state.insert("to", label);
     state
+}
+
+/// Publishes the label `created` to a topic exchange, with the state's `to` field as routing key.
+fn topic_component(fixture: &Fixture) -> Component {
+    let component = fixture.bare_component().labels([Label::created()]);
+    let component = component.exchange_type(ExchangeType::Topic);
+    component.address(|message| Ok(Address::key(message.payload::<Document>()?.get_str("to")?)))
+}
+
+/// Waits until a warning names one of the rows, together with `reason`.
+async fn wait_until_named(log: &LogCapture, ids: &HashSet<String>, reason: &str) {
+    eventually(TIMEOUT, "the log names the row", async || {
+        let mut lines = ids.iter().flat_map(|id| log.crate_lines(id));
+        lines.any(|line| line.starts_with("WARN") && line.contains(reason))
+    })
+    .await;
+}
+
+/// Waits until exactly `count` rows for the routing key `to` are published.
+async fn wait_published(fixture: &Fixture, to: &str, count: u64) {
+    eventually(TIMEOUT, "the rows are marked published", async || {
+        let filter = doc! { "published": true, "event.state.to": to };
+        fixture.count(filter).await == count
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -77,8 +106,10 @@ async fn deleted_exchange_does_not_block_others() {
         .await
         .rabbit
         .missing_exchange_errors(&fixture.exchange("bad"));
-    // Allow one closure per second each for the main channel and the isolation channel.
-    let allowed = 2 + 2 * started.elapsed().as_secs() as usize;
+    // The first eight batches close a channel each. After that, only the probes do.
+    let allowed = 8 + started
+        .elapsed()
+        .div_duration_f64(fixture.settings.interval) as usize;
     assert!(
         closed <= allowed,
         "{closed} channels closed in {:?}",
@@ -129,8 +160,9 @@ async fn oversized_message_does_not_block_others() {
     );
 
     // Retries of the oversized messages must not cause duplicates of new messages.
-    let rejections = log.all_lines("is larger than configured max size").len();
     fixture.drained_to(oversized as u64).await;
+    let ids = fixture.ids(doc! { "published": false }).await;
+    wait_until_named(&log, &ids, "is larger than configured max size").await;
     // Once this message arrives, all earlier duplicates have arrived too.
     commit(&outbox, 1, |_| state_for("good", 10)).await;
     good.wait_for(2 + rows - oversized, TIMEOUT).await;
@@ -139,10 +171,6 @@ async fn oversized_message_does_not_block_others() {
     good.wait_for(1002 + rows - oversized, TIMEOUT).await;
     fixture.drained_to(oversized as u64).await;
     assert_eq!(good.duplicates().len(), before);
-    println!(
-        "{rejections}, {:?}",
-        log.all_lines("is larger than configured max size").len()
-    );
     assert_eq!(bad.count(), 1);
     outbox.shutdown().await;
 }
@@ -171,7 +199,7 @@ async fn connection_killing_exchange_does_not_block_others() {
     .await;
     good.wait_for(10, TIMEOUT).await;
 
-    // After failing two connections, the exchange is blocked for a minute, even for new messages.
+    // After the first error, the exchange fails only connections of its own.
     let port = rabbit.port().to_string();
     let count_lines = |needle: &str| {
         let lines = log.crate_lines(&port);
@@ -179,7 +207,7 @@ async fn connection_killing_exchange_does_not_block_others() {
     };
     let disconnects = || count_lines("lost the connection");
     eventually(TIMEOUT, "the relay has reconnected", async || {
-        disconnects() > 1 && count_lines("connected to the broker") > disconnects()
+        disconnects() > 0 && count_lines("connected to the broker") > disconnects()
     })
     .await;
     let before = disconnects();
@@ -188,8 +216,127 @@ async fn connection_killing_exchange_does_not_block_others() {
         good.wait_for(10 + round * 10, TIMEOUT).await;
     }
     assert_eq!(disconnects(), before);
-    assert!(before <= 4, "{before} disconnects");
+    assert_eq!(before, 1);
     fixture.drained_to(110).await;
+    outbox.shutdown().await;
+}
+
+/// One routing key leads to a corrupt stream, so only that message closes the connection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connection_killing_message_is_isolated_and_named() {
+    let rabbit = Rabbit::start().await;
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.amqp = vec![rabbit.uri()];
+    fixture.component = topic_component(&fixture);
+    let admin = BrokerAdmin::connect(&rabbit.uri()).await;
+    let exchange = fixture.exchange("created");
+    let good = admin
+        .bind_queue(&exchange, ExchangeKind::Topic, "good")
+        .await;
+    let stream = admin
+        .bind_stream(&exchange, ExchangeKind::Topic, "bad")
+        .await;
+    rabbit.corrupt_stream(&stream).await;
+    let state = |index| state_for(if index == 70 { "bad" } else { "good" }, 10);
+    seed(&fixture, 201, state).await;
+
+    let log = LogCapture::start();
+    let outbox = fixture.open().await;
+    wait_published(&fixture, "good", 200).await;
+    let ids = fixture.ids(doc! { "published": false }).await;
+    wait_until_named(&log, &ids, "Stream not found").await;
+
+    // Its retries cause no duplicates and leave the shared connection alone.
+    let depth = admin.depth(&good).await;
+    let mut count = 0;
+    let is_retried = doc! { "deliveries.attempts": { "$gte": 3 } };
+    let deadline = Instant::now() + TIMEOUT;
+    while fixture.count(is_retried.clone()).await == 0 {
+        assert!(Instant::now() < deadline, "the message is not retried");
+        count += commit(&outbox, 5, |_| state_for("good", 10)).await.len() as u32;
+        wait_published(&fixture, "good", (200 + count).into()).await;
+    }
+    assert_eq!(admin.depth(&good).await, depth + count);
+    let lines = log.crate_lines(&rabbit.port().to_string());
+    let disconnects = lines.iter().filter(|line| line.contains("lost the"));
+    assert_eq!(disconnects.count(), 1, "{lines:#?}");
+    outbox.shutdown().await;
+}
+
+/// The default window of 400 messages would exhaust the credit of a single channel.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn suspended_queue_with_a_full_window_does_not_block_others() {
+    let rabbit = &servers().await.rabbit;
+    let mut fixture = Fixture::shared().await;
+    fixture.component = routed_component(&fixture);
+    let (good, sibling) = (fixture.consume("good").await, fixture.consume("bad").await);
+    let admin = BrokerAdmin::connect(&rabbit.uri()).await;
+    let stuck = admin.queue(&fixture.exchange("bad")).await;
+    rabbit.suspend_queue(&stuck).await;
+    seed(&fixture, 2000, |_| state_for("bad", 1000)).await;
+    let outbox = fixture.open().await;
+    sibling.wait_for(8, TIMEOUT).await;
+
+    seed(&fixture, 1000, |_| state_for("good", 1000)).await;
+    wait_published(&fixture, "good", 1000).await;
+    println!("{} messages are unconfirmed", sibling.count());
+    assert!(sibling.count() <= 400, "{}", sibling.count());
+    rabbit.resume_queue(&stuck).await;
+    fixture.drained().await;
+    assert!(good.duplicates().is_empty() && sibling.duplicates().is_empty());
+    outbox.shutdown().await;
+}
+
+/// One batch holds routed, returned and unconfirmed messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn confirm_timeout_keeps_the_other_outcomes() {
+    let rabbit = &servers().await.rabbit;
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.confirm_timeout = Duration::from_secs(3);
+    fixture.component = topic_component(&fixture).mandatory(true);
+    let admin = BrokerAdmin::connect(&rabbit.uri()).await;
+    let exchange = fixture.exchange("created");
+    let good = admin
+        .bind_queue(&exchange, ExchangeKind::Topic, "good")
+        .await;
+    let stuck = admin
+        .bind_queue(&exchange, ExchangeKind::Topic, "stuck")
+        .await;
+    rabbit.suspend_queue(&stuck).await;
+    seed(&fixture, 30, |index| {
+        state_for(["good", "stuck", "unbound"][index % 3], 10)
+    })
+    .await;
+    let outbox = fixture.open().await;
+    wait_published(&fixture, "good", 10).await;
+    assert_eq!(fixture.count(doc! { "published": true }).await, 10);
+    assert_eq!(admin.depth(&good).await, 10);
+    rabbit.resume_queue(&stuck).await;
+    wait_published(&fixture, "stuck", 10).await;
+    assert_eq!(fixture.count(doc! { "published": false }).await, 10);
+    outbox.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unbound_routing_key_does_not_block_others() {
+    let mut fixture = Fixture::shared().await;
+    fixture.component = topic_component(&fixture).mandatory(true);
+    let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
+    let exchange = fixture.exchange("created");
+    let good = admin
+        .bind_queue(&exchange, ExchangeKind::Topic, "good")
+        .await;
+    seed(&fixture, 300, |_| state_for("unbound", 10)).await;
+    let log = LogCapture::start();
+    let outbox = fixture.open().await;
+    let ids = fixture.ids(doc! {}).await;
+    wait_until_named(&log, &ids, "no queue is bound").await;
+    for round in 1..=5 {
+        commit(&outbox, 1, |_| state_for("good", 10)).await;
+        wait_published(&fixture, "good", round).await;
+    }
+    assert_eq!(admin.depth(&good).await, 5);
+    assert_eq!(fixture.count(doc! { "published": false }).await, 300);
     outbox.shutdown().await;
 }
 

@@ -61,7 +61,8 @@ async fn row_outcomes_are_counted() {
     expect_metric("in_flight_rows", "", 0.0).await;
     expect_metric("owned_lanes", "", 128.0).await;
     expect_metric("malformed_rows_total", "", 0.0).await;
-    expect_global("publish_latency_seconds_count", 50.0).await;
+    let batches = metric_value(&metrics, "toa_outbox_publish_latency_seconds_count");
+    assert!((1.0..=50.0).contains(&batches.unwrap()), "{batches:?}");
 
     fixture
         .seed(1, |row, _| drop(row.insert("event", "none")))

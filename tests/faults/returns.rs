@@ -1,7 +1,5 @@
 //! Messages that the broker returns or nacks stay outstanding, without affecting other messages.
 
-use std::time::Duration;
-
 use bson::{Document, doc};
 use toa_outbox::{Amqp, Label, Outbox};
 
@@ -26,10 +24,10 @@ fn state_for(label: &str) -> Document {
     doc! { "to": label }
 }
 
-/// Messages isolated because their exchange was deleted are returned once it exists again without a
-/// queue. They must stay outstanding.
+/// Messages held back because their exchange was deleted are returned once it exists again without
+/// a queue. They must stay outstanding.
 #[tokio::test]
-async fn returned_message_stays_outstanding_after_isolation() {
+async fn returned_message_stays_outstanding_after_redeclaration() {
     let mut fixture = Fixture::shared().await;
     route_labels(&mut fixture, &["home"]);
     fixture.component = fixture.component.clone().mandatory(true);
@@ -160,7 +158,7 @@ async fn unroutable_message_completes_unless_mandatory() {
 
 /// One of the two queues bound to a fanout exchange is full, so the broker nacks.
 #[tokio::test]
-async fn nacked_message_is_retried_with_backoff() {
+async fn nacked_message_is_retried_after_a_delay() {
     let fixture = Fixture::shared().await;
     let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
     let healthy = fixture.consume("created").await;
@@ -179,15 +177,9 @@ async fn nacked_message_is_retried_with_backoff() {
             .iter()
             .all(|message| message.message_id == duplicates[0].message_id)
     );
-    let delays: Vec<Duration> = duplicates
-        .windows(2)
-        .map(|pair| pair[1].received_at - pair[0].received_at)
-        .collect();
-    // The backoff starts at half an interval and doubles, so it is now at least four intervals.
-    assert!(
-        delays[delays.len() - 1] >= fixture.settings.interval * 4,
-        "{delays:?}"
-    );
+    // Each of the three retries in between waits for half an interval or more.
+    let elapsed = duplicates[3].received_at - duplicates[0].received_at;
+    assert!(elapsed >= fixture.settings.interval * 3 / 2, "{elapsed:?}");
     admin.delete_queue(&full_queue).await;
     fixture.drained().await;
     outbox.shutdown().await;
@@ -228,8 +220,8 @@ async fn errors_leak_no_channels_or_memory() {
         "{rows} rows: {} channels, memory in KiB {memory_samples:?}",
         channels.lines().count()
     );
-    // At most the relay's main, control and isolation channels, the test's own, and a header line.
-    assert!(channels.lines().count() <= 6, "{channels}");
+    // At most eight channels for each of the two exchanges, the test's own, and a header line.
+    assert!(channels.lines().count() <= 18, "{channels}");
     assert_eq!(fixture.count(doc! { "published": false }).await, failing);
     outbox.shutdown().await;
     queue.drain(&rabbit.uri()).await;

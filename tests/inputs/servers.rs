@@ -64,14 +64,14 @@ async fn certificate_and_port_errors_are_actionable() {
 #[tokio::test]
 async fn broker_errors_are_actionable() {
     let table = r#"
---amqp amqp://me:hunter2@127.0.0.1:1 => running | amqp://127.0.0.1:1/ | Connection refused | check host and port in TOA_OUTBOX_AMQP
---amqp amqp://me:hunter2@nowhere.invalid => running | amqp://nowhere.invalid:5672/ | check host and port in TOA_OUTBOX_AMQP
---amqp amqp://guest:hunter2@127.0.0.1:{RABBIT}/%2f => running | 127.0.0.1:{RABBIT} | ACCESS_REFUSED | check user and password in TOA_OUTBOX_AMQP
---amqp amqp://me:hunter2@127.0.0.1:{RABBIT}/%2f => running | 127.0.0.1:{RABBIT} | ACCESS_REFUSED | check user and password in TOA_OUTBOX_AMQP
---amqp amqp://guest:guest@127.0.0.1:{RABBIT}/nowhere => running | 127.0.0.1:{RABBIT}/nowhere | check the virtual host in TOA_OUTBOX_AMQP
---amqp amqp://me:hunter2@127.0.0.1:{RABBIT_TLS}/%2f => running | 127.0.0.1:{RABBIT_TLS} | does not speak AMQP | check the port in TOA_OUTBOX_AMQP
---amqp amqps://me:hunter2@127.0.0.1:{RABBIT}/%2f => running | 127.0.0.1:{RABBIT} | TLS | check the port in TOA_OUTBOX_AMQP
---amqp amqp://me:hunter2@127.0.0.1:{MONGO}/%2f => running | 127.0.0.1:{MONGO} | TOA_OUTBOX_AMQP
+--amqp amqp://me:hunter2@127.0.0.1:1 => running | amqp://127.0.0.1:1/ | Connection refused | check host and port in the broker URI
+--amqp amqp://me:hunter2@nowhere.invalid => running | amqp://nowhere.invalid:5672/ | check host and port in the broker URI
+--amqp amqp://guest:hunter2@127.0.0.1:{RABBIT}/%2f => running | 127.0.0.1:{RABBIT} | ACCESS_REFUSED | check user and password in the broker URI
+--amqp amqp://me:hunter2@127.0.0.1:{RABBIT}/%2f => running | 127.0.0.1:{RABBIT} | ACCESS_REFUSED | check user and password in the broker URI
+--amqp amqp://guest:guest@127.0.0.1:{RABBIT}/nowhere => running | 127.0.0.1:{RABBIT}/nowhere | check the virtual host in the broker URI
+--amqp amqp://me:hunter2@127.0.0.1:{RABBIT_TLS}/%2f => running | 127.0.0.1:{RABBIT_TLS} | does not speak AMQP | check the port in the broker URI
+--amqp amqps://me:hunter2@127.0.0.1:{RABBIT}/%2f => running | 127.0.0.1:{RABBIT} | TLS | check the port in the broker URI
+--amqp amqp://me:hunter2@127.0.0.1:{MONGO}/%2f => running | 127.0.0.1:{MONGO} | the broker URI
 --amqp amqps://me:hunter2@localhost:{RABBIT_TLS}/%2f => running | localhost:{RABBIT_TLS} | UnknownIssuer | set TOA_OUTBOX_AMQP_CA
 --amqp amqps://me:hunter2@localhost:{RABBIT_TLS}/%2f --amqp-ca {OTHER_CA} => running | localhost:{RABBIT_TLS} | set TOA_OUTBOX_AMQP_CA
 --amqp amqps://me:hunter2@127.0.0.1:{RABBIT_TLS}/%2f --amqp-ca {CA} => running | 127.0.0.1:{RABBIT_TLS} | use a host name listed in the broker's certificate

@@ -108,7 +108,6 @@ async fn nacked_message_retries_while_sibling_hangs() {
 
 #[tokio::test]
 async fn full_queue_does_not_flood_other_queues() {
-    // Slow timers prevent a lease expiry, which would leave new rows to the next poll.
     let fixture = Fixture::shared().await.with_slow_timers();
     let healthy = fixture.consumer().await;
     let admin = BrokerAdmin::connect(&fixture.amqp).await;
@@ -128,17 +127,10 @@ async fn full_queue_does_not_flood_other_queues() {
         "{count} deliveries, at most {max_repeats} of one message"
     );
 
-    // New rows bypass the backoff, unless a poll finds them before the change stream does.
-    let before = healthy.distinct();
-    for _ in 0..10 {
-        fixture.write(1).await;
-        sleep(Duration::from_millis(200)).await;
-    }
-    healthy.wait_for(before + 5, TIMEOUT / 2).await;
     admin.delete_queue(&full).await;
     fixture.wait_published().await;
-    healthy.wait_for(total + 10, TIMEOUT).await;
-    assert_eq!(healthy.distinct(), total + 10);
+    healthy.wait_for(total, TIMEOUT).await;
+    assert_eq!(healthy.distinct(), total);
     assert!(sidecar.stop().await.success());
 }
 
@@ -231,14 +223,13 @@ async fn failing_exchange_is_reported_and_isolated() {
     let sidecar = start(&fixture);
     created.wait_for(50, TIMEOUT).await;
     let exchange = fixture.exchange("updated");
-    let gauge = format!("toa_outbox_exchange_backoff{{exchange=\"{exchange}\"}}");
+    let gauge = format!("toa_outbox_circuit_open{{sink=\"amqp\",partition=\"{exchange}\"}}");
     wait_for_body(&sidecar, "/metrics", &format!("{gauge} 1")).await;
-    wait_for_body(&sidecar, "/readyz", &format!("{exchange} for ")).await;
-    sidecar.wait_for_log("publish failed, retrying later").await;
-    let lines = sidecar.logs("publish failed, retrying later");
+    wait_for_body(&sidecar, "/readyz", &exchange).await;
+    let line = sidecar.wait_for_log("delivery failed, backing off").await;
     assert!(
-        lines.len() == 1 && lines[0].contains("durable fanout"),
-        "{lines:?}"
+        line.contains(&exchange) && line.contains("durable fanout"),
+        "{line}"
     );
 
     admin.delete_exchange(&exchange).await;

@@ -144,7 +144,6 @@ async fn forbidden_routing_key_does_not_starve_its_exchange() {
     assert!(sidecar.stop().await.success());
 }
 
-/// The backlog is not live, so all of it is subject to the backoff that the nacks cause.
 #[tokio::test]
 async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
     let fixture = WebhookFixture::new().await;
@@ -180,71 +179,6 @@ async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
     let outstanding = rows.count_documents(doc! { "published": false }).await;
     assert_eq!(outstanding.unwrap(), 10);
     assert_eq!(admin.depth(&healthy).await, 90);
-    assert!(sidecar.stop().await.success());
-}
-
-/// A mandatory message is only known to be routed once its whole batch is confirmed, and the hung
-/// queue withholds some of those confirms.
-#[tokio::test]
-async fn hung_queue_does_not_block_mandatory_exchange() {
-    let rabbit = &servers().await.rabbit;
-    let fixture = WebhookFixture::with_base(
-        Fixture::with_servers(servers().await.mongo, &rabbit.uri()).await,
-    )
-    .await;
-    let (admin, exchange) = (BrokerAdmin::connect(&rabbit.uri()).await, unique("shop"));
-    let stuck = admin
-        .bind_queue(&exchange, ExchangeKind::Topic, "orders.de")
-        .await;
-    let healthy = admin
-        .bind_queue(&exchange, ExchangeKind::Topic, "orders.fr")
-        .await;
-    let routing = format!("mandatory = true{}", orders_config(&exchange));
-    let sidecar = fixture.start_with_broker(&fixture.component("", &routing));
-    let order = |country: &str| doc! { "_id": 1, "country": country, "total": 1 };
-    place_order(&fixture, order("de")).await;
-    place_order(&fixture, order("fr")).await;
-    fixture.base.wait_published().await;
-
-    rabbit.suspend_queue(&stuck).await;
-    let rounds = 5;
-    for round in 1..=rounds {
-        place_order(&fixture, order("de")).await;
-        place_order(&fixture, order("fr")).await;
-        // Unroutable: no queue is bound to this key.
-        place_order(&fixture, order("at")).await;
-        eventually(
-            TIMEOUT / 4,
-            "the healthy queue receives its message",
-            async || admin.depth(&healthy).await > round,
-        )
-        .await;
-    }
-    let filter = doc! { "published": true, "event.state.country": "fr" };
-    eventually(
-        TIMEOUT / 4,
-        "the rows for the healthy queue are published",
-        async || {
-            let count = fixture.base.rows().count_documents(filter.clone()).await;
-            count.unwrap() == u64::from(rounds) + 1
-        },
-    )
-    .await;
-    assert_eq!(
-        admin.depth(&healthy).await,
-        rounds + 1,
-        "duplicate messages"
-    );
-    let unroutable = doc! { "published": true, "event.state.country": "at" };
-    assert_eq!(
-        fixture
-            .base
-            .rows()
-            .count_documents(unroutable)
-            .await
-            .unwrap(),
-        0
-    );
     assert!(sidecar.stop().await.success());
 }
 

@@ -68,13 +68,17 @@ impl BrokerAdmin {
 
     /// Binds a stream queue to the exchange and returns its name.
     pub async fn stream(&self, exchange: &str) -> String {
+        self.bind_stream(exchange, ExchangeKind::Fanout, "").await
+    }
+
+    /// Binds a stream queue to an exchange of any type with a routing key, and returns its name.
+    pub async fn bind_stream(&self, exchange: &str, kind: ExchangeKind, key: &str) -> String {
         let mut arguments = FieldTable::default();
         arguments.insert(
             "x-queue-type".into(),
             AMQPValue::LongString("stream".into()),
         );
-        self.queue_with(exchange, ExchangeKind::Fanout, "", arguments)
-            .await
+        self.queue_with(exchange, kind, key, arguments).await
     }
 
     /// Binds a durable queue to a fanout exchange and returns its name.

@@ -56,9 +56,7 @@ async fn start(config: &Arc<Config>, signals: &mut Signals) -> CliResult {
     } else {
         Some(Amqp::start(&config.settings)?)
     };
-    let broker_health = broker.as_ref();
-    let broker_health = broker_health.map(|broker| (broker.state(), broker.exchange_issues()));
-    let health = Health::new(broker_health);
+    let health = Health::new(broker.as_ref().map(Amqp::state));
     let shutdown = CancellationToken::new();
     let server = http.map(|(listener, metrics, console)| {
         health::serve(listener, health.clone(), metrics, console, shutdown.clone())

@@ -6,7 +6,7 @@ use tokio::{
 use std::net::SocketAddr;
 
 use super::*;
-use crate::{sink::amqp::ExchangeIssue, telemetry::metrics::prometheus::recorder};
+use crate::telemetry::metrics::prometheus::recorder;
 
 fn broker_up() -> ConnectionState {
     let since = Instant::now();
@@ -17,7 +17,6 @@ struct TestServer {
     address: SocketAddr,
     health: Health,
     broker: watch::Sender<ConnectionState>,
-    exchanges: watch::Sender<ExchangeIssues>,
     stop: CancellationToken,
     task: tokio::task::JoinHandle<()>,
 }
@@ -29,8 +28,7 @@ impl TestServer {
             reason: "not connected yet".into(),
         };
         let (broker, broker_rx) = watch::channel(down);
-        let (exchanges, issues) = watch::channel(ExchangeIssues::default());
-        let health = Health::new(Some((broker_rx, issues)));
+        let health = Health::new(Some(broker_rx));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let recorder = recorder().unwrap();
@@ -49,7 +47,6 @@ impl TestServer {
             address,
             health,
             broker,
-            exchanges,
             stop,
             task: tokio::spawn(task),
         }
@@ -158,24 +155,6 @@ async fn not_ready_during_outage_or_drain() {
     let (status, response) = server.get("/readyz").await;
     assert!(status == 503 && response.contains("draining"), "{response}");
     assert_eq!(server.get("/livez").await.0, 200);
-}
-
-#[tokio::test]
-async fn exchange_issue_warns_but_stays_ready() {
-    let server = TestServer::healthy().await;
-    assert!(!server.get("/readyz").await.1.contains("exchanges"));
-    let issue = |reason: &str, retained| ExchangeIssue {
-        since: Instant::now() - Duration::from_secs(70),
-        reason: reason.into(),
-        retains: retained,
-    };
-    server.exchanges.send_replace(ExchangeIssues::from([
-        ("tea.cups".into(), issue("no queue is bound", false)),
-        ("tea.pots".into(), issue("rejected by a queue", true)),
-    ]));
-    let (status, response) = server.get("/readyz").await;
-    let expected = "exchanges: warning: tea.cups for 70 s: no queue is bound, its messages are dropped; tea.pots for 70 s: rejected by a queue";
-    assert!(status == 200 && response.contains(expected), "{response}");
 }
 
 #[tokio::test]

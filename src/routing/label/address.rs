@@ -1,8 +1,10 @@
 //! RabbitMQ exchange types and message addresses.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bson::{Bson, Document};
+
+use super::AddressFn;
 
 /// The type of a RabbitMQ exchange, which determines how it routes messages to queues.
 #[derive(
@@ -89,5 +91,15 @@ impl Address {
     pub fn expires_after(mut self, ttl: Duration) -> Self {
         self.expiration = Some(ttl);
         self
+    }
+}
+
+/// The function that computes the addresses of a route's messages.
+#[derive(Clone)]
+pub(crate) struct AddressRule(pub(crate) Arc<AddressFn>);
+
+impl fmt::Debug for AddressRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AddressRule")
     }
 }

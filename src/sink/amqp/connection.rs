@@ -39,6 +39,7 @@ const DEFAULT_FRAME_MAX: u32 = 131_072;
 /// The smallest frame size that RabbitMQ accepts (4096 before version 4.1).
 const MIN_FRAME_MAX: u32 = 8192;
 
+#[derive(Clone)]
 pub(crate) struct Node {
     uri: AMQPUri,
     certificates: Arc<Certificates>,
@@ -139,7 +140,7 @@ fn address(uri: &AMQPUri) -> String {
 fn describe_error(error: &lapin::Error, node: &Node) -> String {
     let wrong_protocol = || {
         format!(
-            "the server does not speak AMQP (or TLS, for amqps): {error}; check the port in TOA_OUTBOX_AMQP: \
+            "the server does not speak AMQP (or TLS, for amqps): {error}; check the port in the broker URI: \
              the default is 5672 for amqp and 5671 for amqps"
         )
     };
@@ -152,7 +153,7 @@ fn describe_error(error: &lapin::Error, node: &Node) -> String {
             None if node.uri.query.frame_max < Some(MIN_FRAME_MAX)
                 && is_disconnect(cause.kind()) =>
             {
-                "the broker may have refused frame_max in TOA_OUTBOX_AMQP: remove it or set it to at least 8192"
+                "the broker may have refused frame_max in the broker URI: remove it or set it to at least 8192"
             }
             // TLS 1.3 rejects a client certificate after the client starts writing, so a reset can
             // hide the alert.
@@ -160,14 +161,14 @@ fn describe_error(error: &lapin::Error, node: &Node) -> String {
                 "the broker may have rejected the client certificate; check TOA_OUTBOX_AMQP_CERT and \
                  TOA_OUTBOX_AMQP_KEY"
             }
-            None => "check host and port in TOA_OUTBOX_AMQP, and that the broker is running",
+            None => "check host and port in the broker URI, and that the broker is running",
         },
         ErrorKind::ProtocolError(reply) => match reply.kind() {
             AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) => {
-                "check user and password in TOA_OUTBOX_AMQP"
+                "check user and password in the broker URI"
             }
             AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED) => {
-                "check the virtual host in TOA_OUTBOX_AMQP, and this user's permissions on it"
+                "check the virtual host in the broker URI, and this user's permissions on it"
             }
             _ => return error.to_string(),
         },
@@ -216,7 +217,7 @@ impl BrokerConnection {
             }),
             Ok(Err(error)) => Err(describe_error(&error, node)),
             Err(_) => Err(format!(
-                "timed out after {}s; check that the port in TOA_OUTBOX_AMQP serves AMQP (over TLS, for amqps)",
+                "timed out after {}s; check that the port in the broker URI serves AMQP (over TLS, for amqps)",
                 CONNECT_TIMEOUT.as_secs()
             )),
         }

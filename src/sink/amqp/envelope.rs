@@ -7,30 +7,18 @@ use lapin::{
 };
 
 use crate::{
-    model::clock::LeaseDeadline,
     routing::{
-        label::{address::ExchangeType, to_text},
-        message::Message,
+        label::{address::Address, to_text},
+        message::{Message, MessageType},
     },
+    sink::Outcome,
 };
 
+/// What is published with the body of a message.
 pub(super) struct Envelope {
-    pub(super) exchange: ShortString,
-    pub(super) exchange_type: ExchangeType,
     pub(super) key: ShortString,
     pub(super) properties: BasicProperties,
-    /// If `true`, the message is delivered only once it is routed to a queue.
-    pub(super) is_mandatory: bool,
-    /// Starts at 1 and grows with each rejection of this message.
-    pub(super) attempt: u32,
-    pub(super) body: Vec<u8>,
-    /// The message must not be published after this deadline.
-    pub(super) deadline: LeaseDeadline,
-    pub(super) identity: MessageKey,
 }
-
-/// Row id and label, used to match returns and to track suspects.
-pub(super) type MessageKey = (String, String);
 
 /// RabbitMQ reads these as lists of routing keys, and closes the channel on any other value.
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
@@ -51,20 +39,25 @@ const MAX_EXPIRATION_MS: u128 = u32::MAX as u128;
 const FRAME_OVERHEAD: usize = 2048;
 
 impl Envelope {
+    /// Evaluates the message's address. The error is the outcome of a message that cannot be sent.
+    pub(super) fn new(message: &Message, frame_max: usize) -> Result<Self, Outcome> {
+        let address = message.address();
+        let address = address.map_err(|error| Outcome::Retry(error.to_string()))?;
+        Self::encode(message, &address, frame_max).map_err(Outcome::Reject)
+    }
+
+    /// Fails if the name exceeds 255 bytes.
+    pub(super) fn exchange(route: &MessageType) -> Result<ShortString, String> {
+        short("the exchange", &route.exchange)
+    }
+
     /// Fails if a name exceeds 255 bytes, the expiration is too long, or the headers are invalid or
     /// do not fit in one frame. Oversized headers would make the broker close the connection.
-    pub(super) fn new(message: Message, frame_max: usize) -> Result<Self, String> {
+    fn encode(message: &Message, address: &Address, frame_max: usize) -> Result<Self, String> {
         let route = &message.message_type;
-        let short = |field: &str, text: &str| {
-            ShortString::try_new(text).map_err(|_| {
-                format!(
-                    "{field} is {} bytes long, but AMQP allows at most 255; shorten it, or delete the row",
-                    text.len()
-                )
-            })
-        };
         let (mut headers, mut size) = (FieldTable::default(), 0);
-        let entries = message.amqp_headers().map_err(|error| error.to_string())?;
+        let entries = message.amqp_headers(address);
+        let entries = entries.map_err(|error| error.to_string())?;
         let entries = entries.iter().filter(|(name, _)| {
             !ROUTING_HEADERS.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
         });
@@ -82,7 +75,7 @@ impl Envelope {
             ));
         }
         let mut properties = BasicProperties::default()
-            .with_message_id(short("the row id", &message.row_id)?)
+            .with_message_id(short("the row id", message.row_id())?)
             .with_type(short("the label", &route.label)?)
             .with_app_id(short("the component", &route.component)?)
             .with_content_type(route.encoding.content_type().into())
@@ -91,7 +84,6 @@ impl Envelope {
         if let Some(time) = message.timestamp() {
             properties = properties.with_timestamp(time);
         }
-        let address = message.address.map(|address| *address).unwrap_or_default();
         if let Some(priority) = address.priority {
             properties = properties.with_priority(priority);
         }
@@ -106,17 +98,19 @@ impl Envelope {
             properties = properties.with_expiration(short("the expiration", &millis.to_string())?);
         }
         Ok(Self {
-            exchange: short("the exchange", &route.exchange)?,
-            exchange_type: route.exchange_type,
             key: short("the routing key", &address.key)?,
             properties,
-            is_mandatory: route.mandatory,
-            attempt: message.attempt,
-            identity: (message.row_id, route.label.clone()),
-            body: message.body,
-            deadline: message.deadline,
         })
     }
+}
+
+fn short(field: &str, text: &str) -> Result<ShortString, String> {
+    ShortString::try_new(text).map_err(|_| {
+        format!(
+            "{field} is {} bytes long, but AMQP allows at most 255; shorten it, or delete the row",
+            text.len()
+        )
+    })
 }
 
 /// Returns the AMQP value and its size, or `None` for null. Unsupported types are sent as JSON.

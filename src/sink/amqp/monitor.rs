@@ -25,7 +25,15 @@ pub(crate) enum ConnectionState {
     },
 }
 
+impl ConnectionState {
+    pub(super) fn is_connected(&self) -> bool {
+        !matches!(self, Self::Disconnected { .. })
+    }
+}
+
 pub(super) struct ConnectionMonitor {
+    /// `true` while connected and not blocked.
+    pub(super) readiness: watch::Sender<bool>,
     pub(super) state: watch::Sender<ConnectionState>,
     pub(super) metrics: ConnectionMetrics,
 }
@@ -40,6 +48,7 @@ impl ConnectionMonitor {
         // Register the gauges before the first connection.
         metrics.adjust(0, 0);
         Self {
+            readiness: watch::Sender::new(false),
             state: watch::Sender::new(initial),
             metrics,
         }
@@ -84,13 +93,15 @@ impl ConnectionMonitor {
             ConnectionState::Disconnected { .. } => (0, 0),
         };
         let (up, blocked) = counts(&next);
+        let is_ready = matches!(next, ConnectionState::Connected { .. });
+        self.readiness.send_replace(is_ready);
         let (was_up, was_blocked) = counts(&self.state.send_replace(next));
         self.metrics.adjust(up - was_up, blocked - was_blocked);
     }
 
     /// Returns the time since `start` or since the connection last became usable, whichever is
     /// shorter. Returns zero while blocked or disconnected.
-    pub(super) fn elapsed(&self, start: Instant) -> Duration {
+    fn elapsed(&self, start: Instant) -> Duration {
         match &*self.state.borrow() {
             ConnectionState::Connected { since } => {
                 let now = tokio::time::Instant::now().into_std();

@@ -33,7 +33,7 @@ impl Certificates {
         if let Some(file) = [&ca, &cert, &key].into_iter().flatten().next()
             && !is_secure
         {
-            return Err(file.invalid("certificates require an amqps:// URI in TOA_OUTBOX_AMQP"));
+            return Err(file.invalid("certificates require an amqps:// URI"));
         }
         let client_auth = match (cert, key) {
             (Some(cert), Some(key)) => Some((cert, key)),

@@ -4,8 +4,8 @@ use metrics::{describe_counter, describe_gauge, describe_histogram};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusRecorder};
 
 use super::{
-    BLOCKED, COMMIT_TO_CONFIRM, COMPLETED, CONNECTED, CURSOR_LAG, DEAD, DEAD_LETTERED,
-    DEDUPLICATED, EXCHANGE_BACKOFF, EXPIRES_IN, FAILED, FAILED_COLLECTIONS, IN_FLIGHT, LANES,
+    BLOCKED, CIRCUIT_OPEN, COMMIT_TO_CONFIRM, COMPLETED, CONNECTED, CURSOR_LAG, DEAD,
+    DEAD_LETTERED, DEDUPLICATED, EXPIRES_IN, FAILED, FAILED_COLLECTIONS, IN_FLIGHT, LANES,
     MALFORMED, MEMBERS, OLDEST, ORPHANED, PAUSED, POLL_DURATION, PUBLISH_LATENCY, PUBLISHED,
     REOPENED, RETRIED, RETRYING, SINK_BACKLOG, SINK_OLDEST, STREAMED, UNASSIGNED, UNBOUND,
     UNPUBLISHED,
@@ -72,8 +72,8 @@ pub(crate) fn describe() {
         (CONNECTED, "Open RabbitMQ connections"),
         (BLOCKED, "Connections blocked by RabbitMQ"),
         (
-            EXCHANGE_BACKOFF,
-            "Positive while the exchange is backing off",
+            CIRCUIT_OPEN,
+            "1 while a sink, or a partition of it, is backing off",
         ),
         (
             UNBOUND,

@@ -1,0 +1,204 @@
+//! The background task that keeps the shared connection open.
+
+use std::{fs, path::Path, pin::pin, sync::Arc, time::Duration};
+
+use backon::{BackoffBuilder, ExponentialBuilder};
+use futures::StreamExt;
+use lapin::Event;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::{Shared, connection::Node, session::Session};
+use crate::{
+    error::Result,
+    model::{lock::lock, settings::Settings},
+    telemetry::log::LogThrottle,
+};
+
+/// Minimum time between connections, to avoid a tight reconnect loop.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Connector {
+    shared: Arc<Shared>,
+    /// Holds the last URIs that were read from `amqp_file`, if that is set.
+    settings: Settings,
+    nodes: Vec<Node>,
+    /// The contents of the URI and certificate files when they were last loaded.
+    files: [Option<Vec<u8>>; 4],
+}
+
+/// Why a session ends.
+enum End {
+    Stopped,
+    /// The connection still works, so batches in flight may finish.
+    Retired(&'static str),
+    Lost(String),
+}
+
+impl Connector {
+    /// Validates the URIs and certificates without connecting.
+    pub(super) fn new(shared: Arc<Shared>, settings: &Settings) -> Result<Self> {
+        let mut settings = settings.clone();
+        match settings.amqp_file.as_deref().map(read_uris) {
+            Some(uris) if settings.amqp.is_empty() => settings.amqp = uris,
+            // The URIs were overridden, for example by a flag.
+            Some(uris) if settings.amqp != uris => settings.amqp_file = None,
+            _ => {}
+        }
+        Ok(Self {
+            shared,
+            files: read_files(&settings),
+            nodes: Node::from_settings(&settings)?,
+            settings,
+        })
+    }
+
+    /// Reconnects until `stop` is cancelled.
+    pub(super) async fn run(mut self, stop: CancellationToken) {
+        let shared = self.shared.clone();
+        while let Some(session) = stop.run_until_cancelled(self.connect()).await {
+            let session = Arc::new(session);
+            let address = session.address();
+            tracing::info!(address, "connected to the broker");
+            lock(&shared.declared).clear();
+            shared.session.send_replace(Some(session.clone()));
+            shared.monitor.on_connected();
+            let reconnect_at = Instant::now() + RECONNECT_INTERVAL;
+            match self.watch(&session, &stop).await {
+                End::Stopped => {
+                    self.disconnect("shutting down");
+                    shared.isolation.close_all();
+                    session.close().await;
+                }
+                End::Retired(reason) => {
+                    tracing::info!(address, reason, "reconnecting to the broker");
+                    self.disconnect(reason);
+                    shared.isolation.close_all();
+                    session.close().await;
+                }
+                End::Lost(reason) => {
+                    tracing::warn!(address, reason, "lost the connection to the broker");
+                    self.disconnect(&reason);
+                    session.abort();
+                }
+            }
+            stop.run_until_cancelled(sleep_until(reconnect_at)).await;
+        }
+    }
+
+    /// Tries the nodes in turn until one connects, waiting at most two seconds between rounds.
+    async fn connect(&mut self) -> Session {
+        let mut backoff = ExponentialBuilder::default()
+            .with_min_delay(Duration::from_millis(100))
+            .with_max_delay(Duration::from_secs(1))
+            .without_max_times()
+            .with_jitter()
+            .build();
+        let mut log_throttle = LogThrottle::default();
+        loop {
+            self.reload();
+            for node in &self.nodes {
+                let error = match Session::open(node).await {
+                    Ok(session) => return session,
+                    Err(error) => error,
+                };
+                let address = node.address();
+                let reason = format!("{address}: {error}");
+                // Throttle per error, so that a different error is logged immediately.
+                log_throttle.log(&reason, |count| {
+                    tracing::warn!(address, %error, count, "cannot connect to the broker, retrying");
+                });
+                self.shared.monitor.on_disconnected(reason);
+            }
+            sleep(backoff.next().unwrap_or_default()).await;
+        }
+    }
+
+    /// Reads the URI and certificate files. Returns `true` if they have changed and are valid.
+    fn reload(&mut self) -> bool {
+        let files = read_files(&self.settings);
+        if files == self.files {
+            return false;
+        }
+        self.files = files;
+        if let Some(path) = &self.settings.amqp_file {
+            self.settings.amqp = read_uris(path);
+        }
+        let nodes = Node::from_settings(&self.settings).map(|nodes| self.nodes = nodes);
+        if let Err(error) = &nodes {
+            tracing::warn!(%error, "cannot reload the broker's URI or certificate files");
+        }
+        nodes.is_ok()
+    }
+
+    /// Follows the state of the connection until the session has to end.
+    async fn watch(&mut self, session: &Session, stop: &CancellationToken) -> End {
+        let (shared, address) = (self.shared.clone(), session.address());
+        let on_blocked = |reason: &str| {
+            tracing::warn!(address, reason, "broker blocked the connection");
+            shared.monitor.on_blocked(reason);
+        };
+        let mut events = pin!(session.connection().events_listener());
+        if session.connection().status().blocked() {
+            on_blocked("already blocked when connecting");
+        }
+        // lapin does not emit an event for every way a connection can end.
+        let mut tick = tokio::time::interval(Duration::from_secs(1));
+        loop {
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return End::Stopped,
+                () = session.aborted.cancelled() => return End::Lost(session.abort_reason()),
+                event = events.next() => match event {
+                    Some(Event::ConnectionBlocked(reason)) => on_blocked(&reason),
+                    Some(Event::ConnectionUnblocked) => {
+                        tracing::info!(address, "broker unblocked the connection");
+                        shared.monitor.on_connected();
+                    }
+                    Some(Event::Error(error)) if !session.is_open() => session.fail(error),
+                    Some(_) => {}
+                    None => return End::Lost("the AMQP client stopped".into()),
+                },
+                () = session.retired.cancelled() => return End::Retired("cannot open a channel"),
+                () = shared.reload.notified() => if self.reload() {
+                    return End::Retired("the URI or certificate files changed");
+                },
+                _ = tick.tick() => {
+                    if !session.is_open() {
+                        return End::Lost("the connection is closed".into());
+                    }
+                    shared.isolation.close_expired();
+                }
+            }
+        }
+    }
+
+    /// Clears readiness before the session, because failed batches wait for the latter.
+    fn disconnect(&self, reason: &str) {
+        self.shared.monitor.on_disconnected(reason.to_owned());
+        self.shared.session.send_replace(None);
+    }
+}
+
+/// Keeps the sink from appearing ready after the task has panicked or its runtime has stopped.
+impl Drop for Connector {
+    fn drop(&mut self) {
+        self.disconnect("the connection task has stopped");
+    }
+}
+
+/// Returns no URIs if the file is unreadable, which fails validation.
+fn read_uris(path: &Path) -> Vec<String> {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    text.split_whitespace().map(str::to_owned).collect()
+}
+
+fn read_files(settings: &Settings) -> [Option<Vec<u8>>; 4] {
+    let paths = [
+        &settings.amqp_file,
+        &settings.amqp_ca,
+        &settings.amqp_cert,
+        &settings.amqp_key,
+    ];
+    paths.map(|path| fs::read(path.as_ref()?).ok())
+}

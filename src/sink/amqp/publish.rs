@@ -1,0 +1,333 @@
+//! Publishes one batch and classifies the broker's responses.
+
+use std::{pin::Pin, sync::Arc, time::Instant};
+
+use futures::{
+    FutureExt, TryFutureExt,
+    future::{MaybeDone, maybe_done},
+};
+use lapin::{
+    Channel, Confirmation, ErrorKind,
+    message::BasicReturnMessage,
+    options::BasicPublishOptions,
+    protocol::{
+        AMQPErrorKind,
+        AMQPHardError::{CHANNELERROR, CONNECTIONFORCED},
+    },
+    types::ShortString,
+};
+
+use super::{
+    Shared,
+    envelope::Envelope,
+    exchange::{declare, declare_hint, is_exchange_error},
+    session::Session,
+};
+use crate::{
+    model::lock::lock,
+    routing::{
+        label::address::ExchangeType,
+        message::{Message, MessageType},
+    },
+    sink::{BatchError, Outcome},
+};
+
+const CONFIRM_TIMED_OUT: &str = "publisher confirm timed out";
+const NO_BINDING: &str =
+    "no queue is bound for its routing key or headers (returned by the broker)";
+
+/// Always sets `mandatory`, so that unroutable messages are detected even if they are not retried.
+const OPTIONS: BasicPublishOptions = BasicPublishOptions {
+    mandatory: true,
+    immediate: false,
+};
+
+/// Why a batch has no outcomes.
+enum Failure {
+    /// The exchange cannot be used, whatever the messages are.
+    Unavailable(String),
+    /// One of the messages made the broker close the channel.
+    ChannelClosed(String),
+    /// A message, in this batch or another, made the broker close the connection.
+    ConnectionClosed(String),
+    /// The connection ended for a reason that no message explains.
+    ConnectionLost,
+}
+
+/// The broker's response to the message with the given index, or `None` if there is none yet.
+type Response = (usize, Option<lapin::Result<Confirmation>>);
+
+impl Shared {
+    pub(super) async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        let session = self.session.borrow().clone();
+        let session =
+            session.ok_or_else(|| BatchError::unavailable("not connected to the broker"))?;
+        let route = &*batch[0].message_type;
+        let is_retry = batch.iter().any(|message| message.attempt > 1);
+        let isolated = self.isolation.connection(&route.exchange, is_retry);
+        let result = match &isolated {
+            None => self.publish(&session, batch).await,
+            Some(connection) => {
+                let _in_use = connection.in_use.lock().await;
+                let own = connection.session(&session.node).await.map_err(|error| {
+                    BatchError::Unavailable(format!("cannot open a separate connection: {error}"))
+                })?;
+                self.publish(&own, batch).await
+            }
+        };
+        let reason = match result {
+            Ok(outcomes) => {
+                self.unrouted.observe(route, &outcomes);
+                return Ok(outcomes);
+            }
+            Err(Failure::Unavailable(reason)) => return Err(BatchError::Unavailable(reason)),
+            Err(Failure::ChannelClosed(reason)) if batch.len() == 1 => {
+                return Ok(vec![Outcome::Reject(reason)]);
+            }
+            // Bisecting can close the connection too: lapin confirms a channel's closure ahead of
+            // frames that it still has queued, and the broker answers those with a `CHANNEL_ERROR`.
+            Err(Failure::ChannelClosed(reason)) => {
+                self.isolation.isolate(&route.exchange);
+                return Err(BatchError::Failed(reason));
+            }
+            Err(Failure::ConnectionClosed(reason)) => {
+                self.isolation.isolate(&route.exchange);
+                if isolated.is_some() {
+                    return Err(BatchError::Failed(reason));
+                }
+                reason
+            }
+            Err(Failure::ConnectionLost) => "connection lost before the publisher confirm".into(),
+        };
+        if isolated.is_none() {
+            // Wait until the sink is no longer ready, so that the rows are left unchanged.
+            session.abort();
+            let is_replaced = |current: &Option<Arc<Session>>| {
+                current.as_ref().is_none_or(|it| !Arc::ptr_eq(it, &session))
+            };
+            // Cannot fail, because `self` owns the sender.
+            let _ = self.session.subscribe().wait_for(is_replaced).await;
+        }
+        Err(BatchError::Unavailable(reason))
+    }
+
+    /// Publishes the batch in order on a channel of its own, and waits for all confirms.
+    async fn publish(&self, session: &Session, batch: &[Message]) -> Result<Vec<Outcome>, Failure> {
+        let route = &*batch[0].message_type;
+        let exchange = match Envelope::exchange(route) {
+            Ok(exchange) => exchange,
+            Err(reason) => return Ok(vec![Outcome::Reject(reason); batch.len()]),
+        };
+        let _permit = session.reserve().await.ok_or(Failure::ConnectionLost)?;
+        let channel = self.open_channel(session).await?;
+        self.declare(session, &channel, &exchange, route).await?;
+
+        let (sent_at, frame_max) = (Instant::now(), session.frame_max());
+        let mut outcomes = vec![Outcome::Delivered; batch.len()];
+        let mut publishes = Vec::with_capacity(batch.len());
+        for (index, message) in batch.iter().enumerate() {
+            match Envelope::new(message, frame_max) {
+                Err(outcome) => outcomes[index] = outcome,
+                Ok(_) if !message.deadline.is_valid() => {
+                    outcomes[index] = Outcome::throttled("the lease on its lane expired", None);
+                }
+                Ok(Envelope { key, properties }) => {
+                    let (exchange, body) = (exchange.clone(), message.body());
+                    let publish = channel.basic_publish(exchange, key, OPTIONS, body, properties);
+                    let mut publish = Box::pin(maybe_done(publish.try_flatten()));
+                    // The first poll queues the frames.
+                    publish.as_mut().now_or_never();
+                    publishes.push((index, publish));
+                }
+            }
+        }
+        let responses = self.wait_for_confirms(session, publishes).await;
+
+        let errors = responses.iter();
+        let errors = errors.filter_map(|(_, response)| response.as_ref()?.as_ref().err());
+        // A channel error explains the errors that follow it.
+        let rank =
+            |error: &&lapin::Error| (!error.is_amqp_soft_error(), !error.is_amqp_hard_error());
+        if let Some(error) = errors.min_by_key(rank) {
+            return Err(classify(session, Some(error)));
+        }
+        if responses.iter().all(|(_, response)| response.is_some()) {
+            session.put_channel(channel);
+            let latency = &self.monitor.metrics.publish_latency;
+            latency.record(sent_at.elapsed());
+        } else if session.is_open() {
+            let (address, exchange) = (session.address(), &route.exchange);
+            tracing::warn!(
+                address,
+                exchange,
+                "{CONFIRM_TIMED_OUT}, closing the channel"
+            );
+        } else {
+            return Err(classify(session, None));
+        }
+        self.apply(batch, &responses, &mut outcomes);
+        Ok(outcomes)
+    }
+
+    /// Returns `None` if the confirm timeout elapses or the session is aborted first.
+    async fn within_timeout<T>(&self, session: &Session, io: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            output = io => Some(output),
+            () = session.aborted.cancelled() => None,
+            () = self.monitor.timeout(self.confirm_timeout) => None,
+        }
+    }
+
+    async fn open_channel(&self, session: &Session) -> Result<Channel, Failure> {
+        let error = match self.within_timeout(session, session.take_channel()).await {
+            Some(Ok(channel)) => return Ok(channel),
+            Some(Err(error)) => Some(error),
+            None => None,
+        };
+        if !session.is_open() {
+            return Err(classify(session, error.as_ref()));
+        }
+        // Only a new connection helps: the broker has stopped reading this one, or it has run out
+        // of channel ids, since lapin cannot reuse the id of a channel that the broker closed.
+        session.retired.cancel();
+        let cause = error.map_or("timed out".into(), |error| error.to_string());
+        Err(Failure::Unavailable(format!(
+            "cannot open a channel: {cause}"
+        )))
+    }
+
+    async fn declare(
+        &self,
+        session: &Session,
+        channel: &Channel,
+        exchange: &ShortString,
+        route: &MessageType,
+    ) -> Result<(), Failure> {
+        if lock(&self.declared).contains(&route.exchange) {
+            return Ok(());
+        }
+        let kind = route.exchange_type;
+        let declared = declare(channel, exchange.clone(), kind, false);
+        let failure = match self.within_timeout(session, declared).await {
+            Some(Ok(())) => {
+                lock(&self.declared).insert(route.exchange.clone());
+                return Ok(());
+            }
+            Some(Err(error)) => classify(session, Some(&error)),
+            None if session.is_open() => {
+                return Err(Failure::Unavailable(
+                    "timed out declaring the exchange".into(),
+                ));
+            }
+            None => classify(session, None),
+        };
+        Err(match failure {
+            // Before RabbitMQ 3.13, declaring an unknown type closes the connection.
+            Failure::ConnectionClosed(text)
+                if text.contains(&format!("exchange type '{kind}'")) =>
+            {
+                self.isolation.isolate(&route.exchange);
+                Failure::Unavailable(declare_hint(kind, &text))
+            }
+            // The hint goes first, because stored errors are truncated.
+            Failure::Unavailable(text) | Failure::ChannelClosed(text) => Failure::Unavailable(
+                format!("{}; broker error: {text}", declare_hint(kind, &text)),
+            ),
+            failure => failure,
+        })
+    }
+
+    async fn wait_for_confirms<F: Future<Output = lapin::Result<Confirmation>>>(
+        &self,
+        session: &Session,
+        mut publishes: Vec<(usize, Pin<Box<MaybeDone<F>>>)>,
+    ) -> Vec<Response> {
+        let confirmed = async {
+            // The last confirm usually arrives last, so starting there saves wakeups.
+            for (_, publish) in publishes.iter_mut().rev() {
+                publish.await;
+            }
+        };
+        if self.within_timeout(session, confirmed).await.is_none() {
+            // Collect what has arrived. Repeat until nothing changes, so that no confirm is seen
+            // without the earlier ones, which may carry its return.
+            let mut count_done = || {
+                let publishes = publishes.iter_mut();
+                publishes.filter_map(|(_, it)| it.now_or_never()).count()
+            };
+            while count_done() != count_done() {}
+        }
+        let responses = publishes.into_iter();
+        let responses = responses.map(|(index, mut it)| (index, it.as_mut().take_output()));
+        responses.collect()
+    }
+
+    /// Sets the outcomes of the published messages that were not delivered.
+    ///
+    /// The broker sends a return before its confirm, and lapin attaches the oldest pending return
+    /// to whichever confirm completes next. All returns are therefore known once every message is
+    /// confirmed. Until then, a confirm that carries a return may have left its own one pending.
+    fn apply(&self, batch: &[Message], responses: &[Response], outcomes: &mut [Outcome]) {
+        let is_complete = responses.iter().all(|(_, response)| response.is_some());
+        let returns = responses.iter().filter_map(|(_, response)| match response {
+            Some(Ok(Confirmation::Ack(returned) | Confirmation::Nack(returned))) => {
+                returned.as_ref()
+            }
+            _ => None,
+        });
+        let returns: Vec<_> = returns.collect();
+        let retry_later = |reason: &str| Outcome::throttled(reason, Some(self.retry_delay));
+        for (index, response) in responses {
+            let (message, route) = (&batch[*index], &batch[*index].message_type);
+            let is_returned = returns.iter().any(|it| is_return_of(it, message));
+            outcomes[*index] = match response {
+                _ if is_returned && !route.mandatory => Outcome::Unroutable,
+                // A fanout that returns one message returns all of them.
+                _ if is_returned && route.exchange_type == ExchangeType::Fanout => {
+                    retry_later("it has no queue (returned by the broker)")
+                }
+                // Counting an attempt keeps its retries apart from messages with other keys.
+                _ if is_returned => Outcome::Retry(NO_BINDING.into()),
+                Some(Ok(Confirmation::Ack(other))) if is_complete || other.is_none() => continue,
+                // The exchange's other queues have the message, so each retry is a duplicate.
+                Some(Ok(Confirmation::Nack(_))) => retry_later("a queue refused it (nack)"),
+                _ => retry_later(CONFIRM_TIMED_OUT),
+            };
+        }
+    }
+}
+
+fn is_return_of(returned: &BasicReturnMessage, message: &Message) -> bool {
+    let properties = &returned.delivery.properties;
+    let is = |field: &Option<ShortString>, text: &str| {
+        field.as_ref().is_some_and(|it| it.as_str() == text)
+    };
+    is(properties.message_id(), message.row_id())
+        && is(properties.kind(), message.label())
+        && is(properties.app_id(), message.component())
+}
+
+/// Explains the `error` of an operation, or its interruption. Fails the session if it has ended.
+fn classify(session: &Session, error: Option<&lapin::Error>) -> Failure {
+    let reply = error.into_iter().chain(session.error());
+    let reply = reply.map(lapin::Error::kind).find_map(|kind| match kind {
+        ErrorKind::ProtocolError(reply) => Some(reply),
+        _ => None,
+    });
+    let failure = match reply.map(|reply| (reply.kind(), reply.get_message().to_string())) {
+        Some((AMQPErrorKind::Soft(_), text)) if is_exchange_error(&text) => {
+            return Failure::Unavailable(text);
+        }
+        Some((AMQPErrorKind::Soft(_), text)) => return Failure::ChannelClosed(text),
+        // An operator or a shutdown closed the connection, or another channel's error escalated.
+        Some((AMQPErrorKind::Hard(CONNECTIONFORCED | CHANNELERROR), _)) | None => {
+            Failure::ConnectionLost
+        }
+        Some((AMQPErrorKind::Hard(_), text)) => Failure::ConnectionClosed(text),
+    };
+    if let Some(error) = error {
+        session.fail(error.clone());
+    }
+    failure
+}
