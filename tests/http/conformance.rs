@@ -1,16 +1,16 @@
-//! Runs the conformance suite against the webhook and file sinks, and against a custom sink.
+//! Runs the conformance suite against every kind of sink. See also [`stdout`](crate::stdout).
 
-use std::{fs, path::PathBuf};
+use std::{fs, path::PathBuf, sync::OnceLock};
 
 use serde_json::Value;
-use toa_outbox::{Builder, JsonLines};
+use toa_outbox::{Amqp, Builder, JsonLines, Settings};
 
 use crate::{
     PATH, mongodb, short_timeout,
     support::{
-        Behavior, MockSink, Reply, Request, SinkHarness, WebhookServer, assert_conforms, is_poison,
+        Behavior, MockHandler, MockSink, Proxy, Reply, Request, SinkHarness, TestConsumer,
+        WebhookServer, assert_conforms, is_poison, servers,
     },
-    unlimited,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -19,9 +19,29 @@ async fn custom_sink_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn webhooks_conform() {
-    let target = Webhook(WebhookServer::start().await);
-    assert_conforms(&mongodb().await, &target).await;
+async fn handler_conforms() {
+    assert_conforms(&mongodb().await, &MockHandler::default()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn webhook_conforms() {
+    assert_conforms(&mongodb().await, &Webhook::start(1).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batched_webhook_conforms() {
+    assert_conforms(&mongodb().await, &Webhook::start(100).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rabbitmq_conforms() {
+    let rabbit = &servers().await.rabbit;
+    let broker = Broker {
+        uri: rabbit.uri(),
+        proxy: Proxy::start(rabbit.port()).await,
+        consumer: OnceLock::new(),
+    };
+    assert_conforms(&mongodb().await, &broker).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,7 +56,17 @@ async fn files_conform() {
     assert_conforms(&mongodb().await, &target).await;
 }
 
-struct Webhook(WebhookServer);
+struct Webhook {
+    server: WebhookServer,
+    batch_size: usize,
+}
+
+impl Webhook {
+    async fn start(batch_size: usize) -> Self {
+        let server = WebhookServer::start().await;
+        Self { server, batch_size }
+    }
+}
 
 impl SinkHarness for Webhook {
     const BEHAVIORS: &[Behavior] = &[
@@ -48,13 +78,13 @@ impl SinkHarness for Webhook {
     ];
 
     async fn add_sink(&self, builder: Builder, name: &str, labels: &str) -> Builder {
-        let sink = short_timeout(self.0.url(PATH)).build().unwrap();
-        builder.sink_with(name, [labels], sink, unlimited())
+        let sink = short_timeout(self.server.url(PATH)).batch_size(self.batch_size);
+        builder.sink(name, [labels], sink.build().unwrap())
     }
 
     async fn set_behavior(&self, fault: Behavior) {
-        self.0.stop().await;
-        self.0.respond_with(move |request| match fault {
+        self.server.stop().await;
+        self.server.respond_with(move |request| match fault {
             Behavior::Fails => Reply::status(500),
             Behavior::Hangs => Reply::Hang,
             Behavior::Panics => Reply::Reset,
@@ -64,23 +94,65 @@ impl SinkHarness for Webhook {
             _ => Reply::status(204),
         });
         if fault != Behavior::Unavailable {
-            self.0.restart().await;
+            self.server.restart().await;
         }
     }
 
     fn received_ids(&self) -> Vec<usize> {
-        let accepted = self.0.requests_with_status(204);
+        let accepted = self.server.requests_with_status(204);
         accepted.iter().flat_map(entities).collect()
     }
 }
 
+/// Returns the entity ids in a batch, or the one in a single message.
 pub fn entities(request: &Request) -> Vec<usize> {
-    let objects: Vec<Value> = serde_json::from_slice(&request.body).unwrap();
-    objects.iter().map(entity).collect()
+    match serde_json::from_slice(&request.body).unwrap() {
+        Value::Array(objects) => objects.iter().map(entity).collect(),
+        payload => vec![payload_id(&payload)],
+    }
+}
+
+fn payload_id(payload: &Value) -> usize {
+    payload["_id"].as_u64().unwrap() as usize
 }
 
 pub fn entity(object: &Value) -> usize {
     object["entity"].as_u64().unwrap() as usize
+}
+
+/// RabbitMQ behind a proxy. The consumer connects directly.
+struct Broker {
+    uri: String,
+    proxy: Proxy,
+    consumer: OnceLock<TestConsumer>,
+}
+
+impl SinkHarness for Broker {
+    const BEHAVIORS: &[Behavior] = &[Behavior::Hangs, Behavior::Unavailable];
+
+    async fn add_sink(&self, builder: Builder, name: &str, labels: &str) -> Builder {
+        let consumer = TestConsumer::bind(&self.uri, &labels.replace('*', "created")).await;
+        self.consumer.get_or_init(|| consumer);
+        let settings = Settings {
+            amqp: vec![format!("amqp://127.0.0.1:{}", self.proxy.port())],
+            ..Settings::default()
+        };
+        builder.sink(name, [labels], Amqp::start(&settings).unwrap())
+    }
+
+    async fn set_behavior(&self, fault: Behavior) {
+        match fault {
+            Behavior::Hangs => self.proxy.blackhole(),
+            Behavior::Unavailable => self.proxy.disconnect(),
+            _ => self.proxy.restore(),
+        }
+    }
+
+    fn received_ids(&self) -> Vec<usize> {
+        let received = self.consumer.get().unwrap().received();
+        let id = |body: &[u8]| payload_id(&serde_json::from_slice(body).unwrap());
+        received.iter().map(|it| id(&it.body)).collect()
+    }
 }
 
 /// Fails the file sink by moving its directory. The sink rotates on every batch, so it notices

@@ -113,7 +113,7 @@ impl Sink for MockSink {
                 .as_ref()
                 .is_none_or(|target| *target == pot_id(message))
         };
-        let Some(Fault { action, .. }) =
+        let Some(Fault { action, pot }) =
             fault.filter(|fault| batch.iter().any(|message| is_target(&fault.pot, message)))
         else {
             return Ok(self.accept(batch));
@@ -131,6 +131,9 @@ impl Sink for MockSink {
                 };
                 batch.len()
             ]),
+            "rejects" if pot.is_some() && batch.len() > 1 => {
+                Err(BatchError::failed("invalid batch"))
+            }
             "rejects" => Ok(vec![Outcome::Reject("invalid message".into()); batch.len()]),
             "throttles" => {
                 let throttled = Outcome::Throttled {

@@ -367,6 +367,38 @@ impl Sink for MockSink {
     }
 }
 
+/// A handler that passes each message to a [`MockSink`]. A handler cannot reject a message.
+#[derive(Default)]
+pub struct MockHandler(MockSink);
+
+impl SinkHarness for MockHandler {
+    const BEHAVIORS: &[Behavior] = &[
+        Behavior::Fails,
+        Behavior::Hangs,
+        Behavior::Panics,
+        Behavior::Unavailable,
+    ];
+
+    async fn add_sink(&self, builder: Builder, name: &str, label_pattern: &str) -> Builder {
+        let sink = self.0.clone();
+        builder.consume(name, label_pattern, move |message| {
+            let sink = sink.clone();
+            async move {
+                sink.send(&[message]).await?;
+                Ok(())
+            }
+        })
+    }
+
+    async fn set_behavior(&self, behavior: Behavior) {
+        self.0.set_behavior(behavior).await;
+    }
+
+    fn received_ids(&self) -> Vec<usize> {
+        self.0.received_ids()
+    }
+}
+
 fn entity_id(message: &Message) -> usize {
     let id = message.entity_id().as_i64().expect("an integer entity id");
     usize::try_from(id).expect("a non-negative entity id")

@@ -43,7 +43,8 @@ pub use checker::{Delivery, TestConsumer};
 pub use clock::ClockOffset;
 pub use commits::{CommitLog, rewinds};
 pub use conformance::{
-    Behavior, DeadLetter, MockSink, SinkFixture, SinkHarness, assert_conforms, is_poison,
+    Behavior, DeadLetter, MockHandler, MockSink, SinkFixture, SinkHarness, assert_conforms,
+    is_poison,
 };
 pub use eventually::{Condition, eventually};
 pub use http_get::http_get;
