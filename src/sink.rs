@@ -6,7 +6,7 @@
 
 #[cfg(feature = "amqp")]
 pub(crate) mod amqp;
-#[cfg(any(feature = "amqp", feature = "http"))]
+#[cfg(feature = "amqp")]
 mod connect;
 pub(crate) mod file;
 #[cfg(test)]

@@ -150,7 +150,7 @@ impl Hook {
     async fn start_sidecar(&self, fixture: &Fixture, db: &BenchDb) -> Sidecar {
         let config = self.config.path().join("toa-outbox.toml");
         let sink = format!(
-            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nurl = \"http://{}/\"\nevents = [\"*\"]\nsecret = \"bench\"\n",
+            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nurl = \"http://{}/\"\nevents = [\"*\"]\nbatch_size = 100\n",
             self.address
         );
         std::fs::write(&config, sink).unwrap();

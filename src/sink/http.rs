@@ -1,39 +1,35 @@
 //! The webhook sink.
-//!
-//! It sends one signed request at a time over a persistent connection. Responses are read up to a
-//! size limit, and their text is never stored or logged.
 
 mod body;
 mod builder;
-mod connection;
-mod endpoint;
+mod credentials;
+mod headers;
 mod response;
 mod signature;
 
 use std::{
-    fmt,
-    sync::{Arc, Mutex},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    error::Error as StdError,
+    fmt, io,
+    iter::successors,
+    sync::Arc,
+    time::{SystemTime, UNIX_EPOCH},
 };
 
-use http_body_util::Full;
-use hyper::{Method, Request, body::Bytes, header};
-use tokio::time::{Instant, timeout_at};
+use reqwest::{
+    Method, Request, StatusCode, Url,
+    header::{CONTENT_TYPE, HeaderName, HeaderValue},
+};
 
 use self::{
-    body::{BodyFormat, RequestBody, headers},
-    connection::{Connection, describe_error},
-    endpoint::Endpoint,
-    response::classify,
-    signature::{SigningKey, batch_id},
+    body::BodyFormat,
+    credentials::{CredentialStore, Credentials},
+    response::Response,
+    signature::{batch_id, sign},
 };
-use super::{
-    BatchError, Outcome, Sink,
-    tls::{PemFile, config_builder},
-};
+use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
-    error::{BoxError, Error, Result},
-    model::lock::lock,
+    error::{BoxError, Error},
+    model::sink::HealthIssue,
     routing::{
         cloud_event::{delivery_kind, message_id},
         message::Message,
@@ -42,63 +38,71 @@ use crate::{
 
 pub use builder::HttpBuilder;
 
-/// The default and maximum request timeout.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The origin of a setting in errors.
+const ORIGIN: &str = "http sink";
 
-/// Connections idle for longer are not reused, because firewalls and load balancers often drop them
-/// silently after a few minutes.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-const MAX_BODY_BYTES: usize = 1024 * 1024;
-
-/// A [`Sink`] that sends HTTP/1.1 `POST` requests signed according to [Standard Webhooks].
+/// A [`Sink`] that sends HTTP/1.1 `POST` requests: by default one per message, 32 at a time.
 ///
 /// ```
 /// # fn example() -> toa_outbox::Result<()> {
 /// use toa_outbox::Http;
 ///
 /// let hook = Http::builder("https://hooks.example/tea")
+///     .header("x-tenant", "kitchen")
 ///     .secret_file("/run/secrets/hook") // or .secret("whsec_…")
 ///     .build()?;
 /// # Ok(()) }
 /// ```
 ///
+/// The sink uses the proxy named by `HTTPS_PROXY`, `HTTP_PROXY` or `ALL_PROXY`, except for hosts
+/// listed in `NO_PROXY`.
+///
 /// # Requests
+///
+/// The body is the message's payload, with its own content type.
 ///
 /// | Header | Value |
 /// | --- | --- |
-/// | `webhook-id` | A hash of the batch's message ids, or the id of a [single](HttpBuilder::single) message. |
+/// | `webhook-id` | The message id, `<row>.<label>`. For a batch, a hash of its message ids. |
 /// | `webhook-timestamp` | The send time in Unix seconds. |
-/// | `webhook-signature` | `v1,` followed by the base64 HMAC-SHA256 of `id.timestamp.body`. |
-/// | `toa-delivery` | `live`, or `replay` for an operator replay. |
-/// | `toa-attempt` | The highest attempt number in the batch, starting at 1. |
+/// | `webhook-signature` | One [Standard Webhooks] signature per [secret](HttpBuilder::secret), if any. |
+/// | `toa-delivery` | `replay` if the request has a message that an operator replayed, else `live`. |
+/// | `toa-attempt` | The highest attempt number in the request, starting at 1. |
+/// | `toa-row`, `toa-label`, `toa-component`, `toa-entity` (JSON), `toa-time` | The message's metadata. |
 ///
-/// The body is a JSON array, even for one message. `entity` and `time` are null if unknown. A
+/// In ids and metadata headers, `%` and everything except visible ASCII is percent-encoded. In ids,
+/// so are dots in the row id. The event's trace headers and `x-` headers are sent too, unless they
+/// are configured on the sink or commonly control authentication, forwarding or the method.
+///
+/// With a [batch size](HttpBuilder::batch_size) above 1, the body is a JSON array, even for one
+/// message, and holds the metadata and event headers. `entity` and `time` are null if unknown. A
 /// non-JSON payload is base64 encoded in `data_base64`.
 ///
 /// ```json
 /// [{"id":"0193….created","row":"0193…","label":"created","component":"tea.pots","entity":7,"time":"2026-01-02T03:04:05Z",
-///   "attempt":1,"content_type":"application/json","data":{"_id":7}}]
+///   "attempt":1,"delivery":"live","content_type":"application/json","data":{"_id":7}}]
 /// ```
 ///
-/// In single mode, the body is the raw payload with its own content type, and metadata is sent in
-/// the headers `toa-row`, `toa-label`, `toa-component`, `toa-entity` (JSON) and, if known,
-/// `toa-time`. With [CloudEvents](HttpBuilder::cloud_events), `type` is `<component>.<label>`,
-/// `source` is the component and `subject` is the entity id. The extensions are `toarow`,
-/// `toalabel`, `toaattempt` and `toadelivery`.
-///
-/// A message id is `<row>.<label>`. In ids and headers, `%` and everything except visible ASCII is
-/// percent-encoded. In ids, so are dots in the row id.
-///
-/// A request that fails on a reused connection is resent once on a new one. Bodies are limited to 1
-/// MiB: larger batches are split, and a larger message is rejected without being sent.
-///
-/// Backlogs, retries and replays are limited by [`RateLimit::default`] (2 MiB and 30 requests per
-/// minute per instance) unless [`SinkOptions::rate_limit`](crate::SinkOptions::rate_limit) is set.
+/// With [CloudEvents](HttpBuilder::cloud_events), the body holds them too: `type` is
+/// `<component>.<label>`, `source` is the component and `subject` is the entity id. The extensions
+/// are `toarow`, `toalabel`, `toaattempt` and `toadelivery`.
 ///
 /// # Responses
 ///
-/// Any response may have a JSON body of up to 64 KiB with a disposition for all messages or for
+/// | Status | Result |
+/// | --- | --- |
+/// | 2xx | `Delivered` |
+/// | 429, 503 | `Throttled` if `Retry-After` is positive seconds or a future date, else [`Unavailable`] |
+/// | 3xx, 401 to 408, 414, 421, 423, 425, 426, 499 | `Throttled` without a delay; redirects are never followed |
+/// | 410 | `Pause` |
+/// | Other 4xx, including 409 and 413 | `Reject` |
+/// | Other 5xx, or no response | `Retry` |
+///
+/// A batch is bisected instead of getting `Reject` or `Retry` as a whole, and after a 403, 404 or
+/// 408. A failure to connect is [`Unavailable`]. If the connection closes before the response
+/// starts, the request is resent once on a new connection.
+///
+/// A JSON body of up to 64 KiB can override the status with a disposition, for all messages or for
 /// individual ids. `retry_after` is in whole seconds. `circuit` is 1 to 128 letters, digits, `_` or
 /// `-`.
 ///
@@ -109,32 +113,24 @@ const MAX_BODY_BYTES: usize = 1024 * 1024;
 /// {"dispositions":[{"id":"0193….created","disposition":"duplicate"},{"id":"0194….created","disposition":"rejected"}]}
 /// ```
 ///
-/// A 2xx response with an invalid disposition, such as `"disposition":"ok"`, fails the request. For
-/// messages without a disposition, the status determines the [`Outcome`]:
+/// A 2xx response fails the request if it is cut off, has a larger JSON body, or has an invalid
+/// disposition such as `"disposition":"ok"`.
 ///
-/// | Status | Outcome |
-/// | --- | --- |
-/// | 2xx | `Delivered` |
-/// | 429, 503 | `Throttled`, honoring a `Retry-After` of positive seconds or a future date |
-/// | 401, 403, 404, 407, 408, 425 | `Throttled` without a delay |
-/// | 1xx, 3xx | `Throttled`; redirects are never followed |
-/// | 410 | `Pause` |
-/// | Other 4xx, including 409 and 413 | `Reject` |
-/// | 5xx and above, or an incomplete response | The batch is bisected, then `Retry` |
+/// # Credential files
 ///
-/// A failure to connect is [`Unavailable`] and counts no attempt. Response text is never stored,
-/// logged or displayed, except for the circuit id.
+/// Files are read again on [`reload`](Sink::reload), after a connection error, and after a 401 or
+/// 403. If one has become invalid, the sink keeps all previous values and reports a
+/// [health issue](Sink::health) until it is fixed.
 ///
 /// [Standard Webhooks]: https://www.standardwebhooks.com
+/// [`Unavailable`]: BatchError::Unavailable
 pub struct Http {
-    endpoint: Endpoint,
-    key: SigningKey,
-    /// Trusted CA certificates. `None` uses the system roots.
-    ca: Option<PemFile>,
-    timeout: Duration,
+    /// The path and query must never be displayed, because they often contain a token.
+    url: Url,
     format: BodyFormat,
-    /// A reusable connection and the time it became idle.
-    idle: Mutex<Option<(Instant, Connection)>>,
+    limits: Limits,
+    captures_response: bool,
+    credentials: Arc<CredentialStore>,
 }
 
 impl Http {
@@ -144,143 +140,135 @@ impl Http {
     }
 
     /// Returns the scheme, host and port, which are safe to log.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn address(&self) -> String {
-        self.endpoint.address()
+        self.url.origin().ascii_serialization()
     }
 
-    async fn post(&self, batch: &[Message], body: RequestBody) -> Result<Vec<Outcome>, BoxError> {
-        let ids: Vec<String> = batch.iter().map(message_id).collect();
-        let request = self
-            .build_request(batch, body)
-            .map_err(|error| format!("cannot build the request: {error}"))?;
-        let deadline = Instant::now() + self.timeout;
-        let mut connection = self.connection(deadline).await?;
-        let mut response = timeout_at(deadline, connection.round_trip(request.clone())).await;
-        // The server may have closed the idle connection just as the request was sent. Retry once
-        // on a new connection before counting a failure.
-        if connection.is_reused && matches!(&response, Ok(Err(error)) if !error.is_parse()) {
-            connection = self.connection(deadline).await?;
-            response = timeout_at(deadline, connection.round_trip(request)).await;
-        }
-        let response = match response {
-            Ok(Ok(response)) => response,
-            Ok(Err(error)) => return Err(describe_error(&error).into()),
-            Err(_) => return Err(format!("no complete response within {:?}", self.timeout).into()),
-        };
-        if response.body().is_some() {
-            *lock(&self.idle) = Some((Instant::now(), connection));
-        }
-        Ok(classify(&response, &ids, SystemTime::now())?)
-    }
-
-    async fn connection(&self, deadline: Instant) -> Result<Connection, BatchError> {
-        let idle = lock(&self.idle).take();
-        if let Some((since, mut connection)) = idle
-            && since.elapsed() < IDLE_TIMEOUT
-            && let Ok(true) = timeout_at(deadline, connection.is_open()).await
-        {
-            return Ok(connection);
-        }
-        let address = self.endpoint.address();
-        let connect_error = |reason: String| {
-            BatchError::Unavailable(format!("cannot connect to {address}: {reason}"))
-        };
-        let tls = if self.endpoint.is_secure {
-            // Reload the CA file for each connection.
-            let config = config_builder("ca", self.ca.as_ref());
-            let config = config.map_err(|error| connect_error(error.to_string()))?;
-            Some(Arc::new(config.with_no_client_auth()))
-        } else {
-            None
-        };
-        let connect = Connection::open(&self.endpoint, tls, deadline - Instant::now());
-        let reason = match timeout_at(deadline, connect).await {
-            Ok(Ok(connection)) => return Ok(connection),
-            Ok(Err(error)) => match error.get_ref() {
-                Some(cause) if cause.is::<rustls::Error>() => {
-                    format!("{error}; check the server's certificate and the `ca` setting")
-                }
-                _ => error.to_string(),
-            },
-            Err(_) => format!("timed out after {:?}", self.timeout),
-        };
-        Err(connect_error(reason))
-    }
-
-    fn build_request(
-        &self,
-        batch: &[Message],
-        body: RequestBody,
-    ) -> Result<Request<Full<Bytes>>, BoxError> {
+    fn request(&self, batch: &[Message], credentials: &Credentials) -> Result<Request, BoxError> {
+        let (body, content_type) = self.format.encode(batch)?;
+        let mut headers = headers::for_request(&credentials.headers);
         let id = match batch {
-            [message] if self.format.is_single => message_id(message),
+            [message] if !self.format.is_batched => {
+                if !self.format.is_cloud_events {
+                    headers::add_metadata(&mut headers, message)?;
+                }
+                message_id(message)
+            }
             _ => batch_id(batch),
         };
+        let content_type = HeaderValue::from_static(content_type);
+        headers.entry(CONTENT_TYPE).or_insert(content_type);
         let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         let attempt = batch.iter().map(Message::attempt).max().unwrap_or(1);
-        let mut request = Request::builder()
-            .method(Method::POST)
-            .uri(self.endpoint.target())
-            .header(header::CONTENT_TYPE, body.media_type)
-            .header(
-                header::USER_AGENT,
-                concat!("toa-outbox/", env!("CARGO_PKG_VERSION")),
-            )
-            .header(
-                "webhook-signature",
-                self.key.sign(&id, timestamp, &body.bytes),
-            )
-            .header("webhook-id", id)
-            .header("webhook-timestamp", timestamp)
-            .header("toa-delivery", batch.first().map_or("live", delivery_kind))
-            .header("toa-attempt", attempt)
-            .header(header::HOST, self.endpoint.authority.as_str());
-        if let [message] = batch
-            && self.format.is_single
-            && !self.format.is_cloud_events
-        {
-            for (name, value) in headers(message)? {
-                request = request.header(name, value);
-            }
+        let replay = batch.iter().find(|message| message.is_replay());
+        let delivery = HeaderValue::from_static(replay.map_or("live", delivery_kind));
+        if !credentials.keys.is_empty() {
+            let signature = sign(&credentials.keys, &id, timestamp, &body);
+            let name = HeaderName::from_static("webhook-signature");
+            headers.insert(name, signature.try_into()?);
         }
-        Ok(request.body(Full::new(body.bytes.into()))?)
+        headers.insert("webhook-id", id.try_into()?);
+        headers.insert("webhook-timestamp", timestamp.into());
+        headers.insert("toa-delivery", delivery);
+        headers.insert("toa-attempt", attempt.into());
+        let mut request = Request::new(Method::POST, self.url.clone());
+        *request.headers_mut() = headers;
+        *request.body_mut() = Some(body.into());
+        Ok(request)
+    }
+
+    /// Describes a request that got no response.
+    fn transport_error(&self, error: &reqwest::Error) -> BatchError {
+        let address = self.address();
+        // With TLS 1.3, a rejected client certificate is reported only after the handshake.
+        if let Some(cause) = causes(error).find(|cause| cause.is::<rustls::Error>()) {
+            let hint = "check the server's certificate and the `ca`, `cert` and `key` settings";
+            return BatchError::Unavailable(format!(
+                "cannot connect to {address}: {cause}; {hint}"
+            ));
+        }
+        // `error` itself contains the URL, and its first cause only names the phase.
+        let skipped = usize::from(causes(error).count() > 1);
+        let mut details: Vec<_> = causes(error)
+            .skip(skipped)
+            .map(|it| it.to_string())
+            .collect();
+        details.dedup();
+        let details = details.join(": ");
+        if error.is_connect() {
+            BatchError::Unavailable(format!("cannot connect to {address}: {details}"))
+        } else {
+            BatchError::Failed(format!("no response from {address}: {details}"))
+        }
     }
 }
 
 impl Sink for Http {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
-        let body = self
-            .format
-            .encode(batch, MAX_BODY_BYTES)
-            .map_err(BatchError::failed)?;
-        if body.count < batch.len() {
-            return Err(BatchError::failed("the batch does not fit in one request"));
+        let credentials = self.credentials.current();
+        let request = || {
+            self.request(batch, &credentials)
+                .map_err(|error| BatchError::Failed(format!("cannot build the request: {error}")))
+        };
+        let mut result = credentials.pooled.execute(request()?).await;
+        // The server may have closed an idle connection just as the request was sent. The other
+        // idle connections are probably stale too, so bypass the pool.
+        if result.as_ref().is_err_and(|error| !error.is_connect()) {
+            result = credentials.unpooled.execute(request()?).await;
         }
-        let size = body.bytes.len();
-        if size > MAX_BODY_BYTES {
-            return Ok(vec![Outcome::Reject(format!(
-                "413, not sent: the body is {size} bytes, over the limit of {MAX_BODY_BYTES}; make the payload smaller"
-            ))]);
+        let response = match result {
+            Ok(response) => Response::read(response).await,
+            Err(error) => {
+                self.credentials.reload_async().await;
+                return Err(self.transport_error(&error));
+            }
+        };
+        if let StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN = response.status {
+            self.credentials.reload_async().await;
         }
-        self.post(batch, body).await.map_err(|error| {
-            error
-                .downcast()
-                .map_or_else(BatchError::failed, |error| *error)
-        })
+        let excerpt = if self.captures_response {
+            response.excerpt(&credentials.redactions)
+        } else {
+            String::new()
+        };
+        response.classify(batch, &excerpt)
+    }
+
+    fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    fn health(&self) -> Vec<HealthIssue> {
+        Vec::from_iter(self.credentials.recheck_error().map(HealthIssue::new))
+    }
+
+    fn reload(&self) {
+        self.credentials.reload();
     }
 }
 
-fn invalid_setting(name: &str, value: &str, expected: &str) -> Error {
-    Error::setting(name, "http sink", value, expected)
+/// Returns the chain of errors below `error`.
+fn causes(error: &reqwest::Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    successors(error.source(), |&cause| {
+        // The `source` of an I/O error skips the error that it wraps.
+        match cause.downcast_ref::<io::Error>() {
+            Some(cause) => cause.get_ref().map(|inner| inner as _),
+            None => cause.source(),
+        }
+    })
 }
 
-/// Omits the secret and the URL path, which may contain a token.
+/// Creates an error that omits the setting's value, which may be secret.
+fn invalid_setting(name: &str, expected: impl Into<String>) -> Error {
+    Error::setting(name, ORIGIN, "…", expected)
+}
+
+/// Omits the credentials and the URL path.
 impl fmt::Debug for Http {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Http")
-            .field("address", &self.endpoint.address())
-            .field("timeout", &self.timeout)
+            .field("address", &self.address())
+            .field("limits", &self.limits)
             .field("format", &self.format)
             .finish_non_exhaustive()
     }

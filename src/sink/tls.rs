@@ -2,20 +2,20 @@
 
 use std::{fs, path::PathBuf, sync::Arc};
 
-#[cfg(feature = "amqp")]
-use rustls::pki_types::{PrivateKeyDer, pem};
 use rustls::{
-    ClientConfig, ConfigBuilder, RootCertStore,
+    ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier,
     client::WantsClientCert,
     crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, pem::PemObject},
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{self, PemObject},
+    },
 };
 use rustls_platform_verifier::BuilderVerifierExt;
 
 use crate::error::{Error, Result};
 
 const EXPECTED_CERTS: &str = "expected a PEM file of certificates";
-#[cfg(feature = "amqp")]
 const EXPECTED_KEY: &str =
     "expected a PEM file of a private key (unencrypted PKCS#8, SEC1 or PKCS#1)";
 
@@ -43,7 +43,6 @@ impl PemFile {
         }
     }
 
-    #[cfg(feature = "amqp")]
     pub(super) fn key(&self) -> Result<PrivateKeyDer<'static>> {
         let text = self.read(EXPECTED_KEY)?;
         PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
@@ -74,14 +73,7 @@ pub(super) fn config_builder(
         let expected = format!("not set, and the system root certificates cannot be used: {error}");
         Error::setting(name, "settings", "", expected)
     };
-    // Choose the provider explicitly, because rustls panics if two are compiled in.
-    let provider = CryptoProvider::get_default().cloned();
-    // Default to ring. A service that prefers another provider can install it as the default.
-    #[allow(deprecated)]
-    let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(to_error)?;
+    let builder = provider_builder().map_err(to_error)?;
     let Some(ca) = ca else {
         return builder.with_platform_verifier().map_err(to_error);
     };
@@ -92,4 +84,15 @@ pub(super) fn config_builder(
             .map_err(|error| ca.invalid(format!("{EXPECTED_CERTS}: {error}")))?;
     }
     Ok(builder.with_root_certificates(roots))
+}
+
+/// Returns a builder that trusts nothing yet.
+pub(super) fn provider_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error>
+{
+    // Choose the provider explicitly, because rustls panics if two are compiled in.
+    let provider = CryptoProvider::get_default().cloned();
+    // Default to ring. A service that prefers another provider can install it as the default.
+    #[allow(deprecated)]
+    let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
+    ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
 }

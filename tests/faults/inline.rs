@@ -55,10 +55,7 @@ async fn inline_rejection_is_not_retried() {
 #[tokio::test]
 async fn inline_webhook_recovers_after_410() {
     let (mongo, server) = (Mongo::standalone().await, WebhookServer::start().await);
-    let http = Http::builder(server.url("/"))
-        .secret("test signing secret")
-        .build()
-        .unwrap();
+    let http = Http::builder(server.url("/")).build().unwrap();
     let outbox = open_standalone(&mongo, http).await;
     server.respond_with(|_| Reply::status(410));
     // The result of this write is irrelevant.

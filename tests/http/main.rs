@@ -6,8 +6,10 @@ mod log;
 mod support;
 
 mod conformance;
+mod fixture;
 mod ordered;
 mod outage;
+mod requests;
 mod responses;
 mod sizes;
 mod stdout;
@@ -19,10 +21,9 @@ use toa_outbox::{Http, HttpBuilder, RetryPolicy, SinkOptions};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The signing secret, which must never be logged.
+/// Part of the signing secret and the URL path, neither of which may be logged.
 const SECRET: &str = "hunter2";
 
-/// Contains the secret, so that leak checks also cover the URL path.
 const PATH: &str = "/hunter2";
 
 /// Returns the URI of the shared MongoDB.
@@ -36,7 +37,7 @@ fn short_timeout(url: impl Into<String>) -> HttpBuilder {
 
 /// Uses the default timeout, so that a busy machine does not cause duplicates.
 fn webhook(url: impl Into<String>) -> HttpBuilder {
-    Http::builder(url).secret(SECRET)
+    Http::builder(url).secret(format!("whsec_{SECRET}A"))
 }
 
 /// Default options without a rate limit.

@@ -2,292 +2,209 @@
 
 use std::time::Duration;
 
-use toa_outbox::{RateLimit, RetryPolicy, SinkOptions};
+use toa_outbox::{AfterOutage, RateLimit, RetryPolicy, SinkOptions};
 
 use crate::{
-    PATH, TIMEOUT,
-    conformance::entities,
-    log::LogCapture,
-    mongodb, retry_forever,
-    support::{DeadLetter, Reply, Request, SinkFixture, WebhookServer, eventually},
-    unlimited, webhook,
+    TIMEOUT,
+    fixture::Fixture,
+    retry_forever,
+    support::{DeadLetter, Reply, eventually},
 };
 
 /// The id of the entity that the destination refuses.
 const POISON: usize = 37;
 
-fn is_poisoned(request: &Request) -> bool {
-    entities(request).contains(&POISON)
-}
-
-/// Returns the sorted ids of the accepted entities.
-fn delivered(hook: &WebhookServer) -> Vec<usize> {
-    let accepted = hook.requests_with_status(204);
-    let mut ids: Vec<usize> = accepted.iter().flat_map(entities).collect();
-    ids.sort_unstable();
-    ids
+fn refuse_poison(fixture: &Fixture, status: u16) {
+    fixture.hook.respond_with(move |request| {
+        let is_poisoned = request.entities().contains(&POISON);
+        Reply::status(if is_poisoned { status } else { 204 })
+    });
 }
 
 fn healthy_ids() -> Vec<usize> {
     (0..100).filter(|&id| id != POISON).collect()
 }
 
+/// Dead-letters a message as soon as it uses an attempt.
+fn one_attempt() -> SinkOptions {
+    SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(1))
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_rejected_message_is_dead_lettered() {
-    let (mut fixture, hook) = (
-        SinkFixture::new(&mongodb().await).await,
-        WebhookServer::start().await,
-    );
-    fixture.settings.defer = true;
-    // Each poll sends a request, and the limit is 30 per minute. Poll slowly, because writing the
-    // rows can take seconds on a busy machine.
-    fixture.settings.interval = Duration::from_secs(1);
-    fixture.settings.sink_timeout = TIMEOUT;
-    hook.respond_with(|request| Reply::status(if is_poisoned(request) { 400 } else { 204 }));
-    let sink = webhook(hook.url(PATH)).build().unwrap();
-    // Keep the default rate limit. It applies because deferred rows count as backlog.
-    let builder = fixture
-        .builder()
-        .sink("hook", [fixture.label_pattern()], sink);
-    let outbox = builder.open().await.unwrap();
-    fixture.create_entities(&outbox, 0..100).await;
-    fixture
-        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
-        .await;
-    assert_eq!(delivered(&hook), healthy_ids());
-    assert_eq!(
-        fixture.dead_letters().await,
-        [DeadLetter::new("hook", POISON, 1)]
-    );
-    outbox.shutdown().await;
+    for batch_size in [1, 100] {
+        let fixture = Fixture::new().await;
+        refuse_poison(&fixture, 400);
+        fixture.base.seed([0; 100]).await;
+        let sink = fixture.sink().batch_size(batch_size);
+        let outbox = fixture.open(sink, SinkOptions::new()).await;
+        fixture.wait_backlog(0).await;
+        assert_eq!(fixture.delivered(), healthy_ids());
+        let expected = DeadLetter::new(&fixture.name, POISON, 1);
+        assert_eq!(fixture.base.dead_letters().await, [expected]);
+        outbox.shutdown().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poison_exhausts_attempts_but_outage_does_not() {
-    let (mut fixture, hook) = (
-        SinkFixture::new(&mongodb().await).await,
-        WebhookServer::start().await,
-    );
-    fixture.settings.sink_timeout = TIMEOUT;
-    hook.respond_with(|request| Reply::status(if is_poisoned(request) { 500 } else { 204 }));
-    let (log, name) = (LogCapture::start(), fixture.unique_sink().await);
+    let fixture = Fixture::new().await;
+    refuse_poison(&fixture, 500);
     let policy = RetryPolicy::schedule([Duration::from_millis(500); 3]);
-    let sink = webhook(hook.url(PATH)).build().unwrap();
-    let options = unlimited().retry(policy);
-    let builder = fixture
-        .builder()
-        .sink_with(&name, [fixture.label_pattern()], sink, options);
-    let outbox = builder.open().await.unwrap();
-    fixture.create_entities(&outbox, 0..50).await;
-    eventually(TIMEOUT, "the poison message fails", async || {
-        !hook.requests_with_status(500).is_empty()
-    })
-    .await;
-    hook.stop().await;
-    fixture.create_entities(&outbox, 50..100).await;
-    eventually(TIMEOUT, "the connection failure is logged", async || {
-        let lines = log.crate_lines(&name);
-        lines.iter().any(|line| line.contains("cannot connect to"))
-    })
-    .await;
-    hook.restart().await;
+    let options = SinkOptions::new().retry(policy);
+    let outbox = fixture.open(fixture.sink(), options).await;
+    fixture.base.create_entities(&outbox, 0..=POISON).await;
+    fixture.wait_log("HTTP 500").await;
+    // Stopping the server earlier could cut off a response and cause a duplicate.
+    let is_settled = |backlog| backlog <= 1;
     fixture
-        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
+        .base
+        .wait_outstanding("the others are delivered", is_settled)
         .await;
-    assert_eq!(
-        fixture.dead_letters().await,
-        [DeadLetter::new(&name, POISON, 4)]
-    );
-    assert_eq!(delivered(&hook), healthy_ids());
+    fixture.hook.stop().await;
+    fixture.base.create_entities(&outbox, POISON + 1..100).await;
+    fixture.wait_log("cannot connect to").await;
+    fixture.hook.restart().await;
+    fixture.wait_backlog(0).await;
+    let expected = DeadLetter::new(&fixture.name, POISON, 4);
+    assert_eq!(fixture.base.dead_letters().await, [expected]);
+    assert_eq!(fixture.delivered(), healthy_ids());
     outbox.shutdown().await;
 }
 
-/// Each request holds a single message, as with a low write rate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unavailable_status_costs_no_attempts() {
-    let (mut fixture, hook) = (
-        SinkFixture::new(&mongodb().await).await,
-        WebhookServer::start().await,
+async fn failing_messages_do_not_block_a_backlog() {
+    let fixture = Fixture::new().await;
+    let is_poison = |id: usize| id % 100 == POISON;
+    fixture.hook.respond_with(move |request| {
+        Reply::status(if is_poison(request.entities()[0]) {
+            500
+        } else {
+            204
+        })
+    });
+    fixture.base.seed([0; 2000]).await;
+    let outbox = fixture.open(fixture.sink(), SinkOptions::new()).await;
+    fixture.wait_backlog(20).await;
+    let healthy = (0..2000).filter(|&id| !is_poison(id));
+    assert_eq!(fixture.delivered(), Vec::from_iter(healthy));
+    let lines = fixture.log.crate_lines(&fixture.name);
+    assert!(
+        !lines.iter().any(|line| line.contains("backing off")),
+        "{lines:?}"
     );
-    fixture.settings.sink_timeout = TIMEOUT;
-    for status in [503, 401, 404] {
-        hook.respond_with(move |_| Reply::status(status));
-        let policy = RetryPolicy::schedule([Duration::from_millis(50); 3]);
-        let sink = webhook(hook.url(PATH)).build().unwrap();
-        let options = unlimited().retry(policy);
-        let builder = fixture
-            .builder()
-            .sink_with("hook", [fixture.label_pattern()], sink, options);
-        let outbox = builder.open().await.unwrap();
-        let id = usize::from(status);
-        fixture.create_entities(&outbox, id..id + 1).await;
-        eventually(
-            TIMEOUT,
-            "requests outnumber the allowed attempts",
-            async || hook.requests_with_status(status).len() > 6,
-        )
+    outbox.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deploy_statuses_cost_no_attempts() {
+    let fixture = Fixture::new().await;
+    let outbox = fixture.open(fixture.sink(), one_attempt()).await;
+    for (round, status) in [401, 404, 405, 421, 429, 503].into_iter().enumerate() {
+        fixture.hook.respond_with(move |_| Reply::status(status));
+        let ids = round * 6..(round + 1) * 6;
+        fixture.base.create_entities(&outbox, ids).await;
+        eventually(TIMEOUT, "a message is retried", async || {
+            fixture.hook.requests_with_status(status).len() > 6
+        })
         .await;
-        hook.respond_with(|_| Reply::status(204));
-        fixture
-            .wait_outstanding("the backlog drains", |backlog| backlog == 0)
-            .await;
-        assert_eq!(fixture.dead_letters().await, [], "{status}");
-        assert!(delivered(&hook).contains(&id), "{status}");
-        outbox.shutdown().await;
+        fixture.hook.respond_with(|_| Reply::status(204));
+        fixture.wait_backlog(0).await;
+        assert_eq!(fixture.base.dead_letters().await, [], "{status}");
     }
+    assert_eq!(fixture.delivered(), Vec::from_iter(0..36));
+    outbox.shutdown().await;
 }
 
 /// Simulates a firewall that blocks one payload, or a receiver that does not know one entity.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forbidden_or_missing_message_blocks_no_others() {
-    for status in [403, 404] {
-        let (mut fixture, hook) = (
-            SinkFixture::new(&mongodb().await).await,
-            WebhookServer::start().await,
-        );
-        fixture.settings.sink_timeout = TIMEOUT;
-        // Deferred rows come from polls, so the poison message is batched with the others.
-        fixture.settings.defer = true;
-        hook.respond_with(move |request| {
-            Reply::status(if is_poisoned(request) { status } else { 204 })
-        });
-        let sink = webhook(hook.url(PATH)).build().unwrap();
-        let builder =
-            fixture
-                .builder()
-                .sink_with("hook", [fixture.label_pattern()], sink, unlimited());
-        let outbox = builder.open().await.unwrap();
-        fixture.create_entities(&outbox, 0..100).await;
-        eventually(TIMEOUT, "all other messages are delivered", async || {
-            delivered(&hook) == healthy_ids()
-        })
-        .await;
-        fixture
-            .wait_outstanding("the refused row stays outstanding", |backlog| backlog == 1)
-            .await;
-        assert_eq!(fixture.dead_letters().await, []);
-        hook.respond_with(|_| Reply::status(204));
-        fixture
-            .wait_outstanding("the backlog drains", |backlog| backlog == 0)
-            .await;
+    for (status, batch_size) in [(403, 1), (403, 100), (404, 100)] {
+        let fixture = Fixture::new().await;
+        refuse_poison(&fixture, status);
+        fixture.base.seed([0; 100]).await;
+        let sink = fixture.sink().batch_size(batch_size);
+        let outbox = fixture.open(sink, one_attempt()).await;
+        fixture.wait_backlog(1).await;
+        assert_eq!(fixture.delivered(), healthy_ids());
+        fixture.hook.respond_with(|_| Reply::status(204));
+        fixture.wait_backlog(0).await;
+        assert_eq!(fixture.base.dead_letters().await, []);
         outbox.shutdown().await;
     }
 }
 
-/// Simulates a server that closes an idle connection just as the next request is sent.
+/// Simulates a server that closes every idle connection just as the next request is sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_connection_costs_no_attempt() {
     for reply in [Reply::Close, Reply::Reset] {
-        let (mut fixture, hook) = (
-            SinkFixture::new(&mongodb().await).await,
-            WebhookServer::start().await,
-        );
-        fixture.settings.sink_timeout = TIMEOUT;
-        hook.respond_with(move |request| match request.index {
-            0 => Reply::status(204),
-            _ => reply.clone(),
-        });
-        let sink = webhook(hook.url(PATH)).build().unwrap();
-        let options = unlimited().retry(RetryPolicy::backoff().max_attempts(1));
-        let builder = fixture
-            .builder()
-            .sink_with("hook", [fixture.label_pattern()], sink, options);
-        let outbox = builder.open().await.unwrap();
-        for id in 0..10 {
-            fixture.create_entities(&outbox, [id]).await;
-            // Send one at a time, so that each request reuses the previous connection.
+        let fixture = Fixture::new().await;
+        fixture
+            .hook
+            .respond_with(move |request| match request.index {
+                0 => Reply::status(204),
+                _ => reply.clone(),
+            });
+        // Concurrent requests leave several stale connections in the pool.
+        fixture.base.seed([0; 100]).await;
+        let outbox = fixture.open(fixture.sink(), one_attempt()).await;
+        fixture.wait_backlog(0).await;
+        assert_eq!(fixture.base.dead_letters().await, []);
+        assert_eq!(fixture.delivered(), Vec::from_iter(0..100));
+        assert!(
             fixture
-                .wait_outstanding("the row is delivered or dead-lettered", |backlog| {
-                    backlog == 0
-                })
-                .await;
-        }
-        assert_eq!(fixture.dead_letters().await, []);
-        assert_eq!(delivered(&hook), Vec::from_iter(0..10));
-        assert!(hook.requests().iter().any(|request| request.index > 0));
+                .hook
+                .requests()
+                .iter()
+                .any(|request| request.index > 0)
+        );
         outbox.shutdown().await;
     }
 }
 
-/// Writes 20 entities during an outage and recovers. If `expected` is below 20, the sink must pause
-/// for approval after that many. Returns the batch size of each request.
-async fn run_outage(
-    fixture: &SinkFixture,
-    hook: &WebhookServer,
-    options: SinkOptions,
-    expected: usize,
-) -> Vec<usize> {
-    let (log, name) = (LogCapture::start(), fixture.unique_sink().await);
-    let debug = format!("{options:?}");
-    let is_ordered = debug.contains("order: Some(");
-    let sink = webhook(hook.url(PATH)).build().unwrap();
-    let builder = fixture
-        .builder()
-        .sink_with(&name, [fixture.label_pattern()], sink, options);
-    hook.stop().await;
-    let outbox = builder.open().await.unwrap();
-    if is_ordered {
-        fixture.wait_streaming(&name).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_follows_the_outage_policy() {
+    for (after_outage, before_approval) in [
+        (AfterOutage::Resume, None),
+        (AfterOutage::Canary, Some(1)),
+        (AfterOutage::Hold, Some(0)),
+    ] {
+        let fixture = Fixture::new().await;
+        fixture.hook.stop().await;
+        fixture.base.seed([0; 20]).await;
+        let options = one_attempt().after_outage(after_outage);
+        let outbox = fixture.open(fixture.sink().batch_size(100), options).await;
+        fixture.wait_log("cannot connect to").await;
+        fixture.hook.restart().await;
+        if let Some(expected) = before_approval {
+            let pause = fixture.base.wait_paused(&fixture.name).await;
+            assert!(pause.reason.contains("operator"), "{pause:?}");
+            assert_eq!(fixture.delivered().len(), expected);
+            fixture.base.resume(&fixture.name).await;
+        }
+        fixture.wait_backlog(0).await;
+        outbox.shutdown().await;
+        assert_eq!(fixture.delivered(), Vec::from_iter(0..20));
+        let requests = fixture.hook.requests();
+        let sizes = Vec::from_iter(requests.iter().map(|request| request.entities().len()));
+        assert!(
+            after_outage == AfterOutage::Hold || sizes[0] == 1,
+            "{sizes:?}"
+        );
+        assert!(sizes.len() < 20, "expected batching: {sizes:?}");
     }
-    fixture.create_entities(&outbox, 0..20).await;
-    eventually(TIMEOUT, "the connection failure is logged", async || {
-        // An ordered sink logs its takeover before the first attempt.
-        let is_takeover = |line: &String| line.contains("acquired the cursor of an ordered sink");
-        !log.crate_lines(&name).iter().all(is_takeover)
-    })
-    .await;
-    hook.restart().await;
-    eventually(TIMEOUT, "delivery resumes", async || {
-        delivered(hook).len() >= expected
-    })
-    .await;
-    if expected < 20 {
-        let pause = fixture.wait_paused(&name).await;
-        assert!(pause.reason.contains("operator"), "{pause:?}");
-        assert_eq!(delivered(hook).len(), expected);
-        fixture.resume(&name).await;
-    }
-    fixture
-        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
-        .await;
-    outbox.shutdown().await;
-    assert_eq!(delivered(hook), (0..20).collect::<Vec<_>>(), "{debug}");
-    hook.requests()
-        .iter()
-        .map(|request| entities(request).len())
-        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recovery_sends_canary_and_awaits_approval() {
-    let mongodb = mongodb().await;
-    let no_canary = RateLimit::new(1024, 30, 2048, 0).unwrap();
-    for (options, expected, canary) in [
-        (SinkOptions::new(), 20, true),
-        (
-            SinkOptions::new().rate_limit(RateLimit::default().require_approval()),
-            1,
-            true,
-        ),
-        (SinkOptions::new().rate_limit(no_canary), 0, false),
-        (SinkOptions::commit_order(), 20, true),
-        (
-            SinkOptions::commit_order().rate_limit(RateLimit::default().require_approval()),
-            1,
-            true,
-        ),
-        (SinkOptions::commit_order().rate_limit(no_canary), 0, false),
-    ] {
-        let (mut fixture, hook) = (
-            SinkFixture::new(&mongodb).await,
-            WebhookServer::start().await,
-        );
-        fixture.settings.defer = true;
-        fixture.settings.sink_timeout = TIMEOUT;
-        let counts = run_outage(&fixture, &hook, options, expected).await;
-        assert!(!canary || counts[0] == 1, "{counts:?}");
-        assert!(counts.len() < 20, "expected batching: {counts:?}");
-    }
+async fn rate_limit_caps_concurrent_requests() {
+    let fixture = Fixture::new().await;
+    fixture.base.seed([0; 20]).await;
+    let limit = RateLimit::per(Duration::from_secs(3600)).requests(5);
+    let options = SinkOptions::new().rate_limit(limit);
+    let outbox = fixture.open(fixture.sink(), options).await;
+    fixture.wait_backlog(15).await;
+    outbox.shutdown().await;
+    assert_eq!(fixture.hook.requests().len(), 5);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -297,33 +214,25 @@ async fn paused_sink_sends_nothing_until_resumed() {
         (Reply::status(410), None),
         (Reply::body(200, paused), Some("db-1")),
     ] {
-        let (mut fixture, hook) = (
-            SinkFixture::new(&mongodb().await).await,
-            WebhookServer::start().await,
-        );
-        fixture.settings.sink_timeout = TIMEOUT;
-        let name = fixture.unique_sink().await;
-        hook.respond_with(move |_| reply.clone());
-        let sink = webhook(hook.url(PATH)).build().unwrap();
-        let builder =
-            fixture
-                .builder()
-                .sink_with(&name, [fixture.label_pattern()], sink, retry_forever());
-        let outbox = builder.open().await.unwrap();
-        fixture.create_entities(&outbox, 0..1).await;
-        let actual = fixture.wait_paused(&name).await.circuit;
+        let fixture = Fixture::new().await;
+        fixture.hook.respond_with(move |_| reply.clone());
+        let outbox = fixture.open(fixture.sink(), retry_forever()).await;
+        fixture.base.create_entities(&outbox, 0..1).await;
+        let actual = fixture.base.wait_paused(&fixture.name).await.circuit;
         assert!(circuit.is_none_or(|circuit| circuit == actual), "{actual}");
-        hook.respond_with(|_| Reply::status(204));
-        fixture.create_entities(&outbox, 1..10).await;
+        fixture.hook.respond_with(|_| Reply::status(204));
+        fixture.base.create_entities(&outbox, 1..10).await;
         for _ in 0..3 {
             outbox.run_once().await.unwrap();
         }
-        assert_eq!(hook.requests().len(), 1, "a paused sink must not send");
-        fixture.resume(&name).await;
-        fixture
-            .wait_outstanding("the backlog drains", |backlog| backlog == 0)
-            .await;
+        assert_eq!(
+            fixture.hook.requests().len(),
+            1,
+            "a paused sink must not send"
+        );
+        fixture.base.resume(&fixture.name).await;
+        fixture.wait_backlog(0).await;
         outbox.shutdown().await;
-        assert_eq!(delivered(&hook), (0..10).collect::<Vec<_>>());
+        assert_eq!(fixture.delivered(), Vec::from_iter(0..10));
     }
 }

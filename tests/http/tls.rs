@@ -1,11 +1,13 @@
-//! Webhooks over TLS with a private CA.
+//! Webhooks over TLS with a private CA and client certificates.
 
 use std::{fs, sync::Arc};
 
 use rustls::{
-    ServerConfig,
+    RootCertStore, ServerConfig,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    server::WebPkiClientVerifier,
 };
+use toa_outbox::{RetryPolicy, SinkOptions};
 use tokio::{
     io::{copy, split},
     net::{TcpListener, TcpStream},
@@ -13,24 +15,36 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use crate::{
-    PATH, TIMEOUT,
-    conformance::entities,
-    log::LogCapture,
-    mongodb, retry_forever,
-    support::{CertAuthority, Identity, Reply, SinkFixture, WebhookServer, eventually},
+    PATH,
+    fixture::Fixture,
+    retry_forever,
+    support::{CertAuthority, Reply, Request, WebhookServer},
     webhook,
 };
 
-/// Starts a TLS-terminating proxy for `hook` and returns its port. Like many servers, it closes
+/// Starts a TLS-terminating proxy for `hook` and returns its URL. Like many servers, it closes
 /// connections without `close_notify`.
-async fn tls_proxy(hook: &WebhookServer, identity: &Identity) -> u16 {
+async fn tls_proxy(
+    hook: &WebhookServer,
+    issuer: &CertAuthority,
+    client_ca: Option<&CertAuthority>,
+) -> String {
+    let identity = issuer.issue("hook", &["localhost"]);
     let certificates = CertificateDer::pem_file_iter(&identity.cert).unwrap();
     let key = PrivateKeyDer::from_pem_file(&identity.key).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = client_ca.map_or_else(WebPkiClientVerifier::no_client_auth, |ca| {
+        let mut roots = RootCertStore::empty();
+        roots
+            .add(CertificateDer::from_pem_file(ca.ca_path()).unwrap())
+            .unwrap();
+        let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
+        builder.build().unwrap()
+    });
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
-        .with_no_client_auth()
+        .with_client_cert_verifier(verifier)
         .with_single_cert(certificates.map(Result::unwrap).collect(), key)
         .unwrap();
     let acceptor = TlsAcceptor::from(Arc::new(config));
@@ -51,69 +65,58 @@ async fn tls_proxy(hook: &WebhookServer, identity: &Identity) -> u16 {
             });
         }
     });
-    port
+    format!("https://localhost:{port}{PATH}")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_configured_ca_is_trusted() {
-    let (mut fixture, hook) = (
-        SinkFixture::new(&mongodb().await).await,
-        WebhookServer::start().await,
-    );
-    fixture.settings.sink_timeout = TIMEOUT;
+    let fixture = Fixture::new().await;
     let (issuer, other) = (CertAuthority::new(), CertAuthority::new());
-    let port = tls_proxy(&hook, &issuer.issue("hook", &["localhost"])).await;
-    let url = format!("https://localhost:{port}{PATH}");
-    let (log, name) = (LogCapture::start(), fixture.unique_sink().await);
-    let sink = webhook(url).ca(other.ca_path()).build().unwrap();
-    let builder =
-        fixture
-            .builder()
-            .sink_with(&name, [fixture.label_pattern()], sink, retry_forever());
-    let outbox = builder.open().await.unwrap();
-    fixture.create_entities(&outbox, 0..3).await;
-    let first_log = async || log.crate_lines(&name).into_iter().next();
-    let line = eventually(TIMEOUT, "the TLS error is logged", first_log).await;
-    assert!(
-        line.contains("UnknownIssuer") && line.contains("`ca`"),
-        "{line}"
-    );
-    fixture
-        .wait_outstanding("all rows are outstanding", |backlog| backlog == 3)
-        .await;
-    assert_eq!(hook.connections(), 0);
+    let url = tls_proxy(&fixture.hook, &issuer, None).await;
+    let sink = webhook(url).ca(other.ca_path());
+    let outbox = fixture.open(sink, retry_forever()).await;
+    fixture.base.create_entities(&outbox, 0..3).await;
+    let line = fixture.wait_log("UnknownIssuer").await;
+    assert!(line.contains("`ca`"), "{line}");
+    fixture.wait_backlog(3).await;
+    assert_eq!(fixture.hook.connections(), 0);
     // Replace the CA file while the sink is running.
     fs::copy(issuer.ca_path(), other.ca_path()).unwrap();
-    fixture
-        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
-        .await;
-    assert_eq!(hook.connections(), 1);
+    fixture.wait_backlog(0).await;
     outbox.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn response_without_length_ends_at_close() {
-    let (mut fixture, hook) = (
-        SinkFixture::new(&mongodb().await).await,
-        WebhookServer::start().await,
-    );
-    fixture.settings.sink_timeout = TIMEOUT;
-    hook.respond_with(|_| Reply::NoLength(200));
-    let issuer = CertAuthority::new();
-    let port = tls_proxy(&hook, &issuer.issue("hook", &["localhost"])).await;
-    let url = format!("https://localhost:{port}{PATH}");
-    let sink = webhook(url).ca(issuer.ca_path()).build().unwrap();
-    let builder =
-        fixture
-            .builder()
-            .sink_with("hook", [fixture.label_pattern()], sink, retry_forever());
-    let outbox = builder.open().await.unwrap();
-    fixture.create_entities(&outbox, 0..3).await;
-    fixture
-        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
-        .await;
+async fn expired_client_certificate_costs_no_attempts_until_renewed() {
+    let (fixture, issuer) = (Fixture::new().await, CertAuthority::new());
+    let url = tls_proxy(&fixture.hook, &issuer, Some(&issuer)).await;
+    let client = issuer.issue_expired("client", &["client"]);
+    let sink = webhook(url)
+        .ca(issuer.ca_path())
+        .client_cert(client.cert, client.key);
+    let options = SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(1));
+    let outbox = fixture.open(sink, options).await;
+    fixture.base.create_entities(&outbox, 0..3).await;
+    let line = fixture.wait_log("CertificateExpired").await;
+    assert!(line.contains("`cert`"), "{line}");
+    assert_eq!(fixture.hook.connections(), 0);
+    issuer.issue("client", &["client"]);
+    fixture.wait_backlog(0).await;
     outbox.shutdown().await;
-    let mut ids: Vec<usize> = hook.requests().iter().flat_map(entities).collect();
+    assert_eq!(fixture.delivered(), [0, 1, 2]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn response_without_length_ends_at_close() {
+    let (fixture, issuer) = (Fixture::new().await, CertAuthority::new());
+    fixture.hook.respond_with(|_| Reply::NoLength(200));
+    let url = tls_proxy(&fixture.hook, &issuer, None).await;
+    let sink = webhook(url).ca(issuer.ca_path());
+    let outbox = fixture.open(sink, retry_forever()).await;
+    fixture.base.create_entities(&outbox, 0..3).await;
+    fixture.wait_backlog(0).await;
+    outbox.shutdown().await;
+    let mut ids = Vec::from_iter(fixture.hook.requests().iter().flat_map(Request::entities));
     ids.sort_unstable();
     assert_eq!(ids, [0, 1, 2], "expected each message exactly once");
 }

@@ -236,14 +236,14 @@ name = "log"\nkind = "stdout"\nrate_limit = { requests = 1, bytes = "4B", per = 
 name = "log"\nkind = "stdout"\n[[sink]]\nname = "log"\nkind = "stdout" => `sink[1].name` (toa-outbox.toml line 6) | duplicate
 name = "log"\nkind = "stdout"\n[[sink]]\nname = "b"\nkind = "stdout"\nevents = [] => sink[1].events | at least one
 name = "hook"\nkind = "http"\nsecret = "hunter2" => sink[0].url | required
-name = "hook"\nkind = "http"\nsecret = ["hunter2"] => `sink[0].secret` (toa-outbox.toml line 5) | expected a string
+name = "hook"\nkind = "http"\nsecret = [["hunter2"]] => `sink[0].secret` (toa-outbox.toml line 5) | expected a string
 name = "hook"\nkind = "http"\nsecret = hunter2 => toa-outbox.toml line 5 | invalid TOML
-name = "hook"\nkind = "http"\nurl = "http://x/hunter2" => sink[0].secret | signed
+name = "hook"\nkind = "http"\nurl = "http://x/hunter2"\nsecret = "hunter2" => `sink[0].secret` (toa-outbox.toml line 6) | whsec_ followed by padded base64
 name = "hook"\nkind = "http"\nurl = "ftp://x/hunter2"\nsecret = "hunter2 and more" => `sink[0].url` (toa-outbox.toml line 5)
 name = "hook"\nkind = "http"\nurl = "http://x"\nsecret_file = "nowhere" => `sink[0].secret_file` (toa-outbox.toml line 6) | cannot read the file
 name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2"\nsecret_file = "secret" => sink[0].secret_file | also set
-name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2 and more"\ntimeout = "20s" => sink[0].timeout | at most 10s
-name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2 and more"\nbatch_size = 2 => sink[0].batch_size | expected 1
+name = "hook"\nkind = "http"\nurl = "http://x"\npassword = "hunter2" => sink[0].password | also set `username`
+name = "hook"\nkind = "http"\nurl = "http://x"\nheaders = { Connection = "hunter2" } => `sink[0].headers.Connection` (toa-outbox.toml line 6) | controls this header
 "#,
     );
 }
@@ -434,7 +434,10 @@ name = "hook"
 kind = "http"
 events = ["tea.pots.*"]
 url = "http://a/hunter2"
-secret = "hunter2 and more"
+secret = "whsec_hunter22"
+headers = { x-key = "hunter2" }
+username = "hunter2"
+password = "hunter2"
 rate_limit = { requests = 30, bytes = "2MiB", per = "1m" }
 batch_size = 1
 retry = "webhook"

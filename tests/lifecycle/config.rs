@@ -145,7 +145,7 @@ impl Config {
         for (name, patterns) in &self.sinks {
             toml += &format!(
                 "[[sink]]\nname = '{name}'\nkind = 'http'\nevents = {patterns:?}\n\
-                 url = '{receiver}{name}'\nsecret = 'a sufficiently long secret'\n\
+                 url = '{receiver}{name}'\n\
                  max_attempts = {MAX_ATTEMPTS}\n"
             );
             toml += match *name {

@@ -66,7 +66,7 @@ impl Receiver {
 impl State {
     fn handle(&mut self, request: &Request) -> u16 {
         let sink = &request.request_line.split(' ').nth(1).unwrap()[1..];
-        let messages: Vec<Value> = serde_json::from_slice(&request.body).unwrap();
+        let messages = request.messages();
         let is_poison = |message: &Value| message["data"]["size"].as_i64().unwrap() % 4 == 0;
         let has_poison = messages.iter().any(is_poison);
         match self.faults.get(sink) {

@@ -82,7 +82,7 @@ async fn configure(launch: Launch) -> Builder {
     let mut builder = Outbox::builder(&client.default_database().unwrap(), component, settings);
     for (name, patterns) in config.sinks {
         let http = Http::builder(format!("{}{name}", launch.receiver));
-        let http = http.secret("a sufficiently long secret").build().unwrap();
+        let http = http.build().unwrap();
         if name == HANDLER {
             let http = Arc::new(http);
             for pattern in patterns {

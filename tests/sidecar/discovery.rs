@@ -12,10 +12,7 @@ use crate::{
 
 fn webhook(hook: &WebhookServer, pattern: &str) -> String {
     let url = hook.url("/");
-    format!(
-        "[[sink]]\nname = 'hook'\nkind = 'http'\nevents = ['{pattern}']\nurl = '{url}'\n\
-         secret = 'hunter2'\n"
-    )
+    format!("[[sink]]\nname = 'hook'\nkind = 'http'\nevents = ['{pattern}']\nurl = '{url}'\n")
 }
 
 /// Starts a sidecar that declares the outbox as `shop.orders`. Discovery derives another name.

@@ -34,6 +34,7 @@ impl Sidecar {
         for (name, value) in settings {
             let name = match *name {
                 "HEARTBEAT" => "TOA_ATOMICITY_INTERVAL".to_owned(),
+                name if name.ends_with("_PROXY") => name.to_owned(),
                 name => format!("TOA_OUTBOX_{name}"),
             };
             command.env(name, value);

@@ -229,10 +229,7 @@ async fn named_events_are_routed_without_label() {
     assert_eq!(attribute("subject"), string("7"));
     fixture.base.wait_published().await;
     let requests = fixture.hook.requests();
-    let messages = requests.iter().flat_map(|request| {
-        let messages: Vec<serde_json::Value> = serde_json::from_str(request.text()).unwrap();
-        messages
-    });
+    let messages = requests.iter().flat_map(|request| request.messages());
     let mut countries: Vec<String> = messages
         .map(|message| {
             assert_eq!(
@@ -252,8 +249,8 @@ async fn row_headers_reach_webhooks() {
     let fixture = WebhookFixture::new().await;
     let (batched, single) = ("several", "single");
     let toml = fixture.component("\"created\"", "")
-        + &fixture.sink(batched, "")
-        + &fixture.sink(single, "batch_size = 1")
+        + &fixture.sink(batched, "batch_size = 100")
+        + &fixture.sink(single, "")
         + &fixture.sink("cloud", "cloud_events = true");
     let sidecar = fixture.start(&toml);
     let (_, mut event_row) = row(doc! { "_id": 1 });
@@ -270,15 +267,15 @@ async fn row_headers_reach_webhooks() {
             .find(|request| request.request_line.starts_with(&path))
             .unwrap()
     };
-    let batch: serde_json::Value = serde_json::from_str(request_to(batched).text()).unwrap();
+    let batch = request_to(batched).json();
     assert_eq!(batch[0]["headers"]["x-tenant"], "t1");
     assert_eq!(batch[0]["headers"]["n"], 7);
     let request = request_to(single);
     assert_eq!(request.header("traceparent"), "00-0af7-b7ad-01");
     assert_eq!(request.header("x-tenant"), "t1");
     assert_ne!(request.header("host"), "evil");
-    let cloud: serde_json::Value = serde_json::from_str(request_to("cloud").text()).unwrap();
-    assert_eq!(cloud[0]["xtenant"], "t1");
-    assert_eq!(cloud[0]["traceparent"], "00-0af7-b7ad-01");
+    let cloud = request_to("cloud").json();
+    assert_eq!(cloud["xtenant"], "t1");
+    assert_eq!(cloud["traceparent"], "00-0af7-b7ad-01");
     assert!(sidecar.stop().await.success());
 }

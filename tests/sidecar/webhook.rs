@@ -1,4 +1,4 @@
-//! A fixture for sidecars that deliver to a webhook.
+//! A fixture for sidecars that deliver to a webhook, and tests of the webhook settings.
 
 use std::{collections::BTreeSet, fs, path::PathBuf, process::Output, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::process::Command;
 use crate::{
     fixture::Fixture,
     process::{Sidecar, TIMEOUT},
-    support::{WebhookServer, eventually, state},
+    support::{Reply, WebhookServer, eventually, state},
 };
 
 /// A database, a webhook server, and a directory for the configuration file.
@@ -100,7 +100,7 @@ impl WebhookFixture {
         let requests = self.hook.requests_with_status(204).into_iter();
         requests
             .filter(|request| request.request_line.starts_with(&path))
-            .flat_map(|request| serde_json::from_str::<Vec<Value>>(request.text()).unwrap())
+            .flat_map(|request| request.messages())
             .collect()
     }
 
@@ -148,4 +148,89 @@ impl WebhookFixture {
     pub async fn failed_count(&self) -> usize {
         state::failed(&self.base.rows()).await.len()
     }
+}
+
+#[tokio::test]
+async fn credentials_reach_the_webhook_but_not_the_output() {
+    let fixture = WebhookFixture::new().await;
+    let token = fixture.dir.path().join("token");
+    fs::write(&token, "hunter2\n").unwrap();
+    let url = fixture.hook.url("/rotating?hunter2");
+    let toml = fixture.component("\"created\"", "")
+        + &fixture.sink(
+            "header",
+            "headers = { Authorization = 'Bearer hunter2${CARGO_PKG_NAME}' }",
+        )
+        + &fixture.sink("bearer", &format!("bearer_token_file = {token:?}"))
+        + &fixture.sink(
+            "basic",
+            &format!("username = 'me'\npassword_file = {token:?}"),
+        )
+        + &format!(
+            "[[sink]]\nname = 'rotating'\nkind = 'http'\nurl = '{url}'\ntimeout = '5m'\n\
+             secret = ['whsec_hunter22', 'whsec_hunter23']\n\
+             header_files = {{ Authorization = {token:?} }}\n"
+        );
+    let sidecar = fixture.start(&toml);
+    fixture.base.write(1).await;
+    fixture.base.wait_published().await;
+    let requests = fixture.hook.requests();
+    for (path, authorization, signatures) in [
+        ("/header", "Bearer hunter2toa-outbox", 1),
+        ("/bearer", "Bearer hunter2", 1),
+        ("/basic", "Basic bWU6aHVudGVyMg==", 1),
+        ("/rotating", "hunter2", 2),
+    ] {
+        let request = requests.iter().find(|it| it.request_line.contains(path));
+        let request = request.expect(path);
+        assert_eq!(request.header("authorization"), authorization);
+        let signature = request.header("webhook-signature");
+        assert_eq!(signature.matches("v1,").count(), signatures);
+    }
+    let config = fixture.cli_json(&["config", "--json"]).await;
+    let config = format!("{config:?}");
+    assert!(config.contains("rotating") && !config.contains("hunter2"));
+    assert_eq!(sidecar.logs("hunter2"), [""; 0]);
+    assert!(sidecar.stop().await.success());
+}
+
+#[tokio::test]
+async fn proxy_variables_are_honored() {
+    let (fixture, proxy) = (WebhookFixture::new().await, WebhookServer::start().await);
+    proxy.respond_with(|request| {
+        let is_tunnel = request.request_line.starts_with("CONNECT");
+        Reply::status(if is_tunnel { 502 } else { 204 })
+    });
+    let sink = |name: &str, url: &str| {
+        format!("[[sink]]\nname = '{name}'\nkind = 'http'\nurl = '{url}'\nmax_attempts = 1\n")
+    };
+    let toml = fixture.component("\"created\"", "")
+        + &fixture.sink("direct", "")
+        + &sink("plain", "http://plain.invalid/in")
+        + &sink("secure", "https://secure.invalid/hunter2");
+    let mut settings = fixture.settings(&toml);
+    let url = proxy.url("").replace("//", "//me:hunter2@");
+    settings.extend([("HTTP_PROXY", url.clone()), ("HTTPS_PROXY", url)]);
+    settings.push(("NO_PROXY", "127.0.0.1".into()));
+    let sidecar = Sidecar::start(&settings);
+    fixture.base.write(1).await;
+    fixture.wait_for("direct", 1).await;
+    eventually(TIMEOUT, "the proxy gets both sinks' requests", async || {
+        proxy.requests_with_status(502).len() > 1 && !proxy.requests_with_status(204).is_empty()
+    })
+    .await;
+    for request in proxy.requests() {
+        let expected = [
+            "POST http://plain.invalid/in HTTP/1.1",
+            "CONNECT secure.invalid:443 HTTP/1.1",
+        ];
+        assert!(expected.contains(&&*request.request_line), "{request:?}");
+        let authorization = request.header("proxy-authorization");
+        assert_eq!(authorization, "Basic bWU6aHVudGVyMg==");
+    }
+    let line = sidecar.wait_for_log("cannot connect to").await;
+    assert!(line.contains("tunnel"), "{line}");
+    assert!(!state::has_dead(&fixture.base.rows()).await);
+    assert_eq!(sidecar.logs("hunter2"), [""; 0]);
+    assert!(sidecar.stop().await.success());
 }

@@ -77,7 +77,7 @@ impl Instance {
         } = addresses;
         let hook = format!(
             "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{webhook}\"\n\
-             secret = \"a sufficiently long secret\"\ntimeout = '{HOOK_TIMEOUT_MS}ms'\n"
+             timeout = '{HOOK_TIMEOUT_MS}ms'\n"
         );
         format!(
             "mongodb = \"{mongodb}\"\namqp = {amqp:?}\nheartbeat = '{HEARTBEAT_MS}ms'\ninterval = '{INTERVAL_MS}ms'\n\

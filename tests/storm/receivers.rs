@@ -168,7 +168,7 @@ impl WebhookState {
         if request.text().contains(POISON) {
             return Reply::status(400);
         }
-        let objects: Vec<Value> = serde_json::from_str(request.text()).unwrap();
+        let objects = request.messages();
         let messages: Vec<MessageKey> = objects
             .iter()
             .map(|object| message_key(HOOK, object))

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
@@ -48,8 +49,36 @@ impl Request {
         self.headers.get(name).map_or("", String::as_str)
     }
 
-    pub fn text(&self) -> &str {
-        std::str::from_utf8(&self.body).expect("a UTF-8 body")
+    /// Returns searchable text that includes the payloads and row ids, in any body format.
+    pub fn text(&self) -> String {
+        self.header("toa-row").to_owned() + &String::from_utf8_lossy(&self.body)
+    }
+
+    pub fn json(&self) -> Value {
+        serde_json::from_slice(&self.body).expect("a JSON body")
+    }
+
+    /// Returns the objects of a batch, or an equivalent object for a single message.
+    pub fn messages(&self) -> Vec<Value> {
+        if !self.headers.contains_key("toa-row") {
+            return serde_json::from_value(self.json()).expect("a batch");
+        }
+        let decode =
+            |name| percent_encoding::percent_decode_str(self.header(name)).decode_utf8_lossy();
+        let parse = |name| serde_json::from_str::<Value>(&decode(name)).expect("a JSON header");
+        vec![json!({
+            "id": self.header("webhook-id"), "row": decode("toa-row"), "label": decode("toa-label"),
+            "component": decode("toa-component"), "entity": parse("toa-entity"),
+            "time": self.headers.get("toa-time"), "attempt": parse("toa-attempt"),
+            "delivery": self.header("toa-delivery"), "content_type": self.header("content-type"),
+            "data": self.json(),
+        })]
+    }
+
+    /// Returns the integer entity id of each message.
+    pub fn entities(&self) -> Vec<usize> {
+        let id = |message: &Value| message["entity"].as_u64().expect("an integer id") as usize;
+        self.messages().iter().map(id).collect()
     }
 }
 

@@ -199,7 +199,7 @@ mod tests {
         {
             let (text, _) = block.split_once("```").unwrap();
             // The secret files and variables do not exist here.
-            let text = text.replace("secret_file", "secret").replace("${", "$${");
+            let text = text.replace("secret_file", "#").replace("${", "$${");
             validate(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         }
     }

@@ -1,9 +1,11 @@
 //! The `[[sink]]` tables.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+mod http;
+
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
-use secrecy::{ExposeSecret, SecretString};
+use secrecy::SecretString;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
@@ -78,9 +80,21 @@ pub(super) struct SinkTable {
     /// A boolean or a [`RateLimitTable`].
     rate_limit: Option<config::Value>,
     url: Option<SecretString>,
-    secret: Option<SecretString>,
+    #[serde(deserialize_with = "de::words")]
+    secret: Vec<String>,
     secret_file: Option<PathBuf>,
+    headers: BTreeMap<String, SecretString>,
+    header_files: BTreeMap<String, PathBuf>,
+    bearer_token_file: Option<PathBuf>,
+    username: Option<String>,
+    password: Option<SecretString>,
+    password_file: Option<PathBuf>,
+    capture_response: bool,
     ca: Option<PathBuf>,
+    cert: Option<PathBuf>,
+    key: Option<PathBuf>,
+    #[serde(deserialize_with = "de::positive")]
+    concurrency: Option<u32>,
     #[serde(deserialize_with = "de::duration")]
     timeout: Option<Duration>,
     #[serde(deserialize_with = "de::positive")]
@@ -95,18 +109,7 @@ pub(super) struct SinkTable {
 
 /// The keys that apply to only one kind of sink.
 const KIND_KEYS: [(Kind, &[&str]); 2] = [
-    (
-        Kind::Http,
-        &[
-            "url",
-            "secret",
-            "secret_file",
-            "ca",
-            "timeout",
-            "batch_size",
-            "cloud_events",
-        ],
-    ),
+    (Kind::Http, http::KEYS),
     (Kind::File, &["path", "max_size", "max_files"]),
 ];
 
@@ -257,7 +260,7 @@ impl SinkTable {
         }
         match kind {
             Kind::Http => {
-                let http = self.http(section)?;
+                let http = http::build(self, section)?;
                 let address = http.address();
                 Ok((SinkTarget::Http(Arc::new(http)), address))
             }
@@ -272,35 +275,6 @@ impl SinkTable {
             }
             Kind::Stdout => Ok((SinkTarget::Stdout, "standard output".into())),
         }
-    }
-
-    fn http(&self, section: &Section<'_>) -> Result<Http> {
-        let missing = || section.error("url", "this key is required");
-        let mut http = Http::builder(self.url.as_ref().ok_or_else(missing)?.expose_secret());
-        match (&self.secret, &self.secret_file) {
-            (Some(_), Some(_)) => {
-                return Err(section.error("secret_file", "secret is also set; remove one of them"));
-            }
-            (Some(secret), None) => http = http.secret(secret.expose_secret()),
-            (None, Some(path)) => http = http.secret_file(path),
-            (None, None) => {}
-        }
-        if let Some(path) = &self.ca {
-            http = http.ca(path);
-        }
-        if let Some(timeout) = self.timeout {
-            http = http.timeout(timeout);
-        }
-        match self.batch_size {
-            Some(1) => http = http.single(),
-            Some(_) => return Err(section.error("batch_size", "expected 1; omit it to batch")),
-            None => {}
-        }
-        if self.cloud_events {
-            http = http.cloud_events();
-        }
-        let result = http.build();
-        result.map_err(|error| section.layer.locate(&section.path, error))
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) fn from_str<'de, D: Deserializer<'de>, T: FromStr<Err = Error>>(
 }
 
 /// Accepts an array of strings or one whitespace-separated string.
-pub(super) fn words<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, D::Error> {
+pub(crate) fn words<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, D::Error> {
     let value = Value::deserialize(input)?;
     let words: Option<Vec<String>> = match &value.kind {
         ValueKind::String(text) => Some(text.split_whitespace().map(Into::into).collect()),

@@ -1,83 +1,154 @@
-//! Configuration and validation for the webhook sink.
+//! Configuration of the webhook sink.
 
-use std::{fmt, fs, path::PathBuf, sync::Mutex, time::Duration};
+use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+
+use reqwest::Url;
 
 use super::{
-    Http, REQUEST_TIMEOUT, body::BodyFormat, endpoint::Endpoint, invalid_setting,
-    signature::SigningKey,
+    Http,
+    body::BodyFormat,
+    credentials::{CredentialSources, CredentialStore, Scheme, Secret, Source},
+    invalid_setting,
 };
-use crate::{
-    error::Result,
-    sink::tls::{PemFile, config_builder},
-};
+use crate::{error::Result, sink::Limits};
+
+const DEFAULT_CONCURRENCY: usize = 32;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The most payload in a batch. Many servers refuse much larger bodies by default.
+const BATCH_BYTES: usize = 1024 * 1024;
+
+const AUTHORIZATION: &str = "authorization";
 
 /// A builder for [`Http`], created by [`Http::builder`].
+///
+/// Files are read by [`build`](Self::build), and [again](Http#credential-files) when they may have
+/// changed. A trailing newline is ignored.
 #[must_use]
 pub struct HttpBuilder {
     url: String,
-    secret: Option<Secret>,
-    ca: Option<PathBuf>,
+    sources: CredentialSources,
+    concurrency: usize,
+    batch_size: usize,
     timeout: Duration,
-    format: BodyFormat,
-}
-
-enum Secret {
-    Text(String),
-    File(PathBuf),
+    is_cloud_events: bool,
+    captures_response: bool,
 }
 
 impl HttpBuilder {
     pub(super) fn new(url: String) -> Self {
         Self {
             url,
-            secret: None,
-            ca: None,
-            timeout: REQUEST_TIMEOUT,
-            format: BodyFormat::default(),
+            sources: CredentialSources::default(),
+            concurrency: DEFAULT_CONCURRENCY,
+            batch_size: 1,
+            timeout: DEFAULT_TIMEOUT,
+            is_cloud_events: false,
+            captures_response: false,
         }
     }
 
-    /// Sets the signing secret. A `whsec_` prefix marks it as base64; otherwise it is used as is.
-    ///
-    /// Either this or [`secret_file`](Self::secret_file) is required. The last call wins.
-    pub fn secret(mut self, secret: impl Into<String>) -> Self {
-        self.secret = Some(Secret::Text(secret.into()));
+    /// Sets the maximum number of concurrent requests per instance. Defaults to 32.
+    pub fn concurrency(mut self, concurrency: usize) -> Self {
+        self.concurrency = concurrency;
         self
     }
 
-    /// Reads the [`secret`](Self::secret) from a file, ignoring a trailing newline.
+    /// Sets the maximum number of messages per request. Defaults to 1.
     ///
-    /// The file is read once, by [`build`](Self::build).
-    pub fn secret_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.secret = Some(Secret::File(path.into()));
+    /// Above 1, every body is a JSON array. It holds up to 1 MiB of payloads, or one larger one.
+    pub fn batch_size(mut self, batch_size: usize) -> Self {
+        self.batch_size = batch_size;
         self
     }
 
-    /// Trusts the CA certificates in this PEM file instead of the system roots.
+    /// Sets the request timeout, which the relay enforces. Defaults to 30 seconds.
     ///
-    /// The file is reloaded for each connection.
-    pub fn ca(mut self, path: impl Into<PathBuf>) -> Self {
-        self.ca = Some(path.into());
-        self
-    }
-
-    /// Sets the request timeout, which includes connecting and reading the response.
-    ///
-    /// It must be greater than zero and at most 10 seconds, which is the default.
+    /// It includes reading the response, and connecting, which may take half of it or 10 seconds,
+    /// whichever is less.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Sends one message per request instead of batching.
-    pub fn single(mut self) -> Self {
-        self.format.is_single = true;
+    /// Sends CloudEvents 1.0 JSON, in structured mode or, with a batch size, in batched mode.
+    pub fn cloud_events(mut self) -> Self {
+        self.is_cloud_events = true;
         self
     }
 
-    /// Sends CloudEvents 1.0 JSON: batched, or in structured mode with [`single`](Self::single).
-    pub fn cloud_events(mut self) -> Self {
-        self.format.is_cloud_events = true;
+    /// Appends the first 256 characters of an error response to the reason that is logged and
+    /// stored in the row. Off by default, because a response may contain sensitive data.
+    ///
+    /// Control characters and literal copies of the URL path, query and configured header values
+    /// are removed.
+    pub fn capture_response(mut self) -> Self {
+        self.captures_response = true;
+        self
+    }
+
+    /// Adds a header to every request. Events cannot override it.
+    ///
+    /// Transport headers such as `Content-Length`, `webhook-*` and `toa-*` are reserved.
+    pub fn header(self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        let name = name.into();
+        let secret = text(format!("headers.{name}"), value);
+        self.add_header(name, Scheme::Verbatim, secret)
+    }
+
+    /// Like [`header`](Self::header), but reads the value from a file.
+    pub fn header_file(self, name: impl Into<String>, path: impl Into<PathBuf>) -> Self {
+        let name = name.into();
+        let secret = file(format!("header_files.{name}"), path);
+        self.add_header(name, Scheme::Verbatim, secret)
+    }
+
+    /// Sends `Authorization: Bearer` with the token in a file.
+    pub fn bearer_token_file(self, path: impl Into<PathBuf>) -> Self {
+        let secret = file("bearer_token_file", path);
+        self.add_header(AUTHORIZATION.into(), Scheme::Bearer, secret)
+    }
+
+    /// Uses HTTP basic authentication.
+    pub fn basic_auth(self, username: impl Into<String>, password: impl Into<String>) -> Self {
+        let (username, secret) = (username.into(), text("password", password));
+        self.add_header(AUTHORIZATION.into(), Scheme::Basic { username }, secret)
+    }
+
+    /// Like [`basic_auth`](Self::basic_auth), but reads the password from a file.
+    pub fn basic_auth_file(self, username: impl Into<String>, path: impl Into<PathBuf>) -> Self {
+        let (username, secret) = (username.into(), file("password_file", path));
+        self.add_header(AUTHORIZATION.into(), Scheme::Basic { username }, secret)
+    }
+
+    fn add_header(mut self, name: String, scheme: Scheme, secret: Secret) -> Self {
+        self.sources.headers.push((name, scheme, secret));
+        self
+    }
+
+    /// Adds a signing secret: `whsec_` followed by padded base64. By default, requests are unsigned.
+    ///
+    /// Requests carry one signature per secret, so add two while rotating.
+    pub fn secret(mut self, secret: impl Into<String>) -> Self {
+        self.sources.secrets.push(text("secret", secret));
+        self
+    }
+
+    /// Adds the signing [secrets](Self::secret) in a file, one per line.
+    pub fn secret_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.sources.secrets.push(file("secret_file", path));
+        self
+    }
+
+    /// Trusts the CA certificates in this PEM file instead of the system roots.
+    pub fn ca(mut self, path: impl Into<PathBuf>) -> Self {
+        self.sources.ca = Some(path.into());
+        self
+    }
+
+    /// Presents a client certificate. Both files are PEM, and the key is unencrypted.
+    pub fn client_cert(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.sources.identity = Some((cert.into(), key.into()));
         self
     }
 
@@ -85,130 +156,125 @@ impl HttpBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`](crate::Error::Setting) if a setting is missing or invalid. The
-    /// error never contains the secret or the URL path.
+    /// Returns [`Error::Setting`](crate::Error::Setting) if a setting or file is invalid, or if a
+    /// header is set twice. The error never contains credentials or the URL.
     pub fn build(self) -> Result<Http> {
-        let endpoint = Endpoint::parse(&self.url)?;
-        let key = self.key()?;
-        if self.timeout.is_zero() || self.timeout > REQUEST_TIMEOUT {
-            let value = format!("{:?}", self.timeout);
-            let expected =
-                format!("expected a duration greater than zero and at most {REQUEST_TIMEOUT:?}");
-            return Err(invalid_setting("timeout", &value, &expected));
-        }
-        let ca = self.ca.map(|path| PemFile::new("ca", "http sink", path));
-        if endpoint.is_secure {
-            config_builder("ca", ca.as_ref())?;
-        } else if let Some(ca) = &ca {
-            return Err(ca.invalid("`ca` requires an https:// URL"));
-        }
-        Ok(Http {
-            endpoint,
-            key,
-            ca,
-            timeout: self.timeout,
-            format: self.format,
-            idle: Mutex::default(),
-        })
-    }
-
-    fn key(&self) -> Result<SigningKey> {
-        match &self.secret {
-            None => Err(invalid_setting(
-                "secret",
-                "",
-                "set `secret` or `secret_file`, because requests are signed",
-            )),
-            Some(Secret::Text(secret)) => SigningKey::parse("secret", secret),
-            Some(Secret::File(path)) => {
-                let text = fs::read_to_string(path).map_err(|error| {
-                    let expected =
-                        format!("cannot read the file: {error}; check its path and permissions");
-                    invalid_setting("secret_file", &path.display().to_string(), &expected)
-                })?;
-                let line = text.strip_suffix('\n').unwrap_or(&text);
-                SigningKey::parse("secret_file", line.strip_suffix('\r').unwrap_or(line))
+        let url = parse_url(&self.url)?;
+        for (name, is_zero) in [
+            ("concurrency", self.concurrency == 0),
+            ("batch_size", self.batch_size == 0),
+            ("timeout", self.timeout.is_zero()),
+        ] {
+            if is_zero {
+                return Err(invalid_setting(name, "must be greater than zero"));
             }
         }
+        let credentials = CredentialStore::new(self.sources, url.clone(), self.timeout)?;
+        Ok(Http {
+            url,
+            format: BodyFormat {
+                is_batched: self.batch_size > 1,
+                is_cloud_events: self.is_cloud_events,
+            },
+            limits: Limits {
+                batch_size: self.batch_size,
+                batch_bytes: BATCH_BYTES,
+                concurrency: self.concurrency,
+                timeout: Some(self.timeout),
+            },
+            captures_response: self.captures_response,
+            credentials: Arc::new(credentials),
+        })
     }
 }
 
-/// Omits the secret and the URL, which may contain a token.
+fn text(setting: impl Into<String>, value: impl Into<String>) -> Secret {
+    let (setting, source) = (setting.into(), Source::Text(value.into()));
+    Secret { setting, source }
+}
+
+fn file(setting: impl Into<String>, path: impl Into<PathBuf>) -> Secret {
+    let (setting, source) = (setting.into(), Source::File(path.into()));
+    Secret { setting, source }
+}
+
+fn parse_url(text: &str) -> Result<Url> {
+    let is_http = |url: &Url| matches!(url.scheme(), "http" | "https") && url.port() != Some(0);
+    let Some(url) = Url::parse(text).ok().filter(is_http) else {
+        let expected = "expected a URL such as https://host[:port][/path][?query] (or http://)";
+        return Err(invalid_setting("url", expected));
+    };
+    if !url.username().is_empty() || url.password().is_some() {
+        let expected = "the URL must not contain credentials; set `username` and `password`";
+        return Err(invalid_setting("url", expected));
+    }
+    Ok(url)
+}
+
+/// Omits the credentials and the URL, which may contain a token.
 impl fmt::Debug for HttpBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HttpBuilder")
-            .field("ca", &self.ca)
+            .field("concurrency", &self.concurrency)
+            .field("batch_size", &self.batch_size)
             .field("timeout", &self.timeout)
-            .field("format", &self.format)
             .finish_non_exhaustive()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
-    const URL: &str = "https://a/hunter2?t=hunter2";
+    const URL: &str = "http://a/hunter2?t=hunter2";
 
     #[test]
-    fn invalid_settings_fail_without_leaking_secrets() {
-        let builder = || Http::builder(URL).secret("hunter2");
-        println!("{:?} {:?}", builder(), builder().build().unwrap());
+    fn debug_omits_credentials() {
+        let builder = || {
+            let builder = Http::builder(URL).header("x-key", "hunter2");
+            builder.basic_auth("me", "hunter2").secret("whsec_hunter22")
+        };
         let output = format!("{:?} {:?}", builder(), builder().build().unwrap());
         assert!(!output.contains("hunter2"), "{output}");
-        let dir = tempfile::tempdir().unwrap();
-        let file = |name: &str, text: &str| {
-            let path = dir.path().join(name);
-            fs::write(&path, text).unwrap();
-            path
-        };
-        let plain = Http::builder("http://a/").secret("hunter2");
-        for (builder, name, reason) in [
-            (Http::builder(URL), "secret", "requests are signed"),
-            (Http::builder("hunter2").secret("x"), "url", "http://"),
-            (builder().secret(""), "secret", "not empty"),
-            (
-                builder().secret_file("/no/such"),
-                "secret_file",
-                "No such file",
-            ),
-            (
-                builder().secret_file(file("empty", "\n")),
-                "secret_file",
-                "not empty",
-            ),
-            (
-                builder().secret_file(file("odd", "whsec_hunter2!")),
-                "secret_file",
-                "base64",
-            ),
-            (builder().timeout(Duration::ZERO), "timeout", "10s"),
-            (builder().timeout(Duration::from_secs(11)), "timeout", "10s"),
-            (builder().ca("/no/such"), "ca", "No such file"),
-            (
-                builder().ca(file("ca", "hunter2")),
-                "ca",
-                "none found in the file",
-            ),
-            (plain.ca("/no/such"), "ca", "https://"),
-        ] {
-            let text = builder.build().unwrap_err().to_string();
-            println!("{text}");
-            assert!(text.contains(&format!("`{name}` (http sink)")), "{text}");
-            assert!(text.contains(reason) && !text.contains("hunter2"), "{text}");
-        }
     }
 
     #[test]
-    fn secret_file_trailing_newline_is_stripped() {
+    fn invalid_settings_fail_without_leaking_secrets() {
         let dir = tempfile::tempdir().unwrap();
-        let sign = |http: Http| http.key.sign("a", 1, b"x");
-        let expected = sign(Http::builder(URL).secret("hunter2 ").build().unwrap());
-        for text in ["hunter2 ", "hunter2 \n", "hunter2 \r\n"] {
-            let path = dir.path().join("secret");
-            fs::write(&path, text).unwrap();
-            let http = Http::builder(URL).secret_file(path).build().unwrap();
-            assert_eq!(sign(http), expected, "{text:?}");
+        let (empty, junk) = (dir.path().join("empty"), dir.path().join("junk"));
+        fs::write(&empty, "\n").unwrap();
+        fs::write(&junk, "whsec_aGk=\nhunter2\n").unwrap();
+        let (plain, secure) = (|| Http::builder(URL), || Http::builder("https://a/hunter2"));
+        let twice = plain().header("Authorization", "hunter2");
+        for (builder, name, reason) in [
+            (Http::builder("hunter2"), "url", "http://"),
+            (Http::builder("ftp://a/hunter2"), "url", "http://"),
+            (Http::builder("http://a:0/hunter2"), "url", "http://"),
+            (Http::builder("http://a b/hunter2"), "url", "http://"),
+            (Http::builder("http://me:hunter2@a"), "url", "`username`"),
+            (plain().secret(""), "secret", "whsec_"),
+            (plain().secret("hunter2"), "secret", "openssl rand"),
+            (plain().secret_file("/no/such"), "secret_file", "No such"),
+            (plain().secret_file(&empty), "secret_file", "empty"),
+            (plain().secret_file(&junk), "secret_file", "base64"),
+            (plain().timeout(Duration::ZERO), "timeout", "zero"),
+            (plain().concurrency(0), "concurrency", "zero"),
+            (plain().batch_size(0), "batch_size", "zero"),
+            (plain().header("a b", "hunter2"), "headers.a b", "name"),
+            (plain().header("TE", "hunter2"), "headers.TE", "controls"),
+            (plain().header_file("a", &junk), "header_files.a", "line"),
+            (plain().basic_auth("a:b", "hunter2"), "username", "colon"),
+            (twice.basic_auth("a", "hunter2"), "password", "also sets"),
+            (plain().ca(&junk), "ca", "https://"),
+            (plain().client_cert(&junk, &junk), "cert", "https://"),
+            (secure().ca("/no/such"), "ca", "No such file"),
+            (secure().ca(&junk), "ca", "none found in the file"),
+        ] {
+            let text = builder.build().unwrap_err().to_string();
+            assert!(text.contains(&format!("`{name}` (http sink)")), "{text}");
+            assert!(text.contains(reason) && !text.contains("hunter2"), "{text}");
         }
     }
 }

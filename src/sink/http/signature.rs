@@ -5,42 +5,29 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use ring::hmac;
 
-use super::invalid_setting;
 use crate::{
-    error::Result,
     model::canonical::digest,
     routing::{cloud_event::message_id, message::Message},
 };
 
-const BASE64_PREFIX: &str = "whsec_";
+/// Decodes `whsec_` followed by padded base64, the only form that all official libraries and the
+/// project's client packages read as the same key.
+pub(super) fn parse_secret(secret: &str) -> Option<hmac::Key> {
+    let bytes = STANDARD.decode(secret.strip_prefix("whsec_")?).ok()?;
+    (!bytes.is_empty()).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
+}
 
-/// Deliberately does not implement `Debug`, to keep the key out of logs.
-pub(super) struct SigningKey(hmac::Key);
-
-impl SigningKey {
-    /// `name` is the setting the secret came from.
-    pub(super) fn parse(name: &'static str, secret: &str) -> Result<Self> {
-        let invalid = |expected| invalid_setting(name, "…", expected);
-        let bytes = match secret.strip_prefix(BASE64_PREFIX) {
-            Some(text) => STANDARD.decode(text).map_err(|_| {
-                invalid("expected base64 after whsec_; omit the prefix for a plain-text secret")
-            })?,
-            None => secret.as_bytes().to_vec(),
-        };
-        if bytes.is_empty() {
-            Err(invalid("expected a secret that is not empty"))
-        } else {
-            Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &bytes)))
-        }
-    }
-
-    /// The value of `webhook-signature`.
-    pub(super) fn sign(&self, id: &str, timestamp: u64, body: &[u8]) -> String {
-        let mut context = hmac::Context::with_key(&self.0);
-        context.update(format!("{id}.{timestamp}.").as_bytes());
+/// Returns the value of `webhook-signature`: one signature per key, separated by spaces.
+pub(super) fn sign(keys: &[hmac::Key], id: &str, timestamp: u64, body: &[u8]) -> String {
+    let (prefix, mut signatures) = (format!("{id}.{timestamp}."), String::new());
+    for key in keys {
+        let mut context = hmac::Context::with_key(key);
+        context.update(prefix.as_bytes());
         context.update(body);
-        format!("v1,{}", STANDARD.encode(context.sign()))
+        signatures += if signatures.is_empty() { "v1," } else { " v1," };
+        STANDARD.encode_string(context.sign(), &mut signatures);
     }
+    signatures
 }
 
 /// Returns an id that depends only on the batch's message ids, regardless of their order.
@@ -57,32 +44,25 @@ mod tests {
 
     #[test]
     fn signature_matches_the_spec() {
-        let key = SigningKey::parse("secret", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
+        let keys = [parse_secret("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap()];
         let (id, body) = ("msg_p5jXN8AQM9LWM0D4loKWxJek", br#"{"test": 2432232314}"#);
         let signature = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
-        assert_eq!(key.sign(id, 1_614_265_330, body), signature);
-        assert_ne!(key.sign(id, 1_614_265_331, body), signature);
+        assert_eq!(sign(&keys, id, 1_614_265_330, body), signature);
+        assert_ne!(sign(&keys, id, 1_614_265_331, body), signature);
     }
 
     #[test]
-    fn unprefixed_secret_is_used_verbatim() {
-        let raw = SigningKey::parse("secret", "hunter2").unwrap();
-        let encoded = format!("whsec_{}", STANDARD.encode("hunter2"));
-        let encoded = SigningKey::parse("secret", &encoded).unwrap();
-        assert_eq!(raw.sign("a", 1, b"x"), encoded.sign("a", 1, b"x"));
-    }
-
-    #[test]
-    fn invalid_secret_error_omits_the_secret() {
-        for secret in ["", "whsec_", "whsec_hunter2!"] {
-            let text = SigningKey::parse("secret", secret)
-                .err()
-                .unwrap()
-                .to_string();
-            assert!(
-                text.starts_with("invalid `secret` ") && !text.contains("hunter2"),
-                "{text}"
-            );
+    fn ambiguous_secrets_are_rejected() {
+        for secret in [
+            "",
+            "change-me",
+            "aGk=",
+            "whsec_",
+            "whsec_aGk",
+            "whsec_a-k_",
+            "whsec_aG k=",
+        ] {
+            assert!(parse_secret(secret).is_none(), "{secret}");
         }
     }
 

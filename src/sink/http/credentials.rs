@@ -1,0 +1,292 @@
+//! Loads and reloads the parts of a webhook's configuration that can come from files.
+
+use std::{
+    cmp::Reverse,
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use reqwest::{
+    Client, Url,
+    header::{HeaderMap, HeaderName, HeaderValue, USER_AGENT},
+    redirect, retry,
+};
+use ring::hmac;
+use rustls::{ClientConfig, RootCertStore};
+
+use super::{ORIGIN, headers::is_reserved, invalid_setting, signature::parse_secret};
+use crate::{
+    error::{Error, Result},
+    model::lock::lock,
+    sink::tls::{PemFile, config_builder, provider_builder},
+};
+
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Below the 60 seconds after which many load balancers drop idle connections.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
+
+/// Shorter paths and header values are not treated as secrets, because they match ordinary text.
+const MIN_REDACTED_LEN: usize = 4;
+
+const EXPECTED_SECRET: &str = "expected whsec_ followed by padded base64, as Standard Webhooks \
+    libraries require; generate a secret with: echo whsec_$(openssl rand -base64 32)";
+
+/// A confidential setting. Does not implement `Debug`, to keep it out of logs.
+pub(super) struct Secret {
+    /// The name of the setting, for errors.
+    pub(super) setting: String,
+    pub(super) source: Source,
+}
+
+pub(super) enum Source {
+    Text(String),
+    File(PathBuf),
+}
+
+/// How a [`Secret`] becomes a header value.
+pub(super) enum Scheme {
+    Verbatim,
+    Bearer,
+    Basic { username: String },
+}
+
+/// Where the credentials come from.
+#[derive(Default)]
+pub(super) struct CredentialSources {
+    pub(super) headers: Vec<(String, Scheme, Secret)>,
+    pub(super) secrets: Vec<Secret>,
+    pub(super) ca: Option<PathBuf>,
+    /// The client certificate and its private key.
+    pub(super) identity: Option<(PathBuf, PathBuf)>,
+}
+
+/// One consistent version of the credentials.
+pub(super) struct Credentials {
+    pub(super) pooled: Client,
+    /// Opens a new connection for every request.
+    pub(super) unpooled: Client,
+    pub(super) headers: HeaderMap,
+    pub(super) keys: Vec<hmac::Key>,
+    /// Strings to remove from a captured response, which may echo the request. Longest first.
+    pub(super) redactions: Vec<String>,
+}
+
+pub(super) struct CredentialStore {
+    sources: CredentialSources,
+    url: Url,
+    timeout: Duration,
+    current: Mutex<Arc<Credentials>>,
+    /// Locked for the duration of a reload, which therefore does not delay other requests.
+    last_load: Mutex<LastLoad>,
+}
+
+struct LastLoad {
+    /// The contents of the files, or `None` for one that was unreadable.
+    contents: Vec<Option<Vec<u8>>>,
+    error: Option<String>,
+}
+
+impl CredentialStore {
+    pub(super) fn new(sources: CredentialSources, url: Url, timeout: Duration) -> Result<Self> {
+        let contents = sources.contents();
+        Ok(Self {
+            current: Mutex::new(Arc::new(sources.load(&url, timeout)?)),
+            last_load: Mutex::new(LastLoad {
+                contents,
+                error: None,
+            }),
+            sources,
+            url,
+            timeout,
+        })
+    }
+
+    pub(super) fn current(&self) -> Arc<Credentials> {
+        lock(&self.current).clone()
+    }
+
+    /// Replaces the credentials and the connection pool if a file has changed. Blocks.
+    pub(super) fn reload(&self) {
+        let mut last_load = lock(&self.last_load);
+        let contents = self.sources.contents();
+        if contents == last_load.contents {
+            return;
+        }
+        let address = self.url.origin().ascii_serialization();
+        let error = match self.sources.load(&self.url, self.timeout) {
+            Ok(credentials) => {
+                *lock(&self.current) = Arc::new(credentials);
+                tracing::info!(address, "reloaded webhook credentials");
+                None
+            }
+            Err(error) => {
+                tracing::warn!(address, %error, "cannot reload webhook credentials, keeping the previous ones");
+                Some(format!("using the previous credentials: {error}"))
+            }
+        };
+        *last_load = LastLoad { contents, error };
+    }
+
+    /// Runs [`reload`](Self::reload) on the blocking pool.
+    pub(super) async fn reload_async(self: &Arc<Self>) {
+        if self.sources.paths().next().is_some() {
+            let store = self.clone();
+            // Fails only if the runtime is shutting down.
+            let _ = tokio::task::spawn_blocking(move || store.reload()).await;
+        }
+    }
+
+    /// Returns the error of the last reload, unless the files have been fixed since.
+    pub(super) fn recheck_error(&self) -> Option<String> {
+        lock(&self.last_load).error.as_ref()?;
+        self.reload();
+        lock(&self.last_load).error.clone()
+    }
+}
+
+impl CredentialSources {
+    fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+        let secrets = self.headers.iter().map(|(_, _, secret)| secret);
+        let secrets = secrets.chain(&self.secrets).filter_map(Secret::path);
+        let identity = self.identity.iter().flat_map(|(cert, key)| [cert, key]);
+        secrets.chain(&self.ca).chain(identity)
+    }
+
+    fn contents(&self) -> Vec<Option<Vec<u8>>> {
+        self.paths().map(|path| fs::read(path).ok()).collect()
+    }
+
+    fn load(&self, url: &Url, timeout: Duration) -> Result<Credentials> {
+        let mut redactions = vec![url.path().to_owned()];
+        redactions.extend(url.query().map(str::to_owned));
+        let headers = self.load_headers(&mut redactions)?;
+        redactions.retain(|text| text.len() >= MIN_REDACTED_LEN);
+        redactions.sort_by_key(|text| Reverse(text.len()));
+        let mut keys = Vec::new();
+        for secret in &self.secrets {
+            let text = secret.read()?;
+            for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
+                keys.push(parse_secret(line).ok_or_else(|| secret.invalid(EXPECTED_SECRET))?);
+            }
+            if text.trim().is_empty() {
+                return Err(secret.invalid(EXPECTED_SECRET));
+            }
+        }
+        let tls = self.load_tls(url)?;
+        let client = |max_idle| {
+            Client::builder()
+                .tls_backend_preconfigured(tls.clone())
+                .http1_only()
+                .redirect(redirect::Policy::none())
+                .retry(retry::never())
+                // Must expire before the request timeout, which would count as an attempt.
+                .connect_timeout(MAX_CONNECT_TIMEOUT.min(timeout / 2))
+                .pool_idle_timeout(IDLE_TIMEOUT)
+                .pool_max_idle_per_host(max_idle)
+                .build()
+                .map_err(|error| invalid_setting("url", format!("cannot create a client: {error}")))
+        };
+        Ok(Credentials {
+            pooled: client(usize::MAX)?,
+            unpooled: client(0)?,
+            headers,
+            keys,
+            redactions,
+        })
+    }
+
+    fn load_headers(&self, redactions: &mut Vec<String>) -> Result<HeaderMap> {
+        let mut headers = HeaderMap::new();
+        for (name, scheme, secret) in &self.headers {
+            let name = HeaderName::try_from(name)
+                .map_err(|_| secret.invalid("expected a valid HTTP header name"))?;
+            if is_reserved(&name) {
+                return Err(secret.invalid("the sink controls this header; remove it"));
+            }
+            let text = secret.read()?;
+            let value = match scheme {
+                Scheme::Verbatim => text.trim().to_owned(),
+                Scheme::Bearer => format!("Bearer {}", text.trim()),
+                Scheme::Basic { username } if username.contains(':') => {
+                    return Err(invalid_setting("username", "must not contain a colon"));
+                }
+                Scheme::Basic { username } => {
+                    format!("Basic {}", STANDARD.encode(format!("{username}:{text}")))
+                }
+            };
+            // The last word is the token in a value such as `Bearer TOKEN`.
+            redactions.extend(value.split_whitespace().next_back().map(str::to_owned));
+            redactions.push(text);
+            let mut value = HeaderValue::try_from(value)
+                .map_err(|_| secret.invalid("expected one line without control characters"))?;
+            value.set_sensitive(true);
+            if headers.insert(&name, value).is_some() {
+                return Err(
+                    secret.invalid(format!("another setting also sets `{name}`; remove one"))
+                );
+            }
+        }
+        let user_agent = concat!("toa-outbox/", env!("CARGO_PKG_VERSION"));
+        let user_agent = HeaderValue::from_static(user_agent);
+        headers.entry(USER_AGENT).or_insert(user_agent);
+        Ok(headers)
+    }
+
+    fn load_tls(&self, url: &Url) -> Result<ClientConfig> {
+        let pem = |name, path: &Path| PemFile::new(name, ORIGIN, path.to_owned());
+        let ca = self.ca.as_ref().map(|path| pem("ca", path));
+        let identity = self.identity.as_ref();
+        let identity = identity.map(|(cert, key)| (pem("cert", cert), pem("key", key)));
+        if url.scheme() == "http" {
+            if let Some(file) = ca.or(identity.map(|(cert, _)| cert)) {
+                return Err(file.invalid("certificates require an https:// URL"));
+            }
+            // Plain HTTP must work on a system without root certificates.
+            let builder =
+                provider_builder().map_err(|it| invalid_setting("url", it.to_string()))?;
+            let builder = builder.with_root_certificates(RootCertStore::empty());
+            return Ok(builder.with_no_client_auth());
+        }
+        let builder = config_builder("ca", ca.as_ref())?;
+        let Some((cert, key)) = identity else {
+            return Ok(builder.with_no_client_auth());
+        };
+        builder
+            .with_client_auth_cert(cert.certificates()?, key.key()?)
+            .map_err(|error| key.invalid(format!("expected the private key of `cert`: {error}")))
+    }
+}
+
+impl Secret {
+    fn path(&self) -> Option<&PathBuf> {
+        match &self.source {
+            Source::Text(_) => None,
+            Source::File(path) => Some(path),
+        }
+    }
+
+    /// Returns the value, without the trailing newline of a file.
+    fn read(&self) -> Result<String> {
+        match &self.source {
+            Source::Text(text) => Ok(text.clone()),
+            Source::File(path) => match fs::read_to_string(path) {
+                Ok(text) if text.trim().is_empty() => Err(self.invalid("the file is empty")),
+                Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
+                Err(error) => Err(self.invalid(format!(
+                    "cannot read the file: {error}; check its path and permissions"
+                ))),
+            },
+        }
+    }
+
+    fn invalid(&self, expected: impl Into<String>) -> Error {
+        match self.path() {
+            Some(path) => Error::setting(&self.setting, ORIGIN, path.to_string_lossy(), expected),
+            None => invalid_setting(&self.setting, expected),
+        }
+    }
+}

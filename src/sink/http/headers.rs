@@ -1,0 +1,119 @@
+//! Decides which request headers the configuration and the events may set.
+
+use reqwest::header::{HeaderMap, HeaderName};
+
+use crate::{
+    error::BoxError,
+    routing::{
+        cloud_event::{escape, escape_controls},
+        label::{Encoding, to_text},
+        message::Message,
+    },
+};
+
+/// The most headers that the sink generates for one request.
+const GENERATED_HEADERS: usize = 11;
+
+/// Headers that control the connection or the framing, or that would make the response unreadable.
+const TRANSPORT_HEADERS: [&str; 9] = [
+    "accept-encoding",
+    "connection",
+    "content-length",
+    "expect",
+    "keep-alive",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// Trace propagation headers. See <https://www.w3.org/TR/trace-context/>.
+const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
+
+/// Prefixes of the `x-` headers that proxies, gateways and frameworks act on.
+const PRIVILEGED_PREFIXES: [&str; 19] = [
+    "x-amz",
+    "x-api-key",
+    "x-client-cert",
+    "x-consumer-",
+    "x-envoy-",
+    "x-forward",
+    "x-goog-",
+    "x-host",
+    "x-http-",
+    "x-method",
+    "x-middleware-",
+    "x-ms-",
+    "x-original-",
+    "x-proxy",
+    "x-remote-",
+    "x-rewrite-",
+    "x-scheme",
+    "x-ssl-",
+    "x-url-scheme",
+];
+
+/// Words that mark an `x-` header as a credential or a client address, wherever they appear.
+const PRIVILEGED_WORDS: [&str; 14] = [
+    "apikey",
+    "auth",
+    "authenticated",
+    "authentication",
+    "authorization",
+    "cookie",
+    "csrftoken",
+    "ip",
+    "jwt",
+    "password",
+    "secret",
+    "signature",
+    "token",
+    "webauth",
+];
+
+/// Returns `true` if only the sink itself may set the header.
+pub(super) fn is_reserved(name: &HeaderName) -> bool {
+    let name = name.as_str();
+    TRANSPORT_HEADERS.contains(&name) || name.starts_with("toa-") || name.starts_with("webhook-")
+}
+
+/// Returns a copy of the configured headers, with capacity for the generated ones.
+pub(super) fn for_request(configured: &HeaderMap) -> HeaderMap {
+    let mut headers = HeaderMap::with_capacity(configured.len() + GENERATED_HEADERS);
+    for (name, value) in configured {
+        headers.insert(name, value.clone());
+    }
+    headers
+}
+
+/// Adds the metadata and event headers that accompany a raw payload.
+pub(super) fn add_metadata(headers: &mut HeaderMap, message: &Message) -> Result<(), BoxError> {
+    for (name, value) in message.headers() {
+        // CGI-style servers do not distinguish `_` from `-`.
+        let normalized = name.to_ascii_lowercase().replace('_', "-");
+        let is_same = |other: &HeaderName| other.as_str().replace('_', "-") == normalized;
+        if is_allowed_for_events(&normalized) && !headers.keys().any(is_same) {
+            let value = escape_controls(&to_text(value)?);
+            headers.insert(HeaderName::try_from(name)?, value.try_into()?);
+        }
+    }
+    let entity = String::from_utf8(Encoding::Json.encode(message.entity_id())?)?;
+    headers.insert("toa-row", escape(message.row_id()).try_into()?);
+    headers.insert("toa-label", escape(message.label()).try_into()?);
+    headers.insert("toa-component", escape(message.component()).try_into()?);
+    headers.insert("toa-entity", escape(&entity).try_into()?);
+    if let Some(time) = message.rfc3339_time() {
+        headers.insert("toa-time", time.try_into()?);
+    }
+    Ok(())
+}
+
+fn is_allowed_for_events(name: &str) -> bool {
+    let is_custom =
+        name.starts_with("x-") && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    let is_privileged = || {
+        PRIVILEGED_PREFIXES.iter().any(|it| name.starts_with(it))
+            || name.split('-').any(|word| PRIVILEGED_WORDS.contains(&word))
+    };
+    TRACE_HEADERS.contains(&name) || is_custom && !is_privileged()
+}
