@@ -115,7 +115,7 @@ export class Inbox {
  *
  * @param headers The request headers, as an object or `Headers`.
  * @param body The raw, unparsed request body.
- * @param secret The sink's secret: `whsec_` followed by base64, or plain text.
+ * @param secret The sink's secret: `whsec_` followed by base64.
  * @throws InvalidSignature if verification fails. Koa, Fastify and Express 5 respond with 401
  * automatically. With Express 4, pass the error to `next`.
  * @throws TypeError if the body is already parsed, or the secret is empty or malformed.

@@ -43,11 +43,10 @@ function requireHeader(headers, name) {
 /** Returns the HMAC key. Errors must not include the secret. */
 function decodeSecret(secret) {
   if (!secret || secret === SECRET_PREFIX) throw new TypeError('The webhook secret is empty')
-  if (!secret.startsWith(SECRET_PREFIX)) return secret
   const text = secret.slice(SECRET_PREFIX.length)
   const key = Buffer.from(text, 'base64')
-  if (key.toString('base64') === text) return key
-  throw new TypeError(`Invalid webhook secret: expected base64 after ${SECRET_PREFIX}. Omit the prefix for a plain-text secret`)
+  if (secret.startsWith(SECRET_PREFIX) && key.toString('base64') === text) return key
+  throw new TypeError(`Invalid webhook secret: expected ${SECRET_PREFIX} followed by base64`)
 }
 
 /** Compares in constant time to prevent timing attacks. */

@@ -6,9 +6,9 @@ const { test } = require('node:test')
 
 const { InvalidSignature, verify } = require('toa-outbox')
 
-const [id, body, secret] = ['batch_1', '[]', 'plain']
+const [id, body, secret] = ['batch_1', '[]', `whsec_${btoa('key')}`]
 const timestamp = String(Math.floor(Date.now() / 1000))
-const sign = (time) => `v1,${createHmac('sha256', secret).update(`${id}.${time}.${body}`).digest('base64')}`
+const sign = (time) => `v1,${createHmac('sha256', 'key').update(`${id}.${time}.${body}`).digest('base64')}`
 const signature = sign(timestamp)
 const signed = { 'webhook-id': id, 'webhook-timestamp': timestamp, 'webhook-signature': signature }
 
@@ -47,7 +47,7 @@ test('InvalidSignature has status 401', () => {
 
 test('invalid arguments throw TypeError without leaking the secret', () => {
   assert.throws(() => verify(signed, JSON.parse(body), secret), /TypeError.*raw request body/)
-  for (const other of [undefined, '', 'whsec_', 'whsec_hunter2!']) {
+  for (const other of [undefined, '', 'whsec_', 'whsec_hunter2!', 'hunter2']) {
     assert.throws(() => verify(signed, body, other), (error) => /TypeError.*secret/.test(error) && !/hunter2/.test(error))
   }
 })

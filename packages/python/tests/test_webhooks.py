@@ -43,7 +43,7 @@ class Verify(unittest.TestCase):
             self.verify(SIGNED, now=signed - 301)
 
     def test_invalid_secret_raises_without_leaking_it(self):
-        for secret in (None, "", "whsec_", "whsec_hunter2!"):
+        for secret in (None, "", "whsec_", "whsec_hunter2!", "hunter2"):
             with self.subTest(secret), self.assertRaises(ValueError) as raised:
                 self.verify(SIGNED, secret=secret)
             self.assertNotIn("hunter2", str(raised.exception))

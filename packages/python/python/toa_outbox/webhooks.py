@@ -22,7 +22,7 @@ def verify(headers: Any, body: bytes | bytearray | str, secret: str) -> None:
     Args:
         headers: The request headers, as provided by your web framework.
         body: The raw, unparsed request body.
-        secret: The sink's secret: `whsec_` followed by base64, or plain text.
+        secret: The sink's secret: `whsec_` followed by base64.
 
     Raises:
         InvalidSignature: Verification failed.
@@ -65,15 +65,13 @@ def _is_recent(timestamp: str) -> bool:
 
 def _decode_secret(secret: str) -> bytes:
     secret = secret or ""  # an unset environment variable yields None
-    if not secret.startswith(_SECRET_PREFIX):
-        key = secret.encode()
-    else:
-        try:
-            key = base64.b64decode(secret[len(_SECRET_PREFIX) :], validate=True)
-        except binascii.Error:
-            raise ValueError(
-                "Invalid webhook secret: expected base64 after whsec_. Omit the prefix for a plain-text secret."
-            ) from None
+    malformed = ValueError("Invalid webhook secret: expected whsec_ followed by base64.")
+    if secret and not secret.startswith(_SECRET_PREFIX):
+        raise malformed
+    try:
+        key = base64.b64decode(secret[len(_SECRET_PREFIX) :], validate=True)
+    except binascii.Error:
+        raise malformed from None
     if not key:
         raise ValueError("The webhook secret is empty.")
     return key
