@@ -213,7 +213,9 @@ impl Sink for Http {
         let mut result = credentials.pooled.execute(request()?).await;
         // The server may have closed an idle connection just as the request was sent. The other
         // idle connections are probably stale too, so bypass the pool.
-        if result.as_ref().is_err_and(|error| !error.is_connect()) {
+        if let Err(error) = &result
+            && let BatchError::Failed(_) = self.transport_error(error)
+        {
             result = credentials.unpooled.execute(request()?).await;
         }
         let response = match result {
