@@ -11,11 +11,16 @@ pub(crate) mod sinks;
 pub(crate) mod status;
 pub(crate) mod tail;
 
+use std::path::Path;
+
 use mongodb::Database;
 
 use crate::{
     error::{Error, Result},
-    model::settings::{Settings, mask_uris},
+    model::{
+        settings::{Settings, mask_uris},
+        sink::AMQP,
+    },
     routing::{
         component::{Component, Origin},
         routes::Routes,
@@ -29,17 +34,24 @@ use crate::{
 
 pub(crate) use crate::model::row::Date;
 
-/// The part of the configuration that determines outboxes and their routes.
+/// The part of the configuration that determines outboxes, their routes and the destinations.
 pub(crate) struct Topology<'a> {
     pub(crate) settings: &'a Settings,
     /// Declared components. If there are none, outboxes are discovered.
     pub(crate) components: &'a [Component],
-    /// The name and event patterns of each sink other than the broker.
+    /// Whether the default sink gets the labels that `TOA_EVENTS_*` selects. Assumed if no sink is
+    /// configured.
+    pub(crate) has_default_routes: bool,
+    /// The name and event patterns of every other sink.
     pub(crate) sinks: Vec<(&'a str, &'a [String])>,
+    /// The name and connection settings of each RabbitMQ sink.
+    pub(crate) brokers: Vec<(&'a str, &'a Settings)>,
+    /// The name and path of each file sink.
+    pub(crate) files: Vec<(&'a str, &'a Path)>,
 }
 
 impl Topology<'_> {
-    /// Returns the routes of `component`. The broker is a sink unless only others are configured.
+    /// Returns the routes of `component`.
     ///
     /// Patterns also match a discovered component under the names that others declared for it.
     pub(crate) fn routes(
@@ -51,12 +63,16 @@ impl Topology<'_> {
             Origin::Discovered => registry.aliases(&component.outbox_collection()),
             Origin::Declared { .. } => &[],
         };
-        let has_broker = !self.settings.amqp.is_empty() || self.sinks.is_empty();
         let sinks = self
             .sinks
             .iter()
             .map(|&(name, patterns)| (name.into(), patterns));
-        component.all_routes(has_broker, &self.settings.events, sinks, aliases)
+        component.all_routes(
+            self.has_default_routes,
+            &self.settings.events,
+            sinks,
+            aliases,
+        )
     }
 }
 
@@ -152,6 +168,8 @@ pub(crate) struct OutboxHandle {
     pub(crate) component: Component,
     pub(crate) store: Store,
     pub(crate) routes: Routes,
+    /// The sinks known to be RabbitMQ: the configured ones, and the default sink.
+    brokers: Vec<String>,
 }
 
 impl OutboxHandle {
@@ -161,7 +179,9 @@ impl OutboxHandle {
         topology: &Topology<'_>,
         registry: &RegistrySnapshot,
     ) -> Result<Self> {
+        let brokers = topology.brokers.iter().map(|(name, _)| *name);
         Ok(Self {
+            brokers: brokers.chain([AMQP]).map(str::to_owned).collect(),
             routes: topology.routes(&component, registry)?,
             store: Store::new(database, &component.outbox_collection())
                 .require_digest(component.integrity),
@@ -171,6 +191,10 @@ impl OutboxHandle {
 
     pub(crate) fn name(&self) -> &str {
         self.store.collection()
+    }
+
+    fn is_broker(&self, sink: &str) -> bool {
+        self.brokers.iter().any(|name| name == sink)
     }
 }
 

@@ -64,7 +64,7 @@ pub enum Error {
         problem: String,
     },
 
-    /// The output file of a file sink, or a temporary file, cannot be opened.
+    /// A temporary file cannot be opened.
     #[error("cannot open {}: {source}{}", path.display(), open_hint(source))]
     File {
         /// The path of the file.

@@ -2,6 +2,7 @@
 
 mod broker;
 mod collections;
+mod file;
 mod server;
 
 pub(crate) use collections::quick_check;
@@ -82,7 +83,8 @@ pub(crate) async fn check(
             }
         }
     }
-    findings.check_broker(&ctx).await?;
+    findings.check_brokers(&ctx).await?;
+    findings.check_files(topology);
     Ok(findings)
 }
 

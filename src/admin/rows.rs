@@ -20,7 +20,7 @@ use crate::{
         clock::LeaseDeadline,
         route::RouteId,
         row::Row,
-        sink::{AMQP, IssueScope},
+        sink::IssueScope,
         transition::{SkipCause, SkippedDelivery},
     },
     routing::message::Message,
@@ -120,9 +120,11 @@ pub(crate) struct Delivery {
     /// Time until the delivery is dead-lettered, if no instance serves its label.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_in_seconds: Option<u64>,
-    /// A health issue of the exchange or, while the delivery is outstanding, of the sink.
+    /// A health issue of the partition or, while the delivery is outstanding, of the sink.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) issue: Option<String>,
+    #[serde(skip)]
+    is_to_broker: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -160,6 +162,7 @@ impl Delivery {
             error: error.map(str::to_owned),
             dead_in_seconds: None,
             issue: None,
+            is_to_broker: false,
         }
     }
 
@@ -273,6 +276,7 @@ fn describe_row(
                 summary.skip_if_predates(&route, registration.since.into());
             }
             let mut delivery = delivery_status(&summary, &route, &rendered);
+            delivery.is_to_broker = collection.is_broker(&route.sink);
             delivery.issue = find_issue(&delivery, &rendered, registry, name);
             if delivery.state == DeliveryState::Outstanding
                 && let Some(registration) = registration
@@ -297,7 +301,9 @@ fn describe_row(
     }
 }
 
-/// Returns the pause or health issue that affects a delivery's sink or exchange.
+/// Returns the pause or health issue that affects a delivery's sink or partition.
+///
+/// The only partition that can be derived without the sink is the message's exchange.
 fn find_issue(
     delivery: &Delivery,
     rendered: &Rendered,
@@ -309,7 +315,7 @@ fn find_issue(
         return Some(format!("sink is paused: {}", pause.reason));
     }
     let exchange = match rendered {
-        Rendered::Message(message) => amqp_exchange(delivery, message),
+        Rendered::Message(message) => Some(&*message.message_type.exchange),
         _ => None,
     };
     let mut issues = registry.issues(collection, &delivery.route.sink);
@@ -442,9 +448,11 @@ impl RowDetails {
     }
 }
 
-/// Returns the message's exchange, or `None` if the sink is not the broker.
+/// Returns the message's exchange, or `None` if the sink is not a broker.
 pub(crate) fn amqp_exchange<'a>(delivery: &Delivery, message: &'a Message) -> Option<&'a str> {
-    (*delivery.route.sink == *AMQP).then_some(&message.message_type.exchange)
+    delivery
+        .is_to_broker
+        .then_some(&message.message_type.exchange)
 }
 
 /// Returns the message's properties under their AMQP names. Only the broker gets routing fields.

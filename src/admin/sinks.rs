@@ -20,12 +20,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{
-        pause::Pause,
-        route::RouteId,
-        sink::{AMQP, Order},
-        transition::SkipCause,
-    },
+    model::{pause::Pause, route::RouteId, sink::Order, transition::SkipCause},
     relay::completer,
     store::{
         Store,
@@ -179,10 +174,7 @@ impl SinkStatus {
         Self {
             sink: sink.sink.clone(),
             collection: sink.collection.clone(),
-            kind: match sink.sink.as_str() {
-                AMQP => "broker",
-                _ => sink.kind.name(),
-            },
+            kind: sink.kind.name(),
             order: sink.order,
             scope: if sink.is_declared() {
                 Scope::Declared
@@ -310,10 +302,6 @@ pub(crate) async fn pause(
     reason: &str,
 ) -> Result<(Pause, bool), AdminError> {
     let registry = Registry::new(database);
-    if name == AMQP {
-        let expected = "the broker cannot be paused; stop the relays, or unset TOA_OUTBOX_AMQP";
-        return Err(invalid_arg("sink", name, expected).into());
-    }
     require_sink(name, &registry.load().await?, database)?;
     let reason = reason.chars().filter(|c| !c.is_control());
     let requested = Pause::new(None, reason.take(MAX_REASON_LEN).collect(), None);
@@ -651,6 +639,15 @@ pub(crate) async fn remove(
     if args.dry_run {
         return Ok(reports);
     }
+    // A discovering sidecar joins the sink's group even while it has no outbox to serve.
+    if targets.is_empty()
+        && args.events.is_none()
+        && !args.force
+        && let Some(group) = membership.groups.get(name).filter(|it| it.live_count() > 0)
+    {
+        let members: Vec<&str> = group.live().map(|member| &*member.id).collect();
+        return Err(still_served(name, &members.join(", ")));
+    }
     let rows: u64 = reports.iter().map(|report| report.outstanding).sum();
     if rows > 0 && !args.yes {
         let expected = format!(
@@ -708,10 +705,13 @@ impl RemoveArgs {
         if self.force || routes.iter().all(is_orphaned) {
             return Ok(());
         }
-        let served_by = sink.served_by.join(", ");
-        Err(AdminError::Failed(format!(
-            "cannot remove {} from {}: it is served by {served_by}; stop those instances first, or pass --force",
-            sink.sink, sink.collection
-        )))
+        let target = format!("{} from {}", sink.sink, sink.collection);
+        Err(still_served(&target, &sink.served_by.join(", ")))
     }
+}
+
+fn still_served(target: &str, served_by: &str) -> AdminError {
+    AdminError::Failed(format!(
+        "cannot remove {target}: it is served by {served_by}; stop those instances first, or pass --force"
+    ))
 }

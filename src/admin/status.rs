@@ -6,12 +6,12 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
 use super::{
-    OutboxHandle, Outboxes, format_secs, load_registry,
+    OutboxHandle, Outboxes, Topology, format_secs, load_registry,
     sinks::{SinkStatus, sink_statuses},
 };
 use crate::{
     error::Result,
-    model::{lane::LANES, settings::Settings},
+    model::lane::LANES,
     sink::amqp::probe,
     store::{
         backlog::LaneBacklog,
@@ -68,7 +68,8 @@ pub(crate) struct LaneOwner {
 
 #[derive(Serialize)]
 pub(crate) struct BrokerNode {
-    #[serde(rename = "sink")]
+    /// The sink's name.
+    pub(crate) broker: String,
     pub(crate) address: String,
     pub(crate) state: String,
 }
@@ -100,22 +101,27 @@ pub(crate) async fn load_status(outboxes: &Outboxes, max_count: Option<u64>) -> 
     })
 }
 
-/// Connects to each configured broker node and returns its state.
-pub(crate) async fn probe_broker(settings: &Settings) -> Result<Vec<BrokerNode>> {
-    if settings.amqp.is_empty() {
-        return Ok(Vec::new());
-    }
+/// Connects to each node of each RabbitMQ sink and returns its state.
+pub(crate) async fn probe_brokers(topology: &Topology<'_>) -> Result<Vec<BrokerNode>> {
     let mut nodes = Vec::new();
-    for (address, connection) in probe::connect_all(settings).await? {
-        let state = match connection {
-            Err(reason) => format!("unreachable: {reason}"),
-            Ok(connection) => {
-                let is_blocked = connection.connection().status().blocked();
-                connection.close().await;
-                if is_blocked { "blocked" } else { "up" }.into()
-            }
-        };
-        nodes.push(BrokerNode { address, state });
+    let brokers = topology.brokers.iter();
+    for &(sink, settings) in brokers.filter(|(_, settings)| !settings.amqp.is_empty()) {
+        for (address, connection) in probe::connect_all(settings).await? {
+            let state = match connection {
+                Err(reason) => format!("unreachable: {reason}"),
+                Ok(connection) => {
+                    let is_blocked = connection.connection().status().blocked();
+                    connection.close().await;
+                    if is_blocked { "blocked" } else { "up" }.into()
+                }
+            };
+            let broker = sink.to_owned();
+            nodes.push(BrokerNode {
+                broker,
+                address,
+                state,
+            });
+        }
     }
     Ok(nodes)
 }

@@ -19,7 +19,7 @@ use crate::{
 };
 use component::{ComponentTable, Source};
 use file::Section;
-use sinks::{SinkConfig, SinkTable};
+use sinks::{SinkConfig, SinkTable, SinkTarget};
 
 pub(crate) use crate::model::settings::mask_uris;
 pub(crate) use process::{ProcessConfig, Token};
@@ -32,7 +32,6 @@ pub(crate) struct Config {
     pub(crate) components: Vec<Component>,
     /// The declaration of each entry in `components`.
     pub(crate) sources: Vec<Source>,
-    /// Sinks other than the broker.
     pub(crate) sinks: Vec<SinkConfig>,
     /// Path of the configuration file, if one was read.
     pub(crate) file: Option<String>,
@@ -66,7 +65,7 @@ impl Config {
         let (components, sources) = component::build_all(&tables.component, &root, &settings)?;
         Ok(Self {
             process: ProcessConfig::load(&layer)?,
-            sinks: sinks::build_all(&tables.sink, &root, &components)?,
+            sinks: sinks::build_all(&tables.sink, &root, &components, &settings)?,
             settings,
             components,
             sources,
@@ -76,12 +75,27 @@ impl Config {
     }
 
     pub(crate) fn topology(&self) -> Topology<'_> {
-        let sinks = self.sinks.iter();
-        Topology {
+        let mut topology = Topology {
             settings: &self.settings,
             components: &self.components,
-            sinks: sinks.map(|sink| (&*sink.name, &*sink.patterns)).collect(),
+            has_default_routes: self.sinks.is_empty(),
+            sinks: Vec::new(),
+            brokers: Vec::new(),
+            files: Vec::new(),
+        };
+        for sink in &self.sinks {
+            let name = sink.name.as_str();
+            match &sink.patterns {
+                Some(patterns) => topology.sinks.push((name, patterns)),
+                None => topology.has_default_routes = true,
+            }
+            match &sink.target {
+                SinkTarget::Amqp(broker) => topology.brokers.push((name, &broker.settings)),
+                SinkTarget::File { path, .. } => topology.files.push((name, path)),
+                SinkTarget::Http(_) | SinkTarget::Stdout => {}
+            }
         }
+        topology
     }
 }
 

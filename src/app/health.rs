@@ -22,12 +22,12 @@ use bson::doc;
 use metrics_exporter_prometheus::PrometheusHandle;
 use mongodb::Database;
 use serde_json::{Map, Value, json};
-use tokio::{net::TcpListener, sync::watch, time::timeout};
+use tokio::{net::TcpListener, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     model::{clock::ticker, lane::LANES, lock::lock},
-    sink::amqp::ConnectionState,
+    relay::worker::Worker,
 };
 
 // The interval plus the timeout must stay below 10 s, the target for detecting an outage.
@@ -49,19 +49,16 @@ const NOT_FOUND_BODY: &str = "\
 toa-outbox
 /         operator console
 /livez    200 unless a background task died and a restart is required
-/readyz   200 if the relay can deliver: MongoDB and the broker are up, and the sinks are active
+/readyz   200 if the relay can deliver: MongoDB and the brokers are up, and the sinks are active
 /metrics  Prometheus metrics
 ";
-
-type BrokerState = watch::Receiver<ConnectionState>;
 
 /// A shared handle to the health state of this process.
 #[derive(Clone)]
 pub(crate) struct Health(Arc<HealthState>);
 
 struct HealthState {
-    /// `None` if no broker is configured.
-    broker: Option<BrokerState>,
+    sinks: Vec<Arc<Worker>>,
     /// The last ping result. An error holds the start of the outage and the latest cause.
     mongodb: Mutex<Result<(), (Instant, String)>>,
     /// Readiness checks that the sidecar reports through the `set_*` methods.
@@ -70,11 +67,10 @@ struct HealthState {
 }
 
 impl Health {
-    /// Starts live, but not ready until MongoDB responds, the broker, if any, is connected, and the
-    /// sinks are active.
-    pub(crate) fn new(broker: Option<BrokerState>) -> Self {
+    /// Starts live, but not ready until MongoDB responds and the sinks are ready and active.
+    pub(crate) fn new(sinks: Vec<Arc<Worker>>) -> Self {
         Self(Arc::new(HealthState {
-            broker,
+            sinks,
             mongodb: Mutex::new(Err((Instant::now(), "not checked yet".into()))),
             checks: Mutex::new(vec![
                 Check::new(Status::Failed, "sinks", "not active yet"),
@@ -156,24 +152,10 @@ impl Health {
     }
 
     fn readiness(&self) -> Vec<Check> {
-        let mut checks = vec![self.broker_check(), self.mongodb_check()];
+        let mut checks: Vec<Check> = self.0.sinks.iter().map(|it| sink_check(it)).collect();
+        checks.push(self.mongodb_check());
         checks.extend(lock(&self.0.checks).iter().cloned());
         checks
-    }
-
-    fn broker_check(&self) -> Check {
-        let Some(broker) = &self.0.broker else {
-            return Check::new(Status::Ok, "broker", "not configured");
-        };
-        let (status, message) = match &*broker.borrow() {
-            ConnectionState::Connected { .. } => (Status::Ok, "connected".into()),
-            ConnectionState::Blocked { reason } => (Status::Failed, format!("blocked: {reason}")),
-            ConnectionState::Disconnected { since, reason } => (
-                Status::Failed,
-                format!("disconnected {}: {reason}", format_elapsed(*since)),
-            ),
-        };
-        Check::new(status, "broker", message)
     }
 
     fn mongodb_check(&self) -> Check {
@@ -185,6 +167,20 @@ impl Health {
             }
         }
     }
+}
+
+/// Fails only while the sink has no usable connection. Other issues, such as a failing exchange or
+/// webhook, are warnings, because the relay still delivers everything else.
+fn sink_check(worker: &Worker) -> Check {
+    let issues = worker.health_issues();
+    let reasons: Vec<&str> = issues.iter().map(|(_, reason)| &**reason).collect();
+    let (status, message) = match (worker.driver.is_ready(), reasons.join("; ")) {
+        (true, reasons) if reasons.is_empty() => (Status::Ok, "ready".into()),
+        (true, reasons) => (Status::Warning, reasons),
+        (false, reasons) if reasons.is_empty() => (Status::Failed, "not connected".into()),
+        (false, reasons) => (Status::Failed, reasons),
+    };
+    Check::new(status, &format!("sink {}", worker.name), message)
 }
 
 fn format_elapsed(since: Instant) -> String {
@@ -212,13 +208,13 @@ impl Status {
 #[derive(Clone)]
 struct Check {
     status: Status,
-    name: &'static str,
+    name: String,
     message: String,
 }
 
 impl Check {
-    fn new(status: Status, name: &'static str, message: impl Into<String>) -> Self {
-        let message = message.into();
+    fn new(status: Status, name: &str, message: impl Into<String>) -> Self {
+        let (name, message) = (name.into(), message.into());
         Self {
             status,
             name,
@@ -306,7 +302,7 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
     if accepts.is_some_and(|accept| accept.contains(JSON)) {
         let field = |check: &Check| {
             let value = json!({ "ok": check.status == Status::Ok, "message": check.message });
-            (check.name.to_owned(), value)
+            (check.name.clone(), value)
         };
         let fields: Map<String, Value> = checks.iter().map(field).collect();
         let body = json!({ "ok": is_healthy, "checks": fields });

@@ -37,7 +37,6 @@ use crate::{
         routes::{RouteSet, Routes},
         selector::Selector,
     },
-    sink::amqp::Amqp,
     store::{
         Candidate, SkipReason, Store,
         access::{self, WriteKind},
@@ -83,11 +82,11 @@ pub(crate) struct Sidecar {
 impl Sidecar {
     /// Starts relaying the declared components, or all discovered outboxes if none is declared.
     ///
-    /// An unreachable broker is not an error, nor is a discovered outbox that fails to attach.
+    /// An unavailable sink is not an error, nor is a discovered outbox that fails to attach.
     pub(crate) async fn open(
         connections: &Connections,
         config: Arc<Config>,
-        broker: Option<Amqp>,
+        workers: Workers,
         health: &Health,
         has_metrics: bool,
     ) -> Result<Self> {
@@ -96,15 +95,6 @@ impl Sidecar {
         settings.validate("settings")?;
         let is_discovering = config.components.is_empty();
         preflight::check(database, settings).await?;
-        let mut workers = Workers::default();
-        if let Some(amqp) = &broker {
-            let options = crate::SinkOptions::new().retry(crate::RetryPolicy::forever());
-            workers.add("amqp", Arc::new(amqp.clone()), options, settings);
-        }
-        for sink in &config.sinks {
-            let opened = sink.target.open().await?;
-            workers.add(&sink.name, opened, sink.options.clone(), settings);
-        }
         let membership = Membership::new(settings, &connections.membership);
         let registry = Registry::new(database);
         let cache = RegistryCache::open(registry.clone()).await?;
@@ -265,8 +255,9 @@ impl Sidecar {
 
     fn selector_request(&self, worker: &Worker) -> RegistrationRequest {
         let (settings, mut sinks) = (&self.config.settings, self.config.sinks.iter());
-        let selector = match sinks.find(|sink| sink.name == *worker.name) {
-            Some(sink) => Selector::Patterns(sink.patterns.clone()),
+        let sink = sinks.find(|sink| sink.name == *worker.name);
+        let selector = match sink.and_then(|sink| sink.patterns.clone()) {
+            Some(patterns) => Selector::Patterns(patterns),
             None => Selector::Broker(settings.events.clone().into_iter().collect()),
         };
         startup::request(

@@ -111,6 +111,12 @@ impl RetryPolicy {
         self.strategy != Strategy::Forever
     }
 
+    /// Returns the number of attempts after which a message is dead-lettered, if it ever is.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn attempt_limit(&self) -> Option<u32> {
+        self.dead_letters().then_some(self.max_attempts)
+    }
+
     pub(crate) fn retention(&self) -> Option<Duration> {
         self.retention
     }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The name of the default sink, which the top-level `amqp` setting configures.
 pub(crate) const AMQP: &str = "amqp";
 
 /// Determines when a sink's registration ends.

@@ -295,17 +295,17 @@ impl Component {
         Some(hex::encode(&canonical::digest(text.as_bytes())[..4]))
     }
 
-    /// Returns the broker routes, filtered by [`events`](crate::Settings::events), followed by the
-    /// routes of each sink. The sinks' patterns also match under the component names in `aliases`.
+    /// Returns the default sink's routes, filtered by [`events`](crate::Settings::events), then
+    /// those of `sinks`, whose patterns also match under the component names in `aliases`.
     #[cfg(feature = "sidecar")]
     pub(crate) fn all_routes<'a>(
         &self,
-        has_broker: bool,
+        has_default_sink: bool,
         events: &HashMap<String, Vec<String>>,
         sinks: impl IntoIterator<Item = (Arc<str>, &'a [String])>,
         aliases: &[String],
     ) -> Result<Routes> {
-        let mut routes = self.broker_routes(if has_broker {
+        let mut routes = self.broker_routes(if has_default_sink {
             events.get(&self.events_env_var()).map(Vec::as_slice)
         } else {
             Some(&[])

@@ -15,7 +15,7 @@ use crate::{model::route::RouteId, routing::component::Component};
 pub(crate) enum Selector {
     /// The sink's event patterns.
     Patterns(Vec<String>),
-    /// The broker receives all events, except as these `TOA_EVENTS_*` variables say.
+    /// The default sink receives all events, except as these `TOA_EVENTS_*` variables say.
     Broker(BTreeMap<String, Vec<String>>),
 }
 

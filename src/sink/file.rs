@@ -8,22 +8,23 @@ use std::{
     io::{self, Read, Seek, SeekFrom, Write},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
-use tokio::{sync::Mutex, time::Instant};
+use tokio::sync::{Mutex, OnceCell};
 
-use super::{BatchError, Outcome, Sink, json::encode_lines};
+use super::{
+    BatchError, Limits, Outcome, Sink,
+    json::{self, encode_lines},
+};
 use crate::{
-    error::{Error, Result},
+    model::{lock::lock, sink::HealthIssue},
     routing::message::Message,
+    telemetry::log::LogThrottle,
 };
 
-/// How long to wait for another process to release the lock file.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-
-const LOCK_RETRY_DELAY: Duration = Duration::from_millis(100);
+const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Read size when scanning backwards for the last newline.
 const CHUNK_SIZE: u64 = 64 * 1024;
@@ -41,10 +42,18 @@ const CHUNK_SIZE: u64 = 64 * 1024;
 /// deleted. Tools such as `logrotate` may rename, truncate or delete the file at any time, and the
 /// next batch recreates it. While the disk is full, the sink backs off without counting attempts.
 pub struct JsonLines {
-    /// Locked during a write, which can outlive a cancelled `send`.
-    writer: Arc<Mutex<FileWriter>>,
+    file: Arc<LazyFile>,
     /// Maximum file size in bytes, and the number of rotated files to keep.
     rotation: Option<(u64, usize)>,
+}
+
+/// A file that may not be open yet.
+struct LazyFile {
+    path: PathBuf,
+    /// Locked during a write, which can outlive a cancelled `send`.
+    writer: OnceCell<Arc<Mutex<FileWriter>>>,
+    /// Why the last attempt to open the file failed.
+    error: std::sync::Mutex<Option<String>>,
 }
 
 struct FileWriter {
@@ -57,23 +66,22 @@ struct FileWriter {
 }
 
 impl JsonLines {
-    /// Opens or creates the file. Its directory must exist.
+    /// Opens or creates the file in the background. Must be called within a Tokio runtime.
     ///
-    /// # Errors
-    ///
-    /// Returns [`Error::File`] if the file cannot be opened or stays locked for five seconds.
-    pub async fn open(path: impl Into<PathBuf>) -> Result<Self> {
-        let path = path.into();
-        let open = async {
-            let (path, lock) = (path.clone(), lock(&path).await?);
-            let open_writer = move || FileWriter::open(path, lock);
-            tokio::task::spawn_blocking(open_writer).await?
-        };
-        let writer = open.await.map_err(|source| Error::File { path, source })?;
-        Ok(Self {
-            writer: Arc::new(Mutex::new(writer)),
+    /// While the file cannot be opened or another process has locked it, the sink reports a
+    /// [health issue](Sink::health) and tries again every second. Messages stay in the outbox and
+    /// use no attempts. The directory is not created.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        let file = Arc::new(LazyFile {
+            path: path.into(),
+            writer: OnceCell::new(),
+            error: std::sync::Mutex::default(),
+        });
+        tokio::spawn(retry_open(Arc::downgrade(&file)));
+        Self {
+            file,
             rotation: None,
-        })
+        }
     }
 
     /// Rotates the file before it would exceed `max_size` bytes.
@@ -90,7 +98,8 @@ impl JsonLines {
 impl Sink for JsonLines {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let lines = encode_lines(batch).map_err(BatchError::failed)?;
-        let Ok(mut writer) = self.writer.clone().try_lock_owned() else {
+        let writer = self.file.open().await.map_err(BatchError::Unavailable)?;
+        let Ok(mut writer) = writer.clone().try_lock_owned() else {
             let reason = "the previous write is still in progress; check for a stalled disk";
             return Err(BatchError::unavailable(reason));
         };
@@ -109,24 +118,64 @@ impl Sink for JsonLines {
         task.await.map_err(BatchError::failed)??;
         Ok(vec![Outcome::Delivered; batch.len()])
     }
+
+    fn limits(&self) -> Limits {
+        json::limits()
+    }
+
+    fn health(&self) -> Vec<HealthIssue> {
+        Vec::from_iter(lock(&self.file.error).clone().map(HealthIssue::new))
+    }
 }
 
-async fn lock(path: &Path) -> io::Result<File> {
+impl LazyFile {
+    /// Returns the writer, opening the file first if necessary.
+    async fn open(&self) -> Result<&Arc<Mutex<FileWriter>>, String> {
+        let open = || async {
+            let path = self.path.clone();
+            let task = tokio::task::spawn_blocking(move || FileWriter::open(path));
+            let result = task.await.unwrap_or_else(|error| Err(error.into()));
+            let path = self.path.display();
+            let result = result.map_err(|error| format!("cannot open {path}: {error}"));
+            *lock(&self.error) = result.as_ref().err().cloned();
+            result.map(|writer| Arc::new(Mutex::new(writer)))
+        };
+        self.writer.get_or_try_init(open).await
+    }
+}
+
+/// Runs until the file is open or the sink is dropped, so that its health is known without traffic.
+async fn retry_open(file: Weak<LazyFile>) {
+    let mut log_throttle = LogThrottle::default();
+    while let Some(strong) = file.upgrade() {
+        let Err(error) = strong.open().await else {
+            return;
+        };
+        drop(strong);
+        log_throttle.log(&error, |count| {
+            tracing::warn!(error, count, "file sink is unavailable, retrying");
+        });
+        tokio::time::sleep(OPEN_RETRY_DELAY).await;
+    }
+}
+
+fn lock_file(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let path = with_suffix(path, "lock");
-    let lock = options.create(true).append(true).open(path)?;
-    let deadline = Instant::now() + LOCK_TIMEOUT;
-    loop {
-        match lock.try_lock() {
-            Ok(()) => return Ok(lock),
-            Err(TryLockError::Error(error)) => return Err(error),
-            Err(TryLockError::WouldBlock) if Instant::now() >= deadline => {
-                let reason = "locked by another process; give each instance its own file";
-                return Err(io::Error::other(reason));
-            }
-            Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_RETRY_DELAY).await,
-        }
+    let file = options.create(true).append(true).open(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::Error(error)) => Err(error),
+        Err(TryLockError::WouldBlock) => Err(io::Error::other(
+            "locked by another process; give each instance its own file",
+        )),
     }
+}
+
+/// Returns the directory that contains `path`.
+pub(crate) fn directory(path: &Path) -> &Path {
+    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
 }
 
 /// Appends `.suffix` to the path, keeping any existing extension.
@@ -137,7 +186,8 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 impl FileWriter {
-    fn open(path: PathBuf, lock: File) -> io::Result<Self> {
+    fn open(path: PathBuf) -> io::Result<Self> {
+        let lock = lock_file(&path)?;
         let (file, size) = open_and_repair(&path)?;
         Ok(Self {
             path,
@@ -221,10 +271,7 @@ impl FileWriter {
 fn open_and_repair(path: &Path) -> io::Result<(File, u64)> {
     let mut options = OpenOptions::new();
     let mut file = options.create(true).read(true).append(true).open(path)?;
-    let directory = path
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty());
-    File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
+    File::open(directory(path))?.sync_all()?;
     let size = file.metadata()?.len();
     let mut end = size;
     while end > 0 {

@@ -8,6 +8,14 @@ use crate::{
     routing::{label::Encoding, message::Message},
 };
 
+/// Returns the limits of a sink that writes JSON Lines. Large batches amortize each flush.
+pub(super) fn limits() -> super::Limits {
+    super::Limits {
+        batch_size: 500,
+        ..super::Limits::default()
+    }
+}
+
 /// Encodes one newline-terminated JSON object per message.
 pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
     let mut lines = Vec::new();

@@ -8,7 +8,10 @@ use std::{
 
 use tokio::sync::Mutex;
 
-use super::{BatchError, Outcome, Sink, json::encode_lines};
+use super::{
+    BatchError, Limits, Outcome, Sink,
+    json::{self, encode_lines},
+};
 use crate::routing::message::Message;
 
 /// A [`Sink`] that writes to standard output in the [`JsonLines`](crate::JsonLines) format.
@@ -43,6 +46,10 @@ impl Sink for Stdout {
             .map_err(BatchError::failed)?
             .map_err(write_error)?;
         Ok(vec![Outcome::Delivered; batch.len()])
+    }
+
+    fn limits(&self) -> Limits {
+        json::limits()
     }
 }
 

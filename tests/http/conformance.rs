@@ -166,7 +166,7 @@ impl SinkHarness for Files {
     const BEHAVIORS: &[Behavior] = &[Behavior::Fails];
 
     async fn add_sink(&self, builder: Builder, name: &str, labels: &str) -> Builder {
-        let sink = JsonLines::open(self.active.join("events")).await.unwrap();
+        let sink = JsonLines::new(self.active.join("events"));
         builder.sink(name, [labels], sink.rotate(1, 1000))
     }
 

@@ -4,24 +4,39 @@ use super::{CheckContext, Findings};
 use crate::{
     admin::OutboxHandle,
     error::Result,
-    model::sink::AMQP,
+    model::{settings::Settings, sink::AMQP},
     routing::message::LABEL_PLACEHOLDER,
     sink::amqp::{BrokerConnection, declare_hint, probe},
 };
 
 impl Findings {
-    pub(super) async fn check_broker(&mut self, ctx: &CheckContext<'_>) -> Result<()> {
-        let settings = &ctx.topology.settings;
-        if settings.amqp.is_empty() {
+    pub(super) async fn check_brokers(&mut self, ctx: &CheckContext<'_>) -> Result<()> {
+        for &(sink, settings) in &ctx.topology.brokers {
+            self.check_broker(sink, settings, &ctx.collections).await?;
+        }
+        if ctx.topology.brokers.is_empty() {
             if ctx.is_broker_unused() {
                 self.ok("broker", "not configured; messages go only to other sinks")
             } else {
-                self.error(
-                    "broker",
-                    "no broker is configured",
-                    "set TOA_OUTBOX_AMQP, or pass --amqp",
-                )
+                self.report_missing_uri()
             }
+        }
+        Ok(())
+    }
+
+    fn report_missing_uri(&mut self) {
+        let remedy = "set TOA_OUTBOX_AMQP, or pass --amqp";
+        self.error("broker", "no broker is configured", remedy);
+    }
+
+    async fn check_broker(
+        &mut self,
+        sink: &str,
+        settings: &Settings,
+        collections: &[OutboxHandle],
+    ) -> Result<()> {
+        if settings.amqp.is_empty() {
+            self.report_missing_uri();
             return Ok(());
         }
         let (mut usable, mut unreachable) = (None, Vec::new());
@@ -36,7 +51,7 @@ impl Findings {
                             "free memory or disk space on the broker; delivery then resumes automatically",
                         )
                     } else {
-                        self.ok(&address, "connected")
+                        self.ok(&address, format!("connected (sink {sink})"))
                     }
                     if let Some((_, previous)) = usable.replace((address, connection)) {
                         previous.close().await;
@@ -46,6 +61,7 @@ impl Findings {
         }
         for (address, reason) in unreachable {
             let remedy = remedy_for(&reason);
+            let reason = format!("{reason} (sink {sink})");
             if usable.is_some() {
                 self.warn(&address, reason, remedy)
             } else {
@@ -53,7 +69,7 @@ impl Findings {
             }
         }
         if let Some((address, connection)) = usable {
-            self.check_exchanges(&address, &connection, &ctx.collections)
+            self.check_exchanges(sink, &address, &connection, collections)
                 .await;
         }
         Ok(())
@@ -61,13 +77,14 @@ impl Findings {
 
     async fn check_exchanges(
         &mut self,
+        sink: &str,
         address: &str,
         connection: &BrokerConnection,
         collections: &[OutboxHandle],
     ) {
         let (mut valid, mut missing) = (0, 0);
         let routes = collections.iter().flat_map(|outbox| &outbox.routes.list);
-        let amqp_routes = routes.filter(|route| *route.id.sink == *AMQP);
+        let amqp_routes = routes.filter(|route| *route.id.sink == *sink);
         // Each named event has its own exchange, whose name is not known in advance.
         let static_routes =
             amqp_routes.filter(|route| !route.message_type.exchange.contains(LABEL_PLACEHOLDER));
@@ -79,7 +96,7 @@ impl Findings {
                 Ok(probe::ExchangeStatus::Missing) => missing += 1,
                 Ok(probe::ExchangeStatus::Refused(reason)) => self.error(
                     &format!("exchange {name}"),
-                    reason.clone(),
+                    format!("{reason} (sink {sink})"),
                     declare_hint(exchange_type, &reason),
                 ),
                 Err(reason) => {
@@ -97,7 +114,7 @@ impl Findings {
             self.ok(
                 "exchanges",
                 format!(
-                    "{valid} exist and are compatible, {missing} will be declared on first publish"
+                    "{valid} exist and are compatible, {missing} will be declared on first publish (sink {sink})"
                 ),
             );
         }
@@ -105,7 +122,8 @@ impl Findings {
 }
 
 impl CheckContext<'_> {
-    /// Returns `true` if every outbox has a configured or registered sink and none uses the broker.
+    /// Returns `true` if every outbox has a configured or registered sink and none uses the
+    /// default one.
     fn is_broker_unused(&self) -> bool {
         let has_sinks = !self.topology.sinks.is_empty();
         let is_brokerless = |outbox: &OutboxHandle| {

@@ -306,9 +306,9 @@ impl Findings {
                 // Report each issue once, even if several collections use the sink.
                 if reported.insert(format!("{name}: {}", issue.reason)) {
                     let remedy = match issue.scope {
-                        IssueScope::Dropping(_) => {
-                            "bind a queue, then resend the dropped messages: `toa-outbox replay --sink amqp --state delivered --since TIME`"
-                        }
+                        IssueScope::Dropping(_) => &format!(
+                            "bind a queue, then resend the dropped messages: `toa-outbox replay --sink {name} --state delivered --since TIME`"
+                        ),
                         IssueScope::Order => {
                             "check whether the destination needs repair, and size the oplog for the longest outage; this warning ends 24 hours after commit order is restored"
                         }

@@ -15,7 +15,6 @@ use crate::{
     app::config::Config,
     error::Error,
     model::settings::{env::KEYS, layer::Layer},
-    sink::amqp::Node,
     store::server::Hello,
 };
 
@@ -107,12 +106,8 @@ impl Options {
     /// Loads the configuration and validates its URIs without connecting.
     pub(super) fn load_config(&self) -> Result<Config, Error> {
         let config = Config::load(self.layer()?)?;
-        let settings = &config.settings;
-        if let Some(uri) = &settings.mongodb {
+        if let Some(uri) = &config.settings.mongodb {
             ConnectionString::parse(uri).map_err(|_| config.invalid_uri())?;
-        }
-        if !settings.amqp.is_empty() {
-            Node::from_settings(settings).map_err(|error| config.layer.locate("", error))?;
         }
         Ok(config)
     }
@@ -133,9 +128,9 @@ impl Options {
 }
 
 impl Config {
-    /// Fails unless a broker or another sink is configured.
+    /// Fails unless a sink is configured.
     pub(super) fn require_sink(&self) -> Result<(), Error> {
-        if !self.settings.amqp.is_empty() || !self.sinks.is_empty() {
+        if !self.sinks.is_empty() {
             return Ok(());
         }
         let remedy = "set it, or pass --amqp, or declare a [[sink]] in the configuration file";

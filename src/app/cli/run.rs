@@ -29,39 +29,39 @@ use crate::{
         sidecar::{Connections, Sidecar},
     },
     error::Error,
-    model::sink::AMQP,
-    sink::amqp::Amqp,
+    relay::worker::{Worker, Workers},
     telemetry::metrics::prometheus,
 };
 
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 
 pub(super) async fn run(options: &Options) -> CliResult {
-    let mut signals = Signals::new();
+    let (mut signals, hangups) = (Signals::new(), Hangups::new());
     let config = Arc::new(options.load_config()?);
     log::init(&config.process);
-    match start(&config, &mut signals).await {
+    match start(&config, &mut signals, hangups).await {
         // Keep stderr valid JSON Lines.
         Err(error) if config.process.json_logs => Err(error.log()),
         result => result,
     }
 }
 
-async fn start(config: &Arc<Config>, signals: &mut Signals) -> CliResult {
+async fn start(config: &Arc<Config>, signals: &mut Signals, hangups: Hangups) -> CliResult {
     config.require_sink()?;
     // Install the recorder first: metric handles created before it are no-ops.
     let http = prepare_http(config).await?;
-    let broker = if config.settings.amqp.is_empty() {
-        None
-    } else {
-        Some(Amqp::start(&config.settings)?)
-    };
-    let health = Health::new(broker.as_ref().map(Amqp::state));
+    let mut workers = Workers::default();
+    for sink in &config.sinks {
+        let (started, options) = (sink.target.start()?, sink.options.clone());
+        workers.add(&sink.name, started, options, &config.settings);
+    }
+    let health = Health::new(workers.workers.clone());
+    tokio::spawn(hangups.reload(workers.workers.clone()));
     let shutdown = CancellationToken::new();
     let server = http.map(|(listener, metrics, console)| {
         health::serve(listener, health.clone(), metrics, console, shutdown.clone())
     });
-    let relay = run_relay(config, broker, &health, signals, server.is_some());
+    let relay = run_relay(config, workers, &health, signals, server.is_some());
     let relay = relay.inspect(|_| shutdown.cancel());
     let (result, _) = join!(relay, OptionFuture::from(server));
     result
@@ -88,7 +88,7 @@ async fn connect(config: &Config) -> Result<Connections, Error> {
 
 async fn run_relay(
     config: &Arc<Config>,
-    broker: Option<Amqp>,
+    workers: Workers,
     health: &Health,
     signals: &mut Signals,
     has_metrics: bool,
@@ -99,13 +99,12 @@ async fn run_relay(
     };
     let database = connections.rows.clone();
     let (version, name) = (env!("CARGO_PKG_VERSION"), database.name());
-    let configured = config.sinks.iter().map(|sink| sink.name.as_str());
-    let sinks: Vec<&str> = broker.iter().map(|_| AMQP).chain(configured).collect();
+    let sinks: Vec<&str> = config.sinks.iter().map(|sink| &*sink.name).collect();
     let sinks = sinks.join(" ");
     tracing::info!(version, database = name, sinks, "starting toa-outbox");
     let relay = async {
         let config = config.clone();
-        let open = Sidecar::open(&connections, config, broker, health, has_metrics);
+        let open = Sidecar::open(&connections, config, workers, health, has_metrics);
         let sidecar = tokio::select! {
             result = open => result?,
             () = signals.next() => return Ok(()),
@@ -176,6 +175,25 @@ pub(super) async fn bind(config: &Config, address: SocketAddr) -> Result<TcpList
             config.setting_error("listen", address.to_string(), problem).into()
         }
     })
+}
+
+/// Receives SIGHUP, which would otherwise terminate the process.
+pub(super) struct Hangups(Option<Signal>);
+
+impl Hangups {
+    pub(super) fn new() -> Self {
+        Self(signal(SignalKind::hangup()).ok())
+    }
+
+    /// Makes the sinks read their credential files again on each signal.
+    pub(super) async fn reload(self, workers: Vec<Arc<Worker>>) {
+        let Some(mut signal) = self.0 else { return };
+        while signal.recv().await.is_some() {
+            let sinks = workers.len();
+            tracing::info!(sinks, "received SIGHUP, reloading credential files");
+            workers.iter().for_each(|worker| worker.driver.reload());
+        }
+    }
 }
 
 pub(super) struct Signals(Vec<Signal>);

@@ -16,13 +16,14 @@ use crate::admin::{
     failures::{FailureSummary, LikelyCause, failure_groups},
     status::{
         BrokerNode, CollectionStatus, InstanceStatus, Status, instance_statuses, load_status,
-        probe_broker,
+        probe_brokers,
     },
 };
 
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let (config, outboxes) = target.open(options).await?;
-    let broker = probe_broker(&config.settings);
+    let topology = config.topology();
+    let broker = probe_brokers(&topology);
     let (report, broker) = try_join!(load_status(&outboxes, None), broker)?;
     let failures = failure_groups(&outboxes.collections, &report.sinks).await?;
     let mut output = Output::new(options.json);
@@ -99,7 +100,11 @@ fn print_tables(
     failures: &[FailureSummary],
     broker: &[BrokerNode],
 ) -> std::io::Result<()> {
-    output.table(&COMPONENT_COLUMNS, &report.collections)?;
+    if report.collections.is_empty() {
+        output.line("no outbox to report on yet")?;
+    } else {
+        output.table(&COMPONENT_COLUMNS, &report.collections)?;
+    }
     let instances = instance_statuses(&report.collections);
     if !instances.is_empty() {
         output.line("")?;
@@ -122,7 +127,8 @@ fn print_tables(
         output.line("broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it")?;
     }
     for node in broker {
-        output.line(format_args!("broker {}: {}", node.address, node.state))?;
+        let (address, sink, state) = (&node.address, &node.broker, &node.state);
+        output.line(format_args!("broker {address} (sink {sink}): {state}"))?;
     }
     Ok(())
 }

@@ -3,7 +3,12 @@
 use clap::Args;
 
 use super::options::Options;
-use crate::{admin::Outboxes, app::config::Config, error::Error, store::other_databases};
+use crate::{
+    admin::Outboxes,
+    app::config::Config,
+    error::Error,
+    store::{other_databases, registry::Registry},
+};
 
 /// The components that a command applies to. Defaults to all declared or discovered ones.
 #[derive(Args, Default)]
@@ -14,13 +19,20 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Loads the configuration and opens the selected outboxes. Fails if the database has none,
-    /// not even skipped ones, since that usually means the wrong database.
+    /// Loads the configuration and opens the selected outboxes. Fails if the database has neither
+    /// an outbox nor a registered sink, since that usually means the wrong database.
     pub(super) async fn open(&self, options: &Options) -> Result<(Config, Outboxes), Error> {
         let config = options.load_config()?;
         let database = &config.connect().await?;
         let outboxes = Outboxes::find(database, &config.topology(), &self.names).await?;
-        if !outboxes.collections.is_empty() || !outboxes.skipped.is_empty() {
+        let has_outbox = !outboxes.collections.is_empty() || !outboxes.skipped.is_empty();
+        if has_outbox
+            || !Registry::new(database)
+                .load()
+                .await?
+                .sink_names()
+                .is_empty()
+        {
             return Ok((config, outboxes));
         }
         let databases = other_databases(database).await;

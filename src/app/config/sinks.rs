@@ -1,10 +1,12 @@
 //! The `[[sink]]` tables.
 
+mod amqp;
 mod http;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
+use humantime::format_duration;
 use secrecy::SecretString;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
@@ -13,21 +15,23 @@ use super::{file::Section, variant};
 use crate::{
     error::Result,
     model::{
-        rate_limit::RateLimit,
-        retry::{RetryPolicy, SinkOptions},
-        settings::{de, layer::join},
-        sink::Order,
+        rate_limit::{MAX_WINDOW, RateLimit},
+        retry::{AfterOutage, RetryPolicy, SinkOptions},
+        settings::{Settings, de, mask_uris},
+        sink::{AMQP, Order},
     },
     routing::component::Component,
     sink::{DynSink, file::JsonLines, http::Http, name_error, stdout::Stdout},
 };
 
 const DEFAULT_MAX_FILES: u32 = 5;
+const DEFAULT_RATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// A validated sink that has not been opened yet.
 pub(crate) struct SinkConfig {
     pub(crate) name: String,
-    pub(crate) patterns: Vec<String>,
+    /// `None` for the default sink without `events`, which follows the `TOA_EVENTS_*` variables.
+    pub(crate) patterns: Option<Vec<String>>,
     pub(crate) options: SinkOptions,
     pub(crate) target: SinkTarget,
     /// Location of the `order` key, for errors about a conflicting registration.
@@ -37,6 +41,7 @@ pub(crate) struct SinkConfig {
 }
 
 pub(crate) enum SinkTarget {
+    Amqp(Box<amqp::Broker>),
     Http(Arc<Http>),
     File {
         path: PathBuf,
@@ -47,12 +52,14 @@ pub(crate) enum SinkTarget {
 }
 
 impl SinkTarget {
-    pub(crate) async fn open(&self) -> Result<Arc<dyn DynSink>> {
+    /// Starts the sink without waiting for its destination.
+    pub(crate) fn start(&self) -> Result<Arc<dyn DynSink>> {
         Ok(match self {
+            Self::Amqp(broker) => Arc::new(broker.start()?),
             Self::Http(http) => http.clone(),
             Self::Stdout => Arc::new(Stdout::new()),
             Self::File { path, rotation } => {
-                let file = JsonLines::open(path).await?;
+                let file = JsonLines::new(path);
                 match rotation {
                     Some((bytes, files)) => Arc::new(file.rotate(*bytes, *files)),
                     None => Arc::new(file),
@@ -77,9 +84,12 @@ pub(super) struct SinkTable {
     retry: Option<Retry>,
     #[serde(deserialize_with = "de::positive")]
     max_attempts: Option<u32>,
-    /// A boolean or a [`RateLimitTable`].
-    rate_limit: Option<config::Value>,
+    rate_limit: Option<RateLimitTable>,
+    #[serde(deserialize_with = "variant")]
+    after_outage: Option<AfterOutage>,
+    #[serde(deserialize_with = "amqp::urls")]
     url: Option<SecretString>,
+    url_file: Option<PathBuf>,
     #[serde(deserialize_with = "de::words")]
     secret: Vec<String>,
     secret_file: Option<PathBuf>,
@@ -107,8 +117,9 @@ pub(super) struct SinkTable {
     max_files: Option<u32>,
 }
 
-/// The keys that apply to only one kind of sink.
-const KIND_KEYS: [(Kind, &[&str]); 2] = [
+/// The keys that do not apply to every kind of sink.
+const KIND_KEYS: [(Kind, &[&str]); 3] = [
+    (Kind::Amqp, amqp::KEYS),
     (Kind::Http, http::KEYS),
     (Kind::File, &["path", "max_size", "max_files"]),
 ];
@@ -116,6 +127,7 @@ const KIND_KEYS: [(Kind, &[&str]); 2] = [
 #[derive(Clone, Copy, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Kind {
+    Amqp,
     Http,
     File,
     Stdout,
@@ -137,18 +149,40 @@ enum Retry {
     Forever,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(
+    default,
     deny_unknown_fields,
-    expecting = "a boolean, or a table with `requests` and `bytes`"
+    expecting = "a table such as { requests = 30, per = \"1m\" }"
 )]
 struct RateLimitTable {
     #[serde(deserialize_with = "de::positive")]
-    requests: u64,
+    requests: Option<u32>,
     #[serde(deserialize_with = "size")]
-    bytes: u64,
-    #[serde(default, deserialize_with = "de::duration")]
+    bytes: Option<u64>,
+    #[serde(deserialize_with = "de::duration")]
     per: Option<Duration>,
+}
+
+impl RateLimitTable {
+    /// Returns the limit, and its description for the `config` command.
+    fn build(&self, section: &Section<'_>) -> Result<(RateLimit, Value)> {
+        if self.requests.is_none() && self.bytes.is_none() {
+            let problem = "expected `requests`, `bytes` or both; omit the key for no limit";
+            return Err(section.error("rate_limit", problem));
+        }
+        let per = self.per.unwrap_or(DEFAULT_RATE_WINDOW);
+        if per.is_zero() || per > MAX_WINDOW {
+            let problem = "expected a duration above zero and at most 24h";
+            return Err(section.error("rate_limit.per", problem));
+        }
+        let limit = RateLimit::per(per)
+            .requests(self.requests.map_or(u64::MAX, u64::from))
+            .bytes(self.bytes.unwrap_or(u64::MAX));
+        let per = format_duration(per).to_string();
+        let summary = json!({ "requests": self.requests, "bytes": self.bytes, "per": per });
+        Ok((limit, summary))
+    }
 }
 
 /// Deserializes a nonzero size that has a unit.
@@ -160,20 +194,34 @@ fn size<'de, D: Deserializer<'de>, T: From<u64>>(input: D) -> Result<T, D::Error
 }
 
 /// Validates the sinks, individually and against each other and the components.
+///
+/// The top-level `amqp` setting adds the default sink, unless a table declares it.
 pub(super) fn build_all(
     tables: &[SinkTable],
     root: &Section<'_>,
     components: &[Component],
+    settings: &Settings,
 ) -> Result<Vec<SinkConfig>> {
     let mut sinks: Vec<SinkConfig> = Vec::new();
+    if !settings.amqp.is_empty() && tables.iter().all(|table| table.name != AMQP) {
+        let table = SinkTable {
+            name: AMQP.into(),
+            kind: Some(Kind::Amqp),
+            ..SinkTable::default()
+        };
+        let mut sink = table.build(root, settings)?;
+        sink.order_origin = root.location("amqp");
+        sink.summary["origin"] = json!(sink.order_origin);
+        sinks.push(sink);
+    }
     for (index, table) in tables.iter().enumerate() {
         let section = root.element("sink", index);
-        let sink = table.build(&section)?;
+        let sink = table.build(&section, settings)?;
         if sinks.iter().any(|other| other.name == sink.name) {
             return Err(section.error("name", "duplicate sink name; names must be unique"));
         }
         // A pattern that matches nothing may be meant for a future outbox, so reject only typos.
-        for pattern in &sink.patterns {
+        for pattern in sink.patterns.iter().flatten() {
             let suggest = |component: &Component| component.suggest_prefix(pattern);
             if let Some(suggestion) = components.iter().find_map(suggest) {
                 let problem = format!("{pattern:?} matches no event; did you mean {suggestion}?");
@@ -186,19 +234,23 @@ pub(super) fn build_all(
 }
 
 impl SinkTable {
-    fn build(&self, section: &Section<'_>) -> Result<SinkConfig> {
+    fn build(&self, section: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
         section.require("name", &self.name)?;
-        if let Some(problem) = name_error(&self.name) {
+        let is_broker = self.kind == Some(Kind::Amqp);
+        let is_default = is_broker && self.name == AMQP;
+        if !is_default && let Some(problem) = name_error(&self.name) {
             return Err(section.error("name", problem));
         }
-        let patterns = self.events.clone().unwrap_or_else(|| vec!["*".into()]);
-        if patterns.is_empty() {
+        let all_events = (!is_default).then(|| vec!["*".into()]);
+        let patterns = self.events.clone().or(all_events);
+        if patterns.as_ref().is_some_and(Vec::is_empty) {
             let problem = "expected at least one pattern; omit the key to match all events";
             return Err(section.error("events", problem));
         }
-        let (target, address) = self.target(section)?;
+        let (target, address) = self.target(section, settings)?;
         let order = self.order.unwrap_or(Order::None);
         let (mut options, default_start, default_retry) = match order {
+            Order::None if is_broker => (SinkOptions::new(), Start::Backlog, Retry::Forever),
             Order::None => (SinkOptions::new(), Start::Backlog, Retry::Backoff),
             Order::Commit => (
                 SinkOptions::commit_order(),
@@ -227,17 +279,23 @@ impl SinkTable {
         }
         if let Some(attempts) = self.max_attempts {
             if retry == Retry::Forever {
-                let problem = "this sink retries forever; remove the key";
+                let problem = "this sink retries forever; remove the key, or change `retry`";
                 return Err(section.error("max_attempts", problem));
             }
             options.retry = options.retry.max_attempts(attempts);
         }
-        if let Some(value) = &self.rate_limit {
-            options.rate_limit = parse_rate_limit(value, section)?;
-        }
+        let rate_limit = self.rate_limit.as_ref().map(|table| table.build(section));
+        let (rate_limit, rate_summary) = rate_limit.transpose()?.unzip();
+        options.rate_limit = rate_limit;
+        options.after_outage = self.after_outage.unwrap_or_default();
         let summary = json!({
             "name": self.name, "kind": self.kind, "to": address, "events": patterns,
-            "order": order, "start": start, "retry": retry, "origin": section.location("name"),
+            "order": order, "start": start, "retry": retry,
+            "max_attempts": options.retry.attempt_limit(), "rate_limit": rate_summary,
+            "after_outage": options.after_outage, "concurrency": self.concurrency,
+            "batch_size": self.batch_size,
+            "timeout": self.timeout.map(|timeout| format_duration(timeout).to_string()),
+            "origin": section.location("name"),
         });
         Ok(SinkConfig {
             name: self.name.clone(),
@@ -250,15 +308,27 @@ impl SinkTable {
     }
 
     /// Returns the destination and a description of it that contains no secrets.
-    fn target(&self, section: &Section<'_>) -> Result<(SinkTarget, String)> {
-        let missing = || section.error("kind", "expected one of `http`, `file`, `stdout`");
+    fn target(&self, section: &Section<'_>, settings: &Settings) -> Result<(SinkTarget, String)> {
+        let missing = || section.error("kind", "expected one of `amqp`, `http`, `file`, `stdout`");
         let kind = self.kind.ok_or_else(missing)?;
-        for (owner, keys) in KIND_KEYS.iter().filter(|(owner, _)| *owner != kind) {
-            if let Some(key) = keys.iter().find(|key| section.is_set(key)) {
-                return Err(section.error(key, format!("requires kind = {}", json!(owner))));
+        let keys = KIND_KEYS.iter().flat_map(|(_, keys)| *keys);
+        for key in keys.filter(|key| section.is_set(key)) {
+            let owners = KIND_KEYS.iter().filter(|(_, keys)| keys.contains(key));
+            if owners.clone().all(|(owner, _)| *owner != kind) {
+                let owners: Vec<_> = owners.map(|(owner, _)| json!(owner).to_string()).collect();
+                return Err(section.error(key, format!("requires kind = {}", owners.join(" or "))));
             }
         }
+        if kind != Kind::Amqp && section.is_set("url[0]") {
+            return Err(section.error("url", "expected a string; a list requires kind = \"amqp\""));
+        }
         match kind {
+            Kind::Amqp => {
+                let broker = self.broker(section, settings)?;
+                let uris = broker.settings.amqp.iter().map(|uri| mask_uris(uri));
+                let address = uris.collect::<Vec<_>>().join(" ");
+                Ok((SinkTarget::Amqp(Box::new(broker)), address))
+            }
             Kind::Http => {
                 let http = http::build(self, section)?;
                 let address = http.address();
@@ -276,16 +346,4 @@ impl SinkTable {
             Kind::Stdout => Ok((SinkTarget::Stdout, "standard output".into())),
         }
     }
-}
-
-/// Parses `rate_limit`: `false` for no limit, `true` for the default limit, or a table.
-fn parse_rate_limit(value: &config::Value, section: &Section<'_>) -> Result<Option<RateLimit>> {
-    let path = join(&section.path, "rate_limit");
-    let limit: RateLimitTable = section.layer.deserialize_value(&path, value.clone())?;
-    let per = limit.per.unwrap_or(Duration::from_secs(60));
-    Ok(Some(
-        RateLimit::per(per)
-            .requests(limit.requests)
-            .bytes(limit.bytes),
-    ))
 }

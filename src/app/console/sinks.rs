@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     admin::{AdminError, format_millis, sinks::SinkStatus, status::Status},
-    model::{pause::Pause, sink::AMQP},
+    model::pause::Pause,
 };
 
 pub(super) struct Sinks(Arc<Status>);
@@ -74,7 +74,7 @@ fn resume_form(name: &str, pause: &Pause, session: &Session) -> Markup {
 
 fn pause_form(name: &str, session: &Session) -> Markup {
     html! {
-        @if session.can_write && name != AMQP {
+        @if session.can_write {
             form.inline-form method="post" action="/actions" {
                 (session.csrf_input())
                 (hidden_inputs([("action", "pause"), ("sink", name)]))

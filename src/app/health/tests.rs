@@ -1,34 +1,65 @@
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
+    sync::watch,
 };
 
 use std::net::SocketAddr;
 
 use super::*;
-use crate::telemetry::metrics::prometheus::recorder;
+use crate::{
+    BatchError, Message, Outcome, Settings, Sink, SinkOptions, model::sink::HealthIssue,
+    relay::worker::Workers, telemetry::metrics::prometheus::recorder,
+};
 
-fn broker_up() -> ConnectionState {
-    let since = Instant::now();
-    ConnectionState::Connected { since }
+/// A sink whose readiness and health issue the test sets.
+#[derive(Clone, Default)]
+struct FakeBroker {
+    is_ready: watch::Sender<bool>,
+    issue: watch::Sender<Option<&'static str>>,
+}
+
+impl FakeBroker {
+    fn set(&self, is_ready: bool, issue: Option<&'static str>) {
+        self.is_ready.send_replace(is_ready);
+        self.issue.send_replace(issue);
+    }
+}
+
+impl Sink for FakeBroker {
+    async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        unreachable!("no outbox is attached")
+    }
+
+    fn readiness(&self) -> Option<watch::Receiver<bool>> {
+        Some(self.is_ready.subscribe())
+    }
+
+    fn health(&self) -> Vec<HealthIssue> {
+        Vec::from_iter(self.issue.borrow().map(HealthIssue::new))
+    }
 }
 
 struct TestServer {
     address: SocketAddr,
     health: Health,
-    broker: watch::Sender<ConnectionState>,
+    brokers: [FakeBroker; 2],
     stop: CancellationToken,
     task: tokio::task::JoinHandle<()>,
 }
 
 impl TestServer {
     async fn start() -> Self {
-        let down = ConnectionState::Disconnected {
-            since: Instant::now(),
-            reason: "not connected yet".into(),
-        };
-        let (broker, broker_rx) = watch::channel(down);
-        let health = Health::new(Some(broker_rx));
+        let (brokers, mut workers) = (<[FakeBroker; 2]>::default(), Workers::default());
+        for (name, broker) in ["amqp", "second"].into_iter().zip(brokers.clone()) {
+            workers.add(
+                name,
+                Arc::new(broker),
+                SinkOptions::new(),
+                &Settings::default(),
+            );
+        }
+        let health = Health::new(workers.workers);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let recorder = recorder().unwrap();
@@ -46,7 +77,7 @@ impl TestServer {
         Self {
             address,
             health,
-            broker,
+            brokers,
             stop,
             task: tokio::spawn(task),
         }
@@ -54,7 +85,7 @@ impl TestServer {
 
     async fn healthy() -> Self {
         let server = Self::start().await;
-        server.broker.send_replace(broker_up());
+        server.brokers.iter().for_each(|it| it.set(true, None));
         server.health.set_mongodb(Ok(()));
         server.health.set_active();
         server
@@ -83,7 +114,7 @@ async fn live_but_not_ready_at_startup() {
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 503);
     assert!(
-        response.contains("broker: failed: disconnected for 0 s: not connected yet\n"),
+        response.contains("sink amqp: failed: not connected\n"),
         "{response}"
     );
     assert!(
@@ -95,7 +126,7 @@ async fn live_but_not_ready_at_startup() {
 #[tokio::test]
 async fn not_ready_until_sinks_are_active() {
     let server = TestServer::start().await;
-    server.broker.send_replace(broker_up());
+    server.brokers.iter().for_each(|it| it.set(true, None));
     server.health.set_mongodb(Ok(()));
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 503);
@@ -111,7 +142,7 @@ async fn ready_without_owning_lanes() {
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 200);
     assert!(
-        response.contains("\r\n\r\nbroker: ok: connected\nmongodb: ok: reachable\n"),
+        response.contains("sink second: ok: ready\nmongodb: ok: reachable\n"),
         "{response}"
     );
     assert!(
@@ -127,22 +158,13 @@ async fn ready_without_owning_lanes() {
 #[tokio::test]
 async fn not_ready_during_outage_or_drain() {
     let server = TestServer::healthy().await;
-    let down = ConnectionState::Disconnected {
-        since: Instant::now() - Duration::from_secs(70),
-        reason: "refused".into(),
-    };
-    let blocked = ConnectionState::Blocked {
-        reason: "low on memory".into(),
-    };
-    for (broker, expected) in [
-        (down, "disconnected for 70 s: refused"),
-        (blocked, "blocked: low on memory"),
-    ] {
-        server.broker.send_replace(broker);
+    for (broker, name) in server.brokers.iter().zip(["amqp", "second"]) {
+        broker.set(false, Some("low on memory"));
         let (status, response) = server.get("/readyz").await;
-        assert!(status == 503 && response.contains(expected), "{response}");
+        let expected = format!("sink {name}: failed: low on memory\n");
+        assert!(status == 503 && response.contains(&expected), "{response}");
+        broker.set(true, None);
     }
-    server.broker.send_replace(broker_up());
     server.health.set_mongodb(Err("no primary".into()));
     let (status, response) = server.get("/readyz").await;
     assert!(
@@ -155,6 +177,16 @@ async fn not_ready_during_outage_or_drain() {
     let (status, response) = server.get("/readyz").await;
     assert!(status == 503 && response.contains("draining"), "{response}");
     assert_eq!(server.get("/livez").await.0, 200);
+}
+
+#[tokio::test]
+async fn sink_issue_warns_but_stays_ready() {
+    let server = TestServer::healthy().await;
+    assert!(!server.get("/readyz").await.1.contains("warning"));
+    server.brokers[1].set(true, Some("tea.pots: rejected by a queue"));
+    let (status, response) = server.get("/readyz").await;
+    let expected = "sink second: warning: tea.pots: rejected by a queue\n";
+    assert!(status == 200 && response.contains(expected), "{response}");
 }
 
 #[tokio::test]

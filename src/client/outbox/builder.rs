@@ -54,6 +54,8 @@ pub struct Builder {
     settings: Settings,
     #[cfg(feature = "amqp")]
     amqp: Option<Amqp>,
+    #[cfg(feature = "amqp")]
+    amqp_options: Option<SinkOptions>,
     sinks: Vec<SinkSpec>,
     handlers: Vec<HandlerSpec>,
     /// Passes the opened outbox to `consume_once` handlers. Weak, because the outbox owns them.
@@ -81,18 +83,29 @@ impl Builder {
             settings,
             #[cfg(feature = "amqp")]
             amqp: None,
+            #[cfg(feature = "amqp")]
+            amqp_options: None,
             sinks: Vec::new(),
             handlers: Vec::new(),
             context: watch::Sender::new(None),
         }
     }
 
-    /// Uses a RabbitMQ connection that can be shared between outboxes.
+    /// Sets the connection of the default sink, `amqp`. Outboxes can share one.
     ///
     /// By default the outbox opens its own, unless it has other sinks and no [`Settings::amqp`].
+    /// To publish to a second broker, pass its [`Amqp`] to [`sink_with`](Self::sink_with).
     #[cfg(feature = "amqp")]
     pub fn amqp(mut self, amqp: &Amqp) -> Self {
         self.amqp = Some(amqp.clone());
+        self
+    }
+
+    /// Sets the options of the default sink, `amqp`, which is otherwise unordered and uses
+    /// [`RetryPolicy::forever`]. Note that [`SinkOptions::new`] has a different retry policy.
+    #[cfg(feature = "amqp")]
+    pub fn amqp_options(mut self, options: SinkOptions) -> Self {
+        self.amqp_options = Some(options);
         self
     }
 
@@ -351,12 +364,12 @@ impl Builder {
         Store::new(&self.database, &self.component.outbox_collection())
     }
 
-    /// Lists the broker's routes first, then those of the other sinks.
+    /// Lists the default sink's routes first, then those of the other sinks.
     fn build_routes(&self) -> Result<Routes> {
         self.validate()?;
         let has_broker = !self.settings.amqp.is_empty();
         #[cfg(feature = "amqp")]
-        let has_broker = has_broker || self.amqp.is_some();
+        let has_broker = has_broker || self.amqp.is_some() || self.amqp_options.is_some();
         let consumed = if has_broker || self.sinks.is_empty() {
             self.settings.events.get(&self.component.events_env_var())
         } else {
@@ -401,7 +414,8 @@ impl Builder {
                     Some(amqp) => amqp.clone(),
                     None => Amqp::start(&self.settings)?,
                 };
-                let options = SinkOptions::new().retry(RetryPolicy::forever());
+                let forever = || SinkOptions::new().retry(RetryPolicy::forever());
+                let options = self.amqp_options.take().unwrap_or_else(forever);
                 workers.add(AMQP, Arc::new(amqp), options, &self.settings);
             }
             #[cfg(not(feature = "amqp"))]
@@ -456,23 +470,22 @@ impl Builder {
             );
         }
         let membership = Membership::new(&self.settings, &self.database);
-        let has_driver = workers.workers.iter().any(|sink| *sink.name != *AMQP);
         let relay = Relay::start(&self.settings, membership, workers, cache);
-        relay.start_registry(requests);
-        if has_driver {
+        if !requests.is_empty() {
             relay.start_gauges(false);
         }
+        relay.start_registry(requests);
         let mut collections = relay.attach(vec![(store, routes.clone())]);
         let mode = Mode::Relayed(Box::new(relay), collections.swap_remove(0));
         Ok((routes, mode, activation))
     }
 
     fn start_inline(&mut self, routes: Routes) -> Result<(Arc<Routes>, Mode)> {
-        let mut sinks = self.sinks.iter();
-        if let Some(spec) = sinks.find(|spec| spec.options.order.is_some()) {
+        let (workers, _shutdown_guard) = self.build_workers(&routes)?.detach();
+        if let Some(worker) = workers.iter().find(|it| it.options.order.is_some()) {
             let reason = format!(
                 "has no change streams, which the ordered sink {:?} needs",
-                spec.name
+                worker.name
             );
             return Err(Error::standalone(&self.database, &reason));
         }
@@ -481,7 +494,6 @@ impl Builder {
             "standalone server has no transactions, so events are published inline and a crash can \
              lose them; run MongoDB as a replica set (one member is enough)"
         );
-        let (workers, _shutdown_guard) = self.build_workers(&routes)?.detach();
         let mode = Mode::Inline {
             workers,
             _shutdown_guard,

@@ -1,6 +1,6 @@
 //! Untyped configuration values that remember where they were set.
 
-use std::{borrow::Borrow, collections::HashMap, fs};
+use std::{borrow::Borrow, collections::HashMap, fs, path::Path};
 
 use config::{ConfigError, Map, Value};
 use serde::de::DeserializeOwned;
@@ -57,12 +57,8 @@ impl Layer {
     pub(crate) fn read_file(&self, key: &str) -> Result<(String, String)> {
         let path: String =
             self.deserialize_value(key, self.values.get(key).cloned().unwrap_or_default())?;
-        let problem = match fs::read_to_string(&path) {
-            Ok(content) if !content.trim().is_empty() => return Ok((path, content)),
-            Ok(_) => "the file is empty".to_owned(),
-            Err(error) => format!("cannot read the file: {error}; check its path and permissions"),
-        };
-        Err(self.error(key, &path, problem))
+        let content = read_secret(&path).map_err(|problem| self.error(key, &path, problem))?;
+        Ok((path, content))
     }
 
     pub(crate) fn deserialize<T: DeserializeOwned>(&self) -> Result<T> {
@@ -110,6 +106,17 @@ impl Layer {
         };
         let key = super::env::key_for_var(name).unwrap_or(name);
         self.error(&join(table, key), value, expected)
+    }
+}
+
+/// Returns the content of a file, or why it is unreadable or empty.
+pub(crate) fn read_secret(path: impl AsRef<Path>) -> Result<String, String> {
+    match fs::read_to_string(path) {
+        Ok(content) if !content.trim().is_empty() => Ok(content),
+        Ok(_) => Err("the file is empty".to_owned()),
+        Err(error) => Err(format!(
+            "cannot read the file: {error}; check its path and permissions"
+        )),
     }
 }
 

@@ -33,6 +33,16 @@ fn rows(path: &Path) -> Vec<String> {
     text.lines().map(row).collect()
 }
 
+/// Returns a sink whose background task has ended, so that dropping it releases the lock at once.
+async fn open(dir: &TempDir) -> JsonLines {
+    let sink = JsonLines::new(path(dir));
+    sink.file.open().await.unwrap();
+    while Arc::weak_count(&sink.file) > 0 {
+        tokio::task::yield_now().await;
+    }
+    sink
+}
+
 async fn append(sink: &JsonLines, batch: &[Message]) {
     let outcomes = sink.send(batch).await.unwrap();
     assert_eq!(outcomes, vec![Outcome::Delivered; batch.len()]);
@@ -41,7 +51,7 @@ async fn append(sink: &JsonLines, batch: &[Message]) {
 #[tokio::test]
 async fn writes_one_json_line_per_message() {
     let dir = TempDir::new().unwrap();
-    let sink = JsonLines::open(path(&dir)).await.unwrap();
+    let sink = open(&dir).await;
     let state = Encoding::Json
         .encode(&doc! { "_id": 7, "says": "two\nlines" }.into())
         .unwrap();
@@ -62,13 +72,13 @@ async fn writes_one_json_line_per_message() {
 #[tokio::test]
 async fn partial_line_is_truncated_on_open() {
     let dir = TempDir::new().unwrap();
-    let sink = JsonLines::open(path(&dir)).await.unwrap();
+    let sink = open(&dir).await;
     append(&sink, &messages(0..3)).await;
     drop(sink);
     let contents = fs::read(path(&dir)).unwrap();
     for length in 0..=contents.len() {
         fs::write(path(&dir), &contents[..length]).unwrap();
-        let sink = JsonLines::open(path(&dir)).await.unwrap();
+        let sink = open(&dir).await;
         append(&sink, &messages(3..4)).await;
         let complete = contents[..length]
             .iter()
@@ -89,30 +99,35 @@ async fn partial_line_longer_than_chunk_is_truncated() {
         [b"{\"row\":\"0\"}\n".as_slice(), &partial].concat(),
     )
     .unwrap();
-    let sink = JsonLines::open(path(&dir)).await.unwrap();
+    let sink = open(&dir).await;
     append(&sink, &messages(1..2)).await;
     assert_eq!(rows(&path(&dir)), ["0", "1"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn locked_file_fails_after_timeout() {
+#[tokio::test]
+async fn locked_file_is_unavailable_until_released() {
     let dir = TempDir::new().unwrap();
-    let first = JsonLines::open(path(&dir)).await.unwrap();
-    let start = Instant::now();
-    let error = JsonLines::open(path(&dir)).await.err().unwrap().to_string();
-    assert!(start.elapsed() >= LOCK_TIMEOUT);
+    let first = open(&dir).await;
+    let second = JsonLines::new(path(&dir));
+    let error = second.send(&messages(0..1)).await.unwrap_err();
+    assert!(matches!(error, BatchError::Unavailable(_)), "{error}");
+    let reason = second.health().remove(0).reason;
     assert!(
-        error.contains("events.jsonl") && error.contains("locked by another process"),
-        "{error}"
+        reason.contains("events.jsonl: locked by another"),
+        "{reason}"
     );
     drop(first);
-    assert!(JsonLines::open(path(&dir)).await.is_ok());
+    while !second.health().is_empty() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    append(&second, &messages(0..1)).await;
+    assert_eq!(rows(&path(&dir)), ["0"]);
 }
 
 #[tokio::test]
 async fn rotation_drops_the_oldest_file() {
     let dir = TempDir::new().unwrap();
-    let sink = JsonLines::open(path(&dir)).await.unwrap().rotate(300, 2);
+    let sink = open(&dir).await.rotate(300, 2);
     for number in 0..8 {
         append(&sink, &messages(number..number + 1)).await;
     }
@@ -125,7 +140,7 @@ async fn rotation_drops_the_oldest_file() {
     );
     assert!(!with_suffix(&path(&dir), "3").exists());
     drop(sink);
-    let sink = JsonLines::open(path(&dir)).await.unwrap().rotate(300, 2);
+    let sink = open(&dir).await.rotate(300, 2);
     append(&sink, &messages(8..9)).await;
     assert_eq!(file("1"), ["6", "7"], "the size survives reopening");
 }
@@ -134,7 +149,7 @@ async fn rotation_drops_the_oldest_file() {
 #[tokio::test]
 async fn deleted_file_is_recreated_without_rotating() {
     let dir = TempDir::new().unwrap();
-    let sink = JsonLines::open(path(&dir)).await.unwrap().rotate(300, 2);
+    let sink = open(&dir).await.rotate(300, 2);
     for number in 0..4 {
         append(&sink, &messages(number..number + 1)).await;
     }
@@ -148,14 +163,17 @@ async fn deleted_file_is_recreated_without_rotating() {
 #[tokio::test]
 async fn torn_write_is_repaired_before_next_append() {
     let dir = TempDir::new().unwrap();
-    let sink = JsonLines::open(path(&dir)).await.unwrap();
+    let sink = open(&dir).await;
     append(&sink, &messages(0..1)).await;
     let read_only = File::open(path(&dir)).unwrap();
-    let writable = std::mem::replace(&mut sink.writer.lock().await.file, read_only);
+    let writable = std::mem::replace(
+        &mut sink.file.open().await.unwrap().lock().await.file,
+        read_only,
+    );
     assert!(sink.send(&messages(1..2)).await.is_err());
     (&writable).write_all(b"{\"row\":").unwrap();
     assert!(sink.send(&messages(1..2)).await.is_err());
-    sink.writer.lock().await.file = writable;
+    sink.file.open().await.unwrap().lock().await.file = writable;
     append(&sink, &messages(1..2)).await;
     assert_eq!(rows(&path(&dir)), ["0", "1"]);
 }
@@ -164,7 +182,7 @@ async fn torn_write_is_repaired_before_next_append() {
 async fn full_disk_fails_the_batch() {
     let dir = TempDir::new().unwrap();
     std::os::unix::fs::symlink("/dev/full", path(&dir)).unwrap();
-    let sink = JsonLines::open(path(&dir)).await.unwrap();
+    let sink = open(&dir).await;
     let error = sink.send(&messages(0..1)).await.unwrap_err();
     assert!(error.to_string().contains("No space left"), "{error}");
 }
@@ -173,21 +191,11 @@ async fn full_disk_fails_the_batch() {
 #[tokio::test]
 async fn hung_write_makes_sink_unavailable() {
     let dir = TempDir::new().unwrap();
-    let sink = JsonLines::open(path(&dir)).await.unwrap();
-    let guard = sink.writer.lock().await;
+    let sink = open(&dir).await;
+    let guard = sink.file.open().await.unwrap().lock().await;
     let error = sink.send(&messages(0..1)).await.unwrap_err();
     assert!(matches!(error, BatchError::Unavailable(_)), "{error}");
     drop(guard);
     append(&sink, &messages(0..1)).await;
     assert_eq!(rows(&path(&dir)), ["0"]);
-}
-
-#[tokio::test]
-async fn missing_directory_error_names_the_path() {
-    let dir = TempDir::new().unwrap();
-    let error = JsonLines::open(dir.path().join("none/events.jsonl"))
-        .await
-        .err()
-        .unwrap();
-    assert!(error.to_string().contains("none/events.jsonl"), "{error}");
 }

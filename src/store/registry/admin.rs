@@ -31,12 +31,13 @@ impl RegistrySnapshot {
         names.chain(in_effect.map(|sink| &*sink.sink)).collect()
     }
 
-    /// Returns the selectors of `sink`, or only those that list `pattern`.
+    /// Returns the selectors of `sink`, or only those that list `pattern`. A missing `events`
+    /// setting counts as `*`.
     pub(crate) fn selectors(&self, sink: &str, pattern: Option<&str>) -> Vec<RouteId> {
         let is_selected = |route: &RouteId| match (Selector::from_route(route), pattern) {
             (_, None) => true,
             (Selector::Patterns(patterns), Some(pattern)) => patterns.contains(&pattern.into()),
-            (Selector::Broker(_), Some(_)) => false,
+            (Selector::Broker(_), Some(pattern)) => pattern == "*",
         };
         let stored = self.stored_sink(None, sink).into_iter();
         let routes = stored.flat_map(|sink| &sink.routes);
