@@ -206,10 +206,10 @@ fn rejects_invalid_sinks() {
 kind = "http" => `sink[0].name` (toa-outbox.toml line 1) | required
 name = "a/b"\nkind = "stdout" => `sink[0].name` (toa-outbox.toml line 3) | letters, digits
 name = "amqp"\nkind = "stdout" => sink[0].name | reserved for the AMQP sink
-name = "hook" => sink[0].kind | expected one of `http`, `file`, `stdout`
+name = "hook" => sink[0].kind | expected one of `amqp`, `http`, `file`, `stdout`
 name = "hook"\nkind = "hunter2" => `sink[0].kind` (toa-outbox.toml line 4) | `http`
 name = "log"\nkind = "file" => sink[0].path | required
-name = "log"\nkind = "file"\npath = "x"\nurl = "http://x" => `sink[0].url` (toa-outbox.toml line 6) | requires kind = "http"
+name = "log"\nkind = "file"\npath = "x"\nurl = "http://x" => `sink[0].url` (toa-outbox.toml line 6) | requires kind = "amqp" or "http"
 name = "log"\nkind = "file"\npath = "x"\nmax_size = "0B" => sink[0].max_size | a size such as
 name = "log"\nkind = "file"\npath = "x"\nmax_size = 100 => sink[0].max_size | a size such as
 name = "log"\nkind = "stdout"\npassword = "hunter2" => `sink[0].password` (toa-outbox.toml line 5) | unknown setting
@@ -225,14 +225,18 @@ name = "log"\nkind = "stdout"\norder = "audit"\nretry = "webhook" => `sink[0].re
 name = "log"\nkind = "stdout"\norder = "audit"\nretry = "forevr" => sink[0].retry | `forever`
 name = "log"\nkind = "stdout"\norder = "audit"\nmax_attempts = 3 => `sink[0].max_attempts` (toa-outbox.toml line 6) | retries forever
 name = "log"\nkind = "stdout"\norder = "audit"\nmax_attempts = 0 => sink[0].max_attempts | positive integer
-name = "log"\nkind = "stdout"\norder = "commit"\nrate_limit = 5 => sink[0].rate_limit | a boolean, or a table
+name = "log"\nkind = "stdout"\norder = "commit"\nrate_limit = 5 => sink[0].rate_limit | a table such as
 name = "log"\nkind = "stdout"\nmax_attempts = 0 => `sink[0].max_attempts` (toa-outbox.toml line 5) | positive integer
 name = "log"\nkind = "stdout"\nmax_attempts = -2 => sink[0].max_attempts | positive integer
 name = "log"\nkind = "stdout"\nretry = "forever"\nmax_attempts = 3 => `sink[0].max_attempts` (toa-outbox.toml line 6) | retries forever
-name = "log"\nkind = "stdout"\nrate_limit = "hunter2" => sink[0].rate_limit | a boolean, or a table
-name = "log"\nkind = "stdout"\nrate_limit = { requests = 5 } => `sink[0].rate_limit.bytes` (toa-outbox.toml line 5) | required
-name = "log"\nkind = "stdout"\nrate_limit = { requests = 1, bytes = "4B", batch_bytes = "5B" } => sink[0].rate_limit.batch_bytes | at most
-name = "log"\nkind = "stdout"\nrate_limit = { requests = 1, bytes = "4B", per = "1s" } => sink[0].rate_limit.per | "1m"
+name = "log"\nkind = "stdout"\nrate_limit = "hunter2" => sink[0].rate_limit | a table such as
+name = "log"\nkind = "stdout"\nrate_limit = false => sink[0].rate_limit | a table such as
+name = "log"\nkind = "stdout"\nrate_limit = { per = "1s" } => `sink[0].rate_limit` (toa-outbox.toml line 5) | `requests`, `bytes` or both
+name = "log"\nkind = "stdout"\nrate_limit = { requests = 0 } => `sink[0].rate_limit.requests` (toa-outbox.toml line 5) | positive integer
+name = "log"\nkind = "stdout"\nrate_limit = { bytes = "4B", burst = 5 } => sink[0].rate_limit.burst | unknown setting
+name = "log"\nkind = "stdout"\nrate_limit = { requests = 1, per = "2d" } => sink[0].rate_limit.per | at most 24h
+name = "log"\nkind = "stdout"\nrate_limit = { requests = 1, per = "0s" } => sink[0].rate_limit.per | above zero
+name = "log"\nkind = "stdout"\nafter_outage = "wait" => `sink[0].after_outage` (toa-outbox.toml line 5) | `canary`
 name = "log"\nkind = "stdout"\n[[sink]]\nname = "log"\nkind = "stdout" => `sink[1].name` (toa-outbox.toml line 6) | duplicate
 name = "log"\nkind = "stdout"\n[[sink]]\nname = "b"\nkind = "stdout"\nevents = [] => sink[1].events | at least one
 name = "hook"\nkind = "http"\nsecret = "hunter2" => sink[0].url | required
@@ -244,6 +248,33 @@ name = "hook"\nkind = "http"\nurl = "http://x"\nsecret_file = "nowhere" => `sink
 name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2"\nsecret_file = "secret" => sink[0].secret_file | also set
 name = "hook"\nkind = "http"\nurl = "http://x"\npassword = "hunter2" => sink[0].password | also set `username`
 name = "hook"\nkind = "http"\nurl = "http://x"\nheaders = { Connection = "hunter2" } => `sink[0].headers.Connection` (toa-outbox.toml line 6) | controls this header
+"#,
+    );
+}
+
+#[test]
+fn rejects_invalid_brokers() {
+    let sink = |text: &str| Input {
+        file: format!("[[sink]]\nkind = \"amqp\"\n{}", text.replace(r"\n", "\n")),
+        env: vec![("TOA_OUTBOX_AMQP".into(), "amqp://me:hunter2@main".into())],
+        ..Input::default()
+    };
+    assert_errors(
+        sink,
+        r#"
+name = "mq" => `sink[0].url` (toa-outbox.toml line 1) | url_file
+name = "mq"\nurl = [] => sink[0].url | non-empty
+name = "mq"\nurl = ["amqp://a", "http://me:hunter2@b"] => `sink[0].url` (toa-outbox.toml line 4) | URI 2 of 2
+name = "mq"\nurl = "amqp://a"\nurl_file = "secret" => sink[0].url_file | url is also set
+name = "mq"\nurl_file = "nowhere" => `sink[0].url_file` (toa-outbox.toml line 4) | cannot read
+name = "mq"\nurl_file = "secret" => `sink[0].url_file` (toa-outbox.toml line 4) | scheme must be amqp or amqps
+name = "mq"\nurl = "amqps://a"\nca = "nowhere" => `sink[0].ca` (toa-outbox.toml line 5) | PEM file
+name = "mq"\nurl = "amqp://a"\ntimeout = "2d" => `sink[0].timeout` (toa-outbox.toml line 5) | from 1ms to 1day
+name = "mq"\nurl = "amqp://a"\nconcurrency = 0 => sink[0].concurrency | positive integer
+name = "mq"\nurl = "amqp://a"\nmax_attempts = 3 => sink[0].max_attempts | retries forever | change `retry`
+name = "mq"\nurl = "amqp://a"\npath = "x" => sink[0].path | requires kind = "file"
+name = "amqp"\nurl = "amqp://me:hunter2@a" => sink[0].url | `amqp` setting (environment) is also set
+name = "amqp"\n[[sink]]\nname = "b"\nkind = "http"\nurl = ["http://a/hunter2", "http://b"] => sink[1].url | expected a string
 "#,
     );
 }
@@ -320,6 +351,11 @@ fn config_shows_sources_and_redacts_passwords() {
             row
         );
     }
+    let limited = &json["sinks"][5];
+    let limit = serde_json::json!({ "requests": 5, "bytes": null, "per": "1m" });
+    assert_eq!(limited["rate_limit"], limit);
+    assert_eq!(limited["after_outage"], "hold");
+    assert_eq!(limited["max_attempts"], 5);
     let component = &json["components"][0];
     assert_eq!(component["outbox"], "tea_pots_outbox");
     assert_eq!(component["encoding"], "msgpack");
@@ -453,13 +489,22 @@ kind = "stdout"
 events = ["*"]
 order = "audit"
 start = "now"
+[[sink]]
+name = "replica"
+kind = "amqp"
+url = "amqp://me:hunter2@c"
+order = "commit"
+rate_limit = { requests = 5 }
+after_outage = "hold"
 "#;
 
 const EXPECTED_SINKS: &str = r#"
+amqp | "amqp://…@a amqp://b/v" | "none" | "backlog" | "forever"
 log | "standard output" | "none" | "backlog" | "backoff"
 hook | "http://a" | "none" | "backlog" | "webhook"
 warehouse | "standard output" | "commit" | "beginning" | "webhook"
 record | "standard output" | "audit" | "now" | "forever"
+replica | "amqp://…@c" | "commit" | "beginning" | "backoff"
 "#;
 
 const EXPECTED_SETTINGS: &str = r#"

@@ -51,7 +51,8 @@ async fn resume_requires_matching_circuit() {
         "{table:?}"
     );
     assert!(table.stdout.contains(&oldest), "{table:?}");
-    assert!(table.line(" broker ").contains("amqp "), "{table:?}");
+    let is_default_sink = |line: &str| line.contains("amqp ") && line.contains(" sink ");
+    assert!(table.stdout.lines().any(is_default_sink), "{table:?}");
     let check = fixture.run_fast(&["check"]).await;
     assert!(
         check

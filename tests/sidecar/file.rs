@@ -1,4 +1,4 @@
-//! The file sink under log rotation, deletion, truncation and a full disk.
+//! The file sink under log rotation, deletion, truncation, a full disk and a missing directory.
 
 use std::{
     fs::{self, OpenOptions},
@@ -87,5 +87,32 @@ async fn full_disk_causes_no_dead_letters() {
     fs::remove_file(&log).unwrap();
     wait_for_ids(&log, ids).await;
     fixture.base.wait_published().await;
+    assert!(sidecar.stop().await.success());
+}
+
+#[tokio::test]
+async fn unopenable_file_affects_only_its_sink() {
+    let fixture = WebhookFixture::new().await;
+    let log = fixture.dir.path().join("later/pots.jsonl");
+    let consumer = fixture.base.consumer().await;
+    let toml = format!("listen = \"127.0.0.1:0\"\n{}", file_sink(&log));
+    let sidecar = fixture.start_with_broker(&toml);
+    eventually(TIMEOUT, "/readyz warns without traffic", async || {
+        let (status, body) = sidecar.get("/readyz").await;
+        status == 200 && body.contains("sink log: warning: cannot open")
+    })
+    .await;
+    let config = fixture.config_path();
+    let env = [("TOA_OUTBOX_CONFIG", config.to_str().unwrap())];
+    let check = fixture.base.cli(&["check"], &env).await;
+    assert!(check.contains("error: sink log: cannot open"), "{check}");
+
+    let ids = fixture.base.write(20).await;
+    consumer.wait_for(20, TIMEOUT).await;
+    fs::create_dir(log.parent().unwrap()).unwrap();
+    wait_for_ids(&log, ids).await;
+    fixture.base.wait_published().await;
+    let (_, body) = sidecar.get("/readyz").await;
+    assert!(body.contains("sink log: ok"), "{body}");
     assert!(sidecar.stop().await.success());
 }

@@ -45,10 +45,10 @@ async fn wait_for_readyz(sidecar: &Sidecar, status: u16, text: &str) {
 async fn broker_outage_fails_readiness_but_not_liveness() {
     let (rabbit, fixture) = setup().await;
     let sidecar = start(&fixture);
-    wait_for_readyz(&sidecar, 200, "broker: ok: connected").await;
+    wait_for_readyz(&sidecar, 200, "sink amqp: ok: ready").await;
     rabbit.kill().await;
     let start = Instant::now();
-    wait_for_readyz(&sidecar, 503, "broker: failed: disconnected").await;
+    wait_for_readyz(&sidecar, 503, "sink amqp: failed: not connected").await;
     assert!(
         start.elapsed() < Duration::from_secs(10),
         "{:?}",
@@ -56,7 +56,7 @@ async fn broker_outage_fails_readiness_but_not_liveness() {
     );
     assert_eq!(sidecar.get("/livez").await.0, 200);
     rabbit.restart().await;
-    wait_for_readyz(&sidecar, 200, "broker: ok: connected").await;
+    wait_for_readyz(&sidecar, 200, "sink amqp: ok: ready").await;
     assert!(sidecar.stop().await.success());
 }
 
@@ -68,7 +68,7 @@ async fn blocked_broker_is_reported_with_bounded_memory() {
     fixture.wait_published().await;
     rabbit.block().await;
     fixture.write(100).await;
-    wait_for_readyz(&sidecar, 503, "blocked").await;
+    wait_for_readyz(&sidecar, 503, "sink amqp: failed: RabbitMQ is blocking").await;
     let before = sidecar.memory();
     for _ in 0..20 {
         fixture.write(1000).await;
@@ -106,7 +106,7 @@ async fn blocked_broker_is_reported_with_bounded_memory() {
         "the sidecar should keep its membership: {group}"
     );
     rabbit.unblock().await;
-    wait_for_readyz(&sidecar, 200, "broker: ok: connected").await;
+    wait_for_readyz(&sidecar, 200, "sink amqp: ok: ready").await;
     consumer.wait_for(20_101, TIMEOUT).await;
     fixture.wait_published().await;
     assert!(sidecar.stop().await.success());

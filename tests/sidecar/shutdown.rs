@@ -161,3 +161,16 @@ async fn stops_while_mongodb_is_paused() {
     fixture.mongo.resume(0);
     fixture.restart_and_drain().await;
 }
+
+#[tokio::test]
+async fn sighup_reloads_sinks_and_keeps_running() {
+    let fixture = Fixture::shared().await;
+    let consumer = fixture.consumer().await;
+    let sidecar = fixture.sidecar();
+    sidecar.wait_for_log("starting toa-outbox").await;
+    sidecar.signal(Signal::HUP);
+    sidecar.wait_for_log("received SIGHUP").await;
+    fixture.write(10).await;
+    consumer.wait_for(10, TIMEOUT).await;
+    assert!(sidecar.stop().await.success());
+}
