@@ -104,7 +104,7 @@ impl SinkTable {
     }
 }
 
-/// Attributes an error about a top-level setting to the sink's key that replaces it, if that is set.
+/// Attributes an error about a top-level setting to the sink's key that overrides it, if any.
 fn locate(error: Error, section: &Section<'_>, url_key: &str) -> Error {
     if let Error::Setting { name, expected, .. } = &error {
         let key = match key_for_var(name).unwrap_or(name) {
