@@ -286,7 +286,7 @@ impl Relay {
             self.spawn_cancellable(pump::run(pump.clone(), self.errors.clone()));
         }
         let streams = ordered.sinks.iter();
-        for stream in streams.filter_map(|sink| OrderedStream::new(&ordered, sink)) {
+        for stream in streams.filter_map(|sink| OrderedStream::new(&ordered, sink, &self.errors)) {
             self.spawn(Task::Delivery(stream.run(self.stop.clone()).boxed()));
         }
         AttachedOutbox { dispatcher, pumps }

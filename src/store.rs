@@ -256,16 +256,6 @@ impl Store {
         Ok(timed(&self.rows, "reading a row", query).await?.is_some())
     }
 
-    pub(crate) async fn find_unpublished(
-        &self,
-        ids: &[RowId],
-        batch_size: u32,
-    ) -> Result<BatchCursor> {
-        let ids: Vec<Bson> = ids.iter().map(codec::id).collect();
-        let filter = doc! { "_id": { "$in": ids }, "published": false };
-        self.find(filter, None, batch_size).await
-    }
-
     pub(crate) async fn next_batch(&self, cursor: &mut BatchCursor) -> Result<Option<RawBatch>> {
         timed(&self.rows, "fetching more due rows", cursor.try_next()).await
     }

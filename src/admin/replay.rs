@@ -22,8 +22,9 @@ use super::{
 use crate::{
     error::Result,
     model::{route::RouteId, settings::mask_uris, transition::Transition},
+    routing::routes::Routes,
     store::{
-        DeadDelivery, Store,
+        DeadDelivery, RegisteredRoutes, Store,
         inspect::{Filter, RouteState, RowMatch, RowSummary, StateFilter, id_candidates},
         members::snapshot::MembershipSnapshot,
         registry::{Registry, RegistrySnapshot},
@@ -51,6 +52,8 @@ enum Step {
     Unskip,
     /// Retry an outstanding delivery now.
     ClearBackoff,
+    /// Discard an outstanding delivery to an ordered sink.
+    Unblock(RegisteredRoutes),
     Skip(SkipReason),
 }
 
@@ -119,15 +122,19 @@ pub(crate) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// Selects deliveries without changing anything. Without ids or a state, and always for
-    /// [`Operation::Discard`], it selects dead letters.
+    /// Selects deliveries without changing anything. Without ids or a state, it selects dead
+    /// letters. So does [`Operation::Discard`], but given both ids and an ordered sink, it also
+    /// selects the deliveries that wait in that sink's stream.
     pub(crate) async fn new(
         operation: Operation,
         database: &'a Database,
         collections: &'a [OutboxHandle],
         mut filter: Filter,
     ) -> Result<Self> {
-        if operation == Operation::Discard || filter.state.is_none() && filter.ids.is_empty() {
+        let may_unblock = filter.state.is_none() && !filter.ids.is_empty() && filter.sink.is_some();
+        if operation == Operation::Discard && !may_unblock
+            || filter.state.is_none() && filter.ids.is_empty()
+        {
             filter.state = Some(StateFilter::Dead);
         }
         let max_rows = filter.max_rows().unwrap_or(MAX_ROWS).min(MAX_ROWS);
@@ -144,6 +151,16 @@ impl<'a> Plan<'a> {
             }
             scanned += 1;
             let mut steps = plan_steps(operation, &filter, &row, &registry);
+            if operation == Operation::Discard {
+                steps.retain_mut(|(route, step)| {
+                    if may_unblock && is_in_stream(&row, route, &registry) {
+                        let routes =
+                            registry.registered_routes(&row.collection, &Routes::default());
+                        *step = Step::Unblock(routes);
+                    }
+                    matches!(step, Step::Dead(_) | Step::Unblock(_))
+                });
+            }
             drop_empty_resends(&mut steps, collection, &row).await?;
             // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
             if !is_explicit(&filter) && steps.iter().any(|(_, step)| matches!(step, Step::Unskip)) {
@@ -186,6 +203,12 @@ impl<'a> Plan<'a> {
         })
     }
 
+    /// Returns `true` if the plan discards a delivery that is still outstanding.
+    pub(crate) fn discards_outstanding(&self) -> bool {
+        let mut steps = self.items.iter().flat_map(|item| &item.steps);
+        steps.any(|(_, step)| matches!(step, Step::Unblock(_)))
+    }
+
     /// Applies the plan until it is complete, a limit is reached or `stop` is cancelled. Calls
     /// `report` with the row id of each delivery, and the reason if it was skipped.
     ///
@@ -224,6 +247,9 @@ impl<'a> Plan<'a> {
                     Step::Dead(dead) => Some(Transition::Discard(dead)),
                     Step::Resend | Step::Unskip => Some(Transition::Reopen(route)),
                     Step::ClearBackoff => Some(Transition::ClearBackoff(route)),
+                    Step::Unblock(registry) => {
+                        Some(Transition::DiscardOutstanding { registry, route })
+                    }
                 };
                 let ids = std::slice::from_ref(&item.stored_id);
                 let is_applied = match transition {
@@ -281,7 +307,9 @@ impl<'a> Plan<'a> {
     pub(crate) fn unchanged(&self, requested: &[String]) -> Vec<String> {
         let mismatch = match self.operation {
             Operation::Replay => "none of its deliveries matches",
-            Operation::Discard => "it is not a dead letter that matches the filter",
+            Operation::Discard => {
+                "it is not a dead letter that matches the filter, nor waiting for an ordered sink given with --sink"
+            }
         };
         let message = |text: &String| {
             let (candidates, display_id) = (id_candidates(text), mask_uris(text));
@@ -391,6 +419,17 @@ impl Outcomes {
 /// Returns `true` if the filter selects deliveries, rather than only rows.
 fn is_explicit(filter: &Filter) -> bool {
     filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty()
+}
+
+/// Returns `true` if the delivery is outstanding, and scheduled by the cursor of an ordered sink.
+fn is_in_stream(stored: &RowMatch, route: &RouteId, registry: &RegistrySnapshot) -> bool {
+    let is_unscheduled = match stored.row.state(route) {
+        RouteState::Unattempted => true,
+        RouteState::Outstanding(entry) => entry.next_attempt_at.is_none(),
+        _ => false,
+    };
+    let mut sinks = registry.sinks_for(&stored.collection);
+    is_unscheduled && sinks.any(|sink| *sink.sink == *route.sink && sink.is_ordered())
 }
 
 fn plan_steps(

@@ -184,7 +184,7 @@ impl Delivery {
 
     fn from_skipped(skipped: &SkippedDelivery) -> Self {
         let details = match skipped.cause {
-            SkipCause::Discarded => "an operator discarded the dead letter",
+            SkipCause::Discarded => "an operator discarded it",
             SkipCause::Expired => "the dead letter outlived its retention",
             SkipCause::Cancelled => "an operator removed the sink or label",
             SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",

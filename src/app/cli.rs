@@ -119,6 +119,9 @@ enum Command {
     },
     /// Discard dead letters, marking them as skipped.
     ///
+    /// With row ids and --sink, also skips rows that an ordered sink has yet to receive, and
+    /// records that in the audit log.
+    ///
     /// A row with no outstanding or dead deliveries left expires after the retention period.
     /// Exits with 1 if a row given by id was not changed.
     #[command(after_help = "Example:

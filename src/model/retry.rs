@@ -16,7 +16,7 @@ const DEFAULT_MAX_ATTEMPTS: u32 = 300;
 const MAX_SCHEDULED_DELAY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const MAX_FOREVER_DELAY: Duration = Duration::from_secs(30);
 
-/// Failures after which a commit-order sink sends the next row to test for a poison message.
+/// Failures after which a commit-order sink tests whether the row is a poison message.
 const ORDERED_MAX_ATTEMPTS: u32 = 5;
 
 const WEBHOOK_DELAY_MINUTES: [u64; 7] = [1, 5, 30, 2 * 60, 6 * 60, 12 * 60, 24 * 60];
@@ -200,12 +200,10 @@ pub enum AfterOutage {
 /// Batching for a sink that receives rows in commit order from a single instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OrderOptions {
-    /// Maximum rows per batch.
+    /// Maximum rows per batch and per checkpoint.
     pub(crate) batch_size: usize,
-    /// Minimum delay after a batch that was not full.
+    /// How long to collect rows after the queue has run empty, unless a batch fills up.
     pub(crate) interval: Duration,
-    /// Bisects a failed batch to isolate the failing row.
-    pub(crate) bisect: bool,
     /// Sends the whole event instead of the label's payload.
     pub(crate) full_event: bool,
     /// Waits for an operator before falling back to id order.
@@ -216,14 +214,12 @@ impl OrderOptions {
     pub(crate) const COMMIT: Self = Self {
         batch_size: 128,
         interval: Duration::ZERO,
-        bisect: true,
         full_event: false,
         pauses_on_order_loss: false,
     };
     pub(crate) const AUDIT: Self = Self {
         batch_size: 500,
         interval: Duration::from_secs(5),
-        bisect: false,
         full_event: true,
         pauses_on_order_loss: true,
     };
@@ -240,18 +236,24 @@ impl SinkOptions {
         Self::new().retry(RetryPolicy::webhook())
     }
 
-    /// Delivers in commit order, up to 128 rows per batch, with labels in declaration order.
+    /// Delivers in commit order, one request at a time, with labels in declaration order.
     ///
     /// A new sink first receives all retained rows in id order. Rows committed meanwhile may arrive
-    /// twice. One instance delivers at a time, and a failover repeats everything after the last
-    /// checkpoint. Batches also respect the sink's batch size and its
-    /// [rate limit](RateLimit).
+    /// twice. One instance delivers at a time, and a failover repeats up to 128 rows. A request has
+    /// up to 128 rows, within the sink's [`Limits`](crate::Limits).
     ///
-    /// A failed batch is bisected to isolate the failing row, which blocks later rows while it is
-    /// retried with backoff from 1 s to 5 minutes. After five failures, the next row is sent alone.
-    /// If that succeeds, the failing row is dead-lettered; otherwise the destination is considered
-    /// down. A row that is [rejected](crate::Outcome::Reject) on its own or fails to render is
-    /// dead-lettered immediately. [`RetryPolicy::forever`] disables dead-lettering.
+    /// A failing row blocks later rows. It is read again from the outbox for each retry, so it can
+    /// be edited, deleted or discarded. After five failures and a short delay, it is sent once
+    /// more, immediately followed by the next row:
+    ///
+    /// - If the next row is delivered, the failing row is dead-lettered unless one last attempt
+    ///   succeeds. A destination that recovers just before the next row is sent therefore receives
+    ///   the two in reverse order.
+    /// - If the next row fails too, the destination is considered down, and the failing row is
+    ///   retried about once per poll [interval](crate::Settings::interval).
+    ///
+    /// A row that is [rejected](crate::Outcome::Reject) or fails to render is dead-lettered
+    /// immediately. [`RetryPolicy::forever`] disables dead-lettering, and no row then overtakes.
     ///
     /// Requires a replica set: opening the outbox fails on a standalone server.
     pub fn commit_order() -> Self {
@@ -262,11 +264,11 @@ impl SinkOptions {
         }
     }
 
-    /// Like [`commit_order`](Self::commit_order), but never skips or dead-letters a row.
+    /// Like [`commit_order`](Self::commit_order), but never dead-letters a row.
     ///
     /// The body is the whole event, `{ origin, state, trailers, input }`. Sends up to 500 rows
-    /// every 5 s, or continuously while batches are full. A failed batch is retried unchanged, with
-    /// backoff from 1 s to 5 minutes. A canary is sent only if the sink has a [`RateLimit`].
+    /// every 5 s, or continuously while there are more. A row that fails or is rejected blocks the
+    /// sink until it is accepted, or until an operator deletes or discards it.
     ///
     /// If the oplog rolls over while rows are outstanding, the sink is paused. Resuming it delivers
     /// those rows in id order.

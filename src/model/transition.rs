@@ -76,6 +76,12 @@ pub(crate) enum Transition<'a> {
     /// Skips a dead letter, unless it has changed since it was read.
     #[cfg(feature = "sidecar")]
     Discard(&'a DeadDelivery),
+    /// Skips an outstanding delivery, so that it no longer blocks an ordered sink.
+    #[cfg(feature = "sidecar")]
+    DiscardOutstanding {
+        registry: &'a RegisteredRoutes,
+        route: &'a RouteId,
+    },
     /// Makes a delivered or skipped delivery outstanding again.
     #[cfg(feature = "sidecar")]
     Reopen(&'a RouteId),
@@ -141,8 +147,7 @@ pub(crate) struct SkippedDelivery {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SkipCause {
-    /// An operator discarded the dead letter.
-    #[cfg(feature = "sidecar")]
+    /// An operator discarded the dead letter, or the outstanding delivery to an ordered sink.
     Discarded,
     /// The dead letter outlived the sink's dead-letter retention.
     Expired,
@@ -166,7 +171,6 @@ impl SkipCause {
 
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            #[cfg(feature = "sidecar")]
             Self::Discarded => "discarded",
             Self::Expired => "expired",
             Self::Cancelled => "cancelled",

@@ -264,10 +264,11 @@ impl Driver {
     }
 
     /// Waits for a slot for a prefix of `messages`, which must not be empty. Cancel safe.
-    pub(super) async fn acquire(&self, messages: &[Message]) -> Slot<'_> {
-        let (name, mut changes) = (self.partition(&messages[0]), self.changes());
+    pub(super) async fn acquire(&self, messages: &[impl std::borrow::Borrow<Message>]) -> Slot<'_> {
+        let (name, mut changes) = (self.partition(messages[0].borrow()), self.changes());
         loop {
-            let prefix = messages.iter().take_while(|it| self.partition(it) == name);
+            let prefix = messages.iter().map(|it| it.borrow());
+            let prefix = prefix.take_while(|it| self.partition(it) == name);
             let retry_at = match self.try_acquire(name, prefix) {
                 Ok(slot) => return slot,
                 Err(Blocked::Open(until) | Blocked::RateLimited(until)) => Some(until),
@@ -315,6 +316,13 @@ impl Driver {
         }
         drop(state);
         self.notify();
+    }
+
+    /// Ends the backoff of the partition of `message`, so that a second probe can follow at once.
+    pub(super) fn skip_backoff(&self, message: &Message) {
+        let (mut state, name) = (lock(&self.state), self.partition(message));
+        let partition = self.entry(&mut state.partitions, name);
+        partition.breaker.skip_backoff(Instant::now());
     }
 
     fn open(&self, state: &mut State, name: &str, reason: &str, retry_after: Option<Duration>) {

@@ -1,4 +1,5 @@
-//! The audit log of console actions. A TTL index deletes entries after 90 days.
+//! The audit log of console actions and of discarded outstanding deliveries. A TTL index deletes
+//! entries after 90 days.
 
 use std::time::Duration;
 

@@ -13,14 +13,19 @@ use mongodb::{
 use super::{
     codec,
     cursors::{self, CursorStore},
+    fetch_all,
     registry::Registry,
     retry_delays,
-    state::{RegisteredRoutes, RowUpdate},
+    state::{self, RegisteredRoutes, RowUpdate},
     timed, timed_with,
 };
 use crate::{
     error::Result,
-    model::{route::RouteId, row::RowId, transition::Transition},
+    model::{
+        route::RouteId,
+        row::RowId,
+        transition::{SkipCause, Transition},
+    },
     routing::routes::Routes,
 };
 
@@ -263,10 +268,49 @@ impl CursorStore {
         Ok(rows.into_iter().flatten().collect())
     }
 
+    /// Reads the current version of a row that the stream has returned.
+    ///
+    /// Reads the primary's latest data, because a secondary or the majority snapshot of a new
+    /// primary may lack the row, which would pass for a deletion.
+    pub(crate) async fn reload(&self, row: &RowId, routes: &[RouteId]) -> Result<StoredRow> {
+        let query = self.outbox.rows.find_one(doc! { "_id": codec::id(row) });
+        let query = query.read_concern(ReadConcern::local());
+        Ok(match timed(&self.cursors, READ_OPERATION, query).await? {
+            None => StoredRow::Deleted,
+            Some(raw) if !state::was_routed_to(&raw, routes) => StoredRow::Unrouted,
+            Some(raw) if matches!(raw.get_bool("published"), Ok(true)) => StoredRow::Published,
+            Some(raw) => StoredRow::Unpublished(raw),
+        })
+    }
+
+    /// Returns those of `rows` that an operator has discarded for this sink, with the routes.
+    pub(crate) async fn find_discarded(
+        &self,
+        rows: &[RowId],
+    ) -> Result<Vec<(RowId, Vec<RouteId>)>> {
+        let entry = doc! { "sink": &self.sink, "reason": SkipCause::Discarded.as_str() };
+        let ids: Vec<Bson> = rows.iter().map(codec::id).collect();
+        let filter = doc! { "_id": { "$in": ids }, "skipped": { "$elemMatch": entry } };
+        let query = self.outbox.rows.find(filter);
+        let query = query.projection(doc! { "skipped": 1 });
+        let rows = fetch_all(&self.cursors, READ_OPERATION, query).await?;
+        let parse = |raw: &RawDocumentBuf| Some((codec::read_row_id(raw)?, state::discarded(raw)));
+        Ok(rows.iter().filter_map(parse).collect())
+    }
+
     fn unscheduled_filter(&self, routes: &[RouteId]) -> Document {
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
         doc! { "$elemMatch": { "sink": &self.sink, "label": { "$in": labels }, "nextAttemptAt": null } }
     }
+}
+
+/// The current state of a row that an ordered sink is about to retry.
+pub(crate) enum StoredRow {
+    Deleted,
+    /// It was routed before the sink was registered, so its state says nothing about the sink.
+    Unrouted,
+    Published,
+    Unpublished(RawDocumentBuf),
 }
 
 pub(crate) struct IdScan<'a> {

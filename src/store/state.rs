@@ -143,6 +143,12 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
         }
         #[cfg(feature = "sidecar")]
+        Transition::DiscardOutstanding { registry, route } => doc! {
+            "published": false,
+            "$or": [{ "deliveries": null }, { "deliveries": has_entry(route) }],
+            "$expr": is_fresh(registry.read_at),
+        },
+        #[cfg(feature = "sidecar")]
         Transition::Reopen(route) => {
             let absent = doc! { "$not": has_entry(route) };
             doc! { "$or": is_routed(), "deliveries": &absent, "dead": &absent }
@@ -206,6 +212,11 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
         Transition::Discard(dead) => {
             let change = skip("dead", &matches_route(&dead.route), SkipCause::Discarded);
             (None, vec![change])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardOutstanding { registry, route } => {
+            let change = skip("deliveries", &matches_route(route), SkipCause::Discarded);
+            (Some(registry), vec![change])
         }
         #[cfg(feature = "sidecar")]
         Transition::ClearBackoff(route) => {
@@ -505,7 +516,20 @@ pub(crate) fn sanitize_error(reason: &str) -> Arc<str> {
     line.take(MAX_ERROR_LEN).collect::<String>().trim().into()
 }
 
-#[cfg(feature = "sidecar")]
+/// Returns `false` if the row was routed without any of `routes`, and none was added later.
+pub(super) fn was_routed_to(raw: &RawDocument, routes: &[RouteId]) -> bool {
+    let mut reopened = entries(raw, "reopened").filter_map(parse_route);
+    let has_route = |routed: Vec<i32>| routes.iter().any(|it| routed.contains(&it.fingerprint()));
+    parse_routed(raw).is_none_or(has_route) || reopened.any(|route| routes.contains(&route))
+}
+
+/// Returns the routes that an operator has discarded.
+pub(super) fn discarded(raw: &RawDocument) -> Vec<RouteId> {
+    let cause = Some(SkipCause::Discarded.as_str());
+    let discarded = entries(raw, "skipped").filter(|entry| entry.get_str("reason").ok() == cause);
+    discarded.filter_map(parse_route).collect()
+}
+
 pub(super) fn parse_routed(raw: &RawDocument) -> Option<Vec<i32>> {
     let entries = raw.get_array("routed").ok()?.into_iter();
     Some(entries.filter_map(|entry| entry.ok()?.as_i32()).collect())
@@ -561,7 +585,6 @@ pub(super) fn parse_reopened(raw: &RawDocument) -> Vec<(RouteId, u32)> {
     entries(raw, "reopened").filter_map(entry).collect()
 }
 
-#[cfg(feature = "sidecar")]
 fn entries<'a>(
     raw: &'a RawDocument,
     field: &str,

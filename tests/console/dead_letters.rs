@@ -276,9 +276,7 @@ async fn discarded_dead_letters_are_listed_and_replayable() {
 
     browser.open(&fixture.page("/rows?state=skipped")).await;
     browser.click(&ids[0]).await;
-    browser
-        .wait_for("an operator discarded the dead letter")
-        .await;
+    browser.wait_for("an operator discarded it").await;
     browser.click("Replay").await;
     browser.wait_for("1 delivered").await;
 

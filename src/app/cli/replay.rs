@@ -1,8 +1,10 @@
 //! The `replay` and `discard` commands.
 
+use bson::DateTime;
 use clap::Args;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use super::{
     failure::{CliError, CliResult, print_stderr},
@@ -17,7 +19,10 @@ use crate::{
         replay::{Operation, Plan, SkipReason},
     },
     model::route::RouteId,
-    store::inspect::StateFilter,
+    store::{
+        audit_log::{AuditEntry, AuditLog, AuditResult},
+        inspect::StateFilter,
+    },
 };
 
 /// The arguments that `replay` and `discard` share.
@@ -46,7 +51,7 @@ impl ReplayArgs {
         if operation == Operation::Discard
             && filter.state.is_some_and(|state| state != StateFilter::Dead)
         {
-            let expected = "only dead letters can be discarded; `toa-outbox sinks remove` drops outstanding deliveries";
+            let expected = "only dead letters can be discarded by state; to unblock an ordered sink, pass the row id and --sink";
             return Err(invalid_arg("--state", "", expected).into());
         }
         let verb = match (operation, self.dry_run) {
@@ -56,12 +61,29 @@ impl ReplayArgs {
             (Operation::Discard, true) => "would discard",
         };
         let (_, outboxes) = target.open(options).await?;
-        let ids = filter.ids.clone();
+        let (ids, sink) = (filter.ids.clone(), filter.sink.clone());
         let mut plan =
             Plan::new(operation, &outboxes.database, &outboxes.collections, filter).await?;
         // Warn first, so that the operator does not wait for a canary that cannot be delivered.
         for warning in plan.warnings().await? {
             print_stderr(&warning);
+        }
+
+        let audit_log = AuditLog::new(&outboxes.database);
+        let entry = (plan.discards_outstanding() && !self.dry_run).then(|| AuditEntry {
+            id: Uuid::now_v7().simple().to_string(),
+            actor: std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)")),
+            action: "discard".into(),
+            subject: format!(
+                "rows {} for ordered sink {}",
+                ids.join(", "),
+                sink.unwrap_or_default()
+            ),
+            at: DateTime::now(),
+            result: None,
+        });
+        if let Some(entry) = &entry {
+            audit_log.begin(entry).await?;
         }
 
         let bar = progress_bar(plan.summary.remaining, "deliveries");
@@ -88,6 +110,15 @@ impl ReplayArgs {
             "{verb} {} rows ({} deliveries, {} bytes); {} deliveries unchanged, {} remaining",
             summary.rows, summary.deliveries, summary.bytes, summary.skipped, summary.remaining
         );
+        if let Some(entry) = &entry {
+            let result = AuditResult {
+                at: DateTime::now(),
+                affected: summary.deliveries,
+                outcome: text.clone(),
+                has_failed: result.is_err(),
+            };
+            audit_log.end(&entry.id, &result).await?;
+        }
         let mut document = json!(summary);
         document["dryRun"] = json!(self.dry_run);
         output.print(&document, text)?;

@@ -82,6 +82,9 @@ impl Transition<'_> {
             Self::Discard(letter) => {
                 row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
             }
+            Self::DiscardOutstanding { route, .. } => {
+                row.skip_delivery(route, SkipCause::Discarded, now);
+            }
             Self::ClearBackoff(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
                     entry.next_attempt_at = entry.next_attempt_at.min(Some(now.0));
@@ -98,6 +101,7 @@ impl Transition<'_> {
             | Self::Complete { registry, .. }
             | Self::DeadLetterOrphans { registry, .. }
             | Self::SkipBacklog { registry, .. }
+            | Self::DiscardOutstanding { registry, .. }
             | Self::AddRoutes { registry, .. } => Some(registry),
             _ => None,
         }
@@ -132,6 +136,9 @@ impl Transition<'_> {
                 let is_same =
                     |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
                 row.is_routed() && row.dead.iter().any(is_same)
+            }
+            Self::DiscardOutstanding { route, .. } => {
+                !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
             }
             Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
             Self::ClearBackoff(route) => {

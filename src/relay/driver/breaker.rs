@@ -150,6 +150,13 @@ impl Breaker {
         }
     }
 
+    /// Makes an open breaker admit its probe now.
+    pub(super) fn skip_backoff(&mut self, now: Instant) {
+        if let Some(outage) = &mut self.outage {
+            outage.probe_at = now;
+        }
+    }
+
     /// Closes the breaker without a probe.
     pub(super) fn reset(&mut self) {
         if self.outage.take().is_some() {

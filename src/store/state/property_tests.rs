@@ -22,7 +22,7 @@ use crate::{
 const SEEDS: u64 = 40;
 const ROWS: usize = 12;
 const STEPS: usize = 20;
-const VARIANTS: usize = 12;
+const VARIANTS: usize = 13;
 
 /// Times are either long past or whole hours from the start, so the server's clock can be rounded.
 const HOUR: i64 = 3_600_000;
@@ -298,6 +298,7 @@ async fn transitions_match_their_definition() {
                 Transition::RenewTtl,
                 Transition::Replay(dead),
                 Transition::Discard(dead),
+                Transition::DiscardOutstanding { registry, route },
                 Transition::Reopen(route),
                 Transition::ClearBackoff(route),
             ];

@@ -8,9 +8,12 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bson::{Bson, RawDocument, Timestamp};
-use tokio::{sync::mpsc, time::Instant};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    time::Instant,
+};
 
-use super::{Item, OrderedStream, StopReason};
+use super::{OrderedStream, StopReason, item::Item};
 use crate::{
     error::Error,
     model::{clock::LeaseDeadline, row::RowId},
@@ -30,6 +33,12 @@ const MAX_SKEW_MS: i64 = 60_000;
 
 const MAX_DEDUP_ROWS: usize = 100_000;
 
+/// The total raw size of the rows that a stream holds.
+const MAX_BYTES: u32 = 8 * 1024 * 1024;
+
+/// The most that one row counts towards [`MAX_BYTES`], so that the head and a neighbour always fit.
+pub(super) const MAX_ROW_BYTES: u32 = MAX_BYTES / 2;
+
 impl OrderedStream {
     /// Reads the backlog, if any, and then the stream, until the receiver is dropped.
     pub(super) async fn read(
@@ -39,12 +48,16 @@ impl OrderedStream {
         items: mpsc::Sender<Item>,
     ) -> Result<(), StopReason> {
         let mut dedup = BacklogDedup::default();
+        let budget = Arc::new(Semaphore::new(MAX_BYTES as usize));
         let start_ms = i64::from(cursor.start.time) * 1000;
         if cursor.phase == Phase::Backlog {
             let batch_size = u32::try_from(self.order.batch_size).unwrap_or(u32::MAX);
             let mut rows = self.cursors.read_backlog(&cursor, batch_size).await?;
             while self.cursors.advance(&mut rows).await? {
-                let item = self.build_item(Phase::Backlog, rows.current(), None, &deadline);
+                self.set_error(None);
+                let permit = reserve(&budget, rows.current()).await;
+                let mut item = self.build_item(Phase::Backlog, rows.current(), None, &deadline);
+                item.permit = permit;
                 if let Some(row) = &item.row
                     && item
                         .created_at
@@ -58,7 +71,8 @@ impl OrderedStream {
             }
             cursor.phase = Phase::Stream;
         }
-        self.read_stream(cursor, dedup, &deadline, &items).await
+        self.read_stream(cursor, dedup, &deadline, &budget, &items)
+            .await
     }
 
     async fn read_stream(
@@ -66,6 +80,7 @@ impl OrderedStream {
         cursor: Cursor,
         mut dedup: BacklogDedup,
         deadline: &LeaseDeadline,
+        budget: &Arc<Semaphore>,
         items: &mpsc::Sender<Item>,
     ) -> Result<(), StopReason> {
         let resume_token = cursor
@@ -89,6 +104,7 @@ impl OrderedStream {
         let mut stream = InsertStream::resume_outbox(store, cursor.start, resume_token)
             .await
             .map_err(|error| classify(error, false))?;
+        self.set_error(None);
         let route_ids = self.routes().ids(self.sink.routes);
         let (mut scan, mut next_scan) = (self.cursors.scan_outstanding(&route_ids), Instant::now());
         // Outstanding rows, and the fence that was read after listing them.
@@ -131,7 +147,10 @@ impl OrderedStream {
                     if row_id(row).is_some_and(|id| dedup.is_duplicate(&id)) {
                         Item::new(cursor.phase, None, inserted.resume_token())
                     } else {
-                        self.build_item(cursor.phase, row, inserted.resume_token(), deadline)
+                        Item {
+                            permit: reserve(budget, row).await,
+                            ..self.build_item(cursor.phase, row, inserted.resume_token(), deadline)
+                        }
                     }
                 }
                 None => Item::new(cursor.phase, None, stream.resume_token()),
@@ -198,6 +217,13 @@ impl OrderedStream {
         }
         item
     }
+}
+
+/// Waits until `raw` fits in the stream's byte budget.
+async fn reserve(budget: &Arc<Semaphore>, raw: &RawDocument) -> Option<OwnedSemaphorePermit> {
+    let bytes = raw.as_bytes().len().min(MAX_ROW_BYTES as usize) as u32;
+    // Cannot fail, because the semaphore is never closed.
+    budget.clone().acquire_many_owned(bytes).await.ok()
 }
 
 /// Backlog rows that were written around the cursor's start, which the stream may repeat.

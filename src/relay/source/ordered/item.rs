@@ -1,0 +1,113 @@
+//! A row on its way through an ordered stream.
+
+use bson::Bson;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::{
+    model::row::RowId,
+    relay::{
+        completer::{Completion, EventKey},
+        in_flight::Attempts,
+        worker::SinkHandle,
+    },
+    routing::{message::Message, routes::RouteSet},
+    sink::Outcome,
+    store::{Attempt, cursors::Phase},
+};
+
+pub(super) struct Item {
+    /// The phase it was read in. The cursor enters this phase once it advances past the item.
+    pub(super) phase: Phase,
+    /// `None` if the item only reports stream progress.
+    pub(super) row: Option<RowId>,
+    /// The resume token after this item. `None` in the backlog phase.
+    pub(super) token: Option<Bson>,
+    /// Messages not yet delivered, each with the routes it covers.
+    pub(super) unsent: Vec<(RouteSet, Message)>,
+    /// Final results for the other routes, from the sink or from rendering.
+    pub(super) results: Vec<(usize, Attempt, Outcome)>,
+    /// Why the row can be neither delivered nor dead-lettered.
+    pub(super) blocked: Option<String>,
+    /// In Unix milliseconds.
+    pub(super) created_at: Option<i64>,
+    /// When the row was last known not to be discarded, if later than `created_at`.
+    pub(super) checked_at: Option<i64>,
+    /// `None` if the row could not be decoded.
+    pub(super) event: Option<EventKey>,
+    /// Rows that the stream has passed by this point and that may still be outstanding.
+    pub(super) passed_rows: Vec<RowId>,
+    /// The row's share of the stream's byte budget.
+    pub(super) permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Item {
+    pub(super) fn new(phase: Phase, row: Option<RowId>, token: Option<Bson>) -> Self {
+        Self {
+            phase,
+            created_at: row.as_ref().and_then(RowId::timestamp_millis),
+            checked_at: None,
+            row,
+            token,
+            unsent: Vec::new(),
+            results: Vec::new(),
+            blocked: None,
+            event: None,
+            passed_rows: Vec::new(),
+            permit: None,
+        }
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.unsent.is_empty() && self.blocked.is_none()
+    }
+
+    /// Records the final outcome of the unsent message at `index`.
+    pub(super) fn finish(&mut self, index: usize, attempt: Attempt, outcome: &Outcome) {
+        let (routes, _) = self.unsent.remove(index);
+        let results = routes.iter().map(|route| (route, attempt, outcome.clone()));
+        self.results.extend(results);
+    }
+
+    /// Drops the messages for `routes`, which an operator has discarded. Returns `true` if that
+    /// changes what is left to send.
+    pub(super) fn discard(&mut self, routes: RouteSet) -> bool {
+        let before = self.unsent.len();
+        let is_kept = |(covered, _): &(RouteSet, Message)| !covered.difference(routes).is_empty();
+        self.unsent.retain(is_kept);
+        self.results.retain(|(route, ..)| !routes.contains(*route));
+        self.blocked.take().is_some() || self.unsent.len() < before
+    }
+
+    /// Takes the messages from `current`, a later read of the same row, except for routes that
+    /// already have a result. Returns `true` if the messages have changed.
+    pub(super) fn update(&mut self, mut current: Self) -> bool {
+        if self.blocked.is_some() {
+            // Nothing was sent, and the repair may change which labels apply.
+            self.results.clear();
+        }
+        let finished: RouteSet = self.results.iter().map(|(route, ..)| *route).collect();
+        let (unsent, results) = (&mut current.unsent, &mut current.results);
+        unsent.retain(|(routes, _)| !routes.difference(finished).is_empty());
+        results.retain(|(route, ..)| !finished.contains(*route));
+        self.results.append(results);
+        let has_changed = self.blocked != current.blocked || !self.bodies().eq(current.bodies());
+        (self.unsent, self.blocked) = (current.unsent, current.blocked);
+        self.event = current.event.or(self.event.take());
+        has_changed
+    }
+
+    fn bodies(&self) -> impl Iterator<Item = &[u8]> {
+        self.unsent.iter().map(|(_, message)| message.body())
+    }
+
+    pub(super) fn to_completion(&self, sink: &SinkHandle) -> Option<Completion> {
+        let row = self.row.as_ref().filter(|_| !self.results.is_empty())?;
+        let mut completion = Completion::new(row, Attempts::default());
+        completion.outcome.event = self.event.clone();
+        for (route, attempt, result) in &self.results {
+            completion.attempts.add(*route, *attempt);
+            completion.record(*route, sink.resolve(row, *route, *attempt, result));
+        }
+        Some(completion)
+    }
+}
