@@ -6,6 +6,7 @@ mod modes;
 mod order;
 mod outage;
 mod poison;
+mod unblock;
 
 use std::{
     collections::BTreeSet,
@@ -61,7 +62,6 @@ struct Record {
     position: Option<String>,
     body: Vec<u8>,
     is_replay: bool,
-    is_live: bool,
 }
 
 impl Sink for RecordingSink {
@@ -83,16 +83,16 @@ impl Sink for RecordingSink {
             }
             return Err(BatchError::failed("injected failure"));
         }
-        if contains_any(&inner.rejected) {
-            return Ok(vec![
-                Outcome::Reject("injected rejection".into());
-                batch.len()
-            ]);
-        }
-        inner
-            .records
-            .send_modify(|records| records.extend(batch.iter().map(Record::from_message)));
-        Ok(vec![Outcome::Delivered; batch.len()])
+        let rejected = inner.rejected.lock().unwrap();
+        let respond = |message: &Message| {
+            if rejected.contains(message.row_id()) {
+                return Outcome::Reject("injected rejection".into());
+            }
+            let record = Record::from_message(message);
+            inner.records.send_modify(|records| records.push(record));
+            Outcome::Delivered
+        };
+        Ok(batch.iter().map(respond).collect())
     }
 }
 
@@ -120,7 +120,6 @@ impl Record {
             position: message.position().map(ToOwned::to_owned),
             body: message.body().to_owned(),
             is_replay: message.is_replay(),
-            is_live: message.position().is_some(),
         }
     }
 }

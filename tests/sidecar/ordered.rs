@@ -265,6 +265,45 @@ async fn audit_sink_gets_full_events_and_never_skips() {
 }
 
 #[tokio::test]
+async fn discard_unblocks_audit_sink_and_is_audited() {
+    let fixture = WebhookFixture::new().await;
+    fixture.base.write(1).await;
+    let sidecar = fixture.start(&fixture.sink("audit", "order = \"audit\""));
+    fixture.wait_for("audit", 1).await;
+    let rows = [0; 3].map(|_| row(doc! { "material": "iron" }));
+    let [blocking, queued, last] = rows.clone().map(|(id, _)| id);
+    let rejected = blocking.clone();
+    fixture.hook.respond_with(move |request| {
+        let is_rejected = request.text().contains(&rejected);
+        Reply::status(if is_rejected { 413 } else { 204 })
+    });
+    for (_, row) in rows {
+        fixture.base.rows().insert_one(row).await.unwrap();
+    }
+    sidecar
+        .wait_for_log("ordered delivery is blocked on a row")
+        .await;
+
+    let unnamed = fixture.cli(&["discard", &blocking]).await;
+    assert_eq!(unnamed.status.code(), Some(1), "the sink must be named");
+    for id in [&queued, &blocking] {
+        let discard = ["discard", id, "--sink", "audit", "--json"];
+        fixture.cli_json(&discard).await;
+    }
+    fixture.wait_for("audit", 2).await;
+    fixture.base.wait_published().await;
+    assert_eq!(fixture.row_ids("audit")[1..], [last]);
+    let actions: Collection<Document> = fixture.base.database.collection("outbox_actions");
+    for id in [&queued, &blocking] {
+        let shown = fixture.cli_json(&["show", id, "--json"]).await;
+        assert_eq!(shown[0]["messages"][0]["delivery"]["state"], "skipped");
+        let entry = doc! { "action": "discard", "subject": { "$regex": id }, "result.affected": 1 };
+        assert_eq!(actions.count_documents(entry).await.unwrap(), 1);
+    }
+    assert!(sidecar.stop().await.success());
+}
+
+#[tokio::test]
 async fn new_collection_gets_its_own_cursor() {
     let fixture = WebhookFixture::new().await;
     fixture.base.write(1).await;

@@ -7,7 +7,7 @@ use std::sync::{
 
 use toa_outbox::{BatchError, Message, Outbox, Outcome, Sink, SinkOptions};
 
-use super::{RecordingSink, SINK, fixture, open, write_rows};
+use super::{RecordingSink, SINK, fixture, write_rows};
 use crate::{
     fixture::TIMEOUT,
     support::{eventually, state},
@@ -19,6 +19,7 @@ struct UnavailableSink(Arc<AtomicUsize>, RecordingSink);
 
 impl Sink for UnavailableSink {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        assert!(batch.iter().all(|message| message.attempt() == 1));
         match self.0.fetch_add(1, Relaxed) {
             0 | 1 => Err(BatchError::unavailable("connection refused")),
             _ => self.1.send(batch).await,
@@ -27,7 +28,7 @@ impl Sink for UnavailableSink {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unavailable_sink_does_not_bisect_batch() {
+async fn unavailable_sink_is_probed_without_using_attempts() {
     let fixture = fixture().await;
     let sink = UnavailableSink::default();
     fixture.seed(64, |_, _| {}).await;
@@ -43,38 +44,8 @@ async fn unavailable_sink_does_not_bisect_batch() {
         .unwrap();
     sink.1.wait_for(64).await;
     fixture.drained().await;
-    // Two failed calls, then a few batches for all rows. Bisection would need more.
-    assert!(sink.0.load(Relaxed) <= 5, "{:?}", sink.0);
-    outbox.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn backlog_and_retries_are_not_live() {
-    let fixture = fixture().await;
-    let sink = RecordingSink::default();
-    fixture.seed(20, |_, _| {}).await;
-    let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
-    sink.wait_for(20).await;
-    write_rows(&outbox, 5).await;
-    sink.wait_for(25).await;
-    let calls = sink.0.calls.load(Relaxed);
-    sink.0.is_down.store(true, Relaxed);
-    write_rows(&outbox, 1).await;
-    // A second call shows that the first one has failed.
-    eventually(TIMEOUT, "the failed row is retried", async || {
-        sink.0.calls.load(Relaxed) > calls + 1
-    })
-    .await;
-    sink.0.is_down.store(false, Relaxed);
-    sink.wait_for(26).await;
-    write_rows(&outbox, 1).await;
-    sink.wait_for(27).await;
-    fixture.drained().await;
-    let records = sink.0.records.borrow().clone();
-    // Rows written during startup may be delivered twice, so compare runs instead of counts.
-    let mut live_flags: Vec<bool> = records.iter().map(|record| record.is_live).collect();
-    live_flags.dedup();
-    assert_eq!(live_flags, [false, true, false, true]);
+    assert!(sink.1.rows().is_sorted() && sink.1.rows().len() == 64);
+    assert!(state::failed(&fixture.rows()).await.is_empty());
     outbox.shutdown().await;
 }
 

@@ -91,7 +91,8 @@ async fn rejection_dead_letters_but_outage_does_not() {
 async fn poison_row_is_dead_lettered_and_replayable() {
     let (fixture, sink, outbox, row) = run_with_poison(|sink| &sink.0.failing).await;
     let dead_letter = dead_letters(&fixture).await.remove(0);
-    assert_eq!(dead_letter.attempts, 5);
+    // Five attempts, and one each before and after the next row.
+    assert_eq!(dead_letter.attempts, 7);
     // Fix the sink and replay the dead letter.
     sink.0.failing.lock().unwrap().clear();
     state::replay(&fixture.rows(), &dead_letter.row, &dead_letter.route).await;
@@ -139,8 +140,7 @@ async fn failure_count_survives_owner_change() {
         (dead.len(), dead_row_id(&dead[0])),
         (1, poison_id.to_string())
     );
-    // There is a sixth attempt if the fourth owner shut down right after the fifth.
-    assert!((5..=6).contains(&dead[0].attempts), "{}", dead[0].attempts);
+    assert_eq!(dead[0].attempts, 7);
     let attempts: Vec<u32> = sink
         .0
         .single_failures
@@ -163,7 +163,7 @@ async fn failure_count_survives_owner_change() {
     outbox.shutdown().await;
 }
 
-/// Probes the next row after the first failure, and schedules the next retry an hour later.
+/// Starts testing the next row after the first failure, without waiting for the schedule.
 fn single_attempt() -> SinkOptions {
     let policy = RetryPolicy::schedule([Duration::from_secs(3600)]).max_attempts(1);
     SinkOptions::commit_order().retry(policy)
