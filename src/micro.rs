@@ -5,7 +5,10 @@ use std::{collections::HashSet, hint::black_box};
 use bson::doc;
 
 use crate::{
-    model::row::{Change, Row, RowId},
+    model::{
+        raw_event::RawEvent,
+        row::{Change, Row, RowId},
+    },
     relay::in_flight::{Attempts, InFlight, Source},
     routing::{label::Encoding, routes::RouteSet},
     store::{decode, encode},
@@ -25,8 +28,11 @@ pub fn steps() -> Vec<(&'static str, Step)> {
 }
 
 fn encode_step() -> Step {
-    let row = row();
-    Box::new(move || drop(black_box(encode(black_box(&row)))))
+    let (mut row, event) = (row(), change().into());
+    Box::new(move || {
+        row.event = RawEvent::encode(black_box(&event)).expect("the sample is valid BSON");
+        drop(black_box(encode(&row)));
+    })
 }
 
 fn decode_step() -> Step {
@@ -35,10 +41,10 @@ fn decode_step() -> Step {
 }
 
 fn render_step() -> Step {
-    let change = change();
+    let row = row();
     Box::new(move || {
-        let change = black_box(&change);
-        drop(black_box(Encoding::Json.encode_document(&change.state)));
+        let payload = black_box(&row).event.payload();
+        drop(black_box(Encoding::Json.encode_raw(payload)));
     })
 }
 
@@ -62,7 +68,7 @@ fn row() -> Row {
         id: RowId::new(),
         lane: 42,
         pending: 1_700_000_000_000,
-        event: change().into(),
+        event: RawEvent::encode(&change().into()).expect("the sample is valid BSON"),
     }
 }
 

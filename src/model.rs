@@ -7,6 +7,7 @@ pub(crate) mod lane;
 pub(crate) mod lock;
 pub(crate) mod pause;
 pub(crate) mod rate_limit;
+pub(crate) mod raw_event;
 pub(crate) mod retention;
 pub(crate) mod retry;
 pub(crate) mod route;

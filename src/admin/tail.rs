@@ -75,14 +75,16 @@ impl RowTail {
                 .map_or_else(|| collection.to_owned(), |component| component.id()),
             None => return Ok(None),
         };
-        let payload = || decode(raw).map_or(Bson::Null, |row| row.event.payload());
+        let payload = || Bson::try_from(decode(raw).ok()?.event.payload()).ok();
         let row = RowSummary::from_raw(raw);
         Ok(Some(CommittedRow {
             id: row.id,
             component,
             lane: row.lane,
             pending: row.pending,
-            state: self.with_state.then(|| payload().into_relaxed_extjson()),
+            state: self
+                .with_state
+                .then(|| payload().unwrap_or_default().into_relaxed_extjson()),
         }))
     }
 }

@@ -19,6 +19,7 @@ use crate::{
     error::{Error, Result},
     model::{
         clock::millis,
+        raw_event::RawEvent,
         row::{EventData, Row, RowId, now_millis},
         settings::Settings,
     },
@@ -282,7 +283,7 @@ impl Outbox {
                 return Ok(existing);
             }
         }
-        let row = self.build_row(content, event.id.unwrap_or(id), not_before);
+        let row = self.build_row(content, event.id.unwrap_or(id), not_before)?;
         let document = if self.inner.component.integrity {
             encode_with_digest(&row)
         } else {
@@ -331,7 +332,9 @@ impl Outbox {
 
     /// Sets `pending` to `not_before` if given. Otherwise a row that this process will publish on
     /// commit is due after the gap, so that polls skip it, and any other row is due now.
-    fn build_row(&self, event: EventData, id: RowId, not_before: Option<i64>) -> Row {
+    fn build_row(&self, event: EventData, id: RowId, not_before: Option<i64>) -> Result<Row> {
+        let event =
+            RawEvent::encode(&event).map_err(|error| self.encode_error("the event", error))?;
         let settings = &self.inner.settings;
         let gap = millis(settings.gap());
         let (lane, delay) = match &self.inner.mode {
@@ -345,12 +348,12 @@ impl Outbox {
             // Inline rows are never stored, so these values are unused.
             Mode::Inline { .. } => (0, gap),
         };
-        Row {
+        Ok(Row {
             id,
             lane,
             pending: not_before.unwrap_or_else(|| now_millis().saturating_add(delay)),
             event,
-        }
+        })
     }
 }
 

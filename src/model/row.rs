@@ -6,6 +6,8 @@ use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
+use super::raw_event::RawEvent;
+
 /// An entity change, the input of a label's condition and payload.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
@@ -89,13 +91,6 @@ impl From<Change> for EventData {
 }
 
 impl EventData {
-    pub(crate) fn kind(&self) -> EventKind {
-        match self {
-            Self::Change(_) => EventKind::Change,
-            Self::Named(_) => EventKind::Named,
-        }
-    }
-
     pub(crate) fn headers(&self) -> &Document {
         match self {
             Self::Change(change) => &change.headers,
@@ -107,14 +102,6 @@ impl EventData {
         match self {
             Self::Change(change) => &mut change.headers,
             Self::Named(named) => &mut named.headers,
-        }
-    }
-
-    /// Returns the default payload, which a label can override.
-    pub(crate) fn payload(&self) -> Bson {
-        match self {
-            Self::Change(change) => change.state.clone().into(),
-            Self::Named(named) => named.payload.clone(),
         }
     }
 
@@ -135,6 +122,7 @@ impl EventData {
         }
     }
 
+    #[cfg(any(test, feature = "sidecar"))]
     pub(crate) fn entity_id(&self) -> &Bson {
         match self {
             Self::Change(change) => change.state.get("_id").unwrap_or(&Bson::Null),
@@ -144,14 +132,15 @@ impl EventData {
 }
 
 /// An event as stored in the outbox. Messages are rendered from it at delivery time.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Debug)]
+#[cfg_attr(test, derive(Clone, PartialEq))]
 pub(crate) struct Row {
     pub(crate) id: RowId,
     /// The partition, below [`LANES`](crate::LANES). It selects an instance and implies no order.
     pub(crate) lane: u8,
     /// Until this time, in Unix milliseconds, only the writer may publish the row.
     pub(crate) pending: i64,
-    pub(crate) event: EventData,
+    pub(crate) event: RawEvent,
 }
 
 impl Row {

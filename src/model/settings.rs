@@ -7,6 +7,7 @@ mod uri;
 
 use std::{collections::HashMap, fmt, path::PathBuf, time::Duration};
 
+use bytesize::ByteSize;
 use humantime::format_duration;
 use serde::Deserialize;
 
@@ -73,6 +74,11 @@ pub struct Settings {
     /// to ten times as many row ids. Set by `TOA_OUTBOX_MAX_IN_FLIGHT`.
     #[serde(deserialize_with = "de::positive")]
     pub max_in_flight: u32,
+    /// Memory budget per sink for the rows in flight and their message bodies, in bytes, from 1 KiB
+    /// to 64 GiB. Defaults to 16 MiB. A larger row is still delivered. Also limits the buffer of a
+    /// [`Subscription`](crate::Subscription). Set by `TOA_OUTBOX_MAX_IN_FLIGHT_BYTES`, with a unit.
+    #[serde(deserialize_with = "de::size")]
+    pub max_in_flight_bytes: u64,
     /// Heartbeat interval, from 10 ms to 1 minute. Defaults to 2 s. An instance loses its lanes
     /// after three missed heartbeats. Set by `TOA_ATOMICITY_INTERVAL`.
     #[serde(deserialize_with = "de::duration")]
@@ -134,6 +140,7 @@ impl Default for Settings {
             retention: None,
             defer: false,
             max_in_flight: 1000,
+            max_in_flight_bytes: 16 << 20,
             heartbeat: Duration::from_secs(2),
             auto_migrate: true,
             backlog_limit: None,
@@ -163,6 +170,7 @@ impl fmt::Debug for Settings {
             .field("retention", &self.retention)
             .field("defer", &self.defer)
             .field("max_in_flight", &self.max_in_flight)
+            .field("max_in_flight_bytes", &self.max_in_flight_bytes)
             .field("heartbeat", &self.heartbeat)
             .field("auto_migrate", &self.auto_migrate)
             .field("backlog_limit", &self.backlog_limit)
@@ -226,6 +234,10 @@ impl Settings {
             if !(1..=max).contains(&value) {
                 return invalid(name, &value, &format!("an integer from 1 to {max}"));
             }
+        }
+        if !(1 << 10..=64 << 30).contains(&self.max_in_flight_bytes) {
+            let value = ByteSize(self.max_in_flight_bytes);
+            return invalid("max_in_flight_bytes", &value, "a size from 1KiB to 64GiB");
         }
         if let Some(limit) = self.backlog_limit.filter(|limit| !limit.is_valid()) {
             return invalid("backlog_limit", &limit, backlog_limit::EXPECTED);
@@ -308,6 +320,8 @@ mod tests {
             ("TOA_OUTBOX_RETENTION", "99999999999"),
             ("TOA_OUTBOX_DEFER", "maybe"),
             ("TOA_OUTBOX_MAX_IN_FLIGHT", "1e3"),
+            ("TOA_OUTBOX_MAX_IN_FLIGHT_BYTES", "4096"),
+            ("TOA_OUTBOX_MAX_IN_FLIGHT_BYTES", "16B"),
             ("TOA_OUTBOX_BACKLOG_LIMIT", "0"),
             ("TOA_OUTBOX_BACKLOG_LIMIT", "64XB"),
             ("TOA_ATOMICITY_INTERVAL", "5"),

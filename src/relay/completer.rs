@@ -35,8 +35,9 @@ use crate::{
     error::Result,
     model::{
         clock::sleep_until_opt,
+        raw_event::RawEvent,
         route::RouteId,
-        row::{EventData, EventKind, RowId},
+        row::{EventKind, RowId},
         transition::{RegisteredRoute, SkipCause, Transition},
     },
     routing::routes::{RouteSet, Routes, matches_name},
@@ -68,11 +69,8 @@ pub(super) enum EventKey {
 }
 
 impl EventKey {
-    pub(super) fn new(event: &EventData) -> Self {
-        match event {
-            EventData::Change(_) => Self::Change,
-            EventData::Named(named) => Self::Named(named.name.as_str().into()),
-        }
+    pub(super) fn new(event: &RawEvent) -> Self {
+        event.name().cloned().map_or(Self::Change, Self::Named)
     }
 }
 
@@ -256,6 +254,8 @@ struct Batch {
     is_awaited: bool,
     /// Rows that await more outcomes, with the arrival time of the latest one.
     partial: HashMap<RowId, (Instant, Completion)>,
+    /// No later than the earliest time in `partial`, which therefore needs no scan per completion.
+    partial_since: Option<Instant>,
 }
 
 impl Completer {
@@ -324,8 +324,9 @@ impl Completer {
         if is_last {
             batch.push_ready(completion);
         } else {
-            let row = completion.row.clone();
-            batch.partial.insert(row, (Instant::now(), completion));
+            let (row, now) = (completion.row.clone(), Instant::now());
+            batch.partial_since.get_or_insert(now);
+            batch.partial.insert(row, (now, completion));
         }
     }
 
@@ -513,11 +514,14 @@ impl Batch {
         batch_linger: Duration,
     ) -> Option<Vec<Completion>> {
         // Stop waiting for the remaining outcomes of rows that have lingered long enough.
-        let is_late =
-            |_: &RowId, (since, _): &mut (Instant, Completion)| since.elapsed() >= partial_linger;
-        let late: Vec<_> = self.partial.extract_if(is_late).collect();
-        for (_, (_, completion)) in late {
-            self.push_ready(completion);
+        let now = Instant::now();
+        let is_late = |since: Instant| now - since >= partial_linger;
+        if self.partial_since.is_some_and(is_late) {
+            let late = self.partial.extract_if(|_, (since, _)| is_late(*since));
+            for (_, (_, completion)) in late.collect::<Vec<_>>() {
+                self.push_ready(completion);
+            }
+            self.partial_since = self.partial.values().map(|(since, _)| *since).min();
         }
         let is_due = self
             .ready_since
@@ -536,11 +540,8 @@ impl Batch {
 
     fn next_deadline(&self, partial_linger: Duration, batch_linger: Duration) -> Option<Instant> {
         let ready = self.ready_since.map(|since| since + batch_linger);
-        let partial = self
-            .partial
-            .values()
-            .map(|(since, _)| *since + partial_linger);
-        partial.chain(ready).min()
+        let partial = self.partial_since.map(|since| since + partial_linger);
+        partial.into_iter().chain(ready).min()
     }
 }
 
@@ -569,9 +570,9 @@ pub(crate) async fn expire_route(
                 is_other && matches_name(other, name) && remaining.contains(other)
             })
         };
-        match &row.event {
-            EventData::Change(_) => route.kind() != EventKind::Change,
-            EventData::Named(named) => !matches_name(route, &named.name) || has_other(&named.name),
+        match row.event.name() {
+            None => route.kind() != EventKind::Change,
+            Some(name) => !matches_name(route, name) || has_other(name),
         }
     };
     let (rows, mut has_more) = store

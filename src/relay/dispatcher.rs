@@ -11,7 +11,7 @@
 use std::{cell::LazyCell, collections::BTreeSet, sync::Arc, time::Duration};
 
 use bson::RawDocument;
-use futures::future::{join_all, select_all};
+use futures::future::select_all;
 
 use super::{
     completer::PumpTimer,
@@ -24,7 +24,8 @@ use crate::{
     model::{
         clock::{BootInstant, LeaseDeadline},
         lock::lock,
-        row::{EventData, Row, now_millis},
+        raw_event::RawEvent,
+        row::{Row, now_millis},
     },
     relay::lease::{Lease, Ownership, leased_routes},
     routing::routes::{RouteSet, Routes},
@@ -52,15 +53,6 @@ pub(crate) struct Dispatcher {
 pub(super) fn routes_to<'a>(sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>) -> RouteSet {
     let routes = sinks.into_iter().map(|sink| sink.routes);
     routes.fold(RouteSet::default(), RouteSet::union)
-}
-
-/// Returns `true` if any worker has a free permit. Waits briefly for all of them, so that they
-/// receive a row together.
-async fn any_permit_soon(workers: &[&Worker], is_new: bool) -> bool {
-    let waits = workers
-        .iter()
-        .map(|worker| worker.limit.wait_briefly(is_new));
-    join_all(waits).await.contains(&true)
 }
 
 impl Dispatcher {
@@ -182,9 +174,10 @@ impl Dispatcher {
                 let Some(lease) = leases.iter().find(covers) else {
                     continue;
                 };
-                let worker = &sink.worker;
+                // Assume one message per route, until the worker has rendered them.
+                let (worker, bytes) = (&sink.worker, row.event.size() * routes.iter().count());
                 if worker.driver.is_available()
-                    && let Some(permit) = worker.limit.try_acquire(is_new)
+                    && let Some(permit) = worker.limit.try_acquire(is_new, bytes)
                 {
                     claimed = claimed.union(routes);
                     permits.push((sink, routes, lease, permit));
@@ -219,9 +212,12 @@ impl Dispatcher {
     pub(super) async fn wait_capacity(&self, routes: RouteSet) -> bool {
         self.in_flight.wait_capacity().await;
         loop {
-            let workers = self.available_workers(routes);
-            if workers.is_empty() || any_permit_soon(&workers, false).await {
-                return !workers.is_empty();
+            if self.any_permit_soon(routes, false).await {
+                return true;
+            }
+            let workers: Vec<&Worker> = self.available_workers(routes).collect();
+            if workers.is_empty() {
+                return false;
             }
             let waits = workers.iter().map(|worker| worker.limit.ready(false));
             let first_free = select_all(waits.map(Box::pin));
@@ -238,15 +234,22 @@ impl Dispatcher {
     /// Returns `true` if a worker has capacity for a streamed row. Waits only briefly, because the
     /// change listener also serves other outboxes. Cancel safe.
     pub(super) async fn has_capacity_soon(&self, routes: RouteSet) -> bool {
-        self.in_flight.has_capacity()
-            && any_permit_soon(&self.available_workers(routes), true).await
+        self.in_flight.has_capacity() && self.any_permit_soon(routes, true).await
     }
 
-    fn available_workers(&self, routes: RouteSet) -> Vec<&Worker> {
+    /// Returns `true` if any available worker has a free permit. Waits briefly for each of them, so
+    /// that they receive a row together.
+    async fn any_permit_soon(&self, routes: RouteSet, is_new: bool) -> bool {
+        let mut has_permit = false;
+        for worker in self.available_workers(routes) {
+            has_permit |= worker.limit.wait_briefly(is_new).await;
+        }
+        has_permit
+    }
+
+    fn available_workers(&self, routes: RouteSet) -> impl Iterator<Item = &Worker> + Send {
         let workers = self.sinks_for(routes).map(|sink| &*sink.worker);
-        workers
-            .filter(|worker| worker.driver.is_available())
-            .collect()
+        workers.filter(|worker| worker.driver.is_available())
     }
 
     fn sinks_for(&self, routes: RouteSet) -> impl Iterator<Item = &Arc<SinkHandle>> {
@@ -292,7 +295,7 @@ impl Dispatcher {
     /// Returns `true` if a sink of this process can accept `event` right after its commit.
     ///
     /// Otherwise the row should be due immediately, so that the pump does not wait for the gap.
-    pub(crate) fn can_deliver(&self, event: &EventData) -> bool {
+    pub(crate) fn can_deliver(&self, event: &RawEvent) -> bool {
         let routes = self.routes.candidates(event);
         let mut sinks = self.sinks_for(routes.intersection(self.lanes.served()));
         sinks.any(|sink| sink.worker.driver.is_available())

@@ -53,6 +53,8 @@ pub(crate) struct Driver {
     timeout: Duration,
     /// The most messages in flight to a named partition, which leaves permits for the others.
     partition_share: usize,
+    /// The same limit in bytes. It does not apply to the only message in flight.
+    partition_bytes: u64,
     /// The poll interval, which is also the longest backoff.
     interval: Duration,
     after_outage: AfterOutage,
@@ -91,6 +93,8 @@ pub(super) struct Slot<'a> {
     partition: String,
     /// How many of the offered messages the batch consists of.
     pub(super) size: usize,
+    /// The memory that these messages use, in bytes.
+    memory: u64,
     /// The breaker's generation. `None` once the batch has ended.
     generation: Option<u64>,
     aborts: watch::Receiver<()>,
@@ -126,6 +130,7 @@ impl Driver {
             },
             timeout: limits.timeout.unwrap_or(settings.sink_timeout),
             partition_share: (settings.max_in_flight as usize / 2).max(1),
+            partition_bytes: settings.max_in_flight_bytes / 2,
             interval: settings.interval,
             after_outage: options.after_outage,
             readiness: sink.readiness(),
@@ -243,21 +248,32 @@ impl Driver {
         if capacity == 0 || partition.batches >= self.limits.concurrency {
             return Err(Blocked::Busy(partition.progress_at));
         }
-        let (mut size, mut bytes) = (0, 0);
+        let (mut size, mut bytes, mut memory) = (0, 0, 0);
         for message in messages.take(capacity) {
+            let needed = partition.memory + memory + message.size() as u64;
+            if name != WHOLE_SINK && partition.messages + size > 0 && needed > self.partition_bytes
+            {
+                break;
+            }
             if size > 0 && bytes + message.body().len() > self.limits.batch_bytes {
                 break;
             }
             (size, bytes) = (size + 1, bytes + message.body().len());
+            memory += message.size() as u64;
+        }
+        if size == 0 {
+            return Err(Blocked::Busy(partition.progress_at));
         }
         if let Some(window) = rate_limit {
             let reserved = window.reserve(now, bytes as u64);
             reserved.map_err(Blocked::RateLimited)?;
         }
+        partition.memory += memory;
         Ok(Slot {
             driver: self,
             partition: name.to_owned(),
             size,
+            memory,
             generation: Some(partition.begin(size, now)),
             aborts: self.aborts.subscribe(),
         })
@@ -491,6 +507,7 @@ impl Slot<'_> {
         let state = &mut *lock(&driver.state);
         let partition = driver.entry(&mut state.partitions, name);
         let generation = self.generation.take();
+        partition.memory -= self.memory;
         let is_current = generation.is_some_and(|it| partition.end(it, self.size, now));
         let outcomes = result.as_deref().unwrap_or_default();
         let signal = if is_current {
@@ -541,6 +558,7 @@ impl Drop for Slot<'_> {
         if let Some(generation) = self.generation {
             let mut state = lock(&self.driver.state);
             let partition = self.driver.entry(&mut state.partitions, &self.partition);
+            partition.memory -= self.memory;
             partition.end(generation, self.size, Instant::now());
         }
         self.driver.notify();

@@ -395,9 +395,8 @@ impl InFlight {
     /// Waits until `condition` holds. Cancel safe.
     pub(crate) async fn wait_until(&self, condition: impl Fn(Counts) -> bool) {
         loop {
-            let mut changed = std::pin::pin!(self.changed.notified());
-            // Register before checking, so that no notification is missed.
-            changed.as_mut().enable();
+            // Create the future before checking, so that no notification is missed.
+            let changed = self.changed.notified();
             if condition(self.counts()) {
                 return;
             }

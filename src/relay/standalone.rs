@@ -109,7 +109,7 @@ async fn send_once(
         () = worker.driver.pause_requested() => drop(take_pause(&worker.driver)),
     }
     worker.limit.ready(true).await;
-    let Some(permit) = worker.limit.try_acquire(true) else {
+    let Some(permit) = worker.limit.try_acquire(true, row.event.size()) else {
         return completion;
     };
     let (completions, mut receiver) = mpsc::unbounded_channel();

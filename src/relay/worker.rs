@@ -30,7 +30,7 @@ use crate::{
         clock::sleep_until_opt,
         lock::lock,
         retry::{RetryDecision, RetryPolicy, SinkOptions},
-        row::{EventData, Row, RowId, now_millis},
+        row::{EventKind, Row, RowId, now_millis},
         settings::Settings,
         sink::IssueScope,
     },
@@ -80,7 +80,7 @@ impl Workers {
             name: name.into(),
             driver: Driver::new(name, sink, &options, settings),
             options,
-            limit: InFlightLimit::new(settings.max_in_flight),
+            limit: InFlightLimit::new(settings),
             jobs,
             log_throttle: Mutex::default(),
         });
@@ -193,11 +193,13 @@ impl ActiveJob {
 
 impl Job {
     /// Renders the row and queues its messages.
-    fn start(self, queues: &mut Queues<'_>) {
+    fn start(mut self, queues: &mut Queues<'_>) {
         let (row, sink) = (&self.row, &*self.sink);
         let mut completion = Completion::new(&row.id, self.attempts.clone());
         completion.outcome.by_writer = self.lease.by_writer;
         completion.outcome.event = Some(EventKey::new(&row.event));
+        // Makes the labels share one decoded copy of the event, if any of them needs it.
+        let _decoded = row.event.decoded();
         let mut messages = Vec::new();
         for route in self.attempts.routes.iter() {
             match self.render(route) {
@@ -211,6 +213,8 @@ impl Job {
                 }
             }
         }
+        let sizes = messages.iter().map(|(_, message)| message.size());
+        self.permit.resize(sizes.sum());
         let routes = messages.iter().map(|(routes, _)| *routes);
         let unacked = routes.fold(RouteSet::default(), RouteSet::union);
         let should_submit = unacked.is_empty() || !completion.outcome.failures.is_empty();
@@ -328,8 +332,8 @@ impl SinkHandle {
 /// Adds a rendered message. A named event that matches several of a sink's patterns is sent once,
 /// and its outcome applies to all of those routes.
 pub(super) fn add_message(messages: &mut Vec<(RouteSet, Message)>, route: usize, message: Message) {
-    match (&message.row.event, messages.first_mut()) {
-        (EventData::Named(_), Some((routes, _))) => routes.insert(route),
+    match (message.row.event.kind(), messages.first_mut()) {
+        (EventKind::Named, Some((routes, _))) => routes.insert(route),
         _ => messages.push((RouteSet::single(route), message)),
     }
 }

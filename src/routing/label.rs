@@ -8,11 +8,14 @@ pub(crate) mod pattern;
 
 use std::{borrow::Cow, fmt, sync::Arc};
 
-use bson::{Bson, Document};
+use bson::Bson;
 
 use crate::{
     error::BoxError,
-    model::row::{Change, EventData},
+    model::{
+        raw_event::RawEvent,
+        row::{Change, EventData},
+    },
     routing::message::Message,
 };
 use address::{Address, ExchangeType};
@@ -21,8 +24,8 @@ pub use encoding::Encoding;
 #[cfg(any(feature = "amqp", feature = "http"))]
 pub(crate) use encoding::to_text;
 
-type ConditionFn = dyn Fn(&EventData) -> Result<bool, BoxError> + Send + Sync;
-type PayloadFn = dyn Fn(&EventData) -> Result<Option<Bson>, BoxError> + Send + Sync;
+type ConditionFn = dyn Fn(&RawEvent) -> Result<bool, BoxError> + Send + Sync;
+type PayloadFn = dyn Fn(&RawEvent) -> Result<Option<Bson>, BoxError> + Send + Sync;
 pub(crate) type AddressFn = dyn Fn(&Message) -> Result<Address, BoxError> + Send + Sync;
 
 /// A name under which entity changes are published, with a condition and a payload.
@@ -65,18 +68,25 @@ impl Label {
 
     /// Returns the `created` label, which matches if the entity did not exist before.
     pub fn created() -> Self {
-        Self::new("created").when(|change| Ok(change.origin.is_none()))
+        Self::built_in("created", |event| !event.has_origin())
     }
 
     /// Returns the `updated` label, which matches if the entity existed and is not deleted.
     pub fn updated() -> Self {
-        Self::new("updated")
-            .when(|change| Ok(change.origin.is_some() && !is_deleted(&change.state)))
+        Self::built_in("updated", |event| event.has_origin() && !event.is_deleted())
     }
 
     /// Returns the `deleted` label, which matches if `_deleted` is set and not null or `false`.
     pub fn deleted() -> Self {
-        Self::new("deleted").when(|change| Ok(is_deleted(&change.state)))
+        Self::built_in("deleted", RawEvent::is_deleted)
+    }
+
+    /// Creates a label whose condition does not decode the change.
+    fn built_in(name: &'static str, condition: fn(&RawEvent) -> bool) -> Self {
+        Self {
+            condition: Arc::new(move |event| Ok(condition(event))),
+            ..Self::new(name)
+        }
     }
 
     /// Returns the `sync` label, which matches every change.
@@ -96,7 +106,7 @@ impl Label {
         mut self,
         condition: impl Fn(&Change) -> Result<bool, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.condition = Arc::new(move |event: &EventData| match event {
+        self.condition = Arc::new(move |event: &RawEvent| match &*event.decoded() {
             EventData::Change(change) => condition(change),
             EventData::Named(_) => Ok(false),
         });
@@ -108,7 +118,7 @@ impl Label {
         mut self,
         payload: impl Fn(&Change) -> Result<Bson, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.payload = Arc::new(move |event: &EventData| match event {
+        self.payload = Arc::new(move |event: &RawEvent| match &*event.decoded() {
             EventData::Change(change) => payload(change).map(Some),
             EventData::Named(_) => Ok(None),
         });
@@ -141,11 +151,11 @@ impl Label {
         &self.name
     }
 
-    pub(crate) fn matches(&self, event: &EventData) -> Result<bool, BoxError> {
+    pub(crate) fn matches(&self, event: &RawEvent) -> Result<bool, BoxError> {
         catch_panic(|| (self.condition)(event))
     }
 
-    pub(crate) fn render_payload(&self, event: &EventData) -> Result<Option<Bson>, BoxError> {
+    pub(crate) fn render_payload(&self, event: &RawEvent) -> Result<Option<Bson>, BoxError> {
         catch_panic(|| (self.payload)(event))
     }
 }
@@ -160,13 +170,6 @@ impl fmt::Debug for Label {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Label").field(&self.name).finish()
     }
-}
-
-fn is_deleted(state: &Document) -> bool {
-    !matches!(
-        state.get("_deleted"),
-        None | Some(Bson::Null | Bson::Boolean(false))
-    )
 }
 
 pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
@@ -225,7 +228,7 @@ mod tests {
         let failing = Label::new("failing").payload(|_| Err("no kettle".into()));
         let panicking = Label::new("panicking").when(|_| panic!("no tea"));
         for (label, text) in [(failing, "no kettle"), (panicking, "panicked: no tea")] {
-            let change = EventData::from(Change::created(doc! {}));
+            let change = RawEvent::from(Change::created(doc! {}));
             let payload = |_| label.render_payload(&change);
             let result = label.matches(&change).and_then(payload);
             assert_eq!(result.unwrap_err().to_string(), text);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use bson::{Bson, DateTime, Document};
+use bson::{Bson, DateTime, Document, RawBson};
 use serde::de::DeserializeOwned;
 
 #[cfg(feature = "amqp")]
@@ -16,7 +16,7 @@ use crate::{
     error::BoxError,
     model::{
         clock::LeaseDeadline,
-        row::{Change, EventData, Row},
+        row::{Change, Row},
     },
 };
 
@@ -27,8 +27,9 @@ use crate::{
 pub struct Message {
     pub(crate) row_id: String,
     pub(crate) row: Arc<Row>,
-    pub(crate) payload: Option<Bson>,
-    pub(crate) body: Vec<u8>,
+    /// The label's custom payload, if it has one.
+    pub(crate) payload: Option<Arc<RawBson>>,
+    pub(crate) body: Arc<[u8]>,
     pub(crate) message_type: Arc<MessageType>,
     pub(crate) attempt: u32,
     pub(crate) is_replay: bool,
@@ -81,20 +82,29 @@ impl Message {
     ///
     /// Fails if the payload does not match `T`.
     pub fn payload<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
-        let custom = self.payload.clone();
-        let payload = custom.unwrap_or_else(|| self.row.event.payload());
-        bson::deserialize_from_bson(payload).map_err(|error| {
-            let (label, row) = (self.label(), self.row_id());
-            format!("failed to deserialize the payload of {label} in row {row}: {error}").into()
-        })
+        let custom = self.payload.as_deref().map(RawBson::as_raw_bson_ref);
+        let payload = Bson::try_from(custom.unwrap_or_else(|| self.row.event.payload()));
+        payload
+            .and_then(bson::deserialize_from_bson)
+            .map_err(|error| {
+                let (label, row) = (self.label(), self.row_id());
+                format!("failed to deserialize the payload of {label} in row {row}: {error}").into()
+            })
     }
 
     /// Returns the entity change, or `None` for a named event.
+    ///
+    /// The first call decodes the change, which then stays in memory with the row and does not
+    /// count towards [`Settings::max_in_flight_bytes`](crate::Settings::max_in_flight_bytes).
     pub fn change(&self) -> Option<&Change> {
-        match &self.row.event {
-            EventData::Change(change) => Some(change),
-            EventData::Named(_) => None,
-        }
+        self.row.event.change()
+    }
+
+    /// Returns the approximate memory use in bytes, including the row.
+    pub(crate) fn size(&self) -> usize {
+        // A custom payload is kept twice, raw and encoded.
+        let copies = 1 + usize::from(self.payload.is_some());
+        self.row.event.size() + self.body.len() * copies
     }
 
     /// Evaluates the address function, if there is one. A panic is returned as an error.

@@ -2,12 +2,15 @@
 
 use std::{fmt, sync::Arc};
 
+use bson::RawBsonRef;
+
 use crate::{
     error::{BoxError, Error, Result},
     model::{
         clock::LeaseDeadline,
+        raw_event::{RawEvent, to_raw},
         route::{NAMED_PREFIX, RouteId},
-        row::{EventData, Row},
+        row::{EventKind, Row},
     },
     routing::{
         label::{AddressFn, Label, address::AddressRule, catch_panic, pattern},
@@ -88,16 +91,16 @@ impl Route {
 
     /// Returns the label or event name that this route would publish `event` under, if any. Does
     /// not evaluate the label's condition.
-    pub(crate) fn event_name<'a>(&'a self, event: &'a EventData) -> Option<&'a str> {
-        match event {
-            EventData::Change(_) => self.label.as_ref().map(Label::name),
-            EventData::Named(named) => matches_name(&self.id, &named.name).then_some(&named.name),
+    pub(crate) fn event_name<'a>(&'a self, event: &'a RawEvent) -> Option<&'a str> {
+        match event.name() {
+            None => self.label.as_ref().map(Label::name),
+            Some(name) => matches_name(&self.id, name).then_some(name),
         }
     }
 
-    fn matches(&self, event: &EventData) -> Result<bool, BoxError> {
-        match (event, &self.label) {
-            (EventData::Change(_), Some(label)) => label.matches(event),
+    fn matches(&self, event: &RawEvent) -> Result<bool, BoxError> {
+        match (event.kind(), &self.label) {
+            (EventKind::Change, Some(label)) => label.matches(event),
             _ => Ok(self.event_name(event).is_some()),
         }
     }
@@ -113,27 +116,25 @@ impl Route {
         if !self.matches(&row.event)? {
             return Ok(None);
         }
-        let payload = match (&row.event, &self.label) {
-            (EventData::Change(_), Some(label)) if !full_event => {
-                label.render_payload(&row.event)?
-            }
+        let payload = match (row.event.kind(), &self.label) {
+            (EventKind::Change, Some(label)) if !full_event => label.render_payload(&row.event)?,
             _ => None,
         };
-        let encoding = self.message_type.encoding;
-        let body = catch_panic(|| match (&payload, &row.event) {
-            (Some(payload), _) => encoding.encode(payload),
-            (None, event) if full_event => encoding.encode_document(&event.clone().into_document()),
-            (None, EventData::Change(change)) => encoding.encode_document(&change.state),
-            (None, EventData::Named(named)) => encoding.encode(&named.payload),
+        let payload = payload.as_ref().map(to_raw).transpose()?;
+        let encode = |value: RawBsonRef<'_>| self.message_type.encoding.encode_raw(value);
+        let body = catch_panic(|| match &payload {
+            Some(payload) => encode(payload.as_raw_bson_ref()),
+            None if full_event => encode(RawBsonRef::Document(&row.event.to_document())),
+            None => encode(row.event.payload()),
         })?;
         Ok(Some(Message {
             row_id: row.id.to_string(),
             row: row.clone(),
-            payload,
-            body,
-            message_type: match &row.event {
-                EventData::Change(_) => self.message_type.clone(),
-                EventData::Named(named) => Arc::new(self.message_type.with_label(&named.name)),
+            payload: payload.map(Arc::new),
+            body: body.into(),
+            message_type: match row.event.name() {
+                None => self.message_type.clone(),
+                Some(name) => Arc::new(self.message_type.with_label(name)),
             },
             attempt: 1,
             is_replay: false,
@@ -271,7 +272,7 @@ impl Routes {
 
     /// Returns the routes for the event's kind. If there are none, returns all routes, so that an
     /// instance still picks up the row and completes it.
-    pub(crate) fn candidates(&self, event: &EventData) -> RouteSet {
+    pub(crate) fn candidates(&self, event: &RawEvent) -> RouteSet {
         let routes = self.select(|route| route.id.kind() == event.kind());
         if routes.is_empty() {
             RouteSet::all()

@@ -37,7 +37,7 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         row_id: row.id.to_string(),
         row: Arc::new(row),
         payload: None,
-        body: body.to_vec(),
+        body: body.into(),
         message_type: Arc::new(route),
         attempt: 1,
         is_replay: false,

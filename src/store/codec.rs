@@ -8,7 +8,8 @@ use bson::{
 use crate::model::{
     canonical,
     lane::LANES,
-    row::{Change, EventData, NamedEvent, Row, RowId, event_name_error},
+    raw_event::RawEvent,
+    row::{Row, RowId},
 };
 
 /// A row that cannot be decoded, and therefore cannot be delivered.
@@ -42,7 +43,7 @@ pub(super) fn exclude_toa_managed(mut filter: Document) -> Document {
 pub(super) const DIGEST_FIELD: &str = "digest";
 
 pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
-    let digest = canonical::digest(&canonical::encode_event(&row.event)?);
+    let digest = canonical::digest(&canonical::encode_event(&row.event.decoded())?);
     let mut raw = encode(row)?;
     let digest = bson::Binary {
         subtype: BinarySubtype::Generic,
@@ -52,7 +53,7 @@ pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::erro
     Ok(raw)
 }
 
-/// Encodes a new row. Fails on data that BSON cannot represent, such as a NUL in a key.
+/// Encodes a new row.
 pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     let mut raw = RawDocumentBuf::new();
     raw.append(cstr!("_id"), RawBson::try_from(id(&row.id))?);
@@ -63,36 +64,8 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     if !headers.is_empty() {
         raw.append(cstr!("headers"), RawDocumentBuf::try_from(headers)?);
     }
-    raw.append(cstr!("event"), encode_event(&row.event)?);
+    raw.append(cstr!("event"), row.event.fields());
     Ok(raw)
-}
-
-/// Appends field by field, because building a `Document` first would copy the payload.
-fn encode_event(event: &EventData) -> Result<RawDocumentBuf, bson::error::Error> {
-    let mut raw = RawDocumentBuf::new();
-    match event {
-        EventData::Change(change) => {
-            let origin = change.origin.as_ref().map(RawDocumentBuf::try_from);
-            let origin = origin.transpose()?.map_or(RawBson::Null, RawBson::Document);
-            raw.append(cstr!("origin"), origin);
-            raw.append(cstr!("state"), RawDocumentBuf::try_from(&change.state)?);
-            raw.append(cstr!("trailers"), raw_bson(&change.trailers)?);
-            raw.append(cstr!("input"), raw_bson(&change.input)?);
-        }
-        EventData::Named(named) => {
-            raw.append(cstr!("name"), named.name.as_str());
-            raw.append(cstr!("payload"), raw_bson(&named.payload)?);
-            raw.append(cstr!("key"), raw_bson(&named.key)?);
-        }
-    }
-    Ok(raw)
-}
-
-fn raw_bson(value: &Bson) -> Result<RawBson, bson::error::Error> {
-    match value {
-        Bson::Document(document) => RawDocumentBuf::try_from(document).map(RawBson::Document),
-        other => other.clone().try_into(),
-    }
 }
 
 pub(crate) fn id(id: &RowId) -> Bson {
@@ -144,11 +117,12 @@ pub(super) fn lacks_digest(raw: &RawDocument) -> bool {
 
 const DIGEST_MISMATCH: &str = "event does not match its digest: it was modified after insertion";
 
-fn is_altered(raw: &RawDocument, event: &EventData) -> bool {
+fn is_altered(raw: &RawDocument, event: &RawEvent) -> bool {
     let Ok(Some(RawBsonRef::Binary(stored))) = raw.get(DIGEST_FIELD) else {
         return !lacks_digest(raw);
     };
-    canonical::encode_event(event).map_or(true, |bytes| canonical::digest(&bytes) != stored.bytes)
+    let encoded = canonical::encode_event(&event.decoded());
+    encoded.map_or(true, |bytes| canonical::digest(&bytes) != stored.bytes)
 }
 
 pub(super) fn raw_id(raw: &RawDocument) -> Option<Bson> {
@@ -207,48 +181,13 @@ pub(super) fn get_i64(raw: &RawDocument, field: &str) -> Option<i64> {
     }
 }
 
-fn decode_event(raw: &RawDocument) -> Result<EventData, String> {
+fn decode_event(raw: &RawDocument) -> Result<RawEvent, String> {
     let event = raw
         .get_document("event")
         .map_err(|_| "event is not a document")?;
-    let mut event =
-        Document::try_from(event).map_err(|error| format!("event is invalid BSON: {error}"))?;
-    let mut take = |field: &str| event.remove(field).unwrap_or(Bson::Null);
-    match (take("state"), take("name")) {
-        (Bson::Document(state), _) => Ok(EventData::Change(Change {
-            origin: match take("origin") {
-                Bson::Document(origin) => Some(origin),
-                Bson::Null => None,
-                _ => return Err("event.origin is neither a document nor null".into()),
-            },
-            state,
-            trailers: take("trailers"),
-            input: take("input"),
-            headers: decode_headers(raw)?,
-        })),
-        (Bson::Null, Bson::String(name)) => match event_name_error(&name) {
-            Some(problem) => Err(format!("invalid event.name {name:?}: {problem}")),
-            None => Ok(EventData::Named(NamedEvent {
-                name,
-                payload: take("payload"),
-                key: take("key"),
-                headers: decode_headers(raw)?,
-            })),
-        },
-        (Bson::Null, Bson::Null) => Err(
-            "event has neither state (for an entity change) nor name (for a named event)".into(),
-        ),
-        (Bson::Null, _) => Err("event.name is not a string".into()),
-        _ => Err("event.state is not a document".into()),
-    }
-}
-
-fn decode_headers(raw: &RawDocument) -> Result<Document, String> {
     match raw.get("headers") {
-        Ok(None | Some(RawBsonRef::Null)) => Ok(Document::new()),
-        Ok(Some(RawBsonRef::Document(headers))) => {
-            Document::try_from(headers).map_err(|error| format!("headers is invalid BSON: {error}"))
-        }
+        Ok(None | Some(RawBsonRef::Null)) => RawEvent::parse(event, None),
+        Ok(Some(RawBsonRef::Document(headers))) => RawEvent::parse(event, Some(headers)),
         _ => Err("headers is neither a document nor null".into()),
     }
 }
@@ -256,6 +195,7 @@ fn decode_headers(raw: &RawDocument) -> Result<Document, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::row::{Change, EventData, NamedEvent};
     use bson::{doc, oid::ObjectId};
 
     fn decode_doc(document: Document) -> Result<Row, String> {
@@ -282,7 +222,7 @@ mod tests {
             id: RowId::new(),
             lane: 127,
             pending: 1_700_000_000_000,
-            event: EventData::Change(Change {
+            event: RawEvent::from(Change {
                 input: "in".into(),
                 trailers: doc! { "t": [1] }.into(),
                 headers: doc! { "tenant": "t1" },
@@ -296,7 +236,8 @@ mod tests {
                 payload: 7.into(),
                 key: "o1".into(),
                 headers: doc! { "tenant": "t1" },
-            }),
+            })
+            .into(),
             ..row
         };
         assert_eq!(decode(&encode(&named).unwrap()).unwrap(), named);
@@ -374,7 +315,7 @@ mod tests {
             id: RowId::Text("x".into()),
             lane: 3,
             pending: 5,
-            event: EventData::Change(Change {
+            event: RawEvent::from(Change {
                 input: "in".into(),
                 ..Change::changed(doc! { "a": 1, "b": 1 }, doc! { "a": 2 })
             }),
@@ -421,12 +362,7 @@ mod tests {
 
     #[test]
     fn encode_rejects_null_in_key() {
-        let row = Row {
-            id: RowId::new(),
-            lane: 0,
-            pending: 0,
-            event: Change::created(doc! { "a\0b": 1 }).into(),
-        };
-        assert!(encode(&row).is_err());
+        let event = Change::created(doc! { "a\0b": 1 }).into();
+        assert!(RawEvent::encode(&event).is_err());
     }
 }

@@ -19,6 +19,7 @@ mod fleet;
 mod health;
 mod integrity;
 mod membership;
+mod memory;
 mod offline;
 mod ordered;
 mod ordered_history;

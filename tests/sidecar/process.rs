@@ -11,7 +11,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::NamedTempFile;
 
-use crate::support::{cpu_time, eventually, http_get, memory};
+use crate::support::{cpu_time, eventually, http_get, memory, peak_memory};
 
 /// The default timeout for waits, generous enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -80,6 +80,11 @@ impl Sidecar {
     /// Returns the memory usage in KiB.
     pub fn memory(&self) -> u64 {
         memory(self.child.id())
+    }
+
+    /// Returns the highest memory usage so far, in KiB.
+    pub fn peak_memory(&self) -> u64 {
+        peak_memory(self.child.id())
     }
 
     /// Returns the log lines that contain `text`.

@@ -1,5 +1,6 @@
 //! The `config` command: prints the effective settings and their origins, with secrets masked.
 
+use bytesize::ByteSize;
 use humantime::format_duration;
 use serde_json::{Map, Value, json};
 
@@ -69,6 +70,10 @@ fn summarize(config: &Config) -> Value {
         ("retention", json!(retention)),
         ("defer", json!(settings.defer)),
         ("max_in_flight", json!(settings.max_in_flight)),
+        (
+            "max_in_flight_bytes",
+            json!(ByteSize(settings.max_in_flight_bytes).to_string()),
+        ),
         ("heartbeat", duration(settings.heartbeat)),
         ("auto_migrate", json!(settings.auto_migrate)),
         ("listen", json!(process.listen)),

@@ -63,6 +63,9 @@ pub(super) struct Options {
     /// Maximum rows in flight per sink; default 1000 [TOA_OUTBOX_MAX_IN_FLIGHT]
     #[arg(long, global = true, value_name = "ROWS", help_heading = RELAY, hide_short_help = true)]
     max_in_flight: Option<String>,
+    /// Memory budget per sink for rows in flight; default 16MiB [TOA_OUTBOX_MAX_IN_FLIGHT_BYTES]
+    #[arg(long, global = true, value_name = "SIZE", help_heading = RELAY, hide_short_help = true)]
+    max_in_flight_bytes: Option<String>,
     /// Retention of published rows, or `forever`; default 1d if not yet set [TOA_OUTBOX_RETENTION]
     #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     retention: Option<String>,

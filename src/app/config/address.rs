@@ -122,6 +122,8 @@ impl AddressTemplates {
     }
 
     pub(super) fn render(&self, message: &Message) -> Result<Address, BoxError> {
+        // Makes the templates share one decoded copy of the event.
+        let _decoded = message.row.event.decoded();
         let key = self.routing_key.as_ref().map(|key| key.render(message));
         let key = key
             .transpose()

@@ -5,10 +5,9 @@ mod http;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use bytesize::ByteSize;
 use humantime::format_duration;
 use secrecy::SecretString;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{file::Section, variant};
@@ -111,7 +110,7 @@ pub(super) struct SinkTable {
     batch_size: Option<u32>,
     cloud_events: bool,
     path: PathBuf,
-    #[serde(deserialize_with = "size")]
+    #[serde(deserialize_with = "de::size")]
     max_size: Option<u64>,
     #[serde(deserialize_with = "de::positive")]
     max_files: Option<u32>,
@@ -158,7 +157,7 @@ enum Retry {
 struct RateLimitTable {
     #[serde(deserialize_with = "de::positive")]
     requests: Option<u32>,
-    #[serde(deserialize_with = "size")]
+    #[serde(deserialize_with = "de::size")]
     bytes: Option<u64>,
     #[serde(deserialize_with = "de::duration")]
     per: Option<Duration>,
@@ -183,14 +182,6 @@ impl RateLimitTable {
         let summary = json!({ "requests": self.requests, "bytes": self.bytes, "per": per });
         Ok((limit, summary))
     }
-}
-
-/// Deserializes a nonzero size that has a unit.
-fn size<'de, D: Deserializer<'de>, T: From<u64>>(input: D) -> Result<T, D::Error> {
-    de::parse(input, "a size such as \"2MiB\"", |text| {
-        let bytes = text.parse::<ByteSize>().ok()?.as_u64();
-        (bytes > 0 && text.ends_with(char::is_alphabetic)).then_some(bytes)
-    })
 }
 
 /// Validates the sinks, individually and against each other and the components.

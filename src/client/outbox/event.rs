@@ -180,7 +180,7 @@ impl Outbox {
         };
         match decode(&stored) {
             // The original writer publishes it.
-            Ok(row) if is_same_event(&row.event, event) => Ok(Some(StagedRow {
+            Ok(row) if is_same_event(&row.event.decoded(), event) => Ok(Some(StagedRow {
                 row,
                 publish_now: false,
                 guard: None,

@@ -4,13 +4,13 @@
 //! one. It is open only while there are subscribers.
 
 use std::{
-    collections::HashSet,
+    collections::{HashSet, VecDeque},
     sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
 use bson::Timestamp;
-use tokio::sync::broadcast::{self, error::RecvError};
+use tokio::sync::watch;
 
 use super::Inner;
 use crate::{
@@ -32,7 +32,8 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// A stream of committed messages, created by [`Outbox::subscribe`](crate::Outbox::subscribe).
 pub struct Subscription {
-    events: broadcast::Receiver<SubscriptionEvent>,
+    buffer: Arc<Mutex<Buffer>>,
+    pushed: watch::Receiver<()>,
 }
 
 /// An event received from a [`Subscription`].
@@ -41,7 +42,9 @@ pub struct Subscription {
 pub enum SubscriptionEvent {
     /// A message of a committed row.
     Message(Arc<Message>),
-    /// The subscriber fell more than 1024 events behind, and this many of the oldest were dropped.
+    /// The subscriber fell behind by more than 1024 events or
+    /// [`max_in_flight_bytes`](crate::Settings::max_in_flight_bytes), and this many of the oldest
+    /// were dropped.
     Lagged(u64),
     /// The change stream was reopened after an error. An unknown number of messages was skipped.
     Gap,
@@ -50,20 +53,62 @@ pub enum SubscriptionEvent {
 impl Subscription {
     /// Returns the next event in commit order, or `None` once the outbox has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<SubscriptionEvent> {
-        match self.events.recv().await {
-            Ok(event) => Some(event),
-            Err(RecvError::Lagged(count)) => Some(SubscriptionEvent::Lagged(count)),
-            Err(RecvError::Closed) => None,
+        loop {
+            if let Some(event) = lock(&self.buffer).pop() {
+                return Some(event);
+            }
+            self.pushed.changed().await.ok()?;
         }
     }
 }
 
-/// Each subscriber has its own channel, so that messages it did not ask for cannot make it lag.
+impl SubscriptionEvent {
+    fn size(&self) -> u64 {
+        match self {
+            Self::Message(message) => message.size() as u64,
+            Self::Lagged(_) | Self::Gap => 0,
+        }
+    }
+}
+
+/// A queue that drops its oldest events when it is full.
+#[derive(Default)]
+struct Buffer {
+    events: VecDeque<SubscriptionEvent>,
+    bytes: u64,
+    max_bytes: u64,
+    dropped: u64,
+}
+
+impl Buffer {
+    fn push(&mut self, event: SubscriptionEvent) {
+        while (self.events.len() >= CAPACITY || self.bytes > self.max_bytes)
+            && let Some(oldest) = self.events.pop_front()
+        {
+            self.bytes -= oldest.size();
+            self.dropped += 1;
+        }
+        self.bytes += event.size();
+        self.events.push_back(event);
+    }
+
+    fn pop(&mut self) -> Option<SubscriptionEvent> {
+        if self.dropped > 0 {
+            return Some(SubscriptionEvent::Lagged(std::mem::take(&mut self.dropped)));
+        }
+        let event = self.events.pop_front()?;
+        self.bytes -= event.size();
+        Some(event)
+    }
+}
+
+/// Each subscriber has its own buffer, so that messages it did not ask for cannot make it lag.
 struct Subscriber {
     pattern: String,
     /// Rows committed up to this cluster time are skipped.
     since: Timestamp,
-    sender: broadcast::Sender<SubscriptionEvent>,
+    buffer: Arc<Mutex<Buffer>>,
+    sender: watch::Sender<()>,
 }
 
 impl Subscriber {
@@ -72,8 +117,8 @@ impl Subscriber {
     }
 
     fn send(&self, event: SubscriptionEvent) {
-        // Fails only if the subscription was dropped.
-        let _ = self.sender.send(event);
+        lock(&self.buffer).push(event);
+        self.sender.send_replace(());
     }
 }
 
@@ -89,10 +134,15 @@ impl SubscriptionHub {
         pattern: &str,
         relay: &Relay,
     ) -> Result<Subscription> {
-        let (sender, events) = broadcast::channel(CAPACITY);
+        let (sender, pushed) = watch::channel(());
+        let buffer = Arc::new(Mutex::new(Buffer {
+            max_bytes: outbox.settings.max_in_flight_bytes,
+            ..Buffer::default()
+        }));
         let subscriber = Subscriber {
             pattern: pattern.to_owned(),
             since: operation_time_for(&outbox.store).await?,
+            buffer: buffer.clone(),
             sender,
         };
         let mut current = self.0.lock().await;
@@ -100,7 +150,7 @@ impl SubscriptionHub {
             let mut subscribers = lock(&broadcaster.subscribers);
             if !subscribers.is_empty() {
                 subscribers.push(subscriber);
-                return Ok(Subscription { events });
+                return Ok(Subscription { buffer, pushed });
             }
         }
         let stream = InsertStream::open_outbox(&outbox.store).await?;
@@ -111,7 +161,7 @@ impl SubscriptionHub {
         });
         *current = Arc::downgrade(&broadcaster);
         relay.spawn_cancellable(broadcaster.run(stream));
-        Ok(Subscription { events })
+        Ok(Subscription { buffer, pushed })
     }
 }
 
@@ -193,5 +243,26 @@ impl Broadcaster {
             }
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sink::fixtures::message;
+
+    #[test]
+    fn buffer_drops_oldest_events_beyond_either_limit() {
+        let event = SubscriptionEvent::Message(Arc::new(message("a", "{}")));
+        for (max_bytes, kept) in [(u64::MAX, CAPACITY), (event.size() * 3, 4), (1, 1)] {
+            let mut buffer = Buffer {
+                max_bytes,
+                ..Buffer::default()
+            };
+            (0..2000).for_each(|_| buffer.push(event.clone()));
+            let dropped = 2000 - kept as u64;
+            assert!(matches!(buffer.pop(), Some(SubscriptionEvent::Lagged(n)) if n == dropped));
+            assert_eq!(std::iter::from_fn(|| buffer.pop()).count(), kept);
+        }
     }
 }

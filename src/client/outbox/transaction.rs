@@ -91,7 +91,7 @@ impl Transaction {
             }
             Mode::Inline { .. } => {
                 let id = event.id.unwrap_or_else(RowId::new);
-                let row = outbox.build_row(outbox.prepare_content(event.content)?, id, None);
+                let row = outbox.build_row(outbox.prepare_content(event.content)?, id, None)?;
                 self.inline_rows.push((outbox.clone(), row));
             }
         }

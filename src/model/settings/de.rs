@@ -4,6 +4,7 @@
 
 use std::{str::FromStr, time::Duration};
 
+use bytesize::ByteSize;
 use config::{Value, ValueKind};
 use serde::{Deserialize, Deserializer, de::Error as _};
 
@@ -30,6 +31,14 @@ pub(crate) fn duration<'de, D: Deserializer<'de>, T: From<Duration>>(
 pub(crate) fn positive<'de, D: Deserializer<'de>, T: From<u32>>(input: D) -> Result<T, D::Error> {
     let convert = |text: &str| text.parse::<u32>().ok().filter(|number| *number > 0);
     parse(input, "a positive integer", convert)
+}
+
+/// Deserializes a nonzero size that has a unit.
+pub(crate) fn size<'de, D: Deserializer<'de>, T: From<u64>>(input: D) -> Result<T, D::Error> {
+    parse(input, "a size such as \"2MiB\"", |text| {
+        let bytes = text.parse::<ByteSize>().ok()?.as_u64();
+        (bytes > 0 && text.ends_with(char::is_alphabetic)).then_some(bytes)
+    })
 }
 
 pub(super) fn from_str<'de, D: Deserializer<'de>, T: FromStr<Err = Error>>(

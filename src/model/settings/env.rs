@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 const PREFIX: &str = "TOA_OUTBOX_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
-pub(crate) const KEYS: [&str; 22] = [
+pub(crate) const KEYS: [&str; 23] = [
     "mongodb",
     "mongodb_file",
     "database",
@@ -24,6 +24,7 @@ pub(crate) const KEYS: [&str; 22] = [
     "retention",
     "defer",
     "max_in_flight",
+    "max_in_flight_bytes",
     "heartbeat",
     "auto_migrate",
     "backlog_limit",

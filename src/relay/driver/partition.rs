@@ -31,6 +31,8 @@ pub(super) struct Partition {
     /// The numbers of batches and messages in flight.
     pub(super) batches: usize,
     pub(super) messages: usize,
+    /// The memory that the messages in flight use, in bytes.
+    pub(super) memory: u64,
     /// When the last batch ended, or the partition stopped being idle.
     pub(super) progress_at: Instant,
     /// Whether the breaker is open for an outage, as opposed to one request to slow down.
@@ -57,6 +59,7 @@ impl Partition {
             max_batch_size,
             batches: 0,
             messages: 0,
+            memory: 0,
             progress_at: now,
             is_outage: false,
             issue: None,

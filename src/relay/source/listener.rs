@@ -135,7 +135,10 @@ impl ChangeListener {
                 None if self.dispatchers.progress.mark_caught_up() => self.wake_pumps(),
                 None => {}
             }
-            if fences.clear_if_passed(event.as_ref(), stream.cluster_time()) {
+            // Parsing the resume token is expensive, so skip it unless there is a fence.
+            if fences.active.is_some()
+                && fences.clear_if_passed(event.as_ref(), stream.cluster_time())
+            {
                 for dispatcher in self.dispatchers.list() {
                     dispatcher.in_flight.clear_fence();
                 }

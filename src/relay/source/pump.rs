@@ -9,8 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::future::select_all;
-use tokio::sync::{Mutex, watch};
+use futures::{FutureExt, future::select_all};
+use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::super::{
     dispatcher::{Dispatcher, routes_to},
@@ -27,6 +27,10 @@ use crate::{
 };
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The server limits a batch only to 16 MiB, and a pump holds it while it waits for capacity. Pumps
+/// therefore take turns to hold batches above this size, one at a time per sink.
+const LARGE_BATCH_BYTES: usize = 1 << 20;
 
 pub(in crate::relay) struct Pump {
     pub(in crate::relay) dispatcher: Arc<Dispatcher>,
@@ -157,7 +161,20 @@ impl Pump {
         let mut previous_read = in_flight.begin_read();
         let mut current_read = in_flight.begin_read();
         let mut batches = self.query_due(lanes).await?;
+        let mut turn = None;
         while let Some(batch) = dispatcher.store.next_batch(&mut batches).await? {
+            if turn.is_none() && batch.as_raw_document().as_bytes().len() > LARGE_BATCH_BYTES {
+                turn = self.lock_large_read().now_or_never();
+                if turn.is_none() {
+                    // Wait without the batch, and then read its rows again.
+                    drop((batch, batches));
+                    turn = Some(self.lock_large_read().await);
+                    (previous_read, current_read) =
+                        (in_flight.begin_read(), in_flight.begin_read());
+                    batches = self.query_due(lanes).await?;
+                    continue;
+                }
+            }
             for raw in documents(&batch) {
                 let Some((row, remaining)) = dispatcher.decode(raw) else {
                     continue;
@@ -176,9 +193,22 @@ impl Pump {
                 dispatcher.dispatch(&row, &attempts, &leases, Source::Pump(&previous_read));
                 rows += 1;
             }
+            drop(batch);
+            // Let the other pumps go first, and expect the next batch to be large too.
+            if turn.take().is_some() {
+                turn = Some(self.lock_large_read().await);
+            }
             previous_read = mem::replace(&mut current_read, in_flight.begin_read());
         }
         Ok((rows, None))
+    }
+
+    /// Takes the turn of any one sink, so that a stalled sink does not delay the others.
+    async fn lock_large_read(&self) -> MutexGuard<'_, ()> {
+        let turns = self.sinks().map(|sink| sink.worker.limit.lock_large_read());
+        let turns: Vec<_> = turns.map(Box::pin).collect();
+        // Not empty, because a pump without sinks owns no lanes.
+        select_all(turns).await.0
     }
 
     async fn query_due(&self, lanes: &[u8]) -> Result<BatchCursor> {

@@ -46,7 +46,7 @@ use self::{
     payload::eval_payload,
 };
 use super::{ConditionFn, PayloadFn};
-use crate::model::row::EventData;
+use crate::model::raw_event::RawEvent;
 
 /// Compiles a boolean expression. A constant one is evaluated now, to report errors early.
 pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> {
@@ -54,8 +54,8 @@ pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> 
     if let Some(value) = eval_constant(&expression)? {
         as_bool(&value)?;
     }
-    Ok(Arc::new(move |event: &EventData| {
-        let value = evaluate(&expression, event);
+    Ok(Arc::new(move |event: &RawEvent| {
+        let value = evaluate(&expression, &event.decoded());
         let result = value.and_then(|value| as_bool(&value));
         Ok(result.map_err(|error| format!("when: {error}"))?)
     }))
@@ -65,8 +65,8 @@ pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> 
 pub(crate) fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
     let expression = parse(text)?;
     eval_constant(&expression)?;
-    Ok(Arc::new(move |event: &EventData| {
-        let payload = eval_payload(&expression, event).map(Some);
+    Ok(Arc::new(move |event: &RawEvent| {
+        let payload = eval_payload(&expression, &event.decoded()).map(Some);
         Ok(payload.map_err(|error| format!("payload: {error}"))?)
     }))
 }

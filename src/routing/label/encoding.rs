@@ -3,10 +3,10 @@
 use std::ops::RangeInclusive;
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use bson::{Bson, Document, spec::BinarySubtype};
-use serde::ser::{Serialize, SerializeMap, Serializer};
+use bson::{Bson, RawBsonRef, spec::BinarySubtype};
+use serde::ser::{Error as _, Serialize, SerializeMap, SerializeSeq, Serializer};
 
-use crate::error::BoxError;
+use crate::{error::BoxError, model::raw_event::to_raw};
 
 /// The encoding of a component's message bodies.
 ///
@@ -63,35 +63,34 @@ impl Encoding {
         }
     }
 
-    pub(crate) fn encode(self, payload: &Bson) -> Result<Vec<u8>, BoxError> {
-        match (self, payload) {
-            (_, Bson::Document(document)) => self.encode_document(document),
-            (Self::Json, value) => Ok(serde_json::to_vec(&PlainValue(value))?),
-            (Self::MessagePack, value) => Ok(rmp_serde::to_vec(&PlainValue(value))?),
-            (Self::RelaxedJson | Self::CanonicalJson, value) => self.encode_extended(value.clone()),
-            (Self::Bson, _) => {
-                Err("BSON encoding requires a document; change the payload or encoding".into())
-            }
-        }
+    pub(crate) fn encode(self, value: &Bson) -> Result<Vec<u8>, BoxError> {
+        self.encode_raw(to_raw(value)?.as_raw_bson_ref())
     }
 
-    pub(crate) fn encode_document(self, document: &Document) -> Result<Vec<u8>, BoxError> {
+    pub(crate) fn encode_document(self, document: &bson::Document) -> Result<Vec<u8>, BoxError> {
+        self.encode_raw(RawBsonRef::Document(&bson::RawDocumentBuf::try_from(
+            document,
+        )?))
+    }
+
+    pub(crate) fn encode_raw(self, value: RawBsonRef<'_>) -> Result<Vec<u8>, BoxError> {
+        let document = value.as_document().map(|document| document.as_bytes());
+        let mut body = Vec::with_capacity(document.map_or(0, <[u8]>::len));
         match self {
-            Self::Json => Ok(serde_json::to_vec(&PlainDocument(document))?),
-            Self::MessagePack => Ok(rmp_serde::to_vec(&PlainDocument(document))?),
-            Self::Bson => Ok(document.to_vec()?),
-            Self::RelaxedJson | Self::CanonicalJson => {
-                self.encode_extended(document.clone().into())
+            Self::Json => serde_json::to_writer(&mut body, &PlainValue(value))?,
+            Self::MessagePack => rmp_serde::encode::write(&mut body, &PlainValue(value))?,
+            Self::RelaxedJson => {
+                serde_json::to_writer(&mut body, &Bson::try_from(value)?.into_relaxed_extjson())?;
+            }
+            Self::CanonicalJson => {
+                serde_json::to_writer(&mut body, &Bson::try_from(value)?.into_canonical_extjson())?;
+            }
+            Self::Bson => {
+                let problem = "BSON encoding requires a document; change the payload or encoding";
+                body.extend_from_slice(document.ok_or(problem)?);
             }
         }
-    }
-
-    fn encode_extended(self, value: Bson) -> Result<Vec<u8>, BoxError> {
-        let json = match self {
-            Self::CanonicalJson => value.into_canonical_extjson(),
-            _ => value.into_relaxed_extjson(),
-        };
-        Ok(serde_json::to_vec(&json)?)
+        Ok(body)
     }
 }
 
@@ -107,72 +106,87 @@ pub(crate) fn to_text(value: &Bson) -> Result<String, BoxError> {
         Bson::Double(f64::NEG_INFINITY) => return Ok("-Infinity".into()),
         _ => {}
     }
-    Ok(match serde_json::to_value(PlainValue(value))? {
-        serde_json::Value::String(text) => text,
-        other => other.to_string(),
-    })
+    Ok(
+        match serde_json::to_value(PlainValue(to_raw(value)?.as_raw_bson_ref()))? {
+            serde_json::Value::String(text) => text,
+            other => other.to_string(),
+        },
+    )
 }
 
 /// Serializes BSON as plain values. `is_human_readable` distinguishes JSON from MessagePack.
-struct PlainValue<'a>(&'a Bson);
-
-struct PlainDocument<'a>(&'a Document);
-
-impl Serialize for PlainDocument<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.0.len()))?;
-        for (key, value) in self.0 {
-            map.serialize_entry(key, &PlainValue(value))?;
-        }
-        map.end()
-    }
-}
+struct PlainValue<'a>(RawBsonRef<'a>);
 
 impl Serialize for PlainValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // MessagePack writes the length first, which takes an extra pass.
+        let needs_len = !serializer.is_human_readable();
         match self.0 {
-            Bson::Document(document) => PlainDocument(document).serialize(serializer),
-            Bson::Array(values) => serializer.collect_seq(values.iter().map(PlainValue)),
-            Bson::String(text) | Bson::Symbol(text) | Bson::JavaScriptCode(text) => {
-                serializer.serialize_str(text)
+            RawBsonRef::Document(document) => {
+                let len = needs_len.then(|| document.iter_elements().count());
+                let mut map = serializer.serialize_map(len)?;
+                for field in document {
+                    let (key, value) = field.map_err(S::Error::custom)?;
+                    map.serialize_entry(key.as_str(), &PlainValue(value))?;
+                }
+                map.end()
             }
-            Bson::JavaScriptCodeWithScope(code) => serializer.serialize_str(&code.code),
-            Bson::Boolean(value) => serializer.serialize_bool(*value),
-            Bson::Int32(value) => serializer.serialize_i32(*value),
-            Bson::Int64(value) => serializer.serialize_i64(*value),
+            RawBsonRef::Array(values) => {
+                let len = needs_len.then(|| values.into_iter().count());
+                let mut seq = serializer.serialize_seq(len)?;
+                for value in values {
+                    seq.serialize_element(&PlainValue(value.map_err(S::Error::custom)?))?;
+                }
+                seq.end()
+            }
+            RawBsonRef::String(text)
+            | RawBsonRef::Symbol(text)
+            | RawBsonRef::JavaScriptCode(text) => serializer.serialize_str(text),
+            RawBsonRef::JavaScriptCodeWithScope(code) => serializer.serialize_str(code.code),
+            RawBsonRef::Boolean(value) => serializer.serialize_bool(value),
+            RawBsonRef::Int32(value) => serializer.serialize_i32(value),
+            RawBsonRef::Int64(value) => serializer.serialize_i64(value),
             // JavaScript drivers store large integers as doubles.
-            Bson::Double(value)
+            RawBsonRef::Double(value)
                 if serializer.is_human_readable()
                     && value.fract() == 0.0
                     && value.abs() < MAX_SAFE_INTEGER =>
             {
-                serializer.serialize_i64(*value as i64)
+                serializer.serialize_i64(value as i64)
             }
-            Bson::Double(value) if value.is_finite() => serializer.serialize_f64(*value),
-            Bson::ObjectId(id) => serializer.collect_str(id),
-            Bson::DateTime(date) => match date.try_to_rfc3339_string() {
+            RawBsonRef::Double(value) if value.is_finite() => serializer.serialize_f64(value),
+            RawBsonRef::ObjectId(id) => serializer.collect_str(&id),
+            RawBsonRef::DateTime(date) => match date.try_to_rfc3339_string() {
                 Ok(text) if RFC3339_RANGE.contains(&date.timestamp_millis()) => {
                     serializer.serialize_str(&text)
                 }
                 _ => serializer.serialize_i64(date.timestamp_millis()),
             },
-            Bson::Decimal128(value) => serializer.collect_str(value),
-            Bson::Binary(binary) => match (binary.subtype, binary.to_uuid()) {
-                (BinarySubtype::Uuid, Ok(uuid)) => serializer.collect_str(&uuid),
-                _ if serializer.is_human_readable() => {
-                    serializer.serialize_str(&BASE64.encode(&binary.bytes))
+            RawBsonRef::Decimal128(value) => serializer.collect_str(&value),
+            RawBsonRef::Binary(binary) => {
+                match (binary.subtype, uuid::Uuid::from_slice(binary.bytes)) {
+                    (BinarySubtype::Uuid, Ok(uuid)) => serializer.collect_str(&uuid),
+                    _ if serializer.is_human_readable() => {
+                        serializer.serialize_str(&BASE64.encode(binary.bytes))
+                    }
+                    _ => serializer.serialize_bytes(binary.bytes),
                 }
-                _ => serializer.serialize_bytes(&binary.bytes),
-            },
-            Bson::Timestamp(ts) => serializer.collect_map([("t", ts.time), ("i", ts.increment)]),
-            Bson::RegularExpression(regex) => {
-                serializer.collect_str(&format_args!("/{}/{}", regex.pattern, regex.options))
             }
-            Bson::MinKey => serializer.serialize_str("MinKey"),
-            Bson::MaxKey => serializer.serialize_str("MaxKey"),
-            Bson::Double(_) | Bson::Null | Bson::Undefined | Bson::DbPointer(_) => {
-                serializer.serialize_unit()
+            RawBsonRef::Timestamp(ts) => {
+                serializer.collect_map([("t", ts.time), ("i", ts.increment)])
             }
+            RawBsonRef::RegularExpression(regex) => {
+                let mut options: Vec<char> = regex.options.as_str().chars().collect();
+                options.sort_unstable();
+                let (pattern, options) = (regex.pattern.as_str(), String::from_iter(options));
+                serializer.collect_str(&format_args!("/{pattern}/{options}"))
+            }
+            RawBsonRef::MinKey => serializer.serialize_str("MinKey"),
+            RawBsonRef::MaxKey => serializer.serialize_str("MaxKey"),
+            RawBsonRef::Double(_)
+            | RawBsonRef::Null
+            | RawBsonRef::Undefined
+            | RawBsonRef::DbPointer(_) => serializer.serialize_unit(),
         }
     }
 }
@@ -184,9 +198,12 @@ const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_992.0;
 const RFC3339_RANGE: RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
 
 #[cfg(test)]
+mod property_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
-    use bson::{Binary, DateTime, Timestamp, doc, oid::ObjectId};
+    use bson::{Binary, DateTime, Document, Timestamp, doc, oid::ObjectId};
 
     fn sample() -> Document {
         doc! {

@@ -95,7 +95,7 @@ impl Segment {
             Self::Literal(text) => Ok(text.as_str().into()),
             Self::Label => Ok(message.label().into()),
             Self::Expression { source, expr } => {
-                let event = &message.row.event;
+                let event = &message.row.event.decoded();
                 let result = eval_payload(expr, event);
                 result.map_err(|error| missing_field_hint(source, event).unwrap_or(error))
             }
@@ -162,11 +162,14 @@ mod tests {
 
     use super::*;
     use crate::{
-        model::row::{Change, NamedEvent},
+        model::{
+            raw_event::RawEvent,
+            row::{Change, NamedEvent},
+        },
         sink::fixtures,
     };
 
-    fn message(event: impl Into<EventData>) -> Message {
+    fn message(event: impl Into<RawEvent>) -> Message {
         let mut message = fixtures::message("a", "");
         Arc::make_mut(&mut message.row).event = event.into();
         message

@@ -80,7 +80,7 @@ fn missing_field_is_an_error() {
         let error = eval_condition(text).unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
     }
-    let created = EventData::from(Change::created(doc! { "temperature": 1 }));
+    let created = RawEvent::from(Change::created(doc! { "temperature": 1 }));
     let guarded = compile_condition("origin != null && origin.temperature > 0").unwrap();
     assert!(!guarded(&created).unwrap());
     assert!(compile_condition("origin.temperature > 0").unwrap()(&created).is_err());

@@ -1,0 +1,71 @@
+use bson::{JavaScriptCodeWithScope, doc};
+use proptest::prelude::*;
+
+use super::*;
+
+impl From<EventData> for RawEvent {
+    fn from(event: EventData) -> Self {
+        Self::encode(&event).unwrap()
+    }
+}
+
+impl From<Change> for RawEvent {
+    fn from(change: Change) -> Self {
+        EventData::from(change).into()
+    }
+}
+
+impl Clone for RawEvent {
+    fn clone(&self) -> Self {
+        self.decode().into()
+    }
+}
+
+impl PartialEq for RawEvent {
+    fn eq(&self, other: &Self) -> bool {
+        self.decode() == other.decode()
+    }
+}
+
+fn parse(fields: Document) -> RawEvent {
+    RawEvent::parse(&RawDocumentBuf::try_from(fields).unwrap(), None).unwrap()
+}
+
+#[test]
+fn decoded_copy_lives_as_long_as_its_handles() {
+    let event = RawEvent::from(Change::created(doc! { "_id": 7 }));
+    let outer = event.decoded();
+    assert!(outer.event.get().is_none(), "decoding is lazy");
+    assert_eq!(event.decoded().entity_id(), &Bson::Int32(7));
+    assert!(outer.event.get().is_some(), "handles share one copy");
+    drop(outer);
+    assert!(event.decoded().event.get().is_none());
+}
+
+#[test]
+fn full_event_has_standard_fields_in_order() {
+    for fields in [
+        doc! { "input": 1, "extra": 2, "state": { "a": 1 } },
+        doc! { "key": 1, "state": null, "name": "placed" },
+    ] {
+        let event = parse(fields);
+        let expected = RawDocumentBuf::try_from(event.decode().into_document()).unwrap();
+        assert_eq!(event.to_document(), expected);
+    }
+}
+
+proptest! {
+    #[test]
+    fn corrupted_event_is_rejected_or_decodes(index: prop::sample::Index, byte: u8) {
+        let code = JavaScriptCodeWithScope { code: "f".into(), scope: doc! { "s": "text" } };
+        let state = doc! { "_id": "é", "list": [true, { "deep": "text" }], "code": code };
+        let mut bytes = doc! { "state": state, "input": ["in"] }.to_vec().unwrap();
+        let index = index.index(bytes.len());
+        bytes[index] = byte;
+        if let Ok(fields) = RawDocument::from_bytes(&bytes) {
+            let problem = RawEvent::parse(fields, None).err().unwrap_or_default();
+            let is_invalid = problem.starts_with("event is invalid BSON");
+            prop_assert_eq!(is_invalid, Document::try_from(fields).is_err());
+        }
+    }
+}
