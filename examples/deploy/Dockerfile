@@ -9,6 +9,8 @@ FROM debian:bookworm-slim
 # Root certificates for TLS connections to servers signed by a public CA.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /src/target/release/toa-outbox /usr/local/bin/
+# Makes glibc return large buffers to the system, instead of keeping them for each thread.
+ENV MALLOC_MMAP_THRESHOLD_=1048576
 # Run as an unprivileged user.
 USER 65532:65532
 # Serves /livez, /readyz and /metrics when run with `--listen 0.0.0.0:9464`.

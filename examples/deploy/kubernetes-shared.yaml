@@ -43,7 +43,7 @@ spec:
           readinessProbe:
             httpGet: { path: /readyz, port: outbox }
             periodSeconds: 5
-          # For events over 50 KB, set TOA_OUTBOX_MAX_IN_FLIGHT to 200 or raise the memory limit.
+          # To size the limit for large events and several sinks, see Memory in docs/deployment.md.
           resources:
             requests: { cpu: 100m, memory: 64Mi }
             limits: { memory: 256Mi } # no CPU limit: heavy throttling can expire the lease

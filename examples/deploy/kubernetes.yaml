@@ -53,7 +53,7 @@ spec:
             failureThreshold: 3
           # No readinessProbe: a broker outage would mark the whole Pod unready, although the
           # service can still handle requests. Alert on /readyz or the metrics instead.
-          # For events over 50 KB, set TOA_OUTBOX_MAX_IN_FLIGHT to 200 or raise the memory limit.
+          # To size the limit for large events and several sinks, see Memory in docs/deployment.md.
           resources:
             requests: { cpu: 50m, memory: 64Mi }
             limits: { memory: 256Mi } # no CPU limit: heavy throttling can expire the lease

@@ -192,6 +192,8 @@ impl OrderedStream {
             .dispatcher
             .outstanding(&row, &remaining, |due_at| due_at.is_none());
         let matching = self.routes().candidates(&row.event);
+        // Makes the labels share one decoded copy of the event, if any of them needs it.
+        let _decoded = row.event.decoded();
         let sink_routes = self.sink.routes.intersection(matching);
         for index in outstanding.routes.intersection(sink_routes).iter() {
             let Some(route) = self.routes().list.get(index) else {
