@@ -174,8 +174,9 @@ impl Dispatcher {
                 let Some(lease) = leases.iter().find(covers) else {
                     continue;
                 };
-                // Assume one message per route, until the worker has rendered them.
-                let (worker, bytes) = (&sink.worker, row.event.size() * routes.iter().count());
+                // Until the row is rendered, assume one body of the row's size per route.
+                let bytes = row.event.size() * (1 + routes.iter().count());
+                let worker = &sink.worker;
                 if worker.driver.is_available()
                     && let Some(permit) = worker.limit.try_acquire(is_new, bytes)
                 {

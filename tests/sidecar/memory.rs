@@ -11,6 +11,13 @@ use crate::{
     webhook::WebhookFixture,
 };
 
+/// Uses a long heartbeat, because these rows keep a debug build and the server busy.
+async fn fixture() -> WebhookFixture {
+    let mut fixture = WebhookFixture::new().await;
+    fixture.base.heartbeat = Duration::from_secs(5);
+    fixture
+}
+
 /// Returns a document of about `bytes`, made of small fields, which take the most memory to decode.
 fn small_fields(bytes: usize) -> Document {
     let fields = (0..bytes / 12).map(|index| (format!("{index:06}"), 1.into()));
@@ -50,7 +57,7 @@ fn assert_peak_below(sidecar: &Sidecar, limit_mib: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_receiver_with_20_kb_rows() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = fixture().await;
     let reply = Reply::Delayed(Duration::from_millis(100), Box::new(Reply::status(204)));
     fixture.hook.respond_with(move |_| reply.clone());
     write(&fixture.base, 1200, &doc! { "state": small_fields(20_000) }).await;
@@ -61,7 +68,7 @@ async fn slow_receiver_with_20_kb_rows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_receiver_with_4_mb_rows() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = fixture().await;
     fixture.hook.respond_with(|_| Reply::Hang);
     let event = doc! { "state": small_fields(900_000), "input": small_fields(3_100_000) };
     // The pump reads the first rows and the change stream the others. Together they exceed 256 MiB.
@@ -75,7 +82,7 @@ async fn stalled_receiver_with_4_mb_rows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outboxes_take_turns_to_read_large_batches() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = fixture().await;
     let outboxes = [(); 3].map(|()| fixture.base.sibling());
     let event = doc! { "state": {}, "input": "x".repeat(500_000) };
     for outbox in &outboxes {

@@ -176,6 +176,8 @@ impl Pump {
                 }
             }
             for raw in documents(&batch) {
+                // Nothing else in this loop yields while the sinks have capacity.
+                tokio::task::coop::consume_budget().await;
                 let Some((row, remaining)) = dispatcher.decode(raw) else {
                     continue;
                 };
