@@ -59,11 +59,11 @@ docs: ## build the documentation site: target/site/docs/quickstart.html
 packages: ## build the npm and PyPI packages with the sidecar binary for Linux x86-64: target/packages/
 	@packages/build.sh
 
-bench: ## benchmark against the raw servers (under ten minutes); BENCH=drain runs one benchmark
+bench: ## compare with the bare clients, and with Debezium if it is installed; BENCH=drain runs one
 	@$(support)/install.sh rust
 	cargo bench --bench bench
 
-bench-full: ## run all benchmarks at full size, and compare with Debezium if Java is installed
+bench-full: ## run all benchmarks at full size; installs Debezium if there is a JDK
 	@$(support)/install.sh rust debezium
 	FULL=1 cargo bench --bench bench
 

@@ -8,7 +8,7 @@ use crate::{
     Scale,
     fixture::{Fixture, row},
     report::Metric,
-    sidecar::Sidecar,
+    sidecar::Launch,
 };
 
 const COMPONENTS: usize = 200;
@@ -43,11 +43,11 @@ async fn measure(size: &Scale, components: usize) -> Stats {
         fixture.declare_queue(&exchange).await;
     }
     // The first instance on a database waits out a lease period. Exclude it from the timing.
-    let first = Sidecar::start(&fixture, &db, &[]);
+    let first = Launch::new().start(&fixture, &db);
     first.wait_for_lanes().await;
     first.stop().await;
     let start = Instant::now();
-    let sidecar = Sidecar::start(&fixture, &db, &[]);
+    let sidecar = Launch::new().start(&fixture, &db);
     sidecar.wait_for_lanes().await;
     let startup = start.elapsed();
     let seconds = size.seconds(20, 60);
@@ -61,7 +61,7 @@ async fn measure(size: &Scale, components: usize) -> Stats {
         let chunk = (0..rows / components).map(|_| row());
         db.entity_rows(entity).insert_many(chunk).await.unwrap();
     }
-    let sidecar = Sidecar::start(&fixture, &db, &[("DEFER", "1")]);
+    let sidecar = Launch::new().pump_only().start(&fixture, &db);
     sidecar.wait_for_lanes().await;
     let start = Instant::now();
     let end = sidecar.wait_completed(rows / components * components).await;

@@ -18,7 +18,7 @@ use crate::{
     Scale,
     fixture::{BenchDb, Fixture, TIMEOUT, row},
     report::{Goal, Metric},
-    sidecar::Sidecar,
+    sidecar::Launch,
     support::{eventually, ports, state},
 };
 
@@ -91,7 +91,7 @@ async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
     for _ in 0..size.pairs() {
         for (page, slowest) in PAGES.iter().zip(&mut slowest) {
             let port = ports::allocate(1);
-            let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+            let mut command = Command::new(Launch::new().binary);
             command.args([
                 "console",
                 "--mongodb",
@@ -123,9 +123,9 @@ async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
 /// Returns the drain rate in rows per second, with all `PAGES` open if `is_watched`.
 async fn drain_rate(fixture: &Fixture, db: &BenchDb, rows: usize, is_watched: bool) -> f64 {
     let port = ports::allocate(1);
-    let listen = port.to_string();
-    let settings = [("DEFER", "1"), ("LISTEN", listen.as_str())];
-    let sidecar = Sidecar::start(fixture, db, &settings);
+    let mut launch = Launch::new().pump_only();
+    launch.settings.push(("LISTEN", port.to_string()));
+    let sidecar = launch.start(fixture, db);
     wait_listening(port).await;
     let mut watchers = JoinSet::new();
     if is_watched {
@@ -135,9 +135,8 @@ async fn drain_rate(fixture: &Fixture, db: &BenchDb, rows: usize, is_watched: bo
     }
     let start = sidecar.wait_for_lanes().await;
     let end = sidecar.wait_completed(rows).await;
-    let completed = sidecar.completed();
     sidecar.stop().await;
-    completed as f64 / (end - start).as_secs_f64()
+    rows as f64 / (end - start).as_secs_f64()
 }
 
 async fn wait_listening(port: u16) {

@@ -1,128 +1,84 @@
-//! Comparison with Debezium on the same machine.
+//! Debezium's initial snapshot, as a baseline for draining a backlog.
 //!
 //! Debezium runs embedded with its outbox event router and publishes to RabbitMQ in confirmed
 //! batches. It stores a change stream offset and does not update rows.
 
 use std::{
+    fs::{self, File},
     io::{BufRead, BufReader},
-    path::PathBuf,
+    path::Path,
     process::{Child, Command, Stdio},
-    sync::{Arc, Mutex},
-    time::Instant,
 };
 
 use bson::{Document, doc};
-use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::{
-    Scale, drain,
+    env_text,
     fixture::{BenchDb, Fixture, TIMEOUT, state},
-    report::Metric,
+    progress::Progress,
     support::eventually,
 };
 
-/// Samples of the cumulative number of published rows.
-#[derive(Default)]
-struct Progress(Vec<(Instant, usize)>);
+/// The JARs that `install.sh debezium` installs if a JDK is available.
+const LIB_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/.servers/debezium");
 
-impl Progress {
-    /// Returns rows per second between 10 % and 90 % of `rows`, which excludes startup and the
-    /// final batch.
-    fn rate(&self, rows: usize) -> f64 {
-        let at = |tenths: usize| {
-            let mut samples = self.0.iter();
-            *samples
-                .find(|(_, count)| *count >= rows * tenths / 10)
-                .expect("progress")
-        };
-        let ((start, first), (end, last)) = (at(1), at(9));
-        (last - first) as f64 / (end - start).as_secs_f64()
+const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/debezium/Relay.java");
+
+/// Returns why Debezium is left out, if it is.
+pub fn skip_reason() -> Option<&'static str> {
+    if env_text("DEBEZIUM").as_deref() == Some("0") {
+        Some("DEBEZIUM=0")
+    } else if !Path::new(LIB_DIR).exists() {
+        Some("run `tests/support/install.sh debezium`, which needs a JDK")
+    } else if Command::new("javac").arg("-version").output().is_err() {
+        Some("no JDK is on the PATH")
+    } else {
+        None
     }
 }
 
-struct Relay {
-    child: Child,
-    progress: Arc<Mutex<Progress>>,
-}
-
-impl Relay {
-    fn start(fixture: &Fixture, db: &BenchDb, offsets: &TempDir) -> Self {
-        let collection = format!("{}.events", db.database.name());
-        let mut command = Command::new("java");
-        command.args(["-Xmx1g", "-cp"]).arg(lib_dir().join("*"));
-        command.arg(concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/benches/debezium/Relay.java"
-        ));
-        command.args([&db.uri, &fixture.rabbit.uri(), &collection, &db.exchange]);
-        command.arg(offsets.path().join("offsets"));
-        let command = command.stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut child = command.spawn().expect("java");
-        let progress = Arc::new(Mutex::new(Progress::default()));
-        let (shared, lines) = (
-            progress.clone(),
-            BufReader::new(child.stdout.take().unwrap()),
-        );
-        std::thread::spawn(move || {
-            for line in lines.lines().map_while(Result::ok) {
-                if let Some(count) = line.strip_prefix("published ") {
-                    let sample = (Instant::now(), count.parse().expect("a number"));
-                    shared.lock().unwrap().0.push(sample);
-                }
+/// Writes `rows` events and returns the rate of their snapshot, in rows per second.
+pub async fn snapshot(fixture: &Fixture, db: &BenchDb, rows: usize) -> f64 {
+    write(db, rows).await;
+    let dir = TempDir::new().unwrap();
+    let log = dir.path().join("log");
+    let collection = format!("{}.events", db.database.name());
+    let mut command = Command::new("java");
+    command.args(["-Xmx1g", "-cp", &format!("{LIB_DIR}/*"), SOURCE]);
+    command.args([&db.uri, &fixture.rabbit.uri(), &collection, &db.exchange]);
+    command.arg(dir.path().join("offsets"));
+    command.stdout(Stdio::piped());
+    command.stderr(File::create(&log).unwrap());
+    let mut relay = Relay(command.spawn().expect("java"));
+    let lines = BufReader::new(relay.0.stdout.take().unwrap()).lines();
+    let progress = Progress::default();
+    let shared = progress.clone();
+    let reader = std::thread::spawn(move || {
+        for line in lines.map_while(Result::ok) {
+            if let Some(total) = line.strip_prefix("published ") {
+                shared.add(total.parse::<usize>().expect("a number") - shared.total());
             }
-        });
-        Self { child, progress }
-    }
-
-    /// Waits until `rows` rows are published since startup, and returns the rate.
-    async fn rate(&self, rows: usize) -> f64 {
-        eventually(TIMEOUT, "Debezium publishes all rows", async || {
-            let progress = self.progress.lock().unwrap();
-            progress.0.last().is_some_and(|(_, count)| *count >= rows)
-        })
-        .await;
-        self.progress.lock().unwrap().rate(rows)
-    }
-
-    /// Stops Debezium gracefully, so that it stores its offset.
-    async fn stop(mut self) {
-        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
-        eventually(TIMEOUT, "exit", async || self.child.try_wait().unwrap()).await;
-    }
-}
-
-/// Returns the directory of the JARs that `install.sh debezium` installs if Java is available.
-fn lib_dir() -> PathBuf {
-    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.servers/debezium"))
-}
-
-/// Compares our drain rate with Debezium's, both for its initial snapshot and for resuming after
-/// rows were written while it was stopped.
-pub async fn run(size: &Scale) -> Vec<Metric> {
-    if !lib_dir().exists() {
-        println!("debezium           skipped: needs a JDK and `install.sh debezium`");
-        return Vec::new();
-    }
-    let fixture = Fixture::new().await;
-    let rows = size.rows(50_000, 80_000);
-    let (mut snapshot, mut resumed) = (Vec::new(), Vec::new());
-    for _ in 0..size.pairs().min(3) {
-        let ours = drain::rate(&fixture, rows).await;
-        let (db, offsets) = (fixture.create_db().await, TempDir::new().unwrap());
-        for rates in [&mut snapshot, &mut resumed] {
-            write(&db, rows).await;
-            let relay = Relay::start(&fixture, &db, &offsets);
-            rates.push((ours, relay.rate(rows).await));
-            relay.stop().await;
         }
-        fixture.delete(&db.exchange).await;
-        db.drop().await;
+    });
+    eventually(TIMEOUT, "Debezium publishes all rows", async || {
+        let errors = || fs::read_to_string(&log).unwrap();
+        assert!(!reader.is_finished(), "Debezium has exited: {}", errors());
+        progress.total() >= rows
+    })
+    .await;
+    progress.rate(rows)
+}
+
+/// Kills the process when dropped.
+struct Relay(Child);
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        // The process may have exited already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
-    vec![
-        Metric::from_pairs("debezium-snapshot", "rows/s", &snapshot),
-        Metric::from_pairs("debezium-resume", "rows/s", &resumed),
-    ]
 }
 
 /// Inserts events in the format that Debezium's outbox event router expects.

@@ -1,21 +1,16 @@
 //! Dedicated servers for a benchmark, with a fresh database and exchanges for each run.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
 use bson::{Binary, Document, doc, spec::BinarySubtype};
-use futures::StreamExt;
 use lapin::{Channel, options::*, types::FieldTable};
 use mongodb::{Collection, Database, options::CollectionOptions, options::WriteConcern};
-use tokio::task::AbortHandle;
 use uuid::Uuid;
 
-use crate::support::{Rabbit, ReplicaSet, eventually, state, unique};
+use crate::{
+    env_text,
+    support::{Rabbit, ReplicaSet, state, unique},
+};
 
 /// Upper bound on any wait in a benchmark.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
@@ -30,7 +25,9 @@ pub struct Fixture {
 
 impl Fixture {
     pub async fn new() -> Self {
-        let mongo = ReplicaSet::start_with(1, &["--wiredTigerCacheSizeGB", "4"]);
+        let cache = env_text("CACHE_GB").unwrap_or_else(|| "4".into());
+        let args = ["--wiredTigerCacheSizeGB", &cache];
+        let mongo = ReplicaSet::start_with(1, &args);
         let (mongo, rabbit) = tokio::join!(mongo, Rabbit::start());
         let (connection, channel) = connect(&rabbit.uri()).await;
         Self {
@@ -39,11 +36,6 @@ impl Fixture {
             channel,
             _connection: connection,
         }
-    }
-
-    /// Replaces the connection and channel after a broker restart.
-    pub async fn reconnect(&mut self) {
-        (self._connection, self.channel) = connect(&self.rabbit.uri()).await;
     }
 
     /// Creates a database with an outbox for `pots`, and a queue for its messages.
@@ -96,32 +88,6 @@ impl Fixture {
             .unwrap();
     }
 
-    /// Starts consuming the queue bound to `exchange`.
-    pub async fn consumer(&self, exchange: &str) -> Reader {
-        let (connection, channel) = connect(&self.rabbit.uri()).await;
-        channel.basic_qos(200, Default::default()).await.unwrap();
-        let request = channel.basic_consume(
-            exchange.into(),
-            "".into(),
-            Default::default(),
-            FieldTable::default(),
-        );
-        let mut consumer = request.await.unwrap();
-        let count = Arc::new(AtomicUsize::new(0));
-        let counter = count.clone();
-        let task = tokio::spawn(async move {
-            let _connection = connection;
-            while let Some(Ok(delivery)) = consumer.next().await {
-                delivery.ack(Default::default()).await.unwrap();
-                counter.fetch_add(1, Relaxed);
-            }
-        });
-        Reader {
-            count,
-            task: task.abort_handle(),
-        }
-    }
-
     /// Returns the number of ready messages in the queue bound to `exchange`.
     pub async fn queue_len(&self, exchange: &str) -> usize {
         let passive = QueueDeclareOptions {
@@ -170,31 +136,6 @@ pub async fn connect(uri: &str) -> (lapin::Connection, Channel) {
     let channel = connection.create_channel().await.unwrap();
     channel.confirm_select(Default::default()).await.unwrap();
     (connection, channel)
-}
-
-/// Acknowledges and counts messages until dropped.
-pub struct Reader {
-    count: Arc<AtomicUsize>,
-    task: AbortHandle,
-}
-
-impl Reader {
-    pub fn count(&self) -> usize {
-        self.count.load(Relaxed)
-    }
-
-    pub async fn wait_for(&self, count: usize) {
-        eventually(TIMEOUT, "all messages are read", async || {
-            self.count() >= count
-        })
-        .await;
-    }
-}
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
 }
 
 /// The database of one benchmark run.

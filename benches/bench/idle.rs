@@ -10,7 +10,7 @@ use crate::{
     Scale,
     fixture::{BenchDb, Fixture},
     report::Metric,
-    sidecar::Sidecar,
+    sidecar::Launch,
 };
 
 /// Measures CPU usage and the documents that polls examine when all rows are published.
@@ -23,7 +23,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         row
     };
     db.seed_with(rows, published).await;
-    let sidecar = Sidecar::start(&fixture, &db, &[]);
+    let sidecar = Launch::new().start(&fixture, &db);
     sidecar.wait_for_lanes().await;
     profile(&db, 2).await;
     let (before, own_cpu) = (fixture.cpu_time(), sidecar.cpu_time());
@@ -56,7 +56,7 @@ pub async fn after_drain(size: &Scale) -> Vec<Metric> {
         let fixture = Fixture::new().await;
         let db = fixture.create_db().await;
         db.seed(rows).await;
-        let sidecar = Sidecar::pump_only(&fixture, &db);
+        let sidecar = Launch::new().pump_only().start(&fixture, &db);
         sidecar.wait_completed(rows).await;
         profile(&db, 2).await;
         let start = Instant::now();

@@ -7,7 +7,7 @@ use crate::{
     fixture::Fixture,
     raw,
     report::{Goal, Metric, micros_per_row},
-    sidecar::Sidecar,
+    sidecar::Launch,
 };
 
 /// Times the first insert to the last completion. The baseline is the slower of reading a bare
@@ -20,7 +20,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let (mut costs, mut peak) = (Vec::new(), 0.0_f64);
     for _ in 0..size.pairs() {
         let db = fixture.create_db().await;
-        let sidecar = Sidecar::start(&fixture, &db, &[]);
+        let sidecar = Launch::new().start(&fixture, &db);
         sidecar.wait_for_lanes().await;
         // Deliver one row first, so that the change stream is open before timing starts.
         raw::insert(&db, 1).await;
@@ -37,11 +37,11 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         db.drop().await;
 
         let read = measure_watch(&fixture, rows, false).await;
-        let published = raw::publish(&fixture, rows, false).await;
+        let published = raw::publish(&fixture, rows).await;
         pairs.push((rate(ours), rate(read.max(published))));
         let (watched, published) = tokio::join!(
             measure_watch(&fixture, rows, true),
-            raw::publish(&fixture, rows, false)
+            raw::publish(&fixture, rows)
         );
         limits.push((rate(ours), rate(watched.max(published))));
     }

@@ -6,7 +6,8 @@
 
 use std::{
     collections::HashMap,
-    process::{Child, Command},
+    io::{BufRead, BufReader},
+    process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
 
@@ -23,7 +24,7 @@ use crate::{
     fixture::{self, BenchDb, Fixture, row, state},
     raw,
     report::{Goal, Metric},
-    sidecar::Sidecar,
+    sidecar::Launch,
     support::unique,
     write,
 };
@@ -32,6 +33,8 @@ use crate::{
 const SIDES: usize = 3;
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
+
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Rounds excluded from the results while connections open and caches warm up.
 pub const WARMUP: usize = 400;
@@ -72,7 +75,7 @@ pub async fn library(size: &Scale) -> Vec<Metric> {
                 }
             };
             // Only one message is in flight, so the next arrival is the one just sent.
-            let (_, arrived) = arrivals.recv().await.unwrap();
+            let (_, arrived) = next(&mut arrivals).await;
             if round >= WARMUP {
                 let elapsed = arrived.saturating_duration_since(start);
                 latencies.record(side, round - WARMUP, rounds, elapsed);
@@ -90,29 +93,38 @@ pub async fn library(size: &Scale) -> Vec<Metric> {
     );
     vec![
         latencies
-            .metric("live", 0, 1)
+            .metric("latency-library", 0, 1)
             .goal(Goal::AtMost(1.3))
             .note(note),
     ]
 }
 
-/// Compares the sidecar's latency with that of a minimal change stream relay.
+/// Compares the sidecar's latency with that of a minimal change stream relay, and of `BASELINE`.
 pub async fn sidecar(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
     let db = fixture.create_db().await;
-    let baseline = unique("raw");
-    fixture.declare_queue(&baseline).await;
-    let mut arrivals = consume(&fixture, &[&db.exchange, &baseline]).await;
-    let raw_rows: Collection<Document> = db.database.collection(&baseline);
-    db.database.create_collection(&baseline).await.unwrap();
-    let relay = RawRelay::start(&fixture, &db, &baseline);
-    let sidecar = Sidecar::start(&fixture, &db, &[]);
-    sidecar.wait_for_lanes().await;
+    let raw = unique("raw");
+    fixture.declare_queue(&raw).await;
+    db.database.create_collection(&raw).await.unwrap();
+    let relay = RawRelay::start(&fixture, &db, &raw);
+    let mut sidecars = vec![Launch::new().start(&fixture, &db)];
+    let mut sides: Vec<Collection<Document>> = vec![db.rows(), db.database.collection(&raw)];
+    let mut queues = vec![db.exchange, raw];
+    if let Some(launch) = Launch::baseline() {
+        let db = fixture.create_db().await;
+        sidecars.push(launch.start(&fixture, &db));
+        sides.push(db.rows());
+        queues.push(db.exchange);
+    }
+    let queues: Vec<&str> = queues.iter().map(String::as_str).collect();
+    let mut arrivals = consume(&fixture, &queues).await;
+    for sidecar in &sidecars {
+        sidecar.wait_for_lanes().await;
+    }
     // Deliver one row on each side first, to give the change streams time to open.
-    let sides = [db.rows(), raw_rows];
     for rows in &sides {
         insert(rows).await;
-        arrivals.recv().await;
+        next(&mut arrivals).await;
     }
 
     let (rounds, mut latencies) = (round_count(size), Latencies::new(size));
@@ -120,7 +132,7 @@ pub async fn sidecar(size: &Scale) -> Vec<Metric> {
     let (committed, mut commits) = mpsc::unbounded_channel();
     for round in 0..WARMUP + rounds {
         ticks.tick().await;
-        let (rows, committed) = (sides[round % 2].clone(), committed.clone());
+        let (rows, committed) = (sides[round % sides.len()].clone(), committed.clone());
         tokio::spawn(async move {
             let (id, committed_at) = insert(&rows).await;
             let _ = committed.send((id, round, committed_at));
@@ -130,17 +142,22 @@ pub async fn sidecar(size: &Scale) -> Vec<Metric> {
     let mut arrived = HashMap::new();
     while let Some((id, round, committed_at)) = commits.recv().await {
         while !arrived.contains_key(&id) {
-            let (id, arrived_at) = arrivals.recv().await.unwrap();
+            let (id, arrived_at) = next(&mut arrivals).await;
             arrived.insert(id, arrived_at);
         }
         if round >= WARMUP {
             // A message can arrive before the writer receives the commit acknowledgement.
             let elapsed = arrived[&id].saturating_duration_since(committed_at);
-            latencies.record(round % 2, round - WARMUP, rounds, elapsed);
+            latencies.record(round % sides.len(), round - WARMUP, rounds, elapsed);
         }
     }
     drop(relay);
-    vec![latencies.metric("tail-live", 0, 1).goal(Goal::AtMost(1.2))]
+    let mut metrics = vec![latencies.metric("latency", 0, 1).goal(Goal::AtMost(1.2))];
+    if sidecars.len() > 1 {
+        let metric = latencies.metric("latency-baseline", 0, 2);
+        metrics.push(metric.goal(Goal::AtMost(1.0)));
+    }
+    metrics
 }
 
 pub fn round_count(size: &Scale) -> usize {
@@ -183,7 +200,7 @@ impl Latencies {
             .map(|part| (quantile_ms(&part[ours], 0.5), quantile_ms(&part[raw], 0.5)))
             .collect();
         let [ours, raw] = [ours, raw].map(|side| quantile_ms(&self.merged(side), 0.99));
-        let p99 = format!("p99: ours {ours:.2} ms, raw {raw:.2} ms");
+        let p99 = format!("p99: ours {ours:.2} ms, baseline {raw:.2} ms");
         Metric::from_pairs(name, "ms, p50", &pairs).note(p99)
     }
 
@@ -202,6 +219,12 @@ fn histogram() -> Histogram<u64> {
 
 fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1000.0
+}
+
+/// Returns the id and arrival time of the next message.
+pub async fn next(arrivals: &mut Arrivals) -> (String, Instant) {
+    let arrival = tokio::time::timeout(ARRIVAL_TIMEOUT, arrivals.recv()).await;
+    arrival.expect("a message should arrive").unwrap()
 }
 
 /// Consumes `queues` and yields the id and arrival time of each message.
@@ -242,7 +265,12 @@ impl RawRelay {
     fn start(fixture: &Fixture, db: &BenchDb, collection: &str) -> Self {
         let settings = [&db.uri, &fixture.rabbit.uri(), collection].join(" ");
         let mut command = Command::new(std::env::current_exe().unwrap());
-        Self(command.env(RELAY_VAR, settings).spawn().unwrap())
+        command.env(RELAY_VAR, settings).stdout(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        // The relay does not poll, so wait until it reports that its change stream is open.
+        let mut stdout = BufReader::new(child.stdout.take().unwrap());
+        stdout.read_line(&mut String::new()).unwrap();
+        Self(child)
     }
 }
 
@@ -268,6 +296,7 @@ pub async fn run_raw_relay() {
     let (_connection, channel) = fixture::connect(amqp).await;
     let stream = database.collection::<Document>(collection).watch().await;
     let mut stream = stream.unwrap().with_type::<RawDocumentBuf>();
+    println!("watching");
     while let Some(Ok(event)) = stream.next().await {
         let row = event.get_document("fullDocument").unwrap();
         let id = row.get_binary("_id").unwrap();
@@ -275,7 +304,7 @@ pub async fn run_raw_relay() {
         let event = row.get_document("event").unwrap();
         let state: Document = event.get_document("state").unwrap().try_into().unwrap();
         let body = serde_json::to_vec(&state).unwrap();
-        let target = raw::Target::plain(&channel, collection);
+        let target = raw::Target::new(&channel, collection);
         let confirm = target.send(&id.to_string(), &body).await;
         tokio::spawn(confirm);
     }

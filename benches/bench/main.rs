@@ -1,17 +1,12 @@
 //! End-to-end benchmarks against real servers.
 //!
-//! Runs of toa-outbox alternate with runs of a baseline, usually the bare client libraries
-//! ("raw"). Absolute numbers vary between machines and over time, so compare the ratios.
+//! Runs of toa-outbox alternate with runs of a baseline, usually the bare client libraries.
+//! Absolute numbers vary between machines and over time, so compare the ratios. `docs/performance.md`
+//! lists the benchmarks and the environment variables that control them.
 //!
-//! ```text
-//! make bench              the quick set, in under ten minutes
-//! make bench-full         all benchmarks at full size
-//! make bench BENCH=drain  a single benchmark
-//! ```
-//!
-//! Each result is the median over pairs of runs, with its 95 % confidence interval. A goal is met
-//! if any part of the interval satisfies it. Messages are 1 KB and persistent, and go to a durable
-//! fanout exchange with one durable queue. Each benchmark starts new servers.
+//! Each result is the median over pairs of runs, with a confidence interval. Messages are 1 KB and
+//! persistent, and go to a durable fanout exchange with one durable queue. Each benchmark starts
+//! new servers.
 
 #[path = "../../tests/support/mod.rs"]
 mod support;
@@ -24,13 +19,13 @@ mod fixture;
 mod idle;
 mod listener;
 mod live;
-mod outage;
+mod progress;
 mod raw;
 mod report;
-mod routed;
 mod sidecar;
 mod sink_outage;
 mod sinks;
+mod webhook;
 mod write;
 
 use futures::future::LocalBoxFuture;
@@ -59,9 +54,13 @@ impl Scale {
     }
 }
 
+/// Returns the value of an environment variable, unless it is unset or empty.
+fn env_text(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|text| !text.is_empty())
+}
+
 fn env_number(name: &str) -> Option<usize> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().expect(name))
+    Some(env_text(name)?.parse().expect(name))
 }
 
 struct Bench {
@@ -94,53 +93,50 @@ const fn full(
 }
 
 const BENCHES: &[Bench] = &[
-    quick("drain", |size| Box::pin(drain::drain(size))),
-    quick("drain-consumed", |size| Box::pin(drain::consumed(size))),
-    full("naive-relay", |size| Box::pin(drain::vs_naive(size))),
-    quick("growth", |size| Box::pin(drain::growth(size))),
-    quick("write", |size| Box::pin(write::deferred(size))),
-    full("write-live", |size| Box::pin(write::live(size))),
-    quick("live", |size| Box::pin(live::library(size))),
-    quick("tail", |size| Box::pin(listener::run(size))),
-    quick("tail-live", |size| Box::pin(live::sidecar(size))),
+    quick("drain", |size| Box::pin(drain::run(size))),
+    quick("webhook", |size| Box::pin(webhook::run(size))),
+    quick("latency", |size| Box::pin(live::sidecar(size))),
+    quick("latency-library", |size| Box::pin(live::library(size))),
+    quick("write", |size| Box::pin(write::run(size))),
+    full("growth", |size| Box::pin(drain::growth(size))),
+    full("tail", |size| Box::pin(listener::run(size))),
     full("sinks", |size| Box::pin(sinks::run(size))),
-    full("instances", |size| Box::pin(drain::instances(size))),
+    full("sink-outage", |size| Box::pin(sink_outage::run(size))),
     full("idle", |size| Box::pin(idle::run(size))),
     full("idle-after", |size| Box::pin(idle::after_drain(size))),
-    full("outage", |size| Box::pin(outage::run(size))),
-    full("sink-outage", |size| Box::pin(sink_outage::run(size))),
-    full("routed", |size| Box::pin(routed::run(size))),
     full("console", |size| Box::pin(console::run(size))),
     full("many", |size| Box::pin(components::run(size))),
-    full("debezium", |size| Box::pin(debezium::run(size))),
 ];
+
+fn find_bench(name: &str) -> &'static Bench {
+    let bench = BENCHES.iter().find(|bench| bench.name == name);
+    bench.unwrap_or_else(|| {
+        let names: Vec<&str> = BENCHES.iter().map(|bench| bench.name).collect();
+        panic!("unknown benchmark {name:?}; expected {}", names.join(", "))
+    })
+}
 
 #[tokio::main]
 async fn main() {
     live::run_raw_relay().await;
-    let only = std::env::var("BENCH").ok().filter(|name| !name.is_empty());
     let is_full = std::env::var_os("FULL").is_some();
     let size = Scale { is_full };
-    let selected: Vec<&Bench> = match &only {
-        Some(name) => BENCHES.iter().filter(|bench| bench.name == name).collect(),
+    let selected: Vec<&Bench> = match env_text("BENCH") {
+        Some(names) => names.split_whitespace().map(find_bench).collect(),
         None => BENCHES
             .iter()
             .filter(|bench| is_full || bench.is_quick)
             .collect(),
     };
-    let names: Vec<&str> = BENCHES.iter().map(|bench| bench.name).collect();
-    assert!(
-        !selected.is_empty(),
-        "BENCH must be one of {}",
-        names.join(", ")
-    );
     report::print_header();
     let mut metrics = Vec::new();
     for bench in selected {
+        let started = std::time::Instant::now();
         for metric in (bench.run)(&size).await {
             metric.print();
             metrics.push(metric);
         }
+        eprintln!("  {} took {:.0?}", bench.name, started.elapsed());
     }
     println!("{}", report::write(&metrics));
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bson::{Document, RawArrayBuf, RawBson, RawDocument, RawDocumentBuf, doc, rawdoc};
-use futures::{Stream, StreamExt, TryStreamExt, stream};
+use futures::{Stream, StreamExt, channel::mpsc, stream};
 use lapin::{
     BasicProperties, Channel, PublisherConfirm, options::BasicPublishOptions, types::FieldTable,
 };
@@ -11,28 +11,25 @@ use uuid::Uuid;
 
 use crate::{
     fixture::{BenchDb, Fixture, row, state},
+    progress::Progress,
     support::unique,
 };
 
 /// Maximum number of unconfirmed messages. A larger window does not improve throughput.
-const MAX_UNCONFIRMED: usize = 1000;
+pub const MAX_UNCONFIRMED: usize = 1000;
 
-/// The exchange, routing key and headers to publish with.
+/// The number of rows in one cursor batch and in one update.
+const BATCH_SIZE: usize = 1000;
+
+/// A fanout exchange to publish to.
 pub struct Target<'a> {
-    pub channel: &'a Channel,
-    pub exchange: &'a str,
-    pub key: &'a str,
-    pub headers: FieldTable,
+    channel: &'a Channel,
+    exchange: &'a str,
 }
 
 impl<'a> Target<'a> {
-    pub fn plain(channel: &'a Channel, exchange: &'a str) -> Self {
-        Self {
-            channel,
-            exchange,
-            key: "",
-            headers: FieldTable::default(),
-        }
+    pub fn new(channel: &'a Channel, exchange: &'a str) -> Self {
+        Self { channel, exchange }
     }
 
     /// Publishes one message and returns a future for its publisher confirm.
@@ -42,12 +39,12 @@ impl<'a> Target<'a> {
         let properties = BasicProperties::default()
             .with_delivery_mode(2)
             .with_content_type("application/json".into())
-            .with_headers(self.headers.clone())
+            .with_headers(FieldTable::default())
             .with_message_id(row_id.into())
             .with_type("created".into())
             .with_app_id("bench0123456789ab.pots".into())
             .with_timestamp(1_700_000_000);
-        let (exchange, key) = (self.exchange.into(), self.key.into());
+        let (exchange, key) = (self.exchange.into(), "".into());
         let publish = self
             .channel
             .basic_publish(exchange, key, options, body, properties);
@@ -72,69 +69,57 @@ impl<'a> Target<'a> {
 
 /// Publishes one message and waits for its confirm.
 pub async fn publish_one(channel: &Channel, exchange: &str, row_id: &str) {
-    let confirm = Target::plain(channel, exchange).send(row_id, &body()).await;
+    let confirm = Target::new(channel, exchange).send(row_id, &body()).await;
     assert!(confirm.await.unwrap().is_ack());
 }
 
-fn body() -> Vec<u8> {
+/// Returns the body of a 1 KB message.
+pub fn body() -> Vec<u8> {
     serde_json::to_vec(&state()).expect("state is serializable")
 }
 
 /// Publishes `count` messages to a temporary exchange and returns the elapsed time.
-pub async fn publish(fixture: &Fixture, count: usize, is_consumed: bool) -> Duration {
+pub async fn publish(fixture: &Fixture, count: usize) -> Duration {
     let exchange = unique("raw");
     fixture.declare_queue(&exchange).await;
-    let reader = if is_consumed {
-        Some(fixture.consumer(&exchange).await)
-    } else {
-        None
-    };
-    let elapsed = Target::plain(&fixture.channel, &exchange)
+    let elapsed = Target::new(&fixture.channel, &exchange)
         .publish(count)
         .await;
-    if let Some(reader) = reader {
-        reader.wait_for(count).await;
-    }
     fixture.delete(&exchange).await;
     elapsed
 }
 
-/// Reads all unpublished rows with one cursor, marks them published, and returns the elapsed time.
-pub async fn mark(db: &BenchDb) -> Duration {
+/// The bare pump: reads the due rows with one cursor, sends `concurrency` of them at a time, and
+/// marks them in batches. Returns the progress of the marking.
+///
+/// `send` takes a message id and a JSON body. Buffers between the three stages let them overlap.
+pub async fn pump(
+    db: &BenchDb,
+    concurrency: usize,
+    send: impl AsyncFn(String, Vec<u8>),
+) -> Progress {
     let lanes: Vec<i32> = (0..128).collect();
-    let filter = doc! { "published": false, "lane": { "$in": lanes } };
-    let start = Instant::now();
-    let cursor = db.rows().find(filter).batch_size(200).await.unwrap();
-    let rows = cursor.with_type::<RawDocumentBuf>();
-    mark_all(db, rows.map(|row| row_id(&row.unwrap()))).await;
-    start.elapsed()
-}
-
-/// A naive relay: fetches 100 rows, then publishes, confirms and updates them one at a time.
-pub async fn naive_relay(fixture: &Fixture, db: &BenchDb) -> Duration {
-    let rows = db.rows();
-    let lanes: Vec<i32> = (0..128).collect();
-    let filter = doc! { "published": false, "lane": { "$in": lanes } };
-    let start = Instant::now();
-    loop {
-        let cursor = rows.find(filter.clone()).limit(100).await.unwrap();
-        let batch: Vec<Document> = cursor.try_collect().await.unwrap();
-        if batch.is_empty() {
-            return start.elapsed();
-        }
-        for row in batch {
-            let body = row.get_document("event").unwrap().get_document("state");
-            let body = serde_json::to_vec(body.unwrap()).unwrap();
-            let id = row.get("_id").unwrap();
-            let confirm = Target::plain(&fixture.channel, &db.exchange)
-                .send(&id.to_string(), &body)
-                .await;
-            assert!(confirm.await.unwrap().is_ack());
-            let done = doc! { "published": true, "publishedAt": bson::DateTime::now() };
-            let update = rows.update_one(doc! { "_id": id }, doc! { "$set": done });
-            assert_eq!(update.await.unwrap().modified_count, 1);
-        }
-    }
+    let now = bson::DateTime::now().timestamp_millis();
+    // The filter must imply that of the partial index.
+    let filter = doc! {
+        "published": false, "deliveries": null, "lane": { "$in": lanes }, "pending": { "$lte": now },
+    };
+    let outbox = db.rows().clone_with_type::<RawDocumentBuf>();
+    let cursor = outbox.find(filter).batch_size(BATCH_SIZE as u32).await;
+    let (read_tx, read_rx) = mpsc::channel(2 * BATCH_SIZE);
+    let (sent_tx, sent_rx) = mpsc::channel(2 * BATCH_SIZE);
+    let read = cursor.unwrap().map(|row| Ok(row.unwrap())).forward(read_tx);
+    let send = &send;
+    let sent = read_rx.map(|row: RawDocumentBuf| async move {
+        let id = Uuid::from_slice(row.get_binary("_id").unwrap().bytes).unwrap();
+        let state = row.get_document("event").unwrap().get_document("state");
+        send(id.to_string(), serde_json::to_vec(state.unwrap()).unwrap()).await;
+        Ok(row_id(&row))
+    });
+    let sent = sent.buffer_unordered(concurrency).forward(sent_tx);
+    let (read, sent, progress) = tokio::join!(read, sent, mark_all(db, sent_rx));
+    read.and(sent).expect("the next stage is running");
+    progress
 }
 
 /// Inserts `count` rows at full speed while reading them from a change stream. Returns the time
@@ -148,9 +133,9 @@ pub async fn watch(db: &BenchDb, count: usize, is_marked: bool) -> Duration {
     let start = Instant::now();
     let reader = async {
         if is_marked {
-            mark_all(db, ids).await
+            mark_all(db, ids).await;
         } else {
-            ids.for_each(async |_| {}).await
+            ids.for_each(async |_| {}).await;
         }
         start.elapsed()
     };
@@ -161,9 +146,10 @@ fn row_id(row: &RawDocument) -> RawBson {
     RawBson::from(row.get("_id").unwrap().unwrap())
 }
 
-/// Marks rows published in batches of 1000, reading the next batch while an update is in flight.
-async fn mark_all(db: &BenchDb, ids: impl Stream<Item = RawBson>) {
-    let updates = ids.chunks(1000).map(async |ids| {
+/// Marks rows published in batches, with two updates in flight.
+async fn mark_all(db: &BenchDb, ids: impl Stream<Item = RawBson>) -> Progress {
+    let progress = Progress::default();
+    let updates = ids.chunks(BATCH_SIZE).map(async |ids| {
         let mut list = RawArrayBuf::new();
         ids.into_iter().for_each(|row_id| list.push(row_id));
         let filter = rawdoc! { "_id": { "$in": list }, "published": false };
@@ -171,9 +157,10 @@ async fn mark_all(db: &BenchDb, ids: impl Stream<Item = RawBson>) {
         let update =
             doc! { "$set": { "published": true }, "$currentDate": { "publishedAt": true } };
         let result = db.rows().update_many(filter, update).await.unwrap();
-        assert!(result.modified_count > 0);
+        progress.add(result.modified_count as usize);
     });
     updates.buffer_unordered(2).for_each(async |()| {}).await;
+    progress
 }
 
 /// Inserts `count` rows at full speed, in batches of 1000.

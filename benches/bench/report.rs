@@ -4,7 +4,7 @@ use std::{fs, path::Path, time::Duration};
 
 use serde_json::{Value, json};
 
-/// Target for the ratio of a result to its baseline.
+/// Target for the ratio of a result to its baseline, or for the result itself if it has none.
 #[derive(Clone, Copy)]
 pub enum Goal {
     AtLeast(f64),
@@ -82,8 +82,8 @@ pub struct Metric {
     pub name: String,
     pub unit: &'static str,
     pub ours: Samples,
-    pub raw: Samples,
-    /// `ours / raw` for each pair.
+    pub baseline: Samples,
+    /// `ours / baseline` for each pair.
     pub ratio: Samples,
     pub goal: Option<Goal>,
     /// Extra lines printed below the row.
@@ -98,7 +98,7 @@ impl Metric {
             name: name.into(),
             unit,
             ours: column(|pair| pair.0),
-            raw: column(|pair| pair.1),
+            baseline: column(|pair| pair.1),
             ratio: column(|pair| pair.0 / pair.1),
             goal: None,
             notes: Vec::new(),
@@ -125,7 +125,7 @@ impl Metric {
 
     /// Formats this metric as a note. Its baseline must be the bare servers performing `work`.
     pub fn limit_note(&self, work: &str) -> String {
-        let (rate, ratio) = (self.raw.median(), self.ratio.median());
+        let (rate, ratio) = (self.baseline.median(), self.ratio.median());
         let (low, high) = self.ratio.interval();
         format!(
             "machine limit for {work}: {rate:.0} {}; ratio to the limit {ratio:.2} ({low:.2}–{high:.2})",
@@ -133,12 +133,16 @@ impl Metric {
         )
     }
 
-    /// Returns whether any part of the ratio's interval satisfies the goal, if there is one.
+    /// Returns whether the median satisfies the goal, if there is one.
     fn meets_goal(&self) -> Option<bool> {
-        let (low, high) = self.ratio.interval();
+        let value = if self.ratio.0.is_empty() {
+            self.ours.median()
+        } else {
+            self.ratio.median()
+        };
         self.goal.map(|goal| match goal {
-            Goal::AtLeast(goal) => high >= goal,
-            Goal::AtMost(goal) => low <= goal,
+            Goal::AtLeast(goal) => value >= goal,
+            Goal::AtMost(goal) => value <= goal,
         })
     }
 
@@ -168,7 +172,7 @@ impl Metric {
             "{:<18} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} {}",
             self.name,
             format_number(self.ours.median()),
-            format_number(self.raw.median()),
+            format_number(self.baseline.median()),
             format_number(ratio),
             spread,
             goal,
@@ -186,7 +190,7 @@ impl Metric {
             "name": self.name,
             "unit": self.unit,
             "ours": self.ours.json(),
-            "raw": self.raw.json(),
+            "baseline": self.baseline.json(),
             "ratio": self.ratio.median(),
             "spread": [low, high],
             "goal": self.goal.map(|goal| match goal {
@@ -202,7 +206,7 @@ impl Metric {
 pub fn print_header() {
     println!(
         "{:<18} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} unit",
-        "name", "ours", "raw", "ratio", "95 %", "goal", "met"
+        "name", "ours", "baseline", "ratio", "interval", "goal", "met"
     );
 }
 

@@ -1,86 +1,148 @@
 //! Runs the sidecar binary as a child process.
 
 use std::{
+    fs,
     io::{BufRead, BufReader},
+    path::PathBuf,
     process::{Child, Command, Stdio},
-    sync::{Arc, Mutex},
+    sync::{Arc, OnceLock},
+    thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::NamedTempFile;
 
 use crate::{
+    env_text,
     fixture::{BenchDb, Fixture, TIMEOUT},
+    progress::Progress,
     support::{cpu_time, eventually, memory, peak_memory},
 };
+
+/// Enables only the log lines that are parsed, because logging affects the measurement.
+const LOG_FILTER: &str = "warn,toa_outbox::relay::lease=info,\
+    toa_outbox::relay::completer=debug";
+
+/// How to start a sidecar. It also inherits the `TOA_OUTBOX_*` variables of this process.
+#[derive(Clone)]
+pub struct Launch {
+    pub binary: PathBuf,
+    /// The content of the configuration file.
+    pub config: String,
+    pub has_broker: bool,
+    /// Environment variables, named without `TOA_OUTBOX_`.
+    pub settings: Vec<(&'static str, String)>,
+}
+
+impl Launch {
+    /// Returns the binary under test with default settings.
+    pub fn new() -> Self {
+        let binary = env_text("SIDECAR");
+        Self {
+            binary: PathBuf::from(
+                binary
+                    .as_deref()
+                    .unwrap_or(env!("CARGO_BIN_EXE_toa-outbox")),
+            ),
+            config: String::new(),
+            has_broker: true,
+            settings: Vec::new(),
+        }
+    }
+
+    /// Returns the binary that `BASELINE` names, if it is set.
+    pub fn baseline() -> Option<Self> {
+        Some(Self {
+            binary: env_text("BASELINE")?.into(),
+            ..Self::new()
+        })
+    }
+
+    /// Disables the change stream, unless `TOA_OUTBOX_DEFER` is set.
+    pub fn pump_only(mut self) -> Self {
+        let defer = env_text("TOA_OUTBOX_DEFER").unwrap_or_else(|| "1".into());
+        self.settings.push(("DEFER", defer));
+        self
+    }
+
+    pub fn start(&self, fixture: &Fixture, db: &BenchDb) -> Sidecar {
+        let config = NamedTempFile::new().unwrap();
+        fs::write(&config, &self.config).unwrap();
+        let mut command = Command::new(&self.binary);
+        command.args(["run", "--mongodb", &db.uri]);
+        command.env("TOA_OUTBOX_CONFIG", config.path());
+        command.env("TOA_OUTBOX_LOG_LEVEL", LOG_FILTER);
+        command.env("NO_PROXY", "127.0.0.1");
+        if self.has_broker {
+            command.env("TOA_OUTBOX_AMQP", fixture.rabbit.uri());
+        } else {
+            command.env_remove("TOA_OUTBOX_AMQP");
+        }
+        for (name, value) in &self.settings {
+            command.env(format!("TOA_OUTBOX_{name}"), value);
+        }
+        command.stdin(Stdio::null()).stdout(Stdio::null());
+        let child = command.stderr(Stdio::piped()).spawn();
+        let mut child = child.unwrap_or_else(|error| panic!("{:?}: {error}", self.binary));
+        let (log, lines) = (Log::default(), BufReader::new(child.stderr.take().unwrap()));
+        let shared = log.clone();
+        let reader = thread::spawn(move || {
+            for line in lines.lines().map_while(Result::ok) {
+                shared.parse_line(&line);
+            }
+        });
+        Sidecar {
+            child,
+            log,
+            reader,
+            _config: config,
+        }
+    }
+}
 
 /// A `toa-outbox run` process, with its progress parsed from the log.
 pub struct Sidecar {
     child: Child,
-    progress: Arc<Mutex<Progress>>,
+    log: Log,
+    /// Finishes when the process exits.
+    reader: JoinHandle<()>,
+    _config: NamedTempFile,
 }
 
-#[derive(Default)]
-struct Progress {
+#[derive(Clone, Default)]
+struct Log {
     /// When the sidecar first acquired lanes.
-    started_at: Option<Instant>,
-    /// Number of rows completed so far.
-    completed: usize,
-    completed_at: Option<Instant>,
+    started_at: Arc<OnceLock<Instant>>,
+    completed: Progress,
 }
-
-/// Enables only the log lines that `Progress` parses, because logging affects the measurement.
-const LOG_FILTER: &str = "warn,toa_outbox::relay::lease=info,\
-    toa_outbox::relay::completer=debug";
 
 impl Sidecar {
-    /// Starts a sidecar that does not use a change stream.
-    pub fn pump_only(fixture: &Fixture, db: &BenchDb) -> Self {
-        Self::start(fixture, db, &[("DEFER", "1")])
-    }
-
-    /// Starts a sidecar. The names in `settings` are environment variables without `TOA_OUTBOX_`.
-    pub fn start(fixture: &Fixture, db: &BenchDb, settings: &[(&str, &str)]) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
-        command.args(["run", "--mongodb", &db.uri, "--amqp", &fixture.rabbit.uri()]);
-        command.env("TOA_OUTBOX_LOG_LEVEL", LOG_FILTER);
-        for (name, value) in settings {
-            command.env(format!("TOA_OUTBOX_{name}"), value);
-        }
-        let command = command.stdin(Stdio::null()).stdout(Stdio::null());
-        let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
-        let progress = Arc::new(Mutex::new(Progress::default()));
-        let (shared, lines) = (
-            progress.clone(),
-            BufReader::new(child.stderr.take().unwrap()),
-        );
-        std::thread::spawn(move || {
-            for line in lines.lines().map_while(Result::ok) {
-                shared.lock().unwrap().parse_line(&line);
-            }
-        });
-        Self { child, progress }
-    }
-
     /// Waits until the sidecar has acquired lanes, and returns when it first did.
     pub async fn wait_for_lanes(&self) -> Instant {
         eventually(TIMEOUT, "the sidecar owns lanes", async || {
-            self.progress.lock().unwrap().started_at
+            self.assert_running();
+            self.log.started_at.get().copied()
         })
         .await
     }
 
-    pub fn completed(&self) -> usize {
-        self.progress.lock().unwrap().completed
+    /// Returns the row updates so far. A row that is retried counts once for each update.
+    pub fn completed(&self) -> &Progress {
+        &self.log.completed
     }
 
-    /// Waits until `rows` rows are completed since startup, and returns the last completion time.
+    /// Waits until `rows` rows are completed since startup, and returns when that happened.
     pub async fn wait_completed(&self, rows: usize) -> Instant {
         eventually(TIMEOUT, "all rows are completed", async || {
-            let progress = self.progress.lock().unwrap();
-            progress.completed_at.filter(|_| progress.completed >= rows)
+            self.assert_running();
+            self.completed().reached(rows).map(|(at, _)| at)
         })
         .await
+    }
+
+    fn assert_running(&self) {
+        assert!(!self.reader.is_finished(), "the sidecar has exited");
     }
 
     pub fn cpu_time(&self) -> Duration {
@@ -105,17 +167,15 @@ impl Sidecar {
     }
 }
 
-impl Progress {
-    fn parse_line(&mut self, line: &str) {
+impl Log {
+    fn parse_line(&self, line: &str) {
         if line.contains("acquired lanes") {
-            self.started_at.get_or_insert_with(Instant::now);
-        }
-        if line.contains(" WARN ") || line.contains(" ERROR ") || line.starts_with("toa-outbox:") {
-            eprintln!("{line}");
+            self.started_at.get_or_init(Instant::now);
         }
         if let Some((_, rows)) = line.split_once(" completed rows=") {
-            self.completed += rows.trim().parse::<usize>().expect(line);
-            self.completed_at = Some(Instant::now());
+            self.completed.add(rows.trim().parse().expect(line));
+        } else if !line.contains(" INFO ") && !line.contains(" DEBUG ") {
+            eprintln!("{line}");
         }
     }
 }

@@ -10,9 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::{Json, Router, extract::State, http::StatusCode, routing::post};
-use serde::Deserialize;
-use tempfile::TempDir;
+use axum::{
+    Router,
+    body::Bytes,
+    extract::State,
+    http::{HeaderMap, StatusCode},
+    routing::post,
+};
 use tokio::{net::TcpListener, task::AbortHandle};
 
 use crate::{
@@ -21,8 +25,8 @@ use crate::{
     live::{self, Latencies, WARMUP},
     raw,
     report::{Goal, Metric},
-    sidecar::Sidecar,
-    support::eventually,
+    sidecar::{Launch, Sidecar},
+    support::{eventually, state},
 };
 
 /// Number of chunks the rows are written in. Each chunk yields one sample.
@@ -38,7 +42,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let (mut hook, hook_db) = (Hook::new().await, fixture.create_db().await);
     let sidecar = hook.start_sidecar(&fixture, &hook_db).await;
     let plain_db = fixture.create_db().await;
-    let plain_sidecar = Sidecar::start(&fixture, &plain_db, &[]);
+    let plain_sidecar = Launch::new().start(&fixture, &plain_db);
     plain_sidecar.wait_for_lanes().await;
     time_delivery(&fixture, &plain_db, 1).await;
 
@@ -101,7 +105,7 @@ async fn measure_latency(fixture: &Fixture, sides: [&BenchDb; 2], size: &Scale) 
     for round in 0..WARMUP + rounds {
         ticks.tick().await;
         let (_, committed) = live::insert(&sides[round % 2].rows()).await;
-        let (_, arrived) = arrivals.recv().await.unwrap();
+        let (_, arrived) = live::next(&mut arrivals).await;
         if round >= WARMUP {
             let elapsed = arrived.saturating_duration_since(committed);
             latencies.record(round % 2, round - WARMUP, rounds, elapsed);
@@ -119,7 +123,6 @@ struct Hook {
     address: SocketAddr,
     received: Arc<Mutex<Received>>,
     server: Option<AbortHandle>,
-    config: TempDir,
 }
 
 #[derive(Default)]
@@ -127,11 +130,6 @@ struct Received {
     rows: HashSet<String>,
     messages: usize,
     last: Option<Instant>,
-}
-
-#[derive(Deserialize)]
-struct Message {
-    row: String,
 }
 
 impl Hook {
@@ -142,19 +140,18 @@ impl Hook {
             address: listener.local_addr().unwrap(),
             received: Arc::default(),
             server: None,
-            config: tempfile::tempdir().unwrap(),
         }
     }
 
     /// Starts a sidecar with this webhook and RabbitMQ as sinks, and sends one row to RabbitMQ.
     async fn start_sidecar(&self, fixture: &Fixture, db: &BenchDb) -> Sidecar {
-        let config = self.config.path().join("toa-outbox.toml");
-        let sink = format!(
-            "[[sink]]\nname = \"hook\"\nkind = \"http\"\nurl = \"http://{}/\"\nevents = [\"*\"]\nbatch_size = 100\n",
-            self.address
-        );
-        std::fs::write(&config, sink).unwrap();
-        let sidecar = Sidecar::start(fixture, db, &[("CONFIG", config.to_str().unwrap())]);
+        state::create_groups(&db.database, ["hook"]).await;
+        let url = format!("http://{}/", self.address);
+        let launch = Launch {
+            config: format!("[[sink]]\nname = 'hook'\nkind = 'http'\nurl = '{url}'\n"),
+            ..Launch::new()
+        };
+        let sidecar = launch.start(fixture, db);
         sidecar.wait_for_lanes().await;
         time_delivery(fixture, db, 1).await;
         sidecar
@@ -182,13 +179,13 @@ impl Hook {
 
 async fn handle(
     State(received): State<Arc<Mutex<Received>>>,
-    Json(messages): Json<Vec<Message>>,
+    headers: HeaderMap,
+    _: Bytes,
 ) -> StatusCode {
     let mut received = received.lock().unwrap();
-    received.messages += messages.len();
-    received
-        .rows
-        .extend(messages.into_iter().map(|message| message.row));
+    received.messages += 1;
+    let row = headers["toa-row"].to_str().unwrap();
+    received.rows.insert(row.to_owned());
     received.last = Some(Instant::now());
     StatusCode::NO_CONTENT
 }

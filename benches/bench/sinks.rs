@@ -11,7 +11,7 @@ use toa_outbox::{BatchError, Builder, Message, Outcome, Settings, Sink};
 use crate::{
     Scale,
     fixture::Fixture,
-    live::{Latencies, WARMUP, commit, consume, round_count},
+    live::{Latencies, WARMUP, commit, consume, next, round_count},
     report::{Goal, Metric},
     write,
 };
@@ -23,7 +23,7 @@ struct FailingSink;
 
 impl Sink for FailingSink {
     async fn send(&self, _: &[Message]) -> Result<Vec<Outcome>, BatchError> {
-        Err("injected failure".into())
+        Err(BatchError::failed("injected failure"))
     }
 }
 
@@ -62,7 +62,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
             let side = round % writers.len();
             commit(&writers[side]).await;
             let start = Instant::now();
-            let (_, arrived) = arrivals.recv().await.unwrap();
+            let (_, arrived) = next(&mut arrivals).await;
             if round >= WARMUP {
                 let elapsed = arrived.saturating_duration_since(start);
                 latencies.record(side, round - WARMUP, rounds, elapsed);

@@ -21,25 +21,12 @@ const TASKS: usize = 8;
 const NEVER: Duration = Duration::from_secs(3600);
 
 /// Measures writes alone, with delivery deferred indefinitely.
-pub async fn deferred(size: &Scale) -> Vec<Metric> {
+pub async fn run(size: &Scale) -> Vec<Metric> {
     let settings = Settings {
         defer: true,
         interval: NEVER,
         ..Settings::default()
     };
-    vec![
-        vs_manual("write", size, settings)
-            .await
-            .goal(Goal::AtLeast(0.95)),
-    ]
-}
-
-/// Measures writes with immediate delivery. The baseline publishes nothing.
-pub async fn live(size: &Scale) -> Vec<Metric> {
-    vec![vs_manual("write-live", size, Settings::default()).await]
-}
-
-async fn vs_manual(name: &str, size: &Scale, settings: Settings) -> Metric {
     let fixture = Fixture::new().await;
     let db = fixture.create_db().await;
     // Create the baseline's outbox with the same indexes, and all collections ahead of the writes.
@@ -83,9 +70,11 @@ async fn vs_manual(name: &str, size: &Scale, settings: Settings) -> Metric {
         )
     };
     outbox.shutdown().await;
-    Metric::from_pairs(name, "tx/s", &pairs)
+    let metric = Metric::from_pairs("write", "tx/s", &pairs)
+        .goal(Goal::AtLeast(0.95))
         .note(format!("CPU µs per transaction: {}", cost(0)))
-        .note(format!("raw: {}", cost(1)))
+        .note(format!("baseline: {}", cost(1)));
+    vec![metric]
 }
 
 /// Opens the `pots` outbox and waits until it owns all lanes.
@@ -130,7 +119,7 @@ async fn run_writers(
     (counts.iter().sum(), start.elapsed())
 }
 
-pub async fn library_write(outbox: &Outbox) -> mongodb::error::Result<()> {
+async fn library_write(outbox: &Outbox) -> mongodb::error::Result<()> {
     let future = outbox.transaction(async move |tx| {
         let pot = state();
         tx.entities().insert_one(&pot).session(tx.session()).await?;

@@ -45,6 +45,7 @@ public class Relay {
         var properties = new AMQP.BasicProperties.Builder().deliveryMode(2).contentType("application/json").build();
         var engine = DebeziumEngine.create(Json.class)
             .using(settings)
+            .using((DebeziumEngine.CompletionCallback) (success, message, error) -> System.err.println(message))
             .notifying((batch, committer) -> {
                 for (ChangeEvent<String, String> event : batch) {
                     if (event.value() != null) {
@@ -67,13 +68,8 @@ public class Relay {
                 System.out.println("published " + published);
             })
             .build();
-        Runtime.getRuntime().addShutdownHook(new Thread(() -> {
-            try {
-                engine.close();
-            } catch (java.io.IOException error) {
-                error.printStackTrace();
-            }
-        }));
         engine.run();
+        // The RabbitMQ connection would keep the process alive after a failure.
+        System.exit(1);
     }
 }
