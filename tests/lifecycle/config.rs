@@ -28,6 +28,7 @@ pub const INTERVAL_MS: u64 = 1000;
 pub const HEARTBEAT_MS: u64 = 1000;
 pub const RETENTION_SECS: u64 = 2;
 pub const MAX_ATTEMPTS: u32 = 2;
+pub const SECRET: &str = "whsec_c2lnbmluZyBrZXkgb2YgdGhlIHRlc3QgcmVjZWl2ZXI=";
 
 pub fn collection(component: &str) -> String {
     format!("tea_{component}_outbox")
@@ -127,7 +128,7 @@ impl Config {
     }
 
     /// Renders a sidecar's configuration file. Each sink posts to `receiver` plus its name.
-    pub fn to_toml(&self, mongodb: &str, receiver: &str) -> String {
+    pub fn to_toml(&self, mongodb: &str, receiver: &str, is_batched: bool) -> String {
         let mut toml = format!(
             "mongodb = '{mongodb}'\nlisten = '127.0.0.1:0'\ninterval = '{INTERVAL_MS}ms'\n\
              heartbeat = '{HEARTBEAT_MS}ms'\nretention = '{RETENTION_SECS}s'\n"
@@ -145,9 +146,12 @@ impl Config {
         for (name, patterns) in &self.sinks {
             toml += &format!(
                 "[[sink]]\nname = '{name}'\nkind = 'http'\nevents = {patterns:?}\n\
-                 url = '{receiver}{name}'\n\
+                 url = '{receiver}{name}'\nsecret = '{SECRET}'\n\
                  max_attempts = {MAX_ATTEMPTS}\n"
             );
+            if is_batched {
+                toml += "batch_size = 20\n";
+            }
             toml += match *name {
                 STARTS_NOW => "start = 'now'\n",
                 ORDERED => "order = 'commit'\n",

@@ -51,6 +51,7 @@ const NAMESPACE_EXISTS: i32 = 48;
 
 pub struct Fixture {
     title: String,
+    is_batched: bool,
     started: Instant,
     running: BTreeMap<Name, Instance>,
     /// The latest configuration of each instance.
@@ -76,6 +77,7 @@ impl Fixture {
         let (writers, started) = (Writers::start(&database, seed), Instant::now());
         Self {
             title,
+            is_batched: seed % 3 == 2,
             started,
             running: BTreeMap::new(),
             configs: BTreeMap::new(),
@@ -189,6 +191,7 @@ impl Fixture {
             config: self.configs[name].clone(),
             mongodb: format!("{}&appName=instance-{name}", self.cli.mongodb),
             receiver: self.receiver.url(),
+            is_batched: self.is_batched,
         };
         let elapsed = self.started.elapsed().as_millis();
         let log = self.dir.path().join(format!("{name}-{elapsed}ms.log"));
@@ -447,7 +450,7 @@ impl Drop for Fixture {
             let log = fs::read_to_string(path).unwrap_or_default();
             let is_relevant = |line: &&str| {
                 // The receiver's faults are injected, and would crowd out the rest.
-                let is_injected = line.contains("the destination returned");
+                let is_injected = ["HTTP 400", "HTTP 50"].iter().any(|it| line.contains(it));
                 !is_injected && (!line.contains(" INFO ") || line.contains("skipped"))
             };
             for line in log.lines().filter(is_relevant).take(LOG_LINES) {

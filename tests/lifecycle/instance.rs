@@ -49,7 +49,9 @@ impl Instance {
             command.env(service::LAUNCH, serde_json::to_string(&launch).unwrap());
         } else {
             let path = log.with_extension("toml");
-            let toml = launch.config.to_toml(&launch.mongodb, &launch.receiver);
+            let toml = launch
+                .config
+                .to_toml(&launch.mongodb, &launch.receiver, launch.is_batched);
             fs::write(&path, toml).unwrap();
             command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
             command.arg("run").arg("--config").arg(path);

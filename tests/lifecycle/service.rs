@@ -18,7 +18,7 @@ use tokio::{
 use crate::{
     config::{
         Config, HANDLER, HEARTBEAT_MS, INTERVAL_MS, LARGE, MAX_ATTEMPTS, ORDERED, RETENTION_SECS,
-        STARTS_NOW,
+        SECRET, STARTS_NOW,
     },
     writers::Event,
 };
@@ -32,6 +32,8 @@ pub struct Launch {
     pub config: Config,
     pub mongodb: String,
     pub receiver: String,
+    /// Whether a sidecar sends batches. A service always sends single messages.
+    pub is_batched: bool,
 }
 
 #[tokio::main(worker_threads = 2)]
@@ -82,7 +84,7 @@ async fn configure(launch: Launch) -> Builder {
     let mut builder = Outbox::builder(&client.default_database().unwrap(), component, settings);
     for (name, patterns) in config.sinks {
         let http = Http::builder(format!("{}{name}", launch.receiver));
-        let http = http.build().unwrap();
+        let http = http.secret(SECRET).build().unwrap();
         if name == HANDLER {
             let http = Arc::new(http);
             for pattern in patterns {

@@ -18,13 +18,8 @@ use crate::{
     support::{Reply, WebhookServer, eventually},
 };
 
-const SECRET: &str = "c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==";
-
 fn hook_config(url: &str, labels: &str) -> String {
-    format!(
-        "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [{labels}]\nurl = \"{url}\"\n\
-         secret = \"whsec_{SECRET}\"\n"
-    )
+    format!("[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [{labels}]\nurl = \"{url}\"\n")
 }
 
 /// Row ids by label.
@@ -105,15 +100,10 @@ impl Fleet<'_> {
 
     /// Counts the `ids` that the webhook has not accepted.
     fn count_missing(&self, ids: &[String]) -> usize {
-        let bodies: String = self
-            .server
-            .requests_with_status(204)
-            .iter()
-            .map(|request| request.text().to_owned())
-            .collect();
-        ids.iter()
-            .filter(|id| !bodies.contains(id.as_str()))
-            .count()
+        let requests = self.server.requests_with_status(204);
+        let accepted: BTreeSet<&str> = requests.iter().map(|it| it.header("toa-row")).collect();
+        let missing = ids.iter().filter(|id| !accepted.contains(id.as_str()));
+        missing.count()
     }
 }
 

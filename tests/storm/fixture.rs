@@ -61,13 +61,15 @@ pub struct Fixture {
 impl Fixture {
     pub async fn new(servers: Servers, configs: [InstanceConfig; INSTANCES]) -> Self {
         let seed = seed();
-        println!("SEED={seed}");
+        let is_batched = seed.is_multiple_of(3);
+        println!("SEED={seed}, batched webhook: {is_batched}");
         let Servers { mongodb, brokers } = servers;
         let webhook = Webhook::start(seed).await;
         let addresses = Addresses {
             mongodb: mongodb.uri().replace("/?", "/storm?"),
             amqp: brokers.iter().map(Rabbit::uri).collect(),
             webhook: webhook.server.url("/"),
+            is_batched,
         };
         let client = Client::with_uri_str(&addresses.mongodb).await.unwrap();
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

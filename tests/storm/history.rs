@@ -268,8 +268,9 @@ impl<'a> FaultDuplicates<'a> {
 impl Fault {
     /// Returns how many messages can be in flight to `sink` during this fault.
     ///
-    /// Each affected instance has up to `MAX_IN_FLIGHT` rows in flight, and as many read ahead. An
-    /// ordered sink has one batch of 128 rows, from one instance.
+    /// Each affected instance has up to `MAX_IN_FLIGHT` rows in flight, and as many read ahead,
+    /// whatever the sink's concurrency and batch size. An ordered sink repeats at most the 128 rows
+    /// after its cursor, from one instance.
     fn max_in_flight(&self, sink: &str) -> usize {
         let instances = match self.kind {
             FaultKind::Kill | FaultKind::Freeze => self.targets.len(),

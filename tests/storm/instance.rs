@@ -27,6 +27,8 @@ const HOOK_TIMEOUT_MS: u32 = 2000;
 /// The in-flight limit per sink in rows, and also the poll batch size.
 pub const MAX_IN_FLIGHT: usize = 20;
 
+const SECRET: &str = "whsec_c2lnbmluZyBrZXkgb2YgdGhlIHRlc3QgcmVjZWl2ZXI=";
+
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The labels that an instance serves, and whether it serves the webhook.
@@ -40,6 +42,8 @@ pub struct Addresses {
     pub mongodb: String,
     pub amqp: Vec<String>,
     pub webhook: String,
+    /// Whether the webhook takes batches instead of single messages.
+    pub is_batched: bool,
 }
 
 pub struct Instance {
@@ -74,10 +78,12 @@ impl Instance {
             mongodb,
             amqp,
             webhook,
+            is_batched,
         } = addresses;
+        let batch_size = if *is_batched { "batch_size = 20\n" } else { "" };
         let hook = format!(
             "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{webhook}\"\n\
-             timeout = '{HOOK_TIMEOUT_MS}ms'\n"
+             secret = \"{SECRET}\"\ntimeout = '{HOOK_TIMEOUT_MS}ms'\n{batch_size}"
         );
         format!(
             "mongodb = \"{mongodb}\"\namqp = {amqp:?}\nheartbeat = '{HEARTBEAT_MS}ms'\ninterval = '{INTERVAL_MS}ms'\n\

@@ -5,7 +5,8 @@
 //! during a fault, and the files must be in commit order.
 //!
 //! Each fault is injected once, or ten times with `SOAK=1`. The order depends on a seed, which is
-//! printed. Set `SEED` to repeat it.
+//! printed. Set `SEED` to repeat it. The webhook takes batches if the seed is a multiple of three,
+//! and single messages otherwise.
 
 #[path = "../support/mod.rs"]
 mod support;

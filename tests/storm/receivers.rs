@@ -130,7 +130,7 @@ struct WebhookState {
     rng: StdRng,
     is_healthy: bool,
     accepted: Vec<Arrival>,
-    /// How often each message has failed in a batch of one.
+    /// How often each message has failed in a request of its own.
     failures: HashMap<MessageKey, u32>,
 }
 
@@ -168,11 +168,7 @@ impl WebhookState {
         if request.text().contains(POISON) {
             return Reply::status(400);
         }
-        let objects = request.messages();
-        let messages: Vec<MessageKey> = objects
-            .iter()
-            .map(|object| message_key(HOOK, object))
-            .collect();
+        let messages = message_keys(request);
         let reply = self.choose_reply(&messages);
         let now = DateTime::now();
         match (&reply, &messages[..]) {
@@ -216,6 +212,15 @@ impl WebhookState {
             _ => Reply::status(204),
         }
     }
+}
+
+/// Returns the keys of a single message, which are in its headers, or of a batch.
+fn message_keys(request: &Request) -> Vec<MessageKey> {
+    if let Some(row) = request.headers.get("toa-row") {
+        return vec![(HOOK, row.clone(), request.header("toa-label").to_owned())];
+    }
+    let objects: Vec<Value> = serde_json::from_slice(&request.body).unwrap();
+    objects.iter().map(|it| message_key(HOOK, it)).collect()
 }
 
 /// Selects the `created` message of about 1% of rows, so that one label fails while the other
