@@ -30,9 +30,10 @@ test-all: ## run `test` and `test-extended`
 	@$(support)/test.sh core
 	@$(support)/test.sh extended
 
+# LTO would repeat its slow link for every test binary.
 soak: ## run all tests in release mode, with the long fault-injection runs
 	@$(support)/install.sh rust clients browser
-	SOAK=1 cargo test --release --features opentelemetry -- --nocapture
+	SOAK=1 CARGO_PROFILE_RELEASE_LTO=false cargo test --release --features opentelemetry -- --nocapture
 
 # Source files that must not know the stored format of delivery state.
 others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/relay/completer*'
