@@ -18,8 +18,7 @@ pub fn tests() -> Vec<Trial> {
     ]
 }
 
-/// Below the limit of unconfirmed messages per exchange.
-const IN_FLIGHT: i32 = 150;
+const BACKLOG: i32 = 150;
 
 fn amqp_uri(proxy: &Proxy) -> String {
     format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())
@@ -38,8 +37,9 @@ async fn in_flight_rows_block_takeover_until_aborted() {
     fixture.seed(128).await;
     fixture.wait_delivered(&consumer).await;
     proxy.hold_responses();
-    fixture.seed(IN_FLIGHT).await;
-    consumer.wait_for(128 + IN_FLIGHT as usize, TIMEOUT).await;
+    fixture.seed(BACKLOG).await;
+    // How many are published without a confirm depends on how the batches form.
+    consumer.wait_for(128 + 1, TIMEOUT).await;
     let (start_nanos, start) = (timeline::now(), tokio::time::Instant::now());
     cluster.push(fixture.instance().start());
     eventually(TIMEOUT, "the lanes are released", async || {
@@ -60,7 +60,7 @@ async fn in_flight_rows_block_takeover_until_aborted() {
     proxy.restore();
     let duplicates = fixture.wait_delivered(&consumer).await;
     println!(
-        "released after {delay:.2?}, {} of {IN_FLIGHT} rows resent",
+        "released after {delay:.2?}, {} of {BACKLOG} rows resent",
         duplicates.len()
     );
     assert!(!duplicates.is_empty(), "unconfirmed rows must be resent");

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use serde::Deserialize;
+use serde_json::Value;
 
 use crate::{
     config::Name,
@@ -34,31 +34,6 @@ pub struct Receiver {
 struct State {
     faults: HashMap<Name, Fault>,
     accepted: HashSet<MessageKey>,
-}
-
-/// An element of a batch.
-#[derive(Deserialize)]
-struct Message {
-    row: String,
-    label: String,
-    data: Payload,
-}
-
-#[derive(Deserialize)]
-struct Payload {
-    size: i64,
-}
-
-/// Decodes a single message, whose metadata is in the headers, or a batch.
-fn decode(request: &Request) -> Vec<Message> {
-    match request.headers.get("toa-row") {
-        Some(row) => vec![Message {
-            row: row.clone(),
-            label: request.header("toa-label").to_owned(),
-            data: serde_json::from_slice(&request.body).unwrap(),
-        }],
-        None => serde_json::from_slice(&request.body).unwrap(),
-    }
 }
 
 impl Receiver {
@@ -91,15 +66,18 @@ impl Receiver {
 impl State {
     fn handle(&mut self, request: &Request) -> u16 {
         let sink = &request.request_line.split(' ').nth(1).unwrap()[1..];
-        let messages = decode(request);
-        let has_poison = messages.iter().any(|message| message.data.size % 4 == 0);
+        let messages = request.messages();
+        let is_poison = |message: &Value| message["data"]["size"].as_i64().unwrap() % 4 == 0;
+        let has_poison = messages.iter().any(is_poison);
         match self.faults.get(sink) {
             Some(Fault::Outage) => 503,
             Some(Fault::Errors) if has_poison => 500,
             Some(Fault::Rejects) if has_poison => 400,
             _ => {
-                for Message { row, label, .. } in messages {
-                    self.accepted.insert((sink.to_owned(), row, label));
+                for message in messages {
+                    let text = |field: &str| message[field].as_str().unwrap().to_owned();
+                    let key = (sink.to_owned(), text("row"), text("label"));
+                    self.accepted.insert(key);
                 }
                 204
             }

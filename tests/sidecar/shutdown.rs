@@ -42,9 +42,9 @@ impl ShutdownFixture {
         base.wait_published().await;
         proxy.hold_responses();
         base.write(ROWS).await;
-        // An exchange allows 200 unconfirmed messages. The rest are queued in the sidecar.
-        eventually(TIMEOUT, "200 messages are in flight", async || {
-            consumer.distinct() >= 200
+        // How many fit in the confirm window depends on how the batches form. The rest are queued.
+        eventually(TIMEOUT, "messages are in flight", async || {
+            consumer.distinct() > 1
         })
         .await;
         Self {

@@ -168,7 +168,11 @@ impl WebhookState {
         if request.text().contains(POISON) {
             return Reply::status(400);
         }
-        let messages = message_keys(request);
+        let objects = request.messages();
+        let messages: Vec<MessageKey> = objects
+            .iter()
+            .map(|object| message_key(HOOK, object))
+            .collect();
         let reply = self.choose_reply(&messages);
         let now = DateTime::now();
         match (&reply, &messages[..]) {
@@ -212,15 +216,6 @@ impl WebhookState {
             _ => Reply::status(204),
         }
     }
-}
-
-/// Returns the keys of a single message, which are in its headers, or of a batch.
-fn message_keys(request: &Request) -> Vec<MessageKey> {
-    if let Some(row) = request.headers.get("toa-row") {
-        return vec![(HOOK, row.clone(), request.header("toa-label").to_owned())];
-    }
-    let objects: Vec<Value> = serde_json::from_slice(&request.body).unwrap();
-    objects.iter().map(|it| message_key(HOOK, it)).collect()
 }
 
 /// Selects the `created` message of about 1% of rows, so that one label fails while the other
