@@ -113,7 +113,7 @@ pub async fn pump(
     let sent = read_rx.map(|row: RawDocumentBuf| async move {
         let id = Uuid::from_slice(row.get_binary("_id").unwrap().bytes).unwrap();
         let state = row.get_document("event").unwrap().get_document("state");
-        send(id.to_string(), serde_json::to_vec(state.unwrap()).unwrap()).await;
+        send(id.to_string(), serde_json::to_vec(&state.unwrap()).unwrap()).await;
         Ok(row_id(&row))
     });
     let sent = sent.buffer_unordered(concurrency).forward(sent_tx);
