@@ -359,7 +359,7 @@ pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) ->
         return Rendered::Unknown;
     };
     match route.render(row, false, &LeaseDeadline::Never) {
-        Ok(Some(message)) => match (*id.sink == *AMQP).then(|| message.address()) {
+        Ok(Some(message)) => match (collection.is_broker(&id.sink)).then(|| message.address()) {
             Some(Err(error)) => Rendered::Failed(error.to_string()),
             _ => Rendered::Message(Box::new(message)),
         },
