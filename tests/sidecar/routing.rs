@@ -8,7 +8,7 @@ use lapin::{
 };
 
 use crate::{
-    fixture::{Fixture, row},
+    fixture::row,
     process::TIMEOUT,
     support::{BrokerAdmin, eventually, servers, unique},
     webhook::WebhookFixture,

@@ -324,7 +324,7 @@ impl Simulation {
     }
 
     fn offer(self: &Arc<Self>, row: usize, is_fresh: bool) {
-        let Some(permit) = self.worker.limit.try_acquire(is_fresh) else {
+        let Some(permit) = self.worker.limit.try_acquire(is_fresh, 0) else {
             return;
         };
         let state = &mut lock(&self.rows)[row];

@@ -71,10 +71,11 @@ async fn events_cannot_set_privileged_or_configured_headers() {
         X-Real-IP X-HTTP-Method-Override X-HTTP-Method X-Method-Override X-Original-URL X-Api-Key \
         X-Auth-Token X-Remote-User X-Partner x_partner x-a:b";
     let mut message = message("a", "{}");
+    let mut change = crate::Change::created(bson::doc! { "_id": 7 });
     for name in allowed.split(' ').chain(denied.split(' ')) {
-        let event = &mut Arc::make_mut(&mut message.row).event;
-        event.headers_mut().insert(name, "event\r\n");
+        change.headers.insert(name, "event\r\n");
     }
+    Arc::make_mut(&mut message.row).event = change.into();
     let server = WebhookServer::start().await;
     let http = builder(&server)
         .header("x-partner", "sink")
