@@ -37,13 +37,13 @@ async fn write(fixture: &Fixture, count: usize, event: &Document) {
     outbox.insert_many(rows).await.unwrap();
 }
 
-/// Waits until the sidecar has sent a request and then stopped reading rows.
+/// Waits until the sidecar has sent a request and then become idle.
 async fn wait_stalled(fixture: &WebhookFixture, sidecar: &Sidecar) {
     eventually(TIMEOUT, "the sidecar stalls", async || {
-        let before = sidecar.peak_memory();
+        let before = sidecar.processor_time();
         let has_sent = fixture.hook.connections() > 0;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        has_sent && sidecar.peak_memory() < before + 1024
+        has_sent && sidecar.processor_time() - before < Duration::from_millis(100)
     })
     .await;
 }
