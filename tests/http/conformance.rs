@@ -104,12 +104,8 @@ impl SinkHarness for Webhook {
     }
 }
 
-/// Returns the entity ids in a batch, or the one in a single message.
 pub fn entities(request: &Request) -> Vec<usize> {
-    match serde_json::from_slice(&request.body).unwrap() {
-        Value::Array(objects) => objects.iter().map(entity).collect(),
-        payload => vec![payload_id(&payload)],
-    }
+    request.entities()
 }
 
 fn payload_id(payload: &Value) -> usize {

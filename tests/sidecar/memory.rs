@@ -70,7 +70,7 @@ async fn slow_receiver_with_20_kb_rows() {
 async fn stalled_receiver_with_4_mb_rows() {
     let fixture = fixture().await;
     fixture.hook.respond_with(|_| Reply::Hang);
-    let event = doc! { "state": small_fields(900_000), "input": small_fields(3_100_000) };
+    let event = doc! { "state": small_fields(4_000_000) };
     // The pump reads the first rows and the change stream the others. Together they exceed 256 MiB.
     write(&fixture.base, 50, &event).await;
     let sidecar = fixture.start(&fixture.sink("hook", ""));

@@ -4,6 +4,7 @@
 //! progress. Otherwise it is *deferred*: it goes back to the outbox without using an attempt.
 
 use std::{
+    cmp::Reverse,
     collections::{HashMap, VecDeque},
     sync::Arc,
     time::Duration,
@@ -190,7 +191,7 @@ impl Queue {
                 if now < queued_at + PROBE_DELAY {
                     return Some(queued_at + PROBE_DELAY);
                 }
-                self.choose_probe();
+                self.sort_for_probe();
             }
             let head = &self.0.front()?.message;
             if !head.deadline.is_valid() {
@@ -235,25 +236,21 @@ impl Queue {
         }
     }
 
-    /// Moves the message that is most likely to succeed to the front.
+    /// Sorts the messages by how likely they are to succeed, which selects the probe and the
+    /// messages that follow it.
     ///
-    /// That is one with the fewest failed attempts. Among those it alternates at random between the
-    /// newest, which is least likely to belong to a run of poison messages, and any other.
-    fn choose_probe(&mut self) {
+    /// Those with the fewest failed attempts come first. Ties are broken either at random or in
+    /// favor of the newest, which is least likely to belong to a run of poison messages.
+    fn sort_for_probe(&mut self) {
         let prefers_newest: bool = rand::random();
-        let rank = |(_, entry): &(usize, &Entry)| {
-            let message = &entry.message;
+        self.0.make_contiguous().sort_by_cached_key(|entry| {
             let tiebreak = if prefers_newest {
-                message.row.created_at()
+                entry.message.row.created_at()
             } else {
                 rand::random()
             };
-            (std::cmp::Reverse(message.attempt), tiebreak)
-        };
-        let best = self.0.iter().enumerate().max_by_key(rank);
-        if let Some((index, _)) = best {
-            self.0.make_contiguous()[..=index].rotate_right(1);
-        }
+            (entry.message.attempt, Reverse(tiebreak))
+        });
     }
 
     fn defer(&mut self, reason: &str, delay: Option<Duration>) {
