@@ -40,6 +40,7 @@ pub(crate) use handler::{Consumer, Handler};
 /// | Result | Effect |
 /// | --- | --- |
 /// | [`Delivered`](Outcome::Delivered) | The message is complete. |
+/// | [`Unroutable`](Outcome::Unroutable) | The message is recorded as skipped. |
 /// | [`Retry`](Outcome::Retry) | Counts an attempt. See [`RetryPolicy`](crate::RetryPolicy). |
 /// | [`Reject`](Outcome::Reject) | The message is dead-lettered. |
 /// | [`Throttled`](Outcome::Throttled) | Delays the message without counting an attempt. |

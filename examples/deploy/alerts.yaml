@@ -73,8 +73,9 @@ groups:
           summary: 'RabbitMQ is dropping unroutable messages on exchange {{ $labels.exchange }}'
           description: 'Bind a queue, then use toa-outbox replay before retention deletes the rows.'
 
+      # With several RabbitMQ sinks per instance, replace 1 with their number.
       - alert: ToaOutboxBrokerUnavailable
-        expr: max(toa_outbox_connected) == 0 or max(toa_outbox_blocked) > 0
+        expr: max(toa_outbox_connected) < 1 or max(toa_outbox_blocked) > 0
         for: 5m
         labels: { severity: critical }
         annotations:

@@ -25,7 +25,8 @@ db.createRole({
     // Instance membership and the sink registry.
     privilege('outbox_members', ['insert', 'update']),
     privilege('outbox_sinks', ['insert', 'update', 'remove']),
-    // The console's audit log. Without these privileges the console is read-only.
+    // The audit log. Without these privileges the console is read-only, and `discard` cannot
+    // unblock an ordered sink.
     privilege('outbox_actions', ['insert', 'update', 'createIndex']),
   ],
 })

@@ -99,9 +99,9 @@ pub struct Settings {
     /// if the whole backlog is waiting for that handler.
     #[serde(deserialize_with = "de::from_str")]
     pub backlog_limit: Option<BacklogLimit>,
-    /// Restricts which [labels](crate::Label) a component publishes. A component without an entry
-    /// publishes all of them. Set by `TOA_EVENTS_<NAMESPACE>_<NAME>` (space-separated), with `_` in
-    /// place of `-` and `.`. The name of that variable is the key of the map.
+    /// Restricts which [labels](crate::Label) a component publishes to the default sink, `amqp`.
+    /// A component without an entry publishes all of them. Set by `TOA_EVENTS_<NAMESPACE>_<NAME>`
+    /// (space-separated), with `_` in place of `-` and `.`. That variable's name is the map's key.
     pub events: HashMap<String, Vec<String>>,
     /// How long a transaction is retried, and how long a commit waits for a majority. Does not
     /// limit the transaction body. Defaults to 10 s.
@@ -111,11 +111,12 @@ pub struct Settings {
     /// treating its unconfirmed messages as unsent. Defaults to 60 s.
     #[serde(skip)]
     pub confirm_timeout: Duration,
-    /// Timeout for one [`Sink`](crate::Sink) batch or one [handler](crate::Builder::consume) call.
+    /// Timeout for one [handler](crate::Builder::consume) call, or one batch of a sink that sets no
+    /// [`Limits::timeout`](crate::Limits::timeout). Webhooks and RabbitMQ have their own timeouts.
     /// Defaults to 30 s.
     #[serde(skip)]
     pub sink_timeout: Duration,
-    /// How long a [consumer](crate::Builder::consume) or label stays registered while no instance
+    /// How long a [handler](crate::Builder::consume) stays registered for a label while no instance
     /// serves it. Must cover a rolling deploy plus clock skew. Defaults to 15 minutes; the
     /// effective minimum is 4 to 16 s, depending on the interval.
     #[serde(skip)]

@@ -9,7 +9,7 @@ pub(crate) const AMQP: &str = "amqp";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum SinkKind {
-    /// Stays registered until it is removed.
+    /// Expires if no instance serves it for seven days.
     #[default]
     Sink,
     /// An in-process handler. Expires if no instance serves it for `consumer_grace`.

@@ -116,8 +116,9 @@ impl Builder {
     ///
     /// [Opening](Self::open) registers the sink. From then on, rows are kept for it even while no
     /// instance serves it.
+    ///
     /// Instances deliver concurrently and in no order, with up to [`Settings::max_in_flight`] rows
-    /// in flight per sink.
+    /// and [`Settings::max_in_flight_bytes`] in flight per sink.
     pub fn sink(
         self,
         name: impl Into<String>,
