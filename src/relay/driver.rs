@@ -546,7 +546,15 @@ impl Slot<'_> {
             }
         }
         match signal {
-            Signal::None => {}
+            Signal::None => {
+                let is_throttled = |outcome: &&Outcome| matches!(outcome, Outcome::Throttled { .. });
+                if let Some(reason) = outcomes.iter().find(is_throttled).and_then(Outcome::error) {
+                    state.log_throttle.log_similar(reason, |count| {
+                        let sink = driver.name();
+                        tracing::warn!(sink, reason, count, "message refused, retrying later");
+                    });
+                }
+            }
             Signal::Recovered => driver.on_recovered(state, name),
             Signal::Outage(reason, retry_after) => driver.open(state, name, reason, retry_after),
         }

@@ -94,7 +94,8 @@ async fn late_confirm_causes_no_duplicate() {
     for _ in 0..20 {
         outbox.create(doc! {}, doc! {}).await.unwrap();
     }
-    created.wait_for(120, TIMEOUT).await;
+    // Further batches wait, because opening their channels needs a response too.
+    created.wait_for(51, TIMEOUT).await;
     for _ in 0..8 {
         outbox.wake();
         tokio::time::sleep(fixture.settings.interval).await;
@@ -102,6 +103,7 @@ async fn late_confirm_causes_no_duplicate() {
     proxy.release_responses();
     fixture.drained().await;
     outbox.shutdown().await;
+    created.wait_for(120, TIMEOUT).await;
     assert_eq!(created.count(), 120);
 }
 

@@ -140,7 +140,8 @@ async fn deleted_exchange_does_not_delay_others() {
 
     proxy.hold_responses();
     good.write(100).await;
-    consumer.wait_for(101, TIMEOUT).await;
+    // Further batches wait, because opening their channels needs a response too.
+    consumer.wait_for(2, TIMEOUT).await;
     assert_eq!(
         good.unpublished().await,
         100,

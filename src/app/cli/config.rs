@@ -17,12 +17,12 @@ pub(super) fn run(options: &Options) -> CliResult {
     for (key, setting) in fields(&summary["settings"]) {
         let value = format_plain(&setting["value"]);
         let origin = format_plain(&setting["origin"]);
-        output.line(format_args!("{key:<16} {value:<40} {origin}"))?;
+        output.line(format_args!("{key:<20} {value:<40} {origin}"))?;
     }
     for (variable, labels) in fields(&summary["consumed"]) {
         let labels = format_plain(&labels);
         output.line(format_args!(
-            "consumed         {labels:<40} environment: {variable}"
+            "consumed             {labels:<40} environment: {variable}"
         ))?;
     }
     for (section, title) in [("sinks", "sink"), ("components", "component")] {

@@ -76,7 +76,14 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
         availability
             .iter_mut()
             .for_each(watch::Receiver::mark_unchanged);
-        pump.lock().await.poll(&errors).await;
+        let mut pump = pump.lock().await;
+        tokio::select! {
+            () = pump.poll(&errors) => {}
+            // A poll uses the leases it began with. Start over, or a poll that is waiting for a
+            // stalled sink would keep the other sinks from using their new ones.
+            () = lanes.changed() => dispatcher.timer.wake(),
+        }
+        drop(pump);
         tokio::time::sleep_until(polled_at + MIN_POLL_INTERVAL).await;
     }
 }
