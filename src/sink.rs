@@ -174,7 +174,8 @@ pub enum Outcome {
     Retry(String),
     /// The message failed permanently, for the given reason.
     Reject(String),
-    /// The destination is temporarily refusing the message. No attempt is counted.
+    /// The destination is temporarily refusing the message. No attempt is counted, so return
+    /// [`Retry`](Self::Retry) instead if the message itself may be the cause.
     Throttled {
         /// A one-line explanation.
         reason: String,

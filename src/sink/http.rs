@@ -93,14 +93,14 @@ const ORIGIN: &str = "http sink";
 /// | --- | --- |
 /// | 2xx | `Delivered` |
 /// | 429, 503 | `Throttled` if `Retry-After` is positive seconds or a future date, else [`Unavailable`] |
-/// | 3xx, 401 to 408, 414, 421, 423, 425, 426, 499 | `Throttled` without a delay; redirects are never followed |
+/// | 3xx, 401, 402, 405 to 407, 414, 421, 423, 425, 426, 499 | `Throttled` without a delay; redirects are never followed |
 /// | 410 | `Pause` |
 /// | Other 4xx, including 409 and 413 | `Reject` |
-/// | Other 5xx, or no response | `Retry` |
+/// | 403, 404, 408, other 5xx, or no response | `Retry` |
 ///
-/// A batch is bisected instead of getting `Reject` or `Retry` as a whole, and after a 403, 404 or
-/// 408. A failure to connect is [`Unavailable`]. If the connection closes before the response
-/// starts, the request is resent once on a new connection.
+/// A batch is bisected instead of getting `Reject` or `Retry` as a whole. A failure to connect is
+/// [`Unavailable`]. If the connection closes before the response starts, the request is resent once
+/// on a new connection.
 ///
 /// A JSON body of up to 64 KiB can override the status with a disposition, for all messages or for
 /// individual ids. `retry_after` is in whole seconds. `circuit` is 1 to 128 letters, digits, `_` or

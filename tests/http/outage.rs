@@ -100,7 +100,7 @@ async fn failing_messages_do_not_block_a_backlog() {
 async fn deploy_statuses_cost_no_attempts() {
     let fixture = Fixture::new().await;
     let outbox = fixture.open(fixture.sink(), one_attempt()).await;
-    for (round, status) in [401, 404, 405, 421, 429, 503].into_iter().enumerate() {
+    for (round, status) in [401, 307, 405, 421, 429, 503].into_iter().enumerate() {
         fixture.hook.respond_with(move |_| Reply::status(status));
         let ids = round * 6..(round + 1) * 6;
         fixture.base.create_entities(&outbox, ids).await;
@@ -124,7 +124,7 @@ async fn forbidden_or_missing_message_blocks_no_others() {
         refuse_poison(&fixture, status);
         fixture.base.seed([0; 100]).await;
         let sink = fixture.sink().batch_size(batch_size);
-        let outbox = fixture.open(sink, one_attempt()).await;
+        let outbox = fixture.open(sink, SinkOptions::new()).await;
         fixture.wait_backlog(1).await;
         assert_eq!(fixture.delivered(), healthy_ids());
         fixture.hook.respond_with(|_| Reply::status(204));

@@ -107,12 +107,12 @@ impl Response {
         let is_batch = batch.len() > 1;
         let (overall, mut listed) = match self.dispositions(batch) {
             Ok(Dispositions::All(all)) => (Ok(all.into_outcome(excerpt)), HashMap::new()),
-            Ok(Dispositions::Each(each)) => (self.status_outcome(is_batch, excerpt), each),
+            Ok(Dispositions::Each(each)) => (self.status_outcome(excerpt), each),
             // The body may have been meant as a refusal, so do not trust the 2xx.
             Err(reason) if self.status.is_success() => {
                 return Err(BatchError::Failed(format!("{reason}{excerpt}")));
             }
-            Err(_) => (self.status_outcome(is_batch, excerpt), HashMap::new()),
+            Err(_) => (self.status_outcome(excerpt), HashMap::new()),
         };
         let overall = match overall {
             // One message may have caused the failure.
@@ -142,8 +142,13 @@ impl Response {
         if let Some(entries) = json.get_mut("dispositions").map(Value::take) {
             let entries = Vec::<NamedDisposition>::deserialize(entries);
             let ids: Vec<String> = batch.iter().map(message_id).collect();
+            if json.get("disposition").is_some() {
+                return Err(INVALID_DISPOSITION);
+            }
             for entry in entries.map_err(|_| INVALID_DISPOSITION)? {
-                if !ids.contains(&entry.id) || each.insert(entry.id, entry.disposition).is_some() {
+                // Rows of different outboxes can share an id. Bisection then separates them.
+                let is_unique = ids.iter().filter(|id| **id == entry.id).count() == 1;
+                if !is_unique || each.insert(entry.id, entry.disposition).is_some() {
                     return Err(INVALID_DISPOSITION);
                 }
             }
@@ -186,7 +191,7 @@ impl Response {
         Ok(Value::Null)
     }
 
-    fn status_outcome(&self, is_batch: bool, excerpt: &str) -> Result<Outcome, BatchError> {
+    fn status_outcome(&self, excerpt: &str) -> Result<Outcome, BatchError> {
         if self.status.is_success() {
             return Ok(Outcome::Delivered);
         }
@@ -203,7 +208,7 @@ impl Response {
             429 | 503 if delay.is_none() => Err(BatchError::Unavailable(reason(""))),
             429 | 503 => Ok(Outcome::throttled(reason(long_delay_hint(delay)), delay)),
             // One message can trigger a firewall rule, name an unknown entity or slow the upload.
-            403 | 404 | 408 if is_batch => Err(BatchError::Failed(reason(status_hint(status)))),
+            403 | 404 | 408 => Ok(Outcome::Retry(reason(status_hint(status)))),
             // These usually come from a deploy or a misconfiguration, not from the message.
             ..=399 | 401..=408 | 414 | 421 | 423 | 425 | 426 | 499 => {
                 Ok(Outcome::throttled(reason(status_hint(status)), None))

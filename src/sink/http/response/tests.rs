@@ -36,7 +36,7 @@ fn every_status_is_classified_without_quoting_the_response() {
             200..=299 => ["Delivered", "Delivered Delivered"],
             410 => ["Pause", "Pause Pause"],
             429 | 503 => ["Unavailable"; 2],
-            403 | 404 | 408 => ["Throttled", "Failed"],
+            403 | 404 | 408 => ["Retry", "Failed"],
             ..=399 | 401 | 402 | 405..=407 | 414 | 421 | 423 | 425 | 426 | 499 => {
                 ["Throttled", "Throttled Throttled"]
             }
@@ -86,7 +86,7 @@ fn retry_after_applies_to_410_429_503() {
         (429, "Some(30s)"),
         (503, "Some(30s)"),
         (410, "Some(30s)"),
-        (404, "None"),
+        (405, "None"),
     ] {
         let response = with_header(response(status, ""), "retry-after", "30");
         let output = format!("{:?}", classify(&response, 1));
@@ -201,6 +201,7 @@ fn invalid_disposition_fails_the_request() {
         r#"{"disposition":"retry","retry_after":1.5}"#,
         r#"{"disposition":"retry","retry_after":"1"}"#,
         r#"{"dispositions":{}}"#,
+        r#"{"disposition":"retry","dispositions":[]}"#,
         r#"{"dispositions":[{"id":"a.created"}]}"#,
         r#"{"dispositions":[{"disposition":"accepted"},{"disposition":"accepted"}]}"#,
         r#"{"dispositions":[{"id":"a.created","disposition":"accepted"},{"id":"a.created","disposition":"retry"}]}"#,
@@ -209,6 +210,13 @@ fn invalid_disposition_fails_the_request() {
         let expected = Err(BatchError::failed(INVALID_DISPOSITION));
         assert_eq!(classify(&response(200, body), 2), expected, "{body}");
     }
+}
+
+#[test]
+fn disposition_for_an_ambiguous_id_fails_the_request() {
+    let body = r#"{"dispositions":[{"id":"a.created","disposition":"retry"}]}"#;
+    let result = response(200, body).classify(&[message("a", "1"), message("a", "2")], "");
+    assert_eq!(result, Err(BatchError::failed(INVALID_DISPOSITION)));
 }
 
 #[test]
