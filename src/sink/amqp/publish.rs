@@ -46,6 +46,8 @@ const OPTIONS: BasicPublishOptions = BasicPublishOptions {
 enum Failure {
     /// The exchange cannot be used, whatever the messages are.
     Unavailable(String),
+    /// One of several messages cannot be encoded. Publishing the others would reorder them.
+    Invalid(String),
     /// One of the messages made the broker close the channel.
     ChannelClosed(String),
     /// A message, in this batch or another, made the broker close the connection.
@@ -81,6 +83,7 @@ impl Shared {
                 return Ok(outcomes);
             }
             Err(Failure::Unavailable(reason)) => return Err(BatchError::Unavailable(reason)),
+            Err(Failure::Invalid(reason)) => return Err(BatchError::Failed(reason)),
             Err(Failure::ChannelClosed(reason)) if batch.len() == 1 => {
                 return Ok(vec![Outcome::Reject(reason)]);
             }
@@ -118,28 +121,33 @@ impl Shared {
             Ok(exchange) => exchange,
             Err(reason) => return Ok(vec![Outcome::Reject(reason); batch.len()]),
         };
+        let frame_max = session.frame_max();
+        let envelopes = batch.iter().map(|it| Envelope::new(it, frame_max));
+        let envelopes: Vec<Envelope> = match envelopes.collect() {
+            Ok(envelopes) => envelopes,
+            Err(outcome) if batch.len() == 1 => return Ok(vec![outcome]),
+            Err(outcome) => return Err(Failure::Invalid(outcome.error().unwrap_or("").into())),
+        };
         let _permit = session.reserve().await.ok_or(Failure::ConnectionLost)?;
         let channel = self.open_channel(session).await?;
         self.declare(session, &channel, &exchange, route).await?;
 
-        let (sent_at, frame_max) = (Instant::now(), session.frame_max());
+        let sent_at = Instant::now();
         let mut outcomes = vec![Outcome::Delivered; batch.len()];
         let mut publishes = Vec::with_capacity(batch.len());
-        for (index, message) in batch.iter().enumerate() {
-            match Envelope::new(message, frame_max) {
-                Err(outcome) => outcomes[index] = outcome,
-                Ok(_) if !message.deadline.is_valid() => {
-                    outcomes[index] = Outcome::throttled("the lease on its lane expired", None);
-                }
-                Ok(Envelope { key, properties }) => {
-                    let (exchange, body) = (exchange.clone(), message.body());
-                    let publish = channel.basic_publish(exchange, key, OPTIONS, body, properties);
-                    let mut publish = Box::pin(maybe_done(publish.try_flatten()));
-                    // The first poll queues the frames.
-                    publish.as_mut().now_or_never();
-                    publishes.push((index, publish));
-                }
+        for (index, (message, Envelope { key, properties })) in
+            batch.iter().zip(envelopes).enumerate()
+        {
+            if !message.deadline.is_valid() {
+                outcomes[index] = Outcome::throttled("the lease on its lane expired", None);
+                continue;
             }
+            let (exchange, body) = (exchange.clone(), message.body());
+            let publish = channel.basic_publish(exchange, key, OPTIONS, body, properties);
+            let mut publish = Box::pin(maybe_done(publish.try_flatten()));
+            // The first poll queues the frames.
+            publish.as_mut().now_or_never();
+            publishes.push((index, publish));
         }
         let responses = self.wait_for_confirms(session, publishes).await;
 
