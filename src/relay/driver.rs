@@ -547,7 +547,8 @@ impl Slot<'_> {
         }
         match signal {
             Signal::None => {
-                let is_throttled = |outcome: &&Outcome| matches!(outcome, Outcome::Throttled { .. });
+                let is_throttled =
+                    |outcome: &&Outcome| matches!(outcome, Outcome::Throttled { .. });
                 if let Some(reason) = outcomes.iter().find(is_throttled).and_then(Outcome::error) {
                     state.log_throttle.log_similar(reason, |count| {
                         let sink = driver.name();

@@ -212,7 +212,7 @@ name = "log"\nkind = "file" => sink[0].path | required
 name = "log"\nkind = "file"\npath = "x"\nurl = "http://x" => `sink[0].url` (toa-outbox.toml line 6) | requires kind = "amqp" or "http"
 name = "log"\nkind = "file"\npath = "x"\nmax_size = "0B" => sink[0].max_size | a size such as
 name = "log"\nkind = "file"\npath = "x"\nmax_size = 100 => sink[0].max_size | a size such as
-name = "log"\nkind = "stdout"\npassword = "hunter2" => `sink[0].password` (toa-outbox.toml line 5) | unknown setting
+name = "log"\nkind = "stdout"\npassphrase = "hunter2" => `sink[0].passphrase` (toa-outbox.toml line 5) | unknown setting
 name = "log"\nkind = "stdout"\nretry = "webhok" => sink[0].retry | `webhook`
 name = "log"\nkind = "stdout"\nstart = "then" => sink[0].start | `now`
 name = "log"\nkind = "stdout"\norder = "key" => `sink[0].order` (toa-outbox.toml line 5) | `commit`
