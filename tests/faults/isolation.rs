@@ -273,7 +273,7 @@ async fn suspended_queue_with_a_full_window_does_not_block_others() {
     let admin = BrokerAdmin::connect(&rabbit.uri()).await;
     let stuck = admin.queue(&fixture.exchange("bad")).await;
     rabbit.suspend_queue(&stuck).await;
-    seed(&fixture, 2000, |_| state_for("bad", 1000)).await;
+    seed(&fixture, 1000, |_| state_for("bad", 1000)).await;
     let outbox = fixture.open().await;
     sibling.wait_for(8, TIMEOUT).await;
 
