@@ -123,7 +123,7 @@ impl Driver {
         let driver = Self {
             name: name.into(),
             limits: Limits {
-                batch_size: limits.batch_size.clamp(1, settings.max_in_flight as usize),
+                batch_size: limits.batch_size.max(1),
                 batch_bytes: limits.batch_bytes.min(max_bytes.unwrap_or(usize::MAX)),
                 concurrency: limits.concurrency.max(1),
                 ..limits

@@ -9,6 +9,10 @@
 //!
 //! A closing breaker starts slowly, as in TCP: it admits two messages, and one more for each that
 //! is delivered. A destination that has barely recovered is therefore not flooded.
+//!
+//! A run of poison messages looks like an outage that ends with every good probe. Each time the
+//! failure rate opens the breaker, it therefore takes twice as many failures to open it again,
+//! until the partition has been healthy for a while.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -46,6 +50,9 @@ pub(super) struct Breaker {
     generation: u64,
     /// The hashes of recent messages, each with `true` if it failed. Oldest first.
     samples: VecDeque<(u64, bool)>,
+    /// The failures since the breaker last opened, and how many it takes to open it.
+    failures: usize,
+    min_failures: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -64,6 +71,8 @@ impl Breaker {
             in_flight: 0,
             generation: 0,
             samples: VecDeque::new(),
+            failures: 0,
+            min_failures: 0,
         }
     }
 
@@ -107,6 +116,9 @@ impl Breaker {
             None => self.window.saturating_add(1),
         };
         self.sample(message, false);
+        if self.samples.len() == MAX_SAMPLES && self.failed_samples() == 0 {
+            (self.failures, self.min_failures) = (0, 0);
+        }
     }
 
     /// Records a failed message. Returns `true` if the breaker should open.
@@ -120,8 +132,19 @@ impl Breaker {
             return false;
         }
         self.sample(message, true);
-        let failures = self.samples.iter().filter(|(_, failed)| *failed).count();
-        failures >= MIN_SAMPLES && failures * 100 >= self.samples.len() * OUTAGE_PERCENT
+        self.failures += 1;
+        let failed = self.failed_samples();
+        let is_outage = failed >= MIN_SAMPLES
+            && failed * 100 >= self.samples.len() * OUTAGE_PERCENT
+            && self.failures >= self.min_failures;
+        if is_outage {
+            self.min_failures = self.min_failures.max(failed) * 2;
+        }
+        is_outage
+    }
+
+    fn failed_samples(&self) -> usize {
+        self.samples.iter().filter(|(_, failed)| *failed).count()
     }
 
     /// Opens the breaker for `retry_after`, or else for the next backoff. Returns the delay.
@@ -140,6 +163,7 @@ impl Breaker {
         (self.window, self.in_flight) = (1, 0);
         self.generation += 1;
         self.samples.clear();
+        self.failures = 0;
         delay
     }
 

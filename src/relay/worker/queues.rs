@@ -28,7 +28,7 @@ const PROBE_DELAY: Duration = Duration::from_millis(50);
 /// Lease expiry sends no notification, so the queues are checked at this interval.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-const LEASE_EXPIRED: &str = "the lease ended while the message was queued";
+const LEASE_EXPIRED: &str = "the lease ended before the message was acknowledged";
 const UNAVAILABLE: &str = "not sent: the sink is temporarily unavailable";
 const SLOW: &str = "not sent: the destination is slow or unresponsive";
 
