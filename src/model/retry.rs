@@ -176,6 +176,8 @@ pub struct SinkOptions {
     /// `None` means unordered: every instance delivers its own lanes.
     pub(crate) order: Option<OrderOptions>,
     pub(crate) kind: SinkKind,
+    /// How long a route stays registered while no instance serves it, if not the default.
+    pub(crate) grace: Option<Duration>,
     pub(crate) starts_now: bool,
     pub(crate) rate_limit: Option<RateLimit>,
     pub(crate) after_outage: AfterOutage,

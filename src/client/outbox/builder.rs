@@ -354,6 +354,7 @@ impl Builder {
                 options: SinkOptions {
                     retry: RetryPolicy::backoff().max_attempts(MAX_HANDLER_ATTEMPTS),
                     kind: SinkKind::Consumer,
+                    grace: Some(self.settings.consumer_grace),
                     ..SinkOptions::default()
                 },
             });

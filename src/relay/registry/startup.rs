@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     error::{BoxError, Error, Result, UNAUTHORIZED},
-    model::{route::RouteId, row::Date, settings::Settings, sink::SinkKind},
+    model::{route::RouteId, row::Date, settings::Settings},
     relay::{
         completer::{BATCH_SIZE, skip_backlog},
         worker::Worker,
@@ -54,13 +54,12 @@ pub(crate) fn request(
     routes: Vec<RouteId>,
     settings: &Settings,
 ) -> RegistrationRequest {
-    let grace = match worker.options.kind {
-        // Leave time for several renewals.
-        SinkKind::Consumer => settings
-            .consumer_grace
-            .max(refresh_interval(settings.interval) * 4),
-        SinkKind::Sink => DEFAULT_GRACE,
-    };
+    // Leave time for several renewals.
+    let min_grace = refresh_interval(settings.interval) * 4;
+    let grace = worker
+        .options
+        .grace
+        .map_or(DEFAULT_GRACE, |it| it.max(min_grace));
     RegistrationRequest {
         id: RegistrationId::new(collection, &worker.name),
         kind: worker.options.kind,
