@@ -249,6 +249,7 @@ pub(crate) trait DynSink: Send + Sync {
     fn readiness(&self) -> Option<watch::Receiver<bool>>;
     fn health(&self) -> Vec<HealthIssue>;
     fn abort(&self);
+    #[cfg(feature = "sidecar")]
     fn reload(&self);
 }
 
@@ -278,6 +279,7 @@ impl<S: Sink> DynSink for S {
         Sink::abort(self);
     }
 
+    #[cfg(feature = "sidecar")]
     fn reload(&self) {
         Sink::reload(self);
     }

@@ -1,8 +1,8 @@
 //! End-to-end benchmarks against real servers.
 //!
 //! Runs of toa-outbox alternate with runs of a baseline, usually the bare client libraries.
-//! Absolute numbers vary between machines and over time, so compare the ratios. `docs/performance.md`
-//! lists the benchmarks and the environment variables that control them.
+//! Absolute numbers vary between machines and over time, so compare the ratios.
+//! `docs/performance.md` lists the benchmarks and the environment variables that control them.
 //!
 //! Each result is the median over pairs of runs, with a confidence interval. Messages are 1 KB and
 //! persistent, and go to a durable fanout exchange with one durable queue. Each benchmark starts

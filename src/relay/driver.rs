@@ -415,6 +415,7 @@ impl Driver {
     }
 
     /// Makes the sink read its credential files again.
+    #[cfg(feature = "sidecar")]
     pub(crate) fn reload(&self) {
         self.sink.reload();
     }

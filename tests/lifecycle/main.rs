@@ -5,8 +5,8 @@
 //! that the CLI is truthful. It uses only the writers' and receivers' logs and the CLI's output.
 //!
 //! `random_seed` runs one random schedule, or 20 with `SOAK=1`. Set `SEED` to repeat one. A seed
-//! fixes the steps, but not their timing relative to the writers. With every third seed, the sidecars
-//! send batches instead of single messages.
+//! fixes the steps, but not their timing relative to the writers. With every third seed, the
+//! sidecars send batches instead of single messages.
 
 #[path = "../support/mod.rs"]
 mod support;

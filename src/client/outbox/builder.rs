@@ -261,8 +261,8 @@ impl Builder {
     /// Creates the outbox collection and indexes if needed, and starts the relay.
     ///
     /// Returns once the sinks are active: from then on, no instance completes or omits a row
-    /// without knowing them. That is immediate, unless a sink is new and the outbox has had a writer
-    /// without sinks, which gets up to 6 seconds to notice.
+    /// without knowing them. That is immediate, unless a sink is new and the outbox has had a
+    /// writer without sinks, which gets up to 6 seconds to notice.
     ///
     /// Must be called within a Tokio runtime. An unreachable broker is retried in the background.
     ///

@@ -10,8 +10,8 @@
 //! - **Missed rows**, such as a malformed row that was fixed later, are found by the [reader] and
 //!   get a `nextAttemptAt`. The owner's pump then delivers them like any retry, out of order.
 //! - **One owner.** An ordered sink has a single [lane](crate::relay::lease). Leases do not
-//!   overlap, and a rebalance waits until what was sent is recorded. If there are two owners anyway,
-//!   the cursor's epoch lets only the newer one save.
+//!   overlap, and a rebalance waits until what was sent is recorded. If there are two owners
+//!   anyway, the cursor's epoch lets only the newer one save.
 //! - **Outcomes are written before the cursor advances.** A crash in between repeats the rows of
 //!   one [checkpoint]. In the opposite order, it would leave outstanding rows behind the cursor.
 

@@ -126,7 +126,8 @@ impl HttpBuilder {
         self
     }
 
-    /// Adds a signing secret: `whsec_` followed by padded base64. By default, requests are unsigned.
+    /// Adds a signing secret: `whsec_` followed by padded base64. By default, requests are
+    /// unsigned.
     ///
     /// Requests carry one signature per secret, so add two while rotating.
     pub fn secret(mut self, secret: impl Into<String>) -> Self {
