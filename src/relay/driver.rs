@@ -102,7 +102,7 @@ pub(super) struct Slot<'a> {
 
 /// How a batch ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Sent {
+pub(super) enum BatchResult {
     /// One outcome per message.
     Outcomes(Vec<Outcome>),
     /// The batch failed as a whole. Offer its messages again to send them in smaller batches.
@@ -476,11 +476,11 @@ impl Slot<'_> {
     /// Sends `batch`, which must be the first [`size`](Self::size) of the offered messages.
     ///
     /// If the future is dropped, the messages count as undelivered.
-    pub(super) async fn send(mut self, batch: &[Message]) -> Sent {
+    pub(super) async fn send(mut self, batch: &[Message]) -> BatchResult {
         let (driver, started_at) = (self.driver, Instant::now());
         let result = tokio::select! {
             biased;
-            _ = self.aborts.changed() => return Sent::Aborted,
+            _ = self.aborts.changed() => return BatchResult::Aborted,
             result = call::call(&*driver.sink, batch, driver.timeout) => result,
         };
         let result = match result {
@@ -489,11 +489,11 @@ impl Slot<'_> {
         };
         self.record(batch, &result, started_at.elapsed());
         match result {
-            Ok(outcomes) => Sent::Outcomes(outcomes),
+            Ok(outcomes) => BatchResult::Outcomes(outcomes),
             Err(BatchError::Unavailable(reason)) => {
-                Sent::Outcomes(vec![Outcome::throttled(reason, None); batch.len()])
+                BatchResult::Outcomes(vec![Outcome::throttled(reason, None); batch.len()])
             }
-            Err(BatchError::Failed(_)) => Sent::Bisect,
+            Err(BatchError::Failed(_)) => BatchResult::Bisect,
         }
     }
 

@@ -6,7 +6,7 @@ use super::{
     failure::{CliResult, print_stderr},
     log,
     options::Options,
-    run::{Hangups, Signals, bind},
+    run::{SighupListener, Signals, bind},
 };
 use crate::app::console::Console;
 
@@ -15,7 +15,7 @@ const DEFAULT_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9465);
 
 pub(super) async fn run(options: &Options) -> CliResult {
     let mut signals = Signals::new();
-    tokio::spawn(Hangups::new().reload(Vec::new()));
+    tokio::spawn(SighupListener::new().reload(Vec::new()));
     let config = options.load_config()?;
     log::init(&config.process);
     let database = config.connect().await?;

@@ -36,17 +36,17 @@ use crate::{
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 
 pub(super) async fn run(options: &Options) -> CliResult {
-    let (mut signals, hangups) = (Signals::new(), Hangups::new());
+    let (mut signals, sighup) = (Signals::new(), SighupListener::new());
     let config = Arc::new(options.load_config()?);
     log::init(&config.process);
-    match start(&config, &mut signals, hangups).await {
+    match start(&config, &mut signals, sighup).await {
         // Keep stderr valid JSON Lines.
         Err(error) if config.process.json_logs => Err(error.log()),
         result => result,
     }
 }
 
-async fn start(config: &Arc<Config>, signals: &mut Signals, hangups: Hangups) -> CliResult {
+async fn start(config: &Arc<Config>, signals: &mut Signals, sighup: SighupListener) -> CliResult {
     config.require_sink()?;
     // Install the recorder first: metric handles created before it are no-ops.
     let http = prepare_http(config).await?;
@@ -56,7 +56,7 @@ async fn start(config: &Arc<Config>, signals: &mut Signals, hangups: Hangups) ->
         workers.add(&sink.name, started, options, &config.settings);
     }
     let health = Health::new(workers.workers.clone());
-    tokio::spawn(hangups.reload(workers.workers.clone()));
+    tokio::spawn(sighup.reload(workers.workers.clone()));
     let shutdown = CancellationToken::new();
     let server = http.map(|(listener, metrics, console)| {
         health::serve(listener, health.clone(), metrics, console, shutdown.clone())
@@ -178,9 +178,9 @@ pub(super) async fn bind(config: &Config, address: SocketAddr) -> Result<TcpList
 }
 
 /// Receives SIGHUP, which would otherwise terminate the process.
-pub(super) struct Hangups(Option<Signal>);
+pub(super) struct SighupListener(Option<Signal>);
 
-impl Hangups {
+impl SighupListener {
     pub(super) fn new() -> Self {
         Self(signal(SignalKind::hangup()).ok())
     }

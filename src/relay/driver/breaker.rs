@@ -12,7 +12,7 @@
 //!
 //! A run of poison messages looks like an outage that ends with every good probe. Each time the
 //! failure rate opens the breaker, it therefore takes twice as many failures to open it again,
-//! until the partition has been healthy for a while.
+//! until 20 messages in a row have been delivered.
 
 use std::{collections::VecDeque, time::Duration};
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::ActiveJob;
 use crate::{
-    relay::driver::{Blocked, Driver, Sent, Slot, requested_delay},
+    relay::driver::{BatchResult, Blocked, Driver, Slot, requested_delay},
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
 };
@@ -57,7 +57,7 @@ pub(super) struct Batch<'a> {
 }
 
 pub(super) struct FinishedBatch {
-    sent: Sent,
+    result: BatchResult,
     messages: Vec<Message>,
     replies: Vec<Reply>,
 }
@@ -65,7 +65,7 @@ pub(super) struct FinishedBatch {
 impl Batch<'_> {
     pub(super) async fn send(self) -> FinishedBatch {
         FinishedBatch {
-            sent: self.slot.send(&self.messages).await,
+            result: self.slot.send(&self.messages).await,
             messages: self.messages,
             replies: self.replies,
         }
@@ -138,8 +138,8 @@ impl<'a> Queues<'a> {
     /// Reports the outcomes of a batch, or queues its messages again for bisection.
     pub(super) fn finish(&mut self, batch: FinishedBatch) {
         let entries = batch.messages.into_iter().zip(batch.replies);
-        match batch.sent {
-            Sent::Outcomes(outcomes) => {
+        match batch.result {
+            BatchResult::Outcomes(outcomes) => {
                 // The breaker waits for a delay that covers the batch, so its rows need no update.
                 let is_batch_delayed = requested_delay(&outcomes).is_some();
                 for ((message, reply), mut outcome) in entries.zip(outcomes) {
@@ -151,13 +151,13 @@ impl<'a> Queues<'a> {
                     reply.send(&outcome);
                 }
             }
-            Sent::Bisect => {
+            BatchResult::Bisect => {
                 for (message, reply) in entries.rev() {
                     let entry = Entry::new(message, reply);
                     self.queue_for(&entry.message).push_front(entry);
                 }
             }
-            Sent::Aborted => {
+            BatchResult::Aborted => {
                 let outcome = Outcome::throttled(LEASE_EXPIRED, None);
                 entries.for_each(|(_, reply)| reply.send(&outcome));
             }
@@ -222,9 +222,9 @@ impl Queue {
                 Err(Blocked::RateLimited(until)) => return Some(until),
                 Err(Blocked::Busy(_)) if partition.is_empty() => return None,
                 Err(Blocked::Busy(progress_at)) => {
-                    let give_up_at = progress_at.min(queued_at) + MAX_PARTITION_WAIT;
-                    if now < give_up_at {
-                        return Some(give_up_at);
+                    let deadline = progress_at.min(queued_at) + MAX_PARTITION_WAIT;
+                    if now < deadline {
+                        return Some(deadline);
                     }
                     SLOW
                 }

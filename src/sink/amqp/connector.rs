@@ -28,7 +28,7 @@ pub(super) struct Connector {
 }
 
 /// Why a session ends.
-enum End {
+enum CloseReason {
     Stopped,
     /// The connection still works, so batches in flight may finish.
     Retired(&'static str),
@@ -65,18 +65,18 @@ impl Connector {
             shared.monitor.on_connected();
             let reconnect_at = Instant::now() + RECONNECT_INTERVAL;
             match self.watch(&session, &stop).await {
-                End::Stopped => {
+                CloseReason::Stopped => {
                     self.disconnect("shutting down");
                     shared.isolation.close_all();
                     session.close().await;
                 }
-                End::Retired(reason) => {
+                CloseReason::Retired(reason) => {
                     tracing::info!(address, reason, "reconnecting to the broker");
                     self.disconnect(reason);
                     shared.isolation.close_all();
                     session.close().await;
                 }
-                End::Lost(reason) => {
+                CloseReason::Lost(reason) => {
                     tracing::warn!(address, reason, "lost the connection to the broker");
                     self.disconnect(&reason);
                     session.abort();
@@ -132,7 +132,7 @@ impl Connector {
     }
 
     /// Follows the state of the connection until the session has to end.
-    async fn watch(&mut self, session: &Session, stop: &CancellationToken) -> End {
+    async fn watch(&mut self, session: &Session, stop: &CancellationToken) -> CloseReason {
         let (shared, address) = (self.shared.clone(), session.address());
         let on_blocked = |reason: &str| {
             tracing::warn!(address, reason, "broker blocked the connection");
@@ -147,8 +147,8 @@ impl Connector {
         loop {
             tokio::select! {
                 biased;
-                () = stop.cancelled() => return End::Stopped,
-                () = session.aborted.cancelled() => return End::Lost(session.abort_reason()),
+                () = stop.cancelled() => return CloseReason::Stopped,
+                () = session.aborted.cancelled() => return CloseReason::Lost(session.abort_reason()),
                 event = events.next() => match event {
                     Some(Event::ConnectionBlocked(reason)) => on_blocked(&reason),
                     Some(Event::ConnectionUnblocked) => {
@@ -157,15 +157,15 @@ impl Connector {
                     }
                     Some(Event::Error(error)) if !session.is_open() => session.fail(error),
                     Some(_) => {}
-                    None => return End::Lost("the AMQP client stopped".into()),
+                    None => return CloseReason::Lost("the AMQP client stopped".into()),
                 },
-                () = session.retired.cancelled() => return End::Retired("cannot open a channel"),
+                () = session.retired.cancelled() => return CloseReason::Retired("cannot open a channel"),
                 () = shared.reload.notified() => if self.reload() {
-                    return End::Retired("the URI or certificate files changed");
+                    return CloseReason::Retired("the URI or certificate files changed");
                 },
                 _ = tick.tick() => {
                     if !session.is_open() {
-                        return End::Lost("the connection is closed".into());
+                        return CloseReason::Lost("the connection is closed".into());
                     }
                     shared.isolation.close_expired();
                 }

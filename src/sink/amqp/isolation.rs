@@ -1,7 +1,7 @@
 //! Separate connections for batches that may make the broker close the connection.
 //!
 //! The broker does not say which message caused a connection error, such as a publish to a lost
-//! stream. Every exchange that had a batch in flight is therefore isolated for a while: it sends
+//! stream. Every exchange that had a batch in flight is therefore temporarily isolated: it sends
 //! one batch at a time on a connection of its own. Another error then belongs to that batch, which
 //! the driver bisects, and interrupts no other exchange. Retries are always sent this way.
 

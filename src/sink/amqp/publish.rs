@@ -43,7 +43,7 @@ const OPTIONS: BasicPublishOptions = BasicPublishOptions {
 };
 
 /// Why a batch has no outcomes.
-enum Failure {
+enum PublishError {
     /// The exchange cannot be used, whatever the messages are.
     Unavailable(String),
     /// One of several messages cannot be encoded. Publishing the others would reorder them.
@@ -82,25 +82,27 @@ impl Shared {
                 self.unrouted.observe(route, &outcomes);
                 return Ok(outcomes);
             }
-            Err(Failure::Unavailable(reason)) => return Err(BatchError::Unavailable(reason)),
-            Err(Failure::Invalid(reason)) => return Err(BatchError::Failed(reason)),
-            Err(Failure::ChannelClosed(reason)) if batch.len() == 1 => {
+            Err(PublishError::Unavailable(reason)) => return Err(BatchError::Unavailable(reason)),
+            Err(PublishError::Invalid(reason)) => return Err(BatchError::Failed(reason)),
+            Err(PublishError::ChannelClosed(reason)) if batch.len() == 1 => {
                 return Ok(vec![Outcome::Reject(reason)]);
             }
             // Bisecting can close the connection too: lapin confirms a channel's closure ahead of
             // frames that it still has queued, and the broker answers those with a `CHANNEL_ERROR`.
-            Err(Failure::ChannelClosed(reason)) => {
+            Err(PublishError::ChannelClosed(reason)) => {
                 self.isolation.isolate(&route.exchange);
                 return Err(BatchError::Failed(reason));
             }
-            Err(Failure::ConnectionClosed(reason)) => {
+            Err(PublishError::ConnectionClosed(reason)) => {
                 self.isolation.isolate(&route.exchange);
                 if isolated.is_some() {
                     return Err(BatchError::Failed(reason));
                 }
                 reason
             }
-            Err(Failure::ConnectionLost) => "connection lost before the publisher confirm".into(),
+            Err(PublishError::ConnectionLost) => {
+                "connection lost before the publisher confirm".into()
+            }
         };
         if isolated.is_none() {
             // Wait until the sink is no longer ready, so that the rows are left unchanged.
@@ -115,7 +117,11 @@ impl Shared {
     }
 
     /// Publishes the batch in order on a channel of its own, and waits for all confirms.
-    async fn publish(&self, session: &Session, batch: &[Message]) -> Result<Vec<Outcome>, Failure> {
+    async fn publish(
+        &self,
+        session: &Session,
+        batch: &[Message],
+    ) -> Result<Vec<Outcome>, PublishError> {
         let route = &*batch[0].message_type;
         let exchange = match Envelope::exchange(route) {
             Ok(exchange) => exchange,
@@ -126,9 +132,14 @@ impl Shared {
         let envelopes: Vec<Envelope> = match envelopes.collect() {
             Ok(envelopes) => envelopes,
             Err(outcome) if batch.len() == 1 => return Ok(vec![outcome]),
-            Err(outcome) => return Err(Failure::Invalid(outcome.error().unwrap_or("").into())),
+            Err(outcome) => {
+                return Err(PublishError::Invalid(outcome.error().unwrap_or("").into()));
+            }
         };
-        let _permit = session.reserve().await.ok_or(Failure::ConnectionLost)?;
+        let _permit = session
+            .reserve()
+            .await
+            .ok_or(PublishError::ConnectionLost)?;
         let channel = self.open_channel(session).await?;
         self.declare(session, &channel, &exchange, route).await?;
 
@@ -187,7 +198,7 @@ impl Shared {
         }
     }
 
-    async fn open_channel(&self, session: &Session) -> Result<Channel, Failure> {
+    async fn open_channel(&self, session: &Session) -> Result<Channel, PublishError> {
         let error = match self.within_timeout(session, session.take_channel()).await {
             Some(Ok(channel)) => return Ok(channel),
             Some(Err(error)) => Some(error),
@@ -200,7 +211,7 @@ impl Shared {
         // of channel ids, since lapin cannot reuse the id of a channel that the broker closed.
         session.retired.cancel();
         let cause = error.map_or("timed out".into(), |error| error.to_string());
-        Err(Failure::Unavailable(format!(
+        Err(PublishError::Unavailable(format!(
             "cannot open a channel: {cause}"
         )))
     }
@@ -211,7 +222,7 @@ impl Shared {
         channel: &Channel,
         exchange: &ShortString,
         route: &MessageType,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), PublishError> {
         if lock(&self.declared).contains(&route.exchange) {
             return Ok(());
         }
@@ -224,7 +235,7 @@ impl Shared {
             }
             Some(Err(error)) => classify(session, Some(&error)),
             None if session.is_open() => {
-                return Err(Failure::Unavailable(
+                return Err(PublishError::Unavailable(
                     "timed out declaring the exchange".into(),
                 ));
             }
@@ -232,16 +243,19 @@ impl Shared {
         };
         Err(match failure {
             // Before RabbitMQ 3.13, declaring an unknown type closes the connection.
-            Failure::ConnectionClosed(text)
+            PublishError::ConnectionClosed(text)
                 if text.contains(&format!("exchange type '{kind}'")) =>
             {
                 self.isolation.isolate(&route.exchange);
-                Failure::Unavailable(declare_hint(kind, &text))
+                PublishError::Unavailable(declare_hint(kind, &text))
             }
             // The hint goes first, because stored errors are truncated.
-            Failure::Unavailable(text) | Failure::ChannelClosed(text) => Failure::Unavailable(
-                format!("{}; broker error: {text}", declare_hint(kind, &text)),
-            ),
+            PublishError::Unavailable(text) | PublishError::ChannelClosed(text) => {
+                PublishError::Unavailable(format!(
+                    "{}; broker error: {text}",
+                    declare_hint(kind, &text)
+                ))
+            }
             failure => failure,
         })
     }
@@ -317,7 +331,7 @@ fn is_return_of(returned: &BasicReturnMessage, message: &Message) -> bool {
 }
 
 /// Explains the `error` of an operation, or its interruption. Fails the session if it has ended.
-fn classify(session: &Session, error: Option<&lapin::Error>) -> Failure {
+fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishError {
     let reply = error.into_iter().chain(session.error());
     let reply = reply.map(lapin::Error::kind).find_map(|kind| match kind {
         ErrorKind::ProtocolError(reply) => Some(reply),
@@ -325,14 +339,14 @@ fn classify(session: &Session, error: Option<&lapin::Error>) -> Failure {
     });
     let failure = match reply.map(|reply| (reply.kind(), reply.get_message().to_string())) {
         Some((AMQPErrorKind::Soft(_), text)) if is_exchange_error(&text) => {
-            return Failure::Unavailable(text);
+            return PublishError::Unavailable(text);
         }
-        Some((AMQPErrorKind::Soft(_), text)) => return Failure::ChannelClosed(text),
+        Some((AMQPErrorKind::Soft(_), text)) => return PublishError::ChannelClosed(text),
         // An operator or a shutdown closed the connection, or another channel's error escalated.
         Some((AMQPErrorKind::Hard(CONNECTIONFORCED | CHANNELERROR), _)) | None => {
-            Failure::ConnectionLost
+            PublishError::ConnectionLost
         }
-        Some((AMQPErrorKind::Hard(_), text)) => Failure::ConnectionClosed(text),
+        Some((AMQPErrorKind::Hard(_), text)) => PublishError::ConnectionClosed(text),
     };
     if let Some(error) = error {
         session.fail(error.clone());

@@ -56,7 +56,7 @@ impl HttpBuilder {
 
     /// Sets the maximum number of messages per request. Defaults to 1.
     ///
-    /// Above 1, every body is a JSON array. It holds up to 1 MiB of payloads, or one larger one.
+    /// Above 1, every body is a JSON array. It contains at most 1 MiB, or one larger payload.
     pub fn batch_size(mut self, batch_size: usize) -> Self {
         self.batch_size = batch_size;
         self

@@ -81,10 +81,10 @@ pub(super) struct CredentialStore {
     timeout: Duration,
     current: Mutex<Arc<Credentials>>,
     /// Locked for the duration of a reload, which therefore does not delay other requests.
-    last_load: Mutex<LastLoad>,
+    last_load: Mutex<ReloadState>,
 }
 
-struct LastLoad {
+struct ReloadState {
     /// The contents of the files, or `None` for one that was unreadable.
     contents: Vec<Option<Vec<u8>>>,
     error: Option<String>,
@@ -95,7 +95,7 @@ impl CredentialStore {
         let contents = sources.contents();
         Ok(Self {
             current: Mutex::new(Arc::new(sources.load(&url, timeout)?)),
-            last_load: Mutex::new(LastLoad {
+            last_load: Mutex::new(ReloadState {
                 contents,
                 error: None,
             }),
@@ -128,7 +128,7 @@ impl CredentialStore {
                 Some(format!("using the previous credentials: {error}"))
             }
         };
-        *last_load = LastLoad { contents, error };
+        *last_load = ReloadState { contents, error };
     }
 
     /// Runs [`reload`](Self::reload) on the blocking pool.

@@ -16,7 +16,7 @@ use crate::{
         clock::sleep_until_opt,
         row::{RowId, now_millis},
     },
-    relay::driver::Sent,
+    relay::driver::BatchResult,
     routing::message::Message,
     sink::Outcome,
     store::{Attempt, backfill::StoredRow, cursors::Cursor},
@@ -34,7 +34,7 @@ pub(super) struct DeliveryLoop<'a> {
     reader_task: JoinSet<Result<(), StopReason>>,
     /// Unfinished rows in delivery order. The first is the *head*.
     queue: VecDeque<Item>,
-    /// `Some` while the head holds up the stream.
+    /// `Some` while the head blocks the stream.
     stall: Option<Stall>,
     /// Until when to wait for a batch to fill.
     linger_until: Instant,
@@ -258,9 +258,9 @@ impl<'a> DeliveryLoop<'a> {
         self.owner.check_lease()?;
         let started_at = Instant::now();
         let outcomes = match slot.send(&batch).await {
-            Sent::Outcomes(outcomes) => outcomes,
-            Sent::Bisect => return Ok(false),
-            Sent::Aborted => return Err(StopReason::Cancelled),
+            BatchResult::Outcomes(outcomes) => outcomes,
+            BatchResult::Bisect => return Ok(false),
+            BatchResult::Aborted => return Err(StopReason::Cancelled),
         };
         self.checkpoint.add_request(guard);
         let failed = self.apply(&indexes, &outcomes, attempt);
