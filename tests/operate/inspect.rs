@@ -381,6 +381,26 @@ async fn status_works_without_broker_or_index() {
 }
 
 #[tokio::test]
+async fn inspection_needs_no_webhook_credentials() {
+    let mut fixture = Fixture::new().await;
+    fixture.amqp = String::new();
+    fixture.insert([row("a", 100)]).await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let sink = "name = 'hook'\nkind = 'http'\nurl = 'http://a'\nsecret_file = '/no/such'";
+    std::fs::write(file.path(), format!("[[sink]]\n{sink}")).unwrap();
+    let path = file.path().to_str().unwrap();
+    for command in ["status", "list"] {
+        let output = fixture.run(&[command, "--config", path]).await;
+        output.assert_code(0);
+    }
+    for command in ["run", "check", "config"] {
+        let output = fixture.run(&[command, "--config", path]).await;
+        let output = output.assert_code(2);
+        assert!(output.stderr.contains("sink[0].secret_file"), "{output:?}");
+    }
+}
+
+#[tokio::test]
 async fn published_row_is_shown_as_delivered() {
     let fixture = Fixture::new().await;
     fixture.insert([published(row("done", 1))]).await;

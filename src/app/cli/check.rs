@@ -13,7 +13,7 @@ use super::{
 use crate::admin::check::{Level, check};
 
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
-    let config = options.load_config()?;
+    let config = options.load_relay_config()?;
     let database = config.connect_fail_fast().await?;
     let findings = check(&database, &config.topology(), &target.names).await?.0;
     let mut output = Output::best_effort(options.json);

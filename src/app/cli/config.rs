@@ -9,7 +9,7 @@ use crate::app::config::{Config, mask_uris};
 
 pub(super) fn run(options: &Options) -> CliResult {
     let mut output = Output::new(options.json);
-    let summary = summarize(&options.load_config()?);
+    let summary = summarize(&options.load_relay_config()?);
     if output.is_json {
         return Ok(output.json(&summary)?);
     }

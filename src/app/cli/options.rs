@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::config::format_plain;
 use crate::{
-    app::config::Config,
+    app::config::{Config, sinks::validate_webhooks},
     error::Error,
     model::settings::{env::KEYS, layer::Layer},
     store::server::Hello,
@@ -112,6 +112,13 @@ impl Options {
         if let Some(uri) = &config.settings.mongodb {
             ConnectionString::parse(uri).map_err(|_| config.invalid_uri())?;
         }
+        Ok(config)
+    }
+
+    /// Like [`load_config`](Self::load_config), but also requires the webhooks' credential files.
+    pub(super) fn load_relay_config(&self) -> Result<Config, Error> {
+        let config = self.load_config()?;
+        validate_webhooks(&config.sinks, &config.layer)?;
         Ok(config)
     }
 

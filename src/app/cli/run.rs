@@ -37,7 +37,7 @@ const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 
 pub(super) async fn run(options: &Options) -> CliResult {
     let (mut signals, sighup) = (Signals::new(), SighupListener::new());
-    let config = Arc::new(options.load_config()?);
+    let config = Arc::new(options.load_relay_config()?);
     log::init(&config.process);
     match start(&config, &mut signals, sighup).await {
         // Keep stderr valid JSON Lines.

@@ -187,7 +187,8 @@ mod tests {
         layer.deserialize::<ProcessConfig>()?;
         let tables: Tables = layer.deserialize()?;
         let (components, _) = component::build_all(&tables.component, &root, &settings)?;
-        sinks::build_all(&tables.sink, &root, &components, &settings).map(drop)
+        let built = sinks::build_all(&tables.sink, &root, &components, &settings)?;
+        sinks::validate_webhooks(&built, &layer)
     }
 
     #[test]

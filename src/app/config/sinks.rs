@@ -16,11 +16,11 @@ use crate::{
     model::{
         rate_limit::{MAX_WINDOW, RateLimit},
         retry::{AfterOutage, RetryPolicy, SinkOptions},
-        settings::{Settings, de, mask_uris},
+        settings::{Settings, de, layer::Layer, mask_uris},
         sink::{AMQP, Order},
     },
     routing::component::Component,
-    sink::{DynSink, file::JsonLines, http::Http, name_error, stdout::Stdout},
+    sink::{DynSink, file::JsonLines, name_error, stdout::Stdout},
 };
 
 const DEFAULT_MAX_FILES: u32 = 5;
@@ -41,7 +41,7 @@ pub(crate) struct SinkConfig {
 
 pub(crate) enum SinkTarget {
     Amqp(Box<amqp::Broker>),
-    Http(Arc<Http>),
+    Http(Box<http::Webhook>),
     File {
         path: PathBuf,
         /// Maximum file size in bytes, and the number of rotated files to keep.
@@ -55,7 +55,7 @@ impl SinkTarget {
     pub(crate) fn start(&self) -> Result<Arc<dyn DynSink>> {
         Ok(match self {
             Self::Amqp(broker) => Arc::new(broker.start()?),
-            Self::Http(http) => http.clone(),
+            Self::Http(webhook) => Arc::new(webhook.builder.clone().build()?),
             Self::Stdout => Arc::new(Stdout::new()),
             Self::File { path, rotation } => {
                 let file = JsonLines::new(path);
@@ -224,6 +224,17 @@ pub(super) fn build_all(
     Ok(sinks)
 }
 
+/// Validates what [`build_all`] leaves out: the webhooks' credentials, headers and certificates.
+pub(crate) fn validate_webhooks(sinks: &[SinkConfig], layer: &Layer) -> Result<()> {
+    for sink in sinks {
+        if let SinkTarget::Http(webhook) = &sink.target {
+            let result = webhook.builder.clone().build();
+            result.map_err(|error| layer.locate(&webhook.table, error))?;
+        }
+    }
+    Ok(())
+}
+
 impl SinkTable {
     fn build(&self, section: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
         section.require("name", &self.name)?;
@@ -321,9 +332,8 @@ impl SinkTable {
                 Ok((SinkTarget::Amqp(Box::new(broker)), address))
             }
             Kind::Http => {
-                let http = http::build(self, section)?;
-                let address = http.address();
-                Ok((SinkTarget::Http(Arc::new(http)), address))
+                let (webhook, address) = http::build(self, section)?;
+                Ok((SinkTarget::Http(Box::new(webhook)), address))
             }
             Kind::File if self.path.as_os_str().is_empty() => {
                 Err(section.error("path", "this key is required"))

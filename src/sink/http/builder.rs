@@ -24,6 +24,7 @@ const AUTHORIZATION: &str = "authorization";
 ///
 /// Files are read by [`build`](Self::build), and [again](Http#credential-files) when they may have
 /// changed. A trailing newline is ignored.
+#[derive(Clone)]
 #[must_use]
 pub struct HttpBuilder {
     url: String,
@@ -151,6 +152,12 @@ impl HttpBuilder {
     pub fn client_cert(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.sources.identity = Some((cert.into(), key.into()));
         self
+    }
+
+    /// Validates the URL and returns its scheme, host and port, which are safe to log.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn address(&self) -> Result<String> {
+        Ok(parse_url(&self.url)?.origin().ascii_serialization())
     }
 
     /// Builds the sink without connecting.

@@ -36,18 +36,21 @@ const EXPECTED_SECRET: &str = "expected whsec_ followed by padded base64, as Sta
     libraries require; generate a secret with: echo whsec_$(openssl rand -base64 32)";
 
 /// A confidential setting. Does not implement `Debug`, to keep it out of logs.
+#[derive(Clone)]
 pub(super) struct Secret {
     /// The name of the setting, for errors.
     pub(super) setting: String,
     pub(super) source: Source,
 }
 
+#[derive(Clone)]
 pub(super) enum Source {
     Text(String),
     File(PathBuf),
 }
 
 /// How a [`Secret`] becomes a header value.
+#[derive(Clone)]
 pub(super) enum Scheme {
     Verbatim,
     Bearer,
@@ -55,7 +58,7 @@ pub(super) enum Scheme {
 }
 
 /// Where the credentials come from.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct CredentialSources {
     pub(super) headers: Vec<(String, Scheme, Secret)>,
     pub(super) secrets: Vec<Secret>,

@@ -29,7 +29,15 @@ pub(super) const KEYS: &[&str] = &[
     "key",
 ];
 
-pub(super) fn build(table: &SinkTable, section: &Section<'_>) -> Result<Http> {
+/// A webhook sink whose credentials have not been loaded yet.
+pub(crate) struct Webhook {
+    pub(super) builder: HttpBuilder,
+    /// The path of the sink's table, such as `sink[0]`.
+    pub(super) table: String,
+}
+
+/// Returns the webhook and its address. Reads no files.
+pub(super) fn build(table: &SinkTable, section: &Section<'_>) -> Result<(Webhook, String)> {
     let missing = || section.error("url", "this key is required");
     let url = table.url.as_ref().ok_or_else(missing)?;
     for (key, file_key) in [("secret", "secret_file"), ("password", "password_file")] {
@@ -63,8 +71,13 @@ pub(super) fn build(table: &SinkTable, section: &Section<'_>) -> Result<Http> {
     if table.capture_response {
         http = http.capture_response();
     }
-    let result = http.build();
-    result.map_err(|error| section.layer.locate(&section.path, error))
+    let locate = |error| section.layer.locate(&section.path, error);
+    let address = http.address().map_err(locate)?;
+    let webhook = Webhook {
+        builder: http,
+        table: section.path.clone(),
+    };
+    Ok((webhook, address))
 }
 
 fn add_credentials(table: &SinkTable, mut http: HttpBuilder) -> HttpBuilder {
