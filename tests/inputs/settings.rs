@@ -248,6 +248,7 @@ name = "hook"\nkind = "http"\nurl = "http://x"\nsecret_file = "nowhere" => `sink
 name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2"\nsecret_file = "secret" => sink[0].secret_file | also set
 name = "hook"\nkind = "http"\nurl = "http://x"\npassword = "hunter2" => sink[0].password | also set `username`
 name = "hook"\nkind = "http"\nurl = "http://x"\nheaders = { Connection = "hunter2" } => `sink[0].headers.Connection` (toa-outbox.toml line 6) | controls this header
+name = "hook"\nkind = "http"\nurl = "http://x"\nheaders = { "Authorization: Bearer hunter2" = "" } => `sink[0].headers` (toa-outbox.toml line 6) | header names
 "#,
     );
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
-use reqwest::Url;
+use reqwest::{Url, header::HeaderName};
 
 use super::{
     Http,
@@ -93,14 +93,14 @@ impl HttpBuilder {
     /// Transport headers such as `Content-Length`, `webhook-*` and `toa-*` are reserved.
     pub fn header(self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let name = name.into();
-        let secret = text(format!("headers.{name}"), value);
+        let secret = text(header_setting("headers", &name), value);
         self.add_header(name, Scheme::Verbatim, secret)
     }
 
     /// Like [`header`](Self::header), but reads the value from a file.
     pub fn header_file(self, name: impl Into<String>, path: impl Into<PathBuf>) -> Self {
         let name = name.into();
-        let secret = file(format!("header_files.{name}"), path);
+        let secret = file(header_setting("header_files", &name), path);
         self.add_header(name, Scheme::Verbatim, secret)
     }
 
@@ -196,6 +196,15 @@ impl HttpBuilder {
     }
 }
 
+/// Names a header's setting in errors. Omits a malformed name, which may be a whole header line.
+fn header_setting(table: &str, name: &str) -> String {
+    if HeaderName::try_from(name).is_ok() {
+        format!("{table}.{name}")
+    } else {
+        table.to_owned()
+    }
+}
+
 fn text(setting: impl Into<String>, value: impl Into<String>) -> Secret {
     let (setting, source) = (setting.into(), Source::Text(value.into()));
     Secret { setting, source }
@@ -270,7 +279,12 @@ mod tests {
             (plain().timeout(Duration::ZERO), "timeout", "zero"),
             (plain().concurrency(0), "concurrency", "zero"),
             (plain().batch_size(0), "batch_size", "zero"),
-            (plain().header("a b", "hunter2"), "headers.a b", "name"),
+            (plain().header("a: hunter2", ""), "headers", "name"),
+            (
+                plain().header_file("a: hunter2", &junk),
+                "header_files",
+                "name",
+            ),
             (plain().header("TE", "hunter2"), "headers.TE", "controls"),
             (plain().header_file("a", &junk), "header_files.a", "line"),
             (plain().basic_auth("a:b", "hunter2"), "username", "colon"),

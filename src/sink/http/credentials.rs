@@ -205,8 +205,9 @@ impl CredentialSources {
     fn load_headers(&self, redactions: &mut Vec<String>) -> Result<HeaderMap> {
         let mut headers = HeaderMap::new();
         for (name, scheme, secret) in &self.headers {
-            let name = HeaderName::try_from(name)
-                .map_err(|_| secret.invalid("expected a valid HTTP header name"))?;
+            let name = HeaderName::try_from(name).map_err(|_| {
+                secret.invalid("expected HTTP header names, without colons or spaces")
+            })?;
             if is_reserved(&name) {
                 return Err(secret.invalid("the sink controls this header; remove it"));
             }
