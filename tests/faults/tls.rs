@@ -152,7 +152,7 @@ async fn missing_client_certificate_is_reported() {
         lines().into_iter().next()
     })
     .await;
-    assert!(line.contains("TOA_OUTBOX_AMQP_CERT"), "{line}");
+    assert!(line.contains("certificate and key"), "{line}");
     println!("{line}");
     outbox.shutdown().await;
 }
@@ -171,7 +171,7 @@ async fn untrusted_client_certificate_is_reported_until_replaced() {
         fs::copy(&broker.client.cert, &untrusted.cert).unwrap();
         fs::copy(&broker.client.key, &untrusted.key).unwrap();
     };
-    assert_recovers(&broker, configure, "TOA_OUTBOX_AMQP_CERT", repair).await;
+    assert_recovers(&broker, configure, "certificate and key", repair).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -235,7 +235,7 @@ async fn unreadable_ca_file_is_a_startup_error() {
         toa_outbox::Outbox::open(&fixture.database, fixture.component, fixture.settings).await;
     let error = result.err().unwrap().to_string();
     assert!(
-        error.contains("TOA_OUTBOX_AMQP_CA") && error.contains("/no/such/ca.pem"),
+        error.contains("`amqp_ca`") && error.contains("/no/such/ca.pem"),
         "{error}"
     );
     assert!(!error.contains("hunter2"), "{error}");

@@ -50,10 +50,10 @@ async fn certificate_and_port_errors_are_actionable() {
 --amqp amqps://me:hunter2@localhost --amqp-ca {GARBAGE} => 2 | "{GARBAGE}" for `--amqp-ca` (command line) | PEM file of certificates
 --amqp amqps://me:hunter2@localhost --amqp-ca {KEY} => 2 | "{KEY}" for `--amqp-ca` (command line) | none found in the file
 --amqp amqps://me:hunter2@localhost --amqp-ca amqps://me:hunter2@mq => 2 | `--amqp-ca` (command line) | PEM file of certificates
---amqp amqps://me:hunter2@localhost --amqp-cert {CERT} => 2 | "{CERT}" for `--amqp-cert` (command line) | also set TOA_OUTBOX_AMQP_KEY
---amqp amqps://me:hunter2@localhost --amqp-key {KEY} => 2 | "{KEY}" for `--amqp-key` (command line) | also set TOA_OUTBOX_AMQP_CERT
+--amqp amqps://me:hunter2@localhost --amqp-cert {CERT} => 2 | "{CERT}" for `--amqp-cert` (command line) | also set the matching private key
+--amqp amqps://me:hunter2@localhost --amqp-key {KEY} => 2 | "{KEY}" for `--amqp-key` (command line) | also set the matching certificate
 --amqp amqps://me:hunter2@localhost --amqp-cert {CERT} --amqp-key {CERT} => 2 | "{CERT}" for `--amqp-key` (command line) | private key | none found in the file
---amqp amqps://me:hunter2@localhost --amqp-cert {CA} --amqp-key {KEY} => 2 | "{KEY}" for `--amqp-key` (command line) | the private key that matches TOA_OUTBOX_AMQP_CERT
+--amqp amqps://me:hunter2@localhost --amqp-cert {CA} --amqp-key {KEY} => 2 | "{KEY}" for `--amqp-key` (command line) | the private key of the client certificate
 --listen 127.0.0.1:{BUSY} => 1 | 127.0.0.1:{BUSY} | in use | choose another with --listen
 --listen 192.0.2.1:9464 => 1 | 192.0.2.1:9464 | pass a local address to --listen
 "#;
@@ -72,10 +72,10 @@ async fn broker_errors_are_actionable() {
 --amqp amqp://me:hunter2@127.0.0.1:{RABBIT_TLS}/%2f => running | 127.0.0.1:{RABBIT_TLS} | does not speak AMQP | check the port in the broker URI
 --amqp amqps://me:hunter2@127.0.0.1:{RABBIT}/%2f => running | 127.0.0.1:{RABBIT} | TLS | check the port in the broker URI
 --amqp amqp://me:hunter2@127.0.0.1:{MONGO}/%2f => running | 127.0.0.1:{MONGO} | the broker URI
---amqp amqps://me:hunter2@localhost:{RABBIT_TLS}/%2f => running | localhost:{RABBIT_TLS} | UnknownIssuer | set TOA_OUTBOX_AMQP_CA
---amqp amqps://me:hunter2@localhost:{RABBIT_TLS}/%2f --amqp-ca {OTHER_CA} => running | localhost:{RABBIT_TLS} | set TOA_OUTBOX_AMQP_CA
+--amqp amqps://me:hunter2@localhost:{RABBIT_TLS}/%2f => running | localhost:{RABBIT_TLS} | UnknownIssuer | configure the CA
+--amqp amqps://me:hunter2@localhost:{RABBIT_TLS}/%2f --amqp-ca {OTHER_CA} => running | localhost:{RABBIT_TLS} | configure the CA
 --amqp amqps://me:hunter2@127.0.0.1:{RABBIT_TLS}/%2f --amqp-ca {CA} => running | 127.0.0.1:{RABBIT_TLS} | use a host name listed in the broker's certificate
---amqp amqps://me:hunter2@localhost:{RABBIT_TLS}/%2f --amqp-ca {CA} => running | localhost:{RABBIT_TLS} | TOA_OUTBOX_AMQP_CERT
+--amqp amqps://me:hunter2@localhost:{RABBIT_TLS}/%2f --amqp-ca {CA} => running | localhost:{RABBIT_TLS} | certificate and key
 "#;
     fixture().await.assert_cases(table).await;
 }

@@ -49,13 +49,10 @@ impl Node {
     /// Validates the configured URIs and certificates without connecting.
     pub(crate) fn from_settings(settings: &Settings) -> Result<Vec<Self>> {
         let uris = &settings.amqp;
-        let invalid = |origin: &'static str, value: &str, expected: &str| {
-            Error::setting("TOA_OUTBOX_AMQP", origin, value, expected)
-        };
         if uris.is_empty() {
             let expected =
                 "set it to at least one URI such as amqp://user:password@host:port/vhost";
-            return Err(invalid("not set", "", expected));
+            return Err(Error::setting("TOA_OUTBOX_AMQP", "not set", "", expected));
         }
         let parse_uri = |(index, uri): (usize, &String)| {
             parse(uri).map_err(|problem| {
@@ -64,7 +61,7 @@ impl Node {
                     "expected amqp://user:password@host:port/vhost or amqps://…, URI {number} of {}: {problem}",
                     uris.len()
                 );
-                invalid("settings", "…", &expected)
+                Error::setting("amqp", "settings", "…", expected)
             })
         };
         let uris: Vec<AMQPUri> = uris
@@ -158,8 +155,8 @@ fn describe_error(error: &lapin::Error, node: &Node) -> String {
             // TLS 1.3 rejects a client certificate after the client starts writing, so a reset can
             // hide the alert.
             None if is_secure(&node.uri) && is_disconnect(cause.kind()) => {
-                "the broker may have rejected the client certificate; check TOA_OUTBOX_AMQP_CERT and \
-                 TOA_OUTBOX_AMQP_KEY"
+                "the broker may have rejected the client certificate; check the certificate and \
+                 key settings"
             }
             None => "check host and port in the broker URI, and that the broker is running",
         },
@@ -338,7 +335,7 @@ mod tests {
             };
             let error = Node::from_settings(&settings).err().unwrap().to_string();
             assert!(
-                error.contains("TOA_OUTBOX_AMQP") && !error.contains("secret"),
+                error.to_lowercase().contains("amqp` (") && !error.contains("secret"),
                 "{error}"
             );
         };

@@ -13,7 +13,7 @@ use crate::{
     sink::tls::{PemFile, config_builder},
 };
 
-const CA_VAR: &str = "TOA_OUTBOX_AMQP_CA";
+const CA_SETTING: &str = "amqp_ca";
 
 pub(super) struct Certificates {
     /// Trusted CA certificates. `None` uses the system roots.
@@ -27,9 +27,9 @@ impl Certificates {
     pub(super) fn new(settings: &Settings, is_secure: bool) -> Result<Self> {
         let pem =
             |name, path: &Option<PathBuf>| Some(PemFile::new(name, "settings", path.clone()?));
-        let ca = pem(CA_VAR, &settings.amqp_ca);
-        let cert = pem("TOA_OUTBOX_AMQP_CERT", &settings.amqp_cert);
-        let key = pem("TOA_OUTBOX_AMQP_KEY", &settings.amqp_key);
+        let ca = pem(CA_SETTING, &settings.amqp_ca);
+        let cert = pem("amqp_cert", &settings.amqp_cert);
+        let key = pem("amqp_key", &settings.amqp_key);
         if let Some(file) = [&ca, &cert, &key].into_iter().flatten().next()
             && !is_secure
         {
@@ -39,11 +39,11 @@ impl Certificates {
             (Some(cert), Some(key)) => Some((cert, key)),
             (None, None) => None,
             (Some(cert), None) => {
-                let hint = "also set TOA_OUTBOX_AMQP_KEY to the matching private key";
+                let hint = "also set the matching private key";
                 return Err(cert.invalid(hint));
             }
             (None, Some(key)) => {
-                let hint = "also set TOA_OUTBOX_AMQP_CERT to the matching certificate";
+                let hint = "also set the matching certificate";
                 return Err(key.invalid(hint));
             }
         };
@@ -56,14 +56,14 @@ impl Certificates {
 
     /// Builds a TLS configuration from the current file contents.
     pub(super) fn load(&self) -> Result<Arc<ClientConfig>> {
-        let builder = config_builder(CA_VAR, self.ca.as_ref())?;
+        let builder = config_builder(CA_SETTING, self.ca.as_ref())?;
         let config = match &self.client_auth {
             None => builder.with_no_client_auth(),
             Some((cert, key)) => builder
                 .with_client_auth_cert(cert.certificates()?, key.key()?)
                 .map_err(|error| {
                     key.invalid(format!(
-                        "expected the private key that matches TOA_OUTBOX_AMQP_CERT: {error}"
+                        "expected the private key of the client certificate: {error}"
                     ))
                 })?,
         };
@@ -79,9 +79,9 @@ pub(super) fn describe_error(error: &io::Error) -> Option<String> {
         rustls::Error::InvalidMessage(_) => return None,
         rustls::Error::InvalidCertificate(problem) => match problem {
             // `BadSignature` occurs if a different CA with the same name is trusted.
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
-                "{error}; set TOA_OUTBOX_AMQP_CA to the CA that issued the broker's certificate"
-            ),
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+                format!("{error}; configure the CA that issued the broker's certificate")
+            }
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
                 format!("{error}; use a host name listed in the broker's certificate")
             }
@@ -95,7 +95,7 @@ pub(super) fn describe_error(error: &io::Error) -> Option<String> {
             _ => format!("{error}; fix the broker's certificate"),
         },
         rustls::Error::AlertReceived(alert) if is_client_cert_alert(*alert) => format!(
-            "{error}: the broker rejected the client certificate; check TOA_OUTBOX_AMQP_CERT and TOA_OUTBOX_AMQP_KEY"
+            "{error}: the broker rejected the client certificate; check the certificate and key settings"
         ),
         _ => error.to_string(),
     })
@@ -191,46 +191,46 @@ mod tests {
             ..Settings::default()
         };
         let cases = [
-            (ca(Some("/no/such/file".into())), "_CA", "No such file"),
-            (ca(Some("/".into())), "_CA", "directory"),
-            (ca(empty.clone()), "_CA", "none found in the file"),
-            (ca(key_file.clone()), "_CA", "none found in the file"),
-            (ca(dir.file("torn", truncated)), "_CA", "BadEncoding"),
+            (ca(Some("/no/such/file".into())), "_ca", "No such file"),
+            (ca(Some("/".into())), "_ca", "directory"),
+            (ca(empty.clone()), "_ca", "none found in the file"),
+            (ca(key_file.clone()), "_ca", "none found in the file"),
+            (ca(dir.file("torn", truncated)), "_ca", "BadEncoding"),
             (
                 client_auth(cert_file.clone(), None),
-                "_CERT",
-                "set TOA_OUTBOX_AMQP_KEY",
+                "_cert",
+                "matching private key",
             ),
             (
                 client_auth(None, key_file.clone()),
-                "_KEY",
-                "set TOA_OUTBOX_AMQP_CERT",
+                "_key",
+                "matching certificate",
             ),
             (
                 client_auth(empty.clone(), key_file),
-                "_CERT",
+                "_cert",
                 "none found in the file",
             ),
             (
                 client_auth(cert_file.clone(), empty),
-                "_KEY",
+                "_key",
                 "none found in the file",
             ),
             (
                 client_auth(cert_file.clone(), dir.file("secret", secret)),
-                "_KEY",
+                "_key",
                 "malformed",
             ),
             (
                 client_auth(cert_file, dir.file("other", other.serialize_pem())),
-                "_KEY",
+                "_key",
                 "KeyMismatch",
             ),
         ];
         for (settings, name, reason) in cases {
             let text = error_text(&settings);
             println!("{text}");
-            assert!(text.contains(&format!("AMQP{name}` ")), "{text}");
+            assert!(text.contains(&format!("amqp{name}` ")), "{text}");
             assert!(text.contains(reason) && !text.contains("hunter2"), "{text}");
         }
     }
