@@ -391,7 +391,8 @@ async fn inspection_needs_no_webhook_credentials() {
     let path = file.path().to_str().unwrap();
     for command in ["status", "list"] {
         let output = fixture.run(&[command, "--config", path]).await;
-        output.assert_code(0);
+        let output = output.assert_code(0);
+        assert!(!output.stdout.contains("--amqp"), "{output:?}");
     }
     for command in ["run", "check", "config"] {
         let output = fixture.run(&[command, "--config", path]).await;

@@ -12,12 +12,15 @@ use super::{
     sinks,
     target::Target,
 };
-use crate::admin::{
-    failures::{FailureSummary, LikelyCause, failure_groups},
-    status::{
-        BrokerNode, CollectionStatus, InstanceStatus, Status, instance_statuses, load_status,
-        probe_brokers,
+use crate::{
+    admin::{
+        failures::{FailureSummary, LikelyCause, failure_groups},
+        status::{
+            BrokerNode, CollectionStatus, InstanceStatus, Status, instance_statuses, load_status,
+            probe_brokers,
+        },
     },
+    model::sink::AMQP,
 };
 
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
@@ -35,7 +38,15 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
             output.json(&json!({ "failure": failure }))?;
         }
     } else {
-        print_tables(&mut output, &report, &failures, &broker)?
+        print_tables(&mut output, &report, &failures, &broker)?;
+        let uses_default_sink = if report.sinks.is_empty() {
+            topology.has_default_routes
+        } else {
+            report.sinks.iter().any(|status| status.sink == AMQP)
+        };
+        if broker.is_empty() && uses_default_sink {
+            output.line("broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it")?;
+        }
     }
     for (collection, reason) in &outboxes.skipped {
         let document = json!({ "collection": collection, "skipReason": reason.to_string() });
@@ -122,9 +133,6 @@ fn print_tables(
     // A sink is listed once per collection, but paused as a whole.
     for line in BTreeSet::from_iter(report.sinks.iter().filter_map(sinks::format_pause)) {
         output.line(line)?;
-    }
-    if broker.is_empty() {
-        output.line("broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it")?;
     }
     for node in broker {
         let (address, sink, state) = (&node.address, &node.broker, &node.state);
