@@ -2,7 +2,10 @@
 
 use lapin::{ExchangeKind, types::AMQPValue};
 use serde::{Deserialize, Serialize};
-use toa_outbox::{Address, Component, Event, ExchangeType, Outbox};
+use toa_outbox::{
+    Address, Amqp, BatchError, Component, Event, ExchangeType, Outbox, Outcome, Settings, Sink,
+};
+use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
     fixture::{Fixture, TIMEOUT},
@@ -78,5 +81,48 @@ async fn queues_receive_matching_routing_keys() {
         countries.sort();
         assert_eq!(countries, expected);
     }
+    orders.shutdown().await;
+}
+
+/// Publishing the rest of the batch would let later messages overtake the invalid one.
+#[tokio::test]
+async fn batch_with_unencodable_message_publishes_nothing() {
+    let fixture = Fixture::shared().await;
+    let exchange = unique("events");
+    let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
+    let queue = admin.bind_queue(&exchange, ExchangeKind::Topic, "#").await;
+    let amqp = Amqp::start(&fixture.settings).unwrap();
+    amqp.connected().await;
+
+    // Only a relay can create messages, so collect them from an outbox without a broker.
+    let settings = Settings {
+        amqp: Vec::new(),
+        ..fixture.settings.clone()
+    };
+    let component = route_by_country(fixture.bare_component(), &exchange);
+    let (sender, mut receiver) = mpsc::unbounded_channel();
+    let builder = Outbox::builder(&fixture.database, component, settings);
+    let builder = builder.consume("hook", fixture.exchange("placed"), move |message| {
+        sender.send(message).unwrap();
+        async { Ok(()) }
+    });
+    let orders = builder.open().await.unwrap();
+    let mut batch = Vec::new();
+    // The second routing key exceeds 255 bytes.
+    for country in ["fr".to_owned(), "x".repeat(256), "de".to_owned()] {
+        let order = Order { country, total: 7 };
+        place_order(&orders, &order, TRACEPARENT).await.unwrap();
+        batch.push(timeout(TIMEOUT, receiver.recv()).await.unwrap().unwrap());
+    }
+
+    let result = amqp.send(&batch).await;
+    assert!(matches!(result, Err(BatchError::Failed(_))), "{result:?}");
+    assert_eq!(admin.depth(&queue).await, 0);
+
+    // Bisection then delivers the first message and rejects the second.
+    assert_eq!(amqp.send(&batch[..1]).await, Ok(vec![Outcome::Delivered]));
+    let outcomes = amqp.send(&batch[1..2]).await.unwrap();
+    assert!(matches!(outcomes[..], [Outcome::Reject(_)]), "{outcomes:?}");
+    assert_eq!(admin.depth(&queue).await, 1);
     orders.shutdown().await;
 }
