@@ -36,7 +36,7 @@ use crate::{
 };
 use connector::Connector;
 use isolation::Isolation;
-use monitor::ConnectionMonitor;
+use monitor::{ConnectionMonitor, ConnectionState};
 use session::Session;
 use unrouted::Unrouted;
 
@@ -44,7 +44,6 @@ use unrouted::Unrouted;
 pub(crate) use connection::{BrokerConnection, Node};
 #[cfg(feature = "sidecar")]
 pub(crate) use exchange::declare_hint;
-pub(crate) use monitor::ConnectionState;
 
 const DEFAULT_CONCURRENCY: usize = 8;
 const DEFAULT_BATCH_SIZE: usize = 50;
@@ -133,17 +132,14 @@ impl Amqp {
 
     /// Returns `true` if connected, even if the broker is blocking the connection.
     pub fn is_connected(&self) -> bool {
-        self.state().borrow().is_connected()
+        self.shared.monitor.state.borrow().is_connected()
     }
 
     /// Waits until the sink is connected. Cancel safe.
     pub async fn connected(&self) {
+        let mut state = self.shared.monitor.state.subscribe();
         // Cannot fail, because `self` owns the sender.
-        let _ = self.state().wait_for(ConnectionState::is_connected).await;
-    }
-
-    pub(crate) fn state(&self) -> watch::Receiver<ConnectionState> {
-        self.shared.monitor.state.subscribe()
+        let _ = state.wait_for(ConnectionState::is_connected).await;
     }
 }
 

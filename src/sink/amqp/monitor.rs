@@ -10,7 +10,7 @@ use crate::telemetry::metrics::ConnectionMetrics;
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ConnectionState {
+pub(super) enum ConnectionState {
     Connected {
         since: Instant,
     },
