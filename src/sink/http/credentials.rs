@@ -20,7 +20,7 @@ use rustls::{ClientConfig, RootCertStore};
 use super::{ORIGIN, headers::is_reserved, invalid_setting, signature::parse_secret};
 use crate::{
     error::{Error, Result},
-    model::lock::lock,
+    model::{lock::lock, settings::layer::read_secret},
     sink::tls::{PemFile, config_builder, provider_builder},
 };
 
@@ -277,13 +277,10 @@ impl Secret {
     fn read(&self) -> Result<String> {
         match &self.source {
             Source::Text(text) => Ok(text.clone()),
-            Source::File(path) => match fs::read_to_string(path) {
-                Ok(text) if text.trim().is_empty() => Err(self.invalid("the file is empty")),
-                Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
-                Err(error) => Err(self.invalid(format!(
-                    "cannot read the file: {error}; check its path and permissions"
-                ))),
-            },
+            Source::File(path) => {
+                let text = read_secret(path).map_err(|problem| self.invalid(problem))?;
+                Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+            }
         }
     }
 
