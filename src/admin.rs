@@ -51,7 +51,7 @@ pub(crate) struct Topology<'a> {
 }
 
 impl Topology<'_> {
-    /// Returns the routes of `component`.
+    /// Returns the routes of `component`: the default sink's, then those of the other sinks.
     ///
     /// Patterns also match a discovered component under the names that others declared for it.
     pub(crate) fn routes(
@@ -63,16 +63,17 @@ impl Topology<'_> {
             Origin::Discovered => registry.aliases(&component.outbox_collection()),
             Origin::Declared { .. } => &[],
         };
-        let sinks = self
-            .sinks
-            .iter()
-            .map(|&(name, patterns)| (name.into(), patterns));
-        component.all_routes(
-            self.has_default_routes,
-            &self.settings.events,
-            sinks,
-            aliases,
-        )
+        let consumed = if self.has_default_routes {
+            self.settings.events.get(&component.events_env_var())
+        } else {
+            Some(&Vec::new())
+        };
+        let mut routes = component.broker_routes(consumed.map(Vec::as_slice))?;
+        for &(name, patterns) in &self.sinks {
+            let sink_routes = component.aliased_routes(&name.into(), patterns, aliases);
+            routes.list.extend(sink_routes);
+        }
+        Ok(routes)
     }
 }
 

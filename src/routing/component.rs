@@ -1,7 +1,5 @@
 //! Component declarations and the routes derived from them.
 
-#[cfg(feature = "sidecar")]
-use std::collections::HashMap;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -293,28 +291,6 @@ impl Component {
         };
         let text = format!("{}{expressions}", self.to_json());
         Some(hex::encode(&canonical::digest(text.as_bytes())[..4]))
-    }
-
-    /// Returns the default sink's routes, filtered by [`events`](crate::Settings::events), then
-    /// those of `sinks`, whose patterns also match under the component names in `aliases`.
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn all_routes<'a>(
-        &self,
-        has_default_sink: bool,
-        events: &HashMap<String, Vec<String>>,
-        sinks: impl IntoIterator<Item = (Arc<str>, &'a [String])>,
-        aliases: &[String],
-    ) -> Result<Routes> {
-        let mut routes = self.broker_routes(if has_default_sink {
-            events.get(&self.events_env_var()).map(Vec::as_slice)
-        } else {
-            Some(&[])
-        })?;
-        for (name, patterns) in sinks {
-            let sink_routes = self.aliased_routes(&name, patterns, aliases);
-            routes.list.extend(sink_routes);
-        }
-        Ok(routes)
     }
 
     /// Returns the [routes](Self::sink_routes) that match under this component's name or one of its
