@@ -11,8 +11,8 @@ use crate::{
     model::{canonical, route::NAMED_PREFIX, row::event_name_error, sink::AMQP},
     routing::{
         label::{
-            AddressFn, Encoding, Label,
-            address::{Address, ExchangeType},
+            Encoding, Label,
+            address::{Address, AddressRule, ExchangeType},
             pattern::{self, Coverage},
         },
         message::{LABEL_PLACEHOLDER, Message, MessageType},
@@ -43,7 +43,6 @@ pub struct Component {
     outbox: Option<String>,
     /// Its `exchange` is still a template.
     message_defaults: MessageType,
-    address: Option<Arc<AddressFn>>,
     labels: Vec<Label>,
     pub(crate) integrity: bool,
     pub(crate) redactions: Vec<Redact>,
@@ -78,7 +77,6 @@ impl Component {
                 exchange: "{namespace}.{name}.{label}".into(),
                 ..MessageType::default()
             },
-            address: None,
             labels: Label::defaults().into(),
             integrity: false,
             redactions: Vec::new(),
@@ -134,7 +132,7 @@ impl Component {
         mut self,
         address: impl Fn(&Message) -> Result<Address, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.address = Some(Arc::new(address));
+        self.message_defaults.address = Some(AddressRule(Arc::new(address)));
         self
     }
 
@@ -376,9 +374,7 @@ impl Component {
     }
 
     fn label_route(&self, sink: &Arc<str>, label: &Label) -> Route {
-        let address = label.address.as_ref().or(self.address.as_ref());
-        let message_type = self.label_message_type(label);
-        Route::new(sink, Some(label.clone()), address, message_type)
+        Route::new(sink, Some(label.clone()), self.label_message_type(label))
     }
 
     /// Builds a route for named events. `label` [encodes its pattern](NAMED_PREFIX).
@@ -387,7 +383,7 @@ impl Component {
             label: label.to_owned(),
             ..self.base_message_type(None)
         };
-        Route::new(sink, None, self.address.as_ref(), message_type)
+        Route::new(sink, None, message_type)
     }
 
     fn label_message_type(&self, label: &Label) -> MessageType {
@@ -401,10 +397,12 @@ impl Component {
         let exchange = exchange.unwrap_or(&defaults.exchange);
         let exchange = exchange.replace("{namespace}", &self.namespace);
         let exchange_type = label.and_then(|label| label.exchange_type);
+        let address = label.and_then(|label| label.address.as_ref());
         MessageType {
             component: self.id(),
             exchange: exchange.replace("{name}", &self.name),
             exchange_type: exchange_type.unwrap_or(defaults.exchange_type),
+            address: address.or(defaults.address.as_ref()).cloned(),
             ..defaults.clone()
         }
     }

@@ -18,7 +18,7 @@ use crate::{
     },
     routing::message::Message,
 };
-use address::{Address, ExchangeType};
+use address::{Address, AddressRule, ExchangeType};
 
 pub use encoding::Encoding;
 #[cfg(any(feature = "amqp", feature = "http"))]
@@ -50,7 +50,7 @@ pub struct Label {
     pub(crate) payload: Arc<PayloadFn>,
     pub(crate) exchange: Option<String>,
     pub(crate) exchange_type: Option<ExchangeType>,
-    pub(crate) address: Option<Arc<AddressFn>>,
+    pub(crate) address: Option<AddressRule>,
 }
 
 impl Label {
@@ -142,7 +142,7 @@ impl Label {
         mut self,
         address: impl Fn(&Message) -> Result<Address, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.address = Some(Arc::new(address));
+        self.address = Some(AddressRule(Arc::new(address)));
         self
     }
 

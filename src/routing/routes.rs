@@ -13,7 +13,7 @@ use crate::{
         row::{EventKind, Row},
     },
     routing::{
-        label::{AddressFn, Label, address::AddressRule, catch_panic, pattern},
+        label::{Label, catch_panic, pattern},
         message::{Message, MessageType},
     },
     telemetry::metrics::SinkMetrics,
@@ -69,22 +69,14 @@ fn covers(route: &RouteId, other: &RouteId) -> bool {
 }
 
 impl Route {
-    pub(crate) fn new(
-        sink: &Arc<str>,
-        label: Option<Label>,
-        address: Option<&Arc<AddressFn>>,
-        message_type: MessageType,
-    ) -> Self {
+    pub(crate) fn new(sink: &Arc<str>, label: Option<Label>, message_type: MessageType) -> Self {
         Self {
             id: RouteId {
                 sink: sink.clone(),
                 label: message_type.label.as_str().into(),
             },
             label,
-            message_type: Arc::new(MessageType {
-                address: address.cloned().map(AddressRule),
-                ..message_type
-            }),
+            message_type: Arc::new(message_type),
             is_ordered: false,
         }
     }
