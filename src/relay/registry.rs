@@ -27,7 +27,6 @@ use crate::{
         clock::ticker, pause::Pause, route::RouteId, settings::Settings, sink::IssueScope,
         transition::SkipCause,
     },
-    relay::driver::Driver,
     routing::routes::Routes,
     store::{
         Store,
@@ -325,13 +324,13 @@ impl RegistryMaintainer {
     }
 
     async fn try_store_pauses(&self) -> Result<()> {
-        for sink in drivers(&self.dispatchers.workers) {
-            if let Some(request) = sink.requested_pause() {
+        for worker in self.dispatchers.workers.iter() {
+            if let Some(request) = worker.driver.requested_pause() {
                 // Start the pause now, so that it postdates the failures that caused it.
                 let since = DateTime::now().into();
                 let pause = Pause { since, ..request };
-                self.cache.registry.pause(sink.name(), &pause).await?;
-                sink.set_paused(true);
+                self.cache.registry.pause(&worker.name, &pause).await?;
+                worker.driver.set_paused(true);
             }
         }
         Ok(())
@@ -452,19 +451,17 @@ pub(crate) fn expires_in(sink: &SinkRecord) -> Option<Duration> {
         .min()
 }
 
-fn drivers(workers: &[Arc<Worker>]) -> impl Iterator<Item = &Driver> {
-    workers.iter().map(|worker| &worker.driver)
-}
-
 pub(super) fn apply_pauses(workers: &[Arc<Worker>], snapshot: &RegistrySnapshot) {
-    for sink in drivers(workers) {
-        sink.set_paused(snapshot.paused.contains_key(sink.name()));
+    for worker in workers {
+        let is_paused = snapshot.paused.contains_key(&*worker.name);
+        worker.driver.set_paused(is_paused);
     }
 }
 
 async fn pause_requested(workers: &[Arc<Worker>]) {
-    let requests: Vec<_> = drivers(workers)
-        .map(|sink| Box::pin(sink.pause_requested()))
+    let requests: Vec<_> = workers
+        .iter()
+        .map(|worker| Box::pin(worker.driver.pause_requested()))
         .collect();
     if requests.is_empty() {
         std::future::pending().await
