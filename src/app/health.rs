@@ -162,7 +162,7 @@ impl Health {
         match &*lock(&self.0.mongodb) {
             Ok(()) => Check::new(Status::Ok, "mongodb", "reachable"),
             Err((since, reason)) => {
-                let message = format!("unreachable {}: {reason}", format_elapsed(*since));
+                let message = format!("unreachable for {} s: {reason}", since.elapsed().as_secs());
                 Check::new(Status::Failed, "mongodb", message)
             }
         }
@@ -181,10 +181,6 @@ fn sink_check(worker: &Worker) -> Check {
         (false, reasons) => (Status::Failed, reasons),
     };
     Check::new(status, &format!("sink {}", worker.name), message)
-}
-
-fn format_elapsed(since: Instant) -> String {
-    format!("for {} s", since.elapsed().as_secs())
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
