@@ -20,6 +20,7 @@ use std::{
 };
 
 use bson::{DateTime, RawDocument};
+use futures::future::join_all;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
@@ -51,6 +52,9 @@ use crate::{
 
 /// Maximum rows per update. Larger batches gain little and hold document locks longer.
 pub(super) const BATCH_SIZE: usize = 1000;
+
+/// Maximum updates in flight. The server runs each on one thread, which limits a backlog drain.
+const CONCURRENCY: usize = 2;
 
 /// How long a row waits for its remaining outcomes after the latest one.
 const PARTIAL_LINGER: Duration = Duration::from_millis(500);
@@ -345,9 +349,13 @@ impl Completer {
             tracing::warn!(%error, rows = completions.len(), "cannot record deliveries, retrying");
             tokio::time::sleep(backoff.next().unwrap_or_default()).await;
         }
-        let mut refused = HashSet::new();
+        let (mut refused, task) = (HashSet::new(), format!("complete {}", self.store.name()));
+        // Groups run in sequence, because a row can be in several of them.
         for (outcome, ids) in groups {
-            refused.extend(self.complete(&ids, outcome).await);
+            let chunks = ids.chunks(BATCH_SIZE);
+            let updates = chunks.map(|chunk| self.complete(chunk, outcome, &task));
+            refused.extend(join_all(updates).await.into_iter().flatten());
+            self.errors.set(&task, None);
             tracing::debug!(rows = ids.len(), "completed");
         }
         for sink in &self.sinks {
@@ -378,9 +386,8 @@ impl Completer {
 
     /// Writes one outcome to all `ids`. If the server rejects the update permanently, bisects the
     /// batch and returns the rows that cause the rejection.
-    async fn complete(&self, ids: &[RowId], outcome: &RowOutcome) -> Vec<RowId> {
+    async fn complete(&self, ids: &[RowId], outcome: &RowOutcome, task: &str) -> Vec<RowId> {
         let (mut chunks, mut refused, mut backoff) = (vec![ids], Vec::new(), retry_delays());
-        let task = format!("complete {}", self.store.name());
         while let Some(chunk) = chunks.pop() {
             match (self.try_complete(chunk, outcome).await, chunk) {
                 (Ok(true), _) => {}
@@ -398,13 +405,12 @@ impl Completer {
                 }
                 (Err(error), _) => {
                     tracing::warn!(%error, rows = chunk.len(), "row update failed, retrying");
-                    self.errors.set(&task, Some(&error));
+                    self.errors.set(task, Some(&error));
                     chunks.push(chunk);
                     tokio::time::sleep(backoff.next().unwrap_or_default()).await;
                 }
             }
         }
-        self.errors.set(&task, None);
         for (_, update) in &outcome.failures {
             if let DeliveryUpdate::Failed { delay, .. } | DeliveryUpdate::Postponed { delay, .. } =
                 update
@@ -507,7 +513,7 @@ impl Batch {
         self.ready.push(completion);
     }
 
-    /// Removes up to `BATCH_SIZE` ready completions if the batch is full or its linger has elapsed.
+    /// Removes the completions for one round of updates, if a batch is full or has lingered enough.
     fn take_due(
         &mut self,
         partial_linger: Duration,
@@ -529,10 +535,8 @@ impl Batch {
         if !is_due && self.ready.len() < BATCH_SIZE {
             return None;
         }
-        let completions = self
-            .ready
-            .drain(..BATCH_SIZE.min(self.ready.len()))
-            .collect();
+        let count = self.ready.len().min(CONCURRENCY * BATCH_SIZE);
+        let completions = self.ready.drain(..count).collect();
         self.ready_since = (!self.ready.is_empty()).then(Instant::now);
         self.is_awaited = self.ready.iter().any(|completion| completion.ack.is_some());
         Some(completions)

@@ -73,6 +73,27 @@ async fn completions_during_update_count_as_unwritten() {
 }
 
 #[tokio::test]
+async fn full_batches_are_written_concurrently() {
+    let barrier = Arc::new(tokio::sync::Barrier::new(CONCURRENCY));
+    let meet = move |update: RowUpdate| {
+        let barrier = barrier.clone();
+        async move { barrier.wait().map(|_| update).await }.boxed()
+    };
+    let (completer, in_flight) = completer(|store| store.with_interceptor(Arc::new(meet))).await;
+    let (sender, mut receiver) = mpsc::unbounded_channel();
+    let (rows, mut batch) = (CONCURRENCY * BATCH_SIZE, Batch::default());
+    deliver(rows, &in_flight, &sender);
+    drop(sender);
+    while let Some(completion) = receiver.recv().await {
+        completer.enqueue(&mut batch, completion);
+    }
+    let completions = batch.take_due(Duration::ZERO, Duration::ZERO).unwrap();
+    let write = tokio::time::timeout(Duration::from_secs(60), completer.write(completions));
+    write.await.expect("the updates should overlap");
+    assert_eq!(in_flight.counts().written, rows as u64);
+}
+
+#[tokio::test]
 async fn completions_are_written_after_workers_stop() {
     let (completer, in_flight) = completer(|store| store).await;
     let (sender, receiver) = mpsc::unbounded_channel();
@@ -165,7 +186,7 @@ async fn complete(completer: &Completer) {
         ..RowOutcome::default()
     };
     let row = [RowId::Text("x".into())];
-    let result = completer.complete(&row, &outcome);
+    let result = completer.complete(&row, &outcome, "complete");
     let result = tokio::time::timeout(Duration::from_secs(10), result).await;
     assert!(result.is_ok(), "update was retried indefinitely");
 }
