@@ -185,7 +185,8 @@ impl CredentialSources {
                 .tls_backend_preconfigured(tls.clone())
                 .http1_only()
                 .redirect(redirect::Policy::none())
-                .retry(retry::never())
+                // With no retries allowed, reqwest does not copy each request.
+                .retry(retry::never().max_retries_per_request(0))
                 // Must expire before the request timeout, which would count as an attempt.
                 .connect_timeout(MAX_CONNECT_TIMEOUT.min(timeout / 2))
                 .pool_idle_timeout(IDLE_TIMEOUT)
