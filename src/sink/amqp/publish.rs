@@ -144,13 +144,11 @@ impl Shared {
         self.declare(session, &channel, &exchange, route).await?;
 
         let sent_at = Instant::now();
-        let mut outcomes = vec![Outcome::Delivered; batch.len()];
         let mut publishes = Vec::with_capacity(batch.len());
         for (index, (message, Envelope { key, properties })) in
             batch.iter().zip(envelopes).enumerate()
         {
             if !message.deadline.is_valid() {
-                outcomes[index] = Outcome::throttled("the lease on its lane expired", None);
                 continue;
             }
             let (exchange, body) = (exchange.clone(), message.body());
@@ -184,8 +182,7 @@ impl Shared {
         } else {
             return Err(classify(session, None));
         }
-        self.apply(batch, &responses, &mut outcomes);
-        Ok(outcomes)
+        Ok(self.outcomes(batch, &responses))
     }
 
     /// Returns `None` if the confirm timeout elapses or the session is aborted first.
@@ -285,12 +282,12 @@ impl Shared {
         responses.collect()
     }
 
-    /// Sets the outcomes of the published messages that were not delivered.
+    /// Returns one outcome per message. Those missing from `responses` were not published.
     ///
     /// The broker sends a return before its confirm, and lapin attaches the oldest pending return
     /// to whichever confirm completes next. All returns are therefore known once every message is
     /// confirmed. Until then, a confirm that carries a return may have left its own one pending.
-    fn apply(&self, batch: &[Message], responses: &[Response], outcomes: &mut [Outcome]) {
+    fn outcomes(&self, batch: &[Message], responses: &[Response]) -> Vec<Outcome> {
         let is_complete = responses.iter().all(|(_, response)| response.is_some());
         let returns = responses.iter().filter_map(|(_, response)| match response {
             Some(Ok(Confirmation::Ack(returned) | Confirmation::Nack(returned))) => {
@@ -300,10 +297,11 @@ impl Shared {
         });
         let returns: Vec<_> = returns.collect();
         let retry_later = |reason: &str| Outcome::throttled(reason, Some(self.retry_delay));
+        let mut outcomes = vec![None; batch.len()];
         for (index, response) in responses {
             let (message, route) = (&batch[*index], &batch[*index].message_type);
             let is_returned = returns.iter().any(|it| is_return_of(it, message));
-            outcomes[*index] = match response {
+            outcomes[*index] = Some(match response {
                 _ if is_returned && !route.mandatory => Outcome::Unroutable,
                 // A fanout that returns one message returns all of them.
                 _ if is_returned && route.exchange_type == ExchangeType::Fanout => {
@@ -311,12 +309,17 @@ impl Shared {
                 }
                 // Counting an attempt keeps its retries apart from messages with other keys.
                 _ if is_returned => Outcome::Retry(NO_BINDING.into()),
-                Some(Ok(Confirmation::Ack(other))) if is_complete || other.is_none() => continue,
+                Some(Ok(Confirmation::Ack(other))) if is_complete || other.is_none() => {
+                    Outcome::Delivered
+                }
                 // The exchange's other queues have the message, so each retry is a duplicate.
                 Some(Ok(Confirmation::Nack(_))) => retry_later("a queue refused it (nack)"),
                 _ => retry_later(CONFIRM_TIMED_OUT),
-            };
+            });
         }
+        let unpublished = || Outcome::throttled("the lease on its lane expired", None);
+        let outcomes = outcomes.into_iter();
+        outcomes.map(|it| it.unwrap_or_else(unpublished)).collect()
     }
 }
 
