@@ -428,10 +428,9 @@ impl<'a> DeliveryLoop<'a> {
             stall.retry_at = now;
         }
         stall.reload_at = stall.retry_at.min(now + stream.dispatcher.interval);
-        // A malformed row does not show which of its deliveries are left.
-        if head.blocked.is_some() {
-            self.drop_discarded().await?;
-        }
+        // Check after the reload, to see what the operator discarded before unblocking the head.
+        // This also covers a malformed head, which does not show which deliveries are left.
+        self.drop_discarded().await?;
         Ok(is_due && !self.queue[0].is_finished())
     }
 
