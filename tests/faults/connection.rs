@@ -188,8 +188,8 @@ async fn blocked_broker_does_not_block_writes() {
     assert_eq!(consumer.distinct(), 10 + 100 + 2500 + 1000);
 }
 
-/// The broker stops reading, so publishes are still in the socket buffer when the shutdown aborts
-/// them. They must be discarded, not sent once the broker resumes.
+/// The broker stops reading, so most of a message is still in the send buffer when the shutdown
+/// aborts it. It must be discarded, not sent once the broker resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aborted_publishes_are_not_sent_later() {
     let rabbit = exclusive_broker().await;
@@ -201,22 +201,16 @@ async fn aborted_publishes_are_not_sent_later() {
     commit(&outbox, 1, |_| doc! {}).await;
     fixture.drained().await;
     rabbit.pause();
-    commit(&outbox, 200, |_| padded(10_000)).await;
-    let report = outbox.shutdown().await;
+    // Larger than the broker's receive buffer, whose content cannot be recalled.
+    commit(&outbox, 1, |_| padded(1_000_000)).await;
+    assert_eq!(outbox.shutdown().await.in_flight, 1);
     rabbit.resume();
     let outbox = fixture.open().await;
     fixture.drained().await;
     outbox.shutdown().await;
     consumer.drain(&rabbit.uri()).await;
-    assert_eq!(consumer.distinct(), 201);
-    let duplicates = consumer.duplicates().len();
-    println!("sent after the abort: {duplicates} of {}", report.in_flight);
-    // Messages already in the broker's receive buffer cannot be recalled.
-    assert!(
-        duplicates < report.in_flight / 5,
-        "{duplicates} of {}",
-        report.in_flight
-    );
+    assert_eq!(consumer.distinct(), 2);
+    assert_eq!(consumer.duplicates().len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

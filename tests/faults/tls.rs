@@ -212,18 +212,16 @@ async fn aborted_publishes_are_not_sent_later() {
     commit(&outbox, 1, |_| doc! {}).await;
     fixture.drained().await;
     broker.rabbit.pause();
-    commit(&outbox, 200, |_| padded(10_000)).await;
-    let report = outbox.shutdown().await;
+    // Larger than the broker's receive buffer, whose content cannot be recalled.
+    commit(&outbox, 1, |_| padded(1_000_000)).await;
+    assert_eq!(outbox.shutdown().await.in_flight, 1);
     broker.rabbit.resume();
     let outbox = fixture.open().await;
     fixture.drained().await;
     outbox.shutdown().await;
     consumer.drain(&plain_uri).await;
-    assert_eq!(consumer.distinct(), 201);
-    let duplicates = consumer.duplicates().len();
-    println!("sent after the abort: {duplicates} of {}", report.in_flight);
-    // Messages already in the broker's receive buffer cannot be recalled.
-    assert!(report.in_flight > 0 && duplicates < report.in_flight / 5);
+    assert_eq!(consumer.distinct(), 2);
+    assert_eq!(consumer.duplicates().len(), 0);
 }
 
 #[tokio::test]
