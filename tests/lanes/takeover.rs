@@ -23,7 +23,7 @@ pub fn tests() -> Vec<Trial> {
         trial!(takeover_time_is_bounded, exclusive),
         trial!(identical_instances_own_different_lanes),
         trial!(group_scales_past_lane_count, exclusive),
-        trial!(rolling_restart_has_no_duplicates),
+        trial!(rolling_restart_has_no_duplicates, exclusive),
         trial!(new_label_is_delivered_by_upgraded_instance),
         trial!(mixed_heartbeat_intervals_keep_lanes),
     ]
@@ -242,8 +242,8 @@ fn total_heartbeats(group: &Document) -> i64 {
 
 async fn rolling_restart_has_no_duplicates() {
     let mut fixture = Fixture::shared().await.slow_heartbeat();
-    // A handover does not drain local writes, so a confirm later than this causes a duplicate.
-    fixture.interval = Duration::from_secs(2);
+    // A handover does not drain local writes, so a confirm later than the gap causes a duplicate.
+    fixture.interval = toa_outbox::Settings::default().interval;
     let consumer = fixture.consume().await;
     let mut cluster = fixture.start(3);
     fixture.wait_balanced(&cluster).await;
@@ -263,8 +263,11 @@ async fn rolling_restart_has_no_duplicates() {
     for instance in &mut cluster {
         instance.stop_writes().await;
     }
-    assert_eq!(fixture.wait_delivered(&consumer).await.len(), 0);
+    let duplicates = fixture.wait_delivered(&consumer).await.len();
     cluster.extend(stopped);
+    let logs = cluster.iter().flat_map(Instance::logs);
+    let warnings: Vec<_> = logs.filter(|line| line["level"] == "WARN").collect();
+    assert_eq!(duplicates, 0, "warnings: {warnings:?}");
     assert_one_owner(&cluster);
 }
 
