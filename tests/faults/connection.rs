@@ -195,6 +195,8 @@ async fn aborted_publishes_are_not_sent_later() {
     let rabbit = exclusive_broker().await;
     let mut fixture = Fixture::shared().await;
     fixture.settings.amqp = vec![rabbit.uri()];
+    // The writer must still be allowed to send the row after a slow commit.
+    fixture.settings.interval = Duration::from_secs(3);
     fixture.settings.shutdown_timeout = Duration::from_secs(1);
     let consumer = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
     let outbox = fixture.open().await;

@@ -205,6 +205,8 @@ async fn aborted_publishes_are_not_sent_later() {
     let broker = tls_broker().await;
     let mut fixture = Fixture::shared().await;
     fixture.settings = broker.settings(&fixture.settings);
+    // The writer must still be allowed to send the row after a slow commit.
+    fixture.settings.interval = Duration::from_secs(3);
     fixture.settings.shutdown_timeout = Duration::from_secs(1);
     let plain_uri = broker.rabbit.uri();
     let consumer = TestConsumer::queue(&plain_uri, &fixture.exchange("created")).await;
