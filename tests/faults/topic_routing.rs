@@ -97,6 +97,8 @@ async fn batch_with_unencodable_message_publishes_nothing() {
     // Only a relay can create messages, so collect them from an outbox without a broker.
     let settings = Settings {
         amqp: Vec::new(),
+        // Polled messages stay valid while the lanes are owned, not just for two intervals.
+        defer: true,
         ..fixture.settings.clone()
     };
     let component = route_by_country(fixture.bare_component(), &exchange);
