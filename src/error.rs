@@ -15,7 +15,7 @@ pub enum Error {
     /// A setting or argument is invalid.
     #[error("invalid {}`{name}` ({origin}): {expected}", value_prefix(value))]
     Setting {
-        /// The name of the setting: a variable, a flag, a file's key or a field of the settings.
+        /// The environment variable, flag, configuration key or struct field.
         name: String,
         /// Where it was set, such as `environment`, `command line`, `builder`, or a file and line.
         origin: Cow<'static, str>,

@@ -99,7 +99,7 @@ pub trait Sink: Send + Sync + 'static {
     /// Returns the part of the destination that `message` goes to, such as an exchange or a topic.
     ///
     /// Partitions fail independently: each has its own batches, concurrency and circuit breaker.
-    /// The default, an empty string, stands for the whole sink. Must not panic.
+    /// Defaults to the empty string, which denotes the whole sink. Must not panic.
     fn partition<'a>(&self, message: &'a Message) -> &'a str {
         let _ = message;
         ""
@@ -204,7 +204,7 @@ impl Outcome {
         }
     }
 
-    /// Returns why the message must be sent again or given up, or `None` if it was accepted.
+    /// Returns the failure reason, or `None` if the message was accepted.
     pub(crate) fn error(&self) -> Option<&str> {
         match self {
             Self::Delivered | Self::Unroutable => None,

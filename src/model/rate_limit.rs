@@ -45,7 +45,7 @@ impl RateLimit {
 
     /// Sets the maximum total size of the message bodies per window, in bytes.
     ///
-    /// A message that exceeds it is still sent, in a window of its own.
+    /// A larger message is still sent, and uses an entire window.
     #[must_use]
     pub fn bytes(self, bytes: u64) -> Self {
         Self { bytes, ..self }

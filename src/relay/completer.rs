@@ -53,7 +53,7 @@ use crate::{
 /// Maximum rows per update. Larger batches gain little and hold document locks longer.
 pub(super) const BATCH_SIZE: usize = 1000;
 
-/// Maximum updates in flight. The server runs each on one thread, which limits a backlog drain.
+/// Maximum concurrent updates. The server runs each on one thread, which limits throughput.
 const CONCURRENCY: usize = 2;
 
 /// How long a row waits for its remaining outcomes after the latest one.
@@ -386,6 +386,8 @@ impl Completer {
 
     /// Writes one outcome to all `ids`. If the server rejects the update permanently, bisects the
     /// batch and returns the rows that cause the rejection.
+    ///
+    /// Transient errors are reported under `task`, which the caller must clear.
     async fn complete(&self, ids: &[RowId], outcome: &RowOutcome, task: &str) -> Vec<RowId> {
         let (mut chunks, mut refused, mut backoff) = (vec![ids], Vec::new(), retry_delays());
         while let Some(chunk) = chunks.pop() {
@@ -513,7 +515,7 @@ impl Batch {
         self.ready.push(completion);
     }
 
-    /// Removes the completions for one round of updates, if a batch is full or has lingered enough.
+    /// Takes up to `CONCURRENCY` batches if one is full or the linger has elapsed.
     fn take_due(
         &mut self,
         partial_linger: Duration,

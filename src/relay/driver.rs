@@ -306,7 +306,7 @@ impl Driver {
         partitions.entry(name.to_owned()).or_insert_with(new)
     }
 
-    /// Returns how long to postpone a message that was not accepted and has no delay of its own.
+    /// Returns the delay for a message that was deferred, or throttled without `retry_after`.
     ///
     /// `None` means that the whole sink is unavailable. The row then needs no update, because the
     /// pumps read nothing until the sink recovers.

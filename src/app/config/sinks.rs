@@ -224,7 +224,7 @@ pub(super) fn build_all(
     Ok(sinks)
 }
 
-/// Validates what [`build_all`] leaves out: the webhooks' credentials, headers and certificates.
+/// Validates webhook credentials, headers and certificates, which [`build_all`] does not load.
 pub(crate) fn validate_webhooks(sinks: &[SinkConfig], layer: &Layer) -> Result<()> {
     for sink in sinks {
         if let SinkTarget::Http(webhook) = &sink.target {

@@ -123,7 +123,7 @@ impl Breaker {
 
     /// Records a failed message. Returns `true` if the breaker should open.
     ///
-    /// Only first attempts count: a message that has failed before says little about the sink.
+    /// Only first attempts count: a failed retry may be due to a poison message.
     pub(super) fn on_failure(&mut self, message: u64, is_first_attempt: bool) -> bool {
         if self.outage.is_some() {
             return true;

@@ -41,7 +41,7 @@ pub(super) struct Partition {
     issue: Option<(String, Instant)>,
 }
 
-/// What the result of a batch says about the destination.
+/// The change in the destination's health that a batch result indicates.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Signal<'a> {
     None,

@@ -116,7 +116,7 @@ impl Shared {
         Err(BatchError::Unavailable(reason))
     }
 
-    /// Publishes the batch in order on a channel of its own, and waits for all confirms.
+    /// Publishes the batch in order on a dedicated channel, and waits for all confirms.
     async fn publish(
         &self,
         session: &Session,
@@ -269,7 +269,7 @@ impl Shared {
             }
         };
         if self.within_timeout(session, confirmed).await.is_none() {
-            // Collect what has arrived. Repeat until nothing changes, so that no confirm is seen
+            // Collect the received confirms. Repeat until nothing changes, so that none is seen
             // without the earlier ones, which may carry its return.
             let mut count_done = || {
                 let publishes = publishes.iter_mut();
