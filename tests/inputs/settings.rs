@@ -249,6 +249,9 @@ name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2"\nsecret_file 
 name = "hook"\nkind = "http"\nurl = "http://x"\npassword = "hunter2" => sink[0].password | also set `username`
 name = "hook"\nkind = "http"\nurl = "http://x"\nheaders = { Connection = "hunter2" } => `sink[0].headers.Connection` (toa-outbox.toml line 6) | controls this header
 name = "hook"\nkind = "http"\nurl = "http://x"\nheaders = { "Authorization: Bearer hunter2" = "" } => `sink[0].headers` (toa-outbox.toml line 6) | header names
+name = "hook"\nkind = "http"\nurl = "http://x"\nheaders = { "Authorization: Bearer hunter2" = [] } => `sink[0].headers.…` (toa-outbox.toml line 6) | expected
+name = "hook"\nkind = "http"\nurl = "http://x"\nheaders = { "Authorization: Bearer hunter2" = "${UNSET}" } => `sink[0].headers.…` (toa-outbox.toml line 6) | UNSET is not set
+name = "hook"\nkind = "http"\nurl = "http://x"\n"Authorization: Bearer hunter2" = "x" => `sink[0].…` (toa-outbox.toml line 6) | unknown setting
 "#,
     );
 }

@@ -55,23 +55,25 @@ fn parse(file: &str, text: &str) -> Result<Layer> {
         let key: &str = key.get_ref();
         if !known.contains(&key) {
             let (origin, problem) = (location(value.span().start), unknown_name(key, &known));
-            return Err(Error::setting(key, origin, "…", problem));
+            return Err(Error::setting(mask_key(key), origin, "…", problem));
         }
-        let value = convert(&mut layer, key, value, &location)?;
+        let value = convert(&mut layer, key, key, value, &location)?;
         layer.values.insert(key.to_owned(), value);
     }
     layer.finish()
 }
 
 /// Converts the TOML value at `path`, expanding variables and recording origins in `layer`.
+/// Errors refer to the value as `name`.
 fn convert(
     layer: &mut Layer,
     path: &str,
+    name: &str,
     value: &Spanned<DeValue<'_>>,
     location: &impl Fn(usize) -> String,
 ) -> Result<Value> {
     let origin = Origin {
-        name: path.to_owned(),
+        name: name.to_owned(),
         location: location(value.span().start),
     };
     layer.origins.insert(path.to_owned(), origin);
@@ -86,19 +88,34 @@ fn convert(
         DeValue::Array(items) => {
             let mut array = Vec::new();
             for (index, item) in items.iter().enumerate() {
-                array.push(convert(layer, &format!("{path}[{index}]"), item, location)?);
+                let (path, name) = (format!("{path}[{index}]"), format!("{name}[{index}]"));
+                array.push(convert(layer, &path, &name, item, location)?);
             }
             array.into()
         }
         DeValue::Table(entries) => {
             let mut table = Map::new();
             for (key, value) in entries {
-                let value = convert(layer, &join(path, key.get_ref()), value, location)?;
-                table.insert(key.get_ref().to_string(), value);
+                let key: &str = key.get_ref();
+                let (path, name) = (join(path, key), join(name, mask_key(key)));
+                table.insert(
+                    key.to_owned(),
+                    convert(layer, &path, &name, value, location)?,
+                );
             }
             table.into()
         }
     })
+}
+
+/// Hides a key that is not a plain name, such as a whole header line, which may contain a secret.
+fn mask_key(key: &str) -> &str {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+    if key.chars().all(is_plain) {
+        key
+    } else {
+        "…"
+    }
 }
 
 /// Replaces `${NAME}` with the value of the variable and `$${` with `${`. Any other `$` is literal,
