@@ -37,7 +37,7 @@ const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 
 pub(super) async fn run(options: &Options) -> CliResult {
     let (mut signals, sighup) = (Signals::new(), SighupListener::new());
-    let config = Arc::new(options.load_relay_config()?);
+    let config = Arc::new(options.load_config()?);
     log::init(&config.process);
     match start(&config, &mut signals, sighup).await {
         // Keep stderr valid JSON Lines.
@@ -52,7 +52,7 @@ async fn start(config: &Arc<Config>, signals: &mut Signals, sighup: SighupListen
     let http = prepare_http(config).await?;
     let mut workers = Workers::default();
     for sink in &config.sinks {
-        let (started, options) = (sink.target.start()?, sink.options.clone());
+        let (started, options) = (sink.target.start(&config.layer)?, sink.options.clone());
         workers.add(&sink.name, started, options, &config.settings);
     }
     let health = Health::new(workers.workers.clone());

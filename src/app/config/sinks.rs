@@ -51,11 +51,11 @@ pub(crate) enum SinkTarget {
 }
 
 impl SinkTarget {
-    /// Starts the sink without waiting for its destination.
-    pub(crate) fn start(&self) -> Result<Arc<dyn DynSink>> {
+    /// Starts the sink without waiting for its destination. Errors are located in `layer`.
+    pub(crate) fn start(&self, layer: &Layer) -> Result<Arc<dyn DynSink>> {
         Ok(match self {
             Self::Amqp(broker) => Arc::new(broker.start()?),
-            Self::Http(webhook) => Arc::new(webhook.builder.clone().build()?),
+            Self::Http(webhook) => Arc::new(webhook.load(layer)?),
             Self::Stdout => Arc::new(Stdout::new()),
             Self::File { path, rotation } => {
                 let file = JsonLines::new(path);
@@ -228,8 +228,7 @@ pub(super) fn build_all(
 pub(crate) fn validate_webhooks(sinks: &[SinkConfig], layer: &Layer) -> Result<()> {
     for sink in sinks {
         if let SinkTarget::Http(webhook) = &sink.target {
-            let result = webhook.builder.clone().build();
-            result.map_err(|error| layer.locate(&webhook.table, error))?;
+            webhook.load(layer)?;
         }
     }
     Ok(())

@@ -6,6 +6,7 @@ use super::SinkTable;
 use crate::{
     app::config::file::Section,
     error::Result,
+    model::settings::layer::Layer,
     sink::http::{Http, HttpBuilder},
 };
 
@@ -31,9 +32,17 @@ pub(super) const KEYS: &[&str] = &[
 
 /// A webhook sink whose credentials have not been loaded yet.
 pub(crate) struct Webhook {
-    pub(super) builder: HttpBuilder,
+    builder: HttpBuilder,
     /// The path of the sink's table, such as `sink[0]`.
-    pub(super) table: String,
+    table: String,
+}
+
+impl Webhook {
+    /// Loads the credentials and certificates. Errors are located in `layer`.
+    pub(super) fn load(&self, layer: &Layer) -> Result<Http> {
+        let result = self.builder.clone().build();
+        result.map_err(|error| layer.locate(&self.table, error))
+    }
 }
 
 /// Returns the webhook and its address. Reads no files.
