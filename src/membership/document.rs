@@ -1,11 +1,6 @@
 //! The group document and the slot assignment derived from it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Bound,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, ops::Bound, sync::Arc, time::Duration};
 
 use crate::model::lane::{LANES, Slot};
 
@@ -106,24 +101,19 @@ impl GroupState {
         Slot::new(u8::try_from(i).ok()?, u8::try_from(serving().count()).ok()?)
     }
 
-    /// Returns one slot for all routes with the prefix `sink`: that of the route with the fewest
-    /// members. In a rolling deploy this prefers members that serve all labels.
-    pub fn sink_slot(&self, id: &str, sink: &str) -> Option<Slot> {
-        let sink_routes = |member: &Member| {
-            let routes = member
-                .routes
-                .range::<str, _>((Bound::Included(sink), Bound::Unbounded));
-            routes
-                .take_while(|route| route.starts_with(sink))
-                .cloned()
-                .collect::<Vec<_>>()
+    /// Returns the member that delivers the routes with this `prefix` to an ordered sink.
+    ///
+    /// It is one of those that serve the most of them, so a member that serves all is preferred.
+    /// `hash` breaks ties, which spreads the outboxes over the members.
+    pub fn cursor_owner(&self, prefix: &str, hash: usize) -> Option<&Member> {
+        let count = |member: &Member| {
+            let from = (Bound::Included(prefix), Bound::Unbounded);
+            let routes = member.routes.range::<str, _>(from);
+            routes.take_while(|route| route.starts_with(prefix)).count()
         };
-        let mut counts: BTreeMap<Route, usize> = BTreeMap::new();
-        for route in self.members.iter().flat_map(sink_routes) {
-            *counts.entry(route).or_default() += 1;
-        }
-        let (rarest, _) = counts.into_iter().min_by_key(|(_, members)| *members)?;
-        self.slot(id, &rarest)
+        let max = self.members.iter().map(count).max().filter(|&it| it > 0)?;
+        let candidates = Vec::from_iter(self.members.iter().filter(|it| count(it) == max));
+        Some(candidates[hash % candidates.len()])
     }
 }
 
@@ -152,7 +142,7 @@ impl IdGenerator {
 mod tests {
     use super::*;
 
-    /// Returns the indexes of the members that have a slot for the sink `warehouse`.
+    /// Returns the members that own the cursor of `orders/` for some hash.
     fn owners(routes: [&[&str]; 3]) -> Vec<usize> {
         let epoch = Epoch {
             number: 1,
@@ -167,21 +157,18 @@ mod tests {
         });
         let members = members.collect();
         let group = GroupState { epoch, members };
-        let owns = |index: &usize| group.sink_slot(&index.to_string(), "warehouse/").is_some();
-        (0..3).filter(owns).collect()
+        let owners = (0..6).filter_map(|hash| group.cursor_owner("orders/", hash));
+        let owners: BTreeSet<usize> = owners.map(|owner| owner.id.parse().unwrap()).collect();
+        owners.into_iter().collect()
     }
 
     #[test]
-    fn sink_slot_follows_least_served_route() {
-        let (old, new) = (["warehouse/b"], ["amqp/a", "warehouse/a", "warehouse/b"]);
-        assert_eq!(owners([&old, &old, &["warehouses/b"]]), [0, 1]);
+    fn cursor_owner_serves_the_most_routes() {
+        let (old, new) = (["orders/b"], ["bills/a", "orders/a", "orders/b"]);
+        assert_eq!(owners([&old, &old, &["orders2/b"]]), [0, 1]);
         assert_eq!(owners([&old, &new, &old]), [1]);
         assert_eq!(owners([&new, &[], &new]), [0, 2]);
-        assert_eq!(
-            owners([&old, &["warehouse/c"], &["warehouse/d"]]),
-            [0],
-            "disjoint labels must not yield two owners"
-        );
-        assert!(owners([&["amqp/a"], &[], &[]]).is_empty());
+        assert_eq!(owners([&old, &["orders/a"], &new]), [2]);
+        assert!(owners([&["bills/a"], &[], &[]]).is_empty());
     }
 }

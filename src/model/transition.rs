@@ -70,6 +70,8 @@ pub(crate) enum Transition<'a> {
     },
     /// Restarts the retention period of finished rows.
     RenewTtl,
+    /// Makes a delivery due now, because an ordered sink's cursor has passed it without sending it.
+    Schedule(&'a RouteId),
     /// Makes a dead letter outstanding again, unless it has changed since it was read.
     #[cfg(feature = "sidecar")]
     Replay(&'a DeadDelivery),

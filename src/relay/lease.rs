@@ -88,6 +88,8 @@ type LanesBySink = BTreeMap<Arc<str>, Arc<SinkLanes>>;
 struct SinkLanes {
     /// The owned routes, indexed by lane.
     routes: Vec<RouteSet>,
+    /// Whether the sink is ordered and this instance owns its cursor.
+    owns_cursor: bool,
     deadline: LeaseDeadline,
 }
 
@@ -175,20 +177,9 @@ impl LaneSubscriber {
             .collect()
     }
 
-    /// Publishes the lanes of `sink`, given the slot of each route that has one. For an ordered
-    /// sink, the owner of [`ordered_lane`] gets all lanes.
-    fn assign(&self, sink: &Arc<str>, slots: &[(usize, Slot)], deadline: LeaseDeadline) {
-        let ordered_lane = ordered_lane(&self.collection, sink);
-        let owned_routes = |lane: u8| {
-            let owned = slots.iter().filter(|&&(route, slot)| {
-                let is_ordered = self.ordered.contains(route);
-                slot.owns(if is_ordered { ordered_lane } else { lane })
-            });
-            owned.map(|&(route, _)| route).collect()
-        };
-        let routes = (0..LANES).map(owned_routes).collect();
+    fn assign(&self, sink: &Arc<str>, assigned: SinkLanes) {
         self.lanes.send_modify(|lanes| {
-            lanes.insert(sink.clone(), Arc::new(SinkLanes { routes, deadline }));
+            lanes.insert(sink.clone(), Arc::new(assigned));
         });
     }
 
@@ -237,18 +228,6 @@ impl Leases {
     pub(crate) fn assigned(&self) -> watch::Receiver<()> {
         self.assigned.clone()
     }
-}
-
-/// Picks the lane whose owner delivers to an ordered sink. Uses FNV-1a, which is stable across
-/// builds.
-fn ordered_lane(collection: &str, sink: &str) -> u8 {
-    let hash = collection
-        .bytes()
-        .chain(sink.bytes())
-        .fold(0x811c_9dc5_u32, |hash, byte| {
-            (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
-        });
-    (hash % u32::from(LANES)) as u8
 }
 
 /// A request to release one sink's work that was started under an earlier assignment.
@@ -364,6 +343,19 @@ pub(crate) struct Lease {
 }
 
 impl SinkLanes {
+    /// `slots` has the slot of each route that has one.
+    fn new(slots: &[(usize, Slot)], owns_cursor: bool, deadline: LeaseDeadline) -> Self {
+        let owned_routes = |lane: u8| {
+            let owned = slots.iter().filter(|(_, slot)| slot.owns(lane));
+            owned.map(|&(route, _)| route).collect()
+        };
+        Self {
+            routes: (0..LANES).map(owned_routes).collect(),
+            owns_cursor,
+            deadline,
+        }
+    }
+
     fn routes(&self, lane: u8) -> RouteSet {
         let routes = self.routes.get(usize::from(lane));
         routes.copied().unwrap_or_default()
@@ -415,9 +407,10 @@ impl Lanes {
         leases.collect()
     }
 
-    /// Returns the lease for `lane` in a view that is restricted to one sink.
-    pub(crate) fn lease(&self, lane: u8) -> Option<Lease> {
-        self.leases(lane).pop()
+    /// Returns the lease on the cursor, in a view that is restricted to one ordered sink.
+    pub(crate) fn cursor_lease(mut self) -> Option<Lease> {
+        self.sinks.retain(|sink| sink.owns_cursor);
+        self.leases(0).pop()
     }
 }
 
@@ -455,7 +448,8 @@ mod tests {
 
     fn assign(outbox: &Ownership, route: usize, (i, n): (u8, u8), deadline: LeaseDeadline) {
         let (subscriber, slot) = (&outbox.subscriber, Slot::new(i, n).unwrap());
-        subscriber.assign(&subscriber.routes[route].sink, &[(route, slot)], deadline);
+        let lanes = SinkLanes::new(&[(route, slot)], false, deadline);
+        subscriber.assign(&subscriber.routes[route].sink, lanes);
     }
 
     #[test]

@@ -268,6 +268,14 @@ impl CursorStore {
         Ok(rows.into_iter().flatten().collect())
     }
 
+    /// Makes `route` due now in those of `rows` where it is outstanding without `nextAttemptAt`.
+    pub(crate) async fn schedule(&self, rows: &[RowId], route: &RouteId) -> Result<()> {
+        self.outbox
+            .apply(rows, &Transition::Schedule(route))
+            .await?;
+        Ok(())
+    }
+
     /// Reads the current version of a row that the stream has returned.
     ///
     /// Reads the primary's latest data, because a secondary or the majority snapshot of a new

@@ -135,6 +135,11 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             "deliveries": { "$not": { "$type": "array" } },
             "dead": { "$not": { "$type": "array" } },
         },
+        Transition::Schedule(route) => {
+            let entry =
+                doc! { "sink": &*route.sink, "label": &*route.label, "nextAttemptAt": null };
+            doc! { "published": false, "deliveries": { "$elemMatch": entry } }
+        }
         // Matches on `at`, so a delivery that was replayed and dead-lettered again does not match.
         #[cfg(feature = "sidecar")]
         Transition::Replay(dead) | Transition::Discard(dead) => {
@@ -203,6 +208,10 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
                 { "$lt": ["$$this.at", before] },
             ] };
             (None, vec![skip("dead", &is_old, cause)])
+        }
+        Transition::Schedule(route) => {
+            let due = doc! { "nextAttemptAt": server_now() };
+            (None, vec![update_deliveries(&matches_route(route), &due)])
         }
         #[cfg(feature = "sidecar")]
         Transition::Replay(DeadDelivery { route, .. }) | Transition::Reopen(route) => {

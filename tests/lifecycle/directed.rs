@@ -1,17 +1,18 @@
 //! Short schedules that each aim at one way to lose events.
 
 use crate::{
-    config::{Config, Name, STARTS_NOW},
+    config::{Config, LARGE, Name, ORDERED, STARTS_NOW},
     receiver::Fault,
     schedule::Step::{self, *},
 };
 
-pub fn schedules() -> [(&'static str, Vec<Step>); 4] {
+pub fn schedules() -> [(&'static str, Vec<Step>); 5] {
     [
         ("stopped_sink_gets_new_outbox", stopped_sink()),
         ("start_now_ignores_writer_clocks", start_now()),
         ("dead_letters_survive_retention", dead_letters()),
         ("deleted_registration_is_restored", deleted_registration()),
+        ("ordered_sink_gets_every_label", split_labels()),
     ]
 }
 
@@ -95,5 +96,19 @@ fn deleted_registration() -> Vec<Step> {
             frozen: Some("witness"),
         },
         Write(30),
+    ]
+}
+
+/// Fails if only the owner of an ordered sink's cursor delivers, although it lacks a label.
+fn split_labels() -> Vec<Step> {
+    let with_label = |label| Config {
+        labels: ["created", label].into(),
+        ..Config::declaring("pots").sink(ORDERED, &["*"])
+    };
+    vec![
+        CreateOutbox("pots"),
+        Deploy("old", with_label("updated")),
+        Deploy("new", with_label(LARGE)),
+        Write(100),
     ]
 }

@@ -76,6 +76,11 @@ impl Transition<'_> {
                 row.published_at = Some(now);
                 return Some(row);
             }
+            Self::Schedule(route) => {
+                if let Some(entry) = row.delivery_mut(route) {
+                    entry.next_attempt_at = Some(now.0);
+                }
+            }
             Self::Replay(DeadDelivery { route, .. }) | Self::Reopen(route) => {
                 row.reopen(route, now)
             }
@@ -131,6 +136,10 @@ impl Transition<'_> {
             Self::RenewTtl => {
                 let is_finished = row.is_published && row.deliveries.is_none();
                 is_finished && row.dead.is_empty() && row.published_at.is_some()
+            }
+            Self::Schedule(route) => {
+                let is_unscheduled = |entry: &PendingDelivery| entry.next_attempt_at.is_none();
+                !row.is_published && row.delivery(route).is_some_and(is_unscheduled)
             }
             Self::Replay(letter) | Self::Discard(letter) => {
                 let is_same =

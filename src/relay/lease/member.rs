@@ -14,7 +14,7 @@ use mongodb::Collection;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{LaneSubscriber, Revocation, Subscriptions, UnhealthySinks};
+use super::{LaneSubscriber, Revocation, SinkLanes, Subscriptions, UnhealthySinks};
 use crate::{
     membership::{self, Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
     model::{
@@ -237,29 +237,47 @@ impl GroupMember {
             return;
         }
         for (outbox, routes) in &self.outboxes {
-            let slot = |route| Some((route, self.slot(ownership, outbox, route)?));
-            let slots: Vec<_> = routes.iter().filter_map(slot).collect();
-            outbox.assign(&self.sink, &slots, LeaseDeadline::Shared(deadline.clone()));
+            let deadline = LeaseDeadline::Shared(deadline.clone());
+            outbox.assign(&self.sink, self.lanes(ownership, outbox, *routes, deadline));
         }
         self.held = Some((ownership.epoch.clone(), deadline));
         self.is_applied = true;
         self.shared.assigned.send_replace(());
     }
 
-    /// All routes to an ordered sink share one slot, because that sink receives whole rows.
-    fn slot(
+    /// Returns this member's lanes for the served `routes` of one outbox.
+    ///
+    /// The owner of an ordered sink's cursor gets all lanes of the routes that it serves. Any other
+    /// route is shared by the members that serve it, which send what the cursor has passed.
+    fn lanes(
         &self,
         ownership: &Ownership,
-        subscriber: &LaneSubscriber,
-        route: usize,
-    ) -> Option<Slot> {
-        let collection = &subscriber.collection;
-        if !subscriber.ordered.contains(route) {
-            return ownership.slot(&route_name(collection, &subscriber.routes[route]));
-        }
+        outbox: &LaneSubscriber,
+        routes: RouteSet,
+        deadline: LeaseDeadline,
+    ) -> SinkLanes {
+        let collection = &outbox.collection;
+        let is_ordered = !outbox.ordered.intersection(routes).is_empty();
         // Ownership was derived from this document, so the epochs match.
-        let snapshot = self.protocol.group()?;
-        snapshot.sink_slot(self.protocol.member_id()?, &route_name(collection, ""))
+        let owner = self
+            .protocol
+            .group()
+            .filter(|_| is_ordered)
+            .and_then(|group| {
+                let hash = stable_hash(collection, &self.sink);
+                group.cursor_owner(&route_name(collection, ""), hash.into())
+            });
+        let owns_cursor = owner.is_some_and(|it| Some(&it.id) == self.protocol.member_id());
+        let slot = |route: usize| {
+            let name = route_name(collection, &outbox.routes[route]);
+            if owner.is_some_and(|owner| owner.routes.contains(&*name)) {
+                owns_cursor.then_some((route, Slot::ALL))
+            } else {
+                Some((route, ownership.slot(&name)?))
+            }
+        };
+        let slots: Vec<_> = routes.iter().filter_map(slot).collect();
+        SinkLanes::new(&slots, owns_cursor, deadline)
     }
 
     fn release(&mut self) {
@@ -293,6 +311,15 @@ impl GroupMember {
             self.step(sample, Input::SetRoutes(routes));
         }
     }
+}
+
+/// Hashes an outbox and a sink with FNV-1a, which is the same on every platform and in every build.
+fn stable_hash(collection: &str, sink: &str) -> u16 {
+    let bytes = collection.bytes().chain(sink.bytes());
+    let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    });
+    (hash ^ (hash >> 16)) as u16
 }
 
 /// Decides whether to yield an unhealthy sink's `routes`; `None` keeps the current state.

@@ -9,7 +9,8 @@
 //!   or if the owner changed in between.
 //! - **Missed rows**, such as a malformed row that was fixed later, are found by the [reader] and
 //!   get a `nextAttemptAt`. The owner's pump then delivers them like any retry, out of order.
-//! - **One owner.** An ordered sink has a single [lane](crate::relay::lease). Leases do not
+//!   For a label that the owner lacks, the pumps of the instances that serve it do.
+//! - **One owner.** The cursor is [leased](crate::relay::lease) to one instance. Leases do not
 //!   overlap, and a rebalance waits until what was sent is recorded. If there are two owners
 //!   anyway, the cursor's epoch lets only the newer one save.
 //! - **Outcomes are written before the cursor advances.** A crash in between repeats the rows of
@@ -35,6 +36,7 @@ use crate::{
     model::{
         clock::LeaseDeadline,
         retry::{OrderOptions, RetryPolicy},
+        route::RouteId,
         row::now_millis,
     },
     relay::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
@@ -101,7 +103,7 @@ impl OrderedStream {
         })
     }
 
-    /// Delivers whenever this instance owns the sink's lane.
+    /// Delivers whenever this instance owns the sink's cursor.
     pub(in crate::relay) async fn run(self, stop: CancellationToken) {
         let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
         let mut log_throttle = LogThrottle::default();
@@ -110,7 +112,7 @@ impl OrderedStream {
             self.log_stop(&reason, &mut log_throttle);
         }
         while !stop.is_cancelled() {
-            match lanes.lanes().lease(0) {
+            match lanes.lanes().cursor_lease() {
                 Some(lease) => {
                     let owner = Owner {
                         stream: &self,
@@ -166,6 +168,16 @@ impl OrderedStream {
 
     fn routes(&self) -> &Routes {
         &self.dispatcher.routes
+    }
+
+    /// Returns the sink's registered routes that this instance does not have.
+    fn remote_routes(&self) -> Vec<RouteId> {
+        let (snapshot, routes) = (self.dispatcher.registry.snapshot(), self.routes());
+        let registered = snapshot.registered_routes(self.dispatcher.store.collection(), routes);
+        let registered = registered.routes.into_iter().map(|entry| entry.route);
+        registered
+            .filter(|route| route.sink == self.sink.worker.name && routes.index_of(route).is_none())
+            .collect()
     }
 
     /// Fails readiness because of a missing privilege, or clears that error.

@@ -22,7 +22,7 @@ use crate::{
 const SEEDS: u64 = 40;
 const ROWS: usize = 12;
 const STEPS: usize = 20;
-const VARIANTS: usize = 13;
+const VARIANTS: usize = 14;
 
 /// Times are either long past or whole hours from the start, so the server's clock can be rounded.
 const HOUR: i64 = 3_600_000;
@@ -296,6 +296,7 @@ async fn transitions_match_their_definition() {
                     cause: random.pick(&[SkipCause::Expired, SkipCause::Discarded]),
                 },
                 Transition::RenewTtl,
+                Transition::Schedule(route),
                 Transition::Replay(dead),
                 Transition::Discard(dead),
                 Transition::DiscardOutstanding { registry, route },

@@ -148,6 +148,11 @@ impl Owner<'_> {
                 .for_each(|route| completion.record(route, Some(update.clone())));
             completion
         });
-        self.complete(completions.collect()).await
+        self.complete(completions.collect()).await?;
+        // This comes last, because a new row has no deliveries until it is first completed.
+        for route in self.stream.remote_routes() {
+            cursors.schedule(rows, &route).await?;
+        }
+        Ok(())
     }
 }

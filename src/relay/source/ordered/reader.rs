@@ -105,8 +105,11 @@ impl OrderedStream {
             .await
             .map_err(|error| classify(error, false))?;
         self.set_error(None);
-        let route_ids = self.routes().ids(self.sink.routes);
-        let (mut scan, mut next_scan) = (self.cursors.scan_outstanding(&route_ids), Instant::now());
+        let new_scan = || {
+            let routes = [self.routes().ids(self.sink.routes), self.remote_routes()].concat();
+            self.cursors.scan_outstanding(&routes)
+        };
+        let (mut scan, mut next_scan) = (new_scan(), Instant::now());
         // Outstanding rows, and the fence that was read after listing them.
         let mut fenced: Option<(Vec<RowId>, Timestamp)> = None;
         loop {
@@ -119,7 +122,7 @@ impl OrderedStream {
                         if let Err(error) = result {
                             tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
                         }
-                        scan = self.cursors.scan_outstanding(&route_ids);
+                        scan = new_scan();
                         next_scan = Instant::now() + self.dispatcher.interval;
                     }
                 }
