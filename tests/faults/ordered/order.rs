@@ -8,14 +8,14 @@ use std::{
 
 use bson::doc;
 use futures::future::join_all;
-use toa_outbox::{Component, Label, Outbox, SinkOptions};
+use toa_outbox::{Component, Label, Outbox, RetryPolicy, SinkOptions};
 use tokio::{runtime::Runtime, sync::watch};
 
 use super::{
     RecordingSink, SINK, cursor, fixture, long_timeout, open, wait_for_stream, write_rows,
 };
 use crate::{
-    fixture::{Fixture, TIMEOUT, is_soak},
+    fixture::{Fixture, TIMEOUT, build_rows, is_soak},
     support::{CommitLog, eventually, id, rewinds, row, state},
 };
 
@@ -315,4 +315,38 @@ async fn deliver_missed_label() {
     fixture.drained().await;
     last.shutdown().await;
     assert_eq!(sink.rows().len(), 2 * ROWS);
+}
+
+/// Neither instance has all labels. The one without the cursor sends the label that only it has,
+/// but not before the cursor has passed the row.
+#[tokio::test(flavor = "multi_thread")]
+async fn label_that_the_owner_lacks_follows_the_cursor() {
+    const ROWS: usize = 5;
+    let mut fixture = Fixture::shared().await;
+    let sink = RecordingSink::default();
+    let mut outboxes = Vec::new();
+    for label in ["old", "new"] {
+        let labels = [Label::created(), Label::new(label).when(|_| Ok(true))];
+        fixture.component = fixture.bare_component().labels(labels);
+        let options = SinkOptions::commit_order().retry(RetryPolicy::forever());
+        outboxes.push(open(&fixture, &sink, options).await);
+    }
+    wait_for_stream(&fixture).await;
+    let rows = build_rows(ROWS as i64, |_, _| {});
+    sink.0.failing.lock().unwrap().insert(id(&rows[0]));
+    fixture.rows().insert_many(&rows).await.unwrap();
+    // The broker's completions add the ordered sink's deliveries, where a pump can find them.
+    eventually(TIMEOUT, "the broker has received every row", async || {
+        state::count_outstanding_for(&fixture.rows(), "amqp").await == 0
+    })
+    .await;
+    for outbox in &outboxes {
+        outbox.run_once().await.unwrap();
+    }
+    assert_eq!(sink.rows(), [""; 0], "rows overtook the blocked one");
+
+    sink.0.failing.lock().unwrap().clear();
+    fixture.drained().await;
+    join_all(outboxes.iter().map(Outbox::shutdown)).await;
+    assert_eq!(sink.rows().len(), 3 * ROWS);
 }
