@@ -13,7 +13,10 @@ use rustls::{
 };
 use rustls_platform_verifier::BuilderVerifierExt;
 
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    model::settings::layer::mask_path,
+};
 
 const EXPECTED_CERTS: &str = "expected a PEM file of certificates";
 const EXPECTED_KEY: &str =
@@ -32,7 +35,8 @@ impl PemFile {
     }
 
     pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
-        let text = self.read(EXPECTED_CERTS)?;
+        let text = fs::read(&self.path)
+            .map_err(|error| self.invalid(format!("{EXPECTED_CERTS}: {error}")))?;
         let result: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
         match result {
             Ok(certs) if certs.is_empty() => {
@@ -44,7 +48,10 @@ impl PemFile {
     }
 
     pub(super) fn key(&self) -> Result<PrivateKeyDer<'static>> {
-        let text = self.read(EXPECTED_KEY)?;
+        let text = fs::read(&self.path).map_err(|error| {
+            let problem = format!("{EXPECTED_KEY}: {error}");
+            Error::setting(self.name, self.origin, mask_path(&self.path), problem)
+        })?;
         PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
             pem::Error::NoItemsFound => {
                 self.invalid(format!("{EXPECTED_KEY}: none found in the file"))
@@ -52,10 +59,6 @@ impl PemFile {
             // Omit the parser's error, which may quote the key.
             _ => self.invalid(format!("{EXPECTED_KEY}: the file is malformed")),
         })
-    }
-
-    fn read(&self, expected: &str) -> Result<Vec<u8>> {
-        fs::read(&self.path).map_err(|error| self.invalid(format!("{expected}: {error}")))
     }
 
     pub(super) fn invalid(&self, expected: impl Into<String>) -> Error {
@@ -95,4 +98,23 @@ pub(super) fn provider_builder() -> Result<ConfigBuilder<ClientConfig, WantsVeri
     #[allow(deprecated)]
     let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
     ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_given_instead_of_its_path_is_not_echoed() {
+        let file = PemFile::new(
+            "key",
+            "settings",
+            "-----BEGIN PRIVATE KEY----- hunter2".into(),
+        );
+        let error = file.key().unwrap_err().to_string();
+        assert!(
+            error.contains("`key`") && !error.contains("hunter2"),
+            "{error}"
+        );
+    }
 }

@@ -56,7 +56,8 @@ TOA_OUTBOX_LOG_FORMAT=yaml => TOA_OUTBOX_LOG_FORMAT | text or json
 TOA_OUTBOX_LOG_LEVEL=verbose => TOA_OUTBOX_LOG_LEVEL | warn,toa_outbox=debug
 TOA_OUTBOX_CONFIG=nowhere.toml => "nowhere.toml" for `TOA_OUTBOX_CONFIG` (environment) | cannot read | check its path
 TOA_OUTBOX_CONFIG=folder => TOA_OUTBOX_CONFIG | cannot read
-TOA_OUTBOX_MONGODB_FILE=nowhere => TOA_OUTBOX_MONGODB_FILE | "nowhere" | cannot read
+TOA_OUTBOX_MONGODB_FILE=hunter2 => TOA_OUTBOX_MONGODB_FILE | cannot read
+TOA_OUTBOX_CONSOLE_TOKENS=hunter2 => TOA_OUTBOX_CONSOLE_TOKENS | cannot read
 TOA_OUTBOX_MONGODB_FILE=empty => TOA_OUTBOX_MONGODB_FILE | the file is empty
 TOA_OUTBOX_MONGODB_FILE=secret => TOA_OUTBOX_MONGODB_FILE | from secret | connection string such as
 TOA_OUTBOX_AMQP_FILE=folder => TOA_OUTBOX_AMQP_FILE | cannot read
@@ -244,7 +245,9 @@ name = "hook"\nkind = "http"\nsecret = [["hunter2"]] => `sink[0].secret` (toa-ou
 name = "hook"\nkind = "http"\nsecret = hunter2 => toa-outbox.toml line 5 | invalid TOML
 name = "hook"\nkind = "http"\nurl = "http://x/hunter2"\nsecret = "hunter2" => `sink[0].secret` (toa-outbox.toml line 6) | whsec_ followed by padded base64
 name = "hook"\nkind = "http"\nurl = "ftp://x/hunter2"\nsecret = "hunter2 and more" => `sink[0].url` (toa-outbox.toml line 5)
-name = "hook"\nkind = "http"\nurl = "http://x"\nsecret_file = "nowhere" => `sink[0].secret_file` (toa-outbox.toml line 6) | cannot read the file
+name = "hook"\nkind = "http"\nurl = "http://x"\nsecret_file = "whsec_hunter2" => `sink[0].secret_file` (toa-outbox.toml line 6) | cannot read the file
+name = "hook"\nkind = "http"\nurl = "http://x"\nbearer_token_file = "empty" => "empty" for `sink[0].bearer_token_file` | the file is empty
+name = "hook"\nkind = "http"\nurl = "http://x"\nheader_files = { Authorization = "Bearer hunter2" } => `sink[0].header_files.Authorization` | cannot read the file
 name = "hook"\nkind = "http"\nurl = "http://x"\nsecret = "hunter2"\nsecret_file = "secret" => sink[0].secret_file | also set
 name = "hook"\nkind = "http"\nurl = "http://x"\npassword = "hunter2" => sink[0].password | also set `username`
 name = "hook"\nkind = "http"\nurl = "http://x"\nheaders = { Connection = "hunter2" } => `sink[0].headers.Connection` (toa-outbox.toml line 6) | controls this header

@@ -57,7 +57,8 @@ impl Layer {
     pub(crate) fn read_file(&self, key: &str) -> Result<(String, String)> {
         let path: String =
             self.deserialize_value(key, self.values.get(key).cloned().unwrap_or_default())?;
-        let content = read_secret(&path).map_err(|problem| self.error(key, &path, problem))?;
+        let content =
+            read_secret(&path).map_err(|problem| self.error(key, &mask_path(&path), problem))?;
         Ok((path, content))
     }
 
@@ -118,6 +119,13 @@ pub(crate) fn read_secret(path: impl AsRef<Path>) -> Result<String, String> {
             "cannot read the file: {error}; check its path and permissions"
         )),
     }
+}
+
+/// Returns the path of a secret's file for an error. Hides a path that does not exist, because it
+/// may be the secret itself.
+pub(crate) fn mask_path(path: impl AsRef<Path>) -> String {
+    let path = Some(path.as_ref()).filter(|path| path.exists());
+    path.map_or_else(|| "…".to_owned(), |path| path.display().to_string())
 }
 
 pub(crate) fn join(table: &str, key: &str) -> String {

@@ -20,7 +20,10 @@ use rustls::{ClientConfig, RootCertStore};
 use super::{ORIGIN, headers::is_reserved, invalid_setting, signature::parse_secret};
 use crate::{
     error::{Error, Result},
-    model::{lock::lock, settings::layer::read_secret},
+    model::{
+        lock::lock,
+        settings::layer::{mask_path, read_secret},
+    },
     sink::tls::{PemFile, config_builder, provider_builder},
 };
 
@@ -207,7 +210,10 @@ impl CredentialSources {
         let mut headers = HeaderMap::new();
         for (name, scheme, secret) in &self.headers {
             let name = HeaderName::try_from(name).map_err(|_| {
-                secret.invalid("expected HTTP header names, without colons or spaces")
+                invalid_setting(
+                    &secret.setting,
+                    "expected HTTP header names, without colons or spaces",
+                )
             })?;
             if is_reserved(&name) {
                 return Err(secret.invalid("the sink controls this header; remove it"));
@@ -287,7 +293,7 @@ impl Secret {
 
     fn invalid(&self, expected: impl Into<String>) -> Error {
         match self.path() {
-            Some(path) => Error::setting(&self.setting, ORIGIN, path.to_string_lossy(), expected),
+            Some(path) => Error::setting(&self.setting, ORIGIN, mask_path(path), expected),
             None => invalid_setting(&self.setting, expected),
         }
     }
