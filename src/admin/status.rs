@@ -11,11 +11,15 @@ use super::{
 };
 use crate::{
     error::Result,
+    membership::Member,
     model::lane::LANES,
     sink::amqp::probe,
     store::{
         backlog::LaneBacklog,
-        members::snapshot::{Group, MembershipSnapshot},
+        members::{
+            cursor_owner,
+            snapshot::{Group, MembershipSnapshot},
+        },
         registry::RegistrySnapshot,
     },
 };
@@ -143,7 +147,13 @@ impl CollectionStatus {
         let name = collection.name();
         let (alive, instances) = membership.instance_counts(name);
         let groups = membership.groups_for(name).into_iter();
-        let owners = groups.flat_map(|(sink, group)| lane_owners(sink, group, name, backlog));
+        let owners = groups.flat_map(|(sink, group)| {
+            let is_ordered = registry
+                .sinks_named(sink)
+                .any(|it| it.is_ordered() && !it.is_removed());
+            let cursor_owner = cursor_owner(&group.state, name, sink).filter(|_| is_ordered);
+            lane_owners(sink, group, name, cursor_owner, backlog)
+        });
         Self {
             component: collection.component.id(),
             collection: collection.name().to_owned(),
@@ -211,6 +221,7 @@ fn lane_owners(
     sink: &str,
     group: &Group,
     collection: &str,
+    cursor_owner: Option<&Member>,
     backlog: &LaneBacklog,
 ) -> Vec<LaneOwner> {
     let owner = |instance: Option<&str>, alive, lanes: &[u8]| {
@@ -225,7 +236,7 @@ fn lane_owners(
     };
     let (mut owners, mut unowned) = (Vec::new(), Vec::from_iter(0..LANES));
     for member in group.serving(collection) {
-        let lanes = group.lanes(member, collection);
+        let lanes = group.lanes(member, collection, cursor_owner);
         unowned.retain(|lane| !lanes.contains(lane));
         owners.push(owner(Some(&member.id), group.is_alive(member), &lanes));
     }

@@ -1,6 +1,6 @@
 //! The group document and the slot assignment derived from it.
 
-use std::{collections::BTreeSet, ops::Bound, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use crate::model::lane::{LANES, Slot};
 
@@ -100,21 +100,6 @@ impl GroupState {
         let i = serving().filter(|member| &*member.id < id).count();
         Slot::new(u8::try_from(i).ok()?, u8::try_from(serving().count()).ok()?)
     }
-
-    /// Returns the member that delivers the routes with this `prefix` to an ordered sink.
-    ///
-    /// It is one of those that serve the most of them, so a member that serves all is preferred.
-    /// `hash` breaks ties, which spreads the outboxes over the members.
-    pub fn cursor_owner(&self, prefix: &str, hash: usize) -> Option<&Member> {
-        let count = |member: &Member| {
-            let from = (Bound::Included(prefix), Bound::Unbounded);
-            let routes = member.routes.range::<str, _>(from);
-            routes.take_while(|route| route.starts_with(prefix)).count()
-        };
-        let max = self.members.iter().map(count).max().filter(|&it| it > 0)?;
-        let candidates = Vec::from_iter(self.members.iter().filter(|it| count(it) == max));
-        Some(candidates[hash % candidates.len()])
-    }
 }
 
 /// Generates unique ids deterministically from a unique process id and a counter.
@@ -135,40 +120,5 @@ impl IdGenerator {
     pub fn next_id(&mut self) -> UniqueId {
         self.counter += 1;
         format!("{}.{}", self.process, self.counter).into()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the members that own the cursor of `orders/` for some hash.
-    fn owners(routes: [&[&str]; 3]) -> Vec<usize> {
-        let epoch = Epoch {
-            number: 1,
-            nonce: "x".into(),
-        };
-        let members = routes.iter().enumerate().map(|(index, routes)| Member {
-            id: index.to_string().into(),
-            heartbeat: 0,
-            acked_epoch: None,
-            routes: Arc::new(routes.iter().map(|&route| route.into()).collect()),
-            lease: Duration::ZERO,
-        });
-        let members = members.collect();
-        let group = GroupState { epoch, members };
-        let owners = (0..6).filter_map(|hash| group.cursor_owner("orders/", hash));
-        let owners: BTreeSet<usize> = owners.map(|owner| owner.id.parse().unwrap()).collect();
-        owners.into_iter().collect()
-    }
-
-    #[test]
-    fn cursor_owner_serves_the_most_routes() {
-        let (old, new) = (["orders/b"], ["bills/a", "orders/a", "orders/b"]);
-        assert_eq!(owners([&old, &old, &["orders2/b"]]), [0, 1]);
-        assert_eq!(owners([&old, &new, &old]), [1]);
-        assert_eq!(owners([&new, &[], &new]), [0, 2]);
-        assert_eq!(owners([&old, &["orders/a"], &new]), [2]);
-        assert!(owners([&["bills/a"], &[], &[]]).is_empty());
     }
 }

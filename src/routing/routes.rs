@@ -61,7 +61,7 @@ pub(crate) fn matches_name(route: &RouteId, name: &str) -> bool {
 }
 
 /// Returns `true` if `route` carries every named event that `other` carries to the same sink.
-fn covers(route: &RouteId, other: &RouteId) -> bool {
+pub(crate) fn covers(route: &RouteId, other: &RouteId) -> bool {
     let pattern = other.label.strip_prefix(NAMED_PREFIX);
     let pattern = pattern.and_then(|rest| rest.strip_prefix(':'));
     // Matching `other`'s pattern as a name is sound, because only a `*` can match a literal `*`.

@@ -22,7 +22,7 @@ use crate::{
         lane::Slot,
     },
     routing::routes::RouteSet,
-    store::members::{self, declaration_name, route_name},
+    store::members::{self, cursor_owner, declaration_name, route_name},
     telemetry::log::TaskErrors,
 };
 use log::MembershipLog;
@@ -259,14 +259,8 @@ impl GroupMember {
         let collection = &outbox.collection;
         let is_ordered = !outbox.ordered.intersection(routes).is_empty();
         // Ownership was derived from this document, so the epochs match.
-        let owner = self
-            .protocol
-            .group()
-            .filter(|_| is_ordered)
-            .and_then(|group| {
-                let hash = stable_hash(collection, &self.sink);
-                group.cursor_owner(&route_name(collection, ""), hash.into())
-            });
+        let group = self.protocol.group().filter(|_| is_ordered);
+        let owner = group.and_then(|group| cursor_owner(group, collection, &self.sink));
         let owns_cursor = owner.is_some_and(|it| Some(&it.id) == self.protocol.member_id());
         let slot = |route: usize| {
             let name = route_name(collection, &outbox.routes[route]);
@@ -311,15 +305,6 @@ impl GroupMember {
             self.step(sample, Input::SetRoutes(routes));
         }
     }
-}
-
-/// Hashes an outbox and a sink with FNV-1a, which is the same on every platform and in every build.
-fn stable_hash(collection: &str, sink: &str) -> u16 {
-    let bytes = collection.bytes().chain(sink.bytes());
-    let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| {
-        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
-    });
-    (hash ^ (hash >> 16)) as u16
 }
 
 /// Decides whether to yield an unhealthy sink's `routes`; `None` keeps the current state.

@@ -153,8 +153,14 @@ impl Group {
         members.filter(move |member| member.routes.iter().any(|route| route.starts_with(&prefix)))
     }
 
-    /// Returns the lanes that `member` owns on at least one route of the outbox.
-    pub(crate) fn lanes(&self, member: &Member, collection: &str) -> Vec<u8> {
+    /// Returns the lanes that `member` owns on at least one route of the outbox. The
+    /// `cursor_owner` of an ordered sink has all lanes of the routes that it serves.
+    pub(crate) fn lanes(
+        &self,
+        member: &Member,
+        collection: &str,
+        cursor_owner: Option<&Member>,
+    ) -> Vec<u8> {
         if !self.state.is_stable() {
             return Vec::new();
         }
@@ -162,7 +168,12 @@ impl Group {
         let routes = member.routes.iter();
         let slots: Vec<Slot> = routes
             .filter(|route| route.starts_with(&prefix))
-            .filter_map(|route| self.state.slot(&member.id, route))
+            .filter_map(|route| match cursor_owner {
+                Some(owner) if owner.routes.contains(route) => {
+                    (owner.id == member.id).then_some(Slot::ALL)
+                }
+                _ => self.state.slot(&member.id, route),
+            })
             .collect();
         let is_owned = |lane: &u8| slots.iter().any(|slot| slot.owns(*lane));
         (0..LANES).filter(is_owned).collect()
@@ -224,7 +235,7 @@ mod tests {
     fn lane_counts(group: &Group, collection: &str) -> Vec<usize> {
         let members = group.serving(collection);
         members
-            .map(|member| group.lanes(member, collection).len())
+            .map(|member| group.lanes(member, collection, None).len())
             .collect()
     }
 
