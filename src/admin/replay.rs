@@ -153,7 +153,7 @@ impl<'a> Plan<'a> {
             let mut steps = plan_steps(operation, &filter, &row, &registry);
             if operation == Operation::Discard {
                 steps.retain_mut(|(route, step)| {
-                    if may_unblock && is_in_stream(&row, route, &registry) {
+                    if may_unblock && is_outstanding_in_order(&row, route, &registry) {
                         let routes =
                             registry.registered_routes(&row.collection, &Routes::default());
                         *step = Step::Unblock(routes);
@@ -421,15 +421,16 @@ fn is_explicit(filter: &Filter) -> bool {
     filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty()
 }
 
-/// Returns `true` if the delivery is outstanding, and scheduled by the cursor of an ordered sink.
-fn is_in_stream(stored: &RowMatch, route: &RouteId, registry: &RegistrySnapshot) -> bool {
-    let is_unscheduled = match stored.row.state(route) {
-        RouteState::Unattempted => true,
-        RouteState::Outstanding(entry) => entry.next_attempt_at.is_none(),
-        _ => false,
-    };
+/// Returns `true` if the delivery is outstanding and its sink is ordered.
+fn is_outstanding_in_order(
+    stored: &RowMatch,
+    route: &RouteId,
+    registry: &RegistrySnapshot,
+) -> bool {
+    let state = stored.row.state(route);
+    let is_outstanding = matches!(state, RouteState::Unattempted | RouteState::Outstanding(_));
     let mut sinks = registry.sinks_for(&stored.collection);
-    is_unscheduled && sinks.any(|sink| *sink.sink == *route.sink && sink.is_ordered())
+    is_outstanding && sinks.any(|sink| *sink.sink == *route.sink && sink.is_ordered())
 }
 
 fn plan_steps(

@@ -233,7 +233,7 @@ impl SinkStatus {
     pub(crate) fn declaration_conflict(&self) -> Option<String> {
         let count = self.declarations;
         let effect = if self.order.is_ordered() {
-            "; only one of them delivers to an ordered sink, so the others' events may wait"
+            "; only one of them delivers to an ordered sink, so labels that it lacks arrive out of order"
         } else {
             ""
         };

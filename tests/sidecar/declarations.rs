@@ -1,9 +1,14 @@
 //! A declared sink takes precedence over a discovering sink of the same name, per outbox.
 
+use std::fs;
+
+use bson::{DateTime, doc};
+
 use crate::{
+    fixture::row,
     fleet::ALL,
     process::{Sidecar, TIMEOUT},
-    support::{TestConsumer, eventually, unique},
+    support::{TestConsumer, eventually, state, unique},
     webhook::WebhookFixture,
 };
 
@@ -201,7 +206,7 @@ async fn narrower_declaration_dead_letters_the_backlog_it_displaces() {
     assert_eq!(fixture.cli_json(&skipped).await.len(), 3);
 }
 
-/// Only one instance delivers to an ordered sink, so the other's events wait.
+/// The events that the cursor's owner lacks arrive out of order.
 #[tokio::test]
 async fn ordered_sink_with_different_events_is_reported() {
     let fixture = WebhookFixture::new().await;
@@ -214,4 +219,47 @@ async fn ordered_sink_with_different_events_is_reported() {
         output.contains("only one of them delivers")
     })
     .await;
+}
+
+#[tokio::test]
+async fn status_shows_which_instance_delivers_to_ordered_sink() {
+    let fixture = WebhookFixture::new().await;
+    fixture.base.write(1).await;
+    let config = fixture.sink_for("hook", ALL, "order = \"commit\"");
+    fs::write(fixture.config_path(), &config).unwrap();
+    let _first = fixture.start_ready(&config).await;
+    let _second = fixture.start_ready(&config).await;
+    eventually(TIMEOUT, "one instance has all lanes", async || {
+        let status = fixture.cli_json(&["status", "--json"]).await;
+        let owners = status[0]["owners"].as_array().unwrap().iter();
+        let owners =
+            owners.filter(|owner| owner["sink"] == "hook" && owner["instance"].is_string());
+        let mut lanes: Vec<_> = owners.map(|owner| owner["lanes"].as_u64()).collect();
+        lanes.sort();
+        lanes == [Some(0), Some(128)]
+    })
+    .await;
+}
+
+/// A delivery that is retried out of order, as for a label that the cursor's owner lacks.
+#[tokio::test]
+async fn retrying_delivery_to_ordered_sink_can_be_discarded() {
+    let fixture = WebhookFixture::new().await;
+    fixture.base.write(1).await;
+    let config = fixture.sink_for("hook", ALL, "order = \"audit\"");
+    fs::write(fixture.config_path(), &config).unwrap();
+    assert!(fixture.start_ready(&config).await.stop().await.success());
+    let (id, body) = row(doc! {});
+    state::insert_retrying(
+        &fixture.base.rows(),
+        vec![body],
+        "hook/created",
+        DateTime::now(),
+    )
+    .await;
+    fixture
+        .cli_json(&["discard", &id, "--sink", "hook", "--json"])
+        .await;
+    let skipped = ["list", "--state", "skipped", "--sink", "hook", "--json"];
+    assert_eq!(fixture.cli_json(&skipped).await.len(), 1);
 }
