@@ -268,6 +268,10 @@ async fn connection_killing_message_is_isolated_and_named() {
 async fn suspended_queue_with_a_full_window_does_not_block_others() {
     let rabbit = &servers().await.rabbit;
     let mut fixture = Fixture::shared().await;
+    // A confirm timeout or an expired lease would repeat the unconfirmed messages, and would also
+    // free a blocked connection.
+    fixture.settings.confirm_timeout = Duration::from_secs(3600);
+    fixture.settings.heartbeat = Duration::from_secs(60);
     fixture.component = routed_component(&fixture);
     let (good, sibling) = (fixture.consume("good").await, fixture.consume("bad").await);
     let admin = BrokerAdmin::connect(&rabbit.uri()).await;
@@ -283,7 +287,10 @@ async fn suspended_queue_with_a_full_window_does_not_block_others() {
     assert!(sibling.count() <= 400, "{}", sibling.count());
     rabbit.resume_queue(&stuck).await;
     fixture.drained().await;
-    assert!(good.duplicates().is_empty() && sibling.duplicates().is_empty());
+    assert_eq!(
+        (good.duplicates().len(), sibling.duplicates().len()),
+        (0, 0)
+    );
     outbox.shutdown().await;
 }
 
