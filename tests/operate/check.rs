@@ -46,6 +46,13 @@ fn assert_finding(output: &CliOutput, level: &str, text: &str, hint: &str) {
     assert!(!output.stdout.contains("hunter2"), "{output:?}");
 }
 
+/// Gives the first member of an inserted group a heartbeat that outlasts the test.
+async fn keep_first_member_alive(fixture: &Fixture) {
+    let update = doc! { "$set": { "members.0.heartbeatAt": bson::DateTime::MAX } };
+    let filter = doc! { "_id": "amqp" };
+    fixture.members().update_one(filter, update).await.unwrap();
+}
+
 #[tokio::test]
 async fn healthy_setup_passes() {
     let fixture = initialized().await;
@@ -445,17 +452,8 @@ async fn warns_about_unresponsive_instance() {
     fixture
         .insert_group(&[("alive", routes), ("gone", routes)])
         .await;
-    let heartbeats = async {
-        loop {
-            let filter = doc! { "_id": "amqp" };
-            let update = doc! { "$currentDate": { "members.0.heartbeatAt": true } };
-            fixture.members().update_one(filter, update).await.unwrap();
-        }
-    };
-    let output = tokio::select! {
-        output = fixture.run(&["check"]) => output.assert_code(0),
-        () = heartbeats => unreachable!("the heartbeat loop never ends"),
-    };
+    keep_first_member_alive(&fixture).await;
+    let output = fixture.run(&["check"]).await.assert_code(0);
     assert_finding(
         &output,
         "warning",
@@ -511,17 +509,8 @@ async fn warns_about_orphaned_routes() {
     fixture
         .insert_group(&[("alive", &["amqp/created", "amqp/updated"])])
         .await;
-    let heartbeats = async {
-        loop {
-            let update = doc! { "$currentDate": { "members.0.heartbeatAt": true } };
-            let filter = doc! { "_id": "amqp" };
-            fixture.members().update_one(filter, update).await.unwrap();
-        }
-    };
-    let output = tokio::select! {
-        output = fixture.run(&["check"]) => output.assert_code(0),
-        () = heartbeats => unreachable!("the heartbeat loop never ends"),
-    };
+    keep_first_member_alive(&fixture).await;
+    let output = fixture.run(&["check"]).await.assert_code(0);
     assert_finding(
         &output,
         "warning",
