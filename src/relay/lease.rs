@@ -343,7 +343,7 @@ pub(crate) struct Lease {
 }
 
 impl SinkLanes {
-    /// `slots` has the slot of each route that has one.
+    /// Expands `(route, slot)` pairs into the owned routes of each lane.
     fn new(slots: &[(usize, Slot)], owns_cursor: bool, deadline: LeaseDeadline) -> Self {
         let owned_routes = |lane: u8| {
             let owned = slots.iter().filter(|(_, slot)| slot.owns(lane));

@@ -51,7 +51,7 @@ pub(crate) enum SinkTarget {
 }
 
 impl SinkTarget {
-    /// Starts the sink without waiting for its destination. Errors are located in `layer`.
+    /// Starts the sink without waiting for its destination. Errors cite origins from `layer`.
     pub(crate) fn start(&self, layer: &Layer) -> Result<Arc<dyn DynSink>> {
         Ok(match self {
             Self::Amqp(broker) => Arc::new(broker.start()?),

@@ -248,7 +248,7 @@ impl GroupMember {
     /// Returns this member's lanes for the served `routes` of one outbox.
     ///
     /// The owner of an ordered sink's cursor gets all lanes of the routes that it serves. Any other
-    /// route is shared by the members that serve it, which send what the cursor has passed.
+    /// route is split among its members, which deliver a row once the cursor has passed it.
     fn lanes(
         &self,
         ownership: &Ownership,

@@ -9,7 +9,7 @@
 //!   or if the owner changed in between.
 //! - **Missed rows**, such as a malformed row that was fixed later, are found by the [reader] and
 //!   get a `nextAttemptAt`. The owner's pump then delivers them like any retry, out of order.
-//!   For a label that the owner lacks, the pumps of the instances that serve it do.
+//!   A label that the owner does not serve is delivered the same way by another instance.
 //! - **One owner.** The cursor is [leased](crate::relay::lease) to one instance. Leases do not
 //!   overlap, and a rebalance waits until what was sent is recorded. If there are two owners
 //!   anyway, the cursor's epoch lets only the newer one save.

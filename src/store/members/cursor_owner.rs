@@ -11,8 +11,8 @@ use crate::{
 
 /// Returns the member of an ordered sink's `group` that owns the sink's cursor in an outbox.
 ///
-/// It is one of those that cover the most routes, so a member that selects every event is
-/// preferred. A hash breaks ties, which spreads the outboxes over the members.
+/// Picks the member whose patterns cover the most routes. Ties are broken by a hash of the outbox
+/// and sink, which spreads the cursors across the group.
 pub(crate) fn cursor_owner<'a>(
     group: &'a GroupState,
     collection: &str,

@@ -38,7 +38,7 @@ pub(crate) struct Webhook {
 }
 
 impl Webhook {
-    /// Loads the credentials and certificates. Errors are located in `layer`.
+    /// Loads the credentials and certificates. Errors cite origins from `layer`.
     pub(super) fn load(&self, layer: &Layer) -> Result<Http> {
         let result = self.builder.clone().build();
         result.map_err(|error| layer.locate(&self.table, error))
