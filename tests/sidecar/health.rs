@@ -35,7 +35,11 @@ async fn wait_for_readyz(sidecar: &Sidecar, status: u16, text: &str) {
         &format!("/readyz is {status}, {text}"),
         async || {
             let (actual, body) = sidecar.get("/readyz").await;
-            actual == status && body.contains(text)
+            if actual == status && body.contains(text) {
+                Ok(())
+            } else {
+                Err(format!("{actual} {body:?}"))
+            }
         },
     )
     .await;
@@ -44,7 +48,10 @@ async fn wait_for_readyz(sidecar: &Sidecar, status: u16, text: &str) {
 #[tokio::test]
 async fn broker_outage_fails_readiness_but_not_liveness() {
     let (rabbit, fixture) = setup().await;
+    // Without a queue, publishing the row would leave a warning about dropped messages.
+    let _consumer = fixture.consumer().await;
     let sidecar = start(&fixture);
+    fixture.wait_published().await;
     wait_for_readyz(&sidecar, 200, "sink amqp: ok: ready").await;
     rabbit.kill().await;
     let start = Instant::now();
