@@ -127,6 +127,10 @@ impl Partition {
                         Signal::None
                     };
                 }
+                // The sink may have withheld the message because its lease ended.
+                Outcome::Throttled {
+                    retry_after: None, ..
+                } if !message.deadline.is_valid() => {}
                 Outcome::Retry(reason) | Outcome::Throttled { reason, .. } => {
                     if self.breaker.on_failure(hash(message), message.attempt == 1) {
                         signal = Signal::Outage(reason, None);

@@ -536,6 +536,18 @@ async fn queued_messages_are_released_when_the_lease_ends() {
     }
 }
 
+/// The AMQP sink checks the lease again before it publishes, and throttles the message if it ended.
+#[tokio::test(start_paused = true)]
+async fn messages_withheld_after_the_lease_ends_are_not_an_outage() {
+    let outbox = batched().start(|call| throttle(call, None));
+    outbox.seed(100);
+    sleep(LATENCY / 2).await;
+    outbox.lease.revoke();
+    sleep(LATENCY).await;
+    assert_eq!(outbox.calls().len(), 1);
+    assert_eq!(outbox.driver().health_issues(), []);
+}
+
 #[tokio::test(start_paused = true)]
 async fn abort_releases_everything_and_later_sends_work() {
     let outbox = batched().start(until(secs(1), hang));
