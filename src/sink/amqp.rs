@@ -71,8 +71,8 @@ struct Shared {
     retry_delay: Duration,
     /// The session that all exchanges share, or `None` while disconnected.
     session: watch::Sender<Option<Arc<Session>>>,
-    /// The exchanges declared since the shared session began. Declaring a deleted exchange again
-    /// would bring it back without bindings, and it would drop every message.
+    /// The exchanges declared so far, on any connection. Declaring a deleted exchange again would
+    /// bring it back without bindings, and it would drop every message.
     declared: Mutex<HashSet<String>>,
     isolation: Isolation,
     unrouted: Unrouted,

@@ -133,10 +133,11 @@ async fn blocked_broker_does_not_block_writes() {
         return;
     }
     let rabbit = exclusive_broker().await;
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings.amqp = vec![rabbit.uri()];
     fixture.settings.shutdown_timeout = Duration::from_secs(3);
-    fixture.settings.confirm_timeout = Duration::from_secs(2);
+    // Must not elapse before the broker reports that it is blocking.
+    fixture.settings.confirm_timeout = Duration::from_secs(5);
     fixture.settings.max_in_flight = 200;
     let consumer = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
     let outbox = fixture.open().await;
@@ -153,10 +154,13 @@ async fn blocked_broker_does_not_block_writes() {
             .any(|line| line.contains("broker blocked the connection"))
     })
     .await;
+    let past_timeout =
+        tokio::time::sleep(fixture.settings.confirm_timeout + Duration::from_secs(1));
     let before = memory(std::process::id());
     let latencies = commit(&outbox, 2500, |_| padded(20_000)).await;
     let growth = memory(std::process::id()).saturating_sub(before) / 1024;
     println!("p50 {:?}, memory grew by {growth} MiB", p50(latencies));
+    past_timeout.await;
     // Confirms do not time out on a blocked connection. At most 200 rows (4 MB) are in flight.
     assert!(
         !log.crate_lines(&port)
@@ -173,8 +177,9 @@ async fn blocked_broker_does_not_block_writes() {
     let report = outbox.shutdown().await;
     println!("{report:?} after {:?}", started.elapsed());
     assert!(report.in_flight > 0, "{report:?}");
+    // Three seconds to drain and one to leave the group, with a margin for a stall.
     assert!(
-        started.elapsed() < Duration::from_secs(5),
+        started.elapsed() < Duration::from_secs(8),
         "{:?}",
         started.elapsed()
     );
@@ -255,7 +260,7 @@ async fn half_open_connection_is_detected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_channel_times_out() {
     let rabbit = exclusive_broker().await;
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     let mut other = Fixture::shared().await;
     fixture.settings.amqp = vec![rabbit.uri()];
     fixture.settings.confirm_timeout = Duration::from_secs(2);
@@ -359,7 +364,7 @@ async fn rejected_frame_size_is_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_wait_at_the_channel_limit() {
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     let consumer = fixture.consume("created").await;
     let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
     fixture.settings.amqp[0] += "?channel_max=2";
@@ -373,8 +378,13 @@ async fn batches_wait_at_the_channel_limit() {
     let log = LogCapture::start();
     admin.delete_exchange(&fixture.exchange("created")).await;
     fixture.seed(1, |_, _| {}).await;
+    eventually(TIMEOUT, "the channel ids run out", async || {
+        !log.crate_lines("cannot open a channel").is_empty()
+    })
+    .await;
+    let consumer = fixture.consume("created").await;
+    consumer.wait_for(1, TIMEOUT).await;
     fixture.drained().await;
-    assert!(!log.crate_lines("cannot open a channel").is_empty());
     outbox.shutdown().await;
 }
 
@@ -415,8 +425,10 @@ async fn uri_file_is_read_on_reload_and_reconnect() {
     sink.reload();
     tokio::time::sleep(Duration::from_millis(200)).await;
 
-    write(&proxy_uri(&first));
+    // Change the file only after the disconnect, so that a delayed reload cannot see the change.
     tokio::task::block_in_place(|| second.disconnect());
+    wait_for(&second, "lost the connection", 1).await;
+    write(&proxy_uri(&first));
     wait_for(&first, "connected to the broker", 2).await;
     wait_for(&second, "reconnecting", 0).await;
 }

@@ -49,6 +49,13 @@ impl Fixture {
         }
     }
 
+    /// Lengthens the lease, so that a stall of a few seconds does not abort and repeat the sends in
+    /// flight. A sink that is not in [`SINKS`] waits that much longer for its lanes.
+    pub fn with_long_lease(mut self) -> Self {
+        self.settings.heartbeat = Duration::from_secs(5);
+        self
+    }
+
     /// Returns the component without any labels.
     pub fn bare_component(&self) -> Component {
         Component::new(&self.namespace, "pots")

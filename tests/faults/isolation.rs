@@ -59,7 +59,7 @@ async fn wait_published(fixture: &Fixture, to: &str, count: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_exchange_does_not_block_others() {
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     let direct_uri = fixture.settings.amqp[0].clone();
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
     fixture.settings.amqp = vec![format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())];
@@ -115,9 +115,50 @@ async fn deleted_exchange_does_not_block_others() {
         "{closed} channels closed in {:?}",
         started.elapsed()
     );
-    let lines = log.crate_lines(&proxy.port().to_string());
+    // The bare port number could also occur in a row id or a duration.
+    let lines = log.crate_lines(&format!("127.0.0.1:{}/", proxy.port()));
     assert!(lines.is_empty(), "{lines:#?}");
     println!("channels closed: {closed} in {:?}", started.elapsed());
+    outbox.shutdown().await;
+}
+
+/// Declaring the exchange again would bring it back without bindings, and drop its messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_exchange_keeps_messages_across_reconnects() {
+    let mut fixture = Fixture::shared().await;
+    let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
+    let rabbit = &servers().await.rabbit;
+    let proxy = Proxy::start(rabbit.port()).await;
+    fixture.component = routed_component(&fixture);
+    let bad = fixture.consume("bad").await;
+    fixture.settings.amqp = vec![proxy_uri(&proxy)];
+    let outbox = fixture.open().await;
+    commit(&outbox, 2, |_| state_for("bad", 10)).await;
+    fixture.drained().await;
+    drop(bad);
+    let exchange = fixture.exchange("bad");
+    admin.delete_exchange(&exchange).await;
+
+    let rows = 10;
+    commit(&outbox, rows, |_| state_for("bad", 10)).await;
+    let wait_for_refusals = async || {
+        let before = rabbit.missing_exchange_errors(&exchange);
+        eventually(TIMEOUT, "the broker refuses more messages", async || {
+            let published = fixture.count(doc! { "published": true }).await;
+            assert_eq!(published, 2, "messages were dropped");
+            // More than the batches that can be in flight at once.
+            rabbit.missing_exchange_errors(&exchange) > before + 8
+        })
+        .await;
+    };
+    wait_for_refusals().await;
+    tokio::task::block_in_place(|| proxy.disconnect());
+    proxy.restore();
+    wait_for_refusals().await;
+
+    let bad = fixture.consume("bad").await;
+    bad.wait_for(rows, TIMEOUT).await;
+    fixture.drained().await;
     outbox.shutdown().await;
 }
 
@@ -126,7 +167,7 @@ async fn deleted_exchange_does_not_block_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_message_does_not_block_others() {
     let rabbit = Rabbit::start_with(&["max_message_size = 300000"]).await;
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings.amqp = vec![rabbit.uri()];
     fixture.component = routed_component(&fixture);
     let (good, bad) = (fixture.consume("good").await, fixture.consume("bad").await);
@@ -180,7 +221,7 @@ async fn oversized_message_does_not_block_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_killing_exchange_does_not_block_others() {
     let rabbit = Rabbit::start().await;
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings.amqp = vec![rabbit.uri()];
     fixture.component = routed_component(&fixture);
     let good = fixture.consume("good").await;
@@ -225,7 +266,7 @@ async fn connection_killing_exchange_does_not_block_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_killing_message_is_isolated_and_named() {
     let rabbit = Rabbit::start().await;
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings.amqp = vec![rabbit.uri()];
     fixture.component = topic_component(&fixture);
     let admin = BrokerAdmin::connect(&rabbit.uri()).await;

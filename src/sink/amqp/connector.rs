@@ -9,11 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{Shared, connection::Node, session::Session};
-use crate::{
-    error::Result,
-    model::{lock::lock, settings::Settings},
-    telemetry::log::LogThrottle,
-};
+use crate::{error::Result, model::settings::Settings, telemetry::log::LogThrottle};
 
 /// Minimum time between connections, to avoid a tight reconnect loop.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,7 +56,6 @@ impl Connector {
             let session = Arc::new(session);
             let address = session.address();
             tracing::info!(address, "connected to the broker");
-            lock(&shared.declared).clear();
             shared.session.send_replace(Some(session.clone()));
             shared.monitor.on_connected();
             let reconnect_at = Instant::now() + RECONNECT_INTERVAL;

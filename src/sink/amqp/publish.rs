@@ -13,6 +13,7 @@ use lapin::{
     protocol::{
         AMQPErrorKind,
         AMQPHardError::{CHANNELERROR, CONNECTIONFORCED},
+        AMQPSoftError::NOTFOUND,
     },
     types::ShortString,
 };
@@ -341,6 +342,9 @@ fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishError {
         _ => None,
     });
     let failure = match reply.map(|reply| (reply.kind(), reply.get_message().to_string())) {
+        Some((AMQPErrorKind::Soft(NOTFOUND), text)) if is_exchange_error(&text) => {
+            return PublishError::Unavailable(format!("{text}; declare it and bind its queues"));
+        }
         Some((AMQPErrorKind::Soft(_), text)) if is_exchange_error(&text) => {
             return PublishError::Unavailable(text);
         }
