@@ -33,6 +33,7 @@ mod rabbit;
 mod replica_set;
 mod rows;
 mod seed;
+mod signals;
 pub mod state;
 mod usage;
 mod webhook_server;
@@ -54,6 +55,7 @@ pub use rabbit::Rabbit;
 pub use replica_set::ReplicaSet;
 pub use rows::{id, ids, row};
 pub use seed::{is_soak, seed};
+pub use signals::wait_sigterm_handler;
 pub use usage::{cpu_time, memory, peak_memory};
 pub use webhook_server::{Reply, Request, WebhookServer};
 

@@ -17,6 +17,11 @@ use super::{
 
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(400);
 
+/// Short, because a probe is repeated and its server may be down.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// One `mongod`: a standalone, or a member of a [`ReplicaSet`](super::ReplicaSet).
 pub struct Mongo {
     process: ChildProcess,
@@ -89,17 +94,31 @@ impl Mongo {
         self.process.cpu_time()
     }
 
-    /// Runs a command on this server's `admin` database, with a 5 s timeout.
+    /// Runs a command on this server's `admin` database, with a 30 s timeout.
     pub async fn admin_command(&self, command: Document) -> mongodb::error::Result<Document> {
+        self.run_admin(command, COMMAND_TIMEOUT).await
+    }
+
+    /// Runs `hello`, and gives up early if the server does not respond.
+    pub(super) async fn hello(&self) -> mongodb::error::Result<Document> {
+        self.run_admin(doc! { "hello": 1 }, PROBE_TIMEOUT).await
+    }
+
+    /// Returns `true` if the process exists, even if it is paused.
+    pub(super) fn is_running(&self) -> bool {
+        self.process.is_running()
+    }
+
+    async fn run_admin(
+        &self,
+        command: Document,
+        limit: Duration,
+    ) -> mongodb::error::Result<Document> {
         let mut options = ClientOptions::parse(self.uri()).await?;
-        options.server_selection_timeout = Some(Duration::from_secs(2));
+        options.server_selection_timeout = Some(limit / 2);
         let client = Client::with_options(options)?;
 
-        let result = timeout(
-            Duration::from_secs(5),
-            client.database("admin").run_command(command),
-        )
-        .await;
+        let result = timeout(limit, client.database("admin").run_command(command)).await;
         // Shutdown waits for the driver's server monitor and has no timeout of its own.
         let _ = timeout(Duration::from_secs(5), client.shutdown().immediate(true)).await;
         result.unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()))
@@ -129,9 +148,7 @@ impl Mongo {
                 "mongod exited (has install.sh been run?): {}",
                 self.process.output()
             );
-            self.admin_command(doc! { "hello": 1 })
-                .await
-                .is_ok_and(|hello| is_ready(&hello))
+            self.hello().await.is_ok_and(|hello| is_ready(&hello))
         })
         .await;
     }

@@ -91,10 +91,7 @@ impl ReplicaSet {
             // Use the first positive response, so that a paused member does not delay the result.
             let probes = self.members.iter().enumerate().map(|(index, member)| {
                 Box::pin(async move {
-                    let hello = member
-                        .admin_command(doc! { "hello": 1 })
-                        .await
-                        .map_err(drop)?;
+                    let hello = member.hello().await.map_err(drop)?;
                     is_primary(&hello).then_some(index).ok_or(())
                 })
             });
@@ -159,6 +156,7 @@ impl ReplicaSet {
         join_all(
             self.members
                 .iter()
+                .filter(|member| member.is_running())
                 .map(|member| member.admin_command(command.clone())),
         )
         .await;

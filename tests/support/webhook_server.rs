@@ -16,6 +16,10 @@ use tokio::{
     task::JoinSet,
 };
 
+use super::{eventually, ports};
+
+const BIND_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Listens on a free port until dropped. Responds with 204 by default.
 pub struct WebhookServer {
     address: SocketAddr,
@@ -120,9 +124,10 @@ impl Reply {
 
 impl WebhookServer {
     pub async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        // Another socket could take an ephemeral port while the server is stopped.
+        let address = SocketAddr::from(([127, 0, 0, 1], ports::allocate(1)));
         let server = Self {
-            address: listener.local_addr().expect("an address"),
+            address,
             shared: Arc::new(Shared {
                 handler: Mutex::new(Arc::new(|_: &Request| Reply::status(204))),
                 requests: Mutex::default(),
@@ -131,7 +136,7 @@ impl WebhookServer {
             }),
             tasks: Mutex::default(),
         };
-        server.serve(listener);
+        server.serve(bind(address).await);
         server
     }
 
@@ -154,8 +159,7 @@ impl WebhookServer {
 
     /// Listens at the same address again.
     pub async fn restart(&self) {
-        let listener = TcpListener::bind(self.address).await;
-        self.serve(listener.expect("the port is still free"));
+        self.serve(bind(self.address).await);
     }
 
     /// Returns all fully received requests.
@@ -187,6 +191,14 @@ impl WebhookServer {
         });
         *self.tasks.lock().unwrap() = Some(tasks);
     }
+}
+
+/// Retries, because a child process holds a copy of a closed listener between `fork` and `exec`.
+async fn bind(address: SocketAddr) -> TcpListener {
+    eventually(BIND_TIMEOUT, "the port is free", async || {
+        TcpListener::bind(address).await.ok()
+    })
+    .await
 }
 
 async fn handle_connection(stream: TcpStream, shared: Arc<Shared>) {
