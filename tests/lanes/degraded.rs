@@ -52,7 +52,7 @@ async fn persistent_completion_failure_releases_lanes() {
         "the faulty instance must stay a member"
     );
     // The other instance resends the rows whose delivery was never recorded.
-    let duplicates = fixture.wait_delivered(&consumer).await.len();
+    let duplicates = fixture.wait_resent(&consumer).await.len();
     assert!(0 < duplicates && duplicates < 1_000, "{duplicates}");
     set.clear_fail_point().await;
     fixture.wait_owners(&cluster, 2).await;

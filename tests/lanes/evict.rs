@@ -88,7 +88,8 @@ async fn race_eviction(
     } })
     .await;
     eventually(TIMEOUT, "the eviction starts", async || {
-        is_evicting(client).await
+        // Polling can miss the whole eviction, in which case this attempt is lost.
+        is_evicting(client).await || !heartbeats(fixture).await.contains_key(&id)
     })
     .await;
     // Hold the heartbeat's response. Otherwise the member would renew the epoch, and the eviction

@@ -8,7 +8,7 @@ use mongodb::{Client, Collection, Database};
 use crate::{
     child::{INSTANCES, NAMESPACE},
     process::{Instance, InstanceBuilder},
-    support::{Delivery, ReplicaSet, TestConsumer, eventually, ids, row, servers, unique},
+    support::{Delivery, ReplicaSet, TestConsumer, eventually, ids, row, servers, state, unique},
     timeline::{self, Span},
 };
 
@@ -54,6 +54,11 @@ impl Fixture {
     pub fn slow_heartbeat(mut self) -> Self {
         self.heartbeat = Duration::from_secs(2);
         self
+    }
+
+    /// Creates an empty group, so that the first instance does not wait for a lease.
+    pub async fn create_group(&self) {
+        state::create_groups(&self.database, [self.group_id()]).await;
     }
 
     /// Returns a builder for an instance with the fixture's settings.
@@ -164,6 +169,14 @@ impl Fixture {
             "received a message that has no row"
         );
         consumer.duplicates()
+    }
+
+    /// Like [`wait_delivered`](Self::wait_delivered), but also waits for the confirmed resends of
+    /// rows that were already received. Adds one row, whose message is queued behind them.
+    pub async fn wait_resent(&self, consumer: &TestConsumer) -> Vec<Delivery> {
+        self.wait_published().await;
+        self.seed(1).await;
+        self.wait_delivered(consumer).await
     }
 
     /// Waits until all instances share the lanes evenly, and returns the time that took.

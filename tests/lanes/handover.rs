@@ -6,6 +6,7 @@ use libtest_mimic::Trial;
 
 use crate::{
     fixture::{Fixture, TIMEOUT, assert_one_owner},
+    process::Instance,
     support::{Proxy, eventually, servers},
     timeline, trial,
 };
@@ -24,10 +25,19 @@ fn amqp_uri(proxy: &Proxy) -> String {
     format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())
 }
 
+/// Returns the boot clock times at which `instance` logged `message`.
+fn log_times(instance: &Instance, message: &str) -> impl Iterator<Item = u64> {
+    let mut logs = instance.logs();
+    logs.retain(|line| line["message"] == message);
+    logs.into_iter().filter_map(|line| line["now"].as_u64())
+}
+
 /// Confirms never arrive. The owner aborts the connection after 10 s, and only then releases the
 /// lanes.
 async fn in_flight_rows_block_takeover_until_aborted() {
-    let fixture = Fixture::shared().await;
+    // An expired lease would end the drain early.
+    let fixture = Fixture::shared().await.slow_heartbeat();
+    fixture.create_group().await;
     let consumer = fixture.consume().await;
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
     let stuck = fixture.instance().env("TOA_OUTBOX_AMQP", amqp_uri(&proxy));
@@ -42,23 +52,21 @@ async fn in_flight_rows_block_takeover_until_aborted() {
     consumer.wait_for(128 + 1, TIMEOUT).await;
     let (start_nanos, start) = (timeline::now(), tokio::time::Instant::now());
     cluster.push(fixture.instance().start());
-    eventually(TIMEOUT, "the lanes are released", async || {
-        cluster[0].count_logs("released lanes") > 0
+    let released_at = eventually(TIMEOUT, "the lanes are released", async || {
+        log_times(&cluster[0], "released lanes").find(|&at| at > start_nanos)
     })
     .await;
-    let logs = cluster[0].logs();
-    let release = logs
-        .iter()
-        .find(|line| line["message"] == "released lanes")
-        .unwrap();
-    let delay = Duration::from_nanos(release["now"].as_u64().unwrap() - start_nanos);
+    // The drain starts when the joiner is admitted, which can take a heartbeat.
+    let revoked_at = log_times(&cluster[0], "lane assignment changed").find(|&at| at > start_nanos);
+    let drain = Duration::from_nanos(released_at - revoked_at.unwrap());
     assert!(
-        delay > Duration::from_secs(9) && delay < Duration::from_secs(14),
-        "{delay:?}"
+        drain > Duration::from_secs(9) && drain < Duration::from_secs(14),
+        "{drain:?}"
     );
+    let delay = Duration::from_nanos(released_at - start_nanos);
     assert!(cluster[1].count_logs("without lanes for longer than a lease") > 0);
     proxy.restore();
-    let duplicates = fixture.wait_delivered(&consumer).await;
+    let duplicates = fixture.wait_resent(&consumer).await;
     println!(
         "released after {delay:.2?}, {} of {BACKLOG} rows resent",
         duplicates.len()
@@ -112,7 +120,11 @@ async fn broker_outage_moves_lanes_to_healthy_instance() {
     // The healthy instance delivers the disconnected instance's writes.
     cluster[0].stop_writes().await;
     fixture.wait_delivered(&consumer).await;
-    assert_eq!(fixture.member_count().await, 2);
+    // A member that is evicted after a late heartbeat joins again.
+    eventually(TIMEOUT, "both instances are members", async || {
+        fixture.member_count().await == 2
+    })
+    .await;
     proxy.restore();
     fixture.wait_owners(&cluster, 2).await;
     fixture.seed(1_000).await;

@@ -26,9 +26,10 @@ pub fn tests() -> Vec<Trial> {
     ]
 }
 
-/// Pauses an instance mid-batch for three lease periods.
+/// Pauses an instance mid-batch until the others have taken over.
 async fn paused_instance_loses_its_lanes() {
-    let fixture = Fixture::shared().await;
+    let fixture = Fixture::shared().await.slow_heartbeat();
+    fixture.create_group().await;
     let consumer = fixture.consume().await;
     // Latency keeps rows in flight when the pause starts.
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
@@ -53,14 +54,14 @@ async fn paused_instance_loses_its_lanes() {
         consumer.wait_for(before + 3_500, TIMEOUT).await;
         cluster[0].pause();
         let paused_at = timeline::now();
-        tokio::time::sleep(fixture.heartbeat * 9).await;
+        fixture.wait_balanced(&cluster[1..]).await;
         let deadline = paused_at + timeline::nanos(fixture.heartbeat * 6);
         assert!(
             was_covered(&cluster[1..], paused_at, deadline),
             "every lane must have an owner within two lease periods"
         );
         // The others deliver every row first, so any later message is from the paused instance.
-        let duplicates = fixture.wait_delivered(&consumer).await.len();
+        let duplicates = fixture.wait_resent(&consumer).await.len();
         let sent = consumer.count();
         cluster[0].resume();
         fixture.wait_balanced(&cluster).await;
@@ -158,8 +159,17 @@ async fn failed_heartbeats_release_lanes_but_allow_writes() {
             .await;
         fixture.wait_owners(&cluster, 1).await;
         fixture.seed(1_000).await;
-        // The faulty instance keeps writing and delivering its own rows.
-        fixture.wait_published().await;
+        // The faulty instance keeps writing and delivering its own rows, so the backlog may never
+        // be empty. Wait for the rows that exist now.
+        let rows = fixture.rows();
+        let mut backlog = doc! { "published": false };
+        let ids = rows.distinct("_id", backlog.clone()).await.unwrap();
+        backlog.insert("_id", doc! { "$in": ids });
+        eventually(TIMEOUT, "the backlog is published", async || {
+            let count = rows.count_documents(backlog.clone()).await;
+            count.is_ok_and(|count| count == 0)
+        })
+        .await;
         set.clear_fail_point().await;
         fixture.wait_owners(&cluster, 2).await;
     }

@@ -17,7 +17,7 @@ use tokio::{
 use crate::{
     child,
     fixture::TIMEOUT,
-    support::{ClockOffset, eventually},
+    support::{ClockOffset, eventually, wait_sigterm_handler},
     timeline::{self, ClockJump, Span},
 };
 
@@ -121,6 +121,7 @@ impl Instance {
 
     /// Sends SIGTERM and waits for a successful exit.
     pub async fn stop(&mut self) {
+        wait_sigterm_handler(self.child.id().expect("a running process")).await;
         self.terminate();
         self.wait_stopped().await;
     }

@@ -11,7 +11,7 @@ use crate::{
     fixture::{Fixture, TIMEOUT, assert_one_owner},
     process::{Instance, InstanceBuilder},
     scale,
-    support::{ClockOffset, Proxy, TestConsumer, eventually, servers},
+    support::{ClockOffset, Proxy, TestConsumer, eventually, ids, servers},
     timeline, trial,
 };
 
@@ -66,7 +66,9 @@ struct Scenario {
 
 impl Scenario {
     async fn new() -> Self {
-        let fixture = Fixture::shared().await;
+        // After an eviction, the fast instance would deliver the whole backlog.
+        let fixture = Fixture::shared().await.slow_heartbeat();
+        fixture.create_group().await;
         let (mongo, clock) = (servers().await.mongo, BootClock::new());
         let mongo_proxy = Proxy::start(mongo.port(mongo.primary_index().await)).await;
         let amqp_proxy = Proxy::start(servers().await.rabbit.port()).await;
@@ -107,6 +109,9 @@ impl Scenario {
             },
         )
         .await;
+        // Otherwise these messages would count as sent after the suspension.
+        let published = ids(&self.fixture.rows(), doc! { "published": true }).await;
+        self.consumer.wait_for(published.len(), TIMEOUT).await;
         let remaining = before + ROWS as usize - self.consumer.distinct();
         assert!(
             remaining > 5 * MAX_IN_FLIGHT,

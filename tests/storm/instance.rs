@@ -14,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::support::eventually;
+use crate::support::{eventually, wait_sigterm_handler};
 
 pub const INSTANCES: usize = 3;
 
@@ -143,6 +143,7 @@ impl Instance {
 
     /// Sends SIGTERM and asserts a clean exit.
     pub async fn stop(&mut self) {
+        wait_sigterm_handler(self.process.as_ref().and_then(Child::id).unwrap()).await;
         self.signal(Signal::TERM);
         let result = timeout(TIMEOUT, self.process.take().unwrap().wait()).await;
         let status = result
