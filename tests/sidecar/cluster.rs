@@ -140,8 +140,8 @@ async fn rows_written_during_rebalance_arrive_once() {
             "round {round}: {:?}",
             start.elapsed()
         );
-        // The startup log line shows that the SIGTERM handler is installed.
-        joining.wait_for_log("starting toa-outbox").await;
+        // An instance that stops while joining can hold up the next round until its lease expires.
+        fixture.wait_for_lanes(&joining).await;
         assert!(joining.stop().await.success());
     }
     fixture.wait_published().await;

@@ -200,7 +200,9 @@ async fn foreign_rows_reach_library_only_label() {
 /// The service starts first and does not know the webhook.
 #[tokio::test]
 async fn sidecar_only_sink_receives_library_rows() {
-    let fixture = WebhookFixture::new().await;
+    let mut fixture = WebhookFixture::new().await;
+    // The service must record each row before it becomes due for the sidecar, in three intervals.
+    fixture.base = fixture.base.with_slow_timers();
     let (base, toml) = (&fixture.base, fixture.component("\"created\"", ""));
     let created = base.consumer().await;
     let service = open_service(base, Label::created()).await;
@@ -228,7 +230,7 @@ async fn sidecar_only_sink_receives_library_rows() {
 /// Both serve the same label. The service evicts the sidecar from their group.
 #[tokio::test]
 async fn service_takes_over_from_stalled_sidecar() {
-    let fixture = Fixture::shared().await;
+    let fixture = Fixture::shared().await.with_slow_timers();
     let consumer = fixture.consumer().await;
     fixture.write(1).await;
     let sidecar = start_declared(&fixture);

@@ -53,7 +53,7 @@ async fn foreign_rows_are_published_immediately() {
 
 #[tokio::test]
 async fn new_collections_are_discovered() {
-    let fixture = Fixture::shared().await;
+    let fixture = Fixture::shared().await.with_slow_timers();
     let consumer = fixture.consumer().await;
     let sidecar = fixture.sidecar();
     sidecar.wait_for_log("no outbox collections found").await;
@@ -66,11 +66,14 @@ async fn new_collections_are_discovered() {
 
 #[tokio::test]
 async fn scheduled_rows_are_published_when_due() {
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_slow_timers();
     fixture.interval = Duration::from_secs(60);
     fixture.write(1).await;
     let consumer = fixture.consumer().await;
     let sidecar = fixture.sidecar();
+    fixture.wait_published().await;
+    // Only the change stream schedules a wakeup, so wait for a delivery that shows it is open.
+    fixture.write(1).await;
     fixture.wait_published().await;
     let row_due_in = |millis: i64| {
         let (id, mut row) = row(doc! {});
@@ -78,9 +81,9 @@ async fn scheduled_rows_are_published_when_due() {
         row.insert("pending", pending);
         (id, row)
     };
+    let start = Instant::now();
     let (soon, soon_row) = row_due_in(700);
     let (late, late_row) = row_due_in(3_600_000);
-    let start = Instant::now();
     fixture
         .rows()
         .insert_many([soon_row, late_row])

@@ -232,9 +232,13 @@ async fn removed_sink_starts_now_again() {
     fixture.cli(&["init", fixture.rows().name()], &[]).await;
     let sink = webhook(&hook, "*") + "start = 'now'";
     run_without_rows(&fixture, &sink).await;
-    let output = fixture
-        .cli(&["sinks", "remove", "hook", "--yes"], &[])
-        .await;
+    // The creator of a group cannot leave it at once, so it counts as alive for up to a lease.
+    let output = eventually(TIMEOUT, "the sink is no longer served", async || {
+        let args = ["sinks", "remove", "hook", "--yes"];
+        let output = fixture.cli(&args, &[]).await;
+        (!output.contains("is served by")).then_some(output)
+    })
+    .await;
 
     let ids = fixture.emit("placed", 5).await;
     let _sidecar = fixture.sidecar_with_config(&sink);

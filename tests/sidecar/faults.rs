@@ -29,7 +29,8 @@ async fn standalone_server_is_rejected_with_one_line() {
 #[tokio::test]
 async fn lost_history_reopens_change_stream() {
     let mongo = ReplicaSet::start(1).await;
-    let mut fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;
+    let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;
+    let mut fixture = fixture.with_slow_timers();
     fixture.mongodb.push_str("&appName=follower");
     fixture.write(1).await;
     let consumer = fixture.consumer().await;

@@ -10,6 +10,13 @@ use serde_json::Value;
 
 use crate::{process::TIMEOUT, support::eventually, webhook::WebhookFixture};
 
+/// Uses a long heartbeat, because a lease that expires during a slow `fsync` duplicates lines.
+async fn fixture() -> WebhookFixture {
+    let mut fixture = WebhookFixture::new().await;
+    fixture.base.heartbeat = Duration::from_secs(2);
+    fixture
+}
+
 fn log_path(fixture: &WebhookFixture) -> PathBuf {
     fixture.dir.path().join("pots.jsonl")
 }
@@ -20,14 +27,16 @@ fn file_sink(path: &Path) -> String {
     )
 }
 
-/// Returns the row id of each line. Panics on a partial line.
-fn read_ids(path: &Path) -> Vec<String> {
+/// Returns the row id of each line, or `None` if the last line is incomplete, as during a write.
+/// Panics on any other partial line.
+fn read_ids(path: &Path) -> Option<Vec<String>> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let row_id = |line: &str| {
         let line: Value = serde_json::from_str(line).expect(line);
         line["row"].as_str().unwrap().to_owned()
     };
-    text.lines().map(row_id).collect()
+    let is_complete = text.is_empty() || text.ends_with('\n');
+    is_complete.then(|| text.lines().map(row_id).collect())
 }
 
 /// Waits until the file contains exactly `ids`, in any order.
@@ -37,9 +46,10 @@ async fn wait_for_ids(path: &Path, mut ids: Vec<String>) {
         TIMEOUT,
         &format!("the file has exactly the {} expected rows", ids.len()),
         async || {
-            let mut actual = read_ids(path);
-            actual.sort();
-            actual == ids
+            read_ids(path).is_some_and(|mut actual| {
+                actual.sort();
+                actual == ids
+            })
         },
     )
     .await;
@@ -48,7 +58,7 @@ async fn wait_for_ids(path: &Path, mut ids: Vec<String>) {
 /// Covers both `logrotate` modes (rename and `copytruncate`) and deleting the file.
 #[tokio::test]
 async fn rotated_or_truncated_file_is_reopened() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = fixture().await;
     let log = log_path(&fixture);
     let before = fixture.base.write(10).await;
     let sidecar = fixture.start(&file_sink(&log));
@@ -65,7 +75,7 @@ async fn rotated_or_truncated_file_is_reopened() {
         .unwrap();
     wait_for_ids(&log, fixture.base.write(10).await).await;
     assert_eq!(
-        read_ids(&rotated).len(),
+        read_ids(&rotated).unwrap().len(),
         before.len(),
         "the rotated file should not grow"
     );
@@ -76,7 +86,7 @@ async fn rotated_or_truncated_file_is_reopened() {
 /// A full disk is a sink outage, so it must not use up the single allowed attempt.
 #[tokio::test]
 async fn full_disk_causes_no_dead_letters() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = fixture().await;
     let log = log_path(&fixture);
     std::os::unix::fs::symlink("/dev/full", &log).unwrap();
     let ids = fixture.base.write(20).await;
@@ -92,7 +102,7 @@ async fn full_disk_causes_no_dead_letters() {
 
 #[tokio::test]
 async fn unopenable_file_affects_only_its_sink() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = fixture().await;
     let log = fixture.dir.path().join("later/pots.jsonl");
     let consumer = fixture.base.consumer().await;
     let toml = format!("listen = \"127.0.0.1:0\"\n{}", file_sink(&log));

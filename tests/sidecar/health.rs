@@ -125,7 +125,7 @@ async fn deleted_exchange_does_not_delay_others() {
     let proxy = Proxy::start(rabbit.port()).await;
     let proxy_uri = format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port());
     let good = Fixture {
-        // A lease expiry on a busy machine would cause a reconnect, which redeclares the exchange.
+        // A lease expiry on a busy machine would cause a reconnect, which the test forbids.
         heartbeat: Duration::from_secs(2),
         ..Fixture::with_servers(mongo, &proxy_uri).await
     };
@@ -170,7 +170,6 @@ async fn deleted_exchange_does_not_delay_others() {
         let sent = 201 + round * 10;
         consumer.wait_for(sent, Duration::from_secs(10)).await;
     }
-    // A reconnect would have redeclared the exchange.
     assert!(sidecar.logs("lost the connection").is_empty());
     assert_eq!(
         bad.unpublished().await,
@@ -188,10 +187,11 @@ async fn deleted_exchange_does_not_delay_others() {
     let late_consumer = TestConsumer::bind(&rabbit.uri(), &exchange).await;
     late_consumer.wait_for(20, TIMEOUT).await;
     bad.wait_published().await;
-    // Allow two channel errors per second: one on the shared channel, one on the isolation channel.
+    // Up to eight concurrent batches fail before the breaker opens. Its backoff then admits three
+    // probes in the first second, and two in each further one.
     let (closed, allowed) = (
         rabbit.missing_exchange_errors(&exchange),
-        2 + 2 * start.elapsed().as_secs(),
+        8 + 3 + 2 * start.elapsed().as_secs(),
     );
     assert!(
         closed > 0 && closed as u64 <= allowed,
@@ -313,27 +313,22 @@ async fn failing_polls_fail_readiness() {
     settings.push(("LISTEN", "127.0.0.1:0".into()));
     let sidecar = Sidecar::start(&settings);
     fixture.wait_published().await;
-    let wait_for_status = async |expected: u16| {
-        eventually(TIMEOUT, &format!("/readyz is {expected}"), async || {
-            let (status, body) = sidecar.get("/readyz").await;
-            (status == expected).then_some(body)
-        })
-        .await
-    };
-    wait_for_status(200).await;
+    let is_ready = async || sidecar.get("/readyz").await.0 == 200;
+    eventually(TIMEOUT, "the sidecar is ready", async || is_ready().await).await;
 
     let namespace = fixture.rows().namespace().to_string();
     let data = doc! { "failCommands": ["find"], "namespace": &namespace, "errorCode": 8 };
     mongo
         .fail_command(doc! { "mode": "alwaysOn", "data": data })
         .await;
-    let body = wait_for_status(503).await;
-    assert!(
-        body.contains("relay: failed") && body.contains(&namespace),
-        "{body}"
-    );
+    // A late heartbeat can fail readiness too, so wait for this cause.
+    eventually(TIMEOUT, "/readyz reports the failing poll", async || {
+        let (status, body) = sidecar.get("/readyz").await;
+        status == 503 && body.contains("relay: failed") && body.contains(&namespace)
+    })
+    .await;
     assert_eq!(sidecar.get("/livez").await.0, 200);
 
     mongo.clear_fail_point().await;
-    wait_for_status(200).await;
+    eventually(TIMEOUT, "the sidecar recovers", async || is_ready().await).await;
 }

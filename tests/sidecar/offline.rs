@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bson::{Document, doc};
+use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -194,7 +195,10 @@ async fn offline_sink_survives_registry_loss() {
         sidecar.kill();
         // Let the remaining instance refresh its registry snapshot, so that it knows the webhooks.
         sleep(Duration::from_secs(5)).await;
+        // Otherwise the instance could restore a deleted document before the backup inserts it.
+        broker.signal(Signal::STOP);
         state::restore_registry(&base.database, backup).await;
+        broker.signal(Signal::CONT);
         write_after_member_loss(base).await;
         written += 10;
         created.wait_for(written, TIMEOUT).await;

@@ -39,7 +39,9 @@ async fn write_concurrently(fixture: &Fixture, per_writer: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commit_order_survives_owner_crash() {
-    let fixture = WebhookFixture::new().await;
+    let mut fixture = WebhookFixture::new().await;
+    // An expired lease would abort a request and cause a second rewind.
+    fixture.base.heartbeat = Duration::from_secs(2);
     let toml = fixture.sink("warehouse", "order = \"commit\"");
     let commits = CommitLog::start(&fixture.base.rows()).await;
     fixture.base.write(1).await;
@@ -90,7 +92,9 @@ async fn ordered_sink_starts_at_beginning_or_now() {
     let sidecar = fixture.start(&toml);
     fixture.wait_for("warehouse", 300).await;
     eventually(TIMEOUT, "both sinks have started", async || {
-        sidecar.logs(OWNER_LOG).len() == 2
+        let lines = sidecar.logs(OWNER_LOG);
+        let has_started = |sink: &&str| lines.iter().any(|line| line.contains(*sink));
+        ["warehouse", "search"].iter().all(has_started)
     })
     .await;
     let mut after = Vec::new();
@@ -173,6 +177,8 @@ async fn rows_written_during_startup_stay_in_order() {
     let mut fixture = WebhookFixture::new().await;
     // Makes registry refreshes as infrequent as possible.
     fixture.base.interval = Duration::from_secs(4);
+    // The test asserts zero duplicates, so the lease must not expire on a busy machine.
+    fixture.base.heartbeat = Duration::from_secs(2);
     let consumer = fixture.base.consumer().await;
     // The seeding sidecar leaves the group, so the next one acquires its lanes immediately.
     fixture.seed_published(1).await;
@@ -428,16 +434,13 @@ async fn ordered_sink_supports_operator_commands() {
     let ids = fixture.base.write(3).await;
     eventually(
         TIMEOUT,
-        "`status` reports three outstanding rows",
+        "`status` reports a served sink with three outstanding rows",
         async || {
             let status = fixture.cli_json(&["status", "--json"]).await;
             let is_warehouse = |sink: &&Value| sink["sink"] == "warehouse";
             let sink = status.iter().find(is_warehouse).unwrap();
-            assert_eq!(
-                (&sink["order"], &sink["isServed"]),
-                (&"commit".into(), &true.into())
-            );
-            sink["outstanding"] == 3
+            assert_eq!(sink["order"], "commit");
+            sink["isServed"] == true && sink["outstanding"] == 3
         },
     )
     .await;
@@ -499,8 +502,9 @@ async fn ordered_sink_stays_fast_with_hundred_collections() {
     )
     .await;
     fixture.base.interval = Duration::from_secs(60);
-    // Startup saturates two cores, and a shorter lease would expire during it.
-    fixture.base.heartbeat = Duration::from_secs(3);
+    // Startup saturates two cores, and a shorter lease would expire during it. The test also counts
+    // timeouts, and a heartbeat times out after three quarters of this interval.
+    fixture.base.heartbeat = Duration::from_secs(5);
     let names = (0..100).map(|n| format!("{}_{n}_outbox", fixture.base.collection));
     let names: Vec<String> = names.collect();
     let consumer = fixture.base.consumer().await;
@@ -645,7 +649,9 @@ async fn start_blocked(fixture: &WebhookFixture) -> (Sidecar, Document) {
 
 #[tokio::test]
 async fn blocking_row_is_reported_once() {
-    let fixture = WebhookFixture::new().await;
+    let mut fixture = WebhookFixture::new().await;
+    // The test counts log lines, and an expired lease would add several.
+    fixture.base.heartbeat = Duration::from_secs(3);
     let (sidecar, bad_row) = start_blocked(&fixture).await;
     let id = match bad_row.get("_id") {
         Some(bson::Bson::Binary(id)) => uuid::Uuid::from_slice(&id.bytes).unwrap().to_string(),

@@ -86,7 +86,7 @@ async fn non_outbox_with_outbox_name_is_untouched() {
 
 #[tokio::test]
 async fn empty_collection_is_skipped_until_first_row() {
-    let fixture = Fixture::shared().await;
+    let fixture = Fixture::shared().await.with_slow_timers();
     let name = fixture.rows().name().to_owned();
     fixture.database.create_collection(&name).await.unwrap();
     let consumer = fixture.consumer().await;
@@ -194,7 +194,9 @@ async fn manually_reopened_row_is_resent_and_retained() {
     let servers = servers().await;
     let proxy = Proxy::start(servers.rabbit.port()).await;
     let proxy_uri = format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port());
-    let fixture = Fixture::with_servers(servers.mongo, &proxy_uri).await;
+    let fixture = Fixture::with_servers(servers.mongo, &proxy_uri)
+        .await
+        .with_slow_timers();
     let created = TestConsumer::bind(&servers.rabbit.uri(), &fixture.exchange("created")).await;
     fixture.write(3).await;
     let sidecar = fixture.sidecar();

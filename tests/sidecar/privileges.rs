@@ -14,6 +14,11 @@ use crate::{
     support::{MockSink, ReplicaSet, SinkHarness, TestConsumer, eventually, servers, state},
 };
 
+const MEMBERSHIP_FAILED: &str = "membership request failed";
+
+/// Matches both "Unauthorized" and "not authorized".
+const UNAUTHORIZED: &str = "authorized";
+
 /// A private replica set with authentication enabled.
 struct AuthFixture {
     mongo: ReplicaSet,
@@ -102,7 +107,9 @@ async fn documented_role_is_sufficient() {
     fixture.wait_published().await;
     consumer.wait_for(2, TIMEOUT).await;
     assert_eq!(consumer.count(), 2);
-    let warnings = sidecar.logs(" WARN ");
+    let mut warnings = sidecar.logs(" WARN ");
+    // A heartbeat can time out on a busy machine, whatever the privileges.
+    warnings.retain(|line| !line.contains(MEMBERSHIP_FAILED) || line.contains(UNAUTHORIZED));
     assert!(warnings.is_empty(), "{warnings:?}");
     assert!(sidecar.stop().await.success());
 }
@@ -213,15 +220,20 @@ async fn repeated_authorization_errors_are_throttled() {
     fixture.wait_published().await;
     auth.revoke("toaOutbox", "outbox_members", &["update"])
         .await;
-    let message = "membership request failed";
+    // Leaves out timeouts, which are throttled separately.
+    let denials = || {
+        let mut lines = sidecar.logs(MEMBERSHIP_FAILED);
+        lines.retain(|line| line.contains(UNAUTHORIZED));
+        lines
+    };
     eventually(TIMEOUT, "the request fails ten times", async || {
         // A write advances the cluster time, which the error quotes.
         fixture.write(1).await;
-        let lines = sidecar.logs(message);
+        let lines = denials();
         lines.len() > 10 || lines.iter().any(|line| line.contains("count=10"))
     })
     .await;
-    let lines = sidecar.logs(message);
+    let lines = denials();
     // The heartbeat and the rejoin request are throttled separately.
     assert!(lines.len() <= 4, "{} lines: {lines:#?}", lines.len());
 }

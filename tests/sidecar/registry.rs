@@ -212,7 +212,11 @@ async fn assert_orphaned_until_removed(old_events: &str, dropped: &str) {
     base.wait_published().await;
     assert_eq!(fixture.count_received("hook", &placed), 6);
     assert_eq!(fixture.count_received("hook", &paid), 0);
-    assert!(!has_orphaned_label(&fixture).await);
+    // The remaining label also counts as orphaned while the sidecar's heartbeat is overdue.
+    eventually(TIMEOUT, "no label is orphaned", async || {
+        !has_orphaned_label(&fixture).await
+    })
+    .await;
 }
 
 #[tokio::test]

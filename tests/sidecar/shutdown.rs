@@ -11,8 +11,8 @@ use crate::{
     support::{Proxy, Rabbit, ReplicaSet, TestConsumer, eventually, servers},
 };
 
-/// Covers draining, leaving the group, and a margin for a busy machine.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(13);
+/// Covers draining (10 s), leaving the group (1 s), and a margin for a busy machine.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 const ROWS: usize = 1000;
 
@@ -140,12 +140,13 @@ async fn second_signal_exits_immediately() {
         .wait_for_log("shutting down; send a second signal")
         .await;
     // Signals in quick succession count as one, because `npx` delivers a single Ctrl-C twice.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
     let start = Instant::now();
     fixture.sidecar.signal(Signal::TERM);
     assert_eq!(fixture.sidecar.wait().await.code(), Some(1));
+    // Without the second signal, shutdown would take at least 5 s more.
     assert!(
-        start.elapsed() < Duration::from_secs(2),
+        start.elapsed() < Duration::from_secs(4),
         "{:?}",
         start.elapsed()
     );

@@ -25,7 +25,7 @@ fn start(fixture: &Fixture, file: &Path, toml: &str, with_broker: bool) -> Sidec
 fn hook_config(url: &str) -> String {
     format!(
         "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [\"*.created\"]\nurl = \"{url}\"\n\
-         secret = \"whsec_{SECRET}\"\ntimeout = \"1s\"\n"
+         secret = \"whsec_{SECRET}\"\n"
     )
 }
 
@@ -77,7 +77,8 @@ async fn hung_webhook_does_not_delay_other_sinks() {
     server
         .respond_with(|_| Reply::Delayed(Duration::from_secs(3600), Box::new(Reply::status(204))));
     let toml = format!(
-        "{}[[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {log:?}\n",
+        "{}timeout = \"1s\"\n\
+         [[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {log:?}\n",
         hook_config(&server.url("/pots"))
     );
     let sidecar = start(&fixture, &file, &toml, true);

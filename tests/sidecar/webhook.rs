@@ -89,8 +89,7 @@ impl WebhookFixture {
         let sidecar = self.base.sidecar();
         self.base.wait_published().await;
         assert!(sidecar.stop().await.success());
-        fs::write(self.config_path(), "").unwrap();
-        self.cli_json(&["sinks", "remove", "amqp", "--json"]).await;
+        self.remove_sink(&["amqp"]).await;
         ids
     }
 

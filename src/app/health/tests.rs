@@ -109,6 +109,7 @@ impl TestServer {
 
 #[tokio::test]
 async fn live_but_not_ready_at_startup() {
+    let started = std::time::Instant::now();
     let server = TestServer::start().await;
     assert_eq!(server.get("/livez").await.0, 200);
     let (status, response) = server.get("/readyz").await;
@@ -117,10 +118,11 @@ async fn live_but_not_ready_at_startup() {
         response.contains("sink amqp: failed: not connected\n"),
         "{response}"
     );
-    assert!(
-        response.contains("mongodb: failed: unreachable for 0 s: not checked yet\n"),
-        "{response}"
-    );
+    let has_age = |seconds: u64| {
+        let line = format!("mongodb: failed: unreachable for {seconds} s: not checked yet\n");
+        response.contains(&line)
+    };
+    assert!((0..=started.elapsed().as_secs()).any(has_age), "{response}");
 }
 
 #[tokio::test]
