@@ -60,6 +60,9 @@ async fn only_committed_rows_arrive_across_broker_restarts() {
     let fixture = Fixture::new(&servers().await.mongo.uri(), &rabbit.uri()).await;
     let queue = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
     let outbox = fixture.open().await;
+    // Concurrent transactions that create the collection would conflict until they time out.
+    let create = fixture.database.create_collection(outbox.entities().name());
+    create.await.unwrap();
     let (tasks, per_task) = (32, if is_soak() { 10_000 / 32 + 1 } else { 100 });
     let (done, before) = (Arc::new(AtomicUsize::new(0)), memory(std::process::id()));
     let writers = (0..tasks).map(|task| {
@@ -126,9 +129,9 @@ async fn only_committed_rows_arrive_across_broker_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn graceful_restarts_cause_no_duplicates() {
-    let mut fixture = Fixture::shared().await;
-    // The gap must exceed the time from commit to completion, or the pump resends the row.
-    fixture.settings.interval = Duration::from_secs(1);
+    let mut fixture = Fixture::shared().await.with_long_lease();
+    // The writer's lease of two intervals must outlast a stall, or the last rows are left unsent.
+    fixture.settings.interval = Duration::from_secs(3);
     let created = fixture.consume("created").await;
     let (restarts, tasks, per_task) = (5, 16, 25);
     for restart in 0..restarts {
@@ -171,7 +174,7 @@ async fn retention_change_is_applied() {
 /// One row is at the BSON size limit, so the update that marks it as published fails.
 #[tokio::test]
 async fn oversized_row_does_not_block_other_completions() {
-    let fixture = Fixture::shared().await;
+    let fixture = Fixture::shared().await.with_long_lease();
     let created = fixture.consume("created").await;
     let limit = 16 * 1024 * 1024;
     fixture

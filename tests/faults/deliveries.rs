@@ -40,7 +40,7 @@ impl Sink for RejectingSink {
 /// A poll must not examine rows that are in backoff or whose label this instance does not serve.
 #[tokio::test]
 async fn poll_skips_undeliverable_rows() {
-    let fixture = Fixture::shared().await;
+    let fixture = Fixture::shared().await.with_long_lease();
     let with_sink = |builder: Builder| builder.sink("well", ["*"], AcceptingSink);
     let outbox = fixture.open_manual(with_sink).await;
     let tomorrow = DateTime::from_millis(DateTime::now().timestamp_millis() + 86_400_000);
@@ -90,7 +90,7 @@ async fn poll_skips_undeliverable_rows() {
 /// Every rejected delivery becomes a dead letter, and the broker still receives each row once.
 #[tokio::test]
 async fn rejecting_sink_does_not_block_others() {
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings.interval = Duration::from_millis(200);
     let created = fixture.consume("created").await;
     let builder = Outbox::builder(

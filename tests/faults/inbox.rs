@@ -79,8 +79,10 @@ async fn handler_is_retried_when_commit_fails() {
         fixture.component.clone(),
         fixture.settings.clone(),
     );
-    let builder =
-        builder.consume_once("billing", fixture.exchange("placed"), move |tx, message| {
+    let builder = builder.consume_once(
+        "billing",
+        fixture.exchange("created"),
+        move |tx, message| {
             let bills = bills.clone();
             Box::pin(async move {
                 if message.attempt() == 1 {
@@ -89,10 +91,11 @@ async fn handler_is_retried_when_commit_fails() {
                 }
                 Ok(())
             })
-        });
+        },
+    );
     let outbox = builder.open().await.unwrap();
-    let transaction = outbox.transaction(async |tx| tx.emit(Event::named("placed", 1)).await);
-    transaction.await.unwrap();
+    // Insert the row directly, because a slow commit would exceed the short transaction timeout.
+    fixture.seed(1, |_, _| {}).await;
     fixture.drained().await;
     outbox.shutdown().await;
 }

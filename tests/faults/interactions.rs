@@ -163,8 +163,7 @@ async fn writer_may_start_before_consumer() {
 /// send them to the broker again.
 #[tokio::test]
 async fn joining_during_sink_pause_causes_no_duplicates() {
-    let mut fixture = Fixture::shared().await;
-    fixture.settings.heartbeat = Duration::from_secs(1);
+    let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings.interval = Duration::from_secs(2);
     let created = fixture.consume("created").await;
     let open = async || {
@@ -333,7 +332,7 @@ async fn ordered_delivery_keeps_schedule_for_other_sinks() {
 /// The writer picks a lane that it owns, so no other pump finds the row when it becomes due.
 #[tokio::test]
 async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings.interval = Duration::from_secs(2);
     let handler = slow_sink(1, Duration::from_secs(14));
     let open = async || {
@@ -354,8 +353,7 @@ async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
 /// The handler outlasts the drain, so the rebalance aborts the call.
 #[tokio::test]
 async fn rebalance_repeats_only_the_in_flight_call() {
-    let mut fixture = Fixture::shared().await;
-    fixture.settings.heartbeat = Duration::from_secs(1);
+    let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings.interval = Duration::from_secs(1);
     let (busy, idle) = (
         slow_sink(1, Duration::from_secs(20)),

@@ -1,5 +1,7 @@
 //! Metrics during normal delivery and during failures.
 
+use std::time::Duration;
+
 use bson::doc;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use toa_outbox::{BatchError, Message, Outbox, Outcome, Sink};
@@ -28,6 +30,8 @@ async fn row_outcomes_are_counted() {
     let rabbit = exclusive_broker().await;
     let mut fixture = Fixture::shared().await;
     fixture.settings.amqp = vec![rabbit.uri()];
+    // A row that outlasts the writer's lease of two intervals would be counted in two batches.
+    fixture.settings.interval = Duration::from_secs(2);
     let base_labels = format!("component=\"{}.pots\",sink=\"amqp\"", fixture.namespace());
     let expect_metric = async |name: &str, labels: &str, expected: f64| {
         let key = format!("toa_outbox_{name}{{{base_labels}{labels}}}");

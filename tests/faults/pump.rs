@@ -323,7 +323,10 @@ async fn backlog_drains_in_one_poll() {
     fixture.seed(rows, |_, _| {}).await;
     let created = fixture.consume("created").await;
     let outbox = fixture.open().await;
-    created.wait_for(rows as usize, TIMEOUT).await;
+    // Ends before the second poll, but after the half interval for which a stalled broker defers
+    // the queued rows.
+    let limit = Duration::from_secs(55);
+    created.wait_for(rows as usize, limit).await;
     fixture.drained().await;
     outbox.run_once().await.unwrap();
     outbox.shutdown().await;

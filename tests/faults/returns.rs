@@ -96,10 +96,10 @@ async fn shared_connection_keeps_confirms_separate() {
 
     eventually(
         TIMEOUT,
-        "the accepted rows are marked published",
+        "the queue is full and its rows are marked published",
         async || {
             let depth = u64::from(admin.depth(&full_queue).await);
-            depth > 0 && nacked.count(doc! { "published": true }).await >= depth
+            depth >= 10 && nacked.count(doc! { "published": true }).await >= depth
         },
     )
     .await;

@@ -166,14 +166,24 @@ async fn poll_skips_backlog_of_throttled_sink() {
     wait_notified(&called).await;
     // Wait for the poll that called the sink to finish.
     outbox.run_once().await.unwrap();
-    let queries = fixture.profile_polls(&outbox, POLLS).await;
     // Two queries per poll for the broker and none for the sink. The startup poll may count too.
     let expected = 2 * POLLS..=2 * (POLLS + 1);
-    assert!(expected.contains(&queries.len()), "{queries:?}");
-    for query in &queries {
-        assert_eq!(query.get_i32("docsExamined").unwrap(), 0, "{query}");
-        assert!(query.get_i32("keysExamined").unwrap() <= 2 * 128, "{query}");
-    }
+    // The throttled rows wake the pumps several more times while they are being released.
+    eventually(TIMEOUT, "the background polls have ended", async || {
+        let queries = fixture.profile_polls(&outbox, POLLS).await;
+        assert!(queries.len() >= 2 * POLLS, "{queries:?}");
+        for query in &queries {
+            assert_eq!(query.get_i32("docsExamined").unwrap(), 0, "{query}");
+            assert!(query.get_i32("keysExamined").unwrap() <= 2 * 128, "{query}");
+        }
+        let is_idle = expected.contains(&queries.len());
+        if !is_idle {
+            let profile = fixture.database.collection::<Document>("system.profile");
+            profile.drop().await.unwrap();
+        }
+        is_idle
+    })
+    .await;
     outbox.shutdown().await;
 }
 
@@ -321,6 +331,13 @@ async fn hanging_sink_does_not_extend_shutdown() {
     }
     wait_notified(&called).await;
     created.wait_for(10, TIMEOUT).await;
+    // The shutdown timeout is too short to rely on for the broker's confirms and the row updates.
+    eventually(
+        TIMEOUT,
+        "only the hanging sink is outstanding",
+        async || state::count_outstanding(&fixture.rows(), &["hung/created"]).await == 10,
+    )
+    .await;
     let started = Instant::now();
     let report = outbox.shutdown().await;
     assert!(started.elapsed() < TIMEOUT / 2);

@@ -147,12 +147,12 @@ async fn missing_client_certificate_is_reported() {
     let log = LogCapture::start();
     let outbox = fixture.open().await;
     let port = broker.rabbit.tls_port().to_string();
-    let lines = || log.crate_lines(&port);
-    let line = eventually(TIMEOUT, "the error is logged", async || {
-        lines().into_iter().next()
+    // Other tests' lines may contain the port's digits, and a reset may overtake the TLS alert.
+    let line = eventually(TIMEOUT, "the certificate error is logged", async || {
+        let mut lines = log.crate_lines(&port).into_iter();
+        lines.find(|line| line.contains("certificate and key"))
     })
     .await;
-    assert!(line.contains("certificate and key"), "{line}");
     println!("{line}");
     outbox.shutdown().await;
 }
