@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{process::TIMEOUT, support::eventually};
+use crate::{console::TIMEOUT, support::eventually};
 
 /// With `--remote-debugging-pipe`, Chromium reads commands from fd 3 and writes responses to fd 4.
 const LAUNCH_SCRIPT: &str = r#"exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;

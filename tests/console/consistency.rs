@@ -11,9 +11,8 @@ use tokio::{
 
 use crate::{
     browser::Browser,
-    console::ConsoleFixture,
+    console::{ConsoleFixture, TIMEOUT},
     fixture::row,
-    process::TIMEOUT,
     support::{Reply, eventually, state},
 };
 
@@ -44,42 +43,44 @@ async fn console_cli_and_database_agree() {
             Reply::status(500)
         }
     });
-    fixture.base.write(7).await;
+    // A fifth failure would open the circuit breaker. Its health issue is stored asynchronously and
+    // changes the failure groups, so the console and the CLI could see different states.
+    fixture.base.write(4).await;
     let rows = fixture.base.rows();
-    let clay = (0..4).map(|_| row(doc! { "material": "clay" }).1);
+    let clay = (0..3).map(|_| row(doc! { "material": "clay" }).1);
     rows.insert_many(clay).await.unwrap();
     eventually(
         TIMEOUT,
-        "4 deliveries are dead and 7 are retrying",
+        "3 deliveries are dead and 4 are retrying",
         async || {
             let failed = state::failed(&rows).await;
             let dead = failed.iter().filter(|delivery| delivery.is_dead).count();
-            (failed.len() - dead, dead) == (7, 4)
+            (failed.len() - dead, dead) == (4, 3)
         },
     )
     .await;
     let outstanding = rows.count_documents(doc! { "published": false });
-    assert_eq!(outstanding.await.unwrap(), 7);
+    assert_eq!(outstanding.await.unwrap(), 4);
 
     // The console caches the status and the failures at startup, and they expire independently.
     let status = eventually(TIMEOUT, "the status is up to date", async || {
         let status = get_json(&browser, &fixture, "/api/status").await;
-        let is_current = status["sinks"][0]["dead"] == 4;
+        let is_current = status["sinks"][0]["dead"] == 3;
         is_current.then_some(status)
     })
     .await;
     let cli = cli_json(&fixture, &["status"]).await;
-    for (field, count) in [("unpublished", 7), ("published", 4)] {
+    for (field, count) in [("unpublished", 4), ("published", 3)] {
         assert_eq!(status["collections"][0][field], count, "{status}");
         assert_eq!(cli[0][field], count, "{cli:?}");
     }
-    for (field, count) in [("outstanding", 7), ("retrying", 7), ("dead", 4)] {
+    for (field, count) in [("outstanding", 4), ("retrying", 4), ("dead", 3)] {
         assert_eq!(status["sinks"][0][field], count, "{status}");
         assert_eq!(cli[1][field], count, "{cli:?}");
     }
     let failures = eventually(TIMEOUT, "the failures are up to date", async || {
         let failures = get_json(&browser, &fixture, "/api/failures").await;
-        let is_current = failures[1]["deliveries"] == 4;
+        let is_current = failures[1]["deliveries"] == 3;
         is_current.then_some(failures)
     })
     .await;
@@ -98,11 +99,11 @@ async fn console_cli_and_database_agree() {
     let failures = summarize(failures.as_array().unwrap());
     assert_eq!(failures, summarize(&cli));
     let counts: Vec<&Value> = failures.iter().map(|(count, ..)| count).collect();
-    assert_eq!(counts, [7, 4], "{failures:?}");
+    assert_eq!(counts, [4, 3], "{failures:?}");
     for (state, count) in [
-        ("outstanding", 7),
-        ("retrying", 7),
-        ("dead", 4),
+        ("outstanding", 4),
+        ("retrying", 4),
+        ("dead", 3),
         ("delivered", 0),
     ] {
         let page = get_json(&browser, &fixture, &format!("/api/rows?state={state}")).await;

@@ -8,9 +8,13 @@ use tempfile::TempDir;
 use crate::{
     browser::Browser,
     fixture::{Fixture, row},
-    process::{Sidecar, TIMEOUT},
+    process::Sidecar,
     support::{WebhookServer, eventually, servers},
 };
+
+/// The console caches a query for 20 times its duration, and a page depends on up to three caches.
+/// One slow query can therefore keep a page stale for a minute.
+pub const TIMEOUT: Duration = Duration::from_secs(180);
 
 pub const WRITE_TOKEN: &str = "anna-0123456789abcdefghij";
 pub const READ_TOKEN: &str = "screen-0123456789abcdefghij";

@@ -4,9 +4,8 @@ use bson::{Document, doc};
 
 use crate::{
     browser::Browser,
-    console::{ConsoleFixture, WRITE_TOKEN},
+    console::{ConsoleFixture, TIMEOUT, WRITE_TOKEN},
     fixture::row,
-    process::TIMEOUT,
     support::{Reply, eventually, servers, state},
 };
 

@@ -1,6 +1,10 @@
 //! The live page, which shows rows as they are committed.
 
-use crate::{browser::Browser, console::ConsoleFixture, process::TIMEOUT, support::eventually};
+use crate::{
+    browser::Browser,
+    console::{ConsoleFixture, TIMEOUT},
+    support::eventually,
+};
 
 /// Writes rows until the page shows one of them.
 async fn wait_for_live_rows(fixture: &ConsoleFixture, browser: &Browser) {

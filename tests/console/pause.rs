@@ -1,8 +1,7 @@
 //! Pausing and resuming a sink in the console.
 
 use crate::{
-    console::{ConsoleFixture, WRITE_TOKEN},
-    process::TIMEOUT,
+    console::{ConsoleFixture, TIMEOUT, WRITE_TOKEN},
     support::{Reply, eventually, state},
 };
 

@@ -8,9 +8,8 @@ use bson::{Bson, DateTime, Document, doc};
 
 use crate::{
     browser::Browser,
-    console::{ConsoleFixture, WRITE_TOKEN},
+    console::{ConsoleFixture, TIMEOUT, WRITE_TOKEN},
     fixture::row,
-    process::TIMEOUT,
     support::{Reply, eventually, state},
 };
 

@@ -124,6 +124,8 @@ impl Fixture {
                 self.busy_port.local_addr().unwrap().port().to_string(),
             ),
             ("SHORT_TIMEOUT", "serverSelectionTimeoutMS=700".into()),
+            // For errors that the driver reports only after a connection attempt has finished.
+            ("LONG_TIMEOUT", "serverSelectionTimeoutMS=2500".into()),
             ("CA", self.authority.ca_path().display().to_string()),
             ("OTHER_CA", self.other_ca.ca_path().display().to_string()),
             ("CERT", cert),

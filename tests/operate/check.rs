@@ -273,13 +273,14 @@ async fn broker_is_optional_when_sinks_exist() {
     assert_finding(&before, "ok", "broker: not configured", "");
     assert_finding(&before, "warning", "matches no label", "use the form");
 
+    state::create_groups(&fixture.database, ["out"]).await;
     let _relay = fixture.spawn_relay(&["--config", path]);
     let check_alive = async || {
         let output = fixture.run(&["check"]).await;
-        output
-            .stdout
-            .contains("1 of 1 instances are alive")
-            .then_some(output)
+        let is_alive = output.stdout.contains("1 of 1 instances are alive");
+        // The instance may join its group before it has attached the outbox.
+        let is_idle = output.stdout.contains("none is able to deliver");
+        (is_alive && !is_idle).then_some(output)
     };
     let output = eventually(TIMEOUT, "an instance is alive", check_alive).await;
     assert_finding(&output.assert_code(0), "ok", "broker: not configured", "");

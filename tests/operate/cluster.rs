@@ -30,6 +30,7 @@ impl Cluster {
             fixture.run(&["init", rows.name()]).await.assert_code(0);
             rows.insert_one(published(row("first", 1))).await.unwrap();
         }
+        state::create_groups(&fixture.database, ["amqp"]).await;
         let files = [default_config(&fixture), boiled_config(&fixture)];
         let relays = files
             .each_ref()

@@ -1,6 +1,6 @@
 //! A per-test database and helpers that run the CLI against it.
 
-use std::process::Stdio;
+use std::{process::Stdio, time::Duration};
 
 use bson::{Bson, Document, doc};
 use mongodb::{Client, Collection, Database};
@@ -8,6 +8,10 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use crate::support::{servers, state, unique};
+
+/// Long enough for leases to survive a stall. The creator of a group waits one lease, so call
+/// [`state::create_groups`] before starting a relay.
+pub const HEARTBEAT: Duration = Duration::from_secs(3);
 
 pub struct Fixture {
     pub database: Database,
@@ -53,7 +57,9 @@ impl CliOutput {
 impl Fixture {
     pub async fn new() -> Self {
         let servers = servers().await;
-        Self::with_servers(&servers.mongo.uri(), &servers.rabbit.uri()).await
+        // By default, commands give up on a busy server after 4 s.
+        let mongodb = format!("{}&serverSelectionTimeoutMS=20000", servers.mongo.uri());
+        Self::with_servers(&mongodb, &servers.rabbit.uri()).await
     }
 
     pub async fn with_servers(mongodb: &str, amqp: &str) -> Self {
@@ -117,8 +123,7 @@ impl Fixture {
             .args(args)
             .env("TOA_OUTBOX_MONGODB", &self.mongodb)
             .env("TOA_OUTBOX_DATABASE", &self.namespace)
-            // `check` and `status` wait for heartbeats, so a short interval keeps them fast.
-            .env("TOA_ATOMICITY_INTERVAL", "300")
+            .env("TOA_ATOMICITY_INTERVAL", HEARTBEAT.as_millis().to_string())
             .stdin(Stdio::null())
             .kill_on_drop(true);
         if !self.amqp.is_empty() {

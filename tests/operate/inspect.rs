@@ -448,10 +448,7 @@ async fn decimal_fields_are_parsed_as_numbers() {
 async fn reads_use_primary_despite_read_preference() {
     let mut fixture = Fixture::new().await;
     fixture.insert([row("x", 1)]).await;
-    fixture.mongodb = format!(
-        "{}&readPreference=secondary&serverSelectionTimeoutMS=1000",
-        fixture.mongodb
-    );
+    fixture.mongodb = format!("{}&readPreference=secondary", fixture.mongodb);
     fixture.run(&["show", "x"]).await.assert_code(0);
     fixture.run(&["list"]).await.assert_code(0).line("due for");
 }

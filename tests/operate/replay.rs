@@ -17,6 +17,8 @@ async fn replay_resends_a_row_that_is_outstanding_for_another_sink() {
     let (fixture, mock) = (Fixture::new().await, MockSink::new(Behavior::Fail));
     let created = TestConsumer::bind(&fixture.amqp, &fixture.exchange("created")).await;
     let service = fixture.service(&[("till", &mock)]).await;
+    // Wait for lanes, so that `replay` finds a running relay.
+    service.run_once().await.unwrap();
     create_pots(&service, 1).await;
     created.wait_for(1, TIMEOUT).await;
     fixture.wait_for_failed(1, 0).await;

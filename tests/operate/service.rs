@@ -17,7 +17,7 @@ use toa_outbox::{
 };
 
 use crate::{
-    fixture::{CliOutput, Fixture, run},
+    fixture::{CliOutput, Fixture, HEARTBEAT, run},
     support::{eventually, state},
 };
 
@@ -99,10 +99,12 @@ impl Fixture {
         let mut settings = Settings {
             amqp: vec![self.amqp.clone()],
             interval: Duration::from_millis(100),
-            heartbeat: Duration::from_millis(300),
+            heartbeat: HEARTBEAT,
             ..Settings::default()
         };
         configure(&mut settings);
+        let names = sinks.iter().map(|(name, _)| *name);
+        state::create_groups(&self.database, names.chain(["amqp"])).await;
         let component = Component::new(&self.namespace, "pots").labels(Label::defaults());
         let mut builder = Outbox::builder(&self.database, component, settings);
         // A one-day backoff keeps failed deliveries in the retrying state for the whole test.
@@ -171,6 +173,15 @@ impl Fixture {
         })
         .await;
         probes.into_inner() - 1
+    }
+
+    /// Waits until no instance serves the sink. One that fails to leave its group in time counts as
+    /// alive for up to a lease.
+    pub async fn wait_orphaned(&self, sink: &str) {
+        eventually(TIMEOUT, "the sink is orphaned", async || {
+            self.sink_status(sink).await["isServed"] == false
+        })
+        .await;
     }
 
     /// Returns the entry for sink `name` from `status --json`.

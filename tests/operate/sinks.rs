@@ -229,11 +229,7 @@ async fn removing_orphaned_sink_releases_its_rows() {
     let service = fixture.service(&[("ledger", &other)]).await;
     create_pots(&service, 30).await;
     fixture.wait_outstanding(30, &["till/created"]).await;
-    // The creator of a group cannot leave it at once, so it counts as alive for up to a lease.
-    eventually(TIMEOUT, "the sink is orphaned", async || {
-        fixture.sink_status("till").await["isServed"] == false
-    })
-    .await;
+    fixture.wait_orphaned("till").await;
     assert_eq!(fixture.sink_status("till").await["outstanding"], 30);
     let check = fixture.run_fast(&["check"]).await;
     let line = check.line("no instance serves this sink; 30 outstanding rows");
@@ -382,9 +378,8 @@ async fn pause_longer_than_retention_loses_nothing() {
     let sink = fixture.sink_status("till").await;
     assert_eq!(sink["outstanding"], 10);
     assert!(sink["oldest"]["seconds"].as_i64().unwrap() >= 0, "{sink}");
-    // Waits for lanes. Until then, the creator of a group cannot leave it.
-    service.run_once().await.unwrap();
     service.shutdown().await;
+    fixture.wait_orphaned("till").await;
     fixture
         .run_fast(&["sinks", "remove", "till", "--yes"])
         .await
