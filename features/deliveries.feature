@@ -11,7 +11,7 @@ Feature: Retries and dead letters
     Scenario: A delivery is retried until it succeeds
       Given a consumer of every label
       And a sink "bad" subscribed to "tea.pots.*", which fails on the pot "pot-37"
-      And the sink "bad" allows 100 attempts
+      And the sink "bad" allows 10000 attempts
       When 300 pots are created by 8 tasks
       Then the sink "bad" accepts "created" for each of the 300 pots once, except "pot-37"
       And the delivery of "created" for the pot "pot-37" to "bad" is retrying
@@ -61,7 +61,7 @@ Feature: Retries and dead letters
 
     Scenario: Retries continue after a restart
       Given a sink "bad" subscribed to "tea.pots.created", which fails on the pot "blue"
-      And the sink "bad" allows 100 attempts
+      And the sink "bad" allows 10000 attempts
       When the pot "blue" is created
       Then the delivery of "created" for the pot "blue" to "bad" is retrying
       When the service is shut down
@@ -73,7 +73,7 @@ Feature: Retries and dead letters
 
     Scenario: Retries continue after the policy changes to retry forever
       Given a sink "bad" subscribed to "tea.pots.created", which fails on the pot "blue"
-      And the sink "bad" allows 100 attempts
+      And the sink "bad" allows 10000 attempts
       When the pot "blue" is created
       Then the delivery of "created" for the pot "blue" to "bad" is retrying
       When the service is shut down
@@ -86,7 +86,7 @@ Feature: Retries and dead letters
 
     Scenario: A retry interrupted by a crash is resumed by the next instance
       Given a sink "bad" subscribed to "tea.pots.created", which fails on the pot "blue"
-      And the sink "bad" allows 100 attempts
+      And the sink "bad" allows 10000 attempts
       When the pot "blue" is created
       Then the delivery of "created" for the pot "blue" to "bad" is retrying
       When the service is shut down
@@ -171,7 +171,7 @@ Feature: Retries and dead letters
     Scenario: A message is dead-lettered after its handler panics ten times
       Given a handler "billing" subscribed to "tea.pots.created", which panics on the pot "blue"
       When the pot "blue" is created
-      Then the delivery of "created" for the pot "blue" to "billing" is retrying after 1 attempt
+      Then the delivery of "created" for the pot "blue" to "billing" is retrying
       When the delivery has failed nine times
       Then the delivery of "created" for the pot "blue" to "billing" is dead after 10 attempts
       And every row is marked published

@@ -6,6 +6,7 @@ Feature: Lane assignment
   Background:
     Given a pots component with the labels created, updated and deleted
     And no instance has ever run
+    And a heartbeat interval of 2 s
     And a consumer of every label
 
   Rule: Every lane has one owner

@@ -35,7 +35,7 @@ Feature: Publish
       Then "created" arrives exactly once for each of the 400 pots
 
     Scenario: Two instances do not publish each other's rows
-      Given a poll interval of 700 ms
+      Given a poll interval of 2000 ms
       When 2 instances start concurrently
       And each instance creates 40 pots
       Then "created" arrives exactly once for each of the 80 pots

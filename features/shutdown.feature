@@ -7,6 +7,8 @@ Feature: Shutdown
     And a consumer of every label
 
   Scenario: In-flight rows are delivered and marked published
+    # The writer's lease on a row is two intervals, and must outlast the row's time in the queue.
+    Given a poll interval of 2000 ms
     When 200 pots are created by 8 tasks
     And the service is shut down
     Then the shutdown report is empty

@@ -31,8 +31,9 @@ async fn mongodb() -> String {
     support::shared_mongo().await.uri()
 }
 
+/// Short enough for a hung request to time out during a test.
 fn short_timeout(url: impl Into<String>) -> HttpBuilder {
-    webhook(url).timeout(Duration::from_millis(300))
+    webhook(url).timeout(Duration::from_secs(2))
 }
 
 /// Uses the default timeout, so that a busy machine does not cause duplicates.

@@ -44,9 +44,11 @@ async fn timeout_is_logged_and_shrinks_batches() {
         Reply::Delayed(delay, Box::new(Reply::status(204)))
     });
     fixture.base.seed([0; 100]).await;
+    // Low concurrency makes the rows queue up. Otherwise they could all leave in small batches.
     let sink = fixture
         .sink()
         .batch_size(40)
+        .concurrency(4)
         .timeout(Duration::from_secs(2));
     let outbox = fixture.open(sink, SinkOptions::new()).await;
     let line = fixture.wait_log("timed out after 2s").await;

@@ -66,14 +66,15 @@ def run_command(database, *arguments):
     subprocess.run(["toa-outbox", *arguments], check=True, capture_output=True, env=sidecar_env(database))
 
 
-def start_sidecar(test, database, config=""):
+def start_sidecar(test, database, config="", heartbeat_ms=300):
     """Starts `toa-outbox run` and kills it when the test ends."""
     directory = tempfile.TemporaryDirectory()
     test.addCleanup(directory.cleanup)
     Path(directory.name, "toa-outbox.toml").write_text(config)
     # --pdeathsig kills the sidecar if the test process dies.
     command = ["setpriv", "--pdeathsig", "KILL", "toa-outbox", "run"]
-    process = subprocess.Popen(command, cwd=directory.name, env=sidecar_env(database))
+    env = {**sidecar_env(database), "TOA_ATOMICITY_INTERVAL": str(heartbeat_ms)}
+    process = subprocess.Popen(command, cwd=directory.name, env=env)
     test.addCleanup(process.wait)
     test.addCleanup(process.kill)
     return process

@@ -63,7 +63,8 @@ class Routing(unittest.TestCase):
             channel.queue_bind(name + key, exchange, key)
 
         config, service = documented_example()
-        start_sidecar(self, name, config.replace("shop.events", exchange))
+        # A short lease could expire before a confirm, which would repeat the message.
+        start_sidecar(self, name, config.replace("shop.events", exchange), heartbeat_ms=2000)
         service = re.sub('mongodb:[^"]+', database_uri(name), service)
         for country in "fr", "de.berlin", "at", "de":
             service += f'place({{"country": "{country}", "total": 7}}, "{TRACE}")\n'
