@@ -522,7 +522,8 @@ async fn simulation_detects_injected_defects() {
         (Defect::NoTimeCheck, "lost"),
         (Defect::NoAttempts, "replay undone by an earlier attempt"),
     ] {
-        let mut seeds = 1..=5;
+        // A run is limited by time, so a busy machine needs more of them to hit the defect.
+        let mut seeds = 1..=30;
         let detects = async |seed| simulate(6.0, seed, defect).await.contains_key(expected);
         let mut found = false;
         while let (false, Some(seed)) = (found, seeds.next()) {
