@@ -353,7 +353,8 @@ async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
 /// The handler outlasts the drain, so the rebalance aborts the call.
 #[tokio::test]
 async fn rebalance_repeats_only_the_in_flight_call() {
-    let mut fixture = Fixture::shared().await.with_long_lease();
+    let mut fixture = Fixture::shared().await;
+    fixture.settings.heartbeat = Duration::from_secs(1);
     fixture.settings.interval = Duration::from_secs(1);
     let (busy, idle) = (
         slow_sink(1, Duration::from_secs(20)),

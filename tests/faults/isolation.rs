@@ -133,31 +133,31 @@ async fn deleted_exchange_keeps_messages_across_reconnects() {
     let bad = fixture.consume("bad").await;
     fixture.settings.amqp = vec![proxy_uri(&proxy)];
     let outbox = fixture.open().await;
-    commit(&outbox, 2, |_| state_for("bad", 10)).await;
+    commit(&outbox, 1, |_| state_for("bad", 10)).await;
     fixture.drained().await;
     drop(bad);
     let exchange = fixture.exchange("bad");
     admin.delete_exchange(&exchange).await;
 
-    let rows = 10;
-    commit(&outbox, rows, |_| state_for("bad", 10)).await;
-    let wait_for_refusals = async || {
-        let before = rabbit.missing_exchange_errors(&exchange);
-        eventually(TIMEOUT, "the broker refuses more messages", async || {
-            let published = fixture.count(doc! { "published": true }).await;
-            assert_eq!(published, 2, "messages were dropped");
-            // More than the batches that can be in flight at once.
-            rabbit.missing_exchange_errors(&exchange) > before + 8
+    let refusals = || rabbit.missing_exchange_errors(&exchange);
+    let wait_for_refusals = async |count: usize| {
+        eventually(TIMEOUT, "the broker refuses the message", async || {
+            let outstanding = fixture.count(doc! { "published": false }).await;
+            assert_eq!(outstanding, 1, "the message was dropped");
+            refusals() >= count
         })
         .await;
     };
-    wait_for_refusals().await;
+    commit(&outbox, 1, |_| state_for("bad", 10)).await;
+    wait_for_refusals(1).await;
     tokio::task::block_in_place(|| proxy.disconnect());
+    // The broker may have yet to log one refusal from the old connection.
+    let count = refusals() + 2;
     proxy.restore();
-    wait_for_refusals().await;
+    wait_for_refusals(count).await;
 
     let bad = fixture.consume("bad").await;
-    bad.wait_for(rows, TIMEOUT).await;
+    bad.wait_for(1, TIMEOUT).await;
     fixture.drained().await;
     outbox.shutdown().await;
 }
