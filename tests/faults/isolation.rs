@@ -13,7 +13,7 @@ use crate::{
     fixture::{Fixture, TIMEOUT},
     load::{commit, padded, proxy_uri, seed},
     log::LogCapture,
-    support::{BrokerAdmin, Proxy, Rabbit, eventually, servers},
+    support::{BrokerAdmin, Proxy, Rabbit, TestConsumer, eventually, servers},
 };
 
 /// Returns a component that selects the label `good` or `bad` by the state's `to` field.
@@ -156,7 +156,10 @@ async fn deleted_exchange_keeps_messages_across_reconnects() {
     proxy.restore();
     wait_for_refusals(count).await;
 
-    let bad = fixture.consume("bad").await;
+    // Hold the retries, because the exchange drops messages until its queue is bound.
+    proxy.blackhole();
+    let bad = TestConsumer::bind(&rabbit.uri(), &exchange).await;
+    proxy.restore();
     bad.wait_for(1, TIMEOUT).await;
     fixture.drained().await;
     outbox.shutdown().await;

@@ -184,7 +184,10 @@ async fn deleted_exchange_does_not_delay_others() {
     })
     .await;
 
+    // Hold the retries, because the exchange drops messages until its queue is bound.
+    proxy.blackhole();
     let late_consumer = TestConsumer::bind(&rabbit.uri(), &exchange).await;
+    proxy.restore();
     late_consumer.wait_for(20, TIMEOUT).await;
     bad.wait_published().await;
     // Up to eight concurrent batches fail before the breaker opens. Its backoff then admits three
