@@ -125,7 +125,7 @@ async fn deleted_exchange_does_not_delay_others() {
     let proxy = Proxy::start(rabbit.port()).await;
     let proxy_uri = format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port());
     let good = Fixture {
-        // A lease expiry on a busy machine would cause a reconnect, which the test forbids.
+        // A lease expiry on a busy machine would cause a reconnect and fail the test.
         heartbeat: Duration::from_secs(2),
         ..Fixture::with_servers(mongo, &proxy_uri).await
     };

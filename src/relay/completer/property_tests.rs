@@ -522,7 +522,7 @@ async fn simulation_detects_injected_defects() {
         (Defect::NoTimeCheck, "lost"),
         (Defect::NoAttempts, "replay undone by an earlier attempt"),
     ] {
-        // A run is limited by time, so a busy machine needs more of them to hit the defect.
+        // Each simulation has a fixed duration, so a busy machine needs more seeds.
         let mut seeds = 1..=30;
         let detects = async |seed| simulate(6.0, seed, defect).await.contains_key(expected);
         let mut found = false;

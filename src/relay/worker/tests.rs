@@ -17,7 +17,7 @@ use crate::{
     sink::{BatchError, Outcome},
 };
 
-/// The duration of a call, unless a test says otherwise.
+/// The default duration of a call.
 const LATENCY: Duration = ms(200);
 
 const fn ms(millis: u64) -> Duration {
