@@ -68,6 +68,8 @@ fn row() -> Row {
         id: RowId::new(),
         lane: 42,
         pending: 1_700_000_000_000,
+        sequence: None,
+        not_before: None,
         event: RawEvent::encode(&change().into()).expect("the sample is valid BSON"),
     }
 }

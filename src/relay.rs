@@ -246,7 +246,7 @@ impl Relay {
             };
             let (ordered, sinks) = sinks
                 .into_iter()
-                .partition(|sink| sink.worker.options.order.is_some());
+                .partition(|sink| sink.worker.options.order.is_ordered());
             let outbox = self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered));
             self.dispatchers.add(&outbox.dispatcher);
             outbox.dispatcher.follow(&self.registry.snapshot());

@@ -352,6 +352,8 @@ impl Outbox {
             id,
             lane,
             pending: not_before.unwrap_or_else(|| now_millis().saturating_add(delay)),
+            sequence: None,
+            not_before,
             event,
         })
     }

@@ -173,8 +173,7 @@ impl Default for RetryPolicy {
 #[derive(Clone, Debug, Default)]
 pub struct SinkOptions {
     pub(crate) retry: RetryPolicy,
-    /// `None` means unordered: every instance delivers its own lanes.
-    pub(crate) order: Option<OrderOptions>,
+    pub(crate) order: Order,
     pub(crate) kind: SinkKind,
     /// How long a route stays registered while no instance serves it, if not the default.
     pub(crate) grace: Option<Duration>,
@@ -238,6 +237,25 @@ impl SinkOptions {
         Self::new().retry(RetryPolicy::webhook())
     }
 
+    /// Delivers the events of each key in commit order, and different keys concurrently.
+    ///
+    /// The outbox's writers must number their rows; see
+    /// [`Component::ordered`](crate::Component::ordered). A row is first sent once all earlier rows
+    /// of its key are delivered or dead-lettered, and that result is stored. A crash therefore
+    /// repeats only the latest row of a key. A failing row blocks only its key, until it is
+    /// dead-lettered. With [`RetryPolicy::forever`], it never is.
+    ///
+    /// Replays, scheduled events and events without a key bypass the order. So do rows that have a
+    /// key but no sequence number, and the sink then reports itself as degraded.
+    ///
+    /// Requires a replica set: opening the outbox fails on a standalone server.
+    pub fn key_order() -> Self {
+        Self {
+            order: Order::Key,
+            ..Self::default()
+        }
+    }
+
     /// Delivers in commit order, one request at a time, with labels in declaration order.
     ///
     /// A new sink first receives all retained rows in id order. Rows committed meanwhile may arrive
@@ -261,7 +279,7 @@ impl SinkOptions {
     pub fn commit_order() -> Self {
         Self {
             retry: RetryPolicy::backoff().max_attempts(ORDERED_MAX_ATTEMPTS),
-            order: Some(OrderOptions::COMMIT),
+            order: Order::Commit,
             ..Self::default()
         }
     }
@@ -277,7 +295,7 @@ impl SinkOptions {
     pub fn audit() -> Self {
         Self {
             retry: RetryPolicy::forever(),
-            order: Some(OrderOptions::AUDIT),
+            order: Order::Audit,
             ..Self::default()
         }
     }
@@ -309,11 +327,12 @@ impl SinkOptions {
         self
     }
 
-    pub(crate) fn order_mode(&self) -> Order {
+    /// Returns the batching options if a cursor tracks the sink's progress.
+    pub(crate) fn cursor(&self) -> Option<OrderOptions> {
         match self.order {
-            None => Order::None,
-            Some(order) if order.full_event => Order::Audit,
-            Some(_) => Order::Commit,
+            Order::None | Order::Key => None,
+            Order::Commit => Some(OrderOptions::COMMIT),
+            Order::Audit => Some(OrderOptions::AUDIT),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Outbox rows and their events, independent of the storage format.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use serde::{Serialize, Serializer};
@@ -140,7 +140,22 @@ pub(crate) struct Row {
     pub(crate) lane: u8,
     /// Until this time, in Unix milliseconds, only the writer may publish the row.
     pub(crate) pending: i64,
+    /// Set if the writer numbered the row. Always `None` for a scheduled row.
+    pub(crate) sequence: Option<Sequence>,
+    /// When a scheduled row is due, in Unix milliseconds. Never later than `pending`.
+    pub(crate) not_before: Option<i64>,
     pub(crate) event: RawEvent,
+}
+
+/// The maximum length of an ordering key, in bytes.
+pub(crate) const MAX_KEY_LEN: usize = 255;
+
+/// A row's position among the rows of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Sequence {
+    pub(crate) key: Arc<str>,
+    /// Starts at 1 and increases in commit order.
+    pub(crate) number: i64,
 }
 
 impl Row {

@@ -31,6 +31,7 @@ impl SinkKind {
 pub(crate) enum Order {
     #[default]
     None,
+    Key,
     Commit,
     Audit,
 }
@@ -39,6 +40,7 @@ impl Order {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::None => "none",
+            Self::Key => "key",
             Self::Commit => "commit",
             Self::Audit => "audit",
         }
@@ -46,7 +48,7 @@ impl Order {
 
     /// Returns `true` if a cursor tracks the sink's progress.
     pub(crate) fn is_ordered(self) -> bool {
-        self != Self::None
+        matches!(self, Self::Commit | Self::Audit)
     }
 }
 

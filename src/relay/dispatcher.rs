@@ -121,7 +121,7 @@ impl Dispatcher {
     /// immediately: instances may briefly write them after a same-named ordered sink is removed.
     pub(super) fn is_ordered(&self) -> bool {
         let mut sinks = self.sinks.iter();
-        sinks.any(|sink| sink.worker.options.order.is_some())
+        sinks.any(|sink| sink.worker.options.order.is_ordered())
     }
 
     /// Returns the next attempt of each outstanding route that this process serves.

@@ -243,7 +243,7 @@ impl Job {
         let Some(route) = self.sink.all_routes.list.get(route) else {
             return Ok(None);
         };
-        let order = self.sink.worker.options.order;
+        let order = self.sink.worker.options.cursor();
         let full_row = order.is_some_and(|order| order.full_event);
         let message = route.render(&self.row, full_row, &self.lease.deadline)?;
         Ok(message.map(|message| Message {

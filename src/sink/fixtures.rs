@@ -31,6 +31,8 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         id: RowId::Text(row.into()),
         lane: 0,
         pending: 1_767_323_045_000,
+        sequence: None,
+        not_before: None,
         event: Change::created(doc! { "_id": 7 }).into(),
     };
     Message {

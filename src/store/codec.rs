@@ -9,7 +9,7 @@ use crate::model::{
     canonical,
     lane::LANES,
     raw_event::RawEvent,
-    row::{Row, RowId},
+    row::{MAX_KEY_LEN, Row, RowId, Sequence},
 };
 
 /// A row that cannot be decoded, and therefore cannot be delivered.
@@ -60,6 +60,13 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     raw.append(cstr!("lane"), i32::from(row.lane));
     raw.append(cstr!("published"), false);
     raw.append(cstr!("pending"), row.pending);
+    if let Some(sequence) = &row.sequence {
+        raw.append(cstr!("key"), &*sequence.key);
+        raw.append(cstr!("seq"), sequence.number);
+    }
+    if let Some(not_before) = row.not_before {
+        raw.append(cstr!("notBefore"), bson::DateTime::from_millis(not_before));
+    }
     let headers = row.event.headers();
     if !headers.is_empty() {
         raw.append(cstr!("headers"), RawDocumentBuf::try_from(headers)?);
@@ -92,12 +99,17 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
             "it has an `outstanding` array of Toa destinations",
         ));
     }
+    let pending = get_i64(raw, "pending").ok_or_else(|| malformed("pending is not a number"))?;
+    let not_before = decode_not_before(raw, pending).map_err(malformed)?;
+    let sequence = decode_sequence(raw).map_err(malformed)?;
     let row = Row {
         id: id
             .and_then(parse_row_id)
             .ok_or_else(|| malformed("_id is not a UUID, ObjectId or string"))?,
         lane: decode_lane(raw).ok_or_else(|| malformed("lane is not an integer from 0 to 127"))?,
-        pending: get_i64(raw, "pending").ok_or_else(|| malformed("pending is not a number"))?,
+        pending,
+        sequence: sequence.filter(|_| not_before.is_none()),
+        not_before,
         event: decode_event(raw).map_err(|problem| malformed(&problem))?,
     };
     if is_altered(raw, &row.event) {
@@ -156,6 +168,30 @@ pub(super) fn display_value(value: RawBsonRef<'_>) -> String {
     }
     let value = Bson::try_from(value).unwrap_or(Bson::Null);
     value.into_relaxed_extjson().to_string()
+}
+
+fn decode_not_before(raw: &RawDocument, pending: i64) -> Result<Option<i64>, &'static str> {
+    match raw.get("notBefore") {
+        Ok(None | Some(RawBsonRef::Null)) => Ok(None),
+        Ok(Some(RawBsonRef::DateTime(date))) if date.timestamp_millis() <= pending => {
+            Ok(Some(date.timestamp_millis()))
+        }
+        Ok(Some(RawBsonRef::DateTime(_))) => Err("pending is earlier than notBefore"),
+        _ => Err("notBefore is not a date"),
+    }
+}
+
+pub(super) fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'static str> {
+    if matches!(raw.get("seq"), Ok(None | Some(RawBsonRef::Null))) {
+        return Ok(None);
+    }
+    let number = get_i64(raw, "seq").filter(|&number| number > 0);
+    let key = raw.get_str("key").ok();
+    let key = key.filter(|key| (1..=MAX_KEY_LEN).contains(&key.len()));
+    Ok(Some(Sequence {
+        number: number.ok_or("seq is not a positive integer")?,
+        key: key.ok_or("key is not a string of 1 to 255 bytes")?.into(),
+    }))
 }
 
 fn decode_lane(raw: &RawDocument) -> Option<u8> {
@@ -222,6 +258,8 @@ mod tests {
             id: RowId::new(),
             lane: 127,
             pending: 1_700_000_000_000,
+            sequence: None,
+            not_before: None,
             event: RawEvent::from(Change {
                 input: "in".into(),
                 trailers: doc! { "t": [1] }.into(),
@@ -315,6 +353,8 @@ mod tests {
             id: RowId::Text("x".into()),
             lane: 3,
             pending: 5,
+            sequence: None,
+            not_before: None,
             event: RawEvent::from(Change {
                 input: "in".into(),
                 ..Change::changed(doc! { "a": 1, "b": 1 }, doc! { "a": 2 })

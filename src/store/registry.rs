@@ -206,12 +206,13 @@ impl Registry {
         } }];
         // With a conflicting order, the filter does not match and the upsert hits a duplicate key.
         let (operator, conflicting) = if request.order.is_ordered() {
-            ("$ne", Order::None)
+            ("$nin", Order::None)
         } else {
-            ("$eq", Order::Commit)
+            ("$in", Order::Commit)
         };
         let mut filter = request.id.filter();
-        let is_compatible = doc! { "order": { operator: Order::None.name() } };
+        let without_cursor = [Order::None, Order::Key].map(Order::name).to_vec();
+        let is_compatible = doc! { "order": { operator: without_cursor } };
         filter.insert("$or", [is_compatible, doc! { "routes": [] }]);
         match upsert(&self.sinks, "registering a sink", filter, update).await {
             Ok(stored) => Ok(stored.is_some_and(|it| it.get("creator") == Some(&token.into()))),

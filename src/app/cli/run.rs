@@ -70,7 +70,11 @@ async fn start(config: &Arc<Config>, signals: &mut Signals, sighup: SighupListen
 /// Creates the connection pools. If MongoDB is unreachable, only warns: the sidecar waits longer.
 async fn connect(config: &Config) -> Result<Connections, Error> {
     let (rows, membership) = try_join!(config.connect_lazy(), config.connect_lazy())?;
-    let streams = if config.sinks.iter().any(|sink| sink.options.order.is_some()) {
+    let streams = if config
+        .sinks
+        .iter()
+        .any(|sink| sink.options.order.is_ordered())
+    {
         config.connect_streams().await?
     } else {
         // Only ordered sinks use this pool.

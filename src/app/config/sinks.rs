@@ -253,6 +253,8 @@ impl SinkTable {
         let (mut options, default_start, default_retry) = match order {
             Order::None if is_broker => (SinkOptions::new(), Start::Backlog, Retry::Forever),
             Order::None => (SinkOptions::new(), Start::Backlog, Retry::Backoff),
+            Order::Key if is_broker => (SinkOptions::key_order(), Start::Backlog, Retry::Forever),
+            Order::Key => (SinkOptions::key_order(), Start::Backlog, Retry::Backoff),
             Order::Commit => (
                 SinkOptions::commit_order(),
                 Start::Beginning,

@@ -24,7 +24,7 @@ use crate::{
     model::{
         retry::{RetryPolicy, SinkOptions},
         settings::Settings,
-        sink::{AMQP, SinkKind},
+        sink::{AMQP, Order, SinkKind},
     },
     relay::{
         Relay, create_cursors,
@@ -484,7 +484,7 @@ impl Builder {
 
     fn start_inline(&mut self, routes: Routes) -> Result<(Arc<Routes>, Mode)> {
         let (workers, _shutdown_guard) = self.build_workers(&routes)?.detach();
-        if let Some(worker) = workers.iter().find(|it| it.options.order.is_some()) {
+        if let Some(worker) = workers.iter().find(|it| it.options.order != Order::None) {
             let reason = format!(
                 "has no change streams, which the ordered sink {:?} needs",
                 worker.name

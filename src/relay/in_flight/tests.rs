@@ -15,6 +15,8 @@ fn row(name: &str) -> Row {
         id: id(name),
         lane: 3,
         pending: 0,
+        sequence: None,
+        not_before: None,
         event: Change::created(bson::Document::new()).into(),
     }
 }

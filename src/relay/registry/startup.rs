@@ -41,7 +41,7 @@ pub(crate) fn complete_routes(
     let records = snapshot.records(collection);
     let registered = records.iter().flat_map(|sink| &sink.routes);
     routes.adopt_covered(registered.map(|registration| &registration.route));
-    for worker in workers.iter().filter(|it| it.options.order.is_some()) {
+    for worker in workers.iter().filter(|it| it.options.order.is_ordered()) {
         let sink_routes = routes.for_sink_mut(&worker.name);
         sink_routes.for_each(|route| route.is_ordered = true);
     }
@@ -63,7 +63,7 @@ pub(crate) fn request(
     RegistrationRequest {
         id: RegistrationId::new(collection, &worker.name),
         kind: worker.options.kind,
-        order: worker.options.order_mode(),
+        order: worker.options.order,
         grace,
         routes,
         starts_now: worker.options.starts_now,

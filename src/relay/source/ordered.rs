@@ -97,7 +97,7 @@ impl OrderedStream {
         Some(Self {
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
-            order: sink.worker.options.order?,
+            order: sink.worker.options.cursor()?,
             cursors: CursorStore::new(&dispatcher.store, &sink.worker.name),
             errors: errors.clone(),
         })

@@ -75,6 +75,8 @@ fn new_row(index: usize) -> Arc<Row> {
         id: RowId::Text(index.to_string()),
         lane: 0,
         pending: index as i64,
+        sequence: None,
+        not_before: None,
         event: Change::created(doc! {}).into(),
     })
 }

@@ -37,7 +37,7 @@ struct Inner {
 impl Watermarks {
     /// Creates the missing watermarks of the ordered `sinks`. Call this before registering them.
     pub(crate) async fn open(database: &Database, sinks: &[Arc<Worker>]) -> Result<Self> {
-        let ordered = sinks.iter().filter(|sink| sink.options.order.is_some());
+        let ordered = sinks.iter().filter(|sink| sink.options.order.is_ordered());
         let sinks: Vec<_> = ordered.map(|sink| sink.name.clone()).collect();
         if sinks.is_empty() {
             return Ok(Self::default());
