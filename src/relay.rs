@@ -3,7 +3,8 @@
 //! ```text
 //!  commit hook ─────┐
 //!  change listener ─┼─► dispatcher ─► worker ─┬─► driver ─► sink
-//!  pump ────────────┘                         │
+//!  pump ────────────┘       │           ▲     │
+//!                           └► sequencer┘     │
 //!  ordered stream ────────────────────────────┘      outcomes ─► completer ─► row updates
 //! ```
 //!
@@ -50,7 +51,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     error::Result,
-    model::{lock::lock, settings::Settings},
+    model::{lock::lock, settings::Settings, sink::Order},
     routing::routes::Routes,
     store::{Store, registry::RegistrationRequest},
     telemetry::log::{LogThrottle, TaskErrors},
@@ -63,6 +64,7 @@ use lease::{Leases, Membership};
 use rebalance::Rebalance;
 use registry::{RegistryCache, RegistryMaintainer};
 use source::{
+    keyed::{KeyedDelivery, Sequencer},
     listener::{ChangeListener, StreamProgress},
     ordered::OrderedStream,
     pump::{self, Pump},
@@ -231,7 +233,13 @@ impl Relay {
                 completer.run(receiver, self.drained.clone()).boxed(),
             ));
             let new_dispatcher = |sinks: Vec<Arc<SinkHandle>>| {
+                let keyed = sinks
+                    .iter()
+                    .filter(|it| it.worker.options.order == Order::Key);
                 Arc::new(Dispatcher {
+                    sequencers: keyed
+                        .map(|sink| Sequencer::new(sink, store.collection()))
+                        .collect(),
                     store: store.clone(),
                     routes: routes.clone(),
                     lanes: ownership.restrict(routes_to(&sinks)),
@@ -262,8 +270,8 @@ impl Relay {
         outboxes
     }
 
-    /// Starts one pump for new rows, shared by the unordered sinks, one retry pump per sink, and
-    /// one stream per ordered sink.
+    /// Starts one pump for new rows, shared by the sinks without a cursor, one retry pump per sink,
+    /// and the delivery task of each sink that keeps an order.
     fn start_sources(
         &self,
         dispatcher: Arc<Dispatcher>,
@@ -285,6 +293,10 @@ impl Relay {
         for pump in &pumps {
             self.spawn_cancellable(pump::run(pump.clone(), self.errors.clone()));
         }
+        for sequencer in &dispatcher.sequencers {
+            let delivery = KeyedDelivery::new(&dispatcher, sequencer, &self.errors);
+            self.spawn(Task::Delivery(delivery.run(self.stop.clone()).boxed()));
+        }
         let streams = ordered.sinks.iter();
         for stream in streams.filter_map(|sink| OrderedStream::new(&ordered, sink, &self.errors)) {
             self.spawn(Task::Delivery(stream.run(self.stop.clone()).boxed()));
@@ -303,7 +315,6 @@ impl Relay {
     /// Starts one change listener for all outboxes, including those attached later.
     ///
     /// With `all_outboxes`, an insert into an unattached outbox notifies `discovery`.
-    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     pub(crate) fn start_listener(
         &self,
         database: &Database,

@@ -15,6 +15,7 @@ pub(crate) mod members;
 mod migrate;
 pub(crate) mod registry;
 pub(crate) mod schema_check;
+pub(crate) mod sequenced;
 pub(crate) mod server;
 pub(crate) mod state;
 
@@ -45,7 +46,8 @@ use crate::{
         lock::lock,
         route::RouteId,
         row::{Row, RowId},
-        transition::Transition,
+        sink::Order,
+        transition::{PARKED, Transition},
     },
     telemetry::log::LogThrottle,
 };
@@ -205,25 +207,23 @@ impl Store {
     /// Returns the rows in `lanes` with a delivery to `sink`, under one of `labels`, that is due at
     /// `now` (server time, Unix milliseconds). Deliveries under other labels are not scanned.
     ///
-    /// If `is_ordered`, omits deliveries without `nextAttemptAt`, which the sink's cursor handles.
+    /// Omits the deliveries that the sink's `order` schedules by other means; see [`Order::is_due`].
     pub(crate) async fn find_due_for_sink(
         &self,
         sink: &str,
         labels: &[&str],
-        is_ordered: bool,
+        order: Order,
         now: i64,
         lanes: &[u8],
         batch_size: u32,
     ) -> Result<BatchCursor> {
         let mut delivery = doc! { "sink": sink, "label": { "$in": labels } };
-        if is_ordered {
-            delivery.insert("nextAttemptAt", doc! { "$lte": now });
-        } else {
-            // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
-            let due =
-                bson::bson!([{ "nextAttemptAt": { "$lte": now } }, { "nextAttemptAt": null }]);
-            delivery.insert("$or", due);
-        }
+        // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
+        let others = [None, Some(PARKED)].into_iter();
+        let others = others.filter(|&time| order.is_due(time, now));
+        let others = others.map(|time| doc! { "nextAttemptAt": time });
+        let due = others.chain([doc! { "nextAttemptAt": { "$lte": now } }]);
+        delivery.insert("$or", due.collect::<Vec<_>>());
         let filter = doc! {
             "published": false,
             "lane": lane_filter(lanes),

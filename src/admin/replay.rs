@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{route::RouteId, settings::mask_uris, transition::Transition},
+    model::{route::RouteId, settings::mask_uris, sink::Order, transition::Transition},
     routing::routes::Routes,
     store::{
         DeadDelivery, RegisteredRoutes, Store,
@@ -430,7 +430,7 @@ fn is_outstanding_in_order(
     let state = stored.row.state(route);
     let is_outstanding = matches!(state, RouteState::Unattempted | RouteState::Outstanding(_));
     let mut sinks = registry.sinks_for(&stored.collection);
-    is_outstanding && sinks.any(|sink| *sink.sink == *route.sink && sink.is_ordered())
+    is_outstanding && sinks.any(|sink| *sink.sink == *route.sink && sink.order != Order::None)
 }
 
 fn plan_steps(

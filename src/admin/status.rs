@@ -11,13 +11,12 @@ use super::{
 };
 use crate::{
     error::Result,
-    membership::Member,
     model::lane::LANES,
     sink::amqp::probe,
     store::{
         backlog::LaneBacklog,
         members::{
-            cursor_owner,
+            Owners,
             snapshot::{Group, MembershipSnapshot},
         },
         registry::RegistrySnapshot,
@@ -148,11 +147,11 @@ impl CollectionStatus {
         let (alive, instances) = membership.instance_counts(name);
         let groups = membership.groups_for(name).into_iter();
         let owners = groups.flat_map(|(sink, group)| {
-            let is_ordered = registry
-                .sinks_named(sink)
-                .any(|it| it.is_ordered() && !it.is_removed());
-            let cursor_owner = cursor_owner(&group.state, name, sink).filter(|_| is_ordered);
-            lane_owners(sink, group, name, cursor_owner, backlog)
+            let mut records = registry.sinks_for(name);
+            let record = records.find(|it| it.sink == sink && !it.is_removed());
+            let order = record.map(|it| it.order).unwrap_or_default();
+            let assignment = Owners::new(&group.state, name, sink, order);
+            lane_owners(sink, group, name, &assignment, backlog)
         });
         Self {
             component: collection.component.id(),
@@ -221,7 +220,7 @@ fn lane_owners(
     sink: &str,
     group: &Group,
     collection: &str,
-    cursor_owner: Option<&Member>,
+    assignment: &Owners<'_>,
     backlog: &LaneBacklog,
 ) -> Vec<LaneOwner> {
     let owner = |instance: Option<&str>, alive, lanes: &[u8]| {
@@ -236,7 +235,7 @@ fn lane_owners(
     };
     let (mut owners, mut unowned) = (Vec::new(), Vec::from_iter(0..LANES));
     for member in group.serving(collection) {
-        let lanes = group.lanes(member, collection, cursor_owner);
+        let lanes = group.lanes(member, collection, assignment);
         unowned.retain(|lane| !lanes.contains(lane));
         owners.push(owner(Some(&member.id), group.is_alive(member), &lanes));
     }

@@ -44,15 +44,6 @@ pub enum IdleReason {
     Left,
 }
 
-impl Ownership {
-    pub fn slot(&self, route: &str) -> Option<Slot> {
-        self.slots
-            .iter()
-            .find(|(name, _)| &**name == route)
-            .map(|(_, slot)| *slot)
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Output {
     /// Send a request and answer with `Input::Reply`. The protocol awaits one reply at a time.

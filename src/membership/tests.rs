@@ -42,7 +42,8 @@ fn reply(protocol: &mut Protocol, millis: u64, request_id: u64, response: Respon
 
 fn owns(protocol: &Protocol, lane: u8, millis: u64) -> bool {
     protocol.assignment().as_ref().is_ok_and(|ownership| {
-        let slot = ownership.slot("amqp/created");
+        let mut slots = ownership.slots.iter();
+        let slot = slots.find_map(|(route, slot)| (&**route == "amqp/created").then_some(*slot));
         at(millis) < ownership.until && slot.is_some_and(|slot| slot.owns(lane))
     })
 }

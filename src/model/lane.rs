@@ -15,9 +15,6 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    /// Owns every lane.
-    pub(crate) const ALL: Self = Self { index: 0, count: 1 };
-
     /// Creates slot `index` of `count`. Returns `None` unless `index < count <= 128`.
     pub(crate) fn new(index: u8, count: u8) -> Option<Self> {
         (index < count && count <= LANES).then_some(Self { index, count })

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::transition::PARKED;
+
 /// The name of the default sink, which the top-level `amqp` setting configures.
 pub(crate) const AMQP: &str = "amqp";
 
@@ -50,6 +52,18 @@ impl Order {
     pub(crate) fn is_ordered(self) -> bool {
         matches!(self, Self::Commit | Self::Audit)
     }
+
+    /// Returns `true` if a poll at `now` picks up a delivery with this `nextAttemptAt`.
+    ///
+    /// A delivery without one belongs to the sink's cursor, and a parked one to the owner of its
+    /// key. If the sink has neither, they were written under another mode and are due.
+    pub(crate) fn is_due(self, next_attempt_at: Option<i64>, now: i64) -> bool {
+        match next_attempt_at {
+            None => !self.is_ordered(),
+            Some(PARKED) => self != Self::Key,
+            Some(time) => time <= now,
+        }
+    }
 }
 
 /// A problem that `status`, the console and `/readyz` show for a sink.
@@ -80,4 +94,6 @@ pub(crate) enum IssueScope {
     Dropping(String),
     /// The order of delivery, which fell back from commit order to id order.
     Order,
+    /// Some keys of a key-ordered sink, which are blocked or not delivered in order.
+    Key,
 }

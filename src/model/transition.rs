@@ -33,6 +33,10 @@ pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
 /// The error of an orphaned delivery that was never attempted.
 pub(crate) const ORPHANED: &str = "no instance serves this sink and label";
 
+/// The next attempt time of a delivery that waits for an earlier row of its key. The owner of the
+/// key sends it in turn. For a sink that no longer has key order, it is due.
+pub(crate) const PARKED: i64 = i64::MAX;
+
 /// A change to the delivery state of rows. It leaves rows that it does not match unchanged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Transition<'a> {
@@ -211,6 +215,9 @@ pub(crate) enum DeliveryUpdate {
         delay: Duration,
         error: Arc<str>,
     },
+    /// The row waits for an earlier row of its key. Does not apply to a delivery that has failed or
+    /// is a replay, because those keep their own schedule.
+    Parked,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

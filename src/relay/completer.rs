@@ -59,7 +59,7 @@ const CONCURRENCY: usize = 2;
 /// How long a row waits for its remaining outcomes after the latest one.
 const PARTIAL_LINGER: Duration = Duration::from_millis(500);
 
-/// Linger while an ordered stream awaits the write: just enough for it to submit its whole batch.
+/// Linger while a sender awaits the write: just enough for it to submit its whole batch.
 const AWAITED_LINGER: Duration = Duration::from_millis(1);
 
 /// Added to wakeup times, because the server's clock is only estimated.
@@ -85,15 +85,25 @@ pub(crate) struct Completion {
     pub(super) outcome: RowOutcome,
     /// The row's other outstanding routes to this sink, which separate completions report.
     unreported: RouteSet,
-    /// Set by the change stream of an ordered sink, which waits for the update. The update is then
-    /// written without lingering. Dropped if nothing will be written.
-    pub(super) ack: Option<oneshot::Sender<()>>,
+    /// Set by a sender that waits for the update to keep an order. The update is then written
+    /// without lingering. Dropped if nothing will be written.
+    pub(super) ack: Option<oneshot::Sender<Written>>,
+}
+
+/// The state of a completion's routes after its update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Written {
+    /// All were delivered, dead-lettered or skipped.
+    Finished,
+    Outstanding,
+    /// The server rejects every update of the row.
+    Refused,
 }
 
 impl Completion {
     /// Returns `true` if the sender claimed these routes in [`InFlight`].
     ///
-    /// The change stream of an ordered sink claims nothing, so its updates must not release a
+    /// A sender that keeps an order claims nothing, so its updates must not release a
     /// claim: the pump may already be delivering the same route.
     fn holds_claim(&self) -> bool {
         self.ack.is_none()
@@ -108,6 +118,19 @@ impl Completion {
     fn outstanding(&self) -> RouteSet {
         let outstanding = self.attempts.routes.difference(self.outcome.finished());
         outstanding.union(self.unreported)
+    }
+
+    fn written(&self, is_refused: bool) -> Written {
+        let failures = self.outcome.failures.iter();
+        let dead = failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Dead { .. }));
+        let dead = dead.map(|(route, _)| *route).collect();
+        if is_refused {
+            Written::Refused
+        } else if self.outstanding().difference(dead).is_empty() {
+            Written::Finished
+        } else {
+            Written::Outstanding
+        }
     }
 
     /// Returns the routes without an outcome. They stay outstanding, and the pump retries them.
@@ -254,7 +277,7 @@ impl PumpTimer {
 struct Batch {
     ready: Vec<Completion>,
     ready_since: Option<Instant>,
-    /// Whether an ordered stream is waiting for one of the `ready` completions.
+    /// Whether a sender is waiting for one of the `ready` completions.
     is_awaited: bool,
     /// Rows that await more outcomes, with the arrival time of the latest one.
     partial: HashMap<RowId, (Instant, Completion)>,
@@ -377,10 +400,11 @@ impl Completer {
             // The rows now list their unattempted routes, so the per-sink pumps can find them.
             self.timer.wake();
         }
-        let completions = completions.into_iter();
-        for ack in completions.filter_map(|completion| completion.ack) {
-            // The stream may have stopped in the meantime.
-            let _ = ack.send(());
+        for mut completion in completions {
+            if let Some(ack) = completion.ack.take() {
+                // The sender may have stopped in the meantime.
+                let _ = ack.send(completion.written(refused.contains(&completion.row)));
+            }
         }
     }
 

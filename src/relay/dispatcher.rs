@@ -11,13 +11,13 @@
 use std::{cell::LazyCell, collections::BTreeSet, sync::Arc, time::Duration};
 
 use bson::RawDocument;
-use futures::future::select_all;
+use futures::{FutureExt, future::select_all};
 
 use super::{
     completer::PumpTimer,
     in_flight::{Attempts, InFlight, Source},
     registry::{RegistryCache, omit_window},
-    source::listener::StreamProgress,
+    source::{keyed::Sequencer, listener::StreamProgress},
     worker::{Job, SinkHandle, Worker},
 };
 use crate::{
@@ -26,6 +26,7 @@ use crate::{
         lock::lock,
         raw_event::RawEvent,
         row::{Row, now_millis},
+        sink::Order,
     },
     relay::lease::{Lease, Ownership, leased_routes},
     routing::routes::{RouteSet, Routes},
@@ -42,8 +43,10 @@ pub(crate) struct Dispatcher {
     pub(crate) lanes: Ownership,
     pub(super) registry: Arc<RegistryCache>,
     pub(crate) in_flight: Arc<InFlight>,
-    /// Either all unordered sinks, or all ordered sinks (for their retries). Never a mix.
+    /// Either all sinks without a cursor, or all sinks with one (for their retries). Never a mix.
     pub(super) sinks: Vec<Arc<SinkHandle>>,
+    /// One for each of the `sinks` that has key order.
+    pub(super) sequencers: Vec<Arc<Sequencer>>,
     pub(super) interval: Duration,
     pub(crate) timer: Arc<PumpTimer>,
     pub(super) progress: Arc<StreamProgress>,
@@ -62,7 +65,7 @@ impl Dispatcher {
     pub(crate) fn publish(&self, row: Row) {
         let leases = self.leases(&row);
         if !leases.is_empty() && self.in_flight.has_capacity() {
-            let attempts = self.outstanding(&row, &RemainingRoutes::All, |_| true);
+            let attempts = self.outstanding(&row, &RemainingRoutes::All, |_, _| true);
             self.dispatch(&Arc::new(row), &attempts, &leases, Source::Commit);
         }
     }
@@ -109,48 +112,58 @@ impl Dispatcher {
 
     pub(super) fn due_attempts(&self, row: &Row, remaining: &RemainingRoutes) -> Attempts {
         let now = LazyCell::new(|| self.registry.now());
-        let is_due = |due_at: i64| due_at <= *now;
-        self.outstanding(row, remaining, |due_at| {
-            due_at.map_or(!self.is_ordered(), is_due)
-        })
-    }
-
-    /// Returns `true` if this dispatcher serves ordered sinks.
-    ///
-    /// Their streams deliver entries without `nextAttemptAt`. For other sinks such entries are due
-    /// immediately: instances may briefly write them after a same-named ordered sink is removed.
-    pub(super) fn is_ordered(&self) -> bool {
-        let mut sinks = self.sinks.iter();
-        sinks.any(|sink| sink.worker.options.order.is_ordered())
+        self.outstanding(row, remaining, |order, due_at| order.is_due(due_at, *now))
     }
 
     /// Returns the next attempt of each outstanding route that this process serves.
     ///
-    /// `filter` selects among the row's explicit deliveries by their `nextAttemptAt`.
+    /// `filter` selects among the row's explicit deliveries by their sink's ordering mode and
+    /// their `nextAttemptAt`.
     pub(super) fn outstanding(
         &self,
         row: &Row,
         remaining: &RemainingRoutes,
-        filter: impl Fn(Option<i64>) -> bool,
+        filter: impl Fn(Order, Option<i64>) -> bool,
     ) -> Attempts {
         let RemainingRoutes::Only(deliveries) = remaining else {
             let matching = self.routes.candidates(&row.event);
             return Attempts::first(routes_to(&self.sinks).intersection(matching));
         };
         let mut attempts = Attempts::default();
-        for delivery in deliveries
-            .iter()
-            .filter(|delivery| filter(delivery.next_attempt_at))
-        {
-            if let Some(route) = self.routes.index_of(&delivery.route) {
+        for delivery in deliveries {
+            if let Some(route) = self.routes.index_of(&delivery.route)
+                && filter(self.routes.list[route].order, delivery.next_attempt_at)
+            {
                 attempts.add(route, delivery.attempt);
             }
         }
         attempts
     }
 
+    /// Returns the sequencers of the sinks that `attempts` lead to, each with those of the routes
+    /// that are not replays.
+    fn sequencers_for(&self, attempts: &Attempts) -> impl Iterator<Item = (&Sequencer, RouteSet)> {
+        self.sequencers.iter().filter_map(|sequencer| {
+            let routes = sequencer.sink.routes.intersection(attempts.routes).iter();
+            let routes: RouteSet = routes.filter(|&it| attempts.get(it).replays == 0).collect();
+            (!routes.is_empty()).then_some((&**sequencer, routes))
+        })
+    }
+
+    /// Offers the row to the key-ordered sinks, and returns the routes that they take care of.
+    pub(super) fn offer(&self, row: &Row, attempts: &Attempts, is_polled: bool) -> RouteSet {
+        let mut taken = RouteSet::default();
+        for (sequencer, routes) in self.sequencers_for(attempts) {
+            sequencer.offer(row, is_polled);
+            if row.sequence.is_some() {
+                taken = taken.union(routes);
+            }
+        }
+        taken
+    }
+
     /// Queues a job for each route that `leases` cover, that is not already in flight, and whose
-    /// worker has a free permit.
+    /// worker has a free permit. A numbered row is only offered to key-ordered sinks.
     pub(super) fn dispatch(
         &self,
         row: &Arc<Row>,
@@ -158,12 +171,14 @@ impl Dispatcher {
         leases: &[Lease],
         source: Source<'_>,
     ) {
+        let is_new = !matches!(source, Source::Pump(_));
         let attempts = attempts.restrict(leased_routes(leases));
+        let taken = self.offer(row, &attempts, !is_new);
+        let attempts = attempts.restrict(attempts.routes.difference(taken));
         if attempts.routes.is_empty() {
             return;
         }
         let mut permits = Vec::new();
-        let is_new = !matches!(source, Source::Pump(_));
         let mut is_duplicate = true;
         let acquire = |free: RouteSet| {
             is_duplicate = false;
@@ -200,6 +215,7 @@ impl Dispatcher {
                 lease: lease.clone(),
                 permit,
                 sink: sink.clone(),
+                ack: None,
             });
             if result.is_err() {
                 // The worker has stopped. Release the claim and leave the row outstanding.
@@ -208,20 +224,38 @@ impl Dispatcher {
         }
     }
 
-    /// Waits until an available worker has capacity for a polled row. A slow worker blocks this
-    /// only if all are slow. Returns `false` if no sink is available. Cancel safe.
-    pub(super) async fn wait_capacity(&self, routes: RouteSet) -> bool {
+    /// Waits until an available sink has capacity for a polled row on one of `routes`. A slow sink
+    /// blocks this only if all are slow. Returns `false` if no sink is available. Cancel safe.
+    pub(super) async fn wait_capacity(
+        &self,
+        row: &Row,
+        attempts: &Attempts,
+        mut routes: RouteSet,
+    ) -> bool {
         self.in_flight.wait_capacity().await;
+        let mut sequencers = Vec::new();
+        if row.sequence.is_some() {
+            for (sequencer, _) in self.sequencers_for(&attempts.restrict(routes)) {
+                routes = routes.difference(sequencer.sink.routes);
+                sequencers.push(sequencer);
+            }
+        }
         loop {
-            if self.any_permit_soon(routes, false).await {
+            let available = sequencers.iter().copied();
+            let available = available.filter(|it| it.sink.worker.driver.is_available());
+            let available: Vec<&Sequencer> = available.collect();
+            if self.any_permit_soon(routes, false).await
+                || available.iter().any(|it| it.has_capacity())
+            {
                 return true;
             }
-            let workers: Vec<&Worker> = self.available_workers(routes).collect();
-            if workers.is_empty() {
+            let workers = self.available_workers(routes);
+            let mut waits = Vec::from_iter(workers.map(|worker| worker.limit.ready(false).boxed()));
+            waits.extend(available.iter().map(|it| it.wait_capacity().boxed()));
+            if waits.is_empty() {
                 return false;
             }
-            let waits = workers.iter().map(|worker| worker.limit.ready(false));
-            let first_free = select_all(waits.map(Box::pin));
+            let first_free = select_all(waits);
             // These workers may all hang while another sink becomes available.
             if tokio::time::timeout(RECHECK_INTERVAL, first_free)
                 .await

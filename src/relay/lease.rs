@@ -27,6 +27,7 @@ use crate::{
         lock::lock,
         route::RouteId,
         settings::Settings,
+        sink::Order,
     },
     routing::routes::{RouteSet, Routes},
     store::members::COLLECTION,
@@ -74,8 +75,8 @@ struct LaneSubscriber {
     collection: String,
     /// In declaration order, as indexed by `RouteSet`.
     routes: Vec<RouteId>,
-    /// The routes to ordered sinks.
-    ordered: RouteSet,
+    /// The ordering mode of each route's sink.
+    orders: Vec<Order>,
     declaration: Option<String>,
     served: Mutex<Option<RouteSet>>,
     lanes: watch::Sender<LanesBySink>,
@@ -197,7 +198,7 @@ impl Leases {
         let subscriber = LaneSubscriber {
             collection: collection.to_owned(),
             routes: routes.ids(RouteSet::all()),
-            ordered: routes.select(|route| route.is_ordered),
+            orders: routes.list.iter().map(|route| route.order).collect(),
             declaration: routes.declaration.clone(),
             served: Mutex::default(),
             lanes,
@@ -432,7 +433,7 @@ mod tests {
             declaration: None,
             collection: "pots_outbox".into(),
             routes: vec![RouteId::new("a", "created"), RouteId::new("b", "created")],
-            ordered: RouteSet::default(),
+            orders: vec![Order::None; 2],
             served: Mutex::default(),
             lanes,
         };

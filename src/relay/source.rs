@@ -2,8 +2,10 @@
 //!
 //! - [`listener`] streams the rows of other writers to the dispatcher as they are committed.
 //! - [`pump`] polls for due rows and passes them to the dispatcher.
+//! - [`keyed`] passes numbered rows to a key-ordered sink's worker, one per key at a time.
 //! - [`ordered`] delivers rows to an ordered sink directly, in commit order.
 
+pub(super) mod keyed;
 pub(super) mod listener;
 pub(super) mod ordered;
 pub(super) mod pump;

@@ -68,7 +68,9 @@ async fn deliver_to(
         let (mut retries, mut delay) = (attempts.restrict(completion.unattempted()), RETRY_DELAY);
         for (route, update) in completion.outcome.failures {
             let (increment, retry_after, error) = match update {
-                DeliveryUpdate::Delivered | DeliveryUpdate::Unroutable { .. } => continue,
+                DeliveryUpdate::Delivered
+                | DeliveryUpdate::Unroutable { .. }
+                | DeliveryUpdate::Parked => continue,
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),
                 DeliveryUpdate::Postponed { delay, error, .. } => (0, delay, error),
                 DeliveryUpdate::Failed { delay, error, .. } => (1, delay, error),
@@ -122,6 +124,7 @@ async fn send_once(
     };
     // If the worker has stopped, every route stays unattempted.
     let _ = worker.jobs.send(Job {
+        ack: None,
         row: row.clone(),
         attempts: attempts.clone(),
         lease: Lease {

@@ -11,18 +11,22 @@ mod tests;
 
 use std::{
     pin::pin,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Weak},
 };
 
 use futures::{StreamExt, stream::FuturesUnordered};
-use tokio::{sync::mpsc, task::JoinSet};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::JoinSet,
+};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    completer::{Completion, EventKey},
+    completer::{Completion, EventKey, Written},
     driver::Driver,
     in_flight::Attempts,
     limit::{InFlightLimit, Permit},
+    source::keyed::Sequencer,
 };
 use crate::{
     error::BoxError,
@@ -57,6 +61,8 @@ pub(crate) struct Worker {
     pub(crate) driver: Driver,
     pub(super) limit: InFlightLimit,
     pub(super) jobs: mpsc::UnboundedSender<Job>,
+    /// One per outbox if the sink has key order. They report its blocked keys.
+    pub(super) sequencers: Mutex<Vec<Weak<Sequencer>>>,
     log_throttle: Mutex<LogThrottle>,
 }
 
@@ -82,6 +88,7 @@ impl Workers {
             options,
             limit: InFlightLimit::new(settings),
             jobs,
+            sequencers: Mutex::default(),
             log_throttle: Mutex::default(),
         });
         self.workers.push(worker.clone());
@@ -101,6 +108,8 @@ pub(super) struct Job {
     pub(super) lease: Lease,
     pub(super) permit: Permit,
     pub(super) sink: Arc<SinkHandle>,
+    /// See [`Completion::ack`]. All outcomes of the job are then written in one update.
+    pub(super) ack: Option<oneshot::Sender<Written>>,
 }
 
 /// A sink's worker, together with its routes, metrics and completer for one outbox.
@@ -115,7 +124,13 @@ pub(super) struct SinkHandle {
 
 impl Worker {
     pub(crate) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
-        let issues = self.driver.health_issues().into_iter();
+        let sequencers = lock(&self.sequencers).clone().into_iter();
+        let of_keys = sequencers.filter_map(|it| Some(it.upgrade()?.health_issues()));
+        let issues = self
+            .driver
+            .health_issues()
+            .into_iter()
+            .chain(of_keys.flatten());
         let issues = issues.map(|issue| (issue.scope, sanitize_error(&issue.reason)));
         issues.collect()
     }
@@ -184,6 +199,8 @@ impl ActiveJob {
     fn submit(&self, progress: &mut Progress) {
         if progress.unacked.is_empty() {
             progress.permit = None;
+        } else if progress.completion.ack.is_some() {
+            return;
         }
         let completion = progress.completion.split(progress.unacked);
         // The completer outlives the workers.
@@ -194,8 +211,9 @@ impl ActiveJob {
 impl Job {
     /// Renders the row and queues its messages.
     fn start(mut self, queues: &mut Queues<'_>) {
+        let mut completion = Completion::new(&self.row.id, self.attempts.clone());
+        completion.ack = self.ack.take();
         let (row, sink) = (&self.row, &*self.sink);
-        let mut completion = Completion::new(&row.id, self.attempts.clone());
         completion.outcome.by_writer = self.lease.by_writer;
         completion.outcome.event = Some(EventKey::new(&row.event));
         // Makes the labels share one decoded copy of the event, if any of them needs it.

@@ -11,6 +11,7 @@ use crate::{
         raw_event::{RawEvent, to_raw},
         route::{NAMED_PREFIX, RouteId},
         row::{EventKind, Row},
+        sink::Order,
     },
     routing::{
         label::{Label, catch_panic, pattern},
@@ -34,7 +35,7 @@ pub(crate) struct Route {
     /// `None` for a route of named events.
     label: Option<Label>,
     pub(crate) message_type: Arc<MessageType>,
-    pub(crate) is_ordered: bool,
+    pub(crate) order: Order,
 }
 
 impl fmt::Debug for Route {
@@ -77,7 +78,7 @@ impl Route {
             },
             label,
             message_type: Arc::new(message_type),
-            is_ordered: false,
+            order: Order::None,
         }
     }
 

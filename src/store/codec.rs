@@ -17,7 +17,7 @@ use crate::model::{
 #[error("row {id} cannot be published: {problem}")]
 pub(crate) struct Malformed {
     pub(crate) id: String,
-    pub(super) problem: String,
+    pub(crate) problem: String,
     /// The row is valid, but [only Toa can deliver it](is_toa_managed).
     pub(crate) is_toa_managed: bool,
     #[cfg(feature = "sidecar")]
@@ -181,7 +181,7 @@ fn decode_not_before(raw: &RawDocument, pending: i64) -> Result<Option<i64>, &'s
     }
 }
 
-pub(super) fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'static str> {
+fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'static str> {
     if matches!(raw.get("seq"), Ok(None | Some(RawBsonRef::Null))) {
         return Ok(None);
     }
@@ -194,7 +194,7 @@ pub(super) fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'s
     }))
 }
 
-fn decode_lane(raw: &RawDocument) -> Option<u8> {
+pub(super) fn decode_lane(raw: &RawDocument) -> Option<u8> {
     let lane = u8::try_from(get_i64(raw, "lane")?).ok()?;
     let is_integer = match raw.get("lane").ok()?? {
         RawBsonRef::Double(number) => number.fract() == 0.0,

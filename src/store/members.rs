@@ -1,14 +1,14 @@
 //! The collection that stores one membership group per sink.
 
 pub(crate) mod codec;
-mod cursor_owner;
+mod owners;
 #[cfg(feature = "sidecar")]
 pub(crate) mod snapshot;
 pub(crate) mod watch;
 
 use std::fmt::Display;
 
-pub(crate) use cursor_owner::cursor_owner;
+pub(crate) use owners::Owners;
 
 /// Lives in the same database as the outboxes.
 pub(crate) const COLLECTION: &str = "outbox_members";

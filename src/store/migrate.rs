@@ -30,6 +30,7 @@ const INDEX_OPTIONS_CONFLICT: i32 = 85;
 // keys. The name also tells our TTL index from one that we must not modify.
 pub(super) const DUE_INDEX: &str = "toa_outbox_due";
 pub(super) const DELIVERIES_INDEX: &str = "toa_outbox_deliveries";
+pub(super) const KEYS_INDEX: &str = "toa_outbox_keys";
 pub(super) const DEAD_INDEX: &str = "toa_outbox_dead";
 pub(super) const TTL_INDEX: &str = "toa_outbox_ttl";
 #[cfg(feature = "sidecar")]
@@ -193,7 +194,7 @@ impl Store {
 }
 
 /// Returns the indexes for polling. They are partial, so they are nearly empty without a backlog.
-pub(super) fn query_indexes() -> [IndexModel; 3] {
+pub(super) fn query_indexes() -> [IndexModel; 4] {
     let partial = |name: &str, keys, filter| {
         let options = IndexOptions::builder()
             .name(name.to_owned())
@@ -208,6 +209,11 @@ pub(super) fn query_indexes() -> [IndexModel; 3] {
             DELIVERIES_INDEX,
             doc! { "deliveries.sink": 1, "deliveries.label": 1, "lane": 1, "deliveries.nextAttemptAt": 1 },
             partial_rows,
+        ),
+        partial(
+            KEYS_INDEX,
+            doc! { "deliveries.sink": 1, "key": 1, "seq": 1 },
+            doc! { "published": false, "seq": { "$gt": 0 } },
         ),
         partial(
             DEAD_INDEX,

@@ -18,7 +18,8 @@
 //!
 //! `nextAttemptAt` is the earliest time at which any instance may attempt the delivery, in Unix
 //! milliseconds of server time. It starts as the row's `pending`. It is absent for deliveries that
-//! an ordered sink's cursor schedules.
+//! an ordered sink's cursor schedules, and [`PARKED`] for those that wait for an earlier row of their
+//! key.
 
 #[cfg(all(test, feature = "sidecar"))]
 mod property_tests;
@@ -37,7 +38,7 @@ use crate::model::transition::{DeadDelivery, SkippedDelivery};
 use crate::model::{
     route::RouteId,
     row::{EventKind, RowId},
-    transition::{ORPHANED, SkipCause, Transition},
+    transition::{ORPHANED, PARKED, SkipCause, Transition},
 };
 
 const MAX_ERROR_LEN: usize = 256;
@@ -250,6 +251,17 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
         let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;
         match update {
             DeliveryUpdate::Delivered => delivered.push(route.clone()),
+            DeliveryUpdate::Parked => {
+                let is_untried = doc! { "$and": [
+                    matches_route(route),
+                    { "$ne": [{ "$type": "$$this.error" }, "string"] },
+                    { "$lte": [{ "$ifNull": ["$$this.replays", 0] }, 0] },
+                ] };
+                changes.push(update_deliveries(
+                    &is_untried,
+                    &doc! { "nextAttemptAt": PARKED },
+                ));
+            }
             DeliveryUpdate::Postponed {
                 attempt,
                 delay,

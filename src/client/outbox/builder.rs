@@ -478,6 +478,10 @@ impl Builder {
         }
         relay.start_registry(requests);
         let mut collections = relay.attach(vec![(store, routes.clone())]);
+        // Only a lane's owner sends to a key-ordered sink, so it has to see other instances' rows.
+        if !self.settings.defer && routes.list.iter().any(|route| route.order == Order::Key) {
+            relay.start_listener(&self.database, &Arc::default(), false);
+        }
         let mode = Mode::Relayed(Box::new(relay), collections.swap_remove(0));
         Ok((routes, mode, activation))
     }

@@ -1,7 +1,7 @@
 //! The definition of every [`Transition`], as a pure function of a row's state and the time.
 
 use super::{
-    Attempt, DeadDelivery, DeliveryUpdate, ORPHANED, PendingDelivery, REGISTRY_MAX_AGE,
+    Attempt, DeadDelivery, DeliveryUpdate, ORPHANED, PARKED, PendingDelivery, REGISTRY_MAX_AGE,
     RegisteredRoutes, SkipCause, SkippedDelivery, Transition,
 };
 use crate::model::{
@@ -232,6 +232,7 @@ impl RowState {
     fn record(&mut self, route: &RouteId, update: &DeliveryUpdate, now: Date) {
         let attempt = match *update {
             DeliveryUpdate::Delivered => return self.clear(route),
+            DeliveryUpdate::Parked => return self.park(route),
             DeliveryUpdate::Failed { attempt, .. }
             | DeliveryUpdate::Dead { attempt, .. }
             | DeliveryUpdate::Unroutable { attempt }
@@ -264,7 +265,16 @@ impl RowState {
             DeliveryUpdate::Unroutable { .. } => {
                 self.skip_delivery(route, SkipCause::Unroutable, now)
             }
-            DeliveryUpdate::Delivered => {}
+            DeliveryUpdate::Delivered | DeliveryUpdate::Parked => {}
+        }
+    }
+
+    fn park(&mut self, route: &RouteId) {
+        if let Some(entry) = self.delivery_mut(route)
+            && entry.error.is_none()
+            && entry.attempt.replays == 0
+        {
+            entry.next_attempt_at = Some(PARKED);
         }
     }
 

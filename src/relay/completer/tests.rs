@@ -148,7 +148,7 @@ async fn stream_update_keeps_pump_claim() {
     loop {
         tokio::select! {
             biased;
-            acked = &mut acked => break acked.unwrap(),
+            acked = &mut acked => break assert_eq!(acked, Ok(Written::Outstanding)),
             update = updates.recv() => drop(update),
         }
     }

@@ -17,12 +17,9 @@ use tokio_util::sync::CancellationToken;
 use super::{LaneSubscriber, Revocation, SinkLanes, Subscriptions, UnhealthySinks};
 use crate::{
     membership::{self, Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
-    model::{
-        clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
-        lane::Slot,
-    },
+    model::clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
     routing::routes::RouteSet,
-    store::members::{self, cursor_owner, declaration_name, route_name},
+    store::members::{self, Owners, declaration_name, route_name},
     telemetry::log::TaskErrors,
 };
 use log::MembershipLog;
@@ -238,7 +235,7 @@ impl GroupMember {
         }
         for (outbox, routes) in &self.outboxes {
             let deadline = LeaseDeadline::Shared(deadline.clone());
-            outbox.assign(&self.sink, self.lanes(ownership, outbox, *routes, deadline));
+            outbox.assign(&self.sink, self.lanes(outbox, *routes, deadline));
         }
         self.held = Some((ownership.epoch.clone(), deadline));
         self.is_applied = true;
@@ -246,32 +243,30 @@ impl GroupMember {
     }
 
     /// Returns this member's lanes for the served `routes` of one outbox.
-    ///
-    /// The owner of an ordered sink's cursor gets all lanes of the routes that it serves. Any other
-    /// route is split among its members, which deliver a row once the cursor has passed it.
     fn lanes(
         &self,
-        ownership: &Ownership,
         outbox: &LaneSubscriber,
         routes: RouteSet,
         deadline: LeaseDeadline,
     ) -> SinkLanes {
-        let collection = &outbox.collection;
-        let is_ordered = !outbox.ordered.intersection(routes).is_empty();
-        // Ownership was derived from this document, so the epochs match.
-        let group = self.protocol.group().filter(|_| is_ordered);
-        let owner = group.and_then(|group| cursor_owner(group, collection, &self.sink));
-        let owns_cursor = owner.is_some_and(|it| Some(&it.id) == self.protocol.member_id());
+        // The assignment was derived from this document, so the epochs match.
+        let (Some(group), Some(member_id)) = (self.protocol.group(), self.protocol.member_id())
+        else {
+            return SinkLanes::new(&[], false, deadline);
+        };
+        let order = routes.iter().next().map(|route| outbox.orders[route]);
+        let (collection, order) = (&outbox.collection, order.unwrap_or_default());
+        let owners = Owners::new(group, collection, &self.sink, order);
         let slot = |route: usize| {
-            let name = route_name(collection, &outbox.routes[route]);
-            if owner.is_some_and(|owner| owner.routes.contains(&*name)) {
-                owns_cursor.then_some((route, Slot::ALL))
-            } else {
-                Some((route, ownership.slot(&name)?))
-            }
+            let name = route_name(collection, &outbox.routes[route]).into();
+            Some((route, owners.slot(member_id, &name)?))
         };
         let slots: Vec<_> = routes.iter().filter_map(slot).collect();
-        SinkLanes::new(&slots, owns_cursor, deadline)
+        SinkLanes::new(
+            &slots,
+            order.is_ordered() && owners.prefers(member_id),
+            deadline,
+        )
     }
 
     fn release(&mut self) {

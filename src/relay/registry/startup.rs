@@ -31,7 +31,7 @@ use crate::{
 /// The number of concurrent registrations.
 const CONCURRENCY: usize = 16;
 
-/// Marks the routes of ordered sinks, and adds the registered routes that a local pattern covers.
+/// Sets the ordering mode of each route, and adds the registered routes that a local pattern covers.
 pub(crate) fn complete_routes(
     routes: &mut Routes,
     collection: &str,
@@ -41,9 +41,9 @@ pub(crate) fn complete_routes(
     let records = snapshot.records(collection);
     let registered = records.iter().flat_map(|sink| &sink.routes);
     routes.adopt_covered(registered.map(|registration| &registration.route));
-    for worker in workers.iter().filter(|it| it.options.order.is_ordered()) {
+    for worker in workers {
         let sink_routes = routes.for_sink_mut(&worker.name);
-        sink_routes.for_each(|route| route.is_ordered = true);
+        sink_routes.for_each(|route| route.order = worker.options.order);
     }
 }
 

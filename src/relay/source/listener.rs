@@ -249,20 +249,24 @@ impl WatchedOutbox {
         let Some((row, remaining)) = inserted.row().and_then(|raw| dispatcher.decode(raw)) else {
             return;
         };
-        // The writer's clock may be slightly ahead.
+        let (leases, attempts) = (
+            self.lanes.leases(row.lane),
+            dispatcher.due_attempts(&row, &remaining),
+        );
+        // The writer's clock may be slightly ahead, or the writer publishes the row itself. It
+        // leaves key-ordered sinks to the lane's owner, so those need not wait.
         if let Ok(delay @ 1..) =
             u64::try_from(row.pending.saturating_sub(dispatcher.registry.now()))
         {
+            dispatcher.offer(&row, &attempts.restrict(leased_routes(&leases)), false);
             return dispatcher.timer.wake_after(Duration::from_millis(delay));
         }
-        let leases = self.lanes.leases(row.lane);
         if leases.is_empty() {
             return;
         }
         if !dispatcher.has_capacity_soon(leased_routes(&leases)).await {
             return dispatcher.timer.wake_after(LAG_THRESHOLD);
         }
-        let attempts = dispatcher.due_attempts(&row, &remaining);
         dispatcher.dispatch(&row, &attempts, &leases, Source::Listener);
         self.streamed.increment(1);
     }

@@ -189,7 +189,9 @@ impl Pump {
                     continue;
                 };
                 let leases = owned.leases(row.lane);
-                let has_capacity = dispatcher.wait_capacity(leased_routes(&leases)).await;
+                let attempts = dispatcher.due_attempts(&row, &remaining);
+                let capacity = dispatcher.wait_capacity(&row, &attempts, leased_routes(&leases));
+                let has_capacity = capacity.await;
                 let is_valid = previous_read.is_valid();
                 if !has_capacity || !is_valid {
                     // The read is too old to deduplicate against, so poll again immediately.
@@ -198,7 +200,6 @@ impl Pump {
                     }
                     return Ok((rows, Some(row.lane)));
                 }
-                let attempts = dispatcher.due_attempts(&row, &remaining);
                 dispatcher.dispatch(&row, &attempts, &leases, Source::Pump(&previous_read));
                 rows += 1;
             }
@@ -233,9 +234,16 @@ impl Pump {
                 let owned = dispatcher.lanes.lanes().routes_for(lanes);
                 let route_ids = dispatcher.routes.ids(self.routes().intersection(owned));
                 let labels: Vec<&str> = route_ids.iter().map(|route| &*route.label).collect();
-                let is_ordered = dispatcher.is_ordered();
+                let order = self.sinks().next().map(|it| it.worker.options.order);
                 store
-                    .find_due_for_sink(sink, &labels, is_ordered, now, lanes, self.batch_size)
+                    .find_due_for_sink(
+                        sink,
+                        &labels,
+                        order.unwrap_or_default(),
+                        now,
+                        lanes,
+                        self.batch_size,
+                    )
                     .await
             }
         }

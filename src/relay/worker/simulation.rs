@@ -339,6 +339,7 @@ impl Simulation {
         attempts.add(0, attempt);
         let (completions, mut receiver) = mpsc::unbounded_channel();
         let job = Job {
+            ack: None,
             row: new_row(row),
             attempts,
             lease: Lease {
@@ -380,7 +381,9 @@ impl Simulation {
         let (row, now) = (&mut lock(&self.rows)[row], self.now());
         row.is_claimed = false;
         let (attempts, delay) = match update? {
-            DeliveryUpdate::Delivered | DeliveryUpdate::Unroutable { .. } => {
+            DeliveryUpdate::Parked
+            | DeliveryUpdate::Delivered
+            | DeliveryUpdate::Unroutable { .. } => {
                 row.delivered_at = Some(now);
                 return None;
             }

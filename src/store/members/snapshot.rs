@@ -153,13 +153,12 @@ impl Group {
         members.filter(move |member| member.routes.iter().any(|route| route.starts_with(&prefix)))
     }
 
-    /// Returns the lanes that `member` owns on at least one route of the outbox. The
-    /// `cursor_owner` of an ordered sink has all lanes of the routes that it serves.
+    /// Returns the lanes that `member` owns on at least one route of the outbox.
     pub(crate) fn lanes(
         &self,
         member: &Member,
         collection: &str,
-        cursor_owner: Option<&Member>,
+        owners: &super::Owners<'_>,
     ) -> Vec<u8> {
         if !self.state.is_stable() {
             return Vec::new();
@@ -168,12 +167,7 @@ impl Group {
         let routes = member.routes.iter();
         let slots: Vec<Slot> = routes
             .filter(|route| route.starts_with(&prefix))
-            .filter_map(|route| match cursor_owner {
-                Some(owner) if owner.routes.contains(route) => {
-                    (owner.id == member.id).then_some(Slot::ALL)
-                }
-                _ => self.state.slot(&member.id, route),
-            })
+            .filter_map(|route| owners.slot(&member.id, route))
             .collect();
         let is_owned = |lane: &u8| slots.iter().any(|slot| slot.owns(*lane));
         (0..LANES).filter(is_owned).collect()
@@ -235,7 +229,20 @@ mod tests {
     fn lane_counts(group: &Group, collection: &str) -> Vec<usize> {
         let members = group.serving(collection);
         members
-            .map(|member| group.lanes(member, collection, None).len())
+            .map(|member| {
+                group
+                    .lanes(
+                        member,
+                        collection,
+                        &super::super::Owners::new(
+                            &group.state,
+                            collection,
+                            "",
+                            Default::default(),
+                        ),
+                    )
+                    .len()
+            })
             .collect()
     }
 

@@ -236,7 +236,12 @@ impl RegistrySnapshot {
             routes.map(|entry| (&entry.route, sink.is_ordered()))
         });
         let local = self.served(collection, routes).iter();
-        let local = local.map(|index| (&routes.list[index].id, routes.list[index].is_ordered));
+        let local = local.map(|index| {
+            (
+                &routes.list[index].id,
+                routes.list[index].order.is_ordered(),
+            )
+        });
         let mut routes: Vec<RegisteredRoute> = Vec::new();
         for (route, is_ordered) in registered.chain(local) {
             if routes.iter().all(|existing| existing.route != *route) {

@@ -166,7 +166,7 @@ impl Generator {
     fn update(&mut self) -> DeliveryUpdate {
         let (attempt, error) = (self.attempt(), self.pick(&["503", "$error"]).into());
         let delay = Duration::from_secs(self.pick(&[0, 3600]));
-        match self.rng.random_range(0..6) {
+        match self.rng.random_range(0..7) {
             0 => DeliveryUpdate::Failed {
                 attempt,
                 delay,
@@ -179,6 +179,7 @@ impl Generator {
             },
             2 => DeliveryUpdate::Dead { attempt, error },
             3 => DeliveryUpdate::Unroutable { attempt },
+            4 => DeliveryUpdate::Parked,
             _ => DeliveryUpdate::Delivered,
         }
     }

@@ -193,7 +193,7 @@ impl OrderedStream {
         // The pump handles deliveries that have a `nextAttemptAt`.
         let outstanding = self
             .dispatcher
-            .outstanding(&row, &remaining, |due_at| due_at.is_none());
+            .outstanding(&row, &remaining, |_, due_at| due_at.is_none());
         let matching = self.routes().candidates(&row.event);
         // Makes the labels share one decoded copy of the event, if any of them needs it.
         let _decoded = row.event.decoded();

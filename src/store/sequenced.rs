@@ -1,0 +1,83 @@
+//! Queries for the numbered rows that are outstanding for a key-ordered sink.
+
+use std::sync::Arc;
+
+use bson::{Document, RawDocument, doc};
+use mongodb::options::{FindOptions, ReadConcern};
+
+use super::{BatchCursor, Store, codec, fetch_all, migrate::KEYS_INDEX, timed, with_hint};
+use crate::{error::Result, model::row::Sequence};
+
+/// The most rows that one page of a scan for keys returns.
+const SCAN_PAGE_SIZE: i64 = 100;
+
+impl Store {
+    /// Returns up to `limit` rows of `keys` that are outstanding for `sink` under one of `labels`,
+    /// sorted by key and sequence number. Replays do not count as outstanding.
+    ///
+    /// Reads one majority-committed snapshot. An ordinary read could return a row without its
+    /// predecessor, if that is committed or routed behind the position of the scan.
+    pub(crate) async fn find_sequenced(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        keys: &[Arc<str>],
+        limit: u32,
+    ) -> Result<BatchCursor> {
+        let keys = doc! { "$in": Vec::from_iter(keys.iter().map(|key| &**key)) };
+        // Each clause is a complete index range, so that the server merges them without sorting.
+        let (mut new, mut routed) = (is_sequenced(keys.clone()), is_sequenced(keys));
+        new.insert("deliveries.sink", bson::Bson::Null);
+        routed.insert("deliveries", has_delivery(sink, labels));
+        let filter = doc! { "$or": [new, routed] };
+        let query = with_hint(Some(KEYS_INDEX), |hint| {
+            let options = FindOptions::builder().hint(hint).build();
+            let rows = self.rows.find(filter.clone()).with_options(options);
+            let rows = rows.sort(doc! { "key": 1, "seq": 1 });
+            let rows = rows.limit(limit.into()).batch_size(limit);
+            rows.read_concern(ReadConcern::snapshot()).batch()
+        });
+        timed(&self.rows, "querying the next rows of keys", query).await
+    }
+
+    /// Returns the first row and the lane of some keys after `after` that have a delivery to `sink`
+    /// under one of `labels`, sorted by key. Returns nothing if there are no more keys.
+    pub(crate) async fn scan_keys(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        after: &str,
+    ) -> Result<Vec<(Sequence, Option<u8>)>> {
+        let mut filter = is_sequenced(doc! { "$gt": after });
+        filter.insert("deliveries", has_delivery(sink, labels));
+        let query = with_hint(Some(KEYS_INDEX), |hint| {
+            let options = FindOptions::builder().hint(hint).build();
+            let rows = self.rows.find(filter.clone()).with_options(options);
+            let rows = rows.sort(doc! { "key": 1, "seq": 1 }).limit(SCAN_PAGE_SIZE);
+            rows.projection(doc! { "_id": 0, "key": 1, "seq": 1, "lane": 1 })
+        });
+        let rows = fetch_all(&self.rows, "scanning for waiting keys", query).await?;
+        let key_of = |row: &RawDocument| Some((read_sequence(row)?, codec::decode_lane(row)));
+        let mut keys: Vec<_> = rows.iter().filter_map(|row| key_of(row)).collect();
+        keys.dedup_by(|(later, _), (first, _)| later.key == first.key);
+        Ok(keys)
+    }
+}
+
+/// Returns the position of a row that one of these queries returned, even if it is malformed.
+pub(crate) fn read_sequence(raw: &RawDocument) -> Option<Sequence> {
+    Some(Sequence {
+        key: raw.get_str("key").ok()?.into(),
+        number: codec::get_i64(raw, "seq").unwrap_or(i64::MAX),
+    })
+}
+
+fn is_sequenced(key: Document) -> Document {
+    let filter = doc! { "published": false, "key": key, "seq": { "$gt": 0 }, "notBefore": null };
+    codec::exclude_toa_managed(filter)
+}
+
+fn has_delivery(sink: &str, labels: &[&str]) -> Document {
+    let not_replayed = doc! { "$not": { "$gt": 0 } };
+    doc! { "$elemMatch": { "sink": sink, "label": { "$in": labels }, "replays": not_replayed } }
+}
