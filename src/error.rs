@@ -117,7 +117,7 @@ pub enum Error {
         limit: String,
     },
 
-    /// A value cannot be encoded as BSON, or an event name is invalid.
+    /// A value cannot be encoded as BSON, or an event's name, id or ordering key is invalid.
     #[error("cannot encode {field} of {component} as BSON: {reason}")]
     Unencodable {
         /// The part that failed, such as `the state`.

@@ -90,7 +90,10 @@ extern crate self as toa_outbox;
 
 pub use client::{
     inbox::{Inbox, InboxMessage},
-    outbox::{Builder, Event, Outbox, StagedRow, Subscription, SubscriptionEvent, Transaction},
+    outbox::{
+        Builder, Cancellation, Event, Outbox, StagedRow, Subscription, SubscriptionEvent,
+        Transaction,
+    },
 };
 pub use error::{AsStdError, BoxError, Error, Result};
 pub use model::{

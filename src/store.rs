@@ -5,12 +5,14 @@ pub(crate) mod access;
 pub(crate) mod audit_log;
 pub(crate) mod backfill;
 pub(crate) mod backlog;
+mod cancel;
 pub(crate) mod change_stream;
 mod codec;
 pub(crate) mod cursors;
 mod discover;
 #[cfg(feature = "sidecar")]
 pub(crate) mod inspect;
+pub(crate) mod keys;
 pub(crate) mod members;
 mod migrate;
 pub(crate) mod registry;

@@ -2,15 +2,17 @@
 
 mod backlog;
 mod builder;
+mod cancel;
 pub(crate) mod commit;
 mod entity;
 mod event;
+mod key;
 mod subscription;
 mod transaction;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use bson::Document;
+use bson::{Document, RawDocumentBuf};
 use mongodb::{ClientSession, Collection, Database};
 use tokio::sync::OnceCell;
 use tokio_util::sync::DropGuard;
@@ -20,19 +22,21 @@ use crate::{
     model::{
         clock::millis,
         raw_event::RawEvent,
-        row::{EventData, Row, RowId, now_millis},
+        row::{EventData, Row, RowId, Sequence, now_millis, random_lane},
         settings::Settings,
     },
     relay::{AttachedOutbox, Relay, ShutdownReport, in_flight::HoldGuard, worker::Worker},
     routing::{component::Component, redact::Redact, routes::Routes},
-    store::{Store, encode, encode_with_digest},
+    store::{Store, encode, encode_with_digest, keys::KeyCounters},
     telemetry::trace,
 };
 
 use backlog::BacklogLimiter;
+use key::ordering_key;
 use subscription::SubscriptionHub;
 
 pub use builder::Builder;
+pub use cancel::Cancellation;
 pub use event::Event;
 pub use subscription::{Subscription, SubscriptionEvent};
 pub use transaction::Transaction;
@@ -66,6 +70,9 @@ struct Inner {
     /// Set after the first attempt to create the entity collection.
     entities_created: OnceCell<()>,
     store: Store,
+    counters: KeyCounters,
+    /// The longest possible transaction. Read from the server at the first cancellation.
+    cancel_margin: OnceCell<Duration>,
     routes: Arc<Routes>,
     mode: Mode,
     /// `None` if the backlog is unlimited.
@@ -129,6 +136,10 @@ impl Outbox {
     /// poll delivers the row. Returns `None`, and stores nothing, if no sink is registered. Unlike
     /// `transaction`, it does not check again before the commit.
     ///
+    /// In an [ordered](Component::ordered) outbox, concurrent transactions on one key conflict.
+    /// Retry the transaction if the source of an [`Error::Store`] has the label
+    /// `TransientTransactionError`.
+    ///
     /// # Errors
     ///
     /// Abort the transaction after [`Error::TooLarge`], [`Error::Unencodable`],
@@ -143,6 +154,9 @@ impl Outbox {
         if let Mode::Inline { .. } = self.inner.mode {
             let reason = "has no transactions, so `append` cannot store the event";
             return Err(Error::standalone(&self.inner.database, reason));
+        }
+        if !self.has_sinks() {
+            return Ok(None);
         }
         self.write_row(session, event.into(), RowId::new(), false)
             .await
@@ -271,11 +285,9 @@ impl Outbox {
         id: RowId,
         bypass_limit: bool,
     ) -> Result<Option<StagedRow>> {
-        let collection = match &self.inner.mode {
-            Mode::Relayed(_, collection) if collection.dispatcher.has_consumers() => collection,
-            _ => return Ok(None),
+        let Mode::Relayed(_, collection) = &self.inner.mode else {
+            return Ok(None);
         };
-        let not_before = event.delayed_until();
         let content = self.prepare_content(event.content)?;
         if let Some(id) = &event.id {
             let existing = self.find_duplicate(session, id, &content).await?;
@@ -283,13 +295,12 @@ impl Outbox {
                 return Ok(existing);
             }
         }
-        let row = self.build_row(content, event.id.unwrap_or(id), not_before)?;
-        let document = if self.inner.component.integrity {
-            encode_with_digest(&row)
-        } else {
-            encode(&row)
-        };
-        let document = document.map_err(|error| self.encode_error("the event", error))?;
+        let mut row = self.build_row(content, event.id.unwrap_or(id), event.not_before)?;
+        // Reject the row before taking a number, or a transaction that continues would leave a gap.
+        // The placeholder has the same encoded size as the real number.
+        let key = self.key_of(&row)?;
+        row.sequence = key.clone().map(|key| Sequence { key, number: 1 });
+        let mut document = self.encode_row(&row)?;
         let size = document.as_bytes().len();
         if size > MAX_ROW_BYTES {
             return Err(Error::TooLarge {
@@ -303,15 +314,39 @@ impl Outbox {
             Some(limiter) => limiter.admit(size).await?,
             None => {}
         }
+        if let Some(key) = key {
+            let (sequence, lane) = self.inner.counters.increment(session, key).await?;
+            row.sequence = Some(sequence);
+            row.lane = lane;
+            document = self.encode_row(&row)?;
+        }
         // Hold the row before inserting it, so that a local poll cannot also send it.
         let guard = collection.dispatcher.in_flight.hold(&row);
         self.inner.store.insert(session, &document).await?;
         Ok(Some(StagedRow {
             // Scheduled rows are left to the pump.
-            publish_now: not_before.is_none(),
+            publish_now: row.not_before.is_none(),
             row,
             guard,
         }))
+    }
+
+    /// Returns the key under which `row` must be numbered, if any.
+    fn key_of(&self, row: &Row) -> Result<Option<Arc<str>>> {
+        if !self.inner.component.ordered || row.not_before.is_some() {
+            return Ok(None);
+        }
+        ordering_key(row.event.entity_id())
+            .map_err(|reason| self.encode_error("the ordering key", reason))
+    }
+
+    fn encode_row(&self, row: &Row) -> Result<RawDocumentBuf> {
+        let document = if self.inner.component.integrity {
+            encode_with_digest(row)
+        } else {
+            encode(row)
+        };
+        document.map_err(|error| self.encode_error("the event", error))
     }
 
     /// Adds the trace context to the headers and applies redactions.
@@ -330,28 +365,29 @@ impl Outbox {
         }
     }
 
-    /// Sets `pending` to `not_before` if given. Otherwise a row that this process will publish on
+    /// Builds an unnumbered row. Unless it is scheduled, a row that this process will publish on
     /// commit is due after the gap, so that polls skip it, and any other row is due now.
     fn build_row(&self, event: EventData, id: RowId, not_before: Option<i64>) -> Result<Row> {
         let event =
             RawEvent::encode(&event).map_err(|error| self.encode_error("the event", error))?;
         let settings = &self.inner.settings;
-        let gap = millis(settings.gap());
-        let (lane, delay) = match &self.inner.mode {
-            Mode::Relayed(relay, collection) => {
+        let (now, gap) = (now_millis(), millis(settings.gap()));
+        let (lane, pending) = match (&self.inner.mode, not_before) {
+            (_, Some(not_before)) => (random_lane(), not_before.max(now)),
+            (Mode::Relayed(relay, collection), None) => {
                 let dispatcher = &collection.dispatcher;
                 let publish_now =
                     !settings.defer && dispatcher.can_deliver(&event) && !relay.is_stopping();
                 let delay = if publish_now { gap } else { 0 };
-                (dispatcher.lanes.pick_lane(), delay)
+                (dispatcher.lanes.pick_lane(), now.saturating_add(delay))
             }
             // Inline rows are never stored, so these values are unused.
-            Mode::Inline { .. } => (0, gap),
+            (Mode::Inline { .. }, None) => (0, now.saturating_add(gap)),
         };
         Ok(Row {
             id,
             lane,
-            pending: not_before.unwrap_or_else(|| now_millis().saturating_add(delay)),
+            pending,
             sequence: None,
             not_before,
             event,
@@ -395,6 +431,7 @@ mod tests {
         assert_spawnable(|outbox| async move {
             let name = String::from("glass");
             let body = async move |tx: &mut Transaction| -> Result<()> {
+                tx.cancel(&RowId::new()).await?;
                 tx.emit(Event::created(bson::doc! { "name": &name })).await
             };
             outbox.transaction(body).await

@@ -6,7 +6,7 @@ use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
-use super::raw_event::RawEvent;
+use super::{lane::LANES, raw_event::RawEvent};
 
 /// An entity change, the input of a label's condition and payload.
 #[derive(Clone, Debug, PartialEq)]
@@ -136,7 +136,7 @@ impl EventData {
 #[cfg_attr(test, derive(Clone, PartialEq))]
 pub(crate) struct Row {
     pub(crate) id: RowId,
-    /// The partition, below [`LANES`](crate::LANES). It selects an instance and implies no order.
+    /// The partition, below [`LANES`]. It selects an instance and implies no order.
     pub(crate) lane: u8,
     /// Until this time, in Unix milliseconds, only the writer may publish the row.
     pub(crate) pending: i64,
@@ -242,6 +242,10 @@ impl Serialize for Date {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
+}
+
+pub(crate) fn random_lane() -> u8 {
+    rand::random_range(0..LANES)
 }
 
 pub(crate) fn now_millis() -> i64 {

@@ -45,6 +45,7 @@ pub struct Component {
     message_defaults: MessageType,
     labels: Vec<Label>,
     pub(crate) integrity: bool,
+    pub(crate) ordered: bool,
     pub(crate) redactions: Vec<Redact>,
     pub(crate) origin: Origin,
 }
@@ -79,6 +80,7 @@ impl Component {
             },
             labels: Label::defaults().into(),
             integrity: false,
+            ordered: false,
             redactions: Vec::new(),
             origin: Origin::Declared {
                 expressions: String::new(),
@@ -155,6 +157,29 @@ impl Component {
     /// headers such as `cloudEvents:type` and leaves the body unchanged. Defaults to `false`.
     pub fn cloud_events(mut self, cloud_events: bool) -> Self {
         self.message_defaults.cloud_events = cloud_events;
+        self
+    }
+
+    /// Numbers the events of each key in commit order, which sinks with
+    /// [key order](crate::SinkOptions::key_order) need. Defaults to `false`.
+    ///
+    /// The key is the [`key`](crate::Event::key) of a named event, or the `_id` of a changed
+    /// entity. It must be a string of 1 to 255 bytes, an ObjectId, a UUID or an integer. Otherwise,
+    /// emitting fails with [`Error::Unencodable`]. Keys are compared as text, so `7` and `"7"` are
+    /// the same. Events without a key and [scheduled](crate::Event::not_before) events are not
+    /// numbered.
+    ///
+    /// Each numbered event costs one more request, which increments the key's counter in the
+    /// collection `<outbox>_keys`. Concurrent transactions on one key conflict and are retried.
+    /// Never delete a counter: new events would overtake those that are still outstanding.
+    ///
+    /// The key is stored in the row and sent with its messages, so it is taken after
+    /// [redaction](Self::redact). If a rule hashes it, the hash is the key, and all writers must
+    /// hash the same BSON value. A rule that removes it is invalid.
+    ///
+    /// Has no effect on a standalone server, which stores no rows.
+    pub fn ordered(mut self, ordered: bool) -> Self {
+        self.ordered = ordered;
         self
     }
 
@@ -460,6 +485,13 @@ impl Component {
         if let Some((path, problem)) = Redact::find_invalid(&self.redactions) {
             return invalid(format!("{path:?} cannot be redacted: {problem}"));
         }
+        if self.ordered
+            && let Some(path) = Redact::find_key_removal(&self.redactions)
+        {
+            return invalid(format!(
+                "{path:?} cannot be removed: an ordered outbox needs it as the key; hash it instead"
+            ));
+        }
         let mut seen = std::collections::HashSet::new();
         for name in self.labels.iter().map(Label::name) {
             if let Some(problem) = event_name_error(name) {
@@ -639,6 +671,10 @@ mod tests {
         }
         let text = error(&pots().redact([Redact::remove("email")]), None);
         assert!(text.contains("\"email\""), "{text}");
+        for path in ["key", "state._id", "origin._id"] {
+            let text = error(&pots().ordered(true).redact([Redact::remove(path)]), None);
+            assert!(text.contains("hash it instead"), "{text}");
+        }
         let labels = (0..65).map(|n| Label::new(format!("label-{n}")));
         assert!(error(&Component::new("a", "b").labels(labels), None).contains("65"));
     }

@@ -105,6 +105,15 @@ impl Redact {
         None
     }
 
+    /// Returns the path of a rule that removes the field which an ordering key is derived from.
+    pub(crate) fn find_key_removal(rules: &[Self]) -> Option<&str> {
+        let is_key = |path: &Vec<&str>| matches!(path.as_slice(), ["key"] | ["state", "_id"]);
+        let removes_key =
+            |rule: &&Self| matches!(rule.method, Method::Remove) && rule.paths().iter().any(is_key);
+        let rule = rules.iter().find(removes_key)?;
+        Some(&rule.path)
+    }
+
     fn error(&self) -> Option<&'static str> {
         let names: Vec<&str> = self.path.split('.').collect();
         let is_empty = |name: &&str| name.is_empty() || name.contains('\0');

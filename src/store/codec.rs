@@ -306,6 +306,46 @@ mod tests {
         assert_eq!(decode_doc(row_with("pending", decimal)).unwrap().pending, 5);
     }
 
+    fn row_with_all(fields: Document) -> Result<Row, String> {
+        let mut row = row("x");
+        row.extend(fields);
+        decode_doc(row)
+    }
+
+    #[test]
+    fn sequence_and_schedule_round_trip() {
+        let numbered = row_with_all(doc! { "key": "k", "seq": 2.0 }).unwrap();
+        let (key, number) = ("k".into(), 2);
+        assert_eq!(numbered.sequence, Some(Sequence { key, number }));
+        let date = bson::DateTime::from_millis(5);
+        let scheduled = row_with_all(doc! { "key": "k", "seq": 2, "notBefore": date }).unwrap();
+        assert_eq!(scheduled.not_before, Some(5));
+        assert_eq!(scheduled.sequence, None);
+        let plain = row_with_all(doc! { "key": 7, "seq": null, "notBefore": null }).unwrap();
+        assert!(plain.sequence.is_none() && plain.not_before.is_none());
+        for row in [numbered, scheduled, plain] {
+            assert_eq!(decode(&encode(&row).unwrap()).unwrap(), row);
+        }
+    }
+
+    #[test]
+    fn rejects_invalid_sequence_or_schedule() {
+        let late = bson::DateTime::from_millis(6);
+        for (fields, problem) in [
+            (doc! { "key": "k", "seq": 0 }, "seq is not"),
+            (doc! { "key": "k", "seq": "1" }, "seq is not"),
+            (doc! { "seq": 1 }, "key is not"),
+            (doc! { "key": 7, "seq": 1 }, "key is not"),
+            (doc! { "key": "", "seq": 1 }, "key is not"),
+            (doc! { "key": "é".repeat(128), "seq": 1 }, "key is not"),
+            (doc! { "notBefore": 5 }, "notBefore is not"),
+            (doc! { "notBefore": late }, "pending is earlier"),
+        ] {
+            let text = row_with_all(fields).unwrap_err();
+            assert!(text.contains(problem), "{text}");
+        }
+    }
+
     #[test]
     fn ignores_unknown_fields() {
         assert!(decode_doc(row_with("tenant", "t")).is_ok());

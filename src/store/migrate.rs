@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
-    model::{lane::LANES, retention::Retention, settings::Settings},
+    model::{lane::LANES, retention::Retention, row::MAX_KEY_LEN, settings::Settings},
 };
 
 // MongoDB error codes.
@@ -258,6 +258,12 @@ pub(super) fn validator() -> Document {
             "lane": lane,
             "published": { "bsonType": "bool" },
             "pending": number,
+            "seq": {
+                "bsonType": ["int", "long", "double", "decimal", "null"],
+                "minimum": 1,
+                "maximum": i64::MAX,
+            },
+            "notBefore": { "bsonType": ["date", "null"] },
             "deliveries": routes.clone(),
             "dead": routes.clone(),
             "skipped": routes.clone(),
@@ -287,7 +293,27 @@ pub(super) fn validator() -> Document {
     };
     let delivered = doc! { "published": true, "publishedAt": { "$type": "date" } };
     let dead = doc! { "dead": { "$exists": true } };
-    doc! { "$jsonSchema": schema, "$or": [{ "published": false }, delivered, dead] }
+    doc! {
+        "$jsonSchema": schema,
+        "$or": [{ "published": false }, delivered, dead],
+        "$expr": { "$and": [has_key_if_numbered(), is_not_due_early()] },
+    }
+}
+
+/// An expression rather than a schema, because `maxLength` counts characters instead of bytes.
+fn has_key_if_numbered() -> Document {
+    let key = doc! { "$cond": [{ "$eq": [{ "$type": "$key" }, "string"] }, "$key", ""] };
+    let length = doc! { "$strLenBytes": key };
+    let is_valid = doc! {
+        "$and": [{ "$gte": [&length, 1] }, { "$lte": [&length, MAX_KEY_LEN as i32] }],
+    };
+    doc! { "$cond": [{ "$isNumber": "$seq" }, is_valid, true] }
+}
+
+fn is_not_due_early() -> Document {
+    let is_scheduled = doc! { "$eq": [{ "$type": "$notBefore" }, "date"] };
+    let is_valid = doc! { "$gte": ["$pending", { "$toLong": "$notBefore" }] };
+    doc! { "$cond": [is_scheduled, is_valid, true] }
 }
 
 /// Returns `true` for any version of the outbox validator.

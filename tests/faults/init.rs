@@ -24,6 +24,7 @@ async fn validator_rejects_only_malformed_rows() {
     let uri = servers().await.mongo.uri();
     let fixture = Fixture::shared().await;
     let args = [
+        "--ordered",
         "--mongodb",
         &uri,
         "--database",
@@ -40,6 +41,8 @@ async fn validator_rejects_only_malformed_rows() {
         assert!(output.status.success(), "{output:?}");
     }
     assert_eq!(fixture.ttl().await, Some(Duration::from_secs(86_400)));
+    let collections = fixture.database.list_collection_names().await.unwrap();
+    assert!(collections.contains(&format!("{}_keys", fixture.rows().name())));
     // An existing invalid row must stay updatable, or it would fail batch updates of other rows.
     let update = doc! { "$set": { "deliveries": [] } };
     fixture
@@ -75,6 +78,10 @@ async fn validator_rejects_only_malformed_rows() {
         row("event", None),
         row("event", Some(doc! {}.into())),
         row("_id", Some(7.into())),
+        row("seq", Some(1.into())),
+        row("seq", Some("1".into())),
+        row("notBefore", Some(1.into())),
+        row("notBefore", Some(bson::DateTime::from_millis(2).into())),
     ];
     for row in invalid_rows {
         let result = fixture.rows().insert_one(&row).await;

@@ -19,6 +19,7 @@ mod inline;
 mod integrity;
 mod interactions;
 mod isolation;
+mod keyed_writes;
 mod load;
 mod log;
 #[cfg(feature = "sidecar")]

@@ -14,7 +14,7 @@ use crate::{
     app::config::Config,
     error::Error,
     routing::component::Component,
-    store::{Store, init, registry::Registry, schema_check::SchemaDrift},
+    store::{Store, init, keys::KeyCounters, registry::Registry, schema_check::SchemaDrift},
 };
 
 /// Create outbox collections with their indexes, retention and validator.
@@ -28,6 +28,9 @@ pub(super) struct Init {
     /// The outbox collections, such as tea_pots_outbox [default: those of all components]
     #[arg(value_name = "COLLECTION")]
     collections: Vec<String>,
+    /// Also create the key counters, COLLECTION_keys, which the writers of an ordered outbox need
+    #[arg(long)]
+    ordered: bool,
     /// Also let discovering sidecars take over these outboxes from a retired service that relayed
     /// them itself
     #[arg(long, requires = "collections")]
@@ -60,8 +63,12 @@ impl Init {
         let mut output = Output::best_effort(options.json);
         for collection in &collections {
             init(&database, collection, retention).await?;
+            let store = Store::new(&database, collection);
+            if self.ordered {
+                KeyCounters::new(&store).create().await?;
+            }
             // The outbox is ready even if this user may not list collections.
-            let drift = Store::new(&database, collection).drift(retention).await;
+            let drift = store.drift(retention).await;
             let warnings: Vec<_> = drift
                 .iter()
                 .flatten()

@@ -1,7 +1,7 @@
 //! Configures sinks and handlers, and starts an [`Outbox`].
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -40,6 +40,7 @@ use crate::{
     store::{
         Store,
         access::{self, WriteKind},
+        keys::KeyCounters,
         registry::Registry,
         server::Hello,
     },
@@ -58,6 +59,7 @@ pub struct Builder {
     amqp_options: Option<SinkOptions>,
     sinks: Vec<SinkSpec>,
     handlers: Vec<HandlerSpec>,
+    handler_options: HashMap<String, SinkOptions>,
     /// Passes the opened outbox to `consume_once` handlers. Weak, because the outbox owns them.
     context: watch::Sender<Option<(Weak<Inner>, Inbox)>>,
 }
@@ -87,6 +89,7 @@ impl Builder {
             amqp_options: None,
             sinks: Vec::new(),
             handlers: Vec::new(),
+            handler_options: HashMap::new(),
             context: watch::Sender::new(None),
         }
     }
@@ -153,7 +156,8 @@ impl Builder {
     ///
     /// If a handler fails, panics or exceeds [`Settings::sink_timeout`], only that message is
     /// retried, and it is dead-lettered after 10 attempts. Messages may be redelivered; use
-    /// [`consume_once`](Self::consume_once) to deduplicate them.
+    /// [`consume_once`](Self::consume_once) to deduplicate them. To change the order or the retry
+    /// policy, use [`handler_options`](Self::handler_options).
     ///
     /// If no instance runs the handler for [`Settings::consumer_grace`], it is unregistered and its
     /// outstanding messages are dead-lettered. If it returns, older messages need a replay.
@@ -258,6 +262,32 @@ impl Builder {
         })
     }
 
+    /// Sets the options of the [handlers](Self::consume) called `name`, such as
+    /// [key order](SinkOptions::key_order) or a retry policy.
+    ///
+    /// The retry policy of `options` replaces the handlers' default of 10 attempts.
+    /// [Opening](Self::open) fails if no handler has this name, or if `options` asks for commit or
+    /// audit order.
+    ///
+    /// ```no_run
+    /// # use toa_outbox::{Component, Outbox, Result, RetryPolicy, Settings, SinkOptions};
+    /// # async fn example(database: mongodb::Database) -> Result<()> {
+    /// let orders = Component::new("shop", "orders").ordered(true);
+    /// let orders = Outbox::builder(&database, orders, Settings::from_env()?)
+    ///     .consume("billing", "shop.orders.*", async |message| {
+    ///         println!("{} {}", message.entity_id(), message.label());
+    ///         Ok(())
+    ///     })
+    ///     .handler_options("billing", SinkOptions::key_order().retry(RetryPolicy::forever()))
+    ///     .open()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn handler_options(mut self, name: impl Into<String>, options: SinkOptions) -> Self {
+        self.handler_options.insert(name.into(), options);
+        self
+    }
+
     /// Creates the outbox collection and indexes if needed, and starts the relay.
     ///
     /// Returns once the sinks are active: from then on, no instance completes or omits a row
@@ -294,6 +324,8 @@ impl Builder {
                 .database
                 .collection(&self.component.entity_collection()),
             entities_created: OnceCell::new(),
+            counters: KeyCounters::new(&store),
+            cancel_margin: OnceCell::new(),
             store,
             component: self.component,
             database: self.database,
@@ -345,21 +377,36 @@ impl Builder {
             }
             handlers.push((pattern, handler));
         }
+        let invalid =
+            |name: &str, problem: &str| Error::setting("handler_options", "builder", name, problem);
         for (name, consumer) in consumers {
+            let options = self.handler_options.remove(&*name).unwrap_or_else(|| {
+                SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(MAX_HANDLER_ATTEMPTS))
+            });
+            if matches!(options.order, Order::Commit | Order::Audit) {
+                let problem = "handlers support only key order; for commit or audit order, \
+                               implement `Sink`";
+                return Err(invalid(&name, problem));
+            }
             let patterns = consumer.handlers.iter().map(|(pattern, _)| pattern);
             self.sinks.push(SinkSpec {
                 name,
                 patterns: patterns.cloned().collect(),
                 sink: Arc::new(consumer),
                 options: SinkOptions {
-                    retry: RetryPolicy::backoff().max_attempts(MAX_HANDLER_ATTEMPTS),
                     kind: SinkKind::Consumer,
                     grace: Some(self.settings.consumer_grace),
-                    ..SinkOptions::default()
+                    ..options
                 },
             });
         }
-        Ok(())
+        match self.handler_options.keys().min() {
+            Some(name) => Err(invalid(
+                name,
+                "expected the name of a handler added with `consume` or `consume_once`",
+            )),
+            None => Ok(()),
+        }
     }
 
     fn store(&self) -> Store {
@@ -440,6 +487,10 @@ impl Builder {
         let (collection, registry) = (store.collection(), Registry::new(&self.database));
         access::check(&self.database, collection, WriteKind::Upsert).await?;
         access::check_shared(&self.database).await?;
+        // Also without sinks, because writing starts as soon as another instance registers one.
+        if self.component.ordered {
+            KeyCounters::new(&store).prepare(&self.settings).await?;
+        }
         let cache = RegistryCache::open(registry.clone()).await?;
         let (snapshot, workers) = (cache.snapshot(), self.build_workers(&routes)?);
         let settings = &self.settings;

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use bson::{Bson, Document};
+use bson::{Bson, DateTime, Document};
 use mongodb::ClientSession;
 use serde::Serialize;
 
@@ -11,11 +11,13 @@ use crate::{
     error::{Error, Result},
     model::{
         canonical,
-        clock::millis,
         row::{Change, EventData, NamedEvent, RowId, event_name_error, now_millis},
     },
     store::decode,
 };
+
+/// In bytes, the limit of an AMQP `message_id`.
+const MAX_ID_LEN: usize = 255;
 
 /// An event to write to the outbox: either an entity change or a named payload.
 ///
@@ -37,7 +39,8 @@ pub struct Event {
     /// Errors are deferred until the event is emitted.
     pub(super) content: Result<EventData, String>,
     pub(super) id: Option<RowId>,
-    not_before: Option<SystemTime>,
+    /// In Unix milliseconds.
+    pub(super) not_before: Option<i64>,
 }
 
 impl From<Change> for Event {
@@ -97,6 +100,8 @@ impl Event {
     }
 
     /// Sets the entity id of a named event. Ignored for changes, which use the state's `_id`.
+    ///
+    /// An [ordered](crate::Component::ordered) outbox numbers the events of each key.
     pub fn key(mut self, key: impl Into<Bson>) -> Self {
         if let Ok(EventData::Named(named)) = &mut self.content {
             named.key = key.into();
@@ -134,30 +139,38 @@ impl Event {
     /// Sets the row id, which acts as an idempotency key while the row is
     /// [retained](crate::Settings::retention).
     ///
-    /// If the row exists with the same event, ignoring headers and field order, nothing is written.
-    /// If its event differs, emitting fails with [`Error::IdTaken`].
-    pub fn id(self, id: RowId) -> Self {
-        Self {
-            id: Some(id),
-            ..self
+    /// If the row exists with the same event, ignoring headers, schedule and field order, nothing
+    /// is written. If its event differs, emitting fails with [`Error::IdTaken`], after which the
+    /// transaction can continue. A text id must have 1 to 255 bytes.
+    pub fn id(mut self, id: RowId) -> Self {
+        if let RowId::Text(text) = &id
+            && !(1..=MAX_ID_LEN).contains(&text.len())
+        {
+            let len = text.len();
+            self.content = Err(format!(
+                "invalid id: expected 1 to {MAX_ID_LEN} bytes, found {len}"
+            ));
         }
+        self.id = Some(id);
+        self
     }
 
     /// Schedules delivery for `time`, normally within one [interval](crate::Settings::interval).
     ///
-    /// A time in the past has no effect. Ordered sinks ignore the schedule and keep commit order.
+    /// No sink receives the event earlier, by the database server's clock. Give it an
+    /// [`id`](Self::id) to be able to [cancel](crate::Transaction::cancel) it.
+    ///
+    /// A scheduled event bypasses ordering, even if `time` is in the past and it is due at once.
     pub fn not_before(self, time: SystemTime) -> Self {
         Self {
-            not_before: Some(time),
+            not_before: Some(DateTime::from_system_time(time).timestamp_millis()),
             ..self
         }
     }
 
-    /// Returns `not_before` in Unix milliseconds if it is in the future.
-    pub(super) fn delayed_until(&self) -> Option<i64> {
-        let since_epoch = self.not_before?.duration_since(SystemTime::UNIX_EPOCH);
-        let due_at = millis(since_epoch.ok()?);
-        (due_at > now_millis()).then_some(due_at)
+    /// Returns `true` if the event is scheduled for the future.
+    pub(super) fn is_delayed(&self) -> bool {
+        self.not_before.is_some_and(|time| time > now_millis())
     }
 }
 
@@ -211,19 +224,11 @@ mod tests {
     fn only_future_not_before_delays() {
         let event = || Event::created(doc! {});
         let (minute, time) = (Duration::from_secs(60), SystemTime::now());
-        assert_eq!(event().delayed_until(), None);
-        assert_eq!(event().not_before(time - minute).delayed_until(), None);
-        assert_eq!(
-            event()
-                .not_before(SystemTime::UNIX_EPOCH - minute)
-                .delayed_until(),
-            None
-        );
-        let due_at = event().not_before(time + minute).delayed_until().unwrap();
-        assert!(
-            (59_000..=60_000).contains(&(due_at - now_millis())),
-            "{due_at}"
-        );
+        assert!(!event().is_delayed());
+        assert!(!event().not_before(time - minute).is_delayed());
+        assert!(event().not_before(time + minute).is_delayed());
+        let before_epoch = event().not_before(SystemTime::UNIX_EPOCH - minute);
+        assert!(!before_epoch.is_delayed());
     }
 
     #[test]
@@ -252,6 +257,14 @@ mod tests {
         for (event, expected) in [
             (Event::created(7), "the state is not a document"),
             (Event::named("order placed", 7), "invalid event name"),
+            (
+                Event::named("a", 7).id(RowId::Text("".into())),
+                "invalid id",
+            ),
+            (
+                Event::named("a", 7).id(RowId::Text("é".repeat(128))),
+                "invalid id",
+            ),
         ] {
             let error = event.header("a", 1).content.unwrap_err();
             assert!(error.contains(expected), "{error}");

@@ -10,7 +10,7 @@ use futures::{
 use mongodb::{ClientSession, Collection, Database};
 
 use super::{
-    Event, Mode, Outbox, StagedRow,
+    Cancellation, Event, Mode, Outbox, StagedRow,
     commit::{Session, TransactionContext, run_transaction, start_session},
 };
 use crate::{
@@ -59,7 +59,8 @@ impl Transaction {
     /// - [`Error::TooLarge`], [`Error::Unencodable`] or [`Error::BacklogFull`] before the insert.
     /// - [`Error::IdTaken`] if a different event has the same [id](Event::id).
     /// - [`Error::Store`] if MongoDB fails. Return it from the body so that it can be retried.
-    /// - [`Error::Unsupported`] for a [scheduled](Event::not_before) event on a standalone server.
+    /// - [`Error::Unsupported`] on a standalone server, for an event
+    ///   [scheduled](Event::not_before) for the future.
     pub async fn emit(&mut self, event: impl Into<Event>) -> Result<()> {
         let outbox = self.outbox.clone();
         self.emit_to(&outbox, event).await
@@ -82,10 +83,10 @@ impl Transaction {
                 let id = self.row_ids[index].clone();
                 self.unwritten.push((outbox.clone(), event, id));
                 if outbox.has_sinks() {
-                    self.write_rows().await?;
+                    self.write_rows(None).await?;
                 }
             }
-            Mode::Inline { .. } if event.delayed_until().is_some() => {
+            Mode::Inline { .. } if event.is_delayed() => {
                 let reason = "stores no rows, so events cannot be scheduled";
                 return Err(Error::standalone(&outbox.inner.database, reason));
             }
@@ -98,11 +99,49 @@ impl Transaction {
         Ok(())
     }
 
+    /// Cancels the [scheduled](Event::not_before) event with this [id](Event::id), which may have
+    /// been emitted in this transaction. A cancelled id can be emitted again.
+    ///
+    /// Deletes the row if it is not due yet, and otherwise changes nothing. The relay can deliver
+    /// the row until the transaction commits. The result is therefore [`Cancellation::Cancelled`]
+    /// only if the event is due later than any transaction can last: in more than 90 seconds by
+    /// default. That margin is the server's `transactionLifetimeLimitSeconds`, plus half of it, up
+    /// to a minute, for the server to notice the expiry. The limit is read once. Without the
+    /// `getParameter` privilege, it is assumed to be 60 seconds.
+    ///
+    /// Needs the `remove` privilege on the outbox collection.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Store`] if MongoDB fails. Return it from the body so that it can be retried.
+    /// - [`Error::Unsupported`] on a standalone server.
+    pub async fn cancel(&mut self, id: &RowId) -> Result<Cancellation> {
+        let outbox = self.outbox.clone();
+        self.cancel_in(&outbox, id).await
+    }
+
+    /// Cancels an event of another outbox, which must use the same [`Client`](mongodb::Client).
+    ///
+    /// # Errors
+    ///
+    /// See [`cancel`](Self::cancel).
+    pub async fn cancel_in(&mut self, outbox: &Outbox, id: &RowId) -> Result<Cancellation> {
+        self.write_rows(Some((outbox, id))).await?;
+        outbox.cancel(&mut self.session, id).await
+    }
+
     /// Writes the unwritten events whose outbox has a sink, in the order they were emitted.
-    async fn write_rows(&mut self) -> Result<()> {
+    ///
+    /// Also writes an event that is about to be `cancelled`. Otherwise the cancellation would miss
+    /// it, and it could still be written before the commit.
+    async fn write_rows(&mut self, cancelled: Option<(&Outbox, &RowId)>) -> Result<()> {
         let mut index = 0;
-        while let Some((outbox, ..)) = self.unwritten.get(index) {
-            if !outbox.has_sinks() {
+        while let Some((outbox, event, _)) = self.unwritten.get(index) {
+            let is_cancelled = cancelled.is_some_and(|(other, id)| {
+                event.id.as_ref() == Some(id)
+                    && other.inner.store.name() == outbox.inner.store.name()
+            });
+            if !is_cancelled && !outbox.has_sinks() {
                 index += 1;
                 continue;
             }
@@ -127,7 +166,7 @@ impl TransactionContext for Transaction {
     }
 
     fn before_commit(&mut self) -> BoxFuture<'_, Result<()>> {
-        self.write_rows().boxed()
+        self.write_rows(None).boxed()
     }
 }
 

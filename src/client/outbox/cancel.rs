@@ -1,0 +1,50 @@
+//! Cancellation of scheduled events.
+
+use std::time::Duration;
+
+use mongodb::ClientSession;
+
+use super::{Mode, Outbox};
+use crate::{
+    error::{Error, Result},
+    model::row::RowId,
+};
+
+/// The result of [cancelling](crate::Transaction::cancel) a scheduled event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cancellation {
+    /// The event is never delivered, provided that the transaction commits.
+    Cancelled,
+    /// The event is due soon or already, is not scheduled, or is unknown. Consumers may receive it,
+    /// or may have received it.
+    MayBeDelivered,
+}
+
+impl Outbox {
+    /// Cancels a scheduled event in the transaction that the caller has started on `session`.
+    ///
+    /// This is [`Transaction::cancel`](crate::Transaction::cancel) for users of
+    /// [`append`](Self::append).
+    ///
+    /// # Errors
+    ///
+    /// Abort the transaction after [`Error::Store`]. Returns [`Error::Unsupported`] on a standalone
+    /// server, which stores no rows.
+    pub async fn cancel(&self, session: &mut ClientSession, id: &RowId) -> Result<Cancellation> {
+        let (inner, store) = (&self.inner, &self.inner.store);
+        if let Mode::Inline { .. } = inner.mode {
+            let reason = "stores no rows, so events cannot be cancelled";
+            return Err(Error::standalone(&inner.database, reason));
+        }
+        // The relay sees the row until the commit, so it must not become due before the latest
+        // time at which the transaction can commit.
+        let load = || store.max_transaction_duration();
+        let margin = *inner.cancel_margin.get_or_try_init(load).await?;
+        if store.delete_scheduled(session, id, margin).await? {
+            return Ok(Cancellation::Cancelled);
+        }
+        // A prompt commit still prevents the delivery of a row that is due within the margin.
+        store.delete_scheduled(session, id, Duration::ZERO).await?;
+        Ok(Cancellation::MayBeDelivered)
+    }
+}
