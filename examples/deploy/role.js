@@ -6,6 +6,9 @@
 //
 //   db.createUser({ user: 'toa-outbox', pwd: passwordPrompt(), roles: ['toaOutbox'] })
 
+// This role is for the sidecar, which needs no access to the key counters of an ordered outbox
+// (`tea_pots_outbox_keys`). For the privileges of writers, see docs/deployment.md.
+
 const outboxes = ['tea_pots_outbox'] // to add one later, use db.updateRole('toaOutbox', …)
 
 // Needed to create collections and indexes and to change retention. Omit these if an administrator
