@@ -68,7 +68,7 @@ pub use migrate::init;
 #[cfg(test)]
 pub(crate) use state::REGISTRY_MAX_AGE;
 pub(crate) use state::{
-    Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
+    Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, is_scheduled, sanitize_error,
 };
 
 /// The client-side timeout of one request. `maxTimeMS` is unsuitable because it accumulates over
@@ -90,6 +90,8 @@ pub(crate) struct Store {
     /// The same collection as `rows`, for change streams. May use a separate connection pool.
     stream_rows: Collection<Document>,
     require_digest: bool,
+    /// How far ahead `pending` may be in a row that counts as backlog.
+    horizon: Duration,
     log_throttle: Arc<Mutex<LogThrottle>>,
     /// Lets tests delay or duplicate updates.
     #[cfg(test)]
@@ -109,10 +111,17 @@ impl Store {
             rows: database.collection_with_options(collection, options.build()),
             stream_rows: database.collection(collection),
             require_digest: false,
+            horizon: backlog::MIN_HORIZON,
             log_throttle: Arc::default(),
             #[cfg(test)]
             interceptor: None,
         }
+    }
+
+    /// Counts rows as backlog while they are reserved for their writer, however long `gap` is.
+    pub(crate) fn with_gap(mut self, gap: Duration) -> Self {
+        self.horizon = backlog::MIN_HORIZON.saturating_add(gap);
+        self
     }
 
     #[cfg(test)]
@@ -304,7 +313,8 @@ impl Store {
     }
 
     /// Returns a batch of rows that are outstanding on `route`, and `true` if there may be more.
-    /// Rows without `deliveries` are included only if the route `is_registered`.
+    /// Rows without `deliveries` are included only if the route `is_registered`, and they are not
+    /// scheduled for later.
     pub(crate) async fn find_outstanding<T>(
         &self,
         route: &RouteId,
@@ -315,6 +325,7 @@ impl Store {
         // Two queries rather than an `$or`, because each has its own index.
         let explicit = doc! { "published": false, "deliveries": { "$elemMatch": delivery } };
         let implicit = doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
+        let implicit = state::exclude_early(implicit);
         let (mut matches, mut has_more) = (Vec::new(), false);
         for filter in [Some(explicit), is_registered.then_some(implicit)] {
             let Some(filter) = filter else { continue };

@@ -131,6 +131,7 @@ pub(crate) struct Delivery {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum DeliveryState {
     Delivered,
+    Scheduled,
     Outstanding,
     Dead,
     Skipped,
@@ -140,6 +141,7 @@ impl DeliveryState {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Delivered => "delivered",
+            Self::Scheduled => "scheduled",
             Self::Outstanding => "outstanding",
             Self::Dead => "dead",
             Self::Skipped => "skipped",
@@ -377,6 +379,10 @@ fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rendered) -> De
             ..unattempted(DeliveryState::Skipped, Some(CONDITION_UNMET))
         },
         RouteState::Outstanding(pending) => Delivery::from_pending(pending),
+        RouteState::Unattempted if row.scheduled_for().is_some() => Delivery {
+            next_attempt_at: row.pending,
+            ..unattempted(DeliveryState::Scheduled, None)
+        },
         RouteState::Unattempted => Delivery {
             next_attempt_at: row.pending,
             ..unattempted(DeliveryState::Outstanding, None)

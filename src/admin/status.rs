@@ -39,14 +39,19 @@ pub(crate) struct CollectionStatus {
     pub(crate) collection: String,
     /// Whether the service that writes the outbox relays it, which excludes it from discovery.
     pub(crate) embedded: bool,
+    /// Does not include `scheduled`.
     pub(crate) unpublished: u64,
     /// Whether counting stopped at the limit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) unpublished_more: bool,
     pub(crate) due: u64,
+    /// Rows that are scheduled for later.
+    pub(crate) scheduled: u64,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) scheduled_more: bool,
     /// How long the oldest row has been due. Negative if it is not due yet.
     pub(crate) oldest_seconds: Option<i64>,
-    /// An estimate. `None` if the unpublished count was truncated.
+    /// An estimate. `None` if a count was truncated.
     pub(crate) published: Option<u64>,
     /// The instances that serve the collection, for any sink.
     pub(crate) instances: usize,
@@ -160,8 +165,10 @@ impl CollectionStatus {
                 .outbox(collection.name())
                 .is_some_and(|it| it.embedded),
             unpublished: backlog.unpublished,
-            unpublished_more: backlog.published.is_none(),
+            unpublished_more: backlog.is_truncated,
             due: backlog.due,
+            scheduled: backlog.scheduled,
+            scheduled_more: backlog.scheduled_truncated,
             oldest_seconds: backlog.oldest.map(|millis| millis / 1000),
             published: backlog.published,
             instances,

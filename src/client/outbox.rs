@@ -212,6 +212,7 @@ impl Outbox {
     ///
     /// `pattern` matches `<component>.<label or event name>`, with `*` as a wildcard, as in
     /// `tea.pots.*`. Only messages that this outbox routes to a sink are received.
+    /// [Scheduled](crate::Event::not_before) events are not.
     ///
     /// Delivery is best effort, which suits live views, and does not wait for the sinks. A slow
     /// subscriber blocks nothing: it keeps the latest 1024 messages and the rest are dropped.

@@ -12,6 +12,9 @@
 //! snapshot, and match nothing once it is [`REGISTRY_MAX_AGE`] old by the server's clock. A row
 //! that another instance has completed does not match either, so the caller tells the two cases
 //! apart by its own clock.
+//!
+//! No transition matches a new row before its `notBefore`, by the server's clock. A scheduled row
+//! is therefore routed only once it is due, and has no delivery or dead letter before then.
 
 #[cfg(all(test, feature = "sidecar"))]
 pub(crate) mod reference;

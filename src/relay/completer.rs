@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use bson::{DateTime, RawDocument};
+use bson::{Bson, DateTime, RawDocument};
 use futures::future::join_all;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -647,6 +647,19 @@ pub(super) async fn skip_backlog(
 ) -> Result<u64> {
     let transition = Transition::SkipBacklog { routes, registry };
     store.apply(rows, &transition).await
+}
+
+/// Lists the registered routes as outstanding in those of `rows` that are not routed yet.
+pub(super) async fn route_rows(
+    store: &Store,
+    rows: &[Bson],
+    registry: &RegisteredRoutes,
+) -> Result<()> {
+    let transition = Transition::Complete {
+        registry,
+        updates: &[],
+    };
+    store.apply(rows, &transition).await.map(drop)
 }
 
 /// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no

@@ -40,7 +40,8 @@ const SNAPSHOT_OPERATION: &str = "snapshotting rows for an ordered sink";
 
 impl CursorStore {
     /// Makes every existing row outstanding for the sink, so that the TTL index cannot delete it.
-    /// Does nothing unless the cursor is in the `snapshot` phase.
+    /// Does nothing unless the cursor is in the `snapshot` phase. Rows that are scheduled for later
+    /// stay unrouted, which has the same effect.
     ///
     /// Each batch checks the phase in its transaction. Once any instance has finished the snapshot,
     /// a slower one therefore cannot reopen rows that the sink has received since.
@@ -223,11 +224,12 @@ impl CursorStore {
     }
 
     /// Scans the rows that are outstanding on `routes` without `nextAttemptAt`, whether or not the
-    /// change stream will still return them.
-    pub(crate) fn scan_outstanding(&self, routes: &[RouteId]) -> IdScan<'_> {
+    /// change stream will still return them. Skips new rows whose `pending` is after `until`.
+    pub(crate) fn scan_outstanding(&self, routes: &[RouteId], until: i64) -> IdScan<'_> {
+        let is_due = doc! { "$not": { "$gt": until } };
         // An unpublished row can gain `deliveries` but not lose it, so this order misses no row.
         let implicit = (
-            doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } },
+            doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 }, "pending": is_due },
             doc! { "lane": 1, "pending": 1 },
         );
         let explicit = (
@@ -237,9 +239,9 @@ impl CursorStore {
         self.scan_ids(vec![implicit, explicit])
     }
 
-    /// Returns `true` if any row is outstanding on `routes` without `nextAttemptAt`.
+    /// Returns `true` if the cursor has any row left to deliver on `routes`.
     pub(crate) async fn has_outstanding(&self, routes: &[RouteId]) -> Result<bool> {
-        let mut scan = self.scan_outstanding(routes);
+        let mut scan = self.scan_outstanding(routes, i64::MAX);
         while let Some(rows) = scan.next_row_ids().await? {
             if !self.filter_outstanding(&rows, routes).await?.is_empty() {
                 return Ok(true);
@@ -248,7 +250,8 @@ impl CursorStore {
         Ok(false)
     }
 
-    /// Returns those of `rows` that are still outstanding on `routes` without `nextAttemptAt`.
+    /// Returns those of `rows` that are still outstanding on `routes` without `nextAttemptAt`,
+    /// except for new rows that are scheduled.
     pub(crate) async fn filter_outstanding(
         &self,
         rows: &[RowId],
@@ -257,7 +260,10 @@ impl CursorStore {
         let filter = doc! {
             "_id": { "$in": rows.iter().map(codec::id).collect::<Vec<_>>() },
             "published": false,
-            "$or": [{ "deliveries": null }, { "deliveries": self.unscheduled_filter(routes) }],
+            "$or": [
+                { "deliveries": null, "notBefore": { "$not": { "$type": "date" } } },
+                { "deliveries": self.unscheduled_filter(routes) },
+            ],
         };
         let query = self.outbox.rows.find(codec::exclude_toa_managed(filter));
         let query = query.read_concern(ReadConcern::majority());
@@ -266,6 +272,17 @@ impl CursorStore {
         let query = async { query.await?.map_ok(to_id).try_collect::<Vec<_>>().await };
         let rows = timed(&self.cursors, READ_OPERATION, query).await?;
         Ok(rows.into_iter().flatten().collect())
+    }
+
+    /// Returns the ids of those of `rows` that are scheduled and not routed yet.
+    pub(crate) async fn filter_scheduled(&self, rows: &[RowId]) -> Result<Vec<Bson>> {
+        let filter = doc! {
+            "_id": { "$in": rows.iter().map(codec::id).collect::<Vec<_>>() },
+            "published": false,
+            "deliveries": null,
+            "notBefore": { "$type": "date" },
+        };
+        self.outbox.find_ids(filter).await
     }
 
     /// Makes `route` due now in those of `rows` where it is outstanding without `nextAttemptAt`.

@@ -1,10 +1,14 @@
 //! Bounded, index-backed counts of outstanding and dead-lettered rows.
+//!
+//! A scheduled row is not backlog until it is due. Until then it has no `deliveries`, so a bound on
+//! `pending` skips it in the index. The bound lies ahead by a *horizon*, to include the rows that
+//! are reserved for their writer. Only scheduled rows within the horizon are read and filtered out.
 
 #[cfg(feature = "sidecar")]
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bson::{Document, RawDocument, RawDocumentBuf, doc};
+use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, doc};
 use futures::TryStreamExt;
 #[cfg(feature = "sidecar")]
 use futures::{StreamExt, stream};
@@ -16,10 +20,14 @@ use serde::{Serialize, Serializer};
 
 #[cfg(feature = "sidecar")]
 use super::with_hint;
-use super::{BAD_HINT, Store, codec, migrate, server_now, timed};
+use super::{BAD_HINT, Store, codec, migrate, millis, server_now, timed};
 use crate::{
     error::{MAX_TIME_EXPIRED, Result, code},
-    model::{backlog_limit::BacklogLimit, lane::LANES, row::Date},
+    model::{
+        backlog_limit::BacklogLimit,
+        lane::LANES,
+        row::{Date, now_millis},
+    },
 };
 
 /// The server-side time limit for counts that a write is waiting for.
@@ -34,11 +42,17 @@ const LANE_CONCURRENCY: usize = 8;
 
 const SAMPLE_SIZE: u64 = 1000;
 
+/// Covers the default gap and some clock skew of writers.
+pub(super) const MIN_HORIZON: Duration = Duration::from_secs(60);
+
 /// A class of unfinished rows. Each is served by a partial index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RowFilter<'a> {
     /// Outstanding on every registered route: unpublished, without `deliveries`.
     New,
+    /// The rows that counts of [`New`](Self::New) leave out, because they are due later.
+    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
+    Scheduled,
     /// Outstanding on the routes in `deliveries`.
     Partial,
     OutstandingFor(&'a str),
@@ -51,9 +65,10 @@ pub(crate) enum RowFilter<'a> {
 }
 
 impl RowFilter<'_> {
+    /// Ignores the schedule, so it does not tell `New` from `Scheduled`.
     pub(super) fn filter(self) -> Document {
         match self {
-            Self::New => doc! { "published": false, "deliveries": null },
+            Self::New | Self::Scheduled => doc! { "published": false, "deliveries": null },
             Self::Partial => doc! { "published": false, "deliveries": { "$exists": true } },
             Self::OutstandingFor(sink) => {
                 doc! { "published": false, "deliveries": { "$elemMatch": { "sink": sink } } }
@@ -66,7 +81,7 @@ impl RowFilter<'_> {
 
     pub(super) fn index(self) -> &'static str {
         match self {
-            Self::New => migrate::DUE_INDEX,
+            Self::New | Self::Scheduled => migrate::DUE_INDEX,
             Self::Partial | Self::OutstandingFor(_) => migrate::DELIVERIES_INDEX,
             Self::Dead | Self::DeadFor(_) | Self::AnyDead => migrate::DEAD_INDEX,
         }
@@ -128,12 +143,17 @@ impl BacklogStats {
 #[cfg(feature = "sidecar")]
 pub(crate) struct LaneBacklog {
     pub(crate) unpublished: u64,
+    /// Whether `unpublished` was capped.
+    pub(crate) is_truncated: bool,
     pub(crate) due: u64,
+    /// Rows that are due later. The other counts leave them out.
+    pub(crate) scheduled: u64,
+    pub(crate) scheduled_truncated: bool,
     /// Milliseconds since the oldest row became due. Negative if not yet due.
     pub(crate) oldest: Option<i64>,
     pub(crate) by_lane: BTreeMap<u8, u64>,
     /// Derived from collection metadata, which can be off after a server crash. `None` if
-    /// `unpublished` was capped.
+    /// a count was capped.
     pub(crate) published: Option<u64>,
 }
 
@@ -141,6 +161,30 @@ pub(crate) struct LaneBacklog {
 const NEVER: i64 = i64::MAX / 2;
 
 impl Store {
+    /// Returns the filter of `kind`, restricted by the schedule at the server's current time.
+    async fn current_filter(&self, kind: RowFilter<'_>) -> Result<Document, DriverError> {
+        let mut filter = kind.filter();
+        if !matches!(kind, RowFilter::New | RowFilter::Scheduled) {
+            return Ok(filter);
+        }
+        // Unlike `$$NOW`, a literal gives index bounds that include rows with an invalid `pending`.
+        let hello = self.database.run_command(doc! { "hello": 1 }).await?;
+        let now = hello.get_datetime("localTime");
+        let now = now.map_or_else(|_| now_millis(), |now| now.timestamp_millis());
+        let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon)) };
+        let after_now = doc! { "$gt": DateTime::from_millis(now) };
+        // Matches every lane. Without it, the server derives no bounds for `pending`.
+        filter.insert("lane", doc! { "$gte": Bson::MinKey });
+        filter.extend(match kind {
+            RowFilter::Scheduled => doc! {
+                "pending": { "$gt": now },
+                "$or": [{ "pending": after_horizon }, { "notBefore": after_now }],
+            },
+            _ => doc! { "pending": { "$not": after_horizon }, "notBefore": { "$not": after_now } },
+        });
+        Ok(filter)
+    }
+
     pub(crate) async fn backlog_stats(
         &self,
         kind: RowFilter<'_>,
@@ -206,10 +250,12 @@ impl Store {
 
     /// Returns the id of each lane's first row in index order.
     #[cfg(feature = "sidecar")]
-    pub(crate) async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<bson::Bson>> {
+    pub(crate) async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<Bson>> {
+        let operation = "reading the first row of each lane";
+        let filter = &timed(&self.rows, operation, self.current_filter(kind)).await?;
         let find_first = |lane: u8| {
             with_hint(Some(kind.index()), move |hint| {
-                let mut filter = kind.filter();
+                let mut filter = filter.clone();
                 filter.insert("lane", i32::from(lane));
                 let options = FindOneOptions::builder().hint(hint);
                 let options = options.projection(doc! { "_id": 1 }).build();
@@ -220,7 +266,6 @@ impl Store {
         let query = lanes
             .buffered(LANE_CONCURRENCY)
             .try_filter_map(async |row| Ok(row.as_deref().and_then(codec::raw_id)));
-        let operation = "reading the first row of each lane";
         timed(&self.rows, operation, query.try_collect()).await
     }
 
@@ -291,7 +336,7 @@ impl Store {
         Ok(groups.into_iter().next().unwrap_or_default())
     }
 
-    /// Counts unpublished rows by lane, scanning up to `max` rows of each of the two indexes.
+    /// Counts unpublished rows by lane, scanning up to `max` rows of each class.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
         let by_lane = doc! { "$group": {
@@ -313,10 +358,18 @@ impl Store {
                 }
                 is_complete &= max.is_none_or(|max| backlog.unpublished - before < max);
             }
-            if is_complete {
+            let max = max.unwrap_or(u64::MAX);
+            let group = doc! { "_id": null, "rows": { "$sum": 1_i64 } };
+            let scheduled = self.aggregate_totals(RowFilter::Scheduled, max, group, None);
+            backlog.scheduled = get_u64(&scheduled.await?, "rows");
+            backlog.scheduled_truncated = backlog.scheduled >= max;
+            backlog.is_truncated = !is_complete;
+            if is_complete && !backlog.scheduled_truncated {
                 let total = self.rows.estimated_document_count().await?;
-                backlog.published = Some(total.saturating_sub(backlog.unpublished));
-            } else if let Some(oldest) = self.find_oldest(server_time).await? {
+                let unpublished = backlog.unpublished + backlog.scheduled;
+                backlog.published = Some(total.saturating_sub(unpublished));
+            }
+            if !is_complete && let Some(oldest) = self.find_oldest(server_time).await? {
                 backlog.oldest = backlog.oldest.max(Some(oldest.age));
             }
             Ok(backlog)
@@ -332,7 +385,8 @@ impl Store {
         stages: &[Document],
         timeout: Option<Duration>,
     ) -> Result<Vec<RawDocumentBuf>, DriverError> {
-        let stages = [&[doc! { "$match": kind.filter() }], stages].concat();
+        let filter = self.current_filter(kind).await?;
+        let stages = [&[doc! { "$match": filter }], stages].concat();
         let options = AggregateOptions::builder().max_time(timeout).build();
         let cursor = self.aggregate(&stages, kind.index(), options).await?;
         cursor.try_collect().await

@@ -24,7 +24,7 @@ use crate::{
     error::Result,
     model::{
         route::RouteId,
-        row::Date,
+        row::{Date, now_millis},
         transition::{DeadDelivery, PendingDelivery, SkipCause, SkippedDelivery},
     },
 };
@@ -46,6 +46,8 @@ pub(crate) struct RowSummary {
     #[serde(rename = "published")]
     pub(crate) is_published: bool,
     pub(crate) pending: Option<Date>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) not_before: Option<Date>,
     pub(crate) published_at: Option<Date>,
     /// `None` if the row is outstanding on every registered route.
     pub(crate) outstanding: Option<Vec<PendingDelivery>>,
@@ -88,6 +90,7 @@ impl RowSummary {
             lane: number("lane"),
             is_published,
             pending: number("pending").map(Date),
+            not_before: raw.get_datetime("notBefore").ok().map(Date::from),
             published_at: published_at.map(Date::from),
             outstanding: match state::parse_remaining(raw) {
                 _ if is_published => Some(Vec::new()),
@@ -104,6 +107,12 @@ impl RowSummary {
                 key => Some(codec::display_value(key)),
             }),
         }
+    }
+
+    /// Returns when the row is due if it is scheduled for later, by the local clock.
+    pub(crate) fn scheduled_for(&self) -> Option<Date> {
+        let is_new = self.outstanding.is_none();
+        self.not_before.filter(|due| is_new && due.0 > now_millis())
     }
 
     /// Returns `(is_dead, route, last_error)` for each entry of `deliveries` and `dead`.

@@ -1,7 +1,7 @@
 //! The stored format of a row's delivery state, and the MongoDB update for each [`Transition`].
 //!
 //! ```js
-//! { _id, lane, pending, event,
+//! { _id, lane, pending, notBefore, event,
 //!   published: false,  // without `deliveries`: outstanding on every registered route
 //!   deliveries: [{ sink, label, nextAttemptAt, replays, attempts, error }],  // still outstanding
 //!   dead: [{ sink, label, replays, attempts, error, at }],                   // dead letters
@@ -18,8 +18,8 @@
 //!
 //! `nextAttemptAt` is the earliest time at which any instance may attempt the delivery, in Unix
 //! milliseconds of server time. It starts as the row's `pending`. It is absent for deliveries that
-//! an ordered sink's cursor schedules, and [`PARKED`] for those that wait for an earlier row of their
-//! key.
+//! an ordered sink's cursor schedules, which excludes those of a newly routed row with `notBefore`.
+//! It is [`PARKED`] while a delivery waits for an earlier row of its key.
 
 #[cfg(all(test, feature = "sidecar"))]
 mod property_tests;
@@ -93,10 +93,22 @@ impl RowUpdate {
         let mut filter = doc! { "_id": { "$in": ids } };
         filter.extend(to_filter(transition));
         Self {
-            filter: codec::exclude_toa_managed(filter),
+            filter: codec::exclude_toa_managed(exclude_early(filter)),
             update: to_update(transition),
         }
     }
+}
+
+/// Excludes the new rows that are scheduled for later, which must not be routed yet.
+pub(super) fn exclude_early(mut filter: Document) -> Document {
+    let is_early = doc! {
+        "notBefore": { "$type": "date" },
+        "published": false,
+        "deliveries": null,
+        "$expr": { "$gt": ["$notBefore", "$$NOW"] },
+    };
+    filter.insert("$nor", vec![is_early]);
+    filter
 }
 
 fn to_filter(transition: &Transition<'_>) -> Document {
@@ -469,20 +481,22 @@ fn is_named() -> Document {
 
 fn new_entry(registered: &RegisteredRoute) -> Document {
     let route = &registered.route;
-    let mut entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
-    if !registered.is_ordered {
-        // An invalid `pending` makes the delivery due now rather than failing the batch.
-        let pending = doc! { "$convert": {
-            "input": "$pending", "to": "long", "onError": server_now(), "onNull": server_now(),
-        } };
-        let due = if registered.is_remote {
-            doc! { "$min": [pending, server_now()] }
-        } else {
-            pending
-        };
-        entry.insert("nextAttemptAt", due);
-    }
-    entry
+    // An invalid `pending` makes the delivery due now rather than failing the batch.
+    let pending = doc! { "$convert": {
+        "input": "$pending", "to": "long", "onError": server_now(), "onNull": server_now(),
+    } };
+    let due = if registered.is_remote {
+        doc! { "$min": [pending, server_now()] }
+    } else {
+        pending
+    };
+    let due = if registered.is_ordered {
+        // The cursor skips scheduled rows, so the pump must find them.
+        doc! { "$cond": [{ "$eq": [{ "$type": "$notBefore" }, "date"] }, due, "$$REMOVE"] }
+    } else {
+        due
+    };
+    doc! { "sink": literal(&route.sink), "label": literal(&route.label), "nextAttemptAt": due }
 }
 
 fn without(list: &str, condition: &Document) -> Document {
@@ -542,6 +556,12 @@ pub(super) fn was_routed_to(raw: &RawDocument, routes: &[RouteId]) -> bool {
     let mut reopened = entries(raw, "reopened").filter_map(parse_route);
     let has_route = |routed: Vec<i32>| routes.iter().any(|it| routed.contains(&it.fingerprint()));
     parse_routed(raw).is_none_or(has_route) || reopened.any(|route| routes.contains(&route))
+}
+
+/// Returns `true` if the row has a `notBefore` and lists no deliveries. Only a poll may send it: it
+/// may not be due, and the oplog's copy does not show that it was cancelled.
+pub(crate) fn is_scheduled(raw: &RawDocument) -> bool {
+    raw.get_datetime("notBefore").is_ok() && raw.get_array("deliveries").is_err()
 }
 
 /// Returns the routes that an operator has discarded.

@@ -6,14 +6,12 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use bson::{Document, doc};
 use futures::future::{BoxFuture, join_all};
-use toa_outbox::{
-    BatchError, Event, Message, Outbox, Outcome, Settings, ShutdownReport, Sink, SinkOptions,
-};
+use toa_outbox::{BatchError, Event, Message, Outbox, Outcome, ShutdownReport, Sink, SinkOptions};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -279,54 +277,6 @@ async fn failed_first_sends_are_retried_once_writer_owns_lanes() {
     commit(&writer, 3, |_| doc! {}).await;
     fails_once.wait_for(4).await;
     join_all([reader.shutdown(), writer.shutdown()]).await;
-}
-
-/// An ordered sink receives a scheduled event early. Recording that delivery must not make the
-/// event due for the broker.
-#[tokio::test]
-async fn ordered_delivery_keeps_schedule_for_other_sinks() {
-    let fixture = Fixture::shared().await;
-    let created = fixture.consume("created").await;
-    let outbox = fixture.open_manual(|builder| builder).await;
-    let warehouse = slow_sink(0, Duration::ZERO);
-    let without_broker = Settings {
-        amqp: Vec::new(),
-        ..fixture.settings.clone()
-    };
-    let other = Outbox::builder(&fixture.database, fixture.component.clone(), without_broker);
-    let other = other.sink_with(
-        "warehouse",
-        ["*"],
-        warehouse.clone(),
-        SinkOptions::commit_order(),
-    );
-    let other = other.open().await.unwrap();
-    let not_before = SystemTime::now() + Duration::from_secs(8);
-    outbox
-        .transaction(async move |tx| {
-            let event = Event::created(doc! { "_id": 1 });
-            tx.emit(event.not_before(not_before)).await
-        })
-        .await
-        .unwrap();
-    warehouse.wait_for(1).await;
-    eventually(TIMEOUT, "the ordered delivery is recorded", async || {
-        fixture
-            .count(doc! { "deliveries": { "$exists": true } })
-            .await
-            == 1
-    })
-    .await;
-    outbox.run_once().await.unwrap();
-    assert!(SystemTime::now() < not_before, "the machine is too slow");
-    assert_eq!(created.count(), 0);
-    eventually(TIMEOUT, "the scheduled event is delivered", async || {
-        outbox.run_once().await.unwrap();
-        created.count() == 1
-    })
-    .await;
-    assert!(SystemTime::now() >= not_before);
-    join_all([outbox.shutdown(), other.shutdown()]).await;
 }
 
 /// The writer picks a lane that it owns, so no other pump finds the row when it becomes due.

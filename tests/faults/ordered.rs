@@ -6,6 +6,7 @@ mod modes;
 mod order;
 mod outage;
 mod poison;
+mod scheduled;
 mod unblock;
 
 use std::{

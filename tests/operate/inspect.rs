@@ -307,11 +307,18 @@ async fn status_reports_backlog_and_owners() {
         .run(&["init", &fixture.outbox()])
         .await
         .assert_code(0);
+    let scheduled = |row: bson::Document| {
+        let due = bson::DateTime::from_millis(row.get_i64("pending").unwrap());
+        with(row, "notBefore", due)
+    };
     fixture
         .insert([
             row("a", 100),
             with(row("b", 1), "lane", 64),
-            row("soon", -3600),
+            // The first is reserved for its writer. Only `notBefore` tells the second from it.
+            row("reserved", -50),
+            scheduled(row("soon", -50)),
+            scheduled(row("later", -3600)),
             published(row("done", 1)),
         ])
         .await;
@@ -329,6 +336,11 @@ async fn status_reports_backlog_and_owners() {
         (&status["unpublished"], &status["due"], &status["published"]),
         (&3.into(), &2.into(), &1.into())
     );
+    assert_eq!(status["scheduled"], 2);
+    for command in [&["list", "later"], &["show", "later"]] {
+        let output = fixture.run(command).await.assert_code(0);
+        assert!(output.stdout.contains("scheduled"), "{output:?}");
+    }
     assert!(
         (100..130).contains(&status["oldestSeconds"].as_i64().unwrap()),
         "{status}"

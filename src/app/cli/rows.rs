@@ -105,6 +105,9 @@ fn format_state(row: &RowSummary) -> String {
     if let Some(dead) = row.dead.last().filter(|_| row.is_published) {
         return format!("dead {}", dead.at);
     }
+    if let Some(due) = row.scheduled_for() {
+        return format!("scheduled {due}");
+    }
     let outstanding = row.outstanding.iter().flatten();
     let next_attempt = outstanding.filter_map(|entry| entry.next_attempt_at).min();
     match next_attempt.or(row.pending.map(|Date(pending)| pending)) {

@@ -55,7 +55,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     Ok(())
 }
 
-const COMPONENT_COLUMNS: [Column<CollectionStatus>; 6] = [
+const COMPONENT_COLUMNS: [Column<CollectionStatus>; 7] = [
     ("COMPONENT", |outbox| {
         let flag = if outbox.embedded { " (embedded)" } else { "" };
         format!("{}{flag}", outbox.component)
@@ -63,6 +63,7 @@ const COMPONENT_COLUMNS: [Column<CollectionStatus>; 6] = [
     ("UNPUBLISHED", |outbox| outbox.unpublished.to_string()),
     ("DUE", |outbox| outbox.due.to_string()),
     ("OLDEST", |outbox| or_dash(outbox.format_oldest())),
+    ("SCHEDULED", |outbox| outbox.scheduled.to_string()),
     ("PUBLISHED", |outbox| or_dash(outbox.published)),
     ("INSTANCES", |outbox| match outbox.instances {
         _ if outbox.is_incompatible => "incompatible version".into(),

@@ -124,6 +124,7 @@ fn render_summary(row: &RowDetails) -> Markup {
 fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
     let state = match delivery.state {
         DeliveryState::Delivered => badge("good", "delivered"),
+        DeliveryState::Scheduled => badge("plain", "scheduled"),
         DeliveryState::Outstanding => badge("warn", "outstanding"),
         DeliveryState::Dead => badge("bad", "dead"),
         DeliveryState::Skipped => badge("plain", "skipped"),

@@ -321,6 +321,9 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
         }
         (Some(at), _) => html! { (badge("good", "delivered")) " " (relative_time(at)) },
         (None, _) if row.is_published => badge("bad", "dead"),
+        (None, Some(due)) if row.scheduled_for().is_some() => {
+            html! { (badge("plain", "scheduled")) " " (relative_time(due)) }
+        }
         (None, Some(due)) => html! { "due " (relative_time(due)) },
         (None, None) => badge("bad", "unreadable"),
     };

@@ -411,6 +411,7 @@ impl Builder {
 
     fn store(&self) -> Store {
         Store::new(&self.database, &self.component.outbox_collection())
+            .with_gap(self.settings.gap())
     }
 
     /// Lists the default sink's routes first, then those of the other sinks.

@@ -200,6 +200,10 @@ impl Broadcaster {
         let Some(Ok((row, remaining))) = inserted.row().map(|raw| self.store.decode(raw)) else {
             return;
         };
+        // The stream shows neither when a scheduled row becomes due nor that it was cancelled.
+        if row.not_before.is_some() {
+            return;
+        }
         let row = Arc::new(row);
         let subscribers = lock(&self.subscribers);
         // A label that is routed to several sinks is broadcast once.

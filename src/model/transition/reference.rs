@@ -17,6 +17,8 @@ pub(crate) struct RowState {
     pub(crate) kind: Option<EventKind>,
     /// `None` if it is not a number.
     pub(crate) pending: Option<i64>,
+    /// When a scheduled row is due.
+    pub(crate) not_before: Option<Date>,
     /// Only Toa may change the row.
     pub(crate) is_toa_managed: bool,
     /// Another writer stored something other than a list as the dead letters.
@@ -36,7 +38,8 @@ pub(crate) struct RowState {
 impl Transition<'_> {
     /// Returns the row's next state, or `None` if the transition does not match the row.
     pub(crate) fn apply(&self, row: &RowState, now: Date) -> Option<RowState> {
-        if row.is_toa_managed || !self.matches(row, now) {
+        let is_early = !row.is_routed() && row.not_before.is_some_and(|due| due > now);
+        if row.is_toa_managed || is_early || !self.matches(row, now) {
             return None;
         }
         let mut row = row.clone();
@@ -224,7 +227,8 @@ impl RowState {
                 } else {
                     pending
                 };
-                self.push_delivery(&entry.route, (!entry.is_ordered).then_some(due), 0);
+                let is_polled = !entry.is_ordered || self.not_before.is_some();
+                self.push_delivery(&entry.route, is_polled.then_some(due), 0);
             }
         }
     }

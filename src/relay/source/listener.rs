@@ -249,15 +249,13 @@ impl WatchedOutbox {
         let Some((row, remaining)) = inserted.row().and_then(|raw| dispatcher.decode(raw)) else {
             return;
         };
-        let (leases, attempts) = (
-            self.lanes.leases(row.lane),
-            dispatcher.due_attempts(&row, &remaining),
-        );
-        // The writer's clock may be slightly ahead, or the writer publishes the row itself. It
-        // leaves key-ordered sinks to the lane's owner, so those need not wait.
-        if let Ok(delay @ 1..) =
-            u64::try_from(row.pending.saturating_sub(dispatcher.registry.now()))
-        {
+        let leases = self.lanes.leases(row.lane);
+        let attempts = dispatcher.due_attempts(&row, &remaining);
+        // The writer's clock may be slightly ahead. A scheduled row may have been cancelled.
+        let delay =
+            u64::try_from(row.pending.saturating_sub(dispatcher.registry.now())).unwrap_or(0);
+        if delay > 0 || row.not_before.is_some() {
+            // A writer leaves key-ordered sinks to the lane's owner, so those need not wait.
             dispatcher.offer(&row, &attempts.restrict(leased_routes(&leases)), false);
             return dispatcher.timer.wake_after(Duration::from_millis(delay));
         }

@@ -10,6 +10,8 @@
 //! - **Missed rows**, such as a malformed row that was fixed later, are found by the [reader] and
 //!   get a `nextAttemptAt`. The owner's pump then delivers them like any retry, out of order.
 //!   A label that the owner does not serve is delivered the same way by another instance.
+//! - **Scheduled rows** bypass the cursor. Once one is due, the reader's scan finds it and the
+//!   owner routes it, unless another sink has done so. The pump then delivers it.
 //! - **One owner.** The cursor is [leased](crate::relay::lease) to one instance. Leases do not
 //!   overlap, and a rebalance waits until what was sent is recorded. If there are two owners
 //!   anyway, the cursor's epoch lets only the newer one save.

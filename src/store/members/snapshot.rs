@@ -9,7 +9,7 @@ use bson::{Bson, DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Collection, Database, options::ReadConcern};
 
-use super::{COLLECTION, codec, declaration_name, route_name};
+use super::{COLLECTION, Owners, codec, declaration_name, route_name};
 use crate::{
     error::{Error, Result},
     membership::{GroupState, Member},
@@ -158,7 +158,7 @@ impl Group {
         &self,
         member: &Member,
         collection: &str,
-        owners: &super::Owners<'_>,
+        owners: &Owners<'_>,
     ) -> Vec<u8> {
         if !self.state.is_stable() {
             return Vec::new();
@@ -196,6 +196,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::model::sink::Order;
     use crate::membership::Epoch;
 
     fn epoch(number: u64) -> Epoch {
@@ -227,23 +228,9 @@ mod tests {
     }
 
     fn lane_counts(group: &Group, collection: &str) -> Vec<usize> {
-        let members = group.serving(collection);
-        members
-            .map(|member| {
-                group
-                    .lanes(
-                        member,
-                        collection,
-                        &super::super::Owners::new(
-                            &group.state,
-                            collection,
-                            "",
-                            Default::default(),
-                        ),
-                    )
-                    .len()
-            })
-            .collect()
+        let owners = Owners::new(&group.state, collection, "", Order::None);
+        let lanes = |member| group.lanes(member, collection, &owners).len();
+        group.serving(collection).map(lanes).collect()
     }
 
     #[test]

@@ -107,6 +107,9 @@ impl Generator {
             "_id": id as i64, "pending": pending, "event": self.pick(&events), "published": false,
         };
         if self.chance(0.25) {
+            row.insert("notBefore", Date(self.time()));
+        }
+        if self.chance(0.25) {
             return row;
         }
         row.insert("published", self.chance(0.4));
@@ -207,6 +210,7 @@ fn parse(raw: &RawDocument) -> RowState {
             _ => None,
         },
         pending: codec::get_i64(raw, "pending"),
+        not_before: date("notBefore"),
         is_toa_managed: codec::is_toa_managed(raw),
         has_malformed_dead: raw.get_bool("dead").is_ok(),
         is_published: raw.get_bool("published").unwrap(),

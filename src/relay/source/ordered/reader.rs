@@ -23,7 +23,7 @@ use crate::{
         Attempt,
         change_stream::{self, InsertStream},
         cursors::{Cursor, Phase},
-        row_id,
+        is_scheduled, row_id,
     },
     telemetry::metrics::FailureKind,
 };
@@ -55,6 +55,9 @@ impl OrderedStream {
             let mut rows = self.cursors.read_backlog(&cursor, batch_size).await?;
             while self.cursors.advance(&mut rows).await? {
                 self.set_error(None);
+                if is_scheduled(rows.current()) {
+                    continue;
+                }
                 let permit = reserve(&budget, rows.current()).await;
                 let mut item = self.build_item(Phase::Backlog, rows.current(), None, &deadline);
                 item.permit = permit;
@@ -107,14 +110,16 @@ impl OrderedStream {
         self.set_error(None);
         let new_scan = || {
             let routes = [self.routes().ids(self.sink.routes), self.remote_routes()].concat();
-            self.cursors.scan_outstanding(&routes)
+            self.cursors
+                .scan_outstanding(&routes, self.dispatcher.registry.now())
         };
-        let (mut scan, mut next_scan) = (new_scan(), Instant::now());
+        let (mut scan, mut next_scan) = (None, Instant::now());
         // Outstanding rows, and the fence that was read after listing them.
         let mut fenced: Option<(Vec<RowId>, Timestamp)> = None;
         loop {
             if fenced.is_none() && next_scan <= Instant::now() {
-                match scan.next_row_ids().await {
+                let result = scan.get_or_insert_with(new_scan).next_row_ids().await;
+                match result {
                     Ok(Some(rows)) => {
                         fenced = Some((rows, change_stream::operation_time_for(store).await?))
                     }
@@ -122,7 +127,7 @@ impl OrderedStream {
                         if let Err(error) = result {
                             tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
                         }
-                        scan = new_scan();
+                        scan = None;
                         next_scan = Instant::now() + self.dispatcher.interval;
                     }
                 }
@@ -147,7 +152,7 @@ impl OrderedStream {
             let item = match &inserted {
                 Some(inserted) => {
                     let Some(row) = inserted.row() else { continue };
-                    if row_id(row).is_some_and(|id| dedup.is_duplicate(&id)) {
+                    if is_scheduled(row) || row_id(row).is_some_and(|id| dedup.is_duplicate(&id)) {
                         Item::new(cursor.phase, None, inserted.resume_token())
                     } else {
                         Item {
