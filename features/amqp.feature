@@ -95,7 +95,7 @@ Feature: AMQP
         | least    | { "$minKey": 1 }                                                | "MinKey"                                         |
         | most     | { "$maxKey": 1 }                                                | "MaxKey"                                         |
         | list     | [1, [{ "$oid": "65f0a1b2c3d4e5f6a7b8c9d0" }]]                   | [1, ["65f0a1b2c3d4e5f6a7b8c9d0"]]                |
-        | nested   | { "deep": { "picked": { "$date": { "$numberLong": "0" } } } }   | { "deep": { "picked": "1970-01-01T00:00:00Z" } } |
+        | nested   | { "deep": { "picked": { "$date": { "$numberLong": "0" } } } }   | { "deep": { "picked": "1970-01-01T00:00:00.000Z" } } |
       Then "created" arrives for the pot "blue" with the expected JSON values
 
     Scenario Outline: The body can be encoded as <encoding>

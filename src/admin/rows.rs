@@ -18,6 +18,7 @@ use crate::{
     error::Result,
     model::{
         clock::LeaseDeadline,
+        extended_json,
         route::RouteId,
         row::Row,
         sink::IssueScope,
@@ -295,7 +296,7 @@ fn describe_row(
         collection: name.to_owned(),
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         row: match Document::try_from(raw) {
-            Ok(row) => Bson::Document(row).into_relaxed_extjson(),
+            Ok(row) => extended_json::relaxed(Bson::Document(row)),
             Err(error) => Value::String(format!("unreadable BSON: {error}")),
         },
         problem: collection.store.diagnose(raw),
@@ -466,7 +467,7 @@ pub(crate) fn message_properties(delivery: &Delivery, message: &Message) -> Valu
     let address = amqp_exchange(delivery, message).and_then(|_| message.address().ok());
     let (message_type, address) = (&message.message_type, address.unwrap_or_default());
     let headers = message.amqp_headers(&address).unwrap_or_default();
-    let headers = Bson::Document(headers).into_relaxed_extjson();
+    let headers = extended_json::relaxed(Bson::Document(headers));
     let mut properties = json!({
         "message_id": message.row_id,
         "type": message_type.label,

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::{Date, Outboxes};
 use crate::{
     error::Result,
+    model::extended_json,
     routing::component::Component,
     store::{
         change_stream::{Collections, InsertStream},
@@ -84,7 +85,7 @@ impl RowTail {
             pending: row.pending,
             state: self
                 .with_state
-                .then(|| payload().unwrap_or_default().into_relaxed_extjson()),
+                .then(|| extended_json::relaxed(payload().unwrap_or_default())),
         }))
     }
 }

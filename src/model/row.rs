@@ -213,9 +213,24 @@ impl fmt::Display for RowId {
     }
 }
 
-/// Unix milliseconds. Displays as RFC 3339, or as a number if out of range.
+/// Unix milliseconds. Displays as [RFC 3339](Self::to_rfc3339), or as a number if out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Date(pub(crate) i64);
+
+impl Date {
+    /// Formats as `2026-01-02T03:04:05.000Z`. The width is fixed, so text order is time order.
+    ///
+    /// Returns `None` outside the years 0 to 9999, which RFC 3339 cannot represent.
+    pub(crate) fn to_rfc3339(self) -> Option<String> {
+        if !(-62_167_219_200_000..=253_402_300_799_999).contains(&self.0) {
+            return None;
+        }
+        let millis = self.0.rem_euclid(1000);
+        let seconds = DateTime::from_millis(self.0 - millis);
+        let seconds = seconds.try_to_rfc3339_string().ok()?;
+        Some(format!("{}.{millis:03}Z", seconds.strip_suffix('Z')?))
+    }
+}
 
 impl From<DateTime> for Date {
     fn from(date: DateTime) -> Self {
@@ -231,9 +246,9 @@ impl From<Date> for Bson {
 
 impl fmt::Display for Date {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match DateTime::from_millis(self.0).try_to_rfc3339_string() {
-            Ok(date) => f.write_str(&date),
-            Err(_) => self.0.fmt(f),
+        match self.to_rfc3339() {
+            Some(date) => f.write_str(&date),
+            None => self.0.fmt(f),
         }
     }
 }

@@ -6,7 +6,7 @@ use bson::{
 };
 
 use crate::model::{
-    canonical,
+    canonical, extended_json,
     lane::LANES,
     raw_event::RawEvent,
     row::{MAX_KEY_LEN, Row, RowId, Sequence},
@@ -167,7 +167,7 @@ pub(super) fn display_value(value: RawBsonRef<'_>) -> String {
         return id.to_string();
     }
     let value = Bson::try_from(value).unwrap_or(Bson::Null);
-    value.into_relaxed_extjson().to_string()
+    extended_json::relaxed(value).to_string()
 }
 
 fn decode_not_before(raw: &RawDocument, pending: i64) -> Result<Option<i64>, &'static str> {

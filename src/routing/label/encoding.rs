@@ -1,12 +1,13 @@
 //! Payload serialization.
 
-use std::ops::RangeInclusive;
-
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bson::{Bson, RawBsonRef, spec::BinarySubtype};
 use serde::ser::{Error as _, Serialize, SerializeMap, SerializeSeq, Serializer};
 
-use crate::{error::BoxError, model::raw_event::to_raw};
+use crate::{
+    error::BoxError,
+    model::{extended_json, raw_event::to_raw, row::Date},
+};
 
 /// The encoding of a component's message bodies.
 ///
@@ -20,7 +21,7 @@ use crate::{error::BoxError, model::raw_event::to_raw};
 /// | ObjectId | 24 hexadecimal digits | as in JSON |
 /// | UUID (binary subtype 4) | hyphenated string | as in JSON |
 /// | other binary | base64 | bytes |
-/// | date | RFC 3339 in UTC; Unix milliseconds outside the years 0–9999 | as in JSON |
+/// | date | RFC 3339 in UTC, always with milliseconds; Unix milliseconds outside the years 0–9999 | as in JSON |
 /// | timestamp | `{ "t": seconds, "i": ordinal }` | as in JSON |
 /// | regular expression | `/pattern/options` | as in JSON |
 /// | decimal128, symbol, code, min key, max key | string | string |
@@ -80,7 +81,7 @@ impl Encoding {
             Self::Json => serde_json::to_writer(&mut body, &PlainValue(value))?,
             Self::MessagePack => rmp_serde::encode::write(&mut body, &PlainValue(value))?,
             Self::RelaxedJson => {
-                serde_json::to_writer(&mut body, &Bson::try_from(value)?.into_relaxed_extjson())?;
+                serde_json::to_writer(&mut body, &extended_json::relaxed(Bson::try_from(value)?))?;
             }
             Self::CanonicalJson => {
                 serde_json::to_writer(&mut body, &Bson::try_from(value)?.into_canonical_extjson())?;
@@ -156,11 +157,9 @@ impl Serialize for PlainValue<'_> {
             }
             RawBsonRef::Double(value) if value.is_finite() => serializer.serialize_f64(value),
             RawBsonRef::ObjectId(id) => serializer.collect_str(&id),
-            RawBsonRef::DateTime(date) => match date.try_to_rfc3339_string() {
-                Ok(text) if RFC3339_RANGE.contains(&date.timestamp_millis()) => {
-                    serializer.serialize_str(&text)
-                }
-                _ => serializer.serialize_i64(date.timestamp_millis()),
+            RawBsonRef::DateTime(date) => match Date::from(date).to_rfc3339() {
+                Some(text) => serializer.serialize_str(&text),
+                None => serializer.serialize_i64(date.timestamp_millis()),
             },
             RawBsonRef::Decimal128(value) => serializer.collect_str(&value),
             RawBsonRef::Binary(binary) => {
@@ -194,9 +193,6 @@ impl Serialize for PlainValue<'_> {
 /// 2^53. A double represents every smaller integer exactly.
 const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_992.0;
 
-/// The years 0 to 9999 that RFC 3339 can represent, in Unix milliseconds.
-const RFC3339_RANGE: RangeInclusive<i64> = -62_167_219_200_000..=253_402_300_799_999;
-
 #[cfg(test)]
 mod property_tests;
 
@@ -227,6 +223,26 @@ mod tests {
         let body = Encoding::Json.encode_document(&sample()).unwrap();
         let expected = r#"{"id":"010101010101010101010101","uuid":"02020202-0202-0202-0202-020202020202","bytes":"AP8=","at":"2023-11-14T22:13:20.123Z","far":9223372036854775807,"big":9223372036854775807,"half":0.5,"whole":3000000000,"nan":null,"price":"9.99","stamp":{"t":7,"i":8},"list":[1,"two",null,{"deep":true}]}"#;
         assert_eq!(String::from_utf8(body).unwrap(), expected);
+    }
+
+    #[test]
+    fn dates_always_have_milliseconds() {
+        for (millis, text) in [
+            (-62_167_219_200_000, "0000-01-01T00:00:00.000Z"),
+            (-1, "1969-12-31T23:59:59.999Z"),
+            (0, "1970-01-01T00:00:00.000Z"),
+            (1_700_000_000_100, "2023-11-14T22:13:20.100Z"),
+            (253_402_300_799_999, "9999-12-31T23:59:59.999Z"),
+        ] {
+            assert_eq!(Date(millis).to_string(), text);
+            let body = Encoding::Json.encode(&Date(millis).into()).unwrap();
+            assert_eq!(body, format!("{text:?}").as_bytes());
+        }
+        let dates = doc! { "at": [DateTime::from_millis(0), DateTime::from_millis(-1)] };
+        let body = Encoding::RelaxedJson.encode_document(&dates).unwrap();
+        let expected =
+            r#"{"at":[{"$date":"1970-01-01T00:00:00.000Z"},{"$date":{"$numberLong":"-1"}}]}"#;
+        assert_eq!(body, expected.as_bytes());
     }
 
     #[test]

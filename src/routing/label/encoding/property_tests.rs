@@ -44,11 +44,9 @@ impl Serialize for Reference<'_> {
             }
             Bson::Double(value) if value.is_finite() => serializer.serialize_f64(*value),
             Bson::ObjectId(id) => serializer.collect_str(id),
-            Bson::DateTime(date) => match date.try_to_rfc3339_string() {
-                Ok(text) if RFC3339_RANGE.contains(&date.timestamp_millis()) => {
-                    serializer.serialize_str(&text)
-                }
-                _ => serializer.serialize_i64(date.timestamp_millis()),
+            Bson::DateTime(date) => match Date::from(*date).to_rfc3339() {
+                Some(text) => serializer.serialize_str(&text),
+                None => serializer.serialize_i64(date.timestamp_millis()),
             },
             Bson::Decimal128(value) => serializer.collect_str(value),
             Bson::Binary(binary) => match (binary.subtype, binary.to_uuid()) {
