@@ -20,17 +20,23 @@
 //! | ObjectId | string, 24 hexadecimal digits | string |
 //! | UUID (binary subtype 4) | string, hyphenated | string |
 //! | other binary | bytes | binary subtype 0 |
-//! | decimal128 | string; compare with `double(state.price) > 9.5` | string |
+//! | decimal128 | decimal | decimal128 |
 //! | timestamp | map `{'t': seconds, 'i': ordinal}` | document |
 //! | regular expression | string `/pattern/options` | string |
 //! | min key, max key | string | string |
 //! | | optional | its value, or null |
 //! | | duration, type | an error: use `string(…)` |
 //!
+//! Numbers of all types compare by value. Arithmetic needs operands of the same type, and a decimal
+//! must first be converted with `double`, `int` or `string`, so it is never rounded implicitly.
+//! `string` formats a timestamp with exactly three fractional digits.
+//!
 //! A missing field, or a field of a null `origin`, is an error that fails the delivery. Guard such
 //! fields: `origin != null && has(origin.size) && origin.size > 1`.
 
+mod decimal;
 mod expression;
+mod functions;
 mod payload;
 mod scope;
 mod template;

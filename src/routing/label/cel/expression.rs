@@ -1,18 +1,19 @@
 //! Parses and evaluates a CEL expression.
 
-use std::{
-    sync::{Arc, LazyLock},
-    thread,
-};
+use std::thread;
 
 use bson::{Bson, Document};
 use cel::{
-    Context, Env, IdedExpr, ParseErrors, Value,
+    Context, ExecutionError, IdedExpr, ParseErrors, Value,
     common::{ast::Expr, value::CowVal},
     context::VariableResolver,
 };
 
-use super::{scope, value};
+use super::{
+    decimal::DECIMAL_TYPE,
+    functions::{STDLIB, redirect},
+    scope, value,
+};
 use crate::model::row::{Change, EventData};
 
 // Parsing and evaluation recurse, and worker stacks are small. To avoid an overflow, limit the
@@ -23,8 +24,6 @@ const PARSER_STACK_SIZE: usize = 256 << 20;
 
 /// In characters. CEL errors can include entire values.
 const MAX_ERROR_LEN: usize = 200;
-
-pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| Arc::new(Env::stdlib()));
 
 pub(super) fn parse(text: &str) -> Result<IdedExpr, String> {
     if text.len() > MAX_LEN {
@@ -41,7 +40,7 @@ pub(super) fn parse(text: &str) -> Result<IdedExpr, String> {
 
 fn parse_and_check(text: &str) -> Result<IdedExpr, String> {
     let parsed = STDLIB.parser().parse(text);
-    let parsed = parsed.map_err(|errors| format_parse_error(&errors))?;
+    let mut parsed = parsed.map_err(|errors| format_parse_error(&errors))?;
     let depth = scope::depth(&parsed);
     if depth > MAX_DEPTH {
         return Err(format!(
@@ -49,6 +48,7 @@ fn parse_and_check(text: &str) -> Result<IdedExpr, String> {
         ));
     }
     scope::check_names(&parsed)?;
+    redirect(&mut parsed);
     Ok(parsed)
 }
 
@@ -64,7 +64,7 @@ pub(super) fn evaluate(expression: &IdedExpr, event: &EventData) -> Result<Bson,
     let mut context = Context::with_env(STDLIB.clone());
     context.set_variable_resolver(event);
     let result = Value::resolve_val(expression, &context);
-    let result = result.map_err(|error| truncate(&error.to_string()))?;
+    let result = result.map_err(|error| format_execution_error(&error))?;
     value::to_bson(result.as_ref())
 }
 
@@ -138,6 +138,28 @@ fn format_parse_error(errors: &ParseErrors) -> String {
         }
         None => "expected a CEL expression".to_owned(),
     }
+}
+
+fn format_execution_error(error: &ExecutionError) -> String {
+    let operator = match error {
+        ExecutionError::UnsupportedBinaryOperator(operator, ..) => *operator,
+        // Concatenation reports a decimal operand this way.
+        ExecutionError::UnexpectedType { got, .. } if got == DECIMAL_TYPE.name() => {
+            return "a decimal cannot be used here; convert it with string(…) or double(…)".into();
+        }
+        _ => return truncate(&error.to_string()),
+    };
+    let example = match operator {
+        "add" => "double(a) + double(b) or string(a) + string(b)",
+        "sub" => "double(a) - double(b)",
+        "mul" => "double(a) * double(b)",
+        "div" => "double(a) / double(b)",
+        "rem" => "int(a) % int(b)",
+        _ => return truncate(&error.to_string()),
+    };
+    format!(
+        "unsupported operands: arithmetic cannot mix types or use decimals; convert them, as in {example}"
+    )
 }
 
 fn truncate(text: &str) -> String {

@@ -5,7 +5,7 @@ use cel::{
     common::ast::{CallExpr, EntryExpr, Expr, IdedExpr, MapExpr, StructExpr},
 };
 
-use super::expression::STDLIB;
+use super::functions::STDLIB;
 use crate::model::row::EVENT_FIELDS;
 
 const OPTIONAL_NAMESPACE: &str = "optional";

@@ -3,6 +3,10 @@ use bson::{Binary, DateTime, Document, Timestamp, doc, oid::ObjectId, spec::Bina
 use super::*;
 use crate::model::row::Change;
 
+fn decimal(text: &str) -> Bson {
+    Bson::Decimal128(text.parse().unwrap())
+}
+
 fn change() -> Change {
     let origin = doc! { "temperature": 20, "tags": ["new"] };
     let state = doc! {
@@ -14,7 +18,13 @@ fn change() -> Change {
         "temperature": 100,
         "big": i64::MAX,
         "half": 0.5,
-        "price": "9.99".parse::<bson::Decimal128>().unwrap(),
+        "price": decimal("9.99"),
+        "fee": decimal("0.00"),
+        "debt": decimal("-1.5E+3"),
+        "precise": decimal("9.990000000000000000000000000000001"),
+        "above": decimal("9223372036854775808"),
+        "infinite": decimal("Infinity"),
+        "nan": decimal("NaN"),
         "stamp": Timestamp { time: 7, increment: 8 },
         "empty": null,
         "tags": ["hot", "new"],
@@ -65,6 +75,67 @@ fn conditions_see_the_whole_event() {
     ] {
         assert_eq!(eval_condition(text), Ok(true), "{text}");
     }
+}
+
+#[test]
+fn numbers_compare_by_value() {
+    for text in [
+        "state.fee == 0 && 0 == state.fee && state.fee == 0.0 && state.fee == 0u",
+        "state.price == 9.99 && 9.99 == state.price && state.price != 10 && 9 != state.price",
+        "state.price > 9 && 9.5 < state.price && state.price <= 9.99 && 10 >= state.price",
+        "state.debt == -1500 && state.debt < -200 && state.debt > -1500.5",
+        "state.debt < state.fee && state.fee < 0.001 && state.fee > -0.001",
+        "state.precise > state.price && state.precise != 9.99 && state.above > state.big",
+        "state.infinite > state.above && state.infinite == double(state.infinite)",
+        "state.nan != state.nan && state.nan != 0",
+        "state.fee in [1, 0] && 0 in [state.fee] && !(state.price in [9, 10])",
+        "state.fee in {0: 'free'} && 'a' in state.z && !('b' in state.z)",
+        "[0, {'a': 9.99}] == [state.fee, {'a': state.price}] && [0] != [state.price]",
+        "optional.of(0) == state.?fee",
+        "[state.fee, state.price].exists_one(each, 0 == each)",
+        "state.temperature == 100.0 && state.temperature in [100.0] && state.half < 1",
+        "state.price != '9.99' && state.fee != null",
+        "int(state.price) == 9 && int(state.debt) == -1500 && int(state.fee) == 0",
+    ] {
+        assert_eq!(eval_condition(text), Ok(true), "{text}");
+    }
+    for text in [
+        "state.nan < 1",
+        "state.price < '10'",
+        "int(state.above) > 0",
+    ] {
+        assert!(eval_condition(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn mixed_arithmetic_suggests_a_conversion() {
+    for (text, expected) in [
+        ("12.5 * 2", "double(a) * double(b)"),
+        ("state.temperature / 2.5", "double(a) / double(b)"),
+        ("state.price - 1", "double(a) - double(b)"),
+        ("1 + state.price", "double(a) + double(b)"),
+        ("'EUR ' + state.price", "convert it with string(…)"),
+    ] {
+        let error = eval_payload(text).unwrap_err();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+    assert_eq!(eval_payload("double(12.5) * double(2)"), Ok(25.0.into()));
+}
+
+#[test]
+fn decimals_keep_their_precision() {
+    let digits = "9.990000000000000000000000000000001";
+    for text in ["state['precise']", "state.?precise.orValue(0)"] {
+        assert_eq!(eval_payload(text), Ok(decimal(digits)), "{text}");
+    }
+    assert_eq!(eval_payload("string(state.precise)"), Ok(digits.into()));
+}
+
+#[test]
+fn timestamp_strings_have_milliseconds() {
+    let text = eval_payload("string(state.at - duration('123ms')) + ' ' + string(1)");
+    assert_eq!(text, Ok("2023-11-14T22:13:20.000Z 1".into()));
 }
 
 #[test]

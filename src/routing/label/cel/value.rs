@@ -16,6 +16,8 @@ use cel::{
 };
 use chrono::{DateTime, Datelike};
 
+use super::decimal::Decimal;
+
 type BoxVal<'a> = Box<dyn Val + 'a>;
 
 pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
@@ -45,7 +47,7 @@ pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
             (BinarySubtype::Uuid, Ok(uuid)) => string(uuid.to_string()),
             _ => Box::new(CelBytes::from(&binary.bytes[..])),
         },
-        Bson::Decimal128(value) => string(value.to_string()),
+        Bson::Decimal128(value) => Box::new(Decimal(*value)),
         Bson::Timestamp(ts) => {
             let entry = |name: &'static str, value: u32| {
                 let value: BoxVal<'_> = Box::new(CelInt::from(i64::from(value)));
@@ -82,6 +84,9 @@ pub(super) fn to_bson(value: &dyn Val) -> Result<Bson, String> {
     }
     if let Some(optional) = value.downcast_ref::<CelOptional<'_>>() {
         return optional.inner().map_or(Ok(Bson::Null), to_bson);
+    }
+    if let Some(decimal) = value.downcast_ref::<Decimal>() {
+        return Ok(Bson::Decimal128(decimal.0));
     }
     let cel_type = value.get_type();
     Ok(match Value::try_from(value) {

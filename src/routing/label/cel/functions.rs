@@ -1,0 +1,221 @@
+//! Extends the standard library with decimals and with timestamps of a fixed precision.
+//!
+//! The `cel` crate does not allow overriding an operator or a standard overload, and its numbers
+//! are unequal to any custom type. [`redirect`] therefore renames such calls to the functions here.
+
+use std::{
+    cmp::Ordering,
+    sync::{Arc, LazyLock},
+};
+
+use cel::{
+    Env, ExecutionError, IdedExpr,
+    common::{
+        ast::{
+            EntryExpr, Expr, MapExpr, StructExpr,
+            operators::{EQUALS, GREATER, GREATER_EQUALS, IN, LESS, LESS_EQUALS, NOT_EQUALS},
+        },
+        functions::Function,
+        traits::Indexer,
+        types::{
+            CelBool, CelDouble, CelInt, CelList, CelMap, CelOptional, CelString, CelTimestamp,
+            DYN_TYPE, Type,
+        },
+        value::{CowVal, Val},
+    },
+};
+
+use super::decimal::{self, DECIMAL_TYPE, Decimal, is_decimal};
+use crate::model::row::Date;
+
+type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
+
+const STRING: &str = "string";
+
+const REDIRECTED: [&str; 8] = [
+    EQUALS,
+    NOT_EQUALS,
+    LESS,
+    LESS_EQUALS,
+    GREATER,
+    GREATER_EQUALS,
+    IN,
+    STRING,
+];
+
+pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
+    let mut env = Env::stdlib();
+    add_operator(&mut env, EQUALS, |args| {
+        Ok(boolean(equals(&*args[0], &*args[1])))
+    });
+    add_operator(&mut env, NOT_EQUALS, |args| {
+        Ok(boolean(!equals(&*args[0], &*args[1])))
+    });
+    add_operator(&mut env, LESS, |args| {
+        Ok(boolean(compare(LESS, &args)?.is_lt()))
+    });
+    add_operator(&mut env, LESS_EQUALS, |args| {
+        Ok(boolean(compare(LESS_EQUALS, &args)?.is_le()))
+    });
+    add_operator(&mut env, GREATER, |args| {
+        Ok(boolean(compare(GREATER, &args)?.is_gt()))
+    });
+    add_operator(&mut env, GREATER_EQUALS, |args| {
+        Ok(boolean(compare(GREATER_EQUALS, &args)?.is_ge()))
+    });
+    add_operator(&mut env, IN, |args| Ok(boolean(is_in(&args)?)));
+    add(&mut env, &replacement(STRING), vec![DYN_TYPE], to_string);
+    add(&mut env, "double", vec![DECIMAL_TYPE.to_owned()], to_double);
+    add(&mut env, "int", vec![DECIMAL_TYPE.to_owned()], to_int);
+    Arc::new(env)
+});
+
+fn add_operator(env: &mut Env, operator: &str, function: Function) {
+    let args = vec![DYN_TYPE, DYN_TYPE];
+    add(env, &replacement(operator), args, function);
+}
+
+fn add(env: &mut Env, name: &str, args: Vec<Type>, function: Function) {
+    env.add_overload(name, &format!("toa_{name}"), args, function)
+        .expect("each overload is added once");
+}
+
+/// Returns a name that an expression cannot spell.
+fn replacement(name: &str) -> String {
+    format!("@{name}")
+}
+
+/// Renames the calls that this module replaces, at any depth.
+pub(super) fn redirect(expression: &mut IdedExpr) {
+    match &mut expression.expr {
+        Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => {}
+        Expr::Call(call) => {
+            if let Some(target) = &mut call.target {
+                redirect(target);
+            } else if REDIRECTED.contains(&call.func_name.as_str()) {
+                call.func_name = replacement(&call.func_name);
+            }
+            call.args.iter_mut().for_each(redirect);
+        }
+        Expr::Comprehension(comprehension) => {
+            redirect(&mut comprehension.iter_range);
+            redirect(&mut comprehension.accu_init);
+            redirect(&mut comprehension.loop_cond);
+            redirect(&mut comprehension.loop_step);
+            redirect(&mut comprehension.result);
+        }
+        Expr::List(list) => list.elements.iter_mut().for_each(redirect),
+        Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => {
+            for entry in entries {
+                match &mut entry.expr {
+                    EntryExpr::StructField(field) => redirect(&mut field.value),
+                    EntryExpr::MapEntry(entry) => {
+                        redirect(&mut entry.key);
+                        redirect(&mut entry.value);
+                    }
+                }
+            }
+        }
+        Expr::Select(select) => redirect(&mut select.operand),
+    }
+}
+
+fn equals(left: &dyn Val, right: &dyn Val) -> bool {
+    if is_decimal(left) || is_decimal(right) {
+        return decimal::compare(left, right) == Some(Ordering::Equal);
+    }
+    if let Some(left) = left.downcast_ref::<CelList<'_>>()
+        && let Some(right) = right.downcast_ref::<CelList<'_>>()
+    {
+        let mut pairs = left.inner().iter().zip(right.inner());
+        return left.inner().len() == right.inner().len()
+            && pairs.all(|(left, right)| equals(&**left, &**right));
+    }
+    if let Some(left) = left.downcast_ref::<CelMap<'_>>()
+        && let Some(right) = right.downcast_ref::<CelMap<'_>>()
+    {
+        return left.inner().len() == right.inner().len()
+            && left.inner().iter().all(|(key, value)| {
+                Indexer::get(right, key.inner()).is_ok_and(|other| equals(&**value, &*other))
+            });
+    }
+    if let Some(left) = optional_value(left)
+        && let Some(right) = optional_value(right)
+    {
+        return equals(left, right);
+    }
+    left.equals(right)
+}
+
+fn optional_value(value: &dyn Val) -> Option<&dyn Val> {
+    value.downcast_ref::<CelOptional<'_>>()?.inner()
+}
+
+fn compare(operator: &str, args: &[CowVal<'_, '_>]) -> Result<Ordering, ExecutionError> {
+    let (left, right) = (&*args[0], &*args[1]);
+    let ordering = if is_decimal(left) || is_decimal(right) {
+        decimal::compare(left, right)
+    } else {
+        left.as_comparer().and_then(|left| left.compare(right).ok())
+    };
+    ordering.ok_or_else(|| no_overload(operator, args))
+}
+
+fn is_in(args: &[CowVal<'_, '_>]) -> Result<bool, ExecutionError> {
+    let (value, container) = (&*args[0], &*args[1]);
+    if let Some(list) = container.downcast_ref::<CelList<'_>>() {
+        return Ok(list.inner().iter().any(|item| equals(&**item, value)));
+    }
+    if is_decimal(value)
+        && let Some(map) = container.downcast_ref::<CelMap<'_>>()
+    {
+        return Ok(map.inner().keys().any(|key| equals(key.inner(), value)));
+    }
+    match container.as_container() {
+        Some(container) => container.contains(value),
+        None => Err(no_overload(IN, args)),
+    }
+}
+
+fn to_string<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    if let Some(decimal) = args[0].downcast_ref::<Decimal>() {
+        return Ok(CowVal::owned(CelString::from(decimal.0.to_string())));
+    }
+    if let Some(time) = args[0].downcast_ref::<CelTimestamp>() {
+        let date = Date(time.inner().timestamp_millis());
+        return Ok(CowVal::owned(CelString::from(date.to_string())));
+    }
+    match STDLIB.find_overload(STRING, &args) {
+        Some(standard) => standard(args),
+        None => Err(no_overload(STRING, &args)),
+    }
+}
+
+fn to_double<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let decimal = args[0].downcast_ref::<Decimal>().copied();
+    match decimal.and_then(Decimal::to_double) {
+        Some(number) => Ok(CowVal::owned(CelDouble::from(number))),
+        None => Err(no_overload("double", &args)),
+    }
+}
+
+fn to_int<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let decimal = args[0].downcast_ref::<Decimal>().copied();
+    match decimal.and_then(Decimal::to_int) {
+        Some(number) => Ok(CowVal::owned(CelInt::from(number))),
+        None => Err(ExecutionError::function_error(
+            "int",
+            "the decimal does not fit in an int; use double(…)",
+        )),
+    }
+}
+
+fn boolean<'b, 'v>(value: bool) -> CowVal<'b, 'v> {
+    CowVal::owned(CelBool::from(value))
+}
+
+fn no_overload(name: &str, args: &[CowVal<'_, '_>]) -> ExecutionError {
+    let types: Vec<&str> = args.iter().map(|arg| arg.get_type().name()).collect();
+    let message = format!("no matching overload for ({})", types.join(", "));
+    ExecutionError::function_error(name.trim_matches(['_', '@']), message)
+}
