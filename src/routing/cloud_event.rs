@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::message::Message;
 use crate::{error::BoxError, routing::label::to_text};
 
-const RESERVED_ATTRIBUTES: [&str; 10] = [
+const RESERVED_ATTRIBUTES: [&str; 12] = [
     "specversion",
     "id",
     "source",
@@ -20,6 +20,8 @@ const RESERVED_ATTRIBUTES: [&str; 10] = [
     "dataschema",
     "data",
     "database64",
+    "partitionkey",
+    "sequence",
 ];
 
 /// Returns `<row id>.<label>`. Dots in the row id are escaped to keep the result unique.
@@ -40,6 +42,11 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
     attrs.extend(subject(message)?.map(|subject| ("subject".into(), subject.into())));
     let time = message.rfc3339_time();
     attrs.extend(time.map(|time| ("time".into(), time.into())));
+    if let Some((key, sequence)) = message.key().zip(message.sequence()) {
+        // The `sequence` extension is a string that must sort lexicographically.
+        attrs.push(("partitionkey".into(), key.into()));
+        attrs.push(("sequence".into(), format!("{sequence:020}").into()));
+    }
     attrs.extend([
         ("toarow".into(), message.row_id().into()),
         ("toalabel".into(), message.label().into()),

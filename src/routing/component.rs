@@ -154,7 +154,7 @@ impl Component {
     }
 
     /// Publishes to RabbitMQ as binary-mode [CloudEvents](https://cloudevents.io), which adds
-    /// headers such as `cloudEvents:type` and leaves the body unchanged. Defaults to `false`.
+    /// headers such as `ce-type` and leaves the body unchanged. Defaults to `false`.
     pub fn cloud_events(mut self, cloud_events: bool) -> Self {
         self.message_defaults.cloud_events = cloud_events;
         self

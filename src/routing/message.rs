@@ -2,21 +2,21 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use bson::{Bson, DateTime, Document, RawBson};
+use bson::{Bson, Document, RawBson};
 use serde::de::DeserializeOwned;
 
-#[cfg(feature = "amqp")]
-use super::cloud_event::attributes;
 use super::label::{
     Encoding,
     address::{Address, AddressRule, ExchangeType},
     catch_panic,
 };
+#[cfg(feature = "amqp")]
+use super::{cloud_event::attributes, label::to_text};
 use crate::{
     error::BoxError,
     model::{
         clock::LeaseDeadline,
-        row::{Change, Row},
+        row::{Change, Date, Row},
     },
 };
 
@@ -59,14 +59,28 @@ impl Message {
         self.row.event.entity_id()
     }
 
+    /// Returns the ordering key, or `None` if the row has no [sequence number](Self::sequence).
+    pub fn key(&self) -> Option<&str> {
+        self.row.sequence.as_ref().map(|sequence| &*sequence.key)
+    }
+
+    /// Returns the row's number among the rows of its [key](Self::key), from 1 in commit order.
+    ///
+    /// All labels of a row share its number, and a sink sees gaps where rows are not routed to it.
+    /// Returns `None` for scheduled events, events without a key, and outboxes that are not
+    /// [ordered](crate::Component::ordered).
+    pub fn sequence(&self) -> Option<u64> {
+        u64::try_from(self.row.sequence.as_ref()?.number).ok()
+    }
+
     /// Returns the row's creation time by the writer's clock, in Unix seconds, if known.
     pub fn timestamp(&self) -> Option<u64> {
         u64::try_from(self.row.created_at() / 1000).ok()
     }
 
     pub(crate) fn rfc3339_time(&self) -> Option<String> {
-        let millis = i64::try_from(self.timestamp()?).ok()?.checked_mul(1000)?;
-        DateTime::from_millis(millis).try_to_rfc3339_string().ok()
+        let millis = Some(self.row.created_at()).filter(|&millis| millis >= 0)?;
+        Date(millis).to_rfc3339()
     }
 
     /// Returns the event's headers, without those that the component adds for RabbitMQ.
@@ -117,9 +131,20 @@ impl Message {
     }
 
     /// Merges the event, component, address and CloudEvents headers. Later ones take precedence.
+    ///
+    /// Only the row's sequence sets the ordering headers, and an event cannot set CloudEvents
+    /// headers directly.
     #[cfg(feature = "amqp")]
     pub(crate) fn amqp_headers(&self, address: &Address) -> Result<Document, BoxError> {
-        let mut headers = self.headers().clone();
+        let is_attribute = |name: &str| {
+            // The SDKs ignore the case of header names.
+            self.message_type.cloud_events
+                && name.to_ascii_lowercase().starts_with(CLOUD_EVENTS_PREFIX)
+        };
+        let event_headers = self.headers().clone().into_iter();
+        let mut headers: Document = event_headers
+            .filter(|(name, _)| !is_attribute(name))
+            .collect();
         let component_headers = self.message_type.headers.iter();
         headers.extend(component_headers.map(|(name, value)| (name.clone(), value.into())));
         let address_headers = address.headers.iter();
@@ -127,8 +152,15 @@ impl Message {
         if self.message_type.cloud_events {
             for (name, value) in attributes(self)? {
                 let name = format!("{CLOUD_EVENTS_PREFIX}{name}");
-                headers.insert(name, Bson::try_from(value)?);
+                // The binding carries every attribute as a string.
+                headers.insert(name, to_text(&Bson::try_from(value)?)?);
             }
+        }
+        headers.remove(KEY_HEADER);
+        headers.remove(SEQUENCE_HEADER);
+        if let Some(sequence) = &self.row.sequence {
+            headers.insert(KEY_HEADER, &*sequence.key);
+            headers.insert(SEQUENCE_HEADER, sequence.number);
         }
         Ok(headers)
     }
@@ -162,9 +194,14 @@ impl Message {
 }
 
 /// Prefix of the AMQP headers that carry CloudEvents attributes.
-/// <https://github.com/cloudevents/spec/blob/main/cloudevents/bindings/amqp-protocol-binding.md>
+/// <https://github.com/knative-extensions/eventing-rabbitmq/blob/main/cloudevents-protocol-spec/spec.md>
 #[cfg(feature = "amqp")]
-const CLOUD_EVENTS_PREFIX: &str = "cloudEvents:";
+const CLOUD_EVENTS_PREFIX: &str = "ce-";
+
+#[cfg(any(feature = "amqp", feature = "http"))]
+pub(crate) const KEY_HEADER: &str = "toa-key";
+#[cfg(any(feature = "amqp", feature = "http"))]
+pub(crate) const SEQUENCE_HEADER: &str = "toa-seq";
 
 pub(crate) const LABEL_PLACEHOLDER: &str = "{label}";
 
@@ -193,5 +230,44 @@ impl MessageType {
             exchange: self.exchange.replace(LABEL_PLACEHOLDER, name),
             ..self.clone()
         }
+    }
+}
+
+#[cfg(all(test, feature = "amqp"))]
+mod tests {
+    use bson::doc;
+
+    use super::*;
+    use crate::sink::fixtures::{keyed_message, message};
+
+    fn amqp_headers(mut message: Message, event_headers: Document) -> Document {
+        let mut change = Change::created(doc! { "_id": 7 });
+        change.headers = event_headers;
+        Arc::make_mut(&mut message.row).event = change.into();
+        message.amqp_headers(&Address::default()).unwrap()
+    }
+
+    #[test]
+    fn only_the_row_sets_ordering_headers() {
+        let forged = doc! { "toa-key": "forged", "toa-seq": 99 };
+        assert_eq!(amqp_headers(message("a", "{}"), forged.clone()), doc! {});
+        let expected = doc! { "toa-key": "order 7", "toa-seq": 3_i64 };
+        assert_eq!(amqp_headers(keyed_message("order 7", 3), forged), expected);
+    }
+
+    #[test]
+    fn cloud_events_headers_follow_the_rabbitmq_binding() {
+        let mut message = keyed_message("k", 3);
+        Arc::make_mut(&mut message.message_type).cloud_events = true;
+        Arc::make_mut(&mut message.row).pending += 120;
+        let headers = amqp_headers(message, doc! { "CE-ID": "x", "sequence": "9" });
+        let expected = doc! {
+            "sequence": "9", "ce-specversion": "1.0", "ce-id": "a.created", "ce-source": "tea.pots",
+            "ce-type": "tea.pots.created", "ce-subject": "7", "ce-time": "2026-01-02T03:04:05.120Z",
+            "ce-partitionkey": "k", "ce-sequence": "00000000000000000003", "ce-toarow": "a",
+            "ce-toalabel": "created", "ce-toaattempt": "1", "ce-toadelivery": "live", "ce-ceid": "x",
+            "toa-key": "k", "toa-seq": 3_i64,
+        };
+        assert_eq!(headers, expected);
     }
 }

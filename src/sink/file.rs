@@ -32,11 +32,12 @@ const CHUNK_SIZE: u64 = 64 * 1024;
 /// A [`Sink`] that appends each message to a file as a line of JSON.
 ///
 /// ```json
-/// {"row":"0193…","label":"created","component":"tea.pots","entity":7,"time":"2026-01-02T03:04:05Z","body":{"_id":7}}
+/// {"row":"0193…","label":"created","component":"tea.pots","entity":7,"time":"2026-01-02T03:04:05.000Z","body":{"_id":7}}
 /// ```
 ///
-/// `entity` and `time` are null if unknown, and a non-JSON body is base64 encoded. A batch is
-/// acknowledged once it is synced to disk. A crash can cause duplicate lines.
+/// `entity` and `time` are null if unknown, and a non-JSON body is base64 encoded. A row with a
+/// [sequence number](Message::sequence) also has `key` and `seq`. A batch is acknowledged once it
+/// is synced to disk. A crash can cause duplicate lines.
 ///
 /// Give each instance its own path. Exclusive access is enforced with `<path>.lock`, which is never
 /// deleted. Tools such as `logrotate` may rename, truncate or delete the file at any time, and the

@@ -7,7 +7,7 @@ use bson::doc;
 use crate::{
     model::{
         clock::LeaseDeadline,
-        row::{Change, Row, RowId},
+        row::{Change, Row, RowId, Sequence},
     },
     routing::{
         label::Encoding,
@@ -18,6 +18,14 @@ use crate::{
 /// Builds a message with a JSON body.
 pub(crate) fn message(row: &str, body: &str) -> Message {
     encoded_message(row, body.as_bytes(), Encoding::Json)
+}
+
+/// Builds a message whose row has a sequence number.
+pub(crate) fn keyed_message(key: &str, number: i64) -> Message {
+    let mut message = message("a", "{}");
+    let key = key.into();
+    Arc::make_mut(&mut message.row).sequence = Some(Sequence { key, number });
+    message
 }
 
 pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encoding) -> Message {

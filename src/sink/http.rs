@@ -69,23 +69,26 @@ const ORIGIN: &str = "http sink";
 /// | `toa-delivery` | `replay` if the request has a message that an operator replayed, else `live`. |
 /// | `toa-attempt` | The highest attempt number in the request, starting at 1. |
 /// | `toa-row`, `toa-label`, `toa-component`, `toa-entity` (JSON), `toa-time` | The message's metadata. |
+/// | `toa-key`, `toa-seq` | The [key](Message::key) and [sequence number](Message::sequence), if the row has them. |
 ///
 /// In ids and metadata headers, `%` and everything except visible ASCII is percent-encoded. In ids,
 /// so are dots in the row id. The event's trace headers and `x-` headers are sent too, unless they
 /// are configured on the sink or commonly control authentication, forwarding or the method.
 ///
 /// With a [batch size](HttpBuilder::batch_size) above 1, the body is a JSON array, even for one
-/// message, and holds the metadata and event headers. `entity` and `time` are null if unknown. A
-/// non-JSON payload is base64 encoded in `data_base64`.
+/// message, and holds the metadata and event headers. `entity` and `time` are null if unknown, and
+/// `key` and `seq` are omitted if the row has none. A non-JSON payload is base64 encoded in
+/// `data_base64`.
 ///
 /// ```json
-/// [{"id":"0193….created","row":"0193…","label":"created","component":"tea.pots","entity":7,"time":"2026-01-02T03:04:05Z",
+/// [{"id":"0193….created","row":"0193…","label":"created","component":"tea.pots","entity":7,"time":"2026-01-02T03:04:05.000Z",
 ///   "attempt":1,"delivery":"live","content_type":"application/json","data":{"_id":7}}]
 /// ```
 ///
 /// With [CloudEvents](HttpBuilder::cloud_events), the body holds them too: `type` is
 /// `<component>.<label>`, `source` is the component and `subject` is the entity id. The extensions
-/// are `toarow`, `toalabel`, `toaattempt` and `toadelivery`.
+/// are `toarow`, `toalabel`, `toaattempt` and `toadelivery`, plus `partitionkey` and `sequence`
+/// (zero-padded to 20 digits, and counted per key) if the row has a sequence number.
 ///
 /// # Responses
 ///

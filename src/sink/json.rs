@@ -26,6 +26,7 @@ pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
         line.add("component", message.component())?;
         line.add("time", message.rfc3339_time())?;
         line.add_entity(message)?;
+        line.add_sequence(message)?;
         line.add_headers(message)?;
         line.add_body(message, "body", "body")?;
         lines.extend(line.finish());
@@ -45,6 +46,14 @@ impl ObjectWriter {
 
     pub(super) fn add_entity(&mut self, message: &Message) -> Result<(), BoxError> {
         self.add_json("entity", &Encoding::Json.encode(message.entity_id())?);
+        Ok(())
+    }
+
+    pub(super) fn add_sequence(&mut self, message: &Message) -> Result<(), BoxError> {
+        if let Some((key, sequence)) = message.key().zip(message.sequence()) {
+            self.add("key", key)?;
+            self.add("seq", sequence)?;
+        }
         Ok(())
     }
 
@@ -83,5 +92,21 @@ impl ObjectWriter {
     pub(super) fn finish(mut self) -> Vec<u8> {
         self.0.push(b'}');
         self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+    use crate::sink::fixtures::keyed_message;
+
+    #[test]
+    fn line_has_key_and_sequence() {
+        let line = encode_lines(&[keyed_message("order 7", 3)]).unwrap();
+        let line: Value = serde_json::from_slice(&line).unwrap();
+        assert_eq!(line["key"], "order 7");
+        assert_eq!(line["seq"], 3);
     }
 }

@@ -222,7 +222,7 @@ async fn named_events_are_routed_without_label() {
         ["orders.de.placed", "orders.fr.placed"]
     );
     let headers = messages[0].properties.headers().as_ref().unwrap().inner();
-    let attribute = |name: &str| headers[format!("cloudEvents:{name}").as_str()].clone();
+    let attribute = |name: &str| headers[format!("ce-{name}").as_str()].clone();
     let string = |value: &str| AMQPValue::LongString(value.into());
     assert_eq!(attribute("specversion"), string("1.0"));
     assert_eq!(attribute("type"), string(&format!("{name}.placed")));

@@ -63,8 +63,8 @@ async fn writes_one_json_line_per_message() {
     assert_eq!(
         lines,
         [
-            r#"{"row":"one","label":"created","component":"tea.pots","time":"2026-01-02T03:04:05Z","entity":7,"body":{"_id":7,"says":"two\nlines"}}"#,
-            r#"{"row":"two","label":"created","component":"tea.pots","time":"2026-01-02T03:04:05Z","entity":7,"body":"/wA="}"#,
+            r#"{"row":"one","label":"created","component":"tea.pots","time":"2026-01-02T03:04:05.000Z","entity":7,"body":{"_id":7,"says":"two\nlines"}}"#,
+            r#"{"row":"two","label":"created","component":"tea.pots","time":"2026-01-02T03:04:05.000Z","entity":7,"body":"/wA="}"#,
         ]
     );
 }

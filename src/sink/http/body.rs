@@ -54,6 +54,7 @@ fn encode_plain(message: &Message) -> Result<Vec<u8>, BoxError> {
     object.add("label", message.label())?;
     object.add("component", message.component())?;
     object.add_entity(message)?;
+    object.add_sequence(message)?;
     object.add("time", message.rfc3339_time())?;
     object.add("attempt", message.attempt())?;
     object.add("delivery", delivery_kind(message))?;
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
     use crate::{
         model::row::Change,
-        sink::fixtures::{encoded_message, message},
+        sink::fixtures::{encoded_message, keyed_message, message},
     };
 
     /// Returns the parsed body and its content type.
@@ -100,7 +101,7 @@ mod tests {
     fn batch_of_one_is_an_array() {
         let expected = json!([{
             "id": "a.created", "row": "a", "label": "created", "component": "tea.pots", "entity": 7,
-            "time": "2026-01-02T03:04:05Z", "attempt": 1, "delivery": "live",
+            "time": "2026-01-02T03:04:05.000Z", "attempt": 1, "delivery": "live",
             "content_type": "application/json", "data": { "x": 1 },
         }]);
         let body = encode(true, false, &[message("a", r#"{"x":1}"#)]);
@@ -113,7 +114,7 @@ mod tests {
         let event = |row: &str, data: Value| {
             json!({
                 "specversion": "1.0", "id": format!("{row}.created"), "source": "tea.pots", "type": "tea.pots.created",
-                "subject": "7", "time": "2026-01-02T03:04:05Z", "toarow": row, "toalabel": "created", "toaattempt": 1,
+                "subject": "7", "time": "2026-01-02T03:04:05.000Z", "toarow": row, "toalabel": "created", "toaattempt": 1,
                 "toadelivery": "live", "datacontenttype": "application/json", "data": data,
             })
         };
@@ -122,6 +123,17 @@ mod tests {
         assert_eq!(encode(true, true, &messages), batch);
         let single = (a, "application/cloudevents+json");
         assert_eq!(encode(false, true, &messages[..1]), single);
+    }
+
+    #[test]
+    fn bodies_have_key_and_sequence() {
+        let messages = [keyed_message("order 7", 3)];
+        let (batch, _) = encode(true, false, &messages);
+        assert_eq!(batch[0]["key"], "order 7");
+        assert_eq!(batch[0]["seq"], 3);
+        let (event, _) = encode(false, true, &messages);
+        assert_eq!(event["partitionkey"], "order 7");
+        assert_eq!(event["sequence"], "00000000000000000003");
     }
 
     #[test]

@@ -7,12 +7,12 @@ use crate::{
     routing::{
         cloud_event::{escape, escape_controls},
         label::{Encoding, to_text},
-        message::Message,
+        message::{KEY_HEADER, Message, SEQUENCE_HEADER},
     },
 };
 
 /// The most headers that the sink generates for one request.
-const GENERATED_HEADERS: usize = 11;
+const GENERATED_HEADERS: usize = 13;
 
 /// Headers that control the connection or the framing, or that would make the response unreadable.
 const TRANSPORT_HEADERS: [&str; 9] = [
@@ -102,6 +102,10 @@ pub(super) fn add_metadata(headers: &mut HeaderMap, message: &Message) -> Result
     headers.insert("toa-label", escape(message.label()).try_into()?);
     headers.insert("toa-component", escape(message.component()).try_into()?);
     headers.insert("toa-entity", escape(&entity).try_into()?);
+    if let Some((key, sequence)) = message.key().zip(message.sequence()) {
+        headers.insert(KEY_HEADER, escape(key).try_into()?);
+        headers.insert(SEQUENCE_HEADER, sequence.into());
+    }
     if let Some(time) = message.rfc3339_time() {
         headers.insert("toa-time", time.try_into()?);
     }

@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::{
     routing::label::Encoding,
-    sink::fixtures::{encoded_message, message},
+    sink::fixtures::{encoded_message, keyed_message, message},
     support::{Reply, WebhookServer},
 };
 
@@ -37,10 +37,20 @@ async fn single_message_has_raw_body_and_metadata_headers() {
         ("toa-label", "created"),
         ("toa-component", "tea.pots"),
         ("toa-entity", "7"),
-        ("toa-time", "2026-01-02T03:04:05Z"),
+        ("toa-time", "2026-01-02T03:04:05.000Z"),
     ] {
         assert_eq!(request.header(name), value, "{name}");
     }
+}
+
+#[tokio::test]
+async fn single_message_has_key_and_sequence_headers() {
+    let server = WebhookServer::start().await;
+    let http = builder(&server).build().unwrap();
+    http.send(&[keyed_message("ü 7\n", 3)]).await.unwrap();
+    let request = &server.requests()[0];
+    assert_eq!(request.header("toa-key"), "%C3%BC%207%0A");
+    assert_eq!(request.header("toa-seq"), "3");
 }
 
 #[tokio::test]
@@ -67,7 +77,7 @@ async fn batches_have_summary_headers_and_reuse_the_connection() {
 async fn events_cannot_set_privileged_or_configured_headers() {
     let allowed = "traceparent x-tenant X-Author x_region x-payment-method x-idempotency-key";
     let denied = "Authorization Proxy-Authorization Cookie Host Forwarded Via Connection \
-        Transfer-Encoding Content-Type toa-row webhook-signature X-Forwarded-For x_forwarded_host \
+        Transfer-Encoding Content-Type toa-row toa-key toa-seq webhook-signature X-Forwarded-For x_forwarded_host \
         X-Real-IP X-HTTP-Method-Override X-HTTP-Method X-Method-Override X-Original-URL X-Api-Key \
         X-Auth-Token X-Remote-User X-Partner x_partner x-a:b";
     let mut message = message("a", "{}");
