@@ -7,6 +7,7 @@ mod support;
 mod brokers;
 mod cluster;
 mod collections;
+mod consumer_order;
 mod declarations;
 mod delivery;
 mod discovery;

@@ -31,7 +31,7 @@ export RABBITMQ_CTL_DIST_PORT_MAX=35871 # allows many concurrent CLI calls
 
 if [[ $command == rabbitmq-server ]]; then
     touch "$RABBITMQ_CONFIG_FILE"
-    echo '[].' >"$RABBITMQ_ENABLED_PLUGINS_FILE"
+    echo '[rabbitmq_consistent_hash_exchange].' >"$RABBITMQ_ENABLED_PLUGINS_FILE"
     # Start epmd in our process group. Otherwise the server starts a daemon that outlives it.
     epmd -address "$ERL_EPMD_ADDRESS" -port "$ERL_EPMD_PORT" &
     # Makes the start script exec the server, so that signals reach it.
