@@ -109,8 +109,8 @@ async fn inbox_records_match_contract() {
     let inbox = Inbox::open(&fixture.database).await.unwrap();
     for case in cases("once") {
         let message = &case["message"];
-        // Only the Node and Python clients decode percent-encoded webhook headers.
-        if message.get("toa-row").is_some() {
+        // Only the Node and Python clients accept webhook and CloudEvents headers.
+        if message.get("toa-row").is_some() || message.get("ce-toarow").is_some() {
             continue;
         }
         let consumer = case["consumer"].as_str().unwrap();

@@ -15,6 +15,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 import unittest
 import uuid
 from pathlib import Path
@@ -66,7 +67,7 @@ def run_command(database, *arguments):
     subprocess.run(["toa-outbox", *arguments], check=True, capture_output=True, env=sidecar_env(database))
 
 
-def start_sidecar(test, database, config="", heartbeat_ms=300):
+def start_sidecar(test, database, config="", heartbeat_ms=300, stdout=None):
     """Starts `toa-outbox run` and kills it when the test ends."""
     directory = tempfile.TemporaryDirectory()
     test.addCleanup(directory.cleanup)
@@ -74,10 +75,19 @@ def start_sidecar(test, database, config="", heartbeat_ms=300):
     # --pdeathsig kills the sidecar if the test process dies.
     command = ["setpriv", "--pdeathsig", "KILL", "toa-outbox", "run"]
     env = {**sidecar_env(database), "TOA_ATOMICITY_INTERVAL": str(heartbeat_ms)}
-    process = subprocess.Popen(command, cwd=directory.name, env=env)
+    process = subprocess.Popen(command, cwd=directory.name, env=env, stdout=stdout)
     test.addCleanup(process.wait)
     test.addCleanup(process.kill)
     return process
+
+
+def wait_for(condition, what):
+    """Polls `condition` and returns its first truthy result."""
+    deadline = time.monotonic() + 120
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(0.02)
+    return result
 
 
 WRITE_CONFLICT = 112

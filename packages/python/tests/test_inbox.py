@@ -3,6 +3,7 @@ import unittest
 import warnings
 from datetime import datetime, timedelta, timezone
 
+from motor.motor_asyncio import AsyncIOMotorClient
 from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import InvalidOperation
 from pymongo.monitoring import CommandListener
@@ -226,6 +227,15 @@ class Clients(unittest.IsolatedAsyncioTestCase):
             for open, *arguments in (Inbox.open, client.shop), (Outbox.open, client.shop, "orders"):
                 with self.assertRaisesRegex(TypeError, r"Use Async(Inbox|Outbox)\."):
                     open(*arguments)
+
+    async def test_open_rejects_motor_and_other_objects(self):
+        motor, client = AsyncIOMotorClient(MONGODB), MongoClient(MONGODB)
+        self.addCleanup(motor.close)
+        self.addCleanup(client.close)
+        for db, error in (motor.shop, "Motor.*AsyncMongoClient"), (client, "expects a pymongo database"):
+            for opened, *arguments in (Inbox,), (AsyncInbox,), (Outbox, "orders"), (AsyncOutbox, "orders"):
+                with self.subTest(opened.__name__, error=error), self.assertRaisesRegex(TypeError, error):
+                    await opened.open(db, *arguments)
 
 
 if __name__ == "__main__":

@@ -1,15 +1,19 @@
+import asyncio
 import os
 import time
 import unittest
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import datetime, timedelta, timezone
 from unittest import mock
+from uuid import UUID, uuid4
 
-from bson import Binary, Int64, ObjectId
+from bson import Binary, Decimal128, Int64, ObjectId
+from bson.errors import InvalidDocument
 from pymongo.errors import InvalidOperation, OperationFailure
 
-from support import BINARY, CONTRACT, MONGODB, run_command, sync_and_async
-from toa_outbox import emitted
-from toa_outbox.outbox import uuid7
+from support import AUTH_MONGODB, BINARY, CONTRACT, MONGODB, run_command, sync_and_async
+from toa_outbox import Cancellation, IdTaken, emitted
+from toa_outbox.ids import uuid7
 
 try:
     from opentelemetry import baggage, context, trace
@@ -19,11 +23,16 @@ except ImportError:
 UNAUTHORIZED = 13
 
 
-@sync_and_async
-class Emit:
+def after(**delay):
+    return (datetime.now(timezone.utc) + timedelta(**delay)).replace(microsecond=0)
+
+
+class Writer:
+    ordered = False
+
     async def asyncSetUp(self):
         await super().asyncSetUp()
-        self.outbox = await self.call(self.Outbox.open, self.db, "orders")
+        self.outbox = await self.call(self.Outbox.open, self.db, "orders", ordered=self.ordered)
 
     async def emit(self, *arguments, **options):
         async def work(session):
@@ -34,6 +43,20 @@ class Emit:
     async def rows(self):
         return await self.documents(self.db.orders_outbox)
 
+    async def cancel(self, row_id):
+        async def work(session):
+            return await self.call(self.outbox.cancel, session, row_id)
+
+        return await self.transaction(work)
+
+    def emitted(self):
+        """Returns `emitted` as an async context manager for either client."""
+        events = emitted(self.outbox)
+        return events if self.is_async else AsyncAdapter(events)
+
+
+@sync_and_async
+class Emit(Writer):
     async def test_contract(self):
         if BINARY:
             # `init` installs the schema validator, so MongoDB rejects malformed rows.
@@ -65,11 +88,13 @@ class Emit:
         lanes = {row["lane"] for row in rows}
         self.assertTrue(lanes <= set(range(128)) and len(lanes) > 10, lanes)
 
-    async def test_emit_requires_transaction(self):
+    async def test_emit_and_cancel_require_transaction(self):
         session = self.client.start_session()
         for invalid in (session, None):
             with self.assertRaisesRegex(InvalidOperation, "with_transaction"):
                 await self.call(self.outbox.emit, invalid, "placed")
+            with self.assertRaisesRegex(InvalidOperation, "with_transaction"):
+                await self.call(self.outbox.cancel, invalid, "reminder")
         await self.call(session.end_session)
         self.assertEqual(await self.rows(), [])
 
@@ -83,10 +108,21 @@ class Emit:
             ({"name": "placed", "headers": [1]}, "headers must be.*list"),
             ({"name": "x" * 129}, "128 characters"),
             ({}, "name must be.*missing"),
+            ({"name": "due", "not_before": datetime(2030, 1, 1)}, "no time zone"),
+            ({"name": "due", "not_before": 60}, "not_before must be a datetime"),
+            *(({"name": "placed", "id": row_id}, "id must be") for row_id in ("", "ü" * 128, 7, b"7")),
         ):
             with self.subTest(event), self.assertRaisesRegex(ValueError, reason):
                 await self.emit(**event)
         self.assertEqual(await self.rows(), [])
+
+    async def test_emit_rejects_values_that_were_not_awaited(self):
+        coroutine = asyncio.sleep(0)
+        self.addCleanup(coroutine.close)
+        for value in coroutine, asyncio.get_running_loop().create_future(), Future():
+            for event in {"name": "placed", "payload": value}, {"before": None, "after": value}:
+                with self.subTest(event), self.assertRaisesRegex(TypeError, "Await it"):
+                    await self.emit(**event)
 
     async def test_retried_transaction_leaves_one_event(self):
         await self.call(self.db.orders.insert_one, {"_id": 1, "total": 0})
@@ -119,7 +155,9 @@ class Emit:
 
     async def test_emitted_returns_emit_arguments_in_order(self):
         inputs = [case["input"] for case in CONTRACT["emit"] if "event" in case]
-        await self.emit("before")
+        inputs += [{"name": "placed", "id": row_id} for row_id in ("b", "a", ObjectId(), UUID(int=1))]
+        inputs.append({"name": "due", "not_before": after(hours=1)})
+        await self.emit("before", id=UUID(int=2**128 - 1))
         async with self.emitted() as events:
             for event in inputs:
                 await self.emit(**event)
@@ -174,10 +212,136 @@ class Emit:
         )
         self.assertEqual(second, {"traceparent": other, "baggage": "user=ann"})
 
-    def emitted(self):
-        """Returns `emitted` as an async context manager for either client."""
-        events = emitted(self.outbox)
-        return events if self.is_async else AsyncAdapter(events)
+
+@sync_and_async
+class Ordered(Writer):
+    ordered = True
+
+    async def test_keys_are_numbered_by_their_string_form(self):
+        self.assertEqual(set(await self.call(self.db.list_collection_names)), {"orders_outbox", "orders_outbox_keys"})
+        if BINARY:
+            run_command(self.db.name, "init", "orders_outbox")
+        object_id, uuid = ObjectId(), uuid4()
+        for text, values in (
+            ("-7", [-7, Int64(-7), -7.0, "-7"]),
+            ("0", [0, -0.0]),
+            (str(object_id), [object_id]),
+            (str(uuid), [Binary.from_uuid(uuid)]),
+            ("x" * 255, ["x" * 255]),
+        ):
+            for value in values:
+                await self.emit("placed", key=value)
+            await self.emit(before=None, after={"_id": values[0]})
+            rows = await self.call(self.outbox.rows.find({"key": text}).sort("_id").to_list)
+            counter = await self.call(self.db.orders_outbox_keys.find_one, text)
+            self.assertEqual([row["seq"] for row in rows], list(range(1, len(values) + 2)))
+            self.assertEqual({(type(row["seq"]), row["lane"]) for row in rows}, {(Int64, counter["lane"])})
+            self.assertEqual([row["event"]["key"] for row in rows[:-1]], values)
+
+    async def test_invalid_event_takes_no_number(self):
+        async def work(session):
+            for key in "", "ü" * 128, True, 1.5, 2.0**54, float("nan"), Decimal128("1"), {"a": 1}, b"a":
+                with self.subTest(key), self.assertRaisesRegex(ValueError, "ordered outbox, key must be"):
+                    await self.call(self.outbox.emit, session, "placed", key=key)
+            for invalid in {"payload": object()}, {"headers": {"a": object()}}:
+                with self.assertRaises(InvalidDocument):
+                    await self.call(self.outbox.emit, session, "placed", key="a", **invalid)
+
+        await self.transaction(work)
+        self.assertEqual(await self.documents(self.outbox.keys), [])
+
+    async def test_concurrent_writers_of_a_new_key_all_commit(self):
+        async def work(session):
+            await self.call(self.outbox.emit, session, "placed", key="a")
+
+        sessions = [self.client.start_session() for _ in range(8)]
+        await self.concurrently(*((session.with_transaction, self.callback(work)) for session in sessions))
+        for session in sessions:
+            await self.call(session.end_session)
+        rows = await self.rows()
+        self.assertEqual(sorted(row["seq"] for row in rows), list(range(1, 9)))
+        self.assertEqual(len({row["lane"] for row in rows}), 1)
+
+    async def test_scheduled_and_keyless_events_are_not_numbered(self):
+        start, due = int(time.time() * 1000), after(hours=1)
+        await self.emit("due", key="a", not_before=due.astimezone(timezone(timedelta(hours=5))))
+        await self.emit("due", key="a", not_before=after(hours=-1))
+        await self.emit("closed")
+        await self.emit(before=None, after={})
+        future, past, *_ = rows = await self.rows()
+        self.assertEqual((future["notBefore"], future["pending"]), (due.replace(tzinfo=None), due.timestamp() * 1000))
+        self.assertGreaterEqual(past["pending"], start)
+        self.assertEqual([{"key", "seq"} & set(row) for row in rows], [set()] * 4)
+        self.assertEqual(await self.documents(self.outbox.keys), [])
+
+    async def test_id_makes_emit_idempotent(self):
+        payload = {"lines": [{"sku": "tea", "count": 2}], "at": after(hours=0), "tags": ("a",), "rate": float("nan")}
+        same = {**dict(reversed(payload.items())), "lines": [{"count": 2, "sku": "tea"}]}
+        for seq, row_id in enumerate(("order-1", uuid4(), ObjectId()), 1):
+            self.assertEqual(await self.emit("placed", payload, key="a", id=row_id), row_id)
+            options = {"headers": {"tenant": "t1"}, "not_before": after(hours=1)}
+            self.assertEqual(await self.emit("placed", same, key="a", id=row_id, **options), row_id)
+            self.assertEqual([counter["seq"] for counter in await self.documents(self.outbox.keys)], [seq])
+        self.assertEqual(len(await self.rows()), 3)
+        # Other writers may omit null fields.
+        await self.call(self.outbox.rows.insert_one, {"_id": "closed", "event": {"name": "closed"}})
+        await self.emit("closed", id="closed")
+
+    async def test_transaction_continues_after_id_taken(self):
+        async def work(session):
+            await self.call(self.outbox.emit, session, "counted", 1, key="a", id="count")
+            for payload in 2, True, None:
+                with self.assertRaisesRegex(IdTaken, "orders_outbox.*'count'"):
+                    await self.call(self.outbox.emit, session, "counted", payload, key="a", id="count")
+            await self.call(self.outbox.emit, session, "counted", 2, key="a")
+
+        await self.transaction(work)
+        self.assertEqual(sorted((row["seq"], row["event"]["payload"]) for row in await self.rows()), [(1, 1), (2, 2)])
+
+
+@sync_and_async
+class Cancel(Writer):
+    async def test_cancelled_event_is_deleted_on_commit_and_its_id_is_free(self):
+        row_id = await self.emit("due", not_before=after(days=1))
+
+        async def roll_back(session):
+            await self.call(self.outbox.cancel, session, row_id)
+            raise KeyError("declined")
+
+        with self.assertRaises(KeyError):
+            await self.transaction(roll_back)
+        async with self.emitted() as events:
+            self.assertIs(await self.cancel(row_id), Cancellation.CANCELLED)
+            await self.emit("overdue", id=row_id)
+        self.assertEqual(events, [{"name": "overdue"}])
+
+    async def test_due_unscheduled_and_unknown_events_are_left_alone(self):
+        for row_id in await self.emit("due", not_before=after(minutes=-1)), await self.emit("placed"), "unknown":
+            self.assertIs(await self.cancel(row_id), Cancellation.MAY_BE_DELIVERED)
+        self.assertEqual(len(await self.rows()), 2)
+
+    @unittest.skipUnless(AUTH_MONGODB, "AUTH_MONGODB is not set")
+    async def test_margin_follows_the_transaction_limit_if_it_is_readable(self):
+        admin = self.auth_database()
+        await self.call(admin.command, "createUser", "service", pwd="hunter2", roles=["readWrite"])
+        command = admin.client.admin.command
+        was = (await self.call(command, "setParameter", transactionLifetimeLimitSeconds=600))["was"]
+        self.addAsyncCleanup(self.call, command, "setParameter", transactionLifetimeLimitSeconds=was)
+        for db, margin in (admin, 660), (self.auth_database("service"), 90):
+            outbox = await self.call(self.Outbox.open, db, "orders")
+
+            async def work(session):
+                results = []
+                for seconds in margin + 60, margin - 1:
+                    row_id = await self.call(outbox.emit, session, "due", not_before=after(seconds=seconds))
+                    results.append(await self.call(outbox.cancel, session, row_id))
+                return results
+
+            session = db.client.start_session()
+            results = await self.call(session.with_transaction, self.callback(work))
+            await self.call(session.end_session)
+            self.assertEqual(results, [Cancellation.CANCELLED, Cancellation.MAY_BE_DELIVERED])
+            self.assertEqual(await self.documents(outbox.rows), [])
 
 
 class AsyncAdapter:

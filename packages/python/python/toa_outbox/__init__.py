@@ -5,9 +5,23 @@ them. `Inbox` deduplicates received messages. `verify` checks webhook signatures
 captures events in tests.
 """
 
+from .cancellation import Cancellation
 from .inbox import AsyncInbox, Inbox, MissingId
 from .outbox import AsyncOutbox, Outbox
+from .rows import EventId, IdTaken
 from .testing import emitted
 from .webhooks import InvalidSignature, verify
 
-__all__ = ["AsyncInbox", "AsyncOutbox", "Inbox", "InvalidSignature", "MissingId", "Outbox", "emitted", "verify"]
+__all__ = [
+    "AsyncInbox",
+    "AsyncOutbox",
+    "Cancellation",
+    "EventId",
+    "IdTaken",
+    "Inbox",
+    "InvalidSignature",
+    "MissingId",
+    "Outbox",
+    "emitted",
+    "verify",
+]

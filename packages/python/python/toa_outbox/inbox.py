@@ -42,6 +42,7 @@ _TRANSACTION_OPTIONS: dict[str, Any] = {
 _IDENTITY_FIELDS = (
     ("toa-row", "toa-label", "toa-component"),  # webhook request headers
     ("toarow", "toalabel", "source"),  # CloudEvent; first, as it may also have `row` or `type`
+    ("ce-toarow", "ce-toalabel", "ce-source"),  # RabbitMQ headers of a CloudEvent
     ("row", "label", "component"),  # webhook body element
     ("message_id", "type", "app_id"),  # RabbitMQ
 )
@@ -78,6 +79,7 @@ class Inbox:
         Raises:
             RuntimeError: MongoDB is a standalone server, or the index is missing and the user
                 cannot create it.
+            TypeError: `db` is not a database of a `MongoClient`.
             ValueError: The collection contains other documents, which the TTL index would delete.
         """
         require_sync(db, "Inbox")
@@ -108,8 +110,9 @@ class Inbox:
 
         Args:
             consumer: The consumer name, such as `billing`. It must not contain `/`.
-            message: pika's `properties`, an aio-pika message, an element of a webhook body, a
-                CloudEvent, the headers of a single-message webhook request, or
+            message: pika's `properties`; a message of aio-pika, aiormq, kombu or py-amqp; a
+                CloudEvent, as an object of the `cloudevents` SDK or a dict; an element of a webhook
+                body; the headers of a single-message webhook request; or
                 `{"row": …, "label": …, "component": …}`.
             work: The handler, called with the transaction's session.
 
@@ -253,17 +256,31 @@ def _record_filter(consumer: str, message: Any) -> dict[str, str]:
 
 def _identity(message: Any) -> tuple[Any, Any, Any]:
     """Returns the message's row id, label and optional component."""
-    if not hasattr(message, "items"):
-        row, label, component = (getattr(message, name, None) for name in _IDENTITY_FIELDS[-1])
-        return row, label, component
-    fields = lowercase_keys(message)
+    fields = _fields(message)
     names = next((names for names in _IDENTITY_FIELDS if fields.get(names[0]) is not None), _IDENTITY_FIELDS[-1])
     row, label, component = (fields.get(name) for name in names)
     if names[0] == "toa-row":  # webhook headers are percent-encoded
         return unquote(str(row)), unquote(label or ""), unquote(component or "")
-    if names[0] == "toarow":  # the CloudEvent `source` is percent-encoded
+    if names[0] in ("toarow", "ce-toarow"):  # the CloudEvent `source` is percent-encoded
         component = unquote(component or "")
     return str(row) if isinstance(row, (UUID, ObjectId)) else row, label, component
+
+
+def _fields(message: Any) -> Mapping[str, Any]:
+    """Returns the attributes, headers or properties of a message, without importing its library."""
+    if hasattr(message, "get_attributes"):  # the CloudEvents SDK
+        return lowercase_keys(message.get_attributes())
+    if hasattr(message, "Extensions"):  # the SDK's older `sdk.event` classes
+        return {**message.Extensions(), "source": message.Source()}
+    if hasattr(message, "items"):
+        return lowercase_keys(message)
+    if not hasattr(message, "message_id"):
+        message = getattr(message, "header", message)  # aiormq
+        message = getattr(message, "properties", message)  # aiormq and kombu
+    if isinstance(message, Mapping):
+        return message
+    fields = {name: getattr(message, name, None) for name in _IDENTITY_FIELDS[-1]}
+    return {**fields, "type": getattr(message, "message_type", fields["type"])}  # pamqp renames it
 
 
 def _is_id_segment(value: object) -> bool:

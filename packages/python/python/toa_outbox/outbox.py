@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import random
-import re
-import threading
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from typing import Any, overload
-from uuid import UUID
 
-from bson import Binary, Int64
+from bson import Int64
+from pymongo import ReturnDocument
 from pymongo.asynchronous.client_session import AsyncClientSession
 from pymongo.asynchronous.collection import AsyncCollection
 from pymongo.asynchronous.database import AsyncDatabase
@@ -21,33 +17,38 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import InvalidOperation, OperationFailure
 
+from .cancellation import DEFAULT_LIMIT_SECONDS, LIMIT_PARAMETER, Cancellation, deletions, ignore_unreadable_limit
+from .ids import uuid7
+from .rows import (
+    LOSSLESS,
+    MISSING,
+    Document,
+    EventId,
+    build_event,
+    build_row,
+    describe,
+    encode_id,
+    ordering_key,
+    require_same_event,
+)
 from .transactions import require_async, require_sync, require_transactions
-
-try:
-    from opentelemetry import propagate
-except ImportError:
-    propagate = None  # type: ignore[assignment]
-
-Document = Mapping[str, Any]
-
-_LANES = 128
 
 _UNAUTHORIZED = 13
 _NAMESPACE_EXISTS = 48
-
-# Sentinel for an omitted argument, because `before=None` means an insert.
-_MISSING: Any = type("Missing", (), {"__repr__": lambda self: "missing"})()
 
 
 class Outbox:
     """Writes events inside your transactions. With an `AsyncMongoClient`, use `AsyncOutbox`."""
 
-    def __init__(self, rows: Collection[Any]) -> None:
+    def __init__(self, rows: Collection[Any], keys: Collection[Any] | None = None) -> None:
         self.rows = rows
         """The outbox collection."""
+        self.keys = keys
+        """The collection with one counter per key, or None if the outbox is not ordered."""
+        self._limit_seconds: int | None = None
 
     @classmethod
-    def open(cls, db: Database[Any], collection: str, *, outbox: str | None = None) -> Outbox:
+    def open(cls, db: Database[Any], collection: str, *, outbox: str | None = None, ordered: bool = False) -> Outbox:
         """Opens the outbox for a collection, creating it if needed.
 
         Call this once at startup, outside any transaction.
@@ -56,17 +57,26 @@ class Outbox:
             db: The database that contains the collection.
             collection: The name of the entity collection, such as `orders`.
             outbox: The name of the outbox collection. Defaults to `<collection>_outbox`.
+            ordered: Numbers the events of each key, so that a sink with `order = "key"` delivers
+                them in commit order. Every writer of the outbox must set it. The counters are
+                stored in `<outbox>_keys` and must never be deleted. Concurrent transactions that
+                emit for the same key conflict, and `with_transaction` retries them.
 
         Raises:
             RuntimeError: MongoDB is a standalone server, which does not support transactions.
-            TypeError: `collection` is not a string.
+            TypeError: `db` is not a database of a `MongoClient`, or `collection` is not a string.
         """
         require_sync(db, "Outbox")
         name = _outbox_name(collection, outbox)
         require_transactions(db.command("hello"))
         with _ignore_exists_or_unauthorized():
             db.create_collection(name, check_exists=False)
-        return cls(db[name])
+        if not ordered:
+            return cls(db[name])
+        keys = db[f"{name}_keys"]
+        with _ignore_exists_or_unauthorized():
+            db.create_collection(keys.name, check_exists=False)
+        return cls(db[name], keys)
 
     @overload
     def emit(
@@ -77,12 +87,21 @@ class Outbox:
         *,
         key: Any = None,
         headers: Document | None = None,
-    ) -> UUID: ...
+        id: EventId | None = None,
+        not_before: datetime | None = None,
+    ) -> EventId: ...
 
     @overload
     def emit(
-        self, session: ClientSession, *, before: Document | None, after: Document, headers: Document | None = None
-    ) -> UUID: ...
+        self,
+        session: ClientSession,
+        *,
+        before: Document | None,
+        after: Document,
+        headers: Document | None = None,
+        id: EventId | None = None,
+        not_before: datetime | None = None,
+    ) -> EventId: ...
 
     def emit(
         self,
@@ -91,10 +110,12 @@ class Outbox:
         payload: Any = None,
         *,
         key: Any = None,
-        before: Document | None = _MISSING,
-        after: Document = _MISSING,
+        before: Document | None = MISSING,
+        after: Document = MISSING,
         headers: Document | None = None,
-    ) -> UUID:
+        id: EventId | None = None,
+        not_before: datetime | None = None,
+    ) -> EventId:
         """Writes an event in the session's transaction. It is delivered only if that commits.
 
         There are two kinds of event:
@@ -110,30 +131,107 @@ class Outbox:
         event. If OpenTelemetry is installed, the current trace context is added. Explicit headers
         take precedence.
 
+        In an ordered outbox, the ordering key is `key`, or the `_id` of `after`. It must be a string
+        of 1 to 255 bytes, an ObjectId, a UUID or an integer. An event without one is unordered.
+
+        `id` (a string of 1 to 255 bytes, a UUID or an ObjectId) makes the call idempotent: while the
+        outbox retains a row with that id and the same event, nothing is written. The comparison
+        ignores headers, `not_before` and field order. The default is a new UUIDv7.
+
+        `not_before` (an aware datetime, truncated to milliseconds) schedules the event: no sink
+        receives it earlier, and `cancel` can delete it. Scheduled events are unordered, even if the
+        time is in the past.
+
         Returns:
             The event id. Consumers receive its string form as `message_id`.
+
+        Raises:
+            IdTaken: A different event has this `id`. The transaction can continue.
+            InvalidOperation: `session` is not in a transaction.
+            TypeError: An argument is a coroutine or a future, so an `await` is missing.
+            ValueError: An argument is invalid.
         """
-        event, row_id = _build_event(name, payload, key, before, after), uuid7()
-        self.rows.insert_one(_build_row(row_id, session, event, headers), session=session)
+        event, row_id = build_event(name, payload, key, before, after), uuid7() if id is None else id
+        row = build_row(row_id, event, headers, not_before, self.rows.codec_options)
+        _require_transaction(session, "emit")
+        if id is not None:
+            # Look it up first, because a duplicate key error would abort the transaction.
+            rows = self.rows.with_options(codec_options=LOSSLESS)
+            if stored := rows.find_one({"_id": row["_id"]}, {"event": True}, session=session):
+                require_same_event(id, row, stored, self.rows.name)
+                return id
+        if self.keys is not None and not_before is None and (key := ordering_key(event, self.rows.codec_options)):
+            counter = self.keys.find_one_and_update({"_id": key}, **_increment(row["lane"]), session=session)
+            assert counter is not None  # an upsert always returns a document
+            row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
+        self.rows.insert_one(row, session=session)
         return row_id
+
+    def cancel(self, session: ClientSession, id: EventId) -> Cancellation:
+        """Deletes a scheduled event that is not yet due, in the session's transaction.
+
+        The deletion takes effect only on commit, and the event could become due before that. So the
+        result is `CANCELLED` only if the event is due after the latest possible commit: in more
+        than 90 seconds, with MongoDB's default `transactionLifetimeLimitSeconds` of 60. That default
+        is assumed if the user may not run `getParameter`. An event that is due sooner is deleted
+        too, but the result is `MAY_BE_DELIVERED`.
+
+        If the event is already due, is not scheduled or does not exist, nothing changes and the
+        result is `MAY_BE_DELIVERED`. The id of a deleted event can be used again.
+
+        Args:
+            session: A session in a transaction.
+            id: The id that `emit` returned. A UUID and its string form are different ids.
+
+        Raises:
+            InvalidOperation: `session` is not in a transaction.
+            ValueError: `id` is not a valid event id.
+        """
+        row_id = encode_id(id)
+        _require_transaction(session, "cancel")
+        if self._limit_seconds is None:
+            self._limit_seconds = self._read_limit_seconds()
+        for query, result in deletions(row_id, self._limit_seconds):
+            if self.rows.delete_one(query, session=session).deleted_count:
+                return result
+        return Cancellation.MAY_BE_DELIVERED
+
+    def _read_limit_seconds(self) -> int:
+        client = self.rows.database.client
+        # Without its own session, the command would join a transaction bound with `session.bind`.
+        with client.start_session() as session:
+            with ignore_unreadable_limit():
+                reply = client.admin.command({"getParameter": 1, LIMIT_PARAMETER: 1}, session=session)
+                return int(reply.get(LIMIT_PARAMETER, DEFAULT_LIMIT_SECONDS))
+        return DEFAULT_LIMIT_SECONDS
 
 
 class AsyncOutbox:
     """`Outbox` for services with an `AsyncMongoClient`."""
 
-    def __init__(self, rows: AsyncCollection[Any]) -> None:
+    def __init__(self, rows: AsyncCollection[Any], keys: AsyncCollection[Any] | None = None) -> None:
         self.rows = rows
         """The outbox collection."""
+        self.keys = keys
+        """The collection with one counter per key, or None if the outbox is not ordered."""
+        self._limit_seconds: int | None = None
 
     @classmethod
-    async def open(cls, db: AsyncDatabase[Any], collection: str, *, outbox: str | None = None) -> AsyncOutbox:
+    async def open(
+        cls, db: AsyncDatabase[Any], collection: str, *, outbox: str | None = None, ordered: bool = False
+    ) -> AsyncOutbox:
         """See `Outbox.open`."""
         require_async(db, "Outbox")
         name = _outbox_name(collection, outbox)
         require_transactions(await db.command("hello"))
         with _ignore_exists_or_unauthorized():
             await db.create_collection(name, check_exists=False)
-        return cls(db[name])
+        if not ordered:
+            return cls(db[name])
+        keys = db[f"{name}_keys"]
+        with _ignore_exists_or_unauthorized():
+            await db.create_collection(keys.name, check_exists=False)
+        return cls(db[name], keys)
 
     @overload
     async def emit(
@@ -144,12 +242,21 @@ class AsyncOutbox:
         *,
         key: Any = None,
         headers: Document | None = None,
-    ) -> UUID: ...
+        id: EventId | None = None,
+        not_before: datetime | None = None,
+    ) -> EventId: ...
 
     @overload
     async def emit(
-        self, session: AsyncClientSession, *, before: Document | None, after: Document, headers: Document | None = None
-    ) -> UUID: ...
+        self,
+        session: AsyncClientSession,
+        *,
+        before: Document | None,
+        after: Document,
+        headers: Document | None = None,
+        id: EventId | None = None,
+        not_before: datetime | None = None,
+    ) -> EventId: ...
 
     async def emit(
         self,
@@ -158,21 +265,55 @@ class AsyncOutbox:
         payload: Any = None,
         *,
         key: Any = None,
-        before: Document | None = _MISSING,
-        after: Document = _MISSING,
+        before: Document | None = MISSING,
+        after: Document = MISSING,
         headers: Document | None = None,
-    ) -> UUID:
+        id: EventId | None = None,
+        not_before: datetime | None = None,
+    ) -> EventId:
         """See `Outbox.emit`."""
-        event, row_id = _build_event(name, payload, key, before, after), uuid7()
-        await self.rows.insert_one(_build_row(row_id, session, event, headers), session=session)
+        event, row_id = build_event(name, payload, key, before, after), uuid7() if id is None else id
+        row = build_row(row_id, event, headers, not_before, self.rows.codec_options)
+        _require_transaction(session, "emit")
+        if id is not None:
+            # Look it up first, because a duplicate key error would abort the transaction.
+            rows = self.rows.with_options(codec_options=LOSSLESS)
+            if stored := await rows.find_one({"_id": row["_id"]}, {"event": True}, session=session):
+                require_same_event(id, row, stored, self.rows.name)
+                return id
+        if self.keys is not None and not_before is None and (key := ordering_key(event, self.rows.codec_options)):
+            counter = await self.keys.find_one_and_update({"_id": key}, **_increment(row["lane"]), session=session)
+            assert counter is not None  # an upsert always returns a document
+            row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
+        await self.rows.insert_one(row, session=session)
         return row_id
+
+    async def cancel(self, session: AsyncClientSession, id: EventId) -> Cancellation:
+        """See `Outbox.cancel`."""
+        row_id = encode_id(id)
+        _require_transaction(session, "cancel")
+        if self._limit_seconds is None:
+            self._limit_seconds = await self._read_limit_seconds()
+        for query, result in deletions(row_id, self._limit_seconds):
+            if (await self.rows.delete_one(query, session=session)).deleted_count:
+                return result
+        return Cancellation.MAY_BE_DELIVERED
+
+    async def _read_limit_seconds(self) -> int:
+        client = self.rows.database.client
+        # Without its own session, the command would join a transaction bound with `session.bind`.
+        async with client.start_session() as session:
+            with ignore_unreadable_limit():
+                reply = await client.admin.command({"getParameter": 1, LIMIT_PARAMETER: 1}, session=session)
+                return int(reply.get(LIMIT_PARAMETER, DEFAULT_LIMIT_SECONDS))
+        return DEFAULT_LIMIT_SECONDS
 
 
 def _outbox_name(collection: str, outbox: str | None) -> str:
     # Otherwise a Collection argument would silently create an outbox named after its repr.
     if not isinstance(collection, str):
         raise TypeError(
-            f'Outbox.open expects a collection name, such as "orders", but it is {_describe(collection)}.'
+            f'Outbox.open expects a collection name, such as "orders", but it is {describe(collection)}.'
         )
     return outbox or f"{collection}_outbox"
 
@@ -187,92 +328,15 @@ def _ignore_exists_or_unauthorized() -> Iterator[None]:
             raise
 
 
-def _build_row(
-    row_id: UUID, session: ClientSession | AsyncClientSession, event: Document, headers: Document | None
-) -> dict[str, Any]:
-    row = {
-        "_id": Binary.from_uuid(row_id),
-        "lane": random.randrange(_LANES),
-        "published": False,
-        "pending": Int64(time.time() * 1000),
-        "event": event,
-    }
-    headers = _with_trace(headers)
-    if headers:
-        row["headers"] = headers
+def _require_transaction(session: object, method: str) -> None:
     if not getattr(session, "in_transaction", False):
         raise InvalidOperation(
-            "Cannot emit event: the first argument must be a session in a transaction. "
-            "Call emit inside session.with_transaction and pass that session."
+            f"Cannot {method} event: the first argument must be a session in a transaction. "
+            f"Call {method} inside session.with_transaction and pass that session."
         )
-    return row
 
 
-def _build_event(name: str | None, payload: Any, key: Any, before: Document | None, after: Document) -> Document:
-    if before is _MISSING and after is _MISSING:
-        return {"name": _validate_name(name), "payload": payload, "key": key}
-    for field, value in {"name": name, "payload": payload, "key": key}.items():
-        if value is not None:
-            raise _invalid_argument(
-                f"{field} cannot be combined with before and after. "
-                "To write both a named event and a change, call emit twice."
-            )
-    if not isinstance(before, (Mapping, type(None))):
-        raise _invalid_argument(f"before must be a document, or None for an insert, but is {_describe(before)}.")
-    if not isinstance(after, Mapping):
-        raise _invalid_argument(
-            f"after must be a document, but is {_describe(after)}. "
-            "For a delete, pass the last state with _deleted set to the deletion date."
-        )
-    return {"origin": before, "state": after}
-
-
-def _validate_name(name: str | None) -> str:
-    if isinstance(name, str) and re.fullmatch(r"[^\s*/]{1,128}", name):
-        return name
-    rule = '1 to 128 characters without whitespace, "*" or "/", such as "order.placed"'
-    raise _invalid_argument(f"name must be {rule}, but is {'missing' if name is None else _describe(name)}.")
-
-
-def _with_trace(headers: Document | None) -> Document:
-    """Returns `headers` with the current trace context added."""
-    headers = {} if headers is None else headers
-    if not isinstance(headers, Mapping):
-        raise _invalid_argument(f'headers must be a document such as {{"tenant": "t1"}}, but is {_describe(headers)}.')
-    trace: dict[str, Any] = {}
-    if propagate:
-        propagate.inject(trace)
-    if "traceparent" in headers:
-        # The current tracestate does not apply to a traceparent that the caller supplied.
-        trace.pop("tracestate", None)
-    return {**trace, **headers}
-
-
-def _describe(value: object) -> str:
-    """Describes a value for an error message without including a whole document."""
-    if value is None or value is _MISSING or isinstance(value, str):
-        return repr(value)
-    return f"of type {type(value).__name__}"
-
-
-def _invalid_argument(reason: str) -> ValueError:
-    return ValueError(f"Cannot emit event: {reason}")
-
-
-_lock = threading.Lock()
-_last = 0
-
-if hasattr(os, "register_at_fork"):
-    # Forking while another thread holds the lock would deadlock the child.
-    os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
-
-
-def uuid7() -> UUID:
-    """Returns a UUIDv7 that is monotonic within this process, even if the clock moves backwards."""
-    global _last
-    with _lock:
-        # 48 bits of Unix milliseconds, then a 12-bit fraction that doubles as a counter.
-        _last = ticks = max(_last + 1, time.time_ns() * 4096 // 1_000_000)
-    milliseconds, fraction = divmod(ticks, 4096)
-    random_bits = int.from_bytes(os.urandom(8), "big") >> 2
-    return UUID(int=milliseconds << 80 | 7 << 76 | fraction << 64 | 2 << 62 | random_bits)
+def _increment(lane: int) -> dict[str, Any]:
+    """Returns the arguments that take a key's next sequence number. A new key is assigned `lane`."""
+    update = {"$inc": {"seq": Int64(1)}, "$setOnInsert": {"lane": lane}}
+    return {"update": update, "upsert": True, "return_document": ReturnDocument.AFTER}

@@ -8,15 +8,28 @@ from pymongo.database import Database
 
 
 def require_sync(db: object, name: str) -> None:
-    """Rejects an async database, which would otherwise fail with an obscure coroutine error."""
+    """Rejects anything but a sync database, which would otherwise fail with an obscure error."""
     if isinstance(db, AsyncDatabase):
         raise TypeError(f"{name}.open requires a MongoClient, got an AsyncMongoClient. Use Async{name}.")
+    if not isinstance(db, Database):
+        raise _not_a_database(db, name, name)
 
 
 def require_async(db: object, name: str) -> None:
-    """Rejects a sync database, which would otherwise fail with an obscure await error."""
+    """Rejects anything but an async database, which would otherwise fail with an obscure error."""
     if isinstance(db, Database):
         raise TypeError(f"Async{name}.open requires an AsyncMongoClient, got a MongoClient. Use {name}.")
+    if not isinstance(db, AsyncDatabase):
+        raise _not_a_database(db, f"Async{name}", name)
+
+
+def _not_a_database(db: object, opened: str, name: str) -> TypeError:
+    if any(base.__module__.startswith("motor.") for base in type(db).__mro__):
+        return TypeError(
+            f"{opened}.open does not support Motor, which is deprecated. Replace the Motor client with "
+            f"pymongo.AsyncMongoClient, and pass its database to Async{name}.open."
+        )
+    return TypeError(f'{opened}.open expects a pymongo database, such as client["shop"], got {type(db).__name__}.')
 
 
 def require_transactions(hello: Mapping[str, Any]) -> None:

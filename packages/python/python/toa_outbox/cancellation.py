@@ -1,0 +1,45 @@
+"""Decides whether deleting a scheduled row is certain to prevent its delivery."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from enum import Enum
+from typing import Any
+
+from pymongo.errors import OperationFailure
+
+LIMIT_PARAMETER = "transactionLifetimeLimitSeconds"
+DEFAULT_LIMIT_SECONDS = 60
+
+# Unauthorized, CommandNotFound, InvalidOptions (mongos), CommandNotSupported, APIStrictError and
+# AtlasError (shared tiers).
+_UNREADABLE_LIMIT = (13, 59, 72, 115, 323, 8000)
+
+
+class Cancellation(Enum):
+    """The result of `Outbox.cancel`."""
+
+    CANCELLED = "cancelled"
+    """If the transaction commits, no sink receives the event."""
+
+    MAY_BE_DELIVERED = "may-be-delivered"
+    """The event is due soon or already, is not scheduled, or does not exist."""
+
+
+def deletions(row_id: Any, limit_seconds: int) -> Iterator[tuple[dict[str, Any], Cancellation]]:
+    """Yields the delete filters to try in turn, each with the result if it matches."""
+    # MongoDB aborts expired transactions only periodically, so one can outlive the limit.
+    margin_ms = limit_seconds * 1000 + min(limit_seconds * 500, 60_000)
+    for due_in_ms, result in (margin_ms, Cancellation.CANCELLED), (0, Cancellation.MAY_BE_DELIVERED):
+        is_due_later = {"$gt": ["$notBefore", {"$add": ["$$NOW", due_in_ms]}]}
+        yield {"_id": row_id, "notBefore": {"$type": "date"}, "$expr": is_due_later}, result
+
+
+@contextmanager
+def ignore_unreadable_limit() -> Iterator[None]:
+    try:
+        yield
+    except OperationFailure as error:
+        if error.code not in _UNREADABLE_LIMIT:
+            raise

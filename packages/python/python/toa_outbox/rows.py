@@ -1,0 +1,194 @@
+"""Validates the arguments of `emit` and builds the row, without any I/O."""
+
+from __future__ import annotations
+
+import inspect
+import random
+import re
+import time
+from collections.abc import Mapping
+from concurrent.futures import Future
+from datetime import datetime
+from typing import Any, Union
+from uuid import UUID
+
+import bson
+from bson import Binary, CodecOptions, DatetimeConversion, DatetimeMS, Int64, ObjectId
+from bson.binary import UUID_SUBTYPE
+from bson.raw_bson import RawBSONDocument
+
+try:
+    from opentelemetry import propagate
+except ImportError:
+    propagate = None  # type: ignore[assignment]
+
+Document = Mapping[str, Any]
+EventId = Union[str, UUID, ObjectId]
+
+# Sentinel for an omitted argument, because `before=None` means an insert.
+MISSING: Any = type("Missing", (), {"__repr__": lambda self: "missing"})()
+
+_LANES = 128
+_MAX_ID_BYTES = 255
+_MAX_KEY_BYTES = 255
+
+# Decodes every value to a type that encodes to the same BSON, whatever the client's options are.
+LOSSLESS: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
+
+
+class IdTaken(ValueError):
+    """A different event already has this id. Nothing was written, so the transaction can continue."""
+
+
+def build_event(name: str | None, payload: Any, key: Any, before: Document | None, after: Document) -> Document:
+    for field, value in {"payload": payload, "key": key, "before": before, "after": after}.items():
+        if inspect.isawaitable(value) or isinstance(value, Future):
+            raise TypeError(f"Cannot emit event: {field} is {describe(value)}. Await it and pass the result.")
+    if before is MISSING and after is MISSING:
+        return {"name": _validate_name(name), "payload": payload, "key": key}
+    for field, value in {"name": name, "payload": payload, "key": key}.items():
+        if value is not None:
+            raise _invalid_argument(
+                f"{field} cannot be combined with before and after. "
+                "To write both a named event and a change, call emit twice."
+            )
+    if not isinstance(before, (Mapping, type(None))):
+        raise _invalid_argument(f"before must be a document, or None for an insert, but is {describe(before)}.")
+    if not isinstance(after, Mapping):
+        raise _invalid_argument(
+            f"after must be a document, but is {describe(after)}. "
+            "For a delete, pass the last state with _deleted set to the deletion date."
+        )
+    return {"origin": before, "state": after}
+
+
+def build_row(
+    row_id: EventId, event: Document, headers: Document | None, not_before: datetime | None, codec: CodecOptions[Any]
+) -> dict[str, Any]:
+    """Returns a row without a sequence number.
+
+    The caller's values are encoded here, so that an invalid one fails before a number is taken.
+    """
+    row = {
+        "_id": encode_id(row_id),
+        "lane": random.randrange(_LANES),
+        "published": False,
+        "pending": Int64(time.time() * 1000),
+        "event": RawBSONDocument(bson.encode(event, codec_options=codec)),
+    }
+    headers = _with_trace(headers)
+    if headers:
+        row["headers"] = RawBSONDocument(bson.encode(headers, codec_options=codec))
+    if not_before is not None:
+        due = DatetimeMS(_validate_not_before(not_before))
+        row.update(notBefore=due, pending=Int64(max(row["pending"], int(due))))
+    return row
+
+
+def encode_id(row_id: object) -> Any:
+    """Returns the `_id` for an event id. It does not depend on the client's `uuidRepresentation`."""
+    if isinstance(row_id, UUID):
+        return Binary.from_uuid(row_id)
+    if isinstance(row_id, ObjectId) or _is_uuid(row_id):
+        return row_id
+    if isinstance(row_id, str) and 1 <= len(row_id.encode()) <= _MAX_ID_BYTES:
+        return row_id
+    raise ValueError(
+        f"An event id must be a string of 1 to {_MAX_ID_BYTES} bytes, a UUID or an ObjectId, "
+        f"but is {_describe_size(row_id)}."
+    )
+
+
+def ordering_key(event: Document, codec: CodecOptions[Any]) -> str | None:
+    """Returns the string form of the event's key, which is the same in every language."""
+    field, value = ("key", event["key"]) if "name" in event else ("the _id of after", event["state"].get("_id"))
+    # Use the value as it is stored, after custom type encoders have run.
+    value = bson.decode(bson.encode({"key": value}, codec_options=codec), LOSSLESS)["key"]
+    if value is None:
+        return None
+    if type(value) is str and 1 <= len(value.encode()) <= _MAX_KEY_BYTES:
+        return value
+    if isinstance(value, ObjectId):
+        return str(value)
+    if _is_uuid(value):
+        return str(value.as_uuid())
+    if type(value) in (int, Int64) or (isinstance(value, float) and value.is_integer() and abs(value) <= 2**53):
+        return str(int(value))
+    raise _invalid_argument(
+        f"in an ordered outbox, {field} must be a string of 1 to {_MAX_KEY_BYTES} bytes, an ObjectId, "
+        f"a standard UUID or an integer, but is {_describe_size(value)}."
+    )
+
+
+def require_same_event(row_id: EventId, row: Document, stored: Document, collection: str) -> None:
+    """Compares a new row's event with a stored one, which was decoded with `LOSSLESS`."""
+    if _canonical(bson.decode(row["event"].raw, LOSSLESS)) != _canonical(stored["event"]):
+        raise IdTaken(
+            f"Cannot emit event: a different event in {collection} already has the id {row_id!r}. "
+            "Use another id. If that event is scheduled, you can also cancel it first."
+        )
+
+
+def _canonical(event: Document) -> bytes:
+    """Ignores headers, field order and null optional fields. Numbers of different BSON types differ."""
+    fields = {field: value for field, value in event.items() if value is not None and field != "headers"}
+    return bson.encode(_sort_fields(fields))
+
+
+def _sort_fields(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {field: _sort_fields(value[field]) for field in sorted(value)}
+    if isinstance(value, list):
+        return [_sort_fields(item) for item in value]
+    return value
+
+
+def _is_uuid(value: object) -> bool:
+    return isinstance(value, Binary) and value.subtype == UUID_SUBTYPE and len(value) == 16
+
+
+def _validate_not_before(not_before: object) -> datetime:
+    if not isinstance(not_before, datetime):
+        raise _invalid_argument(f"not_before must be a datetime, but is {describe(not_before)}.")
+    if not_before.utcoffset() is None:
+        raise _invalid_argument(
+            "not_before has no time zone. Use an aware datetime, such as datetime.now(timezone.utc) + delay. "
+            "To read aware datetimes from MongoDB, create the client with tz_aware=True."
+        )
+    return not_before
+
+
+def _validate_name(name: str | None) -> str:
+    if isinstance(name, str) and re.fullmatch(r"[^\s*/]{1,128}", name):
+        return name
+    rule = '1 to 128 characters without whitespace, "*" or "/", such as "order.placed"'
+    raise _invalid_argument(f"name must be {rule}, but is {'missing' if name is None else describe(name)}.")
+
+
+def _with_trace(headers: Document | None) -> Document:
+    """Returns `headers` with the current trace context added."""
+    headers = {} if headers is None else headers
+    if not isinstance(headers, Mapping):
+        raise _invalid_argument(f'headers must be a document such as {{"tenant": "t1"}}, but is {describe(headers)}.')
+    trace: dict[str, Any] = {}
+    if propagate:
+        propagate.inject(trace)
+    if "traceparent" in headers:
+        # The current tracestate does not apply to a traceparent that the caller supplied.
+        trace.pop("tracestate", None)
+    return {**trace, **headers}
+
+
+def describe(value: object) -> str:
+    """Describes a value for an error message without including a whole document."""
+    if value is None or value is MISSING or isinstance(value, str):
+        return repr(value)
+    return f"of type {type(value).__name__}"
+
+
+def _describe_size(value: object) -> str:
+    return f"a string of {len(value.encode())} bytes" if type(value) is str else describe(value)
+
+
+def _invalid_argument(reason: str) -> ValueError:
+    return ValueError(f"Cannot emit event: {reason}")
