@@ -1,26 +1,68 @@
 import type { ClientSession, Collection, Db, Document, UUID } from 'mongodb'
 
+// These types are structural, because Mongoose may use another version of `mongodb` than you do.
+
+/** A Mongoose connection, such as `mongoose.connection`. Requires Mongoose 8 or later. */
+export interface MongooseConnection<S = Session> {
+  asPromise(): Promise<unknown>
+  startSession(): Promise<S>
+  transaction(work: (session: S) => Promise<unknown>): Promise<unknown>
+}
+
+/** A `ClientSession` of the driver or of Mongoose. */
+export interface Session {
+  inTransaction(): boolean
+}
+
+/** A string of 1 to 255 bytes, a UUID or an ObjectId. A UUID and its string form are different ids. */
+export type EventId = string | { _bsontype: 'Binary' | 'ObjectId' }
+
+/** The options that named events and entity changes share. */
+export interface EventOptions {
+  headers?: MessageHeaders
+  /**
+   * The event id. Defaults to a new UUIDv7. While the outbox retains the event, emitting it again
+   * with this id writes nothing, and emitting a different event throws `IdTaken`. The comparison
+   * ignores `headers`, `notBefore` and field order.
+   */
+  id?: EventId
+  /**
+   * The earliest time of delivery. A scheduled event is never ordered by key, even if this time is
+   * in the past.
+   */
+  notBefore?: Date
+}
+
+/** The result of `Outbox.cancel`. */
+export type Cancellation = 'cancelled' | 'may-be-delivered'
+
+/** The outbox has a different event with this id. Nothing was written, and the transaction can go on. */
+export class IdTaken extends Error {
+  readonly id: EventId
+}
+
 /** A named event. */
-export interface Message {
+export interface Message extends EventOptions {
   /**
    * The event name, such as `placed`: 1 to 128 characters, without whitespace, `*` or `/`.
    * Consumers receive it as the message's `type`.
    */
   name: string
-  /** The message body: any BSON value. Defaults to null. */
+  /** The message body: any BSON value or Mongoose document. Defaults to null. */
   payload?: unknown
-  /** The id of the entity the event refers to, such as `order._id`. Defaults to null. */
+  /**
+   * The id of the entity the event refers to, such as `order._id`. Defaults to null. In an ordered
+   * outbox, it must be a string of 1 to 255 bytes, an ObjectId, a UUID or an integer.
+   */
   key?: unknown
-  headers?: MessageHeaders
 }
 
 /** An entity change, published as `created`, `updated` or `deleted`, and under custom labels. */
-export interface Change {
+export interface Change extends EventOptions {
   /** The document before the change, or null for an insert. */
   before: Document | null
   /** The document after the change. For a delete, its last state with `_deleted: new Date()`. */
   after: Document
-  headers?: MessageHeaders
 }
 
 /** Headers attached to every message published for the event. */
@@ -39,10 +81,14 @@ export class Outbox {
    *
    * @param collection The name of the entity collection, such as `orders`.
    * @param options.outbox The name of the outbox collection. Defaults to `<collection>_outbox`.
+   * @param options.ordered Numbers each key's events in commit order, for sinks with
+   * `order = "key"`. The key is a named event's `key`, or a change's `after._id`. Transactions that
+   * emit for the same key conflict and are retried. The counters are stored in `<outbox>_keys`.
+   * Defaults to false.
    * @throws TypeError if `collection` is not a string.
    * @throws Error if MongoDB is a standalone server, which does not support transactions.
    */
-  static open(db: Db, collection: string, options?: { outbox?: string }): Promise<Outbox>
+  static open(db: Db | MongooseConnection<any>, collection: string, options?: { outbox?: string; ordered?: boolean }): Promise<Outbox>
 
   /**
    * Writes an event in the session's transaction. It is delivered only if the transaction commits.
@@ -51,18 +97,33 @@ export class Outbox {
    * headers take precedence.
    *
    * @returns The event id. Consumers receive its string form as `message_id`.
-   * @throws TypeError if the session is not in a transaction or the event is invalid. Nothing is
-   * written.
+   * @throws TypeError if the session is not in a transaction or the event is invalid, for example
+   * if it contains a promise. Nothing is written.
+   * @throws IdTaken if the outbox has a different event with the same `id`.
    */
-  emit(session: ClientSession, event: Message | Change): Promise<UUID>
+  emit<Id extends EventId>(session: Session, event: (Message | Change) & { id: Id }): Promise<Id>
+  emit(session: Session, event: (Message | Change) & { id?: undefined }): Promise<UUID>
+  emit(session: Session, event: Message | Change): Promise<EventId>
+
+  /**
+   * Deletes a scheduled event that is not yet due, in the session's transaction. Its id can then be
+   * used again.
+   *
+   * @returns `'cancelled'` if the event will not be delivered once the transaction commits. It must
+   * be due later than the transaction can last: the server's `transactionLifetimeLimitSeconds` plus
+   * half of that (at most 60 s more), or 90 s by default. Otherwise `'may-be-delivered'`: the event
+   * was deleted but is due sooner, or it is already due, not scheduled or unknown.
+   * @throws TypeError if the session is not in a transaction or the id is invalid.
+   */
+  cancel(session: Session, id: EventId): Promise<Cancellation>
 }
 
 /** A received message, in any of the supported formats. */
 export type InboxMessage =
   /** An `amqplib` message. */
-  | { properties: { messageId?: any; type?: any; appId?: any } }
+  | { properties: { messageId?: any; type?: any; appId?: any; headers?: any } }
   /** The properties that `comq` passes as a consumer's second argument. */
-  | { messageId?: any; type?: any; appId?: any }
+  | { messageId?: any; type?: any; appId?: any; headers?: any }
   /** An element of a webhook body, or an identity you construct yourself. */
   | { row: string | UUID; label: string; component?: string }
   /** A CloudEvent. */
@@ -75,7 +136,7 @@ export type InboxMessage =
 export class MissingId extends TypeError {}
 
 /** Deduplicates messages, so that each consumer processes a message once. */
-export class Inbox {
+export class Inbox<S = ClientSession> {
   private constructor()
 
   /** The inbox collection, with one record per consumer and processed message. */
@@ -93,6 +154,8 @@ export class Inbox {
    * (the TTL index would delete them), or if the index is missing and the user cannot create it.
    */
   static open(db: Db, options?: { collection?: string; keepDays?: number }): Promise<Inbox>
+  /** Opens the inbox on a Mongoose connection. `once` then uses `connection.transaction`. */
+  static open<S>(connection: MongooseConnection<S>, options?: { collection?: string; keepDays?: number }): Promise<Inbox<S>>
 
   /**
    * Runs `work` unless this consumer has already processed the message. Acknowledge the message
@@ -107,7 +170,7 @@ export class Inbox {
    * @throws MissingId if the message has no id or label to deduplicate by.
    * @throws TypeError if `work` does not return a promise. The transaction is aborted.
    */
-  once(consumer: string, message: InboxMessage | undefined, work: (session: ClientSession) => PromiseLike<unknown>): Promise<boolean>
+  once(consumer: string, message: InboxMessage | undefined, work: (session: S) => PromiseLike<unknown>): Promise<boolean>
 }
 
 /**
@@ -134,7 +197,7 @@ export class InvalidSignature extends Error {
 
 /**
  * Test helper that returns the events committed during `work`, in write order and in the format
- * that `emit` accepts.
+ * that `emit` accepts. `id` is included only if the caller chose it.
  *
  * Events are read from MongoDB, so no broker is needed. Rolled-back events are excluded, and a
  * retried transaction counts once. Events from concurrent writers are included, so give parallel

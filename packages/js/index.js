@@ -2,7 +2,7 @@
 
 const { emitted } = require('./lib/emitted')
 const { Inbox, MissingId } = require('./lib/inbox')
-const { Outbox } = require('./lib/outbox')
+const { IdTaken, Outbox } = require('./lib/outbox')
 const { InvalidSignature, verify } = require('./lib/webhook')
 
-module.exports = { Outbox, Inbox, MissingId, verify, InvalidSignature, emitted }
+module.exports = { Outbox, IdTaken, Inbox, MissingId, verify, InvalidSignature, emitted }

@@ -53,8 +53,8 @@ for group in "$@"; do
         ;;
     clients)
         python3 -m pip --version >/dev/null 2>&1 || package 'Python 3 with pip' python3-pip
-        { has_version node 18.0 && has npm; } ||
-            missing+=('Node.js 18 or later, with npm: https://nodejs.org')
+        { has_version node 20.19 && has npm; } ||
+            missing+=('Node.js 20.19 or later, with npm: https://nodejs.org')
         ;;
     browser)
         has chromium || package Chromium chromium

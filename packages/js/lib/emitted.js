@@ -1,19 +1,26 @@
 'use strict'
 
+const { isUuid } = require('./bson')
 const { uuid7 } = require('./uuid')
 
+const PRIMARY = { readPreference: 'primary' }
+
 async function emitted(outbox, work) {
-  // Ids are monotonic, so this is a lower bound for the rows that `work` writes.
+  const earlier = await outbox.rows.distinct('_id', {}, PRIMARY)
   const start = uuid7()
   await work()
-  const rows = outbox.rows.find({ _id: { $gt: start } }, { readPreference: 'primary' })
-  return (await rows.sort({ _id: 1 }).toArray()).map(toEvent)
+  const end = uuid7()
+  // Generated ids are monotonic, so any id outside this range was chosen by the caller.
+  const isGenerated = (id) => isUuid(id) && start.compare(id.value()) < 0 && end.compare(id.value()) > 0
+  const rows = await outbox.rows.find({ _id: { $nin: earlier } }, { ...PRIMARY, hint: { $natural: 1 } }).toArray()
+  return rows.map((row) => (isGenerated(row._id) ? toEvent(row) : { ...toEvent(row), id: row._id }))
 }
 
 /** Converts a row back to the argument of `emit`. */
-function toEvent({ event, headers }) {
+function toEvent({ event, headers, notBefore }) {
   const result = 'name' in event ? toMessage(event) : { before: event.origin, after: event.state }
   if (headers) result.headers = headers
+  if (notBefore) result.notBefore = notBefore
   return result
 }
 

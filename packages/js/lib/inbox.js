@@ -1,7 +1,7 @@
 'use strict'
 
 const { setTimeout } = require('node:timers/promises')
-const { requireTransactions } = require('./transactions')
+const { openDatabase } = require('./database')
 const { header } = require('./webhook')
 
 const UNAUTHORIZED = 13
@@ -17,12 +17,15 @@ const TRANSACTION_OPTIONS = {
   readPreference: 'primary',
 }
 
+const CLOUD_EVENT_HEADERS = ['ce-toarow', 'ce-toalabel', 'ce-source']
+
 /** The field names of the row id, label and component in each message format. */
 const IDENTITY_FIELDS = [
   ['toa-row', 'toa-label', 'toa-component'], // webhook request headers
   ['toarow', 'toalabel', 'source'], // CloudEvent; first, as it may also have `row` or `type`
   ['row', 'label', 'component'], // webhook body element
   ['messageId', 'type', 'appId'], // RabbitMQ
+  CLOUD_EVENT_HEADERS,
 ]
 
 class MissingId extends TypeError {
@@ -30,19 +33,19 @@ class MissingId extends TypeError {
 }
 
 class Inbox {
-  #client
+  #transaction
 
-  constructor(client, records) {
-    this.#client = client
+  constructor(transaction, records) {
+    this.#transaction = transaction
     this.records = records
   }
 
-  static async open(db, { collection = 'inbox', keepDays } = {}) {
+  static async open(source, { collection = 'inbox', keepDays } = {}) {
+    const { db, transaction } = await openDatabase(source)
     const records = db.collection(collection)
-    await requireTransactions(db)
     await ensureInboxCollection(records)
     await ensureTtlIndex(db, records, keepDays)
-    return new Inbox(db.client, records)
+    return new Inbox(transaction, records)
   }
 
   async once(consumer, message, work) {
@@ -59,7 +62,7 @@ class Inbox {
       if (isNew) await requirePromise(consumer, work(session))
       isOpen = session.inTransaction()
     }
-    await this.#client.withSession((session) => session.withTransaction(() => handle(session), TRANSACTION_OPTIONS))
+    await this.#transaction(handle, TRANSACTION_OPTIONS)
 
     if (!isOpen) throw transactionEndedError(consumer)
     return isNew
@@ -133,20 +136,27 @@ function recordId(consumer, message) {
   if (!isIdSegment(consumer)) {
     throw new TypeError("The consumer name must be a non-empty string without '/', such as 'billing'")
   }
-  const fields = Object(message?.properties ?? message)
-  const [rowName, labelName, componentName] = IDENTITY_FIELDS.find(([name]) => header(fields, name) != null) ?? IDENTITY_FIELDS.at(-1)
-  const row = readField(fields, rowName)
-  const label = readField(fields, labelName)
-  const component = readField(fields, componentName) ?? '' // optional in hand-built identities
+  const [row, label, component] = readIdentity(message)
   if (!isNonEmptyString(row)) throw missingIdError(consumer, 'id', 'message_id in RabbitMQ, row in a webhook')
   if (!isIdSegment(label)) throw missingIdError(consumer, 'label', 'type in RabbitMQ, label in a webhook')
-  return `${consumer}/${component}/${label}/${row}`
+  // The component is optional in hand-built identities.
+  return `${consumer}/${component ?? ''}/${label}/${row}`
+}
+
+/** Returns the row id, label and component, from the message's properties or its AMQP headers. */
+function readIdentity(message) {
+  const properties = Object(message?.properties ?? message)
+  for (const [fields, formats] of [[properties, IDENTITY_FIELDS], [Object(properties.headers), [CLOUD_EVENT_HEADERS]]]) {
+    const names = formats.find(([name]) => header(fields, name) != null)
+    if (names) return names.map((name) => readField(fields, name))
+  }
+  return []
 }
 
 function readField(fields, name) {
   const value = header(fields, name)
   // Webhook headers and the CloudEvent `source` are percent-encoded.
-  if ((name.startsWith('toa-') || name === 'source') && isNonEmptyString(value)) return decodeURIComponent(value)
+  if ((name.startsWith('toa-') || name.endsWith('source')) && isNonEmptyString(value)) return decodeURIComponent(value)
   return value?.toHexString?.() ?? value
 }
 

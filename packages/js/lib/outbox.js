@@ -1,109 +1,149 @@
 'use strict'
 
 const { randomInt } = require('node:crypto')
-const { Long } = require('mongodb')
+const { isDeepStrictEqual } = require('node:util')
+const { requireStorable, toUuid } = require('./bson')
+const { openDatabase } = require('./database')
+const { buildEvent, describe, orderingKey, validateHeaders, validateId, validateNotBefore } = require('./event')
 const { withTrace } = require('./trace')
-const { requireTransactions } = require('./transactions')
 const { uuid7 } = require('./uuid')
 
 const LANES = 128
+const DEFAULT_TRANSACTION_LIMIT_SECONDS = 60
 
 const UNAUTHORIZED = 13
 const NAMESPACE_EXISTS = 48
+/** CommandNotFound, InvalidOptions, CommandNotSupported, APIStrictError and AtlasError. */
+const UNSUPPORTED = [59, 72, 115, 323, 8000]
+
+class IdTaken extends Error {
+  name = 'IdTaken'
+
+  constructor(id) {
+    super(`Cannot emit event: id ${id} is taken by a different event. Use another id, or cancel that event if it is scheduled`)
+    this.id = id
+  }
+}
 
 class Outbox {
-  constructor(rows) {
+  #db
+  /** The sequence counters, or undefined if the outbox is not ordered. */
+  #counters
+  #cancelMarginMs
+
+  constructor(db, rows, counters) {
+    this.#db = db
     this.rows = rows
+    this.#counters = counters
   }
 
-  static async open(db, collection, { outbox = `${collection}_outbox` } = {}) {
+  static async open(source, collection, { outbox = `${collection}_outbox`, ordered = false } = {}) {
     // Otherwise a Collection argument would silently create '[object Object]_outbox'.
     if (typeof collection !== 'string') {
       throw new TypeError(`Outbox.open expects a collection name, such as 'orders', but it is ${describe(collection)}`)
     }
-    await requireTransactions(db)
-    // Create the collection up front: transactions that create it concurrently would conflict.
-    await db.createCollection(outbox).catch((error) => {
-      // An insert-only user relies on an administrator to create the collection.
-      if (error.code !== NAMESPACE_EXISTS && error.code !== UNAUTHORIZED) throw error
-    })
-    return new Outbox(db.collection(outbox))
+    const { db } = await openDatabase(source)
+    const rows = await ensureCollection(db, outbox)
+    const counters = ordered ? await ensureCollection(db, `${outbox}_keys`) : undefined
+    return new Outbox(db, rows, counters)
   }
 
-  async emit(session, { headers, ...input } = {}) {
+  async emit(session, input = {}) {
+    requireTransaction(session, 'emit')
+    const { headers, id, notBefore, ...content } = input
+    for (const [field, value] of Object.entries(input)) requireStorable(value, field, session)
     const row = {
-      _id: uuid7(),
+      _id: id == null ? toUuid(uuid7(), session) : validateId(id),
       lane: randomInt(LANES),
       published: false,
-      pending: Long.fromNumber(Date.now()),
-      event: buildEvent(input),
+      pending: BigInt(Date.now()),
+      event: buildEvent(content),
     }
     const merged = withTrace(validateHeaders(headers))
     if (Object.keys(merged).length) row.headers = merged
-    if (!session?.inTransaction?.()) throw noTransactionError()
+    if (notBefore != null) {
+      row.notBefore = validateNotBefore(notBefore)
+      if (notBefore.getTime() > row.pending) row.pending = BigInt(notBefore.getTime())
+    }
+    const key = this.#counters && !row.notBefore ? orderingKey(row.event) : undefined
+
+    if (id != null && (await this.#isDuplicate(session, row))) return id
+    if (key) Object.assign(row, await this.#nextSequence(session, key))
     await this.rows.insertOne(row, { session })
     return row._id
   }
-}
 
-function buildEvent({ name, payload, key, before, after, ...rest }) {
-  const [unknown] = Object.keys(rest)
-  if (unknown) throw invalidArgument(`unknown field ${unknown}`)
-  if (before === undefined && after === undefined) return buildMessage(name, payload, key)
+  async cancel(session, id) {
+    requireTransaction(session, 'cancel')
+    requireStorable(validateId(id), 'id', session)
+    this.#cancelMarginMs ??= await readCancelMarginMs(this.#db)
 
-  const extra = Object.entries({ name, payload, key }).find(([, value]) => value != null)
-  if (extra) {
-    throw invalidArgument(`${extra[0]} cannot be combined with before and after. To write both a named event and a change, call emit twice`)
+    const deleteIfDueAfter = (ms) => {
+      const filter = { _id: id, notBefore: { $type: 'date' }, $expr: { $gt: ['$notBefore', { $add: ['$$NOW', ms] }] } }
+      return this.rows.deleteOne(filter, { session })
+    }
+    if ((await deleteIfDueAfter(this.#cancelMarginMs)).deletedCount) return 'cancelled'
+    // The relay sees the row until the transaction commits, and it may become due before then.
+    await deleteIfDueAfter(0)
+    return 'may-be-delivered'
   }
-  return buildChange(before, after)
-}
 
-function buildMessage(name, payload = null, key = null) {
-  if (typeof name !== 'string' || !/^[^\s*/]{1,128}$/u.test(name)) {
-    const rule = "1 to 128 characters without whitespace, '*' or '/', such as 'order.placed'"
-    throw invalidArgument(`name must be ${rule}, but is ${describe(name)}`)
+  /**
+   * Returns true if the same event is stored under the row's id, and throws `IdTaken` if another one
+   * is. Relying on a duplicate key error instead would abort the transaction.
+   */
+  async #isDuplicate(session, { _id, event }) {
+    const read = (value) => this.rows.findOne({ _id }, { session, projection: { event: value } })
+    const stored = await read(1)
+    if (!stored) return false
+    // Have the server echo the new event, so that both have been through the same BSON round trip.
+    const echoed = await read({ $literal: event })
+    if (isDeepStrictEqual(withoutNulls(stored.event), withoutNulls(echoed.event))) return true
+    throw new IdTaken(_id)
   }
-  return { name, payload, key }
-}
 
-function buildChange(before, after) {
-  if (before !== null && !isDocument(before)) {
-    throw invalidArgument(`before must be a document, or null for an insert, but is ${describe(before)}`)
+  /** Transactions that increment the same counter conflict, so sequence order is commit order. */
+  async #nextSequence(session, key) {
+    const update = { $inc: { seq: 1n }, $setOnInsert: { lane: randomInt(LANES) } }
+    const options = { session, upsert: true, returnDocument: 'after' }
+    const { seq, lane } = await this.#counters.findOneAndUpdate({ _id: key }, update, options)
+    // Depending on the client's options, `seq` is a number, a bigint or a Long.
+    return { key, seq: BigInt(String(seq)), lane }
   }
-  if (!isDocument(after)) {
-    const hint = 'For a delete, pass the last state with _deleted set to the deletion date'
-    throw invalidArgument(`after must be a document, but is ${describe(after)}. ${hint}`)
+}
+
+/** Creates the collection up front: transactions that create it concurrently would conflict. */
+async function ensureCollection(db, name) {
+  await db.createCollection(name).catch((error) => {
+    // An insert-only user relies on an administrator to create the collection.
+    if (error.code !== NAMESPACE_EXISTS && error.code !== UNAUTHORIZED) throw error
+  })
+  return db.collection(name)
+}
+
+/** Returns how long a transaction can last. MongoDB aborts expired ones only periodically. */
+async function readCancelMarginMs(db) {
+  let limit = DEFAULT_TRANSACTION_LIMIT_SECONDS
+  try {
+    const reply = await db.admin().command({ getParameter: 1, transactionLifetimeLimitSeconds: 1 })
+    limit = Number(reply.transactionLifetimeLimitSeconds ?? limit)
+  } catch (error) {
+    if (error.code !== UNAUTHORIZED && !UNSUPPORTED.includes(error.code)) throw error
   }
-  return { origin: before, state: after }
+  return (limit + Math.min(limit / 2, 60)) * 1000
 }
 
-function validateHeaders(headers) {
-  if (headers == null) return {}
-  if (isDocument(headers)) return headers
-  throw invalidArgument(`headers must be a document such as { tenant: 't1' }, but is ${describe(headers)}`)
+/** Drops an event's null fields, which other clients may omit. */
+function withoutNulls(event) {
+  return Object.fromEntries(Object.entries(event ?? {}).filter(([, value]) => value !== null))
 }
 
-/** Returns true if the value serializes to a BSON document, which an ObjectId does not. */
-function isDocument(value) {
-  return Object.prototype.toString.call(value) === '[object Object]' && !value._bsontype
-}
-
-/** Describes a value for an error message without including a whole document. */
-function describe(value) {
-  if (value === undefined) return 'missing'
-  if (value === null) return 'null'
-  return typeof value === 'string' ? `'${value}'` : `of type ${value.constructor?.name}`
-}
-
-function invalidArgument(reason) {
-  return new TypeError(`Cannot emit event: ${reason}`)
-}
-
-function noTransactionError() {
-  return invalidArgument(
-    'the first argument must be a session in a transaction. ' +
-      'Call emit inside session.withTransaction and pass that session'
+function requireTransaction(session, method) {
+  if (session?.inTransaction?.()) return
+  throw new TypeError(
+    `Cannot ${method} event: the first argument must be a session in a transaction. ` +
+      `Call ${method} inside session.withTransaction, or connection.transaction with Mongoose, and pass that session`
   )
 }
 
-module.exports = { Outbox }
+module.exports = { IdTaken, Outbox }

@@ -1,14 +1,13 @@
 'use strict'
 
 const { randomBytes } = require('node:crypto')
-const { UUID } = require('mongodb')
 
 /** Unix time in milliseconds in the upper 48 bits, and a counter in the lower 12. */
 let last = 0n
 
 /**
- * Returns a UUIDv7 that is monotonic within this process. The timestamp runs ahead of the clock
- * after more than 4096 ids in one millisecond, or if the clock moves backwards.
+ * Returns the bytes of a UUIDv7 that is monotonic within this process. The timestamp runs ahead of
+ * the clock after more than 4096 ids in one millisecond, or if the clock moves backwards.
  */
 function uuid7() {
   const now = BigInt(Date.now()) << 12n
@@ -17,7 +16,7 @@ function uuid7() {
   const bytes = randomBytes(16)
   bytes.writeBigUInt64BE(((last >> 12n) << 16n) | 0x7000n | (last & 0xfffn))
   bytes[8] = (bytes[8] & 0x3f) | 0x80 // RFC 9562 variant bits
-  return new UUID(bytes)
+  return bytes
 }
 
 module.exports = { uuid7 }

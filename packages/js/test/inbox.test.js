@@ -96,6 +96,8 @@ test('messages are deduplicated across formats', async () => {
     new Headers({ 'Toa-Row': id, 'Toa-Label': 'placed', 'Toa-Component': 'shop.orders' }),
     { fields: {}, properties: { messageId: id, type: 'placed', appId: 'shop.orders', headers: {} }, content: Buffer.from('{}') },
     { messageId: id, type: 'placed', appId: 'shop.orders' },
+    { properties: { headers: { 'ce-toarow': id, 'ce-toalabel': 'placed', 'ce-source': 'shop.orders' } } },
+    { 'ce-toarow': id, 'ce-toalabel': 'placed', 'ce-source': 'shop.orders' },
   ]
   for (const [index, format] of formats.entries()) {
     assert.equal(await inbox.once('formats', format, async () => {}), index === 0, `format ${index}`)

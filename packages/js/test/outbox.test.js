@@ -71,6 +71,8 @@ test('emit requires a transaction', async () => {
 
 test('emit rejects invalid events', async () => {
   const order = { _id: new ObjectId() }
+  const circular = {}
+  circular.self = circular
   for (const [event, reason] of [
     [{ after: order }, /before must be.*missing/], // an update must not be mistaken for an insert
     [{ before: order, after: null }, /_deleted/],
@@ -81,6 +83,18 @@ test('emit rejects invalid events', async () => {
     [{ name: 'placed', headers: new Map() }, /headers must be.*Map/],
     [{ name: 'x'.repeat(129) }, /128 characters/],
     [undefined, /name must be/],
+    [{ name: 'placed', payload: Promise.resolve(order) }, /payload cannot.*promise.*Await/],
+    [{ name: 'placed', payload: { items: [new Map([['tea', { then() {} }]])] } }, /payload.items.0.tea cannot.*promise/],
+    [{ name: 'placed', key: Promise.resolve(1) }, /key cannot.*promise/],
+    [{ name: 'placed', headers: { tenant: Promise.resolve('t1') } }, /headers.tenant cannot.*promise/],
+    [{ before: null, after: { total: Promise.resolve(1) } }, /after.total cannot.*promise/],
+    [{ name: 'placed', payload: { tags: new Set(['tea']) } }, /payload.tags cannot.*Set.*array/],
+    [{ name: 'placed', payload: () => order }, /payload is a function/],
+    [{ name: 'placed', payload: circular }, /payload.self cannot.*circular/],
+    [{ name: 'placed', id: 7 }, /id must be/],
+    [{ name: 'placed', id: 'é'.repeat(128) }, /id must be/],
+    [{ name: 'placed', notBefore: Date.now() }, /notBefore must be/],
+    [{ name: 'placed', notBefore: new Date('soon') }, /notBefore must be/],
   ]) {
     await assert.rejects(emit(event), (error) => error instanceof TypeError && reason.test(error.message))
   }
@@ -124,6 +138,7 @@ test('emitted returns the arguments of emit in order', async () => {
     { name: 'placed', payload: order, key: order._id, headers: { tenant: 't1' } },
     { before: null, after: order },
     { before: order, after: { ...order, paid: true }, headers: { tenant: 't1' } },
+    { name: 'reminded', id: 'reminder', notBefore: new Date() },
     { name: 'closed' },
   ]
   const committed = await emitted(outbox, async () => {

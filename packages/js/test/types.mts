@@ -4,6 +4,7 @@ import type { IncomingMessage } from 'node:http'
 import type { ConsumeMessage } from 'amqplib'
 import type { Consumer } from 'comq'
 import { MongoClient, ObjectId } from 'mongodb'
+import mongoose from 'mongoose'
 import { emitted, Inbox, Outbox, verify } from 'toa-outbox'
 
 interface Order {
@@ -19,6 +20,12 @@ await client.withSession((session) =>
   session.withTransaction(async () => {
     const id: string = (await outbox.emit(session, { name: 'placed', payload: order, key: order._id })).toString()
     await outbox.emit(session, { before: null, after: order, headers: { tenant: 't1', id } })
+    const reminder: string = await outbox.emit(session, { name: 'reminded', id: 'r1', notBefore: new Date() })
+    const result: 'cancelled' | 'may-be-delivered' = await outbox.cancel(session, reminder)
+    await outbox.cancel(session, await outbox.emit(session, { name: result }))
+    await outbox.cancel(session, order._id)
+    // @ts-expect-error: not a Date
+    await outbox.emit(session, { name: 'reminded', notBefore: 1000 })
     // @ts-expect-error: missing `before`
     await outbox.emit(session, { after: order })
     // @ts-expect-error: missing `name`
@@ -37,6 +44,16 @@ const bill = (message: Parameters<Inbox['once']>[1]): Promise<boolean> =>
 
 // @ts-expect-error: the handler does not return a promise
 await inbox.once('billing', { row: 'a', label: 'placed' }, (session) => { bills.insertOne(order, { session }) })
+
+export async function withMongoose() {
+  const Tea = mongoose.model('Tea', new mongoose.Schema({ name: String }))
+  const outbox = await Outbox.open(mongoose.connection, 'teas', { ordered: true })
+  const inbox = await Inbox.open(mongoose.connection)
+  await inbox.once('menu', { row: 'a', label: 'added' }, async (session) => {
+    const tea = await new Tea().save({ session })
+    await outbox.emit(session, { before: null, after: tea, id: tea._id })
+  })
+}
 
 export const amqp = (message: ConsumeMessage) => bill(message)
 

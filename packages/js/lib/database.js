@@ -1,0 +1,43 @@
+'use strict'
+
+/**
+ * Accepts a driver `Db` or a Mongoose connection. Returns the `Db`, and a function
+ * `transaction(work, options)` that runs `work(session)` in a transaction with retries.
+ */
+async function openDatabase(source) {
+  const database = isMongooseConnection(source) ? await fromMongoose(source) : fromDriver(source)
+  await requireTransactions(database.db)
+  return database
+}
+
+function isMongooseConnection(value) {
+  return typeof value?.transaction === 'function' && typeof value.asPromise === 'function'
+}
+
+async function fromMongoose(connection) {
+  await connection.asPromise()
+  // If `connect` has not been called yet, Mongoose buffers this operation until it is connected.
+  if (!connection.db) await (await connection.startSession()).endSession()
+  // Only `connection.transaction` restores documents for a retry and sets the implicit session.
+  return { db: connection.db, transaction: (work, options) => connection.transaction(work, options) }
+}
+
+function fromDriver(db) {
+  if (typeof db?.command !== 'function' || typeof db.collection !== 'function') {
+    throw new TypeError('open expects a database, such as client.db(), or a Mongoose connection, such as mongoose.connection')
+  }
+  const transaction = (work, options) => db.client.withSession((session) => session.withTransaction(() => work(session), options))
+  return { db, transaction }
+}
+
+/** Fails at startup on a standalone server, with a clearer error than the driver would give later. */
+async function requireTransactions(db) {
+  const { setName, msg } = await db.command({ hello: 1 })
+  if (setName || msg === 'isdbgrid') return
+  throw new Error(
+    'MongoDB is a standalone server and does not support transactions. Start it with --replSet rs0 ' +
+      'and run rs.initiate() once in mongosh. A single member is enough'
+  )
+}
+
+module.exports = { openDatabase }

@@ -1,0 +1,100 @@
+'use strict'
+
+// Validates the argument of `emit` and converts it to row fields.
+
+const { types } = require('node:util')
+const { isObjectId, isUuid, unwrap } = require('./bson')
+
+const MAX_KEY_BYTES = 255
+const MAX_ID_BYTES = 255
+
+function buildEvent({ name, payload, key, before, after, ...rest }) {
+  const [unknown] = Object.keys(rest)
+  if (unknown) throw invalidArgument(`unknown field ${unknown}`)
+  if (before === undefined && after === undefined) return buildMessage(name, payload, key)
+
+  const extra = Object.entries({ name, payload, key }).find(([, value]) => value != null)
+  if (extra) {
+    throw invalidArgument(`${extra[0]} cannot be combined with before and after. To write both a named event and a change, call emit twice`)
+  }
+  return buildChange(unwrap(before), unwrap(after))
+}
+
+function buildMessage(name, payload = null, key = null) {
+  if (typeof name !== 'string' || !/^[^\s*/]{1,128}$/u.test(name)) {
+    const rule = "1 to 128 characters without whitespace, '*' or '/', such as 'order.placed'"
+    throw invalidArgument(`name must be ${rule}, but is ${describe(name)}`)
+  }
+  if (typeof payload === 'function') throw invalidArgument('payload is a function. Pass its result')
+  return { name, payload, key }
+}
+
+function buildChange(before, after) {
+  if (before !== null && !isDocument(before)) {
+    throw invalidArgument(`before must be a document, or null for an insert, but is ${describe(before)}`)
+  }
+  if (!isDocument(after)) {
+    const hint = 'For a delete, pass the last state with _deleted set to the deletion date'
+    throw invalidArgument(`after must be a document, but is ${describe(after)}. ${hint}`)
+  }
+  return { origin: before, state: after }
+}
+
+function validateHeaders(headers) {
+  if (headers == null) return {}
+  if (isDocument(headers)) return headers
+  throw invalidArgument(`headers must be a document such as { tenant: 't1' }, but is ${describe(headers)}`)
+}
+
+function validateId(id) {
+  if (isUuid(id) || isObjectId(id) || isShortString(id, MAX_ID_BYTES)) return id
+  throw new TypeError(`The event id must be a string of 1 to ${MAX_ID_BYTES} bytes, a UUID or an ObjectId, but is ${describe(id)}`)
+}
+
+function validateNotBefore(notBefore) {
+  if (types.isDate(notBefore) && !Number.isNaN(notBefore.getTime())) return notBefore
+  throw invalidArgument(`notBefore must be a valid Date, but is ${describe(notBefore)}`)
+}
+
+/** Returns the event's ordering key, or undefined if it has none. */
+function orderingKey(event) {
+  const [field, value] = 'name' in event ? ['key', event.key] : ['after._id', event.state._id]
+  if (value == null) return undefined
+  const key = formatKey(unwrap(value))
+  if (isShortString(key, MAX_KEY_BYTES)) return key
+  const rule = `a string of 1 to ${MAX_KEY_BYTES} bytes, an ObjectId, a UUID or an integer`
+  throw invalidArgument(`in an ordered outbox, ${field} must be ${rule}, but is ${describe(value)}`)
+}
+
+/** Returns the string form that all clients share, or undefined for an unsupported value. */
+function formatKey(value) {
+  if (typeof value === 'string') return value
+  if (isObjectId(value)) return value.toHexString()
+  if (isUuid(value)) return value.toUUID().toHexString()
+  if (value._bsontype === 'Long') return value.toSigned().toString()
+  if (typeof value === 'bigint') return BigInt.asIntN(64, value) === value ? String(value) : undefined
+  const number = ['Int32', 'Double'].includes(value._bsontype) ? value.value : value
+  return Number.isInteger(number) && Math.abs(number) <= 2 ** 53 ? String(number) : undefined
+}
+
+function isShortString(value, maxBytes) {
+  return typeof value === 'string' && value !== '' && Buffer.byteLength(value) <= maxBytes
+}
+
+/** Returns true if the value serializes to a BSON document, which an ObjectId does not. */
+function isDocument(value) {
+  return Object.prototype.toString.call(value) === '[object Object]' && !value._bsontype
+}
+
+/** Describes a value for an error message without including a whole document. */
+function describe(value) {
+  if (value === undefined) return 'missing'
+  if (value === null) return 'null'
+  return typeof value === 'string' ? `'${value}'` : `of type ${value.constructor?.name}`
+}
+
+function invalidArgument(reason) {
+  return new TypeError(`Cannot emit event: ${reason}`)
+}
+
+module.exports = { buildEvent, describe, orderingKey, validateHeaders, validateId, validateNotBefore }

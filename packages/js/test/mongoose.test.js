@@ -1,0 +1,150 @@
+'use strict'
+
+const assert = require('node:assert/strict')
+const { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync } = require('node:fs')
+const { tmpdir } = require('node:os')
+const { dirname, join } = require('node:path')
+const { test } = require('node:test')
+const mongodb7 = require('mongodb7')
+const { Mongoose, Schema } = require('mongoose')
+
+const { emitted, Inbox, Outbox } = require('toa-outbox')
+const { database, databaseUri, transaction } = require('./support')
+
+const root = join(__dirname, '..')
+const db = database()
+
+async function connect(t, options) {
+  const mongoose = new Mongoose(options)
+  t.after(() => mongoose.disconnect())
+  await mongoose.connect(databaseUri(db))
+  const schema = new Schema({ status: String, total: Number, items: [{ tea: String }], parent: { type: 'ObjectId', ref: 'Order' } })
+  const Order = mongoose.model('Order', schema)
+  await Order.init()
+  return { mongoose, connection: mongoose.connection, Order }
+}
+
+/**
+ * Returns a function whose first call causes a write conflict, which forces a retry. The call itself
+ * fails if `collection` exists. Otherwise the commit does, because both writers create it.
+ */
+function conflictOnce(connection, collection) {
+  const counter = connection.db.collection(collection)
+  const increment = (options) => counter.updateOne({ _id: 'a' }, { $inc: { count: 1 } }, { upsert: true, ...options })
+  const conflict = async (session) => {
+    if (++conflict.calls === 1) await increment()
+    await increment({ session })
+  }
+  return Object.assign(conflict, { calls: 0 })
+}
+
+test('save and emit commit together after a write conflict', async (t) => {
+  const { connection, Order } = await connect(t)
+  const outbox = await Outbox.open(connection, 'orders', { ordered: true })
+  const { _id } = await Order.create({ status: 'placed' })
+  const order = await Order.findById(_id)
+  order.status = 'paid'
+
+  const conflict = conflictOnce(connection, 'orders')
+  const events = await emitted(outbox, () =>
+    connection.transaction(async (session) => {
+      await order.save({ session })
+      await outbox.emit(session, { name: 'paid', payload: order, key: order._id })
+      await conflict(session)
+    })
+  )
+  const stored = await Order.findById(_id).lean()
+  assert.equal(conflict.calls, 2)
+  assert.equal(stored.status, 'paid')
+  assert.deepEqual(events, [{ name: 'paid', payload: stored, key: _id }])
+})
+
+test('the README snippet saves the change when the commit is retried', async (t) => {
+  const { mongoose, connection, Order } = await connect(t)
+  const [snippet] = readFileSync(join(root, 'README.md'), 'utf8').match(/const outbox = await Outbox.open\(mongoose.*?(?=```)/s)
+  const run = new Function('mongoose', 'Order', 'Outbox', `return (async () => { ${snippet}; return { outbox, pay } })()`)
+  const { outbox, pay } = await run(mongoose, Order, Outbox)
+  const { _id } = await Order.create({ status: 'placed' })
+  const conflict = conflictOnce(connection, 'missing')
+  t.mock.method(outbox, 'emit', (session, event) => Outbox.prototype.emit.call(outbox, session, event).then(() => conflict(session)))
+  const events = await emitted(outbox, () => pay(_id))
+  assert.equal(conflict.calls, 2)
+  assert.deepEqual(events, [{ name: 'paid', payload: await Order.findOne({ _id, status: 'paid' }).lean(), key: _id }])
+})
+
+test('once applies a retried handler once with transactionAsyncLocalStorage', async (t) => {
+  const { connection, Order } = await connect(t, { transactionAsyncLocalStorage: true })
+  const inbox = await Inbox.open(connection)
+  const { _id } = await Order.create({ total: 0 })
+  const add = () => Order.updateOne({ _id }, { $inc: { total: 1 } })
+  const once = (work) => inbox.once('billing', { row: 'a', label: 'placed' }, work)
+
+  await assert.rejects(once(() => add().then(() => assert.fail('out of tea'))), /out of tea/)
+  const conflict = conflictOnce(connection, 'orders')
+  assert.equal(await once((session) => add().then(() => conflict(session))), true)
+  assert.equal(await once(add), false)
+  assert.equal(conflict.calls, 2)
+  assert.equal((await Order.findById(_id)).total, 1)
+})
+
+test('documents are emitted as they are stored, and queries are rejected', async (t) => {
+  const { connection, Order } = await connect(t)
+  const outbox = await Outbox.open(connection, 'orders', { ordered: true })
+  const emit = (event) => connection.transaction((session) => outbox.emit(session, event))
+  const order = await Order.create({ items: [{ tea: 'green' }], parent: await Order.create({}) })
+  const stored = await Order.findById(order._id).lean()
+  const before = order.toBSON()
+  order.items[0].tea = 'black'
+
+  const events = await emitted(outbox, async () => {
+    await emit({ before, after: order })
+    await emit({ name: 'placed', payload: { orders: [order], items: order.items } })
+  })
+  const after = { ...stored, items: [{ ...stored.items[0], tea: 'black' }] }
+  assert.deepEqual(events, [{ before: stored, after }, { name: 'placed', payload: { orders: [after], items: after.items } }])
+  assert.equal(await outbox.rows.countDocuments({ key: order.id }), 1)
+
+  for (const query of [Order.findById(order._id), Order.aggregate([])]) {
+    await assert.rejects(emit({ name: 'placed', payload: query }), /TypeError.*payload.*Await/)
+    await assert.rejects(emit({ before: null, after: query }), /TypeError.*after.*Await/)
+  }
+})
+
+test('open waits for Mongoose to connect, and rejects other arguments', async (t) => {
+  const mongoose = new Mongoose()
+  t.after(() => mongoose.disconnect())
+  await Promise.all([Outbox.open(mongoose.connection, 'orders'), mongoose.connect(databaseUri(db))])
+  for (const other of [mongoose, db.client, undefined]) await assert.rejects(Inbox.open(other), /TypeError.*mongoose\.connection/)
+})
+
+test('Mongoose 8 and mongodb 7 work side by side', async (t) => {
+  // Install a copy of the package for which `mongodb` resolves to version 7.
+  const app = mkdtempSync(join(tmpdir(), 'toa-outbox-'))
+  t.after(() => rmSync(app, { recursive: true }))
+  for (const path of ['index.js', 'lib']) cpSync(join(root, path), join(app, path), { recursive: true })
+  mkdirSync(join(app, 'node_modules'))
+  symlinkSync(dirname(require.resolve('mongodb7/package.json')), join(app, 'node_modules/mongodb'))
+  const toa = require(app)
+
+  const { mongoose, connection } = await connect(t)
+  const client = new mongodb7.MongoClient(databaseUri(db))
+  t.after(() => client.close())
+
+  for (const [index, [source, native, own, other]] of [
+    [connection.db, connection.db, mongoose.Types, mongodb7],
+    [connection, connection.db, mongoose.Types, mongodb7],
+    [client.db(), client.db(), mongodb7, mongoose.Types],
+  ].entries()) {
+    const outbox = await toa.Outbox.open(source, 'versions', { ordered: true })
+    const inbox = await toa.Inbox.open(source)
+    const emit = (event) => transaction(native, (session) => outbox.emit(session, event))
+    const event = { name: 'placed', key: new own.ObjectId() }
+
+    const id = await emit(event)
+    assert.ok(id instanceof own.UUID)
+    assert.deepEqual(await toa.emitted(outbox, () => emit(event).then(() => emit({ ...event, id }))), [event])
+    await assert.rejects(emit({ ...event, id, key: new own.ObjectId() }), toa.IdTaken)
+    await assert.rejects(emit({ ...event, key: new other.ObjectId() }), /TypeError.*key.*another version/)
+    assert.equal(await inbox.once(`versions-${index}`, { row: id, label: 'placed' }, (session) => outbox.cancel(session, id)), true)
+  }
+})
