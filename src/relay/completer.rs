@@ -76,6 +76,13 @@ impl EventKey {
     pub(super) fn new(event: &RawEvent) -> Self {
         event.name().cloned().map_or(Self::Change, Self::Named)
     }
+
+    pub(super) fn name(&self) -> Option<&str> {
+        match self {
+            Self::Change => None,
+            Self::Named(name) => Some(&**name),
+        }
+    }
 }
 
 /// The outcomes of some routes of one row.

@@ -185,10 +185,16 @@ impl ActiveJob {
     /// Records the outcome of the message for `routes`.
     fn record(&self, routes: RouteSet, outcome: &Outcome) {
         let progress = &mut *lock(&self.progress);
-        for route in routes.iter() {
+        for (index, route) in routes.iter().enumerate() {
             let attempt = progress.completion.attempts.get(route);
-            self.sink.record_metrics(&self.row, route, attempt, outcome);
-            let update = self.sink.resolve(&self.row, route, attempt, outcome);
+            let event = progress.completion.outcome.event.as_ref();
+            let name = event.and_then(EventKey::name);
+            // The routes share one message.
+            if index == 0 {
+                self.sink
+                    .record_metrics(&self.row, name, route, attempt, outcome);
+            }
+            let update = self.sink.resolve(&self.row, name, route, attempt, outcome);
             progress.completion.record(route, update);
         }
         progress.unacked = progress.unacked.difference(routes);
@@ -224,10 +230,11 @@ impl Job {
                 Ok(None) => completion.record(route, Some(DeliveryUpdate::Delivered)),
                 Ok(Some(message)) => add_message(&mut messages, route, message),
                 Err(error) => {
-                    sink.metrics.record_failed(route, FailureKind::Render);
+                    let name = row.event.name().map(|name| &**name);
+                    sink.metrics.record_failed(route, name, FailureKind::Render);
                     let (attempt, outcome) =
                         (self.attempts.get(route), Outcome::Retry(error.to_string()));
-                    completion.record(route, sink.resolve(&row.id, route, attempt, &outcome));
+                    completion.record(route, sink.resolve(&row.id, name, route, attempt, &outcome));
                 }
             }
         }
@@ -273,17 +280,19 @@ impl Job {
 }
 
 impl SinkHandle {
-    /// Converts an outcome into a row update, and logs failures.
+    /// Converts an outcome into a row update, and logs failures. `name` is that of a named event.
     pub(super) fn resolve(
         &self,
         row: &RowId,
+        name: Option<&str>,
         route: usize,
         attempt: Attempt,
         outcome: &Outcome,
     ) -> Option<DeliveryUpdate> {
         let worker = &*self.worker;
         let route = self.all_routes.list.get(route);
-        let (sink, label) = (&*worker.name, route.map_or("", |route| &*route.id.label));
+        let label = name.or(route.map(|route| &*route.id.label));
+        let (sink, label) = (&*worker.name, label.unwrap_or_default());
         match outcome {
             Outcome::Delivered | Outcome::Unroutable => {}
             // Debug level, because the driver logs outages and pauses.
@@ -319,6 +328,7 @@ impl SinkHandle {
     pub(super) fn record_metrics(
         &self,
         row: &RowId,
+        name: Option<&str>,
         route: usize,
         attempt: Attempt,
         outcome: &Outcome,
@@ -330,6 +340,7 @@ impl SinkHandle {
         match outcome {
             Outcome::Delivered | Outcome::Unroutable => metrics.record_published(
                 route,
+                name,
                 row.timestamp_millis()
                     .map(|created_at| now_millis() - created_at),
             ),
@@ -337,12 +348,12 @@ impl SinkHandle {
             | Outcome::Throttled {
                 retry_after: Some(_),
                 ..
-            } => metrics.record_failed(route, FailureKind::Unavailable),
-            Outcome::Reject(_) => metrics.record_failed(route, FailureKind::Rejected),
+            } => metrics.record_failed(route, name, FailureKind::Unavailable),
+            Outcome::Reject(_) => metrics.record_failed(route, name, FailureKind::Rejected),
             Outcome::Throttled {
                 retry_after: None, ..
             }
-            | Outcome::Pause { .. } => metrics.record_failed(route, FailureKind::Interrupted),
+            | Outcome::Pause { .. } => metrics.record_failed(route, name, FailureKind::Interrupted),
         }
     }
 }

@@ -257,9 +257,9 @@ impl Routes {
 
     /// Creates the metric handles for `sink`, indexed like the routes.
     pub(crate) fn metrics(&self, sink: &str) -> SinkMetrics {
-        let is_for_sink = |route: &Route| *route.id.sink == *sink;
+        let has_counters = |route: &Route| *route.id.sink == *sink && route.label.is_some();
         let labels = self.list.iter();
-        let labels = labels.map(|route| is_for_sink(route).then_some(&*route.id.label));
+        let labels = labels.map(|route| has_counters(route).then_some(&*route.id.label));
         SinkMetrics::new(self.component(), sink, labels)
     }
 

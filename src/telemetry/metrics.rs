@@ -2,12 +2,15 @@
 //!
 //! Handles are cached, because a lookup by name would dominate the per-row cost. The application
 //! must install its recorder before opening an outbox, or they remain no-ops. Label cardinality is
-//! bounded by the configuration.
+//! bounded by the configuration and [`MAX_EVENT_NAMES`].
 
 #[cfg(feature = "sidecar")]
 pub(crate) mod prometheus;
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::OnceLock,
+    time::{Duration, Instant},
+};
 
 pub(crate) use metrics::Counter;
 use metrics::{Gauge, Histogram, counter, gauge, histogram};
@@ -32,9 +35,16 @@ const KINDS: [(FailureKind, &str); 4] = [
     (FailureKind::Render, "render"),
 ];
 
+/// The number of event names per component and sink that get their own series.
+const MAX_EVENT_NAMES: usize = 100;
+
+/// The `label` of all further event names. No name or label can contain `*`.
+const OTHER_EVENT_NAMES: &str = "*other";
+
 /// Delivery metrics of one component and sink.
 pub(crate) struct SinkMetrics {
     labels: Vec<Option<LabelMetrics>>,
+    names: NameMetrics,
     pub(crate) deduplicated: Counter,
     completed: Counter,
     pub(crate) malformed: Counter,
@@ -53,8 +63,16 @@ struct LabelMetrics {
     failed: [Counter; 4],
 }
 
+/// The counters of named events. Writers choose the names, so each is registered on first use.
+struct NameMetrics {
+    tags: [(&'static str, String); 2],
+    /// Filled in order and never cleared, so looking up a known name takes no lock.
+    slots: Vec<OnceLock<Box<(String, LabelMetrics)>>>,
+    other: OnceLock<LabelMetrics>,
+}
+
 impl SinkMetrics {
-    /// `labels` is indexed by route, with `None` for the routes of other sinks.
+    /// `labels` is indexed by route, with `None` for named events and the routes of other sinks.
     pub(crate) fn new<'a>(
         component: &str,
         sink: &str,
@@ -75,13 +93,22 @@ impl SinkMetrics {
             lanes: gauge!(LANES, &tags),
             retried: counter!(RETRIED, &tags),
             dead_lettered: counter!(DEAD_LETTERED, &tags),
+            names: NameMetrics::new(tags),
+        }
+    }
+
+    /// Returns the counters of the event `name`, or those of `route` for an entity change.
+    fn counters(&self, route: usize, name: Option<&str>) -> Option<&LabelMetrics> {
+        match name {
+            Some(name) => Some(self.names.get(name)),
+            None => self.labels.get(route)?.as_ref(),
         }
     }
 
     /// Records a delivery. `age` is the milliseconds since the timestamp in the row id, if it has
     /// one. It includes clock skew, and an `ObjectId` has one-second resolution.
-    pub(crate) fn record_published(&self, label: usize, age: Option<i64>) {
-        if let Some(Some(counters)) = self.labels.get(label) {
+    pub(crate) fn record_published(&self, route: usize, name: Option<&str>, age: Option<i64>) {
+        if let Some(counters) = self.counters(route, name) {
             counters.published.increment(1);
         }
         // The age is negative if the writer's clock is ahead, so clamp it to zero.
@@ -91,8 +118,8 @@ impl SinkMetrics {
         }
     }
 
-    pub(crate) fn record_failed(&self, label: usize, failure: FailureKind) {
-        let counters = self.labels.get(label).and_then(Option::as_ref);
+    pub(crate) fn record_failed(&self, route: usize, name: Option<&str>, failure: FailureKind) {
+        let counters = self.counters(route, name);
         if let Some(counter) = counters.and_then(|counters| counters.failed.get(failure as usize)) {
             counter.increment(1);
         }
@@ -126,6 +153,27 @@ impl LabelMetrics {
             published: counter!(PUBLISHED, &tags(&[])),
             failed: KINDS.map(|(_, kind)| counter!(FAILED, &tags(&[("kind", kind.to_owned())]))),
         }
+    }
+}
+
+impl NameMetrics {
+    fn new(tags: [(&'static str, String); 2]) -> Self {
+        Self {
+            tags,
+            slots: (0..MAX_EVENT_NAMES).map(|_| OnceLock::new()).collect(),
+            other: OnceLock::new(),
+        }
+    }
+
+    fn get(&self, name: &str) -> &LabelMetrics {
+        let register = |label: &str| LabelMetrics::new(&self.tags, label);
+        for slot in &self.slots {
+            let entry = slot.get_or_init(|| Box::new((name.to_owned(), register(name))));
+            if entry.0 == name {
+                return &entry.1;
+            }
+        }
+        self.other.get_or_init(|| register(OTHER_EVENT_NAMES))
     }
 }
 

@@ -93,8 +93,8 @@ mod tests {
 
     use super::*;
     use crate::telemetry::metrics::{
-        BacklogMetrics, ConnectionMetrics, FailureKind, KINDS, SinkMetrics, record_reopen,
-        set_failed_collections, set_members, streamed_counter,
+        BacklogMetrics, ConnectionMetrics, FailureKind, KINDS, MAX_EVENT_NAMES, SinkMetrics,
+        record_reopen, set_failed_collections, set_members, streamed_counter,
     };
 
     /// Records sample values and returns the Prometheus exposition text.
@@ -110,9 +110,9 @@ mod tests {
             let backlog = BacklogMetrics::new("tea.pots");
             backlog.unpublished.set(3);
             backlog.oldest.set(Duration::from_millis(1500));
-            sink.record_published(1, Some(40));
-            sink.record_published(0, Some(-7));
-            sink.record_failed(1, FailureKind::Rejected);
+            sink.record_published(1, None, Some(40));
+            sink.record_published(0, None, Some(-7));
+            sink.record_failed(1, None, FailureKind::Rejected);
             sink.deduplicated.increment(1);
             sink.record_completed(2);
             sink.malformed.increment(1);
@@ -163,6 +163,23 @@ mod tests {
                 text.lines().any(|actual| actual == line),
                 "{line} in {text}"
             );
+        }
+    }
+
+    #[test]
+    fn event_names_beyond_the_limit_share_one_series() {
+        let recorder = recorder().unwrap();
+        metrics::with_local_recorder(&recorder, || {
+            let sink = SinkMetrics::new("tea.pots", "amqp", std::iter::once(None));
+            for number in (0..MAX_EVENT_NAMES + 5).chain([0]) {
+                sink.record_published(0, Some(&format!("event-{number}")), None);
+            }
+        });
+        let text = recorder.handle().render();
+        let series = Vec::from_iter(text.lines().filter(|line| line.starts_with(PUBLISHED)));
+        assert_eq!(series.len(), MAX_EVENT_NAMES + 1, "{text}");
+        for end in ["label=\"event-0\"} 2", "label=\"*other\"} 5"] {
+            assert!(series.iter().any(|line| line.ends_with(end)), "{text}");
         }
     }
 

@@ -296,10 +296,12 @@ impl<'a> DeliveryLoop<'a> {
         for (position, (&index, outcome)) in indexes.iter().zip(outcomes).enumerate().rev() {
             let offset = position - indexes.partition_point(|&other| other < index);
             let item = &mut self.queue[index];
-            if let Some(row) = &item.row {
-                for route in item.unsent[offset].0.iter() {
-                    stream.sink.record_metrics(row, route, attempt, outcome);
-                }
+            // The routes share one message, which is counted once.
+            if let (Some(row), Some(route)) = (&item.row, item.unsent[offset].0.iter().next()) {
+                let name = item.event_name();
+                stream
+                    .sink
+                    .record_metrics(row, name, route, attempt, outcome);
             }
             let is_dead = matches!(outcome, Outcome::Reject(_)) && stream.policy().dead_letters();
             if is_dead || outcome.error().is_none() {

@@ -57,6 +57,10 @@ impl Item {
         }
     }
 
+    pub(super) fn event_name(&self) -> Option<&str> {
+        self.event.as_ref()?.name()
+    }
+
     pub(super) fn is_finished(&self) -> bool {
         self.unsent.is_empty() && self.blocked.is_none()
     }
@@ -106,7 +110,8 @@ impl Item {
         completion.outcome.event = self.event.clone();
         for (route, attempt, result) in &self.results {
             completion.attempts.add(*route, *attempt);
-            completion.record(*route, sink.resolve(row, *route, *attempt, result));
+            let update = sink.resolve(row, self.event_name(), *route, *attempt, result);
+            completion.record(*route, update);
         }
         Some(completion)
     }

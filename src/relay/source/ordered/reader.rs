@@ -215,8 +215,9 @@ impl OrderedStream {
                     add_message(&mut item.unsent, index, message);
                 }
                 Err(error) => {
-                    metrics.record_failed(index, FailureKind::Render);
-                    let reason = format!("label {}: {error}", route.id.label);
+                    let name = item.event_name();
+                    metrics.record_failed(index, name, FailureKind::Render);
+                    let reason = format!("label {}: {error}", name.unwrap_or(&*route.id.label));
                     if dead_letters {
                         item.results.push(first_result(Outcome::Reject(reason)))
                     } else {
