@@ -74,6 +74,8 @@ pub(crate) enum SkipReason {
 struct PlanItem<'a> {
     store: &'a Store,
     id: String,
+    /// The name of a named event.
+    name: Option<String>,
     stored_id: Bson,
     bytes: u64,
     steps: Vec<(RouteId, Step)>,
@@ -171,6 +173,7 @@ impl<'a> Plan<'a> {
                 items.push(PlanItem {
                     store: &collection.store,
                     id: row.row.id,
+                    name: row.row.name,
                     stored_id: row.stored_id,
                     bytes: row.bytes,
                     steps,
@@ -193,11 +196,15 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// Returns the selected dead letters with their row ids.
-    pub(crate) fn dead_letters(&self) -> impl Iterator<Item = (&str, &DeadDelivery)> {
+    /// Returns the selected dead letters with their row ids, and their routes as displayed.
+    pub(crate) fn dead_letters(&self) -> impl Iterator<Item = (String, DeadDelivery)> {
         self.items.iter().flat_map(|item| {
-            item.steps.iter().filter_map(|(_, step)| match step {
-                Step::Dead(dead) => Some((item.id.as_str(), dead)),
+            item.steps.iter().filter_map(move |(_, step)| match step {
+                Step::Dead(dead) => {
+                    let mut dead = dead.clone();
+                    dead.route = dead.route.for_event(item.name.as_deref());
+                    Some((item.id.clone(), dead))
+                }
                 _ => None,
             })
         })
@@ -210,7 +217,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Applies the plan until it is complete, a limit is reached or `stop` is cancelled. Calls
-    /// `report` with the row id of each delivery, and the reason if it was skipped.
+    /// `report` with the row id and displayed route of each delivery, and why it was skipped.
     ///
     /// # Errors
     ///
@@ -267,7 +274,7 @@ impl<'a> Plan<'a> {
                     summary.deliveries += 1;
                     item.changed.push(route.clone());
                 }
-                report(&item.id, route, skipped);
+                report(&item.id, &route.for_event(item.name.as_deref()), skipped);
             }
             if item.changed.is_empty() {
                 continue;

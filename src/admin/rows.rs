@@ -22,9 +22,9 @@ use crate::{
         route::RouteId,
         row::Row,
         sink::IssueScope,
-        transition::{SkipCause, SkippedDelivery},
+        transition::{PARKED, SkipCause, SkippedDelivery},
     },
-    routing::message::Message,
+    routing::{message::Message, routes::matches_name},
     store::{
         Attempt, DeadDelivery, PendingDelivery,
         inspect::{
@@ -101,13 +101,20 @@ pub(crate) async fn load_page(
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Delivery {
+    /// For a named event, the label is its name.
     #[serde(flatten)]
     pub(crate) route: RouteId,
+    /// The stored label of a named event's route: `*` or `*:<pattern>`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    route_label: Option<String>,
     pub(crate) state: DeliveryState,
     #[serde(flatten)]
     pub(crate) attempt: Attempt,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) next_attempt_at: Option<Date>,
+    /// Whether the delivery waits for an earlier row of its key, and so has no next attempt.
+    #[serde(skip)]
+    pub(crate) is_parked: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_at: Option<Date>,
     /// A [`SkipCause`], or `filtered` if the route does not apply to the row.
@@ -152,13 +159,18 @@ impl DeliveryState {
 
 const CONDITION_UNMET: &str = "the label's condition does not match";
 
+/// Describes a parked delivery.
+pub(crate) const WAITING_FOR_KEY: &str = "waiting for an earlier row of its key";
+
 impl Delivery {
     fn new(route: &RouteId, state: DeliveryState, attempt: Attempt, error: Option<&str>) -> Self {
         Self {
             route: route.clone(),
+            route_label: None,
             state,
             attempt,
             next_attempt_at: None,
+            is_parked: false,
             dead_at: None,
             skip_reason: None,
             skipped_at: None,
@@ -171,8 +183,10 @@ impl Delivery {
 
     fn from_pending(pending: &PendingDelivery) -> Self {
         let (state, error) = (DeliveryState::Outstanding, pending.error.as_deref());
+        let next_attempt_at = pending.next_attempt_at;
         Self {
-            next_attempt_at: pending.next_attempt_at.map(Date),
+            next_attempt_at: next_attempt_at.filter(|&at| at != PARKED).map(Date),
+            is_parked: next_attempt_at == Some(PARKED),
             ..Self::new(&pending.route, state, pending.attempt, error)
         }
     }
@@ -226,6 +240,7 @@ pub(crate) struct RowDetails {
     pub(crate) collection: String,
     /// The timestamp embedded in the row id.
     pub(crate) written_at: Option<Date>,
+    pub(crate) not_before: Option<Date>,
     /// The stored document, as relaxed Extended JSON.
     pub(crate) row: Value,
     /// Why the row is unreadable, if it is.
@@ -271,7 +286,13 @@ fn describe_row(
     let mut deliveries = Vec::new();
     if let Some(row) = &decoded {
         let mut routes = candidate_routes(collection, &summary, registry);
-        routes.retain(|route| route.kind() == row.event.kind());
+        routes.retain(|route| match row.event.name() {
+            // Routes are displayed by the event's name, so leave out the patterns that miss it.
+            Some(name) => {
+                matches_name(route, name) || matches!(summary.state(route), RouteState::Dead(_))
+            }
+            None => route.kind() == row.event.kind(),
+        });
         for route in routes {
             let rendered = render(collection, row, &route);
             let registration = registry.registration(name, &route);
@@ -287,6 +308,8 @@ fn describe_row(
                 let orphan = OrphanedLabel::detect(registration, name, membership);
                 delivery.dead_in_seconds = orphan.map(|orphan| orphan.dead_in_seconds);
             }
+            delivery.route = summary.display_route(&route);
+            delivery.route_label = (delivery.route != route).then(|| route.label.to_string());
             deliveries.push((delivery, rendered));
         }
     }
@@ -295,6 +318,7 @@ fn describe_row(
         namespace: collection.store.name(),
         collection: name.to_owned(),
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
+        not_before: summary.not_before,
         row: match Document::try_from(raw) {
             Ok(row) => extended_json::relaxed(Bson::Document(row)),
             Err(error) => Value::String(format!("unreadable BSON: {error}")),
@@ -417,6 +441,7 @@ impl RowDetails {
     pub(crate) fn without_payloads(mut self) -> Self {
         if let Some(row) = self.row.as_object_mut() {
             row.remove("event");
+            row.remove("key");
         }
         for (_, rendered) in &mut self.routes {
             if matches!(rendered, Rendered::Message(_) | Rendered::Failed(_)) {
@@ -432,6 +457,9 @@ impl RowDetails {
                 "route": delivery.route.to_string(),
                 "delivery": delivery,
             });
+            if delivery.is_parked {
+                value["delivery"]["nextAttemptAt"] = Value::Null;
+            }
             match rendered {
                 Rendered::Message(message) => {
                     value["exchange"] = json!(amqp_exchange(delivery, message));

@@ -30,6 +30,9 @@ pub(crate) struct CommittedRow {
     pub(crate) component: String,
     pub(crate) lane: Option<i64>,
     pub(crate) pending: Option<Date>,
+    /// The name of a named event.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) name: Option<String>,
     /// The entity's new state or the named event's payload, if requested.
     pub(crate) state: Option<Value>,
 }
@@ -83,6 +86,7 @@ impl RowTail {
             component,
             lane: row.lane,
             pending: row.pending,
+            name: row.name,
             state: self
                 .with_state
                 .then(|| extended_json::relaxed(payload().unwrap_or_default())),

@@ -32,6 +32,15 @@ impl RouteId {
         }
     }
 
+    /// Returns the route as it is displayed for a row: an event's `name` replaces the pattern.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn for_event(&self, name: Option<&str>) -> Self {
+        match (self.kind(), name) {
+            (EventKind::Named, Some(name)) => Self::new(&self.sink, name),
+            _ => self.clone(),
+        }
+    }
+
     /// Returns a short, stable hash, by which a row records that it was routed here.
     pub(crate) fn fingerprint(&self) -> i32 {
         let [a, b, c, d, ..] = canonical::digest(self.to_string().as_bytes());

@@ -124,6 +124,7 @@ pub(crate) struct PendingDelivery {
 }
 
 fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, S::Error> {
+    let millis = millis.filter(|&millis| millis != PARKED);
     millis.map(Date).serialize(serializer)
 }
 

@@ -82,9 +82,10 @@ impl InsertStream {
         collections: &Collections,
         with_payload: bool,
     ) -> Result<Self> {
-        // Keep an empty `event`, so that the document is still recognized as a row.
+        // Keep `event` with only its name, so that the document is still recognized as a row.
         let has_event = doc! { "$eq": [{ "$type": "$fullDocument.event" }, "object"] };
-        let event = doc! { "$cond": [has_event, { "$literal": {} }, "$$REMOVE"] };
+        let event =
+            doc! { "$cond": [has_event, { "name": "$fullDocument.event.name" }, "$$REMOVE"] };
         let strip_payload =
             (!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } });
         let filter = insert_filter(collections);

@@ -13,7 +13,8 @@ use mongodb::{
     Cursor,
     options::{FindOptions, ReadConcern},
 };
-use serde::Serialize;
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
 
 use super::{
     Store, codec, fetch_all,
@@ -23,9 +24,9 @@ use super::{
 use crate::{
     error::Result,
     model::{
-        route::RouteId,
+        route::{NAMED_PREFIX, RouteId},
         row::{Date, now_millis},
-        transition::{DeadDelivery, PendingDelivery, SkipCause, SkippedDelivery},
+        transition::{DeadDelivery, PARKED, PendingDelivery, SkipCause, SkippedDelivery},
     },
 };
 
@@ -59,8 +60,13 @@ pub(crate) struct RowSummary {
     routed: Option<Vec<i32>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
+    /// The ordering key, or else the key of a named event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) seq: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) not_before: Option<Date>,
 }
 
 pub(crate) enum RouteState<'a> {
@@ -85,6 +91,10 @@ impl RowSummary {
         let published_at = raw.get_datetime("publishedAt").ok();
         let is_published = raw.get_bool("published").unwrap_or(false);
         let event = raw.get_document("event").ok();
+        let key = |document: &RawDocument| match document.get("key").ok()?? {
+            RawBsonRef::Null => None,
+            key => Some(codec::display_value(key)),
+        };
         Self {
             id: display_id(raw),
             lane: number("lane"),
@@ -102,10 +112,9 @@ impl RowSummary {
             reopened: state::parse_reopened(raw),
             routed: state::parse_routed(raw),
             name: event.and_then(|event| Some(event.get_str("name").ok()?.to_owned())),
-            key: event.and_then(|event| match event.get("key").ok()?? {
-                RawBsonRef::Null => None,
-                key => Some(codec::display_value(key)),
-            }),
+            key: key(raw).or_else(|| key(event?)),
+            seq: number("seq"),
+            not_before: raw.get_datetime("notBefore").ok().map(Date::from),
         }
     }
 
@@ -113,6 +122,37 @@ impl RowSummary {
     pub(crate) fn scheduled_for(&self) -> Option<Date> {
         let is_new = self.outstanding.is_none();
         self.not_before.filter(|due| is_new && due.0 > now_millis())
+    }
+
+    /// Returns `route` with the name of a named event in place of its pattern.
+    pub(crate) fn display_route(&self, route: &RouteId) -> RouteId {
+        route.for_event(self.name.as_deref())
+    }
+
+    /// Serializes the row with each delivery's `label` as in [`Self::display_route`]. A replaced
+    /// pattern moves to `routeLabel`.
+    fn serialize_with_name<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Some(name) = &self.name else {
+            return self.serialize(serializer);
+        };
+        let mut row = json!(self);
+        for list in ["outstanding", "dead", "skipped"] {
+            for entry in row[list].as_array_mut().into_iter().flatten() {
+                let label = entry["label"].as_str().unwrap_or_default();
+                if label.starts_with(NAMED_PREFIX) {
+                    let pattern = entry["label"].take();
+                    entry["label"] = Value::from(name.as_str());
+                    entry["routeLabel"] = pattern;
+                }
+            }
+        }
+        row.serialize(serializer)
+    }
+
+    /// Returns `true` if the delivery on `route` waits for an earlier row of its key.
+    pub(crate) fn is_parked(&self, route: &RouteId) -> bool {
+        let mut outstanding = self.outstanding.iter().flatten();
+        outstanding.any(|entry| entry.route == *route && entry.next_attempt_at == Some(PARKED))
     }
 
     /// Returns `(is_dead, route, last_error)` for each entry of `deliveries` and `dead`.

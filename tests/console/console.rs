@@ -22,7 +22,7 @@ pub const READ_TOKEN: &str = "screen-0123456789abcdefghij";
 pub struct ConsoleFixture {
     pub base: Fixture,
     pub hook: WebhookServer,
-    sidecar: Sidecar,
+    pub sidecar: Sidecar,
     /// Base URL of the console.
     pub url: String,
     _dir: TempDir,

@@ -53,6 +53,35 @@ async fn dead_letter_is_inspected_and_replayed() {
     );
 }
 
+#[tokio::test]
+async fn named_event_is_reported_by_name() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.hook.respond_with(|_| Reply::status(400));
+    let (id, mut row) = row(doc! {});
+    row.insert("event", doc! { "name": "placed", "payload": {} });
+    row.extend(doc! { "key": "order-7", "seq": 1_i64 });
+    fixture.base.rows().insert_one(row).await.unwrap();
+
+    let line = fixture.sidecar.wait_for_log("message dead-lettered").await;
+    assert!(line.contains("placed"), "{line}");
+    let selection = format!("{}%7C{id}%7Cshop/placed", fixture.base.rows().name());
+    for (path, expected) in [
+        ("/metrics".into(), r#"label="placed",kind="rejected"}"#),
+        ("/failures".into(), "placed"),
+        ("/rows?state=dead&label=placed".into(), "shop/placed"),
+        (format!("/row?id={id}"), "<code>order-7</code>"),
+        (
+            format!("/review?action=replay&dead_letter={selection}"),
+            "1 dead letters",
+        ),
+    ] {
+        eventually(TIMEOUT, &path, async || {
+            fixture.sidecar.get(&path).await.1.contains(expected)
+        })
+        .await;
+    }
+}
+
 /// RabbitMQ drops messages for an exchange without a bound queue. Other exchanges are unaffected.
 #[tokio::test]
 async fn unbound_exchange_marks_sink_degraded() {

@@ -53,7 +53,7 @@ pub struct Config {
 pub struct Route {
     pub component: Name,
     pub sink: Name,
-    /// As the CLI prints it: a label, `*` for all named events, or `*:NAME`.
+    /// As `sinks` prints it: a label, `*` for all named events, or `*:NAME`.
     pub label: String,
 }
 

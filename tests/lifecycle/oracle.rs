@@ -221,7 +221,7 @@ impl Oracle {
         let route = &delivery.route;
         let is_untrue = |entry: &Value| {
             entry["sink"] == route.sink
-                && entry["label"] == route.label
+                && route_label(entry) == route.label
                 && entry["reason"] != "discarded"
         };
         if entries(row, "skipped").any(is_untrue) {
@@ -235,8 +235,11 @@ impl Oracle {
         let shown = cli.try_run(&format!("show {}", delivery.key.1)).await;
         let shown = shown.unwrap_or_default();
         let mut messages = shown.iter().flat_map(|row| entries(row, "messages"));
-        let route = format!("{}/{}", delivery.route.sink, delivery.route.label);
-        let message = messages.find(|message| message["route"] == route);
+        let route = &delivery.route;
+        let message = messages.find(|message| {
+            let entry = &message["delivery"];
+            entry["sink"] == route.sink && route_label(entry) == route.label
+        });
         if message.is_some_and(|message| message["delivery"]["state"] == "delivered")
             && !receiver.accepted().contains(&delivery.key)
         {
@@ -253,7 +256,7 @@ impl Oracle {
         }
         for entry in entries(row, "skipped") {
             let sink = text(entry, "sink");
-            let subject = format!("{sink}/{} of row {id}", text(entry, "label"));
+            let subject = format!("{sink}/{} of row {id}", route_label(entry));
             let is_true = match text(entry, "reason") {
                 "discarded" => self.discarded.contains(&(sink.into(), id.into())),
                 "cancelled" => self.registry.was_removed(sink),
@@ -359,9 +362,14 @@ fn subject((sink, id, label): &MessageKey) -> String {
     format!("{sink}/{label} of row {id}")
 }
 
+/// Returns the label of a delivery's route. For a named event, `label` is the name instead.
+fn route_label(entry: &Value) -> &str {
+    entry["routeLabel"].as_str().unwrap_or(text(entry, "label"))
+}
+
 /// Returns `true` if a list of deliveries in a row has an entry that carries the message.
 fn has_entry(row: &Value, field: &str, event: &Event, (sink, _, label): &MessageKey) -> bool {
     entries(row, field).any(|entry| {
-        entry["sink"] == *sink && event.message_label(text(entry, "label")) == Some(label.as_str())
+        entry["sink"] == *sink && event.message_label(route_label(entry)) == Some(label.as_str())
     })
 }

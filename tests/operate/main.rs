@@ -11,6 +11,7 @@ mod fixture;
 mod help;
 mod init;
 mod inspect;
+mod named;
 mod replay;
 mod scan;
 mod service;

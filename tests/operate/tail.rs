@@ -2,6 +2,7 @@
 
 use std::{process::Stdio, time::Duration};
 
+use bson::doc;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines},
@@ -10,7 +11,7 @@ use tokio::{
 };
 
 use crate::{
-    fixture::{Fixture, row},
+    fixture::{Fixture, row, with},
     support::Mongo,
 };
 
@@ -82,6 +83,11 @@ async fn tail_filters_component_and_tolerates_closed_stdout() {
             .await
             .starts_with(&format!("pot\t{}\t3\t", fixture.component()))
     );
+    let event = doc! { "name": "placed", "payload": {} };
+    fixture
+        .insert([with(row("named", 0), "event", event)])
+        .await;
+    assert!(next_row(&mut rows).await.ends_with("\tplaced"));
     drop(rows);
     fixture.insert([row("unread", 0)]).await;
     assert_eq!(exit_code(child).await, Some(0));

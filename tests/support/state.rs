@@ -106,6 +106,13 @@ pub fn outstanding_fields<const N: usize>(routes: [&str; N]) -> Document {
     doc! { DELIVERIES: routes.map(due_entry).to_vec() }
 }
 
+/// Returns the fields of a row whose only delivery waits for an earlier row of its key.
+pub fn waiting_fields(route: &str) -> Document {
+    let mut entry = entry(route);
+    entry.insert("nextAttemptAt", i64::MAX);
+    doc! { DELIVERIES: [entry] }
+}
+
 /// Returns the fields of a row with these routes dead-lettered and none outstanding.
 pub fn dead_fields<const N: usize>(routes: [&str; N]) -> Document {
     let dead_entry = |route| {

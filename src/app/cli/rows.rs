@@ -12,13 +12,13 @@ use crate::{
     admin::{
         Date, format_millis, format_secs, load_registry,
         rows::{
-            Delivery, Rendered, RowDetails, amqp_exchange, body_json, message_properties,
-            row_details, search,
+            Delivery, Rendered, RowDetails, WAITING_FOR_KEY, amqp_exchange, body_json,
+            message_properties, row_details, search,
         },
         sinks::require_sink,
     },
     app::config::mask_uris,
-    model::row::now_millis,
+    model::{row::now_millis, transition::PARKED},
     store::inspect::{Filter, RowMatch, RowSummary},
 };
 
@@ -61,6 +61,7 @@ const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
                 format!("in {}", format_millis(due - now_millis()))
             }
             (Some(at), _) | (None, Some(at)) => format!("since {at}"),
+            (None, None) if delivery.is_parked => WAITING_FOR_KEY.into(),
             (None, None) => "-".into(),
         }
     }),
@@ -111,6 +112,7 @@ fn format_state(row: &RowSummary) -> String {
     let outstanding = row.outstanding.iter().flatten();
     let next_attempt = outstanding.filter_map(|entry| entry.next_attempt_at).min();
     match next_attempt.or(row.pending.map(|Date(pending)| pending)) {
+        Some(PARKED) => "waiting".into(),
         Some(due) if due > now_millis() => format!("due in {}", format_millis(due - now_millis())),
         Some(due) => format!("due for {}", format_millis(now_millis() - due)),
         None => "unreadable".into(),
@@ -121,12 +123,14 @@ fn format_state(row: &RowSummary) -> String {
 fn format_undelivered(row: &RowSummary) -> String {
     let routes = row.unfinished().map(|(is_dead, route, error)| {
         let dead = if is_dead { "dead: " } else { "" };
-        let error = error.map_or_else(String::new, |error| format!(" ({error})"));
-        format!("{dead}{route}{error}")
+        let reason = error.or(row.is_parked(route).then_some(WAITING_FOR_KEY));
+        let reason = reason.map_or_else(String::new, |reason| format!(" ({reason})"));
+        format!("{dead}{}{reason}", row.display_route(route))
     });
-    let skipped = row.skipped.iter();
-    let skipped =
-        skipped.map(|entry| format!("skipped: {} ({})", entry.route, entry.cause.as_str()));
+    let skipped = row.skipped.iter().map(|entry| {
+        let route = row.display_route(&entry.route);
+        format!("skipped: {route} ({})", entry.cause.as_str())
+    });
     let routes = routes.chain(skipped);
     match (&row.outstanding, routes.collect::<Vec<_>>().join(",")) {
         (None, _) => "all".into(),

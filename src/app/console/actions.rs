@@ -156,9 +156,14 @@ pub(super) fn dead_letter_filter(fields: &Fields) -> Filter {
 /// Parses `<collection>|<row>|<sink>/<label>`. Malformed input matches no dead letter.
 fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
     let (collection, text) = text.split_once('|').unwrap_or_default();
-    let (row, route) = text.rsplit_once('|').unwrap_or_default();
-    let route = RouteId::parse(route).unwrap_or_else(|| RouteId::new("", ""));
-    (collection.to_owned(), row.to_owned(), route)
+    // A row id can contain both separators, and an event name can contain `|`.
+    let (text, label) = text.rsplit_once('/').unwrap_or_default();
+    let (row, sink) = text.rsplit_once('|').unwrap_or_default();
+    (
+        collection.to_owned(),
+        row.to_owned(),
+        RouteId::new(sink, label),
+    )
 }
 
 fn parse_limits(fields: &Fields) -> Result<Limits, AdminError> {
@@ -430,10 +435,7 @@ impl View for Review {
         let operation = review.kind.operation();
         let plan = Plan::new(operation, &console.database, collections, filter).await?;
         (review.count, review.truncated) = (plan.summary.remaining, plan.summary.truncated);
-        let examples = plan.dead_letters().take(MAX_EXAMPLES);
-        review.examples = examples
-            .map(|(id, dead)| (id.to_owned(), dead.clone()))
-            .collect();
+        review.examples = plan.dead_letters().take(MAX_EXAMPLES).collect();
         review.warnings = plan.warnings().await?;
         Ok(review)
     }

@@ -61,7 +61,7 @@ impl View for Live {
             p.lead { "New rows appear here as they are committed, newest first." }
             noscript { p.error { "This page requires JavaScript. Use " code { "toa-outbox tail" } " instead." } }
             table {
-                thead { tr { th scope="col" { "Row" } th scope="col" { "Collection" } th scope="col" { "Lane" } th scope="col" { "Due" } } }
+                thead { tr { th scope="col" { "Row" } th scope="col" { "Collection" } th scope="col" { "Event" } th scope="col" { "Lane" } th scope="col" { "Due" } } }
                 tbody data-live="/live/rows" {}
             }
         }
@@ -129,12 +129,13 @@ async fn broadcast_rows(console: &Console, sender: &Sender<Arc<str>>) -> Result<
 fn render_rows(rows: &[CommittedRow], omitted: u64) -> String {
     let markup = html! {
         @if omitted > 0 {
-            tr { td colspan="4" { "and " (format_count(omitted, false)) " more" } }
+            tr { td colspan="5" { "and " (format_count(omitted, false)) " more" } }
         }
         @for row in rows.iter().rev() {
             tr {
                 td data-label="Row" { (row_link(&row.id)) }
                 td data-label="Collection" { (row.component) }
+                td data-label="Event" { (row.name.as_deref().unwrap_or("-")) }
                 td data-label="Lane" { @match row.lane { Some(lane) => (lane), None => "-" } }
                 td data-label="Due" { @match row.pending { Some(due) => (due), None => "-" } }
             }

@@ -15,7 +15,7 @@ use crate::admin::{
     diff::FieldChange,
     format_secs, invalid_arg,
     rows::{
-        Delivery, DeliveryState, Rendered, RowDetails, amqp_exchange, body_json,
+        Delivery, DeliveryState, Rendered, RowDetails, WAITING_FOR_KEY, amqp_exchange, body_json,
         message_properties, row_details,
     },
 };
@@ -111,6 +111,15 @@ fn render_summary(row: &RowDetails) -> Markup {
             @if let Some(lane) = row.row.get("lane") {
                 div { dt { "Lane" } dd { (lane) } }
             }
+            @if let Some(key) = row.row.get("key").and_then(Value::as_str) {
+                div { dt { "Key" } dd { code { (key) } } }
+            }
+            @if let Some(seq) = row.row.get("seq").and_then(Value::as_i64) {
+                div { dt { "Sequence number" } dd { (seq) } }
+            }
+            @if let Some(not_before) = row.not_before {
+                div { dt { "Not before" } dd { (relative_time(not_before)) } }
+            }
             @if let Some(trace) = row.trace_id() {
                 div { dt { "Trace" } dd { code { (trace) } } }
             }
@@ -144,7 +153,9 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
             @match (delivery.dead_at.or(delivery.skipped_at), delivery.next_attempt_at) {
                 (Some(at), _) => (relative_time(at)),
                 (None, Some(due)) => { "due " (relative_time(due)) },
-                (None, None) => "-",
+                (None, None) => {
+                    @if delivery.is_parked { (WAITING_FOR_KEY) } @else { "-" }
+                },
             }
         },
         html! {

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     admin::{
         AdminError, OutboxHandle, Outboxes, invalid_arg, load_registry,
-        rows::{MAX_PAGES, Page, load_page},
+        rows::{MAX_PAGES, Page, WAITING_FOR_KEY, load_page},
     },
     store::{
         DeadDelivery,
@@ -262,18 +262,19 @@ impl Rows {
         };
         let cells = |item: &RowMatch, dead: &DeadDelivery| {
             let id = &item.row.id;
-            let key = format!("{}|{id}|{}", item.collection, dead.route);
+            let route = item.row.display_route(&dead.route);
+            let key = format!("{}|{id}|{route}", item.collection);
             vec![
                 html! {
                     @if session.can_write {
                         input type="checkbox" name="dead_letter" value=(key)
-                            aria-label={ "Select " (id) " to " (dead.route) };
+                            aria-label={ "Select " (id) " to " (route) };
                         " "
                     }
                     (row_link(id))
                 },
                 html! { (item.component) },
-                html! { (dead.route) },
+                html! { (route) },
                 html! { (relative_time(dead.at)) ", after " (format_attempts(dead.attempt.attempts)) },
                 html! { (dead.error) },
             ]
@@ -332,6 +333,8 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
             (row_link(&row.id))
             @if let Some(name) = &row.name {
                 p { (name) @if let Some(key) = &row.key { ", key " (key) } }
+            } @else if let Some(key) = &row.key {
+                p { "key " (key) }
             }
         },
         html! { (item.component) },
@@ -340,13 +343,14 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
             @if row.outstanding.is_none() { "all sinks" }
             @for (is_dead, route, error) in row.unfinished() {
                 p {
-                    (route)
+                    (row.display_route(route))
+                    @if row.is_parked(route) { ": " (WAITING_FOR_KEY) }
                     @if is_dead { " " (badge("bad", "dead")) }
                     @if let Some(error) = error { ": " (error) }
                 }
             }
             @for skipped in &row.skipped {
-                p { (skipped.route) " " (badge("plain", "skipped")) ": " (skipped.cause.as_str()) }
+                p { (row.display_route(&skipped.route)) " " (badge("plain", "skipped")) ": " (skipped.cause.as_str()) }
             }
         },
     ]

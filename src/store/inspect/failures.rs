@@ -6,10 +6,16 @@ use bson::{Document, RawDocument, doc};
 use serde::{Serialize, Serializer};
 
 use super::super::{Store, backlog::RowFilter, codec, timed};
-use crate::{error::Result, model::row::Date};
+use crate::{
+    error::Result,
+    model::{route::RouteId, row::Date},
+};
 
 /// The maximum number of groups per outbox and state.
 const MAX_REASONS: i64 = 100;
+
+/// The maximum number of labels listed per group. Writers can use any number of event names.
+const MAX_LABELS: i64 = 50;
 
 /// The failed or postponed deliveries to one sink that have the same error.
 #[derive(Clone, Debug, Serialize)]
@@ -23,6 +29,7 @@ pub(crate) struct FailureStats {
     /// `false` if the deliveries were only postponed, without a failed attempt.
     #[serde(skip)]
     pub(crate) was_attempted: bool,
+    /// Labels and event names.
     pub(crate) labels: BTreeSet<String>,
     /// The time of the earliest dead letter, or the start of the sink's outage.
     pub(crate) since: Option<Date>,
@@ -61,37 +68,47 @@ fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
     let path = |name: &str| format!("${field}.{name}");
     vec![
         doc! { "$limit": i64::try_from(max_rows).unwrap_or(i64::MAX) },
-        doc! { "$project": { field: 1 } },
+        doc! { "$project": { field: 1, "event.name": 1 } },
         doc! { "$unwind": format!("${field}") },
         doc! { "$match": { format!("{field}.error"): { "$exists": true } } },
         doc! { "$group": {
             "_id": { "sink": path("sink"), "error": path("error") },
             "deliveries": { "$sum": 1_i64 },
             "attempts": { "$max": path("attempts") },
-            "labels": { "$addToSet": path("label") },
+            "labels": { "$addToSet": { "label": path("label"), "name": "$event.name" } },
             "first": { "$min": path("at") },
             "last": { "$max": path("at") },
             "row": { "$first": "$_id" },
         } },
         doc! { "$sort": { "deliveries": -1 } },
         doc! { "$limit": MAX_REASONS },
+        doc! { "$set": { "labels": { "$slice": ["$labels", MAX_LABELS] } } },
     ]
 }
 
 impl FailureStats {
     fn from_raw(group: &RawDocument, is_dead: bool) -> Option<Self> {
         let key = group.get_document("_id").ok()?;
+        let sink = key.get_str("sink").ok()?;
         let labels = group.get_array("labels").ok()?.into_iter();
+        let labels = labels.filter_map(|entry| {
+            let entry = entry.ok()?.as_document()?;
+            let route = RouteId::new(sink, entry.get_str("label").ok()?);
+            Some(
+                route
+                    .for_event(entry.get_str("name").ok())
+                    .label
+                    .to_string(),
+            )
+        });
         let get_date = |field| group.get_datetime(field).ok().map(Date::from);
         Some(Self {
-            sink: key.get_str("sink").ok()?.to_owned(),
+            sink: sink.to_owned(),
             error: key.get_str("error").ok()?.to_owned(),
             is_dead,
             deliveries: codec::get_i64(group, "deliveries")?.unsigned_abs(),
             was_attempted: codec::get_i64(group, "attempts").is_some_and(|attempts| attempts > 0),
-            labels: labels
-                .filter_map(|label| Some(label.ok()?.as_str()?.to_owned()))
-                .collect(),
+            labels: labels.collect(),
             since: get_date("first"),
             last: get_date("last"),
             row: Some(codec::display_value(group.get("row").ok()??)),

@@ -88,6 +88,9 @@ pub(crate) struct Filter {
     /// Only rows in this lane
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..128))]
     pub(crate) lane: Option<u8>,
+    /// Only rows with this ordering key, and named events with this key
+    #[arg(long, value_name = "KEY")]
+    pub(crate) key: Option<String>,
     /// Only rows that match this MongoDB filter
     #[arg(long = "where", value_name = "JSON", value_parser = parse::filter)]
     pub(crate) condition: Option<Document>,
@@ -97,7 +100,7 @@ pub(crate) struct Filter {
     /// Start with the newest row
     #[arg(long)]
     pub(crate) newest: bool,
-    /// If not empty, only these dead letters, each as collection, row id and route.
+    /// If not empty, only these dead letters, each as collection, row id and displayed route.
     #[arg(skip)]
     pub(crate) dead_letters: Vec<(String, String, RouteId)>,
     /// Caps the cost of a console page by examining only [`SCAN_WINDOW`] rows where no index helps.
@@ -112,7 +115,7 @@ pub(crate) struct Filter {
 pub(crate) struct RowMatch {
     pub(crate) component: String,
     pub(crate) collection: String,
-    #[serde(flatten)]
+    #[serde(flatten, serialize_with = "RowSummary::serialize_with_name")]
     pub(crate) row: RowSummary,
     /// Why the row is unreadable. Checked only for named ids and [`StateFilter::Unreadable`].
     pub(crate) problem: Option<String>,
@@ -176,7 +179,8 @@ impl Filter {
         matched.row.dead.iter().filter(move |dead| {
             let at = DateTime::from_millis(dead.at.0);
             let is_listed = |(collection, id, route): &(String, String, RouteId)| {
-                (collection, id, route) == (&matched.collection, &matched.row.id, &dead.route)
+                (collection, id) == (&matched.collection, &matched.row.id)
+                    && *route == matched.row.display_route(&dead.route)
             };
             self.matches(&matched.row, &dead.route, Some(&dead.error))
                 && self.since.is_none_or(|since| at >= since)
@@ -435,6 +439,10 @@ impl Filter {
         stages.push(doc! { "$match": scan.residual });
         if let Some(lane) = self.lane {
             stages.push(doc! { "$match": { "lane": i32::from(lane) } });
+        }
+        if let Some(key) = &self.key {
+            let by_event = doc! { "event.key": { "$in": id_candidates(key) } };
+            stages.push(doc! { "$match": { "$or": [{ "key": key }, by_event] } });
         }
         stages.extend(sort.clone().filter(|_| scan.is_sorted));
         if let Some(condition) = &self.condition {
