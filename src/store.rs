@@ -244,6 +244,13 @@ impl Store {
             .await
     }
 
+    /// Returns the scheduled rows that are not routed yet and have no dead letter on `route`.
+    pub(crate) async fn find_scheduled(&self, route: &RouteId) -> Result<BatchCursor> {
+        let filter = state::is_scheduled_for(route);
+        self.find(filter, Some(migrate::DUE_INDEX), BATCH_SIZE as u32)
+            .await
+    }
+
     /// Passes the ids of the rows that are due and have no `deliveries` to `each`.
     pub(crate) async fn list_due(&self, mut each: impl FnMut(RowId) -> Result<()>) -> Result<()> {
         let filter = doc! {

@@ -13,8 +13,8 @@
 //! that another instance has completed does not match either, so the caller tells the two cases
 //! apart by its own clock.
 //!
-//! No transition matches a new row before its `notBefore`, by the server's clock. A scheduled row
-//! is therefore routed only once it is due, and has no delivery or dead letter before then.
+//! No transition routes a row before its `notBefore`, by the server's clock. Until then it has no
+//! delivery that could be made due, and a dead letter of it cannot be replayed.
 
 #[cfg(all(test, feature = "sidecar"))]
 pub(crate) mod reference;
@@ -56,6 +56,8 @@ pub(crate) enum Transition<'a> {
         registry: &'a RegisteredRoutes,
         route: &'a RouteId,
     },
+    /// Adds a dead letter for an orphaned route to a scheduled row, without routing the row.
+    DeadLetterScheduled(&'a RouteId),
     /// Skips `routes` as [`SkipCause::BeforeStart`]. Matches only rows that are not routed yet.
     SkipBacklog {
         routes: &'a [RouteId],

@@ -43,9 +43,9 @@ use crate::{
     },
     routing::routes::{RouteSet, Routes, matches_name},
     store::{
-        DeliveryUpdate, RegisteredRoutes, Store,
+        DeliveryUpdate, RegisteredRoutes, Store, documents,
         registry::{Registry, RegistrySnapshot},
-        retry_delays,
+        retry_delays, row_id,
     },
     telemetry::log::TaskErrors,
 };
@@ -641,6 +641,17 @@ pub(crate) async fn expire_route(
         };
         // No match may mean that the server refused the update for a stale snapshot.
         has_more |= store.apply(&ids(outstanding), &transition).await? == 0;
+    }
+    // Scheduled rows are routed once they are due, and the route will be gone by then.
+    if is_registered && !has_more {
+        let mut batches = store.find_scheduled(route).await?;
+        while let Some(batch) = store.next_batch(&mut batches).await? {
+            let rows = documents(&batch).filter(|raw| !is_skippable(raw));
+            let rows: Vec<RowId> = rows.filter_map(row_id).collect();
+            store
+                .apply(&rows, &Transition::DeadLetterScheduled(route))
+                .await?;
+        }
     }
     Ok(has_more)
 }

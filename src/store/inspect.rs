@@ -65,8 +65,6 @@ pub(crate) struct RowSummary {
     pub(crate) key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) seq: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) not_before: Option<Date>,
 }
 
 pub(crate) enum RouteState<'a> {
@@ -114,7 +112,6 @@ impl RowSummary {
             name: event.and_then(|event| Some(event.get_str("name").ok()?.to_owned())),
             key: key(raw).or_else(|| key(event?)),
             seq: number("seq"),
-            not_before: raw.get_datetime("notBefore").ok().map(Date::from),
         }
     }
 

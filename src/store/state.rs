@@ -92,8 +92,11 @@ impl RowUpdate {
         let ids: Vec<Bson> = ids.iter().map(StoredId::to_bson).collect();
         let mut filter = doc! { "_id": { "$in": ids } };
         filter.extend(to_filter(transition));
+        if !matches!(transition, Transition::DeadLetterScheduled(_)) {
+            filter = exclude_early(filter);
+        }
         Self {
-            filter: codec::exclude_toa_managed(exclude_early(filter)),
+            filter: codec::exclude_toa_managed(filter),
             update: to_update(transition),
         }
     }
@@ -109,6 +112,16 @@ pub(super) fn exclude_early(mut filter: Document) -> Document {
     };
     filter.insert("$nor", vec![is_early]);
     filter
+}
+
+/// Matches the scheduled rows that are not routed yet and have no dead letter on `route`.
+pub(super) fn is_scheduled_for(route: &RouteId) -> Document {
+    doc! {
+        "published": false,
+        "deliveries": null,
+        "notBefore": { "$type": "date" },
+        "dead": { "$not": has_entry(route) },
+    }
 }
 
 fn to_filter(transition: &Transition<'_>) -> Document {
@@ -131,6 +144,7 @@ fn to_filter(transition: &Transition<'_>) -> Document {
                 "$expr": is_fresh(registry.read_at),
             }
         }
+        Transition::DeadLetterScheduled(route) => is_scheduled_for(route),
         Transition::SkipBacklog { registry, .. } => {
             doc! { "published": false, "deliveries": null, "$expr": is_fresh(registry.read_at) }
         }
@@ -199,6 +213,14 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             };
             let change = move_entries("deliveries", "dead", &matches_route(route), fields);
             (Some(registry), vec![change])
+        }
+        Transition::DeadLetterScheduled(route) => {
+            let entry = doc! {
+                "sink": literal(&route.sink), "label": literal(&route.label),
+                "attempts": 0_i64, "error": ORPHANED, "at": "$$NOW",
+            };
+            let dead = doc! { "$cond": [{ "$isArray": "$dead" }, "$dead", []] };
+            return vec![doc! { "$set": { "dead": { "$concatArrays": [dead, [entry]] } } }].into();
         }
         Transition::SkipBacklog { routes, registry } => {
             let change = skip("deliveries", &matches_any(routes), SkipCause::BeforeStart);

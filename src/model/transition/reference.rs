@@ -38,8 +38,7 @@ pub(crate) struct RowState {
 impl Transition<'_> {
     /// Returns the row's next state, or `None` if the transition does not match the row.
     pub(crate) fn apply(&self, row: &RowState, now: Date) -> Option<RowState> {
-        let is_early = !row.is_routed() && row.not_before.is_some_and(|due| due > now);
-        if row.is_toa_managed || is_early || !self.matches(row, now) {
+        if row.is_toa_managed || !self.matches(row, now) {
             return None;
         }
         let mut row = row.clone();
@@ -56,6 +55,11 @@ impl Transition<'_> {
                     let error = entry.error.as_deref().unwrap_or(ORPHANED);
                     row.dead_letter(route, entry.attempt, error, now);
                 }
+            }
+            Self::DeadLetterScheduled(route) => {
+                row.dead_letter(route, Attempt::default(), ORPHANED, now);
+                row.has_malformed_dead = false;
+                return Some(row);
             }
             Self::SkipBacklog { routes, .. } => {
                 for route in routes {
@@ -124,7 +128,12 @@ impl Transition<'_> {
             return false;
         }
         let has_ended_any = !row.dead.is_empty() || !row.skipped.is_empty();
+        let is_early = !row.is_routed() && row.not_before.is_some_and(|due| due > now);
         match *self {
+            Self::DeadLetterScheduled(route) => {
+                !row.is_routed() && row.not_before.is_some() && !row.is_unfinished(route)
+            }
+            _ if is_early => false,
             Self::Publish { .. } => !row.is_routed() && !has_ended_any && !row.has_malformed_dead,
             Self::Complete { .. } | Self::DeadLetterOrphans { .. } => {
                 !row.is_published || has_ended_any

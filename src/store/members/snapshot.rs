@@ -154,12 +154,7 @@ impl Group {
     }
 
     /// Returns the lanes that `member` owns on at least one route of the outbox.
-    pub(crate) fn lanes(
-        &self,
-        member: &Member,
-        collection: &str,
-        owners: &Owners<'_>,
-    ) -> Vec<u8> {
+    pub(crate) fn lanes(&self, member: &Member, collection: &str, owners: &Owners<'_>) -> Vec<u8> {
         if !self.state.is_stable() {
             return Vec::new();
         }
@@ -196,8 +191,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::sink::Order;
     use crate::membership::Epoch;
+    use crate::model::sink::Order;
 
     fn epoch(number: u64) -> Epoch {
         Epoch {

@@ -22,7 +22,7 @@ use crate::{
 const SEEDS: u64 = 40;
 const ROWS: usize = 12;
 const STEPS: usize = 20;
-const VARIANTS: usize = 14;
+const VARIANTS: usize = 15;
 
 /// Times are either long past or whole hours from the start, so the server's clock can be rounded.
 const HOUR: i64 = 3_600_000;
@@ -238,7 +238,7 @@ fn parse(raw: &RawDocument) -> RowState {
 /// Rounds the times that depend on the server's clock, and sorts the lists.
 fn normalize(mut row: RowState, now: i64) -> RowState {
     let round = |time: &mut i64| {
-        if *time > now - HOUR / 2 {
+        if (now - HOUR / 2..PARKED).contains(time) {
             *time = now + (*time - now + HOUR / 2) / HOUR * HOUR;
         }
     };
@@ -307,6 +307,7 @@ async fn transitions_match_their_definition() {
                 Transition::DiscardOutstanding { registry, route },
                 Transition::Reopen(route),
                 Transition::ClearBackoff(route),
+                Transition::DeadLetterScheduled(route),
             ];
             // `Complete` has the most cases.
             let variant = if random.chance(0.2) {
