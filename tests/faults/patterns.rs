@@ -208,6 +208,29 @@ async fn expired_pattern_covered_by_another_is_not_dead_lettered() {
     assert!(!state::has_dead(&fixture.rows()).await);
 }
 
+/// The row is routed only once it is due, when the handler is no longer registered.
+#[tokio::test]
+async fn expired_handler_leaves_dead_letter_on_scheduled_row() {
+    let (fixture, sink) = (fixture().await, RecordingSink::default());
+    let short_grace = Duration::from_secs(3);
+    let billing = consume(&fixture, "billing", "placed", short_grace, &sink).await;
+    let mail = consume(&fixture, "mail", "*", short_grace, &sink).await;
+    let due = std::time::SystemTime::now() + Duration::from_secs(3600);
+    let schedule = async move |tx: &mut toa_outbox::Transaction| {
+        tx.emit(Event::named("placed", 1).not_before(due)).await?;
+        tx.emit(Event::named("paid", 2).not_before(due)).await
+    };
+    mail.transaction(schedule).await.unwrap();
+    billing.shutdown().await;
+    eventually(TIMEOUT, "the handler expires", async || {
+        state::has_dead(&fixture.rows()).await
+    })
+    .await;
+    mail.shutdown().await;
+    assert_eq!(state::dead(&fixture.rows()).await.len(), 1);
+    assert!(sink.received().is_empty());
+}
+
 /// The other service has a shorter grace period, which must not apply to this service's handler.
 #[tokio::test]
 async fn other_service_does_not_expire_live_handler() {

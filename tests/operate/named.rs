@@ -65,7 +65,7 @@ async fn rows_show_key_sequence_and_schedule() {
     let fixture = Fixture::new().await;
     state::register(&fixture.rows(), "mail/*", false).await;
     let mut waiting = doc! { "key": "order-7", "seq": 2_i64 };
-    waiting.extend(state::waiting_fields("mail/*"));
+    waiting.extend(state::parked_fields("mail/*"));
     let scheduled = doc! { "notBefore": DateTime::from_millis(1500) };
     let rows = [named("paid", waiting), named("reminded", scheduled)];
     fixture.insert(rows).await;

@@ -12,6 +12,7 @@ use super::id;
 /// The ids of the rows committed since [`start`](Self::start), in commit order.
 ///
 /// The change stream is only opened at the end, so injected faults cannot interrupt it.
+#[derive(Clone)]
 pub struct CommitLog {
     rows: Collection<Document>,
     start_time: Timestamp,

@@ -106,8 +106,8 @@ pub fn outstanding_fields<const N: usize>(routes: [&str; N]) -> Document {
     doc! { DELIVERIES: routes.map(due_entry).to_vec() }
 }
 
-/// Returns the fields of a row whose only delivery waits for an earlier row of its key.
-pub fn waiting_fields(route: &str) -> Document {
+/// Returns the fields of a row whose only outstanding route is parked behind an earlier row.
+pub fn parked_fields(route: &str) -> Document {
     let mut entry = entry(route);
     entry.insert("nextAttemptAt", i64::MAX);
     doc! { DELIVERIES: [entry] }
