@@ -17,6 +17,7 @@ mod debezium;
 mod drain;
 mod fixture;
 mod idle;
+mod keyed;
 mod listener;
 mod live;
 mod progress;
@@ -99,6 +100,8 @@ const BENCHES: &[Bench] = &[
     quick("latency-library", |size| Box::pin(live::library(size))),
     quick("write", |size| Box::pin(write::run(size))),
     full("growth", |size| Box::pin(drain::growth(size))),
+    full("keyed", |size| Box::pin(keyed::run(size))),
+    full("keyed-write", |size| Box::pin(write::ordered(size))),
     full("tail", |size| Box::pin(listener::run(size))),
     full("sinks", |size| Box::pin(sinks::run(size))),
     full("sink-outage", |size| Box::pin(sink_outage::run(size))),

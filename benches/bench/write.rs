@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use bson::Document;
+use bson::{Document, oid::ObjectId};
 use futures::future::try_join_all;
 use mongodb::Collection;
 use toa_outbox::{Builder, Component, Event, Label, Outbox, Settings};
@@ -44,7 +44,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         for side in 0..2 {
             let ([mongo, broker], own_cpu) = (fixture.cpu_time(), own_cpu_time());
             let (count, elapsed) = match side {
-                0 => run_writers(seconds, async || library_write(&outbox).await).await,
+                0 => run_writers(seconds, async || library_write(&outbox, state()).await).await,
                 _ => run_writers(seconds, async || manual_write(&db).await).await,
             };
             rates[side] = count as f64 / elapsed.as_secs_f64();
@@ -75,6 +75,45 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         .note(format!("CPU µs per transaction: {}", cost(0)))
         .note(format!("baseline: {}", cost(1)));
     vec![metric]
+}
+
+/// Compares an ordered outbox with an unordered one. Every transaction writes a new key.
+pub async fn ordered(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
+    let mut outboxes = Vec::new();
+    for is_ordered in [true, false] {
+        let db = fixture.create_db().await;
+        let settings = Settings {
+            amqp: vec![fixture.rabbit.uri()],
+            defer: true,
+            interval: NEVER,
+            ..Settings::default()
+        };
+        let component = Component::new(&db.namespace, "pots").ordered(is_ordered);
+        let outbox = Outbox::open(&db.database, component, settings);
+        let outbox = outbox.await.unwrap();
+        outbox.run_once().await.unwrap();
+        outboxes.push(outbox);
+    }
+    let mut pairs = Vec::new();
+    for _ in 0..=size.pairs() {
+        let mut rates = Vec::new();
+        for outbox in &outboxes {
+            let write = async || {
+                let mut pot = state();
+                pot.insert("_id", ObjectId::new());
+                library_write(outbox, pot).await
+            };
+            let (count, elapsed) = run_writers(size.seconds(4, 10), write).await;
+            rates.push(count as f64 / elapsed.as_secs_f64());
+        }
+        pairs.push((rates[0], rates[1]));
+    }
+    for outbox in &outboxes {
+        outbox.shutdown().await;
+    }
+    // The first round is a warm-up.
+    vec![Metric::from_pairs("keyed-write", "tx/s", &pairs[1..])]
 }
 
 /// Opens the `pots` outbox and waits until it owns all lanes.
@@ -119,11 +158,10 @@ async fn run_writers(
     (counts.iter().sum(), start.elapsed())
 }
 
-async fn library_write(outbox: &Outbox) -> mongodb::error::Result<()> {
+async fn library_write(outbox: &Outbox, pot: Document) -> mongodb::error::Result<()> {
     let future = outbox.transaction(async move |tx| {
-        let pot = state();
         tx.entities().insert_one(&pot).session(tx.session()).await?;
-        tx.emit(Event::created(pot)).await
+        tx.emit(Event::created(&pot)).await
     });
     future.await.map_err(mongodb::error::Error::custom)
 }
