@@ -14,7 +14,8 @@
 //! - Writes do not wait for a sink, and a failing sink does not block the others.
 //! - Retention never deletes a row that is still waiting for delivery.
 //! - A crash, timeout or rebalance can cause duplicates. Consumers can skip them with an [`Inbox`].
-//! - Delivery is unordered, unless a sink asks for [commit order](SinkOptions::commit_order).
+//! - Delivery is unordered, unless a sink asks for [key order](SinkOptions::key_order) or
+//!   [commit order](SinkOptions::commit_order).
 //!
 //! These need a replica set or a sharded cluster; see [`Outbox`] for standalone servers.
 //!

@@ -190,7 +190,9 @@ impl Outbox {
     /// - Lanes that this instance does not own. It first waits up to 10 seconds for an assignment,
     ///   which takes three [heartbeats](Settings::heartbeat) for a new sink.
     /// - Rows that are not due yet. With [`Settings::defer`], a row is due when it is committed.
-    /// - First attempts to ordered sinks, which are fed by a change stream.
+    /// - First attempts to sinks with commit or audit order, which are fed by a change stream.
+    ///
+    /// It starts the delivery of numbered rows to a sink with key order, but does not wait for it.
     ///
     /// Does nothing on a standalone server or after [`shutdown`](Self::shutdown).
     ///
