@@ -220,7 +220,8 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
                 "attempts": 0_i64, "error": ORPHANED, "at": "$$NOW",
             };
             let dead = doc! { "$cond": [{ "$isArray": "$dead" }, "$dead", []] };
-            return vec![doc! { "$set": { "dead": { "$concatArrays": [dead, [entry]] } } }].into();
+            let dead = doc! { "$concatArrays": [dead, [entry]] };
+            return vec![doc! { "$set": { "dead": dead, "publishedAt": "$$REMOVE" } }].into();
         }
         Transition::SkipBacklog { routes, registry } => {
             let change = skip("deliveries", &matches_any(routes), SkipCause::BeforeStart);

@@ -58,7 +58,7 @@ impl Transition<'_> {
             }
             Self::DeadLetterScheduled(route) => {
                 row.dead_letter(route, Attempt::default(), ORPHANED, now);
-                row.has_malformed_dead = false;
+                (row.has_malformed_dead, row.published_at) = (false, None);
                 return Some(row);
             }
             Self::SkipBacklog { routes, .. } => {
