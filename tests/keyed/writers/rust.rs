@@ -28,8 +28,13 @@ fn serve() {
         let client = Client::with_uri_str(&uri).await.unwrap();
         let database = client.database(&namespace);
         let component = Component::new(&namespace, "pots").ordered(true);
-        let outbox = Outbox::open(&database, component, Settings::default());
-        outbox.await.unwrap()
+        // Publishes nothing itself, and writes rows for the sidecars' sinks.
+        let variable = format!("TOA_EVENTS_{namespace}_POTS").to_uppercase();
+        let settings = Settings {
+            events: [(variable.replace('-', "_"), Vec::new())].into(),
+            ..Settings::default()
+        };
+        Outbox::open(&database, component, settings).await.unwrap()
     });
     println!("reply ready");
     thread::scope(|scope| {
