@@ -94,6 +94,8 @@ pub(crate) enum IssueScope {
     Dropping(String),
     /// The order of delivery, which fell back from commit order to id order.
     Order,
-    /// Some keys of a key-ordered sink, which are blocked or not delivered in order.
+    /// A key of a key-ordered sink, whose first row cannot be delivered.
     Key,
+    /// The rows that a key-ordered sink delivers in no order, because they lack a sequence number.
+    Unnumbered,
 }

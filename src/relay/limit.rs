@@ -30,6 +30,7 @@ const MIN_ROWS: usize = 2;
 pub(crate) struct InFlightLimit {
     shared: Arc<Shared>,
     large_read: AsyncMutex<()>,
+    lookup: AsyncMutex<()>,
 }
 
 struct Shared {
@@ -75,6 +76,7 @@ impl InFlightLimit {
         Self {
             shared: Arc::new(Shared { state, released }),
             large_read: AsyncMutex::default(),
+            lookup: AsyncMutex::default(),
         }
     }
 
@@ -131,6 +133,12 @@ impl InFlightLimit {
     /// outboxes take turns. Cancel safe.
     pub(crate) async fn lock_large_read(&self) -> MutexGuard<'_, ()> {
         self.large_read.lock().await
+    }
+
+    /// Like [`lock_large_read`](Self::lock_large_read), for the lookups of a key-ordered sink. They
+    /// need their own turn, because a pump keeps its turn while it waits for them.
+    pub(crate) async fn lock_lookup(&self) -> MutexGuard<'_, ()> {
+        self.lookup.lock().await
     }
 }
 

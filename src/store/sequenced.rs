@@ -72,7 +72,9 @@ pub(crate) fn read_sequence(raw: &RawDocument) -> Option<Sequence> {
     })
 }
 
-fn is_sequenced(key: Document) -> Document {
+fn is_sequenced(mut key: Document) -> Document {
+    // These types compare equal to a string, but are not valid keys.
+    key.insert("$not", doc! { "$type": ["array", "symbol"] });
     let filter = doc! { "published": false, "key": key, "seq": { "$gt": 0 }, "notBefore": null };
     codec::exclude_toa_managed(filter)
 }

@@ -6,7 +6,7 @@ use crate::{
     fixture::{Config, DUE_INDEX, Fixture, KEYED, row, rows, with},
     oracle::{self, Repeats},
     process::TIMEOUT,
-    support::{self, ReplicaSet, eventually, id, state::DELIVERIES},
+    support::{self, ReplicaSet, Reply, eventually, id, state::DELIVERIES},
 };
 
 /// Retries a failed row only after a minute.
@@ -168,4 +168,42 @@ async fn only_keyed_rows_without_sequence_number_degrade_the_sink() {
     fixture.insert(&unnumbered).await;
     fixture.wait_accepted(&unnumbered[0]).await;
     fixture.wait_for_status(DEGRADED).await;
+}
+
+#[tokio::test]
+async fn large_row_behind_a_slow_one_delays_no_other_key() {
+    let fixture = Fixture::shared().await;
+    let [slow, mut large] = rows("slow");
+    let event = large.get_document_mut("event").unwrap();
+    event.insert("input", "x".repeat(9 << 20));
+    let slow_id = id(&slow);
+    fixture.webhook.respond_with(move |request| {
+        if request.header("toa-row") == slow_id {
+            Reply::Hang
+        } else {
+            Reply::status(204)
+        }
+    });
+    fixture.insert(&[slow.clone(), large]).await;
+    let sink = "timeout = '10m'";
+    let _sidecar = fixture.start(Config { sink, ..KEYED }).await;
+    fixture.wait_attempts(&slow, 1).await;
+
+    let other = rows::<1>("other");
+    fixture.insert(&other).await;
+    fixture.wait_accepted(&other[0]).await;
+}
+
+#[tokio::test]
+async fn rows_with_an_array_key_delay_no_valid_key() {
+    let fixture = Fixture::shared().await;
+    let invalid = (1..=100).map(|seq| with(row("a", seq), doc! { "key": ["a"] }));
+    let valid = [row("a", 101), row("b", 1)];
+    fixture
+        .insert(&Vec::from_iter(invalid.chain(valid.clone())))
+        .await;
+    let _sidecar = fixture.start(KEYED).await;
+    for row in &valid {
+        fixture.wait_accepted(row).await;
+    }
 }

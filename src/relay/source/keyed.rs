@@ -57,8 +57,10 @@ use lookup::{Lookup, Sendable};
 /// The number of keys and row ids in memory at which offers are refused.
 const MAX_KEYS: usize = 10_000;
 
-/// The size of the queued rows at which lookups stop.
+/// The size of the queued rows at which lookups stop. A sink's outboxes split it evenly, but each
+/// gets at least [`MIN_BYTES`].
 const MAX_BYTES: usize = 8 << 20;
+const MIN_BYTES: usize = 512 << 10;
 
 /// The number of poll intervals between scans for waiting keys.
 const SCAN_INTERVALS: u32 = 12;
@@ -137,17 +139,19 @@ impl Sequencer {
         if keys.blocked().len() > MAX_REPORTED_KEYS {
             reasons.push(format!("more keys in {collection} are blocked"));
         }
-        if lock(&self.unnumbered_at).is_some_and(|at| at.elapsed() < DEGRADED_PERIOD) {
-            reasons.push(format!(
-                "rows of {collection} have a key but no sequence number, and are delivered in no \
-                 order; open the outbox as ordered in every writer"
-            ));
-        }
         let issues = reasons.into_iter().map(|reason| HealthIssue {
             scope: IssueScope::Key,
             reason,
         });
-        issues.collect()
+        let unnumbered = lock(&self.unnumbered_at).filter(|at| at.elapsed() < DEGRADED_PERIOD);
+        let unnumbered = unnumbered.map(|_| HealthIssue {
+            scope: IssueScope::Unnumbered,
+            reason: format!(
+                "rows of {collection} have a key but no sequence number, and are delivered in no \
+                 order; open the outbox as ordered in every writer"
+            ),
+        });
+        issues.chain(unnumbered).collect()
     }
 }
 
@@ -294,8 +298,9 @@ impl KeyedDelivery {
 
     /// Keys keep waiting while the sink is unavailable or no lane is owned, as after a lease expiry.
     fn next_lookup(&self, keys: &mut Keys<Sendable>, lanes: &Lanes, limit: u32) -> Option<Lookup> {
-        let is_available = self.sequencer.sink.worker.driver.is_available();
-        if !keys.needs_lookup() || keys.bytes() >= MAX_BYTES || !is_available {
+        let worker = &self.sequencer.sink.worker;
+        let budget = MIN_BYTES.max(MAX_BYTES / lock(&worker.sequencers).len());
+        if !keys.needs_lookup() || keys.bytes() >= budget || !worker.driver.is_available() {
             return None;
         }
         if lanes.list().is_empty() {
@@ -304,15 +309,23 @@ impl KeyedDelivery {
         let group_of = |lane| lanes.leases(lane).pop().map(LeaseGroup);
         // Half the limit, so that keys with a single row are not truncated.
         let (LeaseGroup(lease), keys) = keys.start_lookup(limit as usize / 2, group_of)?;
-        Some(Lookup { keys, lease, limit })
+        Some(Lookup {
+            keys,
+            lease,
+            limit,
+            max_bytes: budget / 2,
+        })
     }
 
     /// Runs the lookup until it succeeds, and returns the limit for the next one.
     async fn load(&self, lookup: Lookup) -> u32 {
         let (task, mut backoff) = (self.task_name("lookup"), retry_delays());
-        let sink = &*self.sequencer.sink.worker.name;
+        let worker = &*self.sequencer.sink.worker;
+        let sink = &*worker.name;
         let (found, limit): (Vec<Found<Sendable>>, _) = loop {
+            let turn = worker.limit.lock_lookup().await;
             let result = lookup.run(&self.dispatcher, sink).await;
+            drop(turn);
             self.errors.set(&task, result.as_ref().err());
             match result {
                 Ok(result) => break result,
@@ -408,7 +421,8 @@ impl Sent {
                     "row {}: MongoDB rejects its update; delete the row",
                     self.row
                 );
-                keys.block(self.key, self.number, reason);
+                // Blocks on the previous number, or every poll of the row would send it again.
+                keys.block(self.key, self.number - 1, reason);
             }
         }
     }

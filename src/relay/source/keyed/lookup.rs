@@ -16,12 +16,10 @@ use crate::{
 const MIN_ROWS: u32 = 8;
 pub(super) const MAX_ROWS: u32 = 2000;
 
-/// A lookup requests no further batch once it has read this much.
-const MAX_BYTES: usize = 4 << 20;
-
-/// The most that is queued for one key, so that a few long keys cannot use up the memory budget.
+/// The most that is queued for one key, unless its first row is larger. Rows behind a slow one stay
+/// in memory, so a few keys could otherwise use up the budget.
 const MAX_KEY_ROWS: usize = 32;
-const MAX_KEY_BYTES: usize = 256 << 10;
+const MAX_KEY_BYTES: usize = 64 << 10;
 
 /// A row that may be sent once its predecessors are finished.
 pub(super) struct Sendable {
@@ -36,6 +34,8 @@ pub(super) struct Lookup {
     pub(super) lease: Lease,
     /// The most rows to read.
     pub(super) limit: u32,
+    /// The size of the queued rows at which the lookup ends.
+    pub(super) max_bytes: usize,
 }
 
 /// The rows of one key so far.
@@ -65,25 +65,31 @@ impl Lookup {
         let query = store.find_sequenced(sink, &labels, &self.keys, limit);
         let mut batches = query.await?;
         let (mut runs, mut last_key) = (HashMap::<Arc<str>, Run>::new(), None);
-        let (mut rows, mut useful, mut bytes) = (0, 0, 0);
-        while bytes < MAX_BYTES
+        let (mut rows, mut useful, mut read_bytes, mut queued_bytes) = (0, 0, 0, 0);
+        while read_bytes < self.max_bytes
             && let Some(batch) = store.next_batch(&mut batches).await?
         {
             let now = dispatcher.registry.now();
+            read_bytes += batch.as_raw_document().as_bytes().len();
             for raw in documents(&batch) {
-                (rows, bytes) = (rows + 1, bytes + raw.as_bytes().len());
+                if queued_bytes >= self.max_bytes {
+                    break;
+                }
+                rows += 1;
                 let Some(sequence) = read_sequence(raw) else {
                     continue;
                 };
                 let run = runs.entry(sequence.key.clone()).or_default();
                 last_key = Some(sequence.key);
+                let bytes = raw.as_bytes().len();
+                run.has_more |= !run.rows.is_empty() && run.bytes + bytes > MAX_KEY_BYTES;
                 if !run.has_more {
                     run.push(sequence.number, self.decode(dispatcher, raw, now));
-                    useful += 1;
+                    (useful, queued_bytes) = (useful + 1, queued_bytes + bytes);
                 }
             }
         }
-        let is_truncated = rows >= limit || bytes >= MAX_BYTES;
+        let is_truncated = rows >= limit || read_bytes >= self.max_bytes;
         let found = self.keys.iter().map(|key| match runs.remove(key) {
             None if is_truncated => Found::Unreached,
             run => {
@@ -150,8 +156,7 @@ impl Run {
                 let bytes = row.row.event.size();
                 self.rows.push(Loaded { number, bytes, row });
                 self.bytes += bytes;
-                self.has_more =
-                    !is_whole || self.rows.len() >= MAX_KEY_ROWS || self.bytes >= MAX_KEY_BYTES;
+                self.has_more = !is_whole || self.rows.len() >= MAX_KEY_ROWS;
             }
             Err(reason) => {
                 self.blocked = self.rows.is_empty().then_some((number, reason));
