@@ -66,6 +66,8 @@ pub(crate) enum SkipReason {
     Orphaned,
     #[error("the row is unreadable: {0}")]
     Unreadable(String),
+    #[error("scheduled and not due yet; to prevent its delivery, cancel the event")]
+    Scheduled,
     #[error("its state changed concurrently")]
     Conflict,
 }
@@ -156,6 +158,10 @@ impl<'a> Plan<'a> {
             if operation == Operation::Discard {
                 steps.retain_mut(|(route, step)| {
                     if may_unblock && is_outstanding_in_order(&row, route, &registry) {
+                        if row.row.scheduled_for().is_some() {
+                            *step = Step::Skip(SkipReason::Scheduled);
+                            return true;
+                        }
                         let routes =
                             registry.registered_routes(&row.collection, &Routes::default());
                         *step = Step::Unblock(routes);
@@ -214,6 +220,15 @@ impl<'a> Plan<'a> {
     pub(crate) fn discards_outstanding(&self) -> bool {
         let mut steps = self.items.iter().flat_map(|item| &item.steps);
         steps.any(|(_, step)| matches!(step, Step::Unblock(_)))
+    }
+
+    /// Returns `true` if the plan discards an outstanding delivery to a key-ordered sink.
+    pub(crate) fn unblocks_key(&self) -> bool {
+        let mut steps = self.items.iter().flat_map(|item| &item.steps);
+        steps.any(|(route, step)| {
+            let mut sinks = self.registry.sinks_named(&route.sink);
+            matches!(step, Step::Unblock(_)) && sinks.any(|sink| sink.order == Order::Key)
+        })
     }
 
     /// Applies the plan until it is complete, a limit is reached or `stop` is cancelled. Calls

@@ -348,7 +348,7 @@ fn find_issue(
     let mut issues = registry.issues(collection, &delivery.route.sink);
     let issue = issues.find(|issue| match &issue.scope {
         IssueScope::Sink => is_outstanding,
-        IssueScope::Order | IssueScope::Key => false,
+        IssueScope::Order | IssueScope::Key | IssueScope::Unnumbered => false,
         IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == exchange,
     })?;
     Some(issue.reason.clone())

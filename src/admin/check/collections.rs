@@ -312,6 +312,9 @@ impl Findings {
                         IssueScope::Order => {
                             "check whether the destination needs repair, and size the oplog for the longest outage; this warning ends 24 hours after commit order is restored"
                         }
+                        IssueScope::Unnumbered => {
+                            "this warning ends ten minutes after the last such row"
+                        }
                         IssueScope::Key => &format!(
                             "other keys are not affected; fix the cause, or skip a blocking row: `toa-outbox discard ID --sink {name}`"
                         ),

@@ -123,6 +123,11 @@ impl ReplayArgs {
         document["dryRun"] = json!(self.dry_run);
         output.print(&document, text)?;
         result?;
+        if plan.unblocks_key() && !self.dry_run && summary.deliveries > 0 {
+            print_stderr(
+                "a key that was blocked continues within 12 poll intervals, by default a minute",
+            );
+        }
         if summary.truncated {
             print_stderr(
                 "more rows match than were selected; raise --limit, or continue with a narrower filter",
