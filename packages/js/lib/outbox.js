@@ -37,7 +37,9 @@ class Outbox {
     this.#counters = counters
   }
 
-  static async open(source, collection, { outbox = `${collection}_outbox`, ordered = false } = {}) {
+  static async open(source, collection, { outbox = `${collection}_outbox`, ordered = false, ...rest } = {}) {
+    const [unknown] = Object.keys(rest)
+    if (unknown) throw new TypeError(`Outbox.open has no option ${unknown}. Its options are outbox and ordered`)
     // Otherwise a Collection argument would silently create '[object Object]_outbox'.
     if (typeof collection !== 'string') {
       throw new TypeError(`Outbox.open expects a collection name, such as 'orders', but it is ${describe(collection)}`)

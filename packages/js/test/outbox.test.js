@@ -33,6 +33,10 @@ test('open rejects a collection name that is not a string', async () => {
   assert.deepEqual(await db.listCollections({ name: /object|undefined/ }).toArray(), [])
 })
 
+test('open rejects an unknown option', async () => {
+  await assert.rejects(Outbox.open(db, 'orders', { order: 'key' }), /TypeError.*no option order/)
+})
+
 test('emit preserves BSON types', async () => {
   const payload = {
     id: new ObjectId(),

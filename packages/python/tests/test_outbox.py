@@ -217,6 +217,12 @@ class Emit(Writer):
 class Ordered(Writer):
     ordered = True
 
+    async def test_native_uuid_is_a_key(self):
+        key = uuid4()
+        await self.emit("placed", key=key)
+        row = await self.call(self.outbox.rows.find_one)
+        self.assertEqual((row["key"], row["event"]["key"]), (str(key), Binary.from_uuid(key)))
+
     async def test_keys_are_numbered_by_their_string_form(self):
         self.assertEqual(set(await self.call(self.db.list_collection_names)), {"orders_outbox", "orders_outbox_keys"})
         if BINARY:

@@ -26,6 +26,10 @@ class Cancellation(Enum):
     MAY_BE_DELIVERED = "may-be-delivered"
     """The event is due soon or already, is not scheduled, or does not exist."""
 
+    def __bool__(self) -> bool:
+        """Returns True only for `CANCELLED`."""
+        return self is Cancellation.CANCELLED
+
 
 def deletions(row_id: Any, limit_seconds: int) -> Iterator[tuple[dict[str, Any], Cancellation]]:
     """Yields the delete filters to try in turn, each with the result if it matches."""

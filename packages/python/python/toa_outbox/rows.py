@@ -45,6 +45,8 @@ def build_event(name: str | None, payload: Any, key: Any, before: Document | Non
         if inspect.isawaitable(value) or isinstance(value, Future):
             raise TypeError(f"Cannot emit event: {field} is {describe(value)}. Await it and pass the result.")
     if before is MISSING and after is MISSING:
+        # Like an id, a UUID key does not depend on the client's `uuidRepresentation`.
+        key = Binary.from_uuid(key) if isinstance(key, UUID) else key
         return {"name": _validate_name(name), "payload": payload, "key": key}
     for field, value in {"name": name, "payload": payload, "key": key}.items():
         if value is not None:
