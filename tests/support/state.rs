@@ -434,11 +434,13 @@ pub async fn register(rows: &Rows, route: &str, is_removed: bool) {
     } else {
         ("sink", entries, vec![])
     };
-    let sink = doc! {
-        "_id": { "collection": rows.name(), "sink": route_sink(route) },
-        "kind": kind, "order": "none", "since": renewed_at, "routes": routes, "removed": removed,
+    let filter = doc! { "_id": { "collection": rows.name(), "sink": route_sink(route) } };
+    let update = doc! {
+        "$setOnInsert": { "kind": kind, "order": "none", "since": renewed_at },
+        "$push": { "routes": { "$each": routes }, "removed": { "$each": removed } },
     };
-    let result = sinks(&database(rows)).insert_one(sink).await;
+    let sinks = sinks(&database(rows));
+    let result = sinks.update_one(filter, update).upsert(true).await;
     result.expect("a sink");
 }
 
@@ -610,6 +612,7 @@ pub async fn is_indexed(rows: &Rows) -> bool {
     let expected = [
         due_index(),
         doc! { "deliveries.sink": 1, "deliveries.label": 1, "lane": 1, "deliveries.nextAttemptAt": 1 },
+        doc! { "deliveries.sink": 1, "key": 1, "seq": 1 },
         doc! { "dead.sink": 1, "dead.at": 1 },
         doc! { "publishedAt": 1 },
     ];
