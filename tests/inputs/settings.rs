@@ -216,7 +216,7 @@ name = "log"\nkind = "file"\npath = "x"\nmax_size = 100 => sink[0].max_size | a 
 name = "log"\nkind = "stdout"\npassphrase = "hunter2" => `sink[0].passphrase` (toa-outbox.toml line 5) | unknown setting
 name = "log"\nkind = "stdout"\nretry = "webhok" => sink[0].retry | `webhook`
 name = "log"\nkind = "stdout"\nstart = "then" => sink[0].start | `now`
-name = "log"\nkind = "stdout"\norder = "key" => `sink[0].order` (toa-outbox.toml line 5) | `commit`
+name = "log"\nkind = "stdout"\norder = "lanes" => `sink[0].order` (toa-outbox.toml line 5) | `commit`
 name = "log"\nkind = "stdout"\norder = true => sink[0].order | `commit`
 name = "log"\nkind = "stdout"\nstart = "beginning" => `sink[0].start` (toa-outbox.toml line 5) | expected "backlog"
 name = "log"\nkind = "stdout"\norder = "commit"\nstart = "backlog" => `sink[0].start` (toa-outbox.toml line 6) | expected "beginning"
