@@ -233,7 +233,8 @@ impl MessageType {
     }
 }
 
-#[cfg(all(test, feature = "amqp"))]
+#[cfg(feature = "amqp")]
+#[cfg(test)]
 mod tests {
     use bson::doc;
 
