@@ -163,7 +163,7 @@ pub(in crate::relay) struct KeyedDelivery {
     errors: TaskErrors,
 }
 
-/// A row that was handed to the worker, and what became of it.
+/// The stored result of a row that was handed to the worker.
 struct Sent {
     key: Arc<str>,
     number: i64,
