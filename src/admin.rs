@@ -48,6 +48,8 @@ pub(crate) struct Topology<'a> {
     pub(crate) brokers: Vec<(&'a str, &'a Settings)>,
     /// The name and path of each file sink.
     pub(crate) files: Vec<(&'a str, &'a Path)>,
+    /// The names of the sinks with commit or audit order.
+    pub(crate) ordered: Vec<&'a str>,
 }
 
 impl Topology<'_> {
@@ -74,6 +76,22 @@ impl Topology<'_> {
             routes.list.extend(sink_routes);
         }
         Ok(routes)
+    }
+
+    /// Returns a sink with commit or audit order that is configured or registered for `component`.
+    pub(crate) fn ordered_sink(
+        &self,
+        component: &Component,
+        registry: &RegistrySnapshot,
+    ) -> Result<Option<String>> {
+        let routes = self.routes(component, registry)?;
+        let records = registry.records(&component.outbox_collection());
+        let registered = records.iter();
+        let registered = registered.filter(|it| it.is_ordered() && !it.is_removed());
+        let configured = self.ordered.iter().copied();
+        let configured = configured.filter(|sink| !routes.for_sink(sink).is_empty());
+        let mut sinks = configured.chain(registered.map(|it| &*it.sink));
+        Ok(sinks.next().map(str::to_owned))
     }
 }
 

@@ -28,6 +28,7 @@ pub(crate) mod lease;
 mod limit;
 mod rebalance;
 pub(crate) mod registry;
+mod sharding;
 mod source;
 pub(crate) mod standalone;
 mod supervisor;
@@ -74,7 +75,7 @@ use worker::{SinkHandle, Worker, Workers};
 
 #[cfg(feature = "sidecar")]
 pub(crate) use source::ordered::Watermarks;
-pub(crate) use source::ordered::create_cursors;
+pub(crate) use source::ordered::{create_cursors, ordered_sinks};
 
 /// Upper bound on the time a completion waits to be batched with others.
 const MAX_LINGER: Duration = Duration::from_millis(500);
@@ -88,9 +89,11 @@ const DEDUP_FACTOR: usize = 10;
 /// Handle to the relay's tasks. Dropping it starts a graceful shutdown in the background.
 pub(crate) struct Relay {
     settings: Settings,
+    is_mongos: bool,
     pub(crate) leases: Leases,
     pub(crate) dispatchers: Dispatchers,
     pub(crate) registry: Arc<RegistryCache>,
+    /// Any entry fails readiness.
     pub(crate) errors: TaskErrors,
     tasks: mpsc::UnboundedSender<Task>,
     flush_rx: watch::Receiver<bool>,
@@ -131,6 +134,7 @@ impl Relay {
         membership: Membership,
         workers: Workers,
         registry: Arc<RegistryCache>,
+        is_mongos: bool,
     ) -> Self {
         let Workers {
             workers,
@@ -178,6 +182,7 @@ impl Relay {
         let finished = tokio::spawn(supervisor.run()).map(Result::unwrap_or_default);
         Self {
             settings: settings.clone(),
+            is_mongos,
             leases: membership.leases,
             dispatchers,
             registry,
@@ -218,12 +223,21 @@ impl Relay {
             let sinks = self.dispatchers.workers.iter().map(new_handle);
             let sinks = sinks.filter(|sink| !sink.routes.is_empty()).map(Arc::new);
             let sinks: Vec<Arc<SinkHandle>> = sinks.collect();
+            let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
+            if self.is_mongos {
+                // Every poll reads a delivered row again until it is marked.
+                linger = linger.min(sharding::POLL_INTERVAL / 2);
+                let errors = self.errors.clone();
+                if !sinks.is_empty() {
+                    self.spawn_cancellable(sharding::monitor(store.clone(), sinks.clone(), errors));
+                }
+            }
             let completer = Completer {
                 store: store.clone(),
                 routes: routes.clone(),
                 registry: self.registry.clone(),
                 in_flight: in_flight.clone(),
-                linger: (self.settings.interval / 10).min(MAX_LINGER),
+                linger,
                 flush_rx: self.flush_rx.clone(),
                 timer: timer.clone(),
                 sinks: sinks.clone(),
@@ -315,12 +329,17 @@ impl Relay {
     /// Starts one change listener for all outboxes, including those attached later.
     ///
     /// With `all_outboxes`, an insert into an unattached outbox notifies `discovery`.
+    ///
+    /// Behind `mongos`, starts [frequent polls](sharding::poll_new_rows) instead.
     pub(crate) fn start_listener(
         &self,
         database: &Database,
         discovery: &Arc<Notify>,
         all_outboxes: bool,
     ) {
+        if self.is_mongos {
+            return self.spawn_cancellable(sharding::poll_new_rows(self.dispatchers.clone()));
+        }
         let listener = ChangeListener {
             database: database.clone(),
             dispatchers: self.dispatchers.clone(),

@@ -19,10 +19,11 @@ pub(crate) mod registry;
 pub(crate) mod schema_check;
 pub(crate) mod sequenced;
 pub(crate) mod server;
+mod sharding;
 pub(crate) mod state;
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -92,6 +93,8 @@ pub(crate) struct Store {
     require_digest: bool,
     /// How far ahead `pending` may be in a row that counts as backlog.
     horizon: Duration,
+    /// See [`Store::check_sharding`].
+    has_unsupported_key: Arc<AtomicBool>,
     log_throttle: Arc<Mutex<LogThrottle>>,
     /// Lets tests delay or duplicate updates.
     #[cfg(test)]
@@ -112,6 +115,7 @@ impl Store {
             stream_rows: database.collection(collection),
             require_digest: false,
             horizon: backlog::MIN_HORIZON,
+            has_unsupported_key: Arc::default(),
             log_throttle: Arc::default(),
             #[cfg(test)]
             interceptor: None,
@@ -377,6 +381,7 @@ impl Store {
         ids: &[impl StoredId],
         transition: &Transition<'_>,
     ) -> Result<u64> {
+        self.ensure_unique_ids()?;
         let update = RowUpdate::new(ids, transition);
         #[cfg(test)]
         let update = match &self.interceptor {

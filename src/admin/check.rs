@@ -43,6 +43,7 @@ pub(crate) struct Findings(pub(crate) Vec<Finding>);
 /// The inputs of the checks. Parts that could not be loaded are empty.
 struct CheckContext<'a> {
     database: &'a Database,
+    is_mongos: bool,
     topology: &'a Topology<'a>,
     collections: Vec<OutboxHandle>,
     membership: Option<MembershipSnapshot>,
@@ -58,12 +59,14 @@ pub(crate) async fn check(
     let mut findings = Findings::default();
     let mut ctx = CheckContext {
         database,
+        is_mongos: false,
         topology,
         collections: Vec::new(),
         membership: None,
         registry: RegistrySnapshot::default(),
     };
-    if findings.check_server(database).await {
+    if let Some(server) = findings.check_server(database).await {
+        ctx.is_mongos = server.is_mongos();
         let outboxes = Outboxes::find(database, topology, only).await;
         ctx.collections = findings.check_discovery(database, outboxes)?;
         if only.is_empty() {

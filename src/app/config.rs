@@ -82,12 +82,16 @@ impl Config {
             sinks: Vec::new(),
             brokers: Vec::new(),
             files: Vec::new(),
+            ordered: Vec::new(),
         };
         for sink in &self.sinks {
             let name = sink.name.as_str();
             match &sink.patterns {
                 Some(patterns) => topology.sinks.push((name, patterns)),
                 None => topology.has_default_routes = true,
+            }
+            if sink.options.order.is_ordered() {
+                topology.ordered.push(name);
             }
             match &sink.target {
                 SinkTarget::Amqp(broker) => topology.brokers.push((name, &broker.settings)),

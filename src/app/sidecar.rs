@@ -26,6 +26,7 @@ use crate::{
     relay::{
         Relay, ShutdownReport, Watermarks, create_cursors,
         lease::Membership,
+        ordered_sinks,
         registry::{
             RegistryCache,
             startup::{self, Activation},
@@ -42,6 +43,7 @@ use crate::{
         access::{self, WriteKind},
         discover,
         registry::{RegistrationRequest, Registry, RegistrySnapshot},
+        server::Hello,
         undeclared_outboxes,
     },
     telemetry::{log::LogThrottle, metrics},
@@ -63,6 +65,7 @@ pub(crate) struct Connections {
 pub(crate) struct Sidecar {
     database: Database,
     streams: Database,
+    is_mongos: bool,
     config: Arc<Config>,
     registry: Registry,
     watermarks: Watermarks,
@@ -94,7 +97,9 @@ impl Sidecar {
         let settings = &config.settings;
         settings.validate("settings")?;
         let is_discovering = config.components.is_empty();
-        preflight::check(database, settings).await?;
+        let server = Hello::fetch(database).await?;
+        preflight::check(database, &server, settings).await?;
+        let is_mongos = server.is_mongos();
         let membership = Membership::new(settings, &connections.membership);
         let registry = Registry::new(database);
         let cache = RegistryCache::open(registry.clone()).await?;
@@ -104,7 +109,8 @@ impl Sidecar {
             unmatched: Mutex::default(),
             database: database.clone(),
             streams: connections.streams.clone(),
-            relay: Relay::start(settings, membership, workers, cache),
+            relay: Relay::start(settings, membership, workers, cache, is_mongos),
+            is_mongos,
             registry,
             new_outbox: Arc::default(),
             attached: Mutex::default(),
@@ -287,7 +293,7 @@ impl Sidecar {
         }
         startup::check_orders(&requests, &snapshot)?;
         for (store, routes) in &outboxes {
-            self.prepare(store).await?;
+            self.prepare(store, routes).await?;
             self.registry
                 .declare(store.collection(), routes.component())
                 .await?;
@@ -410,7 +416,7 @@ impl Sidecar {
             return Ok(None);
         };
         let store = self.store(component);
-        self.prepare(&store).await?;
+        self.prepare(&store, &routes).await?;
         let sinks: Vec<&str> = self.workers().iter().map(|it| &*it.name).collect();
         self.registry
             .mark_discovered(store.collection(), &sinks)
@@ -425,9 +431,13 @@ impl Sidecar {
         Ok(Some((store, Arc::new(routes))))
     }
 
-    /// Checks access and migrates the schema.
-    async fn prepare(&self, store: &Store) -> Result<()> {
+    /// Checks access and sharding, and migrates the schema.
+    async fn prepare(&self, store: &Store, routes: &Routes) -> Result<()> {
         access::check(&self.database, store.collection(), WriteKind::Update).await?;
+        if self.is_mongos {
+            let ordered = ordered_sinks(routes, self.workers());
+            store.check_sharding(ordered.first().copied()).await?;
+        }
         store.ensure_schema(&self.config.settings).await
     }
 

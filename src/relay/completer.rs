@@ -258,6 +258,8 @@ pub(crate) struct PumpTimer {
     pub(super) wakeups: watch::Sender<()>,
     /// The earliest scheduled wakeup.
     pub(super) scheduled: watch::Sender<Option<Instant>>,
+    /// Wakes only the pump for new rows.
+    pub(super) new_rows: tokio::sync::Notify,
 }
 
 impl PumpTimer {

@@ -15,7 +15,8 @@ use bson::Timestamp;
 use crate::store::change_stream::InsertEvent;
 
 /// Returns `true` if a change stream has passed `fence`: it yielded a later `event`, or it is idle
-/// and its `position` has reached the fence.
+/// and its `position` has reached the fence. Behind `mongos`, the fence must come from
+/// [`fence`](crate::store::change_stream::fence).
 fn has_passed(fence: Timestamp, event: Option<&InsertEvent>, position: Option<Timestamp>) -> bool {
     match event {
         Some(inserted) => inserted

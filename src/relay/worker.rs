@@ -46,7 +46,7 @@ use crate::{
     sink::{DynSink, Outcome},
     store::{Attempt, DeliveryUpdate, sanitize_error},
     telemetry::{
-        log::LogThrottle,
+        log::{LogThrottle, TaskErrors},
         metrics::{FailureKind, InFlightGuard, SinkMetrics},
     },
 };
@@ -63,6 +63,8 @@ pub(crate) struct Worker {
     pub(super) jobs: mpsc::UnboundedSender<Job>,
     /// One per outbox if the sink has key order. They report its blocked keys.
     pub(super) sequencers: Mutex<Vec<Weak<Sequencer>>>,
+    /// Why rows cannot be read for this sink.
+    pub(super) source_errors: TaskErrors,
     log_throttle: Mutex<LogThrottle>,
 }
 
@@ -89,6 +91,7 @@ impl Workers {
             limit: InFlightLimit::new(settings),
             jobs,
             sequencers: Mutex::default(),
+            source_errors: TaskErrors::default(),
             log_throttle: Mutex::default(),
         });
         self.workers.push(worker.clone());
@@ -132,7 +135,9 @@ impl Worker {
             .into_iter()
             .chain(of_keys.flatten());
         let issues = issues.map(|issue| (issue.scope, sanitize_error(&issue.reason)));
-        issues.collect()
+        let of_sources = self.source_errors.first();
+        let of_sources = of_sources.map(|error| (IssueScope::Sink, sanitize_error(&error)));
+        issues.chain(of_sources).collect()
     }
 
     /// Processes jobs until `stop` is cancelled, then drains the queued and in-flight ones.

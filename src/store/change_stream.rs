@@ -171,6 +171,13 @@ impl InsertStream {
         })
     }
 
+    /// Returns the error for a stream that responds but has not advanced for `duration`.
+    pub(crate) fn stalled_error(&self, duration: Duration) -> Error {
+        let seconds = duration.as_secs();
+        let message = format!("it has not advanced for {seconds}s; check that every shard is up");
+        self.error(DriverError::custom(message))
+    }
+
     fn error(&self, error: DriverError) -> Error {
         Error::store("reading the change stream", &self.database, error)
     }
@@ -178,13 +185,27 @@ impl InsertStream {
 
 /// Returns a cluster time that is at or after every write majority-committed so far.
 pub(crate) async fn operation_time(database: &Database) -> Result<Timestamp> {
+    Ok(read_clock(database).await?.0)
+}
+
+/// Returns a cluster time that a change stream's position reaches only after the stream has
+/// returned every write majority-committed so far.
+///
+/// On a sharded cluster, several shards can write at the same cluster time, so a stream at that
+/// time may have returned only some of their writes.
+pub(crate) async fn fence(store: &Store) -> Result<Timestamp> {
+    let (mut time, hello) = read_clock(&store.database).await?;
+    time.increment += u32::from(hello.is_mongos());
+    Ok(time)
+}
+
+async fn read_clock(database: &Database) -> Result<(Timestamp, Hello)> {
     let to_error = |error| Error::store("reading the cluster time", database.name(), error);
     let result = tokio::time::timeout(READ_TIMEOUT, Hello::fetch(database)).await;
     let hello = result.map_err(|_| to_error(timeout_error()))??;
     let missing_time = || DriverError::custom("the reply has no operationTime".to_owned());
-    hello
-        .operation_time()
-        .ok_or_else(|| to_error(missing_time()))
+    let time = hello.operation_time();
+    Ok((time.ok_or_else(|| to_error(missing_time()))?, hello))
 }
 
 /// Returns the earliest cluster time that is after every write majority-committed so far.

@@ -62,6 +62,14 @@ impl KeyCounters {
         }
     }
 
+    /// Shards the collection by hashed `_id`, unless it is sharded by `_id` already.
+    #[cfg(feature = "sidecar")]
+    pub(crate) async fn shard(&self) -> Result<()> {
+        Store::new(&self.database, self.counters.name())
+            .shard(None)
+            .await
+    }
+
     /// Increments the counter of `key` in the transaction, and returns the number and the lane.
     pub(crate) async fn increment(
         &self,

@@ -29,8 +29,12 @@ impl Hello {
 
     /// Returns `true` for a replica set or sharded cluster. Both also support change streams.
     pub(crate) fn supports_transactions(&self) -> bool {
-        let is_router = self.0.get_str("msg").is_ok_and(|msg| msg == "isdbgrid");
-        is_router || self.0.contains_key("setName")
+        self.is_mongos() || self.0.contains_key("setName")
+    }
+
+    /// Returns `true` for the router of a sharded cluster.
+    pub(crate) fn is_mongos(&self) -> bool {
+        self.0.get_str("msg").is_ok_and(|msg| msg == "isdbgrid")
     }
 
     /// Returns the server's time in Unix milliseconds.

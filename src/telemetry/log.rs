@@ -33,7 +33,7 @@ impl LogThrottle {
     }
 }
 
-/// The latest error of each relay task that is currently failing. Any entry fails readiness.
+/// The latest error of each relay task that is currently failing.
 #[derive(Clone, Default)]
 pub(crate) struct TaskErrors(watch::Sender<BTreeMap<String, String>>);
 
@@ -47,6 +47,11 @@ impl TaskErrors {
             }
             None => errors.remove(task).is_some(),
         });
+    }
+
+    /// Returns the error of one failing task.
+    pub(crate) fn first(&self) -> Option<String> {
+        self.0.borrow().values().next().cloned()
     }
 
     #[cfg(feature = "sidecar")]

@@ -30,6 +30,9 @@ impl Findings {
         for collection in &ctx.collections {
             let initial_len = self.0.len();
             let name = collection.store.name();
+            if let Err(error) = check_sharding(ctx, collection).await {
+                self.add(Level::Error, &name, error.to_string(), None);
+            }
             if let Err(error) = self.check_rows(ctx, collection).await {
                 self.error(&name, error.to_string(), RETRY_HINT);
             }
@@ -367,6 +370,16 @@ impl Findings {
             }
         }
     }
+}
+
+async fn check_sharding(ctx: &CheckContext<'_>, collection: &OutboxHandle) -> Result<()> {
+    if !ctx.is_mongos {
+        return Ok(());
+    }
+    let ordered = ctx
+        .topology
+        .ordered_sink(&collection.component, &ctx.registry)?;
+    collection.store.check_sharding(ordered.as_deref()).await
 }
 
 /// Returns the warnings and errors that can be derived from `status` without further queries.

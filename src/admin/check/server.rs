@@ -7,12 +7,12 @@ use crate::store::{
     access::{self, WriteKind},
     change_stream::{Collections, InsertStream},
     registry::SinkRecord,
-    server::ClockSkew,
+    server::{ClockSkew, Hello},
 };
 
 impl Findings {
-    /// Returns `false` if the server is unreachable.
-    pub(super) async fn check_server(&mut self, database: &Database) -> bool {
+    /// Returns `None` if the server is unreachable.
+    pub(super) async fn check_server(&mut self, database: &Database) -> Option<Hello> {
         let (hello, skew) = match ClockSkew::measure(database).await {
             Ok(reply) => reply,
             Err(error) => {
@@ -21,11 +21,13 @@ impl Findings {
                     error.to_string(),
                     "check the connection string: hosts, replicaSet, user and password, tls options",
                 );
-                return false;
+                return None;
             }
         };
-        if hello.supports_transactions() {
-            self.ok("mongodb", "connected to a replica set or sharded cluster")
+        if hello.is_mongos() {
+            self.ok("mongodb", "connected to a sharded cluster")
+        } else if hello.supports_transactions() {
+            self.ok("mongodb", "connected to a replica set")
         } else {
             self.error(
                 "mongodb",
@@ -52,7 +54,7 @@ impl Findings {
             let millis = skew.offset_ms.abs().max(1);
             self.ok("clock", format!("within {millis}ms of the server clock"));
         }
-        true
+        Some(hello)
     }
 
     /// Runs the privilege checks that a relay runs at startup.
@@ -68,11 +70,11 @@ impl Findings {
                 ));
             }
         }
-        // Only sidecars watch the whole database.
+        // Only sidecars watch the whole database, and not behind `mongos`.
         let is_embedded = |name| ctx.registry.outbox(name).is_some_and(|it| it.embedded);
         let mut names = ctx.collections.iter().map(|outbox| outbox.name());
         let has_sidecar = ctx.collections.is_empty() || !names.all(is_embedded);
-        if has_sidecar && !ctx.topology.settings.defer {
+        if has_sidecar && !ctx.is_mongos && !ctx.topology.settings.defer {
             let stream = InsertStream::open(database, &Collections::All, &[]).await;
             results.push(access::ensure_authorized(stream));
         }

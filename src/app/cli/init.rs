@@ -1,6 +1,7 @@
 //! The `init` command.
 
 use clap::Args;
+use mongodb::Database;
 use serde_json::json;
 
 use super::{
@@ -14,7 +15,10 @@ use crate::{
     app::config::Config,
     error::Error,
     routing::component::Component,
-    store::{Store, init, keys::KeyCounters, registry::Registry, schema_check::SchemaDrift},
+    store::{
+        Store, init, keys::KeyCounters, registry::Registry, schema_check::SchemaDrift,
+        server::Hello,
+    },
 };
 
 /// Create outbox collections with their indexes, retention and validator.
@@ -31,6 +35,9 @@ pub(super) struct Init {
     /// Also create the key counters, COLLECTION_keys, which the writers of an ordered outbox need
     #[arg(long)]
     ordered: bool,
+    /// Also shard the outboxes by hashed _id, and with --ordered their key counters
+    #[arg(long)]
+    shard: bool,
     /// Also let discovering sidecars take over these outboxes from a retired service that relayed
     /// them itself
     #[arg(long, requires = "collections")]
@@ -45,7 +52,11 @@ impl Init {
         let database = config.connect().await?;
         let retention = config.settings.retention;
         for name in &self.collections {
-            check_outbox_name(name, &config, database.name())?;
+            find_component(name, &config, database.name())?;
+        }
+        if self.shard && !Hello::fetch(&database).await?.is_mongos() {
+            let message = "--shard needs a sharded cluster; connect to mongos, or omit the option";
+            return Err(CliError::Failed(message.into()));
         }
         let mut collections = self.collections.clone();
         if collections.is_empty() || self.target.is_filtered() {
@@ -67,6 +78,9 @@ impl Init {
             if self.ordered {
                 KeyCounters::new(&store).create().await?;
             }
+            if self.shard {
+                self.shard_outbox(&config, &database, collection).await?;
+            }
             // The outbox is ready even if this user may not list collections.
             let drift = store.drift(retention).await;
             let warnings: Vec<_> = drift
@@ -76,6 +90,9 @@ impl Init {
                 .map(|drift| format!("{drift}; {}", drift.remedy(collection)))
                 .collect();
             let mut lines = vec![format!("{collection}: ready")];
+            if self.shard {
+                lines.push(format!("{collection}: sharded by _id"));
+            }
             if self.clear_embedded && Registry::new(&database).clear_embedded(collection).await? {
                 lines.push(format!("{collection}: no longer embedded"));
             }
@@ -85,17 +102,36 @@ impl Init {
         }
         Ok(())
     }
+
+    async fn shard_outbox(
+        &self,
+        config: &Config,
+        database: &Database,
+        collection: &str,
+    ) -> Result<(), Error> {
+        let component = find_component(collection, config, database.name())?;
+        let registry = Registry::new(database).load().await?;
+        let ordered_sink = config.topology().ordered_sink(&component, &registry)?;
+        let store = Store::new(database, collection);
+        store.shard(ordered_sink.as_deref()).await?;
+        if self.ordered {
+            KeyCounters::new(&store).shard().await?;
+        }
+        Ok(())
+    }
 }
 
+/// Returns the component of the outbox called `name`.
+///
 /// Rejects names that are not outboxes. The validator would block writes to any other collection.
-fn check_outbox_name(name: &str, config: &Config, database: &str) -> Result<(), Error> {
+fn find_component(name: &str, config: &Config, database: &str) -> Result<Component, Error> {
     let declared = &config.components;
-    if declared
-        .iter()
-        .any(|component| component.outbox_collection() == name)
-        || Component::from_outbox(database, name).is_some()
+    let component = declared.iter().find(|it| it.outbox_collection() == name);
+    if let Some(component) = component
+        .cloned()
+        .or_else(|| Component::from_outbox(database, name))
     {
-        return Ok(());
+        return Ok(component);
     }
     let suggestion = declared
         .iter()

@@ -13,13 +13,13 @@ use crate::{
 };
 
 /// Fails if the sidecar could not run against `database`.
-pub(super) async fn check(database: &Database, settings: &Settings) -> Result<()> {
-    if !Hello::fetch(database).await?.supports_transactions() {
+pub(super) async fn check(database: &Database, server: &Hello, settings: &Settings) -> Result<()> {
+    if !server.supports_transactions() {
         let reason = "supports neither transactions nor change streams";
         return Err(Error::standalone(database, reason));
     }
     access::check_shared(database).await?;
-    if settings.defer {
+    if settings.defer || server.is_mongos() {
         return Ok(());
     }
     match InsertStream::open(database, &Collections::All, &[]).await {

@@ -29,6 +29,7 @@ use crate::{
     relay::{
         Relay, create_cursors,
         lease::Membership,
+        ordered_sinks,
         registry::{
             RegistryCache, omit_window,
             startup::{self, Activation},
@@ -299,20 +300,21 @@ impl Builder {
     /// # Errors
     ///
     /// - [`Error::Component`] or [`Error::Setting`] if the configuration is invalid.
-    /// - [`Error::Unsupported`] for an ordered sink or `consume_once` on a standalone server.
+    /// - [`Error::Unsupported`] for an ordered sink or `consume_once` on a standalone server,
+    ///   for a shard key other than `_id`, and for commit or audit order on a sharded outbox.
     /// - [`Error::Store`] if MongoDB is unreachable or the user lacks a privilege.
     pub async fn open(mut self) -> Result<Outbox> {
         self.settings.validate("builder")?;
         self.group_handlers()?;
         let routes = self.build_routes()?;
-        let is_transactional = Hello::fetch(&self.database).await?.supports_transactions();
+        let server = Hello::fetch(&self.database).await?;
         // Only `consume_once` handlers subscribe to the context.
         let inbox = match self.context.receiver_count() {
             0 => None,
             _ => Some(Inbox::open(&self.database).await?),
         };
-        let (routes, mode, activation) = if is_transactional {
-            self.start_relay(routes).await?
+        let (routes, mode, activation) = if server.supports_transactions() {
+            self.start_relay(routes, server.is_mongos()).await?
         } else {
             let (routes, mode) = self.start_inline(routes)?;
             (routes, mode, Activation::default())
@@ -483,7 +485,11 @@ impl Builder {
     }
 
     /// Registers the routes and starts the relay. A widened pattern also serves its earlier routes.
-    async fn start_relay(&mut self, mut routes: Routes) -> Result<(Arc<Routes>, Mode, Activation)> {
+    async fn start_relay(
+        &mut self,
+        mut routes: Routes,
+        is_mongos: bool,
+    ) -> Result<(Arc<Routes>, Mode, Activation)> {
         let store = self.store();
         let (collection, registry) = (store.collection(), Registry::new(&self.database));
         access::check(&self.database, collection, WriteKind::Upsert).await?;
@@ -498,6 +504,10 @@ impl Builder {
         startup::complete_routes(&mut routes, collection, &snapshot, &workers.workers);
         let requests = startup::declared_requests(collection, &routes, &workers.workers, settings);
         startup::check_orders(&requests, &snapshot)?;
+        if is_mongos && !requests.is_empty() {
+            let ordered = ordered_sinks(&routes, &workers.workers);
+            store.check_sharding(ordered.first().copied()).await?;
+        }
         if !requests.is_empty() || snapshot.has_sinks(collection) {
             store.ensure_schema(settings).await?;
         } else {
@@ -524,7 +534,7 @@ impl Builder {
             );
         }
         let membership = Membership::new(&self.settings, &self.database);
-        let relay = Relay::start(&self.settings, membership, workers, cache);
+        let relay = Relay::start(&self.settings, membership, workers, cache, is_mongos);
         if !requests.is_empty() {
             relay.start_gauges(false);
         }

@@ -314,7 +314,7 @@ impl FenceTracker {
 mod tests {
     use super::*;
 
-    /// With a busy server or an idle shard, the stream can be empty and still behind.
+    /// With a busy server, the stream can be empty and still behind.
     #[test]
     fn fence_stays_until_stream_reaches_it() {
         let at = |time| Timestamp { time, increment: 1 };

@@ -34,7 +34,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    error::Error,
+    error::{Error, UNAUTHORIZED},
     model::{
         clock::LeaseDeadline,
         retry::{OrderOptions, RetryPolicy},
@@ -43,10 +43,7 @@ use crate::{
     },
     relay::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
     routing::routes::Routes,
-    store::{
-        access,
-        cursors::{Cursor, CursorStore, Phase},
-    },
+    store::cursors::{Cursor, CursorStore, Phase},
     telemetry::{
         log::{LogThrottle, TaskErrors},
         metrics,
@@ -54,7 +51,7 @@ use crate::{
 };
 use delivery::DeliveryLoop;
 
-pub(crate) use start::create_cursors;
+pub(crate) use start::{create_cursors, ordered_sinks};
 #[cfg(feature = "sidecar")]
 pub(crate) use watermarks::Watermarks;
 
@@ -123,9 +120,7 @@ impl OrderedStream {
                     };
                     if let Err(reason) = owner.run(&mut log_throttle).await {
                         self.log_stop(&reason, &mut log_throttle);
-                        if let StopReason::Failed(error) = reason
-                            && let Err(error) = access::ensure_authorized::<()>(Err(error))
-                        {
+                        if let StopReason::Failed(error) = reason {
                             self.set_error(Some(&error));
                         }
                     }
@@ -182,11 +177,14 @@ impl OrderedStream {
             .collect()
     }
 
-    /// Fails readiness because of a missing privilege, or clears that error.
+    /// Reports why the stream is interrupted, or clears that report. Only a missing privilege fails
+    /// readiness, because other sinks may still be delivering.
     fn set_error(&self, error: Option<&Error>) {
         let (collection, sink) = (self.dispatcher.store.name(), self.driver().name());
-        self.errors
-            .set(&format!("stream {collection} to {sink}"), error);
+        let task = format!("stream {collection} to {sink}");
+        self.sink.worker.source_errors.set(&task, error);
+        let unauthorized = error.filter(|error| error.has_code(UNAUTHORIZED));
+        self.errors.set(&task, unauthorized);
     }
 
     /// Records the age of the next undelivered row, or zero if there is none.

@@ -43,10 +43,14 @@ pub(in crate::relay) struct Pump {
 
 /// Polls every interval, and earlier when woken, until cancelled. Polls never overlap.
 pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
-    let (dispatcher, workers): (_, Vec<Arc<Worker>>) = {
+    let (dispatcher, workers, reads_new_rows): (_, Vec<Arc<Worker>>, _) = {
         let pump = pump.lock().await;
         let workers = pump.sinks().map(|sink| sink.worker.clone());
-        (pump.dispatcher.clone(), workers.collect())
+        (
+            pump.dispatcher.clone(),
+            workers.collect(),
+            pump.sink.is_none(),
+        )
     };
     let mut availability: Vec<_> = workers
         .iter()
@@ -57,6 +61,7 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
     let mut wakeups = dispatcher.timer.wakeups.subscribe();
     let mut scheduled = dispatcher.timer.scheduled.subscribe();
     let mut polled_at = tokio::time::Instant::now();
+    let mut has_failed = false;
     loop {
         let wake_at = scheduled
             .borrow_and_update()
@@ -64,6 +69,7 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
         tokio::select! {
             _ = tick.tick() => {}
             _ = wakeups.changed() => {}
+            () = dispatcher.timer.new_rows.notified(), if reads_new_rows && !has_failed => {}
             () = lanes.changed() => {}
             () = any_available(&mut availability) => {}
             () = sleep_until_opt(wake_at) => {}
@@ -78,7 +84,7 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
             .for_each(watch::Receiver::mark_unchanged);
         let mut pump = pump.lock().await;
         tokio::select! {
-            () = pump.poll(&errors) => {}
+            is_ok = pump.poll(&errors) => has_failed = !is_ok,
             // A poll uses the leases it began with. Start over, or a poll that is waiting for a
             // stalled sink would keep the other sinks from using their new ones.
             () = lanes.changed() => dispatcher.timer.wake(),
@@ -89,21 +95,25 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
 }
 
 impl Pump {
-    async fn poll(&mut self, errors: &TaskErrors) {
+    /// Returns `false` if the poll failed.
+    async fn poll(&mut self, errors: &TaskErrors) -> bool {
         let started = Instant::now();
-        let task = format!("poll {} {:?}", self.dispatcher.store.name(), self.sink);
-        match self.run_once().await {
+        let result = self.run_once().await;
+        match &result {
+            Ok(0) => {}
             Ok(rows) => {
-                errors.set(&task, None);
-                if rows > 0 {
-                    tracing::debug!(rows, sink = self.sink.as_deref(), took = ?started.elapsed(), "polled due rows");
-                }
+                tracing::debug!(rows, sink = self.sink.as_deref(), took = ?started.elapsed(), "polled due rows");
             }
             Err(error) => {
                 tracing::warn!(%error, "polling the outbox failed, retrying at the next interval");
-                errors.set(&task, Some(&error));
             }
         }
+        let task = format!("poll {} {:?}", self.dispatcher.store.name(), self.sink);
+        errors.set(&task, result.as_ref().err());
+        for sink in self.sinks() {
+            sink.worker.source_errors.set(&task, result.as_ref().err());
+        }
+        result.is_ok()
     }
 
     fn sinks(&self) -> impl Iterator<Item = &Arc<SinkHandle>> {

@@ -5,7 +5,7 @@
 //! interval and then reads the cluster time as a fence. Once the stream passes the fence, the
 //! delivery loop handles the listed rows that are still outstanding.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bson::{Bson, RawDocument, Timestamp};
 use tokio::{
@@ -30,6 +30,10 @@ use crate::{
 
 /// Clock skew between writers and MongoDB beyond which a backlog row may be delivered twice.
 const MAX_SKEW_MS: i64 = 60_000;
+
+/// How long the stream may stay empty without advancing, while rows are waiting for it. Even an
+/// idle shard writes to its oplog every 20 seconds.
+const STALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 const MAX_DEDUP_ROWS: usize = 100_000;
 
@@ -116,13 +120,12 @@ impl OrderedStream {
         let (mut scan, mut next_scan) = (None, Instant::now());
         // Outstanding rows, and the fence that was read after listing them.
         let mut fenced: Option<(Vec<RowId>, Timestamp)> = None;
+        let mut last_advance = (None, Instant::now());
         loop {
             if fenced.is_none() && next_scan <= Instant::now() {
                 let result = scan.get_or_insert_with(new_scan).next_row_ids().await;
                 match result {
-                    Ok(Some(rows)) => {
-                        fenced = Some((rows, change_stream::operation_time_for(store).await?))
-                    }
+                    Ok(Some(rows)) => fenced = Some((rows, change_stream::fence(store).await?)),
                     result => {
                         if let Err(error) = result {
                             tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
@@ -138,6 +141,11 @@ impl OrderedStream {
                 Err(error) => return Err(classify(error, stream.is_closed)),
             };
             let position = stream.cluster_time();
+            if inserted.is_some() || fenced.is_none() || position != last_advance.0 {
+                last_advance = (position, Instant::now());
+            } else if last_advance.1.elapsed() >= STALL_TIMEOUT {
+                return Err(stream.stalled_error(STALL_TIMEOUT).into());
+            }
             let reached =
                 fenced.take_if(|(_, fence)| has_passed(*fence, inserted.as_ref(), position));
             if let Some((passed_rows, _)) = reached {

@@ -43,7 +43,7 @@ pub(crate) async fn create_cursors(
 }
 
 /// Returns the names of the ordered `sinks` that have one of `routes`.
-pub(super) fn ordered_sinks<'a>(routes: &Routes, sinks: &'a [Arc<Worker>]) -> Vec<&'a str> {
+pub(crate) fn ordered_sinks<'a>(routes: &Routes, sinks: &'a [Arc<Worker>]) -> Vec<&'a str> {
     let ordered = sinks.iter().filter(|sink| sink.options.order.is_ordered());
     let names = ordered.map(|sink| &*sink.name);
     names
