@@ -18,6 +18,7 @@ nav:
   - Configuration: configuration.md
   - Deployment: deployment.md
   - Scaling: scaling.md
+  - Sharded clusters: sharding.md
   - Operations: operations.md
   - Console: console.md
   - Performance: performance.md
