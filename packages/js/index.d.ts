@@ -85,10 +85,12 @@ export class Outbox {
    * `order = "key"`. The key is a named event's `key`, or a change's `after._id`. Transactions that
    * emit for the same key conflict and are retried. The counters are stored in `<outbox>_keys`.
    * Defaults to false.
+   * @param options.idField The field of `after` that is the ordering key of a change. It should match
+   * the first of the relay's `entity_fields`. Defaults to `_id`.
    * @throws TypeError if `collection` is not a string.
    * @throws Error if MongoDB is a standalone server, which does not support transactions.
    */
-  static open(db: Db | MongooseConnection<any>, collection: string, options?: { outbox?: string; ordered?: boolean }): Promise<Outbox>
+  static open(db: Db | MongooseConnection<any>, collection: string, options?: { outbox?: string; ordered?: boolean; idField?: string }): Promise<Outbox>
 
   /**
    * Writes an event in the session's transaction. It is delivered only if the transaction commits.

@@ -57,8 +57,8 @@ function validateNotBefore(notBefore) {
 }
 
 /** Returns the event's ordering key, or undefined if it has none. */
-function orderingKey(event) {
-  const [field, value] = 'name' in event ? ['key', event.key] : ['after._id', event.state._id]
+function orderingKey(event, idField) {
+  const [field, value] = 'name' in event ? ['key', event.key] : [`after.${idField}`, event.state[idField]]
   if (value == null) return undefined
   const key = formatKey(unwrap(value))
   if (isShortString(key, MAX_KEY_BYTES)) return key

@@ -29,17 +29,19 @@ class Outbox {
   #db
   /** The sequence counters, or undefined if the outbox is not ordered. */
   #counters
+  #idField
   #cancelMarginMs
 
-  constructor(db, rows, counters) {
+  constructor(db, rows, counters, idField) {
     this.#db = db
     this.rows = rows
     this.#counters = counters
+    this.#idField = idField
   }
 
-  static async open(source, collection, { outbox = `${collection}_outbox`, ordered = false, ...rest } = {}) {
+  static async open(source, collection, { outbox = `${collection}_outbox`, ordered = false, idField = '_id', ...rest } = {}) {
     const [unknown] = Object.keys(rest)
-    if (unknown) throw new TypeError(`Outbox.open has no option ${unknown}. Its options are outbox and ordered`)
+    if (unknown) throw new TypeError(`Outbox.open has no option ${unknown}. Its options are outbox, ordered and idField`)
     // Otherwise a Collection argument would silently create '[object Object]_outbox'.
     if (typeof collection !== 'string') {
       throw new TypeError(`Outbox.open expects a collection name, such as 'orders', but it is ${describe(collection)}`)
@@ -47,7 +49,7 @@ class Outbox {
     const { db } = await openDatabase(source)
     const rows = await ensureCollection(db, outbox)
     const counters = ordered ? await ensureCollection(db, `${outbox}_keys`) : undefined
-    return new Outbox(db, rows, counters)
+    return new Outbox(db, rows, counters, idField)
   }
 
   async emit(session, input = {}) {
@@ -67,7 +69,7 @@ class Outbox {
       row.notBefore = validateNotBefore(notBefore)
       if (notBefore.getTime() > row.pending) row.pending = BigInt(notBefore.getTime())
     }
-    const key = this.#counters && !row.notBefore ? orderingKey(row.event) : undefined
+    const key = this.#counters && !row.notBefore ? orderingKey(row.event, this.#idField) : undefined
 
     if (id != null && (await this.#isDuplicate(session, row))) return id
     if (key) Object.assign(row, await this.#nextSequence(session, key))

@@ -65,3 +65,9 @@ test('duplicate, rejected and scheduled events take no sequence number', async (
   assert.equal((await emitRow(outbox, event)).seq, 2)
   assert.equal(await outbox.rows.countDocuments({ key: { $exists: false }, seq: { $exists: false } }), 1)
 })
+
+test('idField names the key of a change', async () => {
+  const outbox = await Outbox.open(db, 'renamed', { ordered: true, idField: 'id' })
+  const row = await emitRow(outbox, { before: null, after: { _id: 'stored', id: 'a' } })
+  assert.equal(row.key, 'a')
+})

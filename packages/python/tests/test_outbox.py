@@ -217,6 +217,11 @@ class Emit(Writer):
 class Ordered(Writer):
     ordered = True
 
+    async def test_id_field_names_the_key_of_a_change(self):
+        self.outbox = await self.call(self.Outbox.open, self.db, "orders", ordered=True, id_field="id")
+        await self.emit(before=None, after={"_id": "stored", "id": "a"})
+        self.assertEqual([row["key"] for row in await self.rows()], ["a"])
+
     async def test_native_uuid_is_a_key(self):
         key = uuid4()
         await self.emit("placed", key=key)

@@ -40,15 +40,24 @@ _NAMESPACE_EXISTS = 48
 class Outbox:
     """Writes events inside your transactions. With an `AsyncMongoClient`, use `AsyncOutbox`."""
 
-    def __init__(self, rows: Collection[Any], keys: Collection[Any] | None = None) -> None:
+    def __init__(self, rows: Collection[Any], keys: Collection[Any] | None = None, id_field: str = "_id") -> None:
         self.rows = rows
         """The outbox collection."""
         self.keys = keys
         """The collection with one counter per key, or None if the outbox is not ordered."""
+        self._id_field = id_field
         self._limit_seconds: int | None = None
 
     @classmethod
-    def open(cls, db: Database[Any], collection: str, *, outbox: str | None = None, ordered: bool = False) -> Outbox:
+    def open(
+        cls,
+        db: Database[Any],
+        collection: str,
+        *,
+        outbox: str | None = None,
+        ordered: bool = False,
+        id_field: str = "_id",
+    ) -> Outbox:
         """Opens the outbox for a collection, creating it if needed.
 
         Call this once at startup, outside any transaction.
@@ -61,6 +70,8 @@ class Outbox:
                 them in commit order. Every writer of the outbox must set it. The counters are
                 stored in `<outbox>_keys` and must never be deleted. Concurrent transactions that
                 emit for the same key conflict, and `with_transaction` retries them.
+            id_field: The field of `after` that is the ordering key of a change. It should match the
+                first of the relay's `entity_fields`.
 
         Raises:
             RuntimeError: MongoDB is a standalone server, which does not support transactions.
@@ -76,7 +87,7 @@ class Outbox:
         keys = db[f"{name}_keys"]
         with _ignore_exists_or_unauthorized():
             db.create_collection(keys.name, check_exists=False)
-        return cls(db[name], keys)
+        return cls(db[name], keys, id_field)
 
     @overload
     def emit(
@@ -131,8 +142,8 @@ class Outbox:
         event. If OpenTelemetry is installed, the current trace context is added. Explicit headers
         take precedence.
 
-        In an ordered outbox, the ordering key is `key`, or the `_id` of `after`. It must be a string
-        of 1 to 255 bytes, an ObjectId, a UUID or an integer. An event without one is unordered.
+        In an ordered outbox, the ordering key is `key`, or the `id_field` of `after`. It must be a
+        string of 1 to 255 bytes, an ObjectId, a UUID or an integer. An event without one is unordered.
 
         `id` (a string of 1 to 255 bytes, a UUID or an ObjectId) makes the call idempotent: while the
         outbox retains a row with that id and the same event, nothing is written. The comparison
@@ -160,7 +171,8 @@ class Outbox:
             if stored := rows.find_one({"_id": row["_id"]}, {"event": True}, session=session):
                 require_same_event(id, row, stored, self.rows.name)
                 return id
-        if self.keys is not None and not_before is None and (key := ordering_key(event, self.rows.codec_options)):
+        codec = self.rows.codec_options
+        if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
             counter = self.keys.find_one_and_update({"_id": key}, **_increment(row["lane"]), session=session)
             assert counter is not None  # an upsert always returns a document
             row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
@@ -209,16 +221,25 @@ class Outbox:
 class AsyncOutbox:
     """`Outbox` for services with an `AsyncMongoClient`."""
 
-    def __init__(self, rows: AsyncCollection[Any], keys: AsyncCollection[Any] | None = None) -> None:
+    def __init__(
+        self, rows: AsyncCollection[Any], keys: AsyncCollection[Any] | None = None, id_field: str = "_id"
+    ) -> None:
         self.rows = rows
         """The outbox collection."""
         self.keys = keys
         """The collection with one counter per key, or None if the outbox is not ordered."""
+        self._id_field = id_field
         self._limit_seconds: int | None = None
 
     @classmethod
     async def open(
-        cls, db: AsyncDatabase[Any], collection: str, *, outbox: str | None = None, ordered: bool = False
+        cls,
+        db: AsyncDatabase[Any],
+        collection: str,
+        *,
+        outbox: str | None = None,
+        ordered: bool = False,
+        id_field: str = "_id",
     ) -> AsyncOutbox:
         """See `Outbox.open`."""
         require_async(db, "Outbox")
@@ -231,7 +252,7 @@ class AsyncOutbox:
         keys = db[f"{name}_keys"]
         with _ignore_exists_or_unauthorized():
             await db.create_collection(keys.name, check_exists=False)
-        return cls(db[name], keys)
+        return cls(db[name], keys, id_field)
 
     @overload
     async def emit(
@@ -281,7 +302,8 @@ class AsyncOutbox:
             if stored := await rows.find_one({"_id": row["_id"]}, {"event": True}, session=session):
                 require_same_event(id, row, stored, self.rows.name)
                 return id
-        if self.keys is not None and not_before is None and (key := ordering_key(event, self.rows.codec_options)):
+        codec = self.rows.codec_options
+        if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
             counter = await self.keys.find_one_and_update({"_id": key}, **_increment(row["lane"]), session=session)
             assert counter is not None  # an upsert always returns a document
             row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])

@@ -101,9 +101,12 @@ def encode_id(row_id: object) -> Any:
     )
 
 
-def ordering_key(event: Document, codec: CodecOptions[Any]) -> str | None:
+def ordering_key(event: Document, id_field: str, codec: CodecOptions[Any]) -> str | None:
     """Returns the string form of the event's key, which is the same in every language."""
-    field, value = ("key", event["key"]) if "name" in event else ("the _id of after", event["state"].get("_id"))
+    if "name" in event:
+        field, value = "key", event["key"]
+    else:
+        field, value = f"the {id_field} of after", event["state"].get(id_field)
     # Use the value as it is stored, after custom type encoders have run.
     value = bson.decode(bson.encode({"key": value}, codec_options=codec), LOSSLESS)["key"]
     if value is None:
