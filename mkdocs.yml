@@ -21,4 +21,5 @@ nav:
   - Sharded clusters: sharding.md
   - Operations: operations.md
   - Console: console.md
+  - Toa compatibility: toa.md
   - Performance: performance.md

@@ -18,6 +18,7 @@ use mongodb::Database;
 use crate::{
     error::{Error, Result},
     model::{
+        entity_fields::EntityFields,
         settings::{Settings, mask_uris},
         sink::AMQP,
     },
@@ -39,6 +40,8 @@ pub(crate) struct Topology<'a> {
     pub(crate) settings: &'a Settings,
     /// Declared components. If there are none, outboxes are discovered.
     pub(crate) components: &'a [Component],
+    /// The entity fields of discovered outboxes.
+    pub(crate) entity_fields: &'a EntityFields,
     /// Whether the default sink gets the labels that `TOA_EVENTS_*` selects. Assumed if no sink is
     /// configured.
     pub(crate) has_default_routes: bool,
@@ -61,10 +64,12 @@ impl Topology<'_> {
         component: &Component,
         registry: &RegistrySnapshot,
     ) -> Result<Routes> {
-        let aliases = match component.origin {
-            Origin::Discovered => registry.aliases(&component.outbox_collection()),
-            Origin::Declared { .. } => &[],
-        };
+        let mut component = component.clone();
+        let mut aliases: &[String] = &[];
+        if matches!(component.origin, Origin::Discovered) {
+            aliases = registry.aliases(&component.outbox_collection());
+            component = component.entity_fields(self.entity_fields.clone());
+        }
         let consumed = if self.has_default_routes {
             self.settings.events.get(&component.events_env_var())
         } else {

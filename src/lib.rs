@@ -99,6 +99,7 @@ pub use client::{
 pub use error::{AsStdError, BoxError, Error, Result};
 pub use model::{
     backlog_limit::BacklogLimit,
+    entity_fields::EntityFields,
     lane::LANES,
     rate_limit::RateLimit,
     retention::Retention,

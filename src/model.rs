@@ -3,6 +3,7 @@
 pub(crate) mod backlog_limit;
 pub(crate) mod canonical;
 pub(crate) mod clock;
+pub(crate) mod entity_fields;
 pub(crate) mod extended_json;
 pub(crate) mod lane;
 pub(crate) mod lock;

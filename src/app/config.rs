@@ -62,9 +62,12 @@ impl Config {
         let settings = Settings::load(&layer)?;
         let tables: Tables = layer.deserialize()?;
         let root = Section::root(&layer);
-        let (components, sources) = component::build_all(&tables.component, &root, &settings)?;
+        let process = ProcessConfig::load(&layer)?;
+        let fields = &process.entity_fields;
+        let (components, sources) =
+            component::build_all(&tables.component, &root, &settings, fields)?;
         Ok(Self {
-            process: ProcessConfig::load(&layer)?,
+            process,
             sinks: sinks::build_all(&tables.sink, &root, &components, &settings)?,
             settings,
             components,
@@ -78,6 +81,7 @@ impl Config {
         let mut topology = Topology {
             settings: &self.settings,
             components: &self.components,
+            entity_fields: &self.process.entity_fields,
             has_default_routes: self.sinks.is_empty(),
             sinks: Vec::new(),
             brokers: Vec::new(),

@@ -339,7 +339,7 @@ impl Outbox {
         if !self.inner.component.ordered || row.not_before.is_some() {
             return Ok(None);
         }
-        ordering_key(row.event.entity_id())
+        ordering_key(&row.event.entity_id(self.inner.component.fields()))
             .map_err(|reason| self.encode_error("the ordering key", reason))
     }
 

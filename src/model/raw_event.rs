@@ -17,6 +17,7 @@ use bson::{
 };
 
 use super::{
+    entity_fields::EntityFields,
     lock::lock,
     row::{Change, EventData, EventKind, NamedEvent, event_name_error},
 };
@@ -30,7 +31,6 @@ pub(crate) struct RawEvent {
     fields: RawDocumentBuf,
     /// `None` for an entity change.
     name: Option<Arc<str>>,
-    entity_id: Bson,
     headers: Document,
     size: usize,
     /// Shared by the live [`Decoded`] handles.
@@ -95,15 +95,10 @@ impl RawEvent {
         name: Option<&str>,
         headers: Option<&RawDocument>,
     ) -> Result<Self, BsonError> {
-        let entity_id = match get(&fields, "state") {
-            RawBsonRef::Document(state) => get(state, "_id"),
-            _ => get(&fields, "key"),
-        };
         let headers_size = headers.map_or(0, |headers| headers.as_bytes().len());
         let headers = headers.map(Document::try_from).transpose()?;
         Ok(Self {
             name: name.map(Arc::from),
-            entity_id: entity_id.try_into()?,
             headers: headers.unwrap_or_default(),
             size: fields.as_bytes().len() + headers_size * DECODED_SIZE_FACTOR,
             fields,
@@ -124,8 +119,14 @@ impl RawEvent {
         self.name.as_ref()
     }
 
-    pub(crate) fn entity_id(&self) -> &Bson {
-        &self.entity_id
+    /// Returns the identity of the changed entity or the key of a named event, or null.
+    pub(crate) fn entity_id(&self, names: &EntityFields) -> Bson {
+        let id = match get(&self.fields, "state") {
+            RawBsonRef::Document(state) => get(state, &names.id),
+            _ => get(&self.fields, "key"),
+        };
+        // The conversion cannot fail, because the event was validated.
+        Bson::try_from(id).unwrap_or_default()
     }
 
     pub(crate) fn headers(&self) -> &Document {
@@ -155,10 +156,10 @@ impl RawEvent {
         get(&self.fields, "origin").as_document().is_some()
     }
 
-    /// Returns `true` if the new state has a `_deleted` field that is not null or `false`.
-    pub(crate) fn is_deleted(&self) -> bool {
+    /// Returns `true` if the new state has a deletion field that is not null or `false`.
+    pub(crate) fn is_deleted(&self, names: &EntityFields) -> bool {
         let state = get(&self.fields, "state").as_document();
-        let flag = state.map_or(RawBsonRef::Null, |state| get(state, "_deleted"));
+        let flag = state.map_or(RawBsonRef::Null, |state| get(state, &names.deleted));
         !matches!(flag, RawBsonRef::Null | RawBsonRef::Boolean(false))
     }
 

@@ -14,7 +14,7 @@ use super::{lane::LANES, raw_event::RawEvent};
 pub struct Change {
     /// The complete entity before the change, or `None` if it was just created.
     pub origin: Option<Document>,
-    /// The entity after the change, including `_version`.
+    /// The entity after the change, including its [version](crate::EntityFields).
     pub state: Document,
     /// Extra data that the operation attached to the event. Not stored in the entity.
     pub trailers: Bson,
@@ -119,14 +119,6 @@ impl EventData {
                 "payload": named.payload,
                 "key": named.key,
             },
-        }
-    }
-
-    #[cfg(any(test, feature = "sidecar"))]
-    pub(crate) fn entity_id(&self) -> &Bson {
-        match self {
-            Self::Change(change) => change.state.get("_id").unwrap_or(&Bson::Null),
-            Self::Named(named) => &named.key,
         }
     }
 }

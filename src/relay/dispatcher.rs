@@ -154,7 +154,7 @@ impl Dispatcher {
     pub(super) fn offer(&self, row: &Row, attempts: &Attempts, is_polled: bool) -> RouteSet {
         let mut taken = RouteSet::default();
         for (sequencer, routes) in self.sequencers_for(attempts) {
-            sequencer.offer(row, is_polled);
+            sequencer.offer(row, &self.routes.entity_fields, is_polled);
             if row.sequence.is_some() {
                 taken = taken.union(routes);
             }

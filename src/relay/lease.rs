@@ -199,7 +199,7 @@ impl Leases {
             collection: collection.to_owned(),
             routes: routes.ids(RouteSet::all()),
             orders: routes.list.iter().map(|route| route.order).collect(),
-            declaration: routes.declaration.clone(),
+            declaration: routes.digest(),
             served: Mutex::default(),
             lanes,
         };

@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     error::{BoxError, Error, Result},
-    model::{canonical, route::NAMED_PREFIX, row::event_name_error, sink::AMQP},
+    model::{entity_fields::EntityFields, route::NAMED_PREFIX, row::event_name_error, sink::AMQP},
     routing::{
         label::{
             Encoding, Label,
@@ -17,7 +17,7 @@ use crate::{
         },
         message::{LABEL_PLACEHOLDER, Message, MessageType},
         redact::Redact,
-        routes::{Route, Routes},
+        routes::{Route, Routes, short_digest},
     },
 };
 
@@ -100,6 +100,16 @@ impl Component {
         self
     }
 
+    /// Sets the names of the entity's identity, version and deletion fields. Defaults to `_id`,
+    /// `_version` and `_deleted`.
+    ///
+    /// Rows do not store the names, so every instance that writes or relays the outbox must use
+    /// the same ones.
+    pub fn entity_fields(mut self, fields: EntityFields) -> Self {
+        self.message_defaults.entity_fields = fields;
+        self
+    }
+
     /// Sets the labels for entity changes: at most 64, with unique names.
     ///
     /// Defaults to [`Label::defaults`]. [Named events](crate::Event::named) need no label.
@@ -163,11 +173,11 @@ impl Component {
     /// Numbers the events of each key in commit order, which sinks with
     /// [key order](crate::SinkOptions::key_order) need. Defaults to `false`.
     ///
-    /// The key is the [`key`](crate::Event::key) of a named event, or the `_id` of a changed
-    /// entity. It must be a string of 1 to 255 bytes, an ObjectId, a UUID or an integer. Otherwise,
-    /// emitting fails with [`Error::Unencodable`]. Keys are compared as text, so `7` and `"7"` are
-    /// the same. Events without a key and [scheduled](crate::Event::not_before) events are not
-    /// numbered.
+    /// The key is the [`key`](crate::Event::key) of a named event, or the
+    /// [identity](EntityFields) of a changed entity, by default its `_id`. It must be a string of 1
+    /// to 255 bytes, an ObjectId, a UUID or an integer. Otherwise, emitting fails with
+    /// [`Error::Unencodable`]. Keys are compared as text, so `7` and `"7"` are the same. Events
+    /// without a key and [scheduled](crate::Event::not_before) events are not numbered.
     ///
     /// Each numbered event costs one more request, which increments the key's counter in the
     /// collection `<outbox>_keys`. Concurrent transactions on one key conflict and are retried.
@@ -254,6 +264,7 @@ impl Component {
             "name": self.name,
             "collection": self.entity_collection(),
             "outbox": self.outbox_collection(),
+            "entity_fields": self.fields().to_string(),
             "encoding": self.message_defaults.encoding.name(),
             "exchange": self.message_defaults.exchange,
             "exchange_type": self.message_defaults.exchange_type.name(),
@@ -267,6 +278,10 @@ impl Component {
 
     pub(crate) fn id(&self) -> String {
         format!("{}.{}", self.namespace, self.name)
+    }
+
+    pub(crate) fn fields(&self) -> &EntityFields {
+        &self.message_defaults.entity_fields
     }
 
     pub(crate) fn events_env_var(&self) -> String {
@@ -291,6 +306,7 @@ impl Component {
         Ok(Routes {
             list: self.consumed_routes(consumed),
             declaration: self.digest(),
+            entity_fields: self.fields().clone(),
         })
     }
 
@@ -313,7 +329,7 @@ impl Component {
             return None;
         };
         let text = format!("{}{expressions}", self.to_json());
-        Some(hex::encode(&canonical::digest(text.as_bytes())[..4]))
+        Some(short_digest(&text))
     }
 
     /// Returns the [routes](Self::sink_routes) that match under this component's name or one of its
@@ -482,11 +498,18 @@ impl Component {
                 self.labels.len()
             ));
         }
-        if let Some((path, problem)) = Redact::find_invalid(&self.redactions) {
+        let fields = self.fields();
+        if !fields.is_valid() {
+            let expected = EntityFields::EXPECTED;
+            return invalid(format!(
+                "invalid entity fields \"{fields}\": expected {expected}"
+            ));
+        }
+        if let Some((path, problem)) = Redact::find_invalid(&self.redactions, fields) {
             return invalid(format!("{path:?} cannot be redacted: {problem}"));
         }
         if self.ordered
-            && let Some(path) = Redact::find_key_removal(&self.redactions)
+            && let Some(path) = Redact::find_key_removal(&self.redactions, fields)
         {
             return invalid(format!(
                 "{path:?} cannot be removed: an ordered outbox needs it as the key; hash it instead"
@@ -645,6 +668,29 @@ mod tests {
                 (None, None),
                 "{pattern}"
             );
+        }
+    }
+
+    #[test]
+    fn entity_fields_are_part_of_the_digest() {
+        let fields = EntityFields::new("id", "VERSION", "DELETED");
+        let digest = |component: &Component| component.broker_routes(None).unwrap().digest();
+        let discovered = Component::from_outbox("tea", "tea_pots_outbox").unwrap();
+        for default in [pots(), discovered] {
+            let renamed = default.clone().entity_fields(fields.clone());
+            assert_ne!(digest(&renamed), digest(&default));
+        }
+    }
+
+    #[test]
+    fn redaction_protects_the_configured_entity_fields() {
+        let fields = EntityFields::new("id", "VERSION", "DELETED");
+        let pots = pots().entity_fields(fields).ordered(true);
+        let without = |path: &str| pots.clone().redact([Redact::remove(path)]);
+        assert!(error(&without("state.id"), None).contains("hash it instead"));
+        assert!(error(&without("state.DELETED"), None).contains("deletion field"));
+        for path in ["state._id", "state._deleted"] {
+            without(path).broker_routes(None).unwrap();
         }
     }
 

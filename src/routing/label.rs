@@ -13,6 +13,7 @@ use bson::Bson;
 use crate::{
     error::BoxError,
     model::{
+        entity_fields::EntityFields,
         raw_event::RawEvent,
         row::{Change, EventData},
     },
@@ -24,8 +25,8 @@ pub use encoding::Encoding;
 #[cfg(any(feature = "amqp", feature = "http"))]
 pub(crate) use encoding::to_text;
 
-type ConditionFn = dyn Fn(&RawEvent) -> Result<bool, BoxError> + Send + Sync;
-type PayloadFn = dyn Fn(&RawEvent) -> Result<Option<Bson>, BoxError> + Send + Sync;
+type ConditionFn = dyn Fn(&RawEvent, &EntityFields) -> Result<bool, BoxError> + Send + Sync;
+type PayloadFn = dyn Fn(&RawEvent, &EntityFields) -> Result<Option<Bson>, BoxError> + Send + Sync;
 pub(crate) type AddressFn = dyn Fn(&Message) -> Result<Address, BoxError> + Send + Sync;
 
 /// A name under which entity changes are published, with a condition and a payload.
@@ -58,8 +59,8 @@ impl Label {
     pub fn new(name: impl Into<Cow<'static, str>>) -> Self {
         Self {
             name: name.into(),
-            condition: Arc::new(|_| Ok(true)),
-            payload: Arc::new(|_| Ok(None)),
+            condition: Arc::new(|_, _| Ok(true)),
+            payload: Arc::new(|_, _| Ok(None)),
             exchange: None,
             exchange_type: None,
             address: None,
@@ -68,23 +69,26 @@ impl Label {
 
     /// Returns the `created` label, which matches if the entity did not exist before.
     pub fn created() -> Self {
-        Self::built_in("created", |event| !event.has_origin())
+        Self::built_in("created", |event, _| !event.has_origin())
     }
 
     /// Returns the `updated` label, which matches if the entity existed and is not deleted.
     pub fn updated() -> Self {
-        Self::built_in("updated", |event| event.has_origin() && !event.is_deleted())
+        Self::built_in("updated", |event, fields| {
+            event.has_origin() && !event.is_deleted(fields)
+        })
     }
 
-    /// Returns the `deleted` label, which matches if `_deleted` is set and not null or `false`.
+    /// Returns the `deleted` label, which matches if the [deletion field](EntityFields), by default
+    /// `_deleted`, is set and not null or `false`.
     pub fn deleted() -> Self {
         Self::built_in("deleted", RawEvent::is_deleted)
     }
 
     /// Creates a label whose condition does not decode the change.
-    fn built_in(name: &'static str, condition: fn(&RawEvent) -> bool) -> Self {
+    fn built_in(name: &'static str, condition: fn(&RawEvent, &EntityFields) -> bool) -> Self {
         Self {
-            condition: Arc::new(move |event| Ok(condition(event))),
+            condition: Arc::new(move |event, fields| Ok(condition(event, fields))),
             ..Self::new(name)
         }
     }
@@ -96,7 +100,7 @@ impl Label {
 
     /// Returns `created`, `updated` and `deleted`.
     ///
-    /// Exactly one matches each change, unless the entity is created with `_deleted` already set.
+    /// Exactly one matches each change, unless the entity is already deleted when created.
     pub fn defaults() -> [Self; 3] {
         [Self::created(), Self::updated(), Self::deleted()]
     }
@@ -106,7 +110,7 @@ impl Label {
         mut self,
         condition: impl Fn(&Change) -> Result<bool, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.condition = Arc::new(move |event: &RawEvent| match &*event.decoded() {
+        self.condition = Arc::new(move |event: &RawEvent, _: &_| match &*event.decoded() {
             EventData::Change(change) => condition(change),
             EventData::Named(_) => Ok(false),
         });
@@ -118,7 +122,7 @@ impl Label {
         mut self,
         payload: impl Fn(&Change) -> Result<Bson, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.payload = Arc::new(move |event: &RawEvent| match &*event.decoded() {
+        self.payload = Arc::new(move |event: &RawEvent, _: &_| match &*event.decoded() {
             EventData::Change(change) => payload(change).map(Some),
             EventData::Named(_) => Ok(None),
         });
@@ -151,12 +155,20 @@ impl Label {
         &self.name
     }
 
-    pub(crate) fn matches(&self, event: &RawEvent) -> Result<bool, BoxError> {
-        catch_panic(|| (self.condition)(event))
+    pub(crate) fn matches(
+        &self,
+        event: &RawEvent,
+        fields: &EntityFields,
+    ) -> Result<bool, BoxError> {
+        catch_panic(|| (self.condition)(event, fields))
     }
 
-    pub(crate) fn render_payload(&self, event: &RawEvent) -> Result<Option<Bson>, BoxError> {
-        catch_panic(|| (self.payload)(event))
+    pub(crate) fn render_payload(
+        &self,
+        event: &RawEvent,
+        fields: &EntityFields,
+    ) -> Result<Option<Bson>, BoxError> {
+        catch_panic(|| (self.payload)(event, fields))
     }
 }
 
@@ -187,7 +199,9 @@ mod tests {
     use super::*;
 
     fn is_match(label: &Label, event: &Change) -> bool {
-        label.matches(&event.clone().into()).unwrap()
+        label
+            .matches(&event.clone().into(), &EntityFields::default())
+            .unwrap()
     }
 
     #[test]
@@ -229,8 +243,9 @@ mod tests {
         let panicking = Label::new("panicking").when(|_| panic!("no tea"));
         for (label, text) in [(failing, "no kettle"), (panicking, "panicked: no tea")] {
             let change = RawEvent::from(Change::created(doc! {}));
-            let payload = |_| label.render_payload(&change);
-            let result = label.matches(&change).and_then(payload);
+            let fields = EntityFields::default();
+            let payload = |_| label.render_payload(&change, &fields);
+            let result = label.matches(&change, &fields).and_then(payload);
             assert_eq!(result.unwrap_err().to_string(), text);
         }
     }

@@ -1,6 +1,9 @@
 //! An event rendered for one sink.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
 
 use bson::{Bson, Document, RawBson};
 use serde::de::DeserializeOwned;
@@ -16,6 +19,7 @@ use crate::{
     error::BoxError,
     model::{
         clock::LeaseDeadline,
+        entity_fields::EntityFields,
         row::{Change, Date, Row},
     },
 };
@@ -31,6 +35,8 @@ pub struct Message {
     pub(crate) payload: Option<Arc<RawBson>>,
     pub(crate) body: Arc<[u8]>,
     pub(crate) message_type: Arc<MessageType>,
+    /// Decoded on first use.
+    pub(crate) entity_id: OnceLock<Box<Bson>>,
     pub(crate) attempt: u32,
     pub(crate) is_replay: bool,
     pub(crate) position: Option<Arc<str>>,
@@ -54,9 +60,12 @@ impl Message {
         &self.message_type.component
     }
 
-    /// Returns the `_id` of the changed entity or the key of a named event, or null if it has none.
+    /// Returns the [identity](EntityFields) of the changed entity, by default its `_id`, or the key
+    /// of a named event. Returns null if it has none.
     pub fn entity_id(&self) -> &Bson {
-        self.row.event.entity_id()
+        let fields = &self.message_type.entity_fields;
+        self.entity_id
+            .get_or_init(|| Box::new(self.row.event.entity_id(fields)))
     }
 
     /// Returns the ordering key, or `None` if the row has no [sequence number](Self::sequence).
@@ -221,6 +230,7 @@ pub(crate) struct MessageType {
     pub(crate) address: Option<AddressRule>,
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) cloud_events: bool,
+    pub(crate) entity_fields: EntityFields,
 }
 
 impl MessageType {

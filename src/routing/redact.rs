@@ -7,10 +7,9 @@ use ring::hmac;
 
 use crate::model::{
     canonical,
+    entity_fields::EntityFields,
     row::{EVENT_FIELDS, EventData},
 };
-
-const DELETED_FIELD: &str = "_deleted";
 
 /// In bytes. A shorter key could be brute-forced.
 const MIN_KEY_LEN: usize = 16;
@@ -90,9 +89,12 @@ impl Redact {
     }
 
     /// Returns the path of the first invalid rule, and the reason.
-    pub(crate) fn find_invalid(rules: &[Self]) -> Option<(&str, String)> {
+    pub(crate) fn find_invalid<'a>(
+        rules: &'a [Self],
+        fields: &EntityFields,
+    ) -> Option<(&'a str, String)> {
         for (index, rule) in rules.iter().enumerate() {
-            if let Some(problem) = rule.error() {
+            if let Some(problem) = rule.error(fields) {
                 return Some((&rule.path, problem.to_owned()));
             }
             if let Some(Self { path, .. }) =
@@ -106,15 +108,22 @@ impl Redact {
     }
 
     /// Returns the path of a rule that removes the field which an ordering key is derived from.
-    pub(crate) fn find_key_removal(rules: &[Self]) -> Option<&str> {
-        let is_key = |path: &Vec<&str>| matches!(path.as_slice(), ["key"] | ["state", "_id"]);
+    pub(crate) fn find_key_removal<'a>(
+        rules: &'a [Self],
+        fields: &EntityFields,
+    ) -> Option<&'a str> {
+        let is_key = |path: &Vec<&str>| match path.as_slice() {
+            ["key"] => true,
+            ["state", name] => fields.id == *name,
+            _ => false,
+        };
         let removes_key =
             |rule: &&Self| matches!(rule.method, Method::Remove) && rule.paths().iter().any(is_key);
         let rule = rules.iter().find(removes_key)?;
         Some(&rule.path)
     }
 
-    fn error(&self) -> Option<&'static str> {
+    fn error(&self, fields: &EntityFields) -> Option<&'static str> {
         let names: Vec<&str> = self.path.split('.').collect();
         let is_empty = |name: &&str| name.is_empty() || name.contains('\0');
         match names.as_slice() {
@@ -125,8 +134,8 @@ impl Redact {
             ["headers"] if !matches!(self.method, Method::Remove) => {
                 Some("headers cannot be hashed as a whole; name a single header")
             }
-            ["state" | "origin", DELETED_FIELD, ..] => {
-                Some("the default labels depend on `_deleted`")
+            ["state" | "origin", name, ..] if fields.deleted == *name => {
+                Some("the default labels depend on the deletion field")
             }
             names if names.iter().any(is_empty) => {
                 Some("expected dot-separated field names, such as state.email")
@@ -239,8 +248,12 @@ mod tests {
 
     const KEY: &str = "a key of sixteen";
 
+    fn find_invalid(rules: &[Redact]) -> Option<(&str, String)> {
+        Redact::find_invalid(rules, &EntityFields::default())
+    }
+
     fn redacted(rules: &[Redact], change: Change) -> Change {
-        assert_eq!(Redact::find_invalid(rules), None);
+        assert_eq!(find_invalid(rules), None);
         match Redact::apply(rules, change.into()).unwrap() {
             EventData::Change(change) => change,
             EventData::Named(named) => panic!("{named:?}"),
@@ -253,7 +266,7 @@ mod tests {
     }
 
     fn error(rules: &[Redact]) -> (&str, String) {
-        Redact::find_invalid(rules).unwrap()
+        find_invalid(rules).unwrap()
     }
 
     #[test]
@@ -344,7 +357,7 @@ mod tests {
             doc! { "user": "me", "tenant": 1 },
         );
         let rules = ["payload.email", "key", "headers.user"].map(Redact::remove);
-        assert_eq!(Redact::find_invalid(&rules), None);
+        assert_eq!(find_invalid(&rules), None);
         let expected = named(doc! { "total": 7 }.into(), Bson::Null, doc! { "tenant": 1 });
         assert_eq!(Redact::apply(&rules, event).unwrap(), expected);
     }
@@ -373,6 +386,6 @@ mod tests {
             Redact::hash("origin.a").only(),
             Redact::remove("state.ab"),
         ];
-        assert_eq!(Redact::find_invalid(&disjoint), None);
+        assert_eq!(find_invalid(&disjoint), None);
     }
 }

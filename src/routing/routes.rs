@@ -1,13 +1,18 @@
 //! The routes that this instance serves for a component.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+};
 
 use bson::RawBsonRef;
 
 use crate::{
     error::{BoxError, Error, Result},
     model::{
+        canonical,
         clock::LeaseDeadline,
+        entity_fields::EntityFields,
         raw_event::{RawEvent, to_raw},
         route::{NAMED_PREFIX, RouteId},
         row::{EventKind, Row},
@@ -26,6 +31,12 @@ pub(crate) struct Routes {
     pub(crate) list: Vec<Route>,
     /// A digest of the component's declaration, or `None` if the outbox was discovered.
     pub(crate) declaration: Option<String>,
+    pub(crate) entity_fields: EntityFields,
+}
+
+/// Returns a short digest by which instances compare their configuration.
+pub(super) fn short_digest(text: &str) -> String {
+    hex::encode(&canonical::digest(text.as_bytes())[..4])
 }
 
 /// Connects one label, or one pattern of named events, to one sink.
@@ -93,7 +104,9 @@ impl Route {
 
     fn matches(&self, event: &RawEvent) -> Result<bool, BoxError> {
         match (event.kind(), &self.label) {
-            (EventKind::Change, Some(label)) => label.matches(event),
+            (EventKind::Change, Some(label)) => {
+                label.matches(event, &self.message_type.entity_fields)
+            }
             _ => Ok(self.event_name(event).is_some()),
         }
     }
@@ -109,8 +122,11 @@ impl Route {
         if !self.matches(&row.event)? {
             return Ok(None);
         }
+        let fields = &self.message_type.entity_fields;
         let payload = match (row.event.kind(), &self.label) {
-            (EventKind::Change, Some(label)) if !full_event => label.render_payload(&row.event)?,
+            (EventKind::Change, Some(label)) if !full_event => {
+                label.render_payload(&row.event, fields)?
+            }
             _ => None,
         };
         let payload = payload.as_ref().map(to_raw).transpose()?;
@@ -129,6 +145,7 @@ impl Route {
                 None => self.message_type.clone(),
                 Some(name) => Arc::new(self.message_type.with_label(name)),
             },
+            entity_id: OnceLock::new(),
             attempt: 1,
             is_replay: false,
             position: None,
@@ -248,6 +265,15 @@ impl Routes {
 
     pub(crate) fn is_declared(&self) -> bool {
         self.declaration.is_some()
+    }
+
+    /// Returns a digest that differs between instances that would route a row differently, or
+    /// `None` for a discovered outbox with the default field names.
+    pub(crate) fn digest(&self) -> Option<String> {
+        let fields = &self.entity_fields;
+        let renamed =
+            || (*fields != EntityFields::default()).then(|| short_digest(&fields.to_string()));
+        self.declaration.clone().or_else(renamed)
     }
 
     pub(crate) fn component(&self) -> &str {

@@ -49,6 +49,7 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         payload: None,
         body: body.into(),
         message_type: Arc::new(route),
+        entity_id: std::sync::OnceLock::new(),
         attempt: 1,
         is_replay: false,
         position: None,

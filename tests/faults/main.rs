@@ -10,6 +10,7 @@ mod connection;
 mod consumer;
 mod contract;
 mod deliveries;
+mod entity_fields;
 mod fixture;
 mod inbox;
 #[cfg(feature = "sidecar")]

@@ -1,5 +1,7 @@
 //! Outboxes that Toa created, with its indexes and its rows.
 
+use std::collections::BTreeSet;
+
 use bson::{DateTime, Document, doc};
 use futures::TryStreamExt;
 
@@ -133,5 +135,56 @@ async fn rows_with_outstanding_array_are_untouched_and_reported() {
             output.contains("2 rows can only be delivered by Toa"),
             "{output}"
         );
+    }
+}
+
+/// Follows "Taking over a backlog" in docs/toa.md, for a discovered and a declared outbox.
+#[tokio::test]
+async fn toa_deletion_is_published_as_deleted() {
+    const FIELDS: &str = "entity_fields = 'id VERSION DELETED'";
+    for is_declared in [false, true] {
+        let fixture = toa_fixture().await;
+        let pot = |version: i32, deleted: Option<f64>| {
+            doc! { "id": "pot", "VERSION": version, "DELETED": deleted }
+        };
+        let changes = [
+            ("created", None, pot(1, None)),
+            ("updated", Some(pot(1, None)), pot(2, None)),
+            ("deleted", Some(pot(2, None)), pot(3, Some(1.7e12))),
+        ];
+        // Each row's id is the label that it must be published under.
+        let rows = changes.map(|(label, origin, state)| {
+            let mut row = support::row(doc! {});
+            let event = doc! { "origin": origin, "state": state };
+            row.extend(doc! { "_id": label, "outstanding": ["events"], "event": event });
+            row
+        });
+        fixture.rows().insert_many(rows).await.unwrap();
+        let filter = doc! { "published": false, "outstanding": ["events"] };
+        let release = doc! { "$unset": { "outstanding": "" } };
+        fixture.rows().update_many(filter, release).await.unwrap();
+
+        let (namespace, name) = fixture.collection.split_once('_').unwrap();
+        let table = if is_declared {
+            format!("[[component]]\nnamespace = '{namespace}'\nname = '{name}'")
+        } else {
+            String::new()
+        };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let sidecar = fixture.sidecar_with_config(&format!(
+            "{table}\n{FIELDS}\n[[sink]]\nname = 'log'\nkind = 'file'\npath = {:?}",
+            file.path()
+        ));
+        fixture.wait_published().await;
+        sidecar.stop().await;
+
+        let mut labels = BTreeSet::new();
+        for line in std::fs::read_to_string(&file).unwrap().lines() {
+            let message: serde_json::Value = serde_json::from_str(line).unwrap();
+            assert_eq!(message["label"], message["row"], "{line}");
+            assert_eq!(message["entity"], "pot", "{line}");
+            labels.insert(message["label"].to_string());
+        }
+        assert_eq!(labels.len(), 3, "{labels:?}");
     }
 }

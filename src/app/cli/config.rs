@@ -76,6 +76,7 @@ fn summarize(config: &Config) -> Value {
         ),
         ("heartbeat", duration(settings.heartbeat)),
         ("auto_migrate", json!(settings.auto_migrate)),
+        ("entity_fields", json!(process.entity_fields.to_string())),
         ("listen", json!(process.listen)),
         ("console_tokens", tokens.map(|token| &*token.name).collect()),
         ("console_payloads", json!(process.console_payloads)),

@@ -79,6 +79,10 @@ pub(super) struct Options {
     /// Create missing collections and indexes at startup; default true [TOA_OUTBOX_AUTO_MIGRATE]
     #[arg(long, global = true, value_name = "BOOL", help_heading = RELAY, hide_short_help = true)]
     auto_migrate: Option<String>,
+    /// Identity, version and deletion fields of entities; default "_id _version _deleted"
+    /// [TOA_OUTBOX_ENTITY_FIELDS]
+    #[arg(long, global = true, value_name = "NAMES", help_heading = RELAY, hide_short_help = true)]
+    entity_fields: Option<String>,
 
     /// Configuration file; default toa-outbox.toml, if it exists [TOA_OUTBOX_CONFIG]
     #[arg(long, global = true, value_name = "PATH", help_heading = GENERAL)]

@@ -8,11 +8,12 @@ use serde_json::{Value, json};
 use super::{
     address::{AddressKeys, AddressTemplates, Headers},
     file::Section,
+    process::entity_fields,
     variant,
 };
 use crate::{
     error::{Error, Result},
-    model::settings::Settings,
+    model::{entity_fields::EntityFields, settings::Settings},
     routing::{
         component::{Component, Origin, template_error},
         label::{Encoding, Label, address::ExchangeType, cel},
@@ -33,6 +34,8 @@ pub(super) struct ComponentTable {
     name: String,
     collection: Option<String>,
     outbox: Option<String>,
+    #[serde(deserialize_with = "entity_fields")]
+    entity_fields: Option<EntityFields>,
     #[serde(deserialize_with = "variant")]
     encoding: Option<Encoding>,
     mandatory: bool,
@@ -73,11 +76,15 @@ pub(super) fn build_all(
     tables: &[ComponentTable],
     root: &Section<'_>,
     settings: &Settings,
+    default_fields: &EntityFields,
 ) -> Result<(Vec<Component>, Vec<Source>)> {
     let (mut ids, mut outboxes, mut exchanges) = (HashSet::new(), HashSet::new(), BTreeMap::new());
     let build = |(index, table): (usize, &ComponentTable)| {
         let section = root.element("component", index);
-        let (mut component, origin) = (table.build(&section)?, section.location("name"));
+        let (mut component, origin) = (
+            table.build(&section, default_fields)?,
+            section.location("name"),
+        );
         let consumed = settings.events.get(&component.events_env_var());
         let problem = if !ids.insert(component.id()) {
             Some("declared twice; remove one declaration".to_owned())
@@ -115,10 +122,12 @@ impl ComponentTable {
         })
     }
 
-    fn build(&self, section: &Section<'_>) -> Result<Component> {
+    fn build(&self, section: &Section<'_>, default_fields: &EntityFields) -> Result<Component> {
         section.require("namespace", &self.namespace)?;
         section.require("name", &self.name)?;
+        let fields = self.entity_fields.as_ref().unwrap_or(default_fields);
         let mut component = Component::new(self.namespace.clone(), self.name.clone())
+            .entity_fields(fields.clone())
             .encoding(self.encoding.unwrap_or_default())
             .mandatory(self.mandatory)
             .cloud_events(self.cloud_events)

@@ -189,21 +189,22 @@ mod tests {
     };
 
     /// The documents that contain configuration snippets.
-    const PAGES: [&str; 6] = [
+    const PAGES: [&str; 7] = [
         include_str!("../../../docs/configuration.md"),
         include_str!("../../../docs/consuming.md"),
         include_str!("../../../docs/ordering.md"),
         include_str!("../../../docs/sinks.md"),
         include_str!("../../../docs/scaling.md"),
         include_str!("../../../docs/console.md"),
+        include_str!("../../../docs/toa.md"),
     ];
 
     fn validate(text: &str) -> Result<()> {
         let layer = parse("page", text)?;
         let (settings, root) = (Settings::load(&layer)?, Section::root(&layer));
-        layer.deserialize::<ProcessConfig>()?;
+        let fields = layer.deserialize::<ProcessConfig>()?.entity_fields;
         let tables: Tables = layer.deserialize()?;
-        let (components, _) = component::build_all(&tables.component, &root, &settings)?;
+        let (components, _) = component::build_all(&tables.component, &root, &settings, &fields)?;
         let built = sinks::build_all(&tables.sink, &root, &components, &settings)?;
         sinks::validate_webhooks(&built, &layer)
     }

@@ -7,13 +7,16 @@ use serde::{Deserialize, Deserializer};
 
 use crate::{
     error::Result,
-    model::settings::{de::parse, layer::Layer},
+    model::{
+        entity_fields::EntityFields,
+        settings::{de::parse, layer::Layer},
+    },
 };
 
 /// Minimum length of a console token, to resist guessing.
 const MIN_TOKEN_LEN: usize = 20;
 
-/// Listener, console and logging settings.
+/// Listener, console and logging settings, and the defaults of components.
 #[derive(Debug, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProcessConfig {
@@ -30,6 +33,9 @@ pub(crate) struct ProcessConfig {
     /// A `tracing` filter, such as `warn,toa_outbox=debug`.
     #[serde(deserialize_with = "log_filter")]
     pub(crate) log_level: String,
+    /// Applies to discovered outboxes, and to declared ones that set no names of their own.
+    #[serde(deserialize_with = "entity_fields")]
+    pub(crate) entity_fields: EntityFields,
 }
 
 impl Default for ProcessConfig {
@@ -40,6 +46,7 @@ impl Default for ProcessConfig {
             console_payloads: true,
             json_logs: false,
             log_level: "info".into(),
+            entity_fields: EntityFields::default(),
         }
     }
 }
@@ -66,6 +73,12 @@ fn listen_address<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAd
             Err(_) => text.parse().ok(),
         }
     })
+}
+
+pub(super) fn entity_fields<'de, D: Deserializer<'de>, T: From<EntityFields>>(
+    input: D,
+) -> Result<T, D::Error> {
+    parse(input, EntityFields::EXPECTED, EntityFields::parse)
 }
 
 fn is_json<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {

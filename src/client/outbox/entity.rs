@@ -8,7 +8,7 @@ use mongodb::options::{ReturnDocument, WriteConcern};
 use super::Outbox;
 use crate::{
     error::{Error, Result},
-    model::row::Change,
+    model::{entity_fields::EntityFields, row::Change},
     store::primary,
 };
 
@@ -17,14 +17,12 @@ const MAX_ATTEMPTS: u32 = 32;
 
 const INITIAL_VERSION: i64 = 1;
 
-const VERSION_FIELD: &str = "_version";
-const DELETED_FIELD: &str = "_deleted";
-
 impl Outbox {
     /// Inserts an entity, emits its change event, and returns the stored state.
     ///
     /// Sets `_version` to 1, and `_id` to a new `ObjectId` if it is missing. `input` is stored with
-    /// the event; see [`Event::input`](crate::Event::input).
+    /// the event; see [`Event::input`](crate::Event::input). All entity helpers use the component's
+    /// [`EntityFields`] in place of `_version` and `_deleted`.
     ///
     /// With [`auto_migrate`](crate::Settings::auto_migrate), the first call also creates the entity
     /// collection. Concurrent calls wait for that before their transaction timeout starts.
@@ -38,7 +36,7 @@ impl Outbox {
             .unwrap_or_else(|| ObjectId::new().into());
         let mut entity = doc! { "_id": id };
         entity.extend(state);
-        entity.insert(VERSION_FIELD, INITIAL_VERSION);
+        entity.insert(self.version_field(), INITIAL_VERSION);
         let change = Change {
             input: input.into(),
             ..Change::created(entity.clone())
@@ -92,7 +90,8 @@ impl Outbox {
             let (mut state, mut trailers) = (origin.clone(), Document::new());
             update(&mut state, &mut trailers)?;
             state.insert("_id", id.clone());
-            state.insert(VERSION_FIELD, version(&origin) + 1);
+            let field = self.version_field();
+            state.insert(field, version(&origin, field) + 1);
             let change = Change {
                 input: input.clone(),
                 trailers: trailers.into(),
@@ -108,10 +107,12 @@ impl Outbox {
 
     /// Writes the entity and emits `change`. Returns `false` on a version conflict.
     async fn save(&self, change: Change) -> Result<bool> {
-        let filter = change.origin.as_ref().map(version_filter);
+        let origin = change.origin.as_ref();
+        let filter = origin.map(|origin| version_filter(origin, self.version_field()));
         let document = self.encode_document("the state", &change.state)?;
         let metadata = doc! { "input": &change.input, "trailers": &change.trailers };
         self.encode_document("the event", &metadata)?;
+        let change = rename_ids(change, self.inner.component.fields());
         self.transaction(async move |tx| {
             let entities = tx.entities().clone_with_type::<RawDocumentBuf>();
             if let Some(filter) = &filter {
@@ -145,7 +146,7 @@ impl Outbox {
         let input = input.into();
         let increments = update.entry("$inc").or_insert(Document::new().into());
         match increments {
-            Bson::Document(increments) => increments.insert(VERSION_FIELD, 1_i64),
+            Bson::Document(increments) => increments.insert(self.version_field(), 1_i64),
             other => {
                 let reason = format!("expected a document, found {other}");
                 return Err(self.encode_error("the update's $inc", reason));
@@ -174,6 +175,7 @@ impl Outbox {
         update: Document,
         input: Bson,
     ) -> Result<Option<Document>> {
+        let fields = self.inner.component.fields().clone();
         self.transaction(async move |tx| {
             let entities = tx.entities();
             let query = entities.find_one(filter.clone()).session(tx.session());
@@ -182,7 +184,7 @@ impl Outbox {
             };
             // Keep the caller's filter, which the positional `$` operator depends on.
             let mut versioned = filter.clone();
-            versioned.extend(version_filter(&origin));
+            versioned.extend(version_filter(&origin, &fields.version));
             let action = entities
                 .find_one_and_update(versioned, update.clone())
                 .return_document(ReturnDocument::After)
@@ -194,7 +196,7 @@ impl Outbox {
                 input: input.clone(),
                 ..Change::changed(origin, state.clone())
             };
-            tx.emit(change).await?;
+            tx.emit(rename_ids(change, &fields)).await?;
             Ok(Some(state))
         })
         .await
@@ -207,9 +209,14 @@ impl Outbox {
     ///
     /// See [`assign`](Self::assign). An already deleted entity is an [`Error::NotFound`].
     pub async fn terminate(&self, id: impl Into<Bson>, input: impl Into<Bson>) -> Result<Document> {
-        let filter = doc! { "_id": id.into(), DELETED_FIELD: { "$in": [null, false] } };
-        let update = doc! { "$set": { DELETED_FIELD: DateTime::now() } };
+        let field = &*self.inner.component.fields().deleted;
+        let filter = doc! { "_id": id.into(), field: { "$in": [null, false] } };
+        let update = doc! { "$set": { field: DateTime::now() } };
         self.assign(filter, update, input).await
+    }
+
+    fn version_field(&self) -> &str {
+        &self.inner.component.fields().version
     }
 
     /// Always reads from the primary, because a secondary may lag behind recent writes.
@@ -243,14 +250,21 @@ impl Outbox {
     }
 }
 
-/// Matches the entity at the version in `state`. A missing version matches as `null`.
-fn version_filter(state: &Document) -> Document {
-    let version = state.get(VERSION_FIELD).cloned().unwrap_or(Bson::Null);
-    doc! { "_id": state.get("_id").cloned().unwrap_or(Bson::Null), VERSION_FIELD: version }
+/// Converts a change between stored entities to its event.
+fn rename_ids(mut change: Change, fields: &EntityFields) -> Change {
+    change.origin = change.origin.map(|origin| fields.rename_id(origin));
+    change.state = fields.rename_id(change.state);
+    change
 }
 
-fn version(state: &Document) -> i64 {
-    match state.get(VERSION_FIELD) {
+/// Matches the entity at the version in `state`. A missing version matches as `null`.
+fn version_filter(state: &Document, field: &str) -> Document {
+    let version = state.get(field).cloned().unwrap_or(Bson::Null);
+    doc! { "_id": state.get("_id").cloned().unwrap_or(Bson::Null), field: version }
+}
+
+fn version(state: &Document, field: &str) -> i64 {
+    match state.get(field) {
         Some(Bson::Int32(version)) => (*version).into(),
         Some(Bson::Int64(version)) => *version,
         Some(Bson::Double(version)) => *version as i64,

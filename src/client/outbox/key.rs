@@ -35,7 +35,7 @@ pub(super) fn ordering_key(entity_id: &Bson) -> Result<Option<Arc<str>>, String>
         )),
         None => Err(format!(
             "an ordered outbox needs a string, ObjectId, UUID or integer as the event's key or \
-             the entity's `_id`, found {:?}",
+             the entity's id, found {:?}",
             entity_id.element_type()
         )),
     }

@@ -36,7 +36,7 @@ fn decoded_copy_lives_as_long_as_its_handles() {
     let event = RawEvent::from(Change::created(doc! { "_id": 7 }));
     let outer = event.decoded();
     assert!(outer.event.get().is_none(), "decoding is lazy");
-    assert_eq!(event.decoded().entity_id(), &Bson::Int32(7));
+    assert!(event.decoded().headers().is_empty());
     assert!(outer.event.get().is_some(), "handles share one copy");
     drop(outer);
     assert!(event.decoded().event.get().is_none());

@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 const PREFIX: &str = "TOA_OUTBOX_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
-pub(crate) const KEYS: [&str; 23] = [
+pub(crate) const KEYS: [&str; 24] = [
     "mongodb",
     "mongodb_file",
     "database",
@@ -28,6 +28,7 @@ pub(crate) const KEYS: [&str; 23] = [
     "heartbeat",
     "auto_migrate",
     "backlog_limit",
+    "entity_fields",
     "listen",
     "console_tokens",
     "console_payloads",

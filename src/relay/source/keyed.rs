@@ -37,6 +37,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     error::Result,
     model::{
+        entity_fields::EntityFields,
         lock::lock,
         row::{Row, RowId, Sequence},
         sink::{HealthIssue, IssueScope},
@@ -98,12 +99,12 @@ impl Sequencer {
     }
 
     /// Activates the row's key. Without capacity it does nothing, and a later poll finds the row.
-    pub(in crate::relay) fn offer(&self, row: &Row, is_polled: bool) {
+    pub(in crate::relay) fn offer(&self, row: &Row, fields: &EntityFields, is_polled: bool) {
         match &row.sequence {
             Some(sequence) if self.has_capacity() => {
                 self.activate(sequence, row.lane, is_polled.then_some(&row.id));
             }
-            None if row.not_before.is_none() && row.event.entity_id().as_null().is_none() => {
+            None if row.not_before.is_none() && row.event.entity_id(fields).as_null().is_none() => {
                 *lock(&self.unnumbered_at) = Some(Instant::now());
             }
             _ => {}

@@ -183,7 +183,7 @@ impl Setup {
             sink,
             routes: Arc::new(Routes {
                 list: pots.sink_routes(&"hook".into(), &["*".into()]),
-                declaration: None,
+                ..Routes::default()
             }),
             settings,
             rows: Mutex::default(),

@@ -1,7 +1,8 @@
 //! Label conditions and payloads in the [Common Expression Language](https://cel.dev).
 //!
 //! A change provides `origin`, `state`, `trailers`, `input` and `headers`, plus `payload` (its
-//! `state`) and `key` (`state._id`). A named event provides `payload`, `key` and `headers`.
+//! `state`) and `key` (its identity field, by default `state._id`). A named event provides
+//! `payload`, `key` and `headers`.
 //!
 //! A plain path such as `state._id` keeps its BSON type and field order, even inside a map, list or
 //! conditional. Computed values are converted to CEL and back:
@@ -48,11 +49,11 @@ use bson::Bson;
 
 pub(crate) use self::template::Template;
 use self::{
-    expression::{eval_constant, evaluate, parse},
+    expression::{Variables, eval_constant, evaluate, parse},
     payload::eval_payload,
 };
 use super::{ConditionFn, PayloadFn};
-use crate::model::raw_event::RawEvent;
+use crate::model::{entity_fields::EntityFields, raw_event::RawEvent};
 
 /// Compiles a boolean expression. A constant one is evaluated now, to report errors early.
 pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> {
@@ -60,8 +61,9 @@ pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> 
     if let Some(value) = eval_constant(&expression)? {
         as_bool(&value)?;
     }
-    Ok(Arc::new(move |event: &RawEvent| {
-        let value = evaluate(&expression, &event.decoded());
+    Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
+        let event = &*event.decoded();
+        let value = evaluate(&expression, &Variables { event, fields });
         let result = value.and_then(|value| as_bool(&value));
         Ok(result.map_err(|error| format!("when: {error}"))?)
     }))
@@ -71,8 +73,9 @@ pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> 
 pub(crate) fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
     let expression = parse(text)?;
     eval_constant(&expression)?;
-    Ok(Arc::new(move |event: &RawEvent| {
-        let payload = eval_payload(&expression, &event.decoded()).map(Some);
+    Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
+        let event = &*event.decoded();
+        let payload = eval_payload(&expression, &Variables { event, fields }).map(Some);
         Ok(payload.map_err(|error| format!("payload: {error}"))?)
     }))
 }

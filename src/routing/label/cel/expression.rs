@@ -14,7 +14,10 @@ use super::{
     functions::{STDLIB, redirect},
     scope, value,
 };
-use crate::model::row::{Change, EventData};
+use crate::model::{
+    entity_fields::EntityFields,
+    row::{Change, EventData},
+};
 
 // Parsing and evaluation recurse, and worker stacks are small. To avoid an overflow, limit the
 // length in bytes, parse on a thread with a large stack, and reject deep nesting.
@@ -56,21 +59,28 @@ pub(super) fn eval_constant(expression: &IdedExpr) -> Result<Option<Bson>, Strin
     if scope::references_event(expression) {
         return Ok(None);
     }
-    let empty = Change::created(Document::new());
-    evaluate(expression, &empty.into()).map(Some)
+    let event = &EventData::from(Change::created(Document::new()));
+    let fields = &EntityFields::default();
+    evaluate(expression, &Variables { event, fields }).map(Some)
 }
 
-pub(super) fn evaluate(expression: &IdedExpr, event: &EventData) -> Result<Bson, String> {
+pub(super) fn evaluate(expression: &IdedExpr, variables: &Variables<'_>) -> Result<Bson, String> {
     let mut context = Context::with_env(STDLIB.clone());
-    context.set_variable_resolver(event);
+    context.set_variable_resolver(variables);
     let result = Value::resolve_val(expression, &context);
     let result = result.map_err(|error| format_execution_error(&error))?;
     value::to_bson(result.as_ref())
 }
 
+/// The source of an expression's variables.
+pub(super) struct Variables<'a> {
+    pub(super) event: &'a EventData,
+    pub(super) fields: &'a EntityFields,
+}
+
 /// CEL tries the longest path first (`state.a.b`, then `state.a`), so only referenced values are
 /// converted. On `None`, it falls back to a shorter path and reports the missing field.
-impl VariableResolver for EventData {
+impl VariableResolver for Variables<'_> {
     fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
         Some(CowVal::Owned(match FieldRef::from_path(self, name)? {
             FieldRef::Value(value) => value::from_bson(value),
@@ -85,18 +95,18 @@ pub(super) enum FieldRef<'a> {
 }
 
 impl<'a> FieldRef<'a> {
-    pub(super) fn from_path(event: &'a EventData, path: &str) -> Option<Self> {
+    pub(super) fn from_path(variables: &Variables<'a>, path: &str) -> Option<Self> {
         let mut names = path.split('.');
-        let variable = Self::variable(event, names.next()?)?;
+        let variable = Self::variable(variables, names.next()?)?;
         names.try_fold(variable, Self::field)
     }
 
     /// Like [`from_path`](Self::from_path), but also returns `None` for anything but a plain path.
-    pub(super) fn from_expr(event: &'a EventData, path: &Expr) -> Option<Self> {
+    pub(super) fn from_expr(variables: &Variables<'a>, path: &Expr) -> Option<Self> {
         match path {
-            Expr::Ident(name) => Self::variable(event, name),
+            Expr::Ident(name) => Self::variable(variables, name),
             Expr::Select(select) if !select.test => {
-                Self::from_expr(event, &select.operand.expr)?.field(&select.field)
+                Self::from_expr(variables, &select.operand.expr)?.field(&select.field)
             }
             _ => None,
         }
@@ -111,9 +121,14 @@ impl<'a> FieldRef<'a> {
         }
     }
 
-    fn variable(event: &'a EventData, name: &str) -> Option<Self> {
+    fn variable(variables: &Variables<'a>, name: &str) -> Option<Self> {
+        let event = variables.event;
         Some(match (event, name) {
-            (_, "key") => Self::Value(event.entity_id()),
+            (EventData::Named(named), "key") => Self::Value(&named.key),
+            (EventData::Change(change), "key") => {
+                let id = change.state.get(&*variables.fields.id);
+                Self::Value(id.unwrap_or(&Bson::Null))
+            }
             (_, "headers") => Self::Document(event.headers()),
             (EventData::Named(named), "payload") => Self::Value(&named.payload),
             // `payload` aliases `state`, so one template works for changes and named events.

@@ -8,42 +8,44 @@ use cel::{
 
 use super::{
     as_bool,
-    expression::{FieldRef, evaluate},
+    expression::{FieldRef, Variables, evaluate},
 };
-use crate::model::row::EventData;
 
 /// Evaluates maps, lists and conditionals outside CEL, so that plain paths inside them keep their
 /// BSON type and field order.
-pub(super) fn eval_payload(payload: &IdedExpr, event: &EventData) -> Result<Bson, String> {
+pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Result<Bson, String> {
     match &payload.expr {
         Expr::Map(map) => {
             let Some(fields) = literal_fields(map) else {
-                return evaluate(payload, event);
+                return evaluate(payload, variables);
             };
             let mut document = Document::new();
             for &(key, value) in &fields {
-                document.insert(key, eval_payload(value, event)?);
+                document.insert(key, eval_payload(value, variables)?);
             }
             if document.len() < fields.len() {
                 // Let CEL report the duplicate key.
-                return evaluate(payload, event);
+                return evaluate(payload, variables);
             }
             Ok(document.into())
         }
         Expr::List(list) if list.optional_indices.is_empty() => {
-            let values = list.elements.iter().map(|value| eval_payload(value, event));
+            let values = list
+                .elements
+                .iter()
+                .map(|value| eval_payload(value, variables));
             let values: Result<Vec<Bson>, String> = values.collect();
             values.map(Bson::Array)
         }
         Expr::Call(call) if call.func_name == operators::CONDITIONAL => {
-            let condition = as_bool(&evaluate(&call.args[0], event)?)?;
-            eval_payload(&call.args[if condition { 1 } else { 2 }], event)
+            let condition = as_bool(&evaluate(&call.args[0], variables)?)?;
+            eval_payload(&call.args[if condition { 1 } else { 2 }], variables)
         }
-        other => match FieldRef::from_expr(event, other) {
+        other => match FieldRef::from_expr(variables, other) {
             Some(FieldRef::Value(value)) => Ok(value.clone()),
             Some(FieldRef::Document(document)) => Ok(document.clone().into()),
             // A computed value, or a missing field that CEL will report.
-            None => evaluate(payload, event),
+            None => evaluate(payload, variables),
         },
     }
 }

@@ -4,14 +4,11 @@ use bson::Bson;
 use cel::IdedExpr;
 
 use super::{
-    expression::{FieldRef, eval_constant, parse},
+    expression::{FieldRef, Variables, eval_constant, parse},
     payload::eval_payload,
     scope,
 };
-use crate::{
-    model::row::EventData,
-    routing::{label::to_text, message::Message},
-};
+use crate::routing::{label::to_text, message::Message};
 
 pub(crate) struct Template(Vec<Segment>);
 
@@ -95,9 +92,11 @@ impl Segment {
             Self::Literal(text) => Ok(text.as_str().into()),
             Self::Label => Ok(message.label().into()),
             Self::Expression { source, expr } => {
-                let event = &message.row.event.decoded();
-                let result = eval_payload(expr, event);
-                result.map_err(|error| missing_field_hint(source, event).unwrap_or(error))
+                let event = &*message.row.event.decoded();
+                let fields = &message.message_type.entity_fields;
+                let variables = &Variables { event, fields };
+                let result = eval_payload(expr, variables);
+                result.map_err(|error| missing_field_hint(source, variables).unwrap_or(error))
             }
         }
     }
@@ -112,18 +111,18 @@ impl Segment {
     }
 }
 
-fn missing_field_hint(source: &str, event: &EventData) -> Option<String> {
+fn missing_field_hint(source: &str, variables: &Variables<'_>) -> Option<String> {
     let is_path = |c: char| c.is_alphanumeric() || "_.".contains(c);
     let (variable, path) = source.split_once('.')?;
     if !source.chars().all(is_path) {
         return None;
     }
-    if FieldRef::from_path(event, variable).is_none() {
+    if FieldRef::from_path(variables, variable).is_none() {
         return Some(format!(
             "`{variable}` is not available in named events; write {{payload.{path}}}, which also works for changes"
         ));
     }
-    FieldRef::from_path(event, source).is_none().then(|| {
+    FieldRef::from_path(variables, source).is_none().then(|| {
         format!("`{source}` is missing in this row; write {{has({source}) ? {source} : 'none'}}")
     })
 }
@@ -164,7 +163,7 @@ mod tests {
     use crate::{
         model::{
             raw_event::RawEvent,
-            row::{Change, NamedEvent},
+            row::{Change, EventData, NamedEvent},
         },
         sink::fixtures,
     };

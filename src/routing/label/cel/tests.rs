@@ -40,12 +40,13 @@ fn change() -> Change {
 
 fn eval_condition(text: &str) -> Result<bool, String> {
     let condition = compile_condition(text)?;
-    condition(&change().into()).map_err(|error| error.to_string())
+    condition(&change().into(), &EntityFields::default()).map_err(|error| error.to_string())
 }
 
 fn eval_payload(text: &str) -> Result<Bson, String> {
     let payload = compile_payload(text)?;
-    let result = payload(&change().into()).map_err(|error| error.to_string());
+    let result =
+        payload(&change().into(), &EntityFields::default()).map_err(|error| error.to_string());
     result.map(|value| value.expect("expected a custom payload"))
 }
 
@@ -153,8 +154,11 @@ fn missing_field_is_an_error() {
     }
     let created = RawEvent::from(Change::created(doc! { "temperature": 1 }));
     let guarded = compile_condition("origin != null && origin.temperature > 0").unwrap();
-    assert!(!guarded(&created).unwrap());
-    assert!(compile_condition("origin.temperature > 0").unwrap()(&created).is_err());
+    assert!(!guarded(&created, &EntityFields::default()).unwrap());
+    assert!(
+        compile_condition("origin.temperature > 0").unwrap()(&created, &EntityFields::default())
+            .is_err()
+    );
 }
 
 #[test]
@@ -282,7 +286,7 @@ fn deep_nesting_does_not_overflow_stack() {
             nested("", ".f()", depth),
         ] {
             if let Ok(payload) = compile_payload(&text) {
-                let _ = payload(&change().into());
+                let _ = payload(&change().into(), &EntityFields::default());
             }
         }
     }
@@ -299,6 +303,14 @@ fn long_boolean_chains_are_accepted() {
 fn evaluates_deeply_nested_event() {
     let deep = (0..100).fold(Document::new(), |inner, _| doc! { "a": inner });
     let size = compile_payload("size(state) + size(state.a.a.a)").unwrap();
-    let size = size(&Change::created(deep).into());
+    let size = size(&Change::created(deep).into(), &EntityFields::default());
     assert_eq!(size.unwrap(), Some(Bson::Int64(2)));
+}
+
+#[test]
+fn key_is_the_configured_identity_field() {
+    let fields = EntityFields::new("id", "VERSION", "DELETED");
+    let change = RawEvent::from(Change::created(doc! { "_id": 1, "id": 2 }));
+    let key = compile_payload("key").unwrap()(&change, &fields);
+    assert_eq!(key.unwrap(), Some(Bson::Int32(2)));
 }
