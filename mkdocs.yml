@@ -8,11 +8,18 @@ theme:
   name: mkdocs
   highlightjs: false
 plugins: [search]
+hooks: [docs/hooks.py]
+exclude_docs: |
+  hooks.py
+  __pycache__/
 nav:
   - Quickstart: quickstart.md
   - Architecture: architecture.md
   - Writing events: writing.md
   - Consuming events: consuming.md
+  - Client packages:
+      - Node.js: node.md
+      - Python: python.md
   - Sinks: sinks.md
   - Ordering: ordering.md
   - Configuration: configuration.md
