@@ -1,4 +1,5 @@
 # Development servers. `make up` starts them and waits until they are healthy.
+# `docker compose --profile sidecar up` also builds and starts the sidecar.
 
 services:
   mongodb:
@@ -34,3 +35,24 @@ services:
       interval: 5s
       timeout: 10s
       retries: 20
+
+  # Relays every outbox in the database `tea`. The console is at http://localhost:9464.
+  toa-outbox:
+    profiles: [sidecar]
+    build:
+      context: .
+      dockerfile: examples/deploy/Dockerfile
+    environment:
+      # The replica set advertises localhost, which is not MongoDB inside this container.
+      TOA_OUTBOX_MONGODB: mongodb://mongodb:27017/tea?directConnection=true
+      TOA_OUTBOX_AMQP: amqp://guest:guest@rabbitmq:5672/%2f
+      TOA_OUTBOX_CONSOLE_TOKENS: /etc/toa-outbox/tokens
+    command: [run, --listen, '0.0.0.0:9464']
+    volumes:
+      - ./examples/deploy/compose-tokens:/etc/toa-outbox/tokens:ro
+    ports:
+      - 127.0.0.1:9464:9464
+    depends_on:
+      mongodb: { condition: service_healthy }
+      rabbitmq: { condition: service_healthy }
+    stop_grace_period: 20s

@@ -4,11 +4,13 @@ FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --release --locked --bin toa-outbox
+RUN python3 packages/licenses.py "$(rustc --print host-tuple)" >THIRD-PARTY.txt
 
 FROM debian:bookworm-slim
 # Root certificates for TLS connections to servers signed by a public CA.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /src/target/release/toa-outbox /usr/local/bin/
+COPY --from=build /src/LICENSE-* /src/THIRD-PARTY.txt /usr/share/doc/toa-outbox/
 # Makes glibc return large buffers to the system, instead of keeping them for each thread.
 ENV MALLOC_MMAP_THRESHOLD_=1048576
 # Run as an unprivileged user.

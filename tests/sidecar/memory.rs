@@ -48,7 +48,7 @@ async fn wait_stalled(fixture: &WebhookFixture, sidecar: &Sidecar) {
     .await;
 }
 
-/// The shipped manifests limit the sidecar to 256 MiB.
+/// The Helm chart limits the sidecar to 256 MiB.
 fn assert_peak_below(sidecar: &Sidecar, limit_mib: u64) {
     let peak_mib = sidecar.peak_memory() / 1024;
     println!("peak memory: {peak_mib} MiB");

@@ -13,7 +13,7 @@ containers() {
     else
         docker-compose up -d >&2
         # The standalone docker-compose has no --wait.
-        until [[ $(docker-compose ps -q | xargs docker inspect -f '{{.State.Health.Status}}' |
+        until [[ $(docker-compose ps -q mongodb rabbitmq | xargs docker inspect -f '{{.State.Health.Status}}' |
             sort -u) == healthy ]]; do sleep 1; done
     fi
 }

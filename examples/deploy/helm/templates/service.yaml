@@ -1,0 +1,17 @@
+{{- if .Values.console.enabled -}}
+apiVersion: v1
+kind: Service
+metadata:
+  # Kubernetes injects variables named after each Service into other Pods. The prefix keeps them from
+  # starting with TOA_OUTBOX_, which toa-outbox would reject as unknown settings.
+  name: console-{{ .Release.Name }}
+  labels:
+    {{- include "toa-outbox.labels" . | nindent 4 }}
+spec:
+  # The Pods are unready during a broker outage, which is when the console is needed.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "toa-outbox.selector" . | nindent 4 }}
+  ports:
+    - { name: http, port: 9464, targetPort: http }
+{{- end }}
