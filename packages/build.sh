@@ -1,67 +1,107 @@
 #!/usr/bin/env bash
-# Builds the npm and PyPI packages, including the x86-64 Linux binary, into target/packages.
-# Run by `make packages`. Requires Rust, Node, and Python with pip.
+# Builds the binary for this machine's platform, and packages it into target/packages:
+#
+#   native/     an archive, an npm package and a wheel, each with the binary
+#   portable/   the npm package and the wheel with only the client library
+#
+# Run by `make packages` and the release workflow. Requires Rust, Node, and Python with pip. Must
+# work with the Bash 3.2 and BSD utilities of macOS.
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/.."
 
-# The platform's name in Rust, npm and pip.
-target=x86_64-unknown-linux-gnu
-platform=linux-x64
-tags=manylinux_2_17_x86_64.manylinux2014_x86_64
 # The oldest glibc that Rust supports. zig links against it regardless of the host's version.
 glibc=2.17
+export MACOSX_DEPLOYMENT_TARGET=11.0
 
+# The platform's name in Rust, npm and pip.
+case $(uname -sm) in
+'Linux x86_64') target=x86_64-unknown-linux-gnu platform=linux-x64 tags=manylinux_2_17_x86_64.manylinux2014_x86_64 ;;
+'Linux aarch64') target=aarch64-unknown-linux-gnu platform=linux-arm64 tags=manylinux_2_17_aarch64.manylinux2014_aarch64 ;;
+'Darwin x86_64') target=x86_64-apple-darwin platform=darwin-x64 tags=macosx_11_0_x86_64 ;;
+'Darwin arm64') target=aarch64-apple-darwin platform=darwin-arm64 tags=macosx_11_0_arm64 ;;
+*)
+    echo "build.sh: no packages for $(uname -sm); use cargo build --release" >&2
+    exit 1
+    ;;
+esac
+
+version=$(python3 packages/version.py)
 out=$PWD/target/packages
-tools=$out/tools work=$out/work
+tools=$out/tools work=$out/work native=$out/native portable=$out/portable
 
 pip() {
     PIP_ROOT_USER_ACTION=ignore python3 -m pip --quiet --disable-pip-version-check "$@"
 }
 
-# Copy the version from Cargo.toml into both packages.
-version=$(sed -n '/^version = "\(.*\)"$/{s//\1/p;q}' Cargo.toml)
-sed -i "s/^\(  \"version\"\|    \"toa-outbox-[a-z0-9-]*\"\): \".*\"/\1: \"$version\"/" packages/js/package.json
-sed -i "s/^version = \".*\"/version = \"$version\"/" packages/python/pyproject.toml
+wheel() {
+    PYTHONPATH=$tools python3 -m wheel "$@" >/dev/null
+}
 
-rm -rf "$work" "$out"/*.{tgz,whl}
-mkdir -p "$work/npm"
-[[ -d $tools ]] || pip install --target "$tools" cargo-zigbuild==0.24.1 ziglang==0.17.1 wheel==0.48.0
+# Usage: npm_pack SOURCE DESTINATION
+npm_pack() (
+    cd "$1"
+    # Trusted publishing rejects a package that does not name the repository that built it.
+    if [[ -n ${GITHUB_REPOSITORY-} ]]; then
+        npm pkg set repository.type=git "repository.url=git+$GITHUB_SERVER_URL/$GITHUB_REPOSITORY.git"
+    fi
+    npm pack --silent --pack-destination "$2" >/dev/null
+)
 
-python3 packages/licenses.py "$target" >"$work/THIRD-PARTY.txt"
+name=toa-outbox-$version-$target
+files=$work/$name
+rm -rf "$work" "$native" "$portable"
+mkdir -p "$files" "$native" "$portable"
+[[ -d $tools ]] || pip install --target "$tools" wheel==0.48.0 \
+    'cargo-zigbuild==0.24.1; sys_platform == "linux"' 'ziglang==0.17.1; sys_platform == "linux"'
+
+if [[ $platform == linux-* ]]; then
+    build=(zigbuild --target "$target.$glibc")
+else
+    build=(build --target "$target")
+fi
+
+# This also downloads the sources, whose directories the next step lists.
+python3 packages/licenses.py "$target" >"$files/THIRD-PARTY.txt"
 
 # Keep local paths out of the source locations embedded in the binary.
 flags=
 for sources in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*; do flags+="--remap-path-prefix=$sources=crates "; done
 PYTHONPATH=$tools PATH=$tools/bin:$PATH CARGO_TARGET_DIR=$PWD/target RUSTFLAGS="$flags--remap-path-prefix=$PWD=" CARGO_PROFILE_RELEASE_STRIP=symbols \
-    cargo zigbuild --locked --release --bin toa-outbox --target "$target.$glibc"
-binary=target/$target/release/toa-outbox
+    cargo "${build[@]}" --locked --release --bin toa-outbox
+
+install -m 755 "target/$target/release/toa-outbox" "$files"
+install -m 644 LICENSE-* "$files"
+tar -czf "$native/$name.tar.gz" -C "$work" "$name"
 
 # npm: the binary is a separate package that npm installs only on a matching platform.
-install -m 755 "$binary" "$work/npm/toa-outbox"
-install -m 644 "$work/THIRD-PARTY.txt" LICENSE-* "$work/npm"
+cp -R "$files" "$work/npm"
 cat >"$work/npm/package.json" <<END
 {
   "name": "toa-outbox-$platform",
   "version": "$version",
-  "description": "The toa-outbox binary for $platform (glibc $glibc or later)",
+  "description": "The toa-outbox binary for $platform",
   "license": "MIT OR Apache-2.0",
   "os": ["${platform%-*}"],
-  "cpu": ["${platform#*-}"],
-  "libc": ["glibc"]
+  "cpu": ["${platform#*-}"]
 }
 END
+[[ $platform != linux-* ]] || (cd "$work/npm" && npm pkg set 'libc[]=glibc')
 echo "The prebuilt binary for \`toa-outbox\`, installed as its optional dependency." >"$work/npm/README.md"
-npm pack --silent --pack-destination "$out" "$work/npm" ./packages/js >/dev/null
+npm_pack "$work/npm" "$native"
+cp -RP packages/js "$work/js"
+npm_pack "$work/js" "$portable"
 
-# PyPI: a platform wheel with the binary, and a pure-Python wheel for all other platforms.
-pip wheel --no-deps --wheel-dir "$out" packages/python
-PYTHONPATH=$tools python3 -m wheel unpack --dest "$work" "$out"/*.whl >/dev/null
-wheel=$work/toa_outbox-$version
-install -D -m 755 "$binary" "$wheel/toa_outbox-$version.data/scripts/toa-outbox"
-install -m 644 "$work/THIRD-PARTY.txt" "$wheel/toa_outbox-$version.dist-info/licenses"
-sed -i '0,/^License-File:/s//License-File: THIRD-PARTY.txt\n&/' "$wheel/toa_outbox-$version.dist-info/METADATA"
-PYTHONPATH=$tools python3 -m wheel pack --dest-dir "$work" "$wheel" >/dev/null
-PYTHONPATH=$tools python3 -m wheel tags --platform-tag "$tags" "$work"/*.whl >/dev/null
-mv "$work"/*manylinux*.whl "$out"
+# PyPI: the platform wheel is the pure-Python wheel plus the binary.
+pip wheel --no-deps --wheel-dir "$portable" packages/python
+wheel unpack --dest "$work" "$portable"/*.whl
+unpacked=$work/toa_outbox-$version
+scripts=$unpacked/toa_outbox-$version.data/scripts info=$unpacked/toa_outbox-$version.dist-info
+mkdir -p "$scripts"
+install -m 755 "$files/toa-outbox" "$scripts"
+install -m 644 "$files/THIRD-PARTY.txt" "$info/licenses"
+awk '/^License-File:/ && !seen++ { print "License-File: THIRD-PARTY.txt" } 1' "$info/METADATA" >"$work/METADATA"
+mv "$work/METADATA" "$info"
+wheel pack --dest-dir "$native" "$unpacked"
+wheel tags --remove --platform-tag "$tags" "$native"/*.whl
 
-du -h "$out"/*.{tgz,whl}
+du -h "$native"/* "$portable"/*

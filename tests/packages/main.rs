@@ -105,12 +105,3 @@ async fn orders_are_billed_once_despite_crashes() {
     };
     assert_succeeds("contract", &["python3", "crash_test.py", orders]).await;
 }
-
-#[test]
-fn package_versions_match_crate() {
-    let version = env!("CARGO_PKG_VERSION");
-    let npm = include_str!("../../packages/js/package.json");
-    assert!(npm.contains(&format!("\"version\": \"{version}\"")));
-    let pypi = include_str!("../../packages/python/pyproject.toml");
-    assert!(pypi.contains(&format!("\nversion = \"{version}\"")));
-}
