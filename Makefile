@@ -2,7 +2,7 @@
 
 support := tests/support
 
-.PHONY: help demo test test-extended test-all soak lint docs packages bench bench-full micro instructions up down
+.PHONY: help demo test test-extended test-all soak lint lint-release docs packages bench bench-full micro instructions up down
 
 help:
 	@sed -n 's/^\([a-z-]*\):.* ## \(.*\)/  make \1\t\2/p' Makefile
@@ -38,7 +38,7 @@ soak: ## run all tests in release mode, with the long fault-injection runs
 # Source files that must not know the stored format of delivery state.
 others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/relay/completer*'
 
-lint: ## check formatting, clippy, licenses, module layering, docs and the compose file
+lint: lint-release ## check formatting, clippy, licenses, module layering, docs, workflows and deployment files
 	@$(support)/install.sh rust python deny
 	cargo fmt --check
 	@python3 $(support)/layers.py
@@ -50,15 +50,29 @@ lint: ## check formatting, clippy, licenses, module layering, docs and the compo
 	cargo clippy --no-default-features -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --no-deps
 	@python3 $(support)/links.py
-	@if command -v docker-compose >/dev/null; then docker-compose config -q; fi
+	@if command -v docker-compose >/dev/null; then docker-compose --profile sidecar config -q; fi
+
+chart := examples/deploy/helm
+release_tools := $(CURDIR)/.servers/release/bin
+
+lint-release:
+	@$(support)/install.sh python release
+	@python3 packages/version.py >/dev/null
+	$(release_tools)/actionlint -shellcheck $(release_tools)/shellcheck .github/workflows/*.yml
+	$(release_tools)/shellcheck packages/*.sh packages/js/bin/toa-outbox
+	@set -e; for values in $(chart)/ci/*.yaml; do \
+		$(release_tools)/helm lint --quiet --strict $(chart) --values $$values; \
+		$(release_tools)/helm template $(chart) --values $$values >/dev/null; \
+	done
 
 docs: ## build the documentation site: target/site/docs/quickstart.html
 	@test -d .servers/mkdocs || python3 -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --root-user-action ignore --target .servers/mkdocs mkdocs
 	PYTHONPATH=.servers/mkdocs python3 -m mkdocs build --quiet --strict
 	@cp -r examples target/site/
 
-packages: ## build the npm and PyPI packages with the sidecar binary for Linux x86-64: target/packages/
+packages: ## build and check the archive and the npm and PyPI packages for this platform: target/packages/
 	@packages/build.sh
+	@packages/check.sh
 
 bench: ## compare with the bare clients, and with Debezium if it is installed; BENCH=drain runs one
 	@$(support)/install.sh rust

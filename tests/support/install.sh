@@ -72,6 +72,12 @@ fi
 if [[ " $* " == *" debezium "* && ! -d .servers/debezium ]] && command -v javac >/dev/null; then
     install_debezium
 fi
+# The `release` group: linters for the workflows and the Helm chart.
+if [[ " $* " == *" release "* && ! -x .servers/release/bin/helm ]]; then
+    tests/support/prerequisites.sh conda
+    "$conda" create --quiet --yes --override-channels --channel conda-forge \
+        --prefix "$PWD/.servers/release" actionlint=1.7 shellcheck=0.11 kubernetes-helm=4 >&2
+fi
 if [[ " $* " == *" deny "* && ! -x .servers/deny/bin/cargo-deny ]]; then
     tests/support/prerequisites.sh conda
     "$conda" create --quiet --yes --override-channels --channel conda-forge \

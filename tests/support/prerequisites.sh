@@ -2,7 +2,7 @@
 # Reports every missing prerequisite in one message. Installs nothing.
 #
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
-#                         [deny]
+#                         [deny] [release]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -63,6 +63,7 @@ for group in "$@"; do
     valgrind)
         has valgrind || package Valgrind valgrind
         ;;
+    release) ;; # install.sh downloads the linters.
     debezium)
         # Without a JDK, the benchmark skips the comparison with Debezium.
         has javac || continue
