@@ -10,6 +10,8 @@ metadata:
 spec:
   # The Pods are unready during a broker outage, which is when the console is needed.
   publishNotReadyAddresses: true
+  # A login is valid only on the instance that created it. An Ingress needs its own affinity.
+  sessionAffinity: ClientIP
   selector:
     {{- include "toa-outbox.selector" . | nindent 4 }}
   ports:
