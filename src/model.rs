@@ -16,4 +16,5 @@ pub(crate) mod route;
 pub(crate) mod row;
 pub(crate) mod settings;
 pub(crate) mod sink;
+pub(crate) mod sink_state;
 pub(crate) mod transition;

@@ -13,14 +13,16 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    AdminError, Date, OutboxHandle, Outboxes, format_secs, invalid_arg,
+    AdminError, Date, OutboxHandle, Outboxes, format_millis, format_secs, invalid_arg,
     limits::{Limits, POLL_INTERVAL},
     load_registry,
     rows::{Rendered, render},
 };
 use crate::{
     error::Result,
-    model::{pause::Pause, route::RouteId, sink::Order, transition::SkipCause},
+    model::{
+        pause::Pause, route::RouteId, sink::Order, sink_state::SinkState, transition::SkipCause,
+    },
     relay::completer,
     store::{
         Store,
@@ -53,6 +55,7 @@ const MAX_REASON_LEN: usize = 256;
 pub(crate) struct SinkStatus {
     pub(crate) sink: String,
     pub(crate) collection: String,
+    pub(crate) state: SinkState,
     pub(crate) kind: &'static str,
     pub(crate) order: Order,
     pub(crate) scope: Scope,
@@ -165,15 +168,28 @@ impl SinkStatus {
         routes.sort_by(|a, b| a.route.cmp(&b.route));
         let orphaned =
             |registration| OrphanedLabel::detect(registration, &sink.collection, membership);
-        let orphaned: Vec<OrphanedLabel> = routes.iter().filter_map(orphaned).collect();
+        let mut orphaned: Vec<OrphanedLabel> = routes.iter().filter_map(orphaned).collect();
         let serving = routes
             .iter()
             .flat_map(|registration| membership.served_by(&sink.collection, &registration.route));
-        let serving: BTreeSet<&str> = serving.collect();
+        let mut serving: BTreeSet<&str> = serving.collect();
         let last_seen = routes.iter().map(|registration| registration.age).min();
+        let mut counts = sink.counts(membership, &outstanding, dead);
+        // A discovering sidecar claims the routes of a new outbox only once it has a row.
+        let is_unused = outstanding.rows == 0 && snapshot.outbox(&sink.collection).is_none();
+        let group = membership.groups.get(&sink.sink);
+        if let Some(group) = group.filter(|group| group.live_count() > 0)
+            && is_unused
+            && !sink.is_declared()
+        {
+            serving.extend(group.live().map(|member| &*member.id));
+            orphaned.clear();
+            counts.orphaned = 0;
+        }
         Self {
             sink: sink.sink.clone(),
             collection: sink.collection.clone(),
+            state: snapshot.sink_state(sink, Some(counts)),
             kind: sink.kind.name(),
             order: sink.order,
             scope: if sink.is_declared() {
@@ -212,7 +228,7 @@ impl SinkStatus {
         self.orphaned.iter().map(|orphan| &*orphan.label).collect()
     }
 
-    /// Returns the known reasons why deliveries are delayed, each with its start time if recorded.
+    /// Returns the known reasons for the state, each with its start time if recorded.
     pub(crate) fn reasons(&self) -> impl Iterator<Item = (String, Option<Date>)> {
         let paused = self.paused.iter();
         let paused = paused.map(|pause| (pause.reason.clone(), Some(pause.since)));
@@ -226,7 +242,19 @@ impl SinkStatus {
             (reason, None)
         });
         let failed = self.error.iter().map(|error| (error.clone(), None));
-        paused.chain(issues).chain(failed).chain(orphaned)
+        let dead = (self.dead > 0).then(|| ("has dead letters".to_owned(), None));
+        let lag = self.lag().map(|lag| (lag, None));
+        let reasons = paused.chain(issues).chain(failed).chain(orphaned);
+        reasons.chain(dead).chain(lag)
+    }
+
+    /// Describes the backlog, if the sink is lagging.
+    pub(crate) fn lag(&self) -> Option<String> {
+        (self.state == SinkState::Lagging).then(|| {
+            let suffix = if self.outstanding_more { "+" } else { "" };
+            let age = format_millis(self.oldest.as_ref().map_or(0, |oldest| oldest.age.max(0)));
+            format!("{}{suffix} rows and {age} behind", self.outstanding)
+        })
     }
 
     /// Returns a warning if the instances that serve the sink disagree about its outbox.

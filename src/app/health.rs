@@ -5,7 +5,7 @@
 
 use std::{
     sync::{Arc, Mutex, OnceLock},
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use axum::{
@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     model::{clock::ticker, lane::LANES, lock::lock},
     relay::worker::Worker,
+    telemetry::metrics::process,
 };
 
 // The interval plus the timeout must stay below 10 s, the target for detecting an outage.
@@ -267,7 +268,11 @@ async fn upkeep(metrics: &PrometheusHandle) {
 }
 
 fn routes(health: Health, metrics: PrometheusHandle) -> Router {
-    let scrape = async move || response(PROMETHEUS_TEXT, metrics.render());
+    let started_at = SystemTime::now();
+    let scrape = async move || {
+        let text = metrics.render() + process::render(started_at).as_str();
+        response(PROMETHEUS_TEXT, text)
+    };
     Router::new()
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))

@@ -1,4 +1,4 @@
-//! Updates the backlog gauges of all outboxes from one task.
+//! Updates the backlog and sink state gauges of all outboxes from one task.
 //!
 //! Counts are indexed, capped and spaced out to keep database load low. While counting fails, the
 //! age gauges keep growing from their last values, so an outage never looks like an empty backlog.
@@ -6,17 +6,15 @@
 use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::{
-    Dispatchers, Relay,
-    dispatcher::Dispatcher,
-    registry::{RegistryCache, expires_in},
-};
+use super::{Dispatchers, Relay, dispatcher::Dispatcher, registry::RegistryCache};
 use crate::{
     error::Result,
+    model::sink_state::SinkState,
     store::{
         backlog::{BacklogStats, RowFilter},
+        members::snapshot::MembershipSnapshot,
         registry::{RegistrySnapshot, SinkRecord},
     },
     telemetry::{
@@ -52,9 +50,23 @@ pub(super) struct Gauges {
 
 /// The gauges of one outbox, each with the age of its oldest due row as of `updated_at`.
 struct OutboxGauges {
+    component: String,
     backlog: Option<(BacklogMetrics, Duration)>,
     sinks: HashMap<String, (SinkBacklogMetrics, Duration)>,
     updated_at: Instant,
+}
+
+impl OutboxGauges {
+    fn sink(&mut self, name: &str) -> &mut (SinkBacklogMetrics, Duration) {
+        let states = SinkState::ALL.map(SinkState::name);
+        let metrics = || {
+            (
+                SinkBacklogMetrics::new(&self.component, name, &states),
+                Duration::ZERO,
+            )
+        };
+        self.sinks.entry(name.to_owned()).or_insert_with(metrics)
+    }
 }
 
 impl Gauges {
@@ -92,27 +104,22 @@ impl Gauges {
                 .outboxes
                 .entry(dispatcher.store.collection().to_owned());
             entry.or_insert_with(|| OutboxGauges {
+                component: dispatcher.routes.component().to_owned(),
                 backlog: self.with_backlog.then(|| (metrics(), Duration::ZERO)),
                 sinks: HashMap::new(),
                 updated_at: Instant::now(),
             });
         }
-        let counts = stream::iter(dispatchers).map(|dispatcher| async {
-            let result = count_backlog(&dispatcher, &snapshot).await;
-            (dispatcher, result)
-        });
-        let counts = counts.buffer_unordered(CONCURRENCY);
-        let mut counts = pin!(counts.take_until(sleep(COUNT_TIMEOUT)));
-        while let Some((dispatcher, result)) = counts.next().await {
-            match result {
-                Ok((total, sinks)) => self.record(&dispatcher, &total, sinks, &snapshot),
-                Err(error) => self.warn(&error.to_string()),
-            }
-        }
+        self.count(dispatchers, &snapshot, started + COUNT_TIMEOUT)
+            .await;
         let mut is_complete = true;
-        let outboxes = self.outboxes.values();
-        for gauges in outboxes.filter(|gauges| gauges.updated_at < started) {
+        let outboxes = self.outboxes.iter_mut();
+        for (collection, gauges) in outboxes.filter(|(_, gauges)| gauges.updated_at < started) {
             is_complete = false;
+            for sink in snapshot.sinks_for(collection).filter(|it| !it.is_removed()) {
+                let (metrics, _) = gauges.sink(&sink.sink);
+                metrics.set_state(Some(snapshot.sink_state(sink, None).name()));
+            }
             // Assume that the oldest row is still there, or that new rows have arrived.
             let elapsed = gauges.updated_at.elapsed();
             if let Some((metrics, age)) = &gauges.backlog {
@@ -128,12 +135,43 @@ impl Gauges {
         is_complete
     }
 
+    /// Updates the gauges of the outboxes that can be counted before `deadline`.
+    async fn count(
+        &mut self,
+        dispatchers: Vec<Arc<Dispatcher>>,
+        snapshot: &RegistrySnapshot,
+        deadline: Instant,
+    ) {
+        let load = MembershipSnapshot::load(self.cache.registry.database());
+        let result = timeout_at(deadline, load).await;
+        let membership = match result {
+            Ok(Ok(membership)) => membership,
+            Ok(Err(error)) => return self.warn(&error.to_string()),
+            Err(_) => return,
+        };
+        let counts = stream::iter(dispatchers).map(|dispatcher| async {
+            let result = count_backlog(&dispatcher, snapshot).await;
+            (dispatcher, result)
+        });
+        let counts = counts.buffer_unordered(CONCURRENCY);
+        let mut counts = pin!(counts.take_until(sleep_until(deadline)));
+        while let Some((dispatcher, result)) = counts.next().await {
+            match result {
+                Ok((total, sinks)) => {
+                    self.record(&dispatcher, &total, sinks, snapshot, &membership)
+                }
+                Err(error) => self.warn(&error.to_string()),
+            }
+        }
+    }
+
     fn record(
         &mut self,
         dispatcher: &Dispatcher,
         total: &BacklogStats,
         sinks: Vec<SinkBacklog<'_>>,
         snapshot: &RegistrySnapshot,
+        membership: &MembershipSnapshot,
     ) {
         let collection = dispatcher.store.collection();
         let Some(gauges) = self.outboxes.get_mut(collection) else {
@@ -156,21 +194,17 @@ impl Gauges {
         });
         for backlog in sinks {
             let (sink, outstanding) = (backlog.sink, backlog.outstanding);
-            let name = &sink.sink;
-            let metrics = || SinkBacklogMetrics::new(dispatcher.routes.component(), name);
-            let (metrics, age) = gauges
-                .sinks
-                .entry(name.clone())
-                .or_insert_with(|| (metrics(), Duration::ZERO));
+            let (metrics, age) = gauges.sink(&sink.sink);
             *age = outstanding.age();
             metrics.outstanding.set(outstanding.rows as f64);
             metrics.oldest.set(*age);
             metrics.retrying.set(outstanding.failed as f64);
             metrics.dead.set(backlog.dead as f64);
-            metrics
-                .paused
-                .set(u8::from(snapshot.paused.contains_key(name)));
-            metrics.set_orphaned(expires_in(sink));
+            let counts = sink.counts(membership, &outstanding, backlog.dead);
+            let state = snapshot.sink_state(sink, Some(counts));
+            metrics.set_state((!sink.is_removed()).then_some(state.name()));
+            let orphans = sink.orphans(membership).into_iter();
+            metrics.set_orphaned(orphans.map(|it| it.grace.saturating_sub(it.age)).min());
         }
     }
 

@@ -31,8 +31,8 @@ use crate::{
     store::{
         Store,
         registry::{
-            ISSUE_TTL, PROPAGATION_DELAY, RENEW_INTERVAL, Registration, RegistrationRequest,
-            Registry, RegistrySnapshot, SinkRecord,
+            ISSUE_TTL, PROPAGATION_DELAY, Registration, RegistrationRequest, Registry,
+            RegistrySnapshot, SinkRecord,
         },
         retry_delays,
     },
@@ -438,17 +438,6 @@ fn refresh_interval(interval: Duration) -> Duration {
 /// Returns how long a writer may rely on a snapshot that shows no sink, and omit rows.
 pub(crate) fn omit_window(interval: Duration) -> Duration {
     refresh_interval(interval) + OMIT_MARGIN
-}
-
-/// Returns the time until the sink's first orphaned route expires, or `None` if it has none.
-pub(crate) fn expires_in(sink: &SinkRecord) -> Option<Duration> {
-    let orphaned = sink
-        .routes
-        .iter()
-        .filter(|registration| registration.age > RENEW_INTERVAL * 2);
-    orphaned
-        .map(|registration| registration.grace.saturating_sub(registration.age))
-        .min()
 }
 
 pub(super) fn apply_pauses(workers: &[Arc<Worker>], snapshot: &RegistrySnapshot) {

@@ -2,7 +2,7 @@
 
 pub(crate) mod codec;
 mod owners;
-#[cfg(feature = "sidecar")]
+#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
 pub(crate) mod snapshot;
 pub(crate) mod watch;
 

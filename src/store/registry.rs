@@ -16,6 +16,7 @@ mod outboxes;
 mod records;
 mod recovery;
 mod removal;
+mod sink_state;
 mod snapshot;
 
 use std::{sync::Arc, time::Duration};
@@ -119,7 +120,6 @@ pub(crate) struct HealthIssue {
 
 impl HealthIssue {
     /// Returns `true` if the issue does not block the whole sink.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn is_partial(&self) -> bool {
         self.scope != IssueScope::Sink
     }
@@ -153,6 +153,10 @@ impl Registry {
             database: database.clone(),
             sinks: super::majority_collection(database, COLLECTION),
         }
+    }
+
+    pub(crate) fn database(&self) -> &Database {
+        &self.database
     }
 
     /// Registers or renews the routes of `request`, keeping those that other instances registered.

@@ -1,9 +1,12 @@
-//! Metric names and handles. The help texts are in `prometheus.rs`.
+//! Metric handles. The names and help texts are in `catalog.rs`.
 //!
 //! Handles are cached, because a lookup by name would dominate the per-row cost. The application
 //! must install its recorder before opening an outbox, or they remain no-ops. Label cardinality is
 //! bounded by the configuration and [`MAX_EVENT_NAMES`].
 
+mod catalog;
+#[cfg(feature = "sidecar")]
+pub(crate) mod process;
 #[cfg(feature = "sidecar")]
 pub(crate) mod prometheus;
 
@@ -14,6 +17,9 @@ use std::{
 
 pub(crate) use metrics::Counter;
 use metrics::{Gauge, Histogram, counter, gauge, histogram};
+
+pub(crate) use catalog::describe;
+use catalog::*;
 
 /// The `kind` label of a failed delivery attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -283,22 +289,34 @@ pub(crate) struct SinkBacklogMetrics {
     pub(crate) oldest: Gauge,
     pub(crate) retrying: Gauge,
     pub(crate) dead: Gauge,
-    pub(crate) paused: Gauge,
+    states: Vec<(&'static str, Gauge)>,
     orphaned: Gauge,
     expires_in: Gauge,
 }
 
 impl SinkBacklogMetrics {
-    pub(crate) fn new(component: &str, sink: &str) -> Self {
+    /// `states` names every state that a sink can have.
+    pub(crate) fn new(component: &str, sink: &str, states: &[&'static str]) -> Self {
         let tags = sink_tags(component, sink);
+        let state_gauge = |state: &'static str| {
+            let tags = [&tags[..], &[("state", state.to_owned())]].concat();
+            (state, gauge!(SINK_STATE, &tags))
+        };
         Self {
             outstanding: gauge!(SINK_BACKLOG, &tags),
             oldest: gauge!(SINK_OLDEST, &tags),
             retrying: gauge!(RETRYING, &tags),
             dead: gauge!(DEAD, &tags),
-            paused: gauge!(PAUSED, &tags),
+            states: states.iter().copied().map(state_gauge).collect(),
             orphaned: gauge!(ORPHANED, &tags),
             expires_in: gauge!(EXPIRES_IN, &tags),
+        }
+    }
+
+    /// Sets the series of `current` to 1 and all others to 0. A removed sink has no state.
+    pub(crate) fn set_state(&self, current: Option<&str>) {
+        for (state, gauge) in &self.states {
+            gauge.set(u8::from(current == Some(*state)));
         }
     }
 
@@ -315,47 +333,10 @@ impl SinkBacklogMetrics {
         self.oldest.set(0);
         self.retrying.set(0);
         self.dead.set(0);
-        self.paused.set(0);
+        self.set_state(None);
         self.set_orphaned(None);
     }
 }
-
-const UNPUBLISHED: &str = "toa_outbox_unpublished_rows";
-const OLDEST: &str = "toa_outbox_oldest_unpublished_seconds";
-const PUBLISHED: &str = "toa_outbox_published_total";
-const FAILED: &str = "toa_outbox_failed_total";
-const DEDUPLICATED: &str = "toa_outbox_duplicates_avoided_total";
-const COMPLETED: &str = "toa_outbox_completed_rows_total";
-const MALFORMED: &str = "toa_outbox_malformed_rows_total";
-const IN_FLIGHT: &str = "toa_outbox_in_flight_rows";
-const POLL_DURATION: &str = "toa_outbox_poll_duration_seconds";
-#[cfg(feature = "amqp")]
-const PUBLISH_LATENCY: &str = "toa_outbox_publish_latency_seconds";
-const COMMIT_TO_CONFIRM: &str = "toa_outbox_commit_to_confirm_seconds";
-const UNASSIGNED: &str = "toa_outbox_unassigned_polls_total";
-const LANES: &str = "toa_outbox_owned_lanes";
-const RETRIED: &str = "toa_outbox_retried_total";
-const DEAD_LETTERED: &str = "toa_outbox_dead_lettered_total";
-const CURSOR_LAG: &str = "toa_outbox_cursor_lag_seconds";
-const SINK_BACKLOG: &str = "toa_outbox_sink_backlog_rows";
-const SINK_OLDEST: &str = "toa_outbox_sink_backlog_age_seconds";
-const RETRYING: &str = "toa_outbox_sink_retrying_deliveries";
-const DEAD: &str = "toa_outbox_sink_dead_deliveries";
-const PAUSED: &str = "toa_outbox_sink_paused";
-const ORPHANED: &str = "toa_outbox_sink_orphaned";
-const EXPIRES_IN: &str = "toa_outbox_sink_orphan_expiry_seconds";
-#[cfg(feature = "sidecar")]
-const FAILED_COLLECTIONS: &str = "toa_outbox_failed_collections";
-const CIRCUIT_OPEN: &str = "toa_outbox_circuit_open";
-const MEMBERS: &str = "toa_outbox_members";
-const STREAMED: &str = "toa_outbox_change_stream_rows_total";
-const REOPENED: &str = "toa_outbox_change_stream_reconnects_total";
-#[cfg(feature = "amqp")]
-const CONNECTED: &str = "toa_outbox_connected";
-#[cfg(feature = "amqp")]
-const UNBOUND: &str = "toa_outbox_exchange_without_queue";
-#[cfg(feature = "amqp")]
-const BLOCKED: &str = "toa_outbox_blocked";
 
 #[cfg(test)]
 mod tests {
@@ -374,7 +355,7 @@ mod tests {
                 let name = &text[start..start + end.expect("name is followed by a delimiter")];
                 let name = name.strip_suffix("_bucket").unwrap_or(name);
                 assert!(
-                    include_str!("metrics.rs").contains(&format!("\"{name}\"")),
+                    include_str!("metrics/catalog.rs").contains(&format!("\"{name}\"")),
                     "{name}"
                 );
                 count += 1;

@@ -121,7 +121,17 @@ async fn paused_sink_reports_backlog() {
     };
     expect_metric("backlog_rows", "till", &|rows| rows == 20.0).await;
     expect_metric("backlog_age_seconds", "till", &|age| age > 0.0).await;
-    expect_metric("paused", "till", &|paused| paused == 1.0).await;
+    for (sink, state) in [("till", "paused"), ("gone", "down")] {
+        let key = format!(
+            "toa_outbox_sink_state{{component=\"{}.pots\",sink=\"{sink}\",state=\"{state}\"}}",
+            fixture.namespace()
+        );
+        eventually(TIMEOUT, &key, async || {
+            metric_value(&metrics, &key) == Some(1.0)
+        })
+        .await;
+    }
+    assert!(metrics.render().contains("# HELP toa_outbox_sink_state "));
     expect_metric("orphaned", "till", &|orphaned| orphaned == 0.0).await;
     expect_metric("orphaned", "gone", &|orphaned| orphaned == 1.0).await;
     expect_metric("backlog_rows", "gone", &|rows| rows == 20.0).await;

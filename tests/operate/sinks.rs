@@ -291,7 +291,10 @@ async fn orphaned_label_can_be_removed_alone() {
     // The previous instance may still count as alive for a moment.
     eventually(TIMEOUT, "two labels are orphaned", async || {
         let status = fixture.run_fast(&["status"]).await.assert_code(0);
-        status.stdout.contains("served, except deleted,updated")
+        let mut lines = status.stdout.lines();
+        lines.any(|line| {
+            line.contains("degraded") && line.contains("no instance serves deleted, updated")
+        })
     })
     .await;
     let check = fixture.run_fast(&["check"]).await;

@@ -294,6 +294,8 @@ async fn backlog_age_grows_while_mongodb_is_unresponsive() {
         age().await.is_some_and(|age| age > 15.0)
     })
     .await;
+    let (_, metrics) = sidecar.get("/metrics").await;
+    assert!(metrics.contains("state=\"healthy\"} 0"), "{metrics}");
     mongo.resume(0);
     eventually(TIMEOUT, "the backlog age drops below 1 s", async || {
         age().await.is_some_and(|age| age < 1.0)

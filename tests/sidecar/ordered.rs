@@ -415,9 +415,9 @@ async fn ordered_sink_supports_operator_commands() {
         "the sidecar reports the sink as paused",
         async || {
             let (_, metrics) = sidecar.get("/metrics").await;
-            metrics
-                .lines()
-                .any(|line| line.starts_with("toa_outbox_sink_paused{") && line.ends_with(" 1"))
+            metrics.lines().any(|line| {
+                line.starts_with("toa_outbox_sink_state{") && line.ends_with("state=\"paused\"} 1")
+            })
         },
     )
     .await;

@@ -10,7 +10,7 @@ use crate::{
         status::Status,
     },
     error::Result,
-    model::{route::RouteId, sink::IssueScope},
+    model::{route::RouteId, sink::IssueScope, sink_state::LAG_AGE},
     store::{
         backlog::RowFilter,
         inspect::{InvalidRows, MAX_UNREADABLE},
@@ -18,9 +18,6 @@ use crate::{
         schema_check::SchemaDrift,
     },
 };
-
-/// Rows that have been outstanding for longer trigger a warning.
-const MAX_ROW_AGE: Duration = Duration::from_secs(60);
 
 const MAX_BACKLOG_ROWS: u64 = 100_000;
 
@@ -167,7 +164,7 @@ impl Findings {
     }
 
     fn check_age(&mut self, name: &str, rows: u64, age: Duration) {
-        if age > MAX_ROW_AGE {
+        if age > LAG_AGE {
             let seconds = age.as_secs();
             self.warn(
                 name,
@@ -255,7 +252,7 @@ impl Findings {
         self.ok(subject, format!("{alive} of {members} instances are alive"));
     }
 
-    /// Warns about orphaned labels, health issues, pauses, retries and dead letters.
+    /// Warns about orphaned labels, health issues, pauses, lag, retries and dead letters.
     pub(super) fn check_sinks(&mut self, sinks: &[SinkStatus]) {
         let mut reported = BTreeSet::new();
         let or_more = |truncated: bool| if truncated { "or more " } else { "" };
@@ -347,7 +344,13 @@ impl Findings {
                     ),
                 );
             }
-            if let Some(error) = &sink.error {
+            if let Some(lag) = sink.lag() {
+                let remedy =
+                    "if it does not catch up, raise the sink's `concurrency` or add instances";
+                self.warn(&subject, format!("lagging: {lag}"), remedy);
+            }
+            if sink.retrying > 0 {
+                let error = sink.error.as_deref().unwrap_or("no error was recorded");
                 let suffix = or_more(sink.retrying_more);
                 self.warn(
                     &subject,

@@ -154,7 +154,7 @@ async fn prepare_http(
     let recorder = prometheus::recorder().map_err(|error| to_error(&error))?;
     let metrics = recorder.handle();
     metrics::set_global_recorder(recorder).map_err(|error| to_error(&error))?;
-    prometheus::describe();
+    prometheus::init();
     if let Ok(address) = listener.local_addr() {
         tracing::info!(%address, "serving /livez, /readyz and /metrics");
     }

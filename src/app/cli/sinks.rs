@@ -85,7 +85,7 @@ pub(super) const COLUMNS: [Column<SinkStatus>; 10] = [
     ("COLLECTION", |sink| sink.collection.clone()),
     ("KIND", |sink| sink.kind.into()),
     ("ORDER", |sink| sink.order.name().into()),
-    ("STATE", format_state),
+    ("STATE", |sink| sink.state.name().into()),
     ("OUTSTANDING", |sink| {
         format_count(sink.outstanding, sink.outstanding_more)
     }),
@@ -99,20 +99,6 @@ pub(super) const COLUMNS: [Column<SinkStatus>; 10] = [
     ("DEAD", |sink| format_count(sink.dead, sink.dead_more)),
     ("REASON", format_reasons),
 ];
-
-fn format_state(sink: &SinkStatus) -> String {
-    let orphaned = sink.orphaned_labels();
-    if sink.paused.is_some() {
-        "paused".into()
-    } else if !sink.is_served {
-        let age = format_secs(sink.last_served_seconds);
-        format!("orphaned, last seen {age} ago")
-    } else if orphaned.is_empty() {
-        "served".into()
-    } else {
-        format!("served, except {}", orphaned.join(","))
-    }
-}
 
 fn format_reasons(sink: &SinkStatus) -> String {
     let reason = |(reason, since): (String, Option<Date>)| match since {

@@ -20,6 +20,7 @@ use crate::admin::{
     history::{History, MinuteStats},
     status::{CollectionStatus, InstanceStatus, Status, instance_statuses},
 };
+use crate::model::sink_state::SinkState;
 
 pub(super) struct Overview {
     status: Arc<Status>,
@@ -60,7 +61,7 @@ impl View for Overview {
     fn render(&self, _: &Session) -> Markup {
         let (collections, sinks) = (&self.status.collections, &self.status.sinks);
         html! {
-            (render_findings(&quick_check(&self.status)))
+            (render_findings(&quick_check(&self.status), &self.status))
             (stat_tiles(&self.status))
             (history_charts(&self.history.snapshot()))
             h2 { "Sinks" }
@@ -84,14 +85,19 @@ impl View for Overview {
     }
 }
 
-fn render_findings(findings: &Findings) -> Markup {
+fn render_findings(findings: &Findings, status: &Status) -> Markup {
+    let states = sinks::worst_states(&status.sinks);
+    let is_down = states.values().any(|state| *state == SinkState::Down);
     let has_level = |level| findings.0.iter().any(|finding| finding.level == level);
     html! {
-        section.findings.good[findings.0.is_empty()].bad[has_level(Level::Error)] aria-live="polite" {
+        section.findings.good[findings.0.is_empty()].bad[is_down || has_level(Level::Error)] aria-live="polite" {
             @match findings.0.len() {
                 0 => strong { "No issues found." },
                 1 => strong { "1 issue needs attention." },
                 number => strong { (number) " issues need attention." },
+            }
+            @for (name, state) in &states {
+                @if *state != SinkState::Healthy { " " (name) " " (sinks::state_badge(*state)) }
             }
             @if !findings.0.is_empty() {
                 ul {

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     admin::{AdminError, format_millis, sinks::SinkStatus, status::Status},
-    model::pause::Pause,
+    model::{pause::Pause, sink_state::SinkState},
 };
 
 pub(super) struct Sinks(Arc<Status>);
@@ -111,7 +111,7 @@ pub(super) fn cells(sink: &SinkStatus) -> Vec<Markup> {
         html! { a href={ "/sinks#sink-" (sink.sink) } { (sink.sink) } },
         html! { (sink.collection) },
         html! { (sink.labels.join(", ")) },
-        state_badge(sink),
+        state_badge(sink.state),
         html! { a href=(rows_url("outstanding")) { (format_count(sink.outstanding, sink.outstanding_more)) } },
         html! {
             @match &sink.oldest {
@@ -125,18 +125,23 @@ pub(super) fn cells(sink: &SinkStatus) -> Vec<Markup> {
     ]
 }
 
-fn state_badge(sink: &SinkStatus) -> Markup {
-    let is_down = sink.issues.iter().any(|issue| !issue.is_partial());
-    match (&sink.paused, sink.is_served) {
-        (Some(_), _) => badge("warn", "paused"),
-        (None, false) => badge("bad", "orphaned"),
-        (None, true) if !sink.orphaned.is_empty() => badge("warn", "partly orphaned"),
-        (None, true) if is_down => badge("bad", "unavailable"),
-        (None, true) if sink.dead > 0 => badge("bad", "has dead letters"),
-        (None, true) if sink.retrying > 0 => badge("warn", "retrying"),
-        (None, true) if !sink.issues.is_empty() => badge("warn", "degraded"),
-        (None, true) => badge("good", "healthy"),
+/// Returns the state of each sink in the collection where it is worst.
+pub(super) fn worst_states(sinks: &[SinkStatus]) -> BTreeMap<&str, SinkState> {
+    let mut states = BTreeMap::new();
+    for sink in sinks {
+        let state = states.entry(sink.sink.as_str()).or_insert(sink.state);
+        *state = sink.state.max(*state);
     }
+    states
+}
+
+pub(super) fn state_badge(state: SinkState) -> Markup {
+    let kind = match state {
+        SinkState::Healthy => "good",
+        SinkState::Lagging | SinkState::Degraded | SinkState::Paused => "warn",
+        SinkState::Down => "bad",
+    };
+    badge(kind, state.name())
 }
 
 fn render_reasons(sink: &SinkStatus) -> Markup {

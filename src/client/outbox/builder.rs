@@ -45,6 +45,7 @@ use crate::{
         registry::Registry,
         server::Hello,
     },
+    telemetry::metrics,
 };
 
 const MAX_HANDLER_ATTEMPTS: u32 = 10;
@@ -533,6 +534,7 @@ impl Builder {
                 "TOA_OUTBOX_DEFER is set, so rows are delivered by polling instead of on commit"
             );
         }
+        metrics::describe();
         let membership = Membership::new(&self.settings, &self.database);
         let relay = Relay::start(&self.settings, membership, workers, cache, is_mongos);
         if !requests.is_empty() {

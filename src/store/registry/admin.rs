@@ -5,24 +5,12 @@ use std::{collections::BTreeSet, time::Duration};
 use bson::{DateTime, doc};
 
 use super::{
-    HealthIssue, Registration, RegistrationId, Registry, RegistrySnapshot, RouteId, SinkRecord,
-    is_listed, upsert,
+    Registration, RegistrationId, Registry, RegistrySnapshot, RouteId, SinkRecord, is_listed,
+    upsert,
 };
 use crate::{error::Result, routing::selector::Selector};
 
 impl RegistrySnapshot {
-    /// Returns the issues of a sink in one outbox.
-    pub(crate) fn issues(
-        &self,
-        collection: &str,
-        sink: &str,
-    ) -> impl Iterator<Item = &HealthIssue> {
-        self.issues.iter().filter(move |issue| {
-            let scope = issue.collection.as_deref();
-            issue.sink == sink && scope.is_none_or(|scope| scope == collection)
-        })
-    }
-
     /// Returns the names of the registered sinks, including those that match no outbox yet.
     pub(crate) fn sink_names(&self) -> BTreeSet<&str> {
         let discovering = self.stored_in(None).filter(|sink| !sink.routes.is_empty());

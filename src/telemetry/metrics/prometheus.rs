@@ -1,15 +1,9 @@
-//! The Prometheus recorder and metric help texts.
+//! The Prometheus recorder.
 
-use metrics::{describe_counter, describe_gauge, describe_histogram};
+use metrics::gauge;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusRecorder};
 
-use super::{
-    BLOCKED, CIRCUIT_OPEN, COMMIT_TO_CONFIRM, COMPLETED, CONNECTED, CURSOR_LAG, DEAD,
-    DEAD_LETTERED, DEDUPLICATED, EXPIRES_IN, FAILED, FAILED_COLLECTIONS, IN_FLIGHT, LANES,
-    MALFORMED, MEMBERS, OLDEST, ORPHANED, PAUSED, POLL_DURATION, PUBLISH_LATENCY, PUBLISHED,
-    REOPENED, RETRIED, RETRYING, SINK_BACKLOG, SINK_OLDEST, STREAMED, UNASSIGNED, UNBOUND,
-    UNPUBLISHED,
-};
+use super::catalog::{BUILD_INFO, COMMIT_TO_CONFIRM, POLL_DURATION, PUBLISH_LATENCY, describe};
 
 /// Histogram bounds in seconds, from a fast publisher confirm to an hour-old backlog.
 const BUCKETS: [f64; 16] = [
@@ -26,65 +20,10 @@ pub(crate) fn recorder() -> Result<PrometheusRecorder, BuildError> {
     Ok(builder.build_recorder())
 }
 
-/// Registers the help texts with the installed recorder.
-pub(crate) fn describe() {
-    for (name, help) in [
-        (PUBLISHED, "Messages acknowledged by the sink"),
-        (FAILED, "Failed delivery attempts, by kind"),
-        (
-            DEDUPLICATED,
-            "Rows skipped because they were already in flight",
-        ),
-        (COMPLETED, "Rows recorded as completed for the sink"),
-        (MALFORMED, "Reads of rows that cannot be decoded"),
-        (
-            UNASSIGNED,
-            "Polls skipped because this instance owned no lanes",
-        ),
-        (RETRIED, "Retries after message-specific failures"),
-        (DEAD_LETTERED, "Messages that were dead-lettered"),
-        (STREAMED, "Rows received from the change stream"),
-        (REOPENED, "Reconnects of the change stream"),
-    ] {
-        describe_counter!(name, help);
-    }
-    for (name, help) in [
-        (UNPUBLISHED, "Unpublished rows, counted up to 100000"),
-        (OLDEST, "Time since the oldest unpublished row became due"),
-        (IN_FLIGHT, "Rows being delivered to the sink"),
-        (LANES, "Lanes owned by this instance, out of 128"),
-        (
-            CURSOR_LAG,
-            "Age of an ordered sink's current row, or 0 if caught up",
-        ),
-        (SINK_BACKLOG, "Rows outstanding for the sink"),
-        (SINK_OLDEST, "Time since the sink's oldest row became due"),
-        (RETRYING, "Deliveries waiting for a retry"),
-        (DEAD, "Dead letters stored for the sink"),
-        (PAUSED, "1 if the sink is paused"),
-        (
-            ORPHANED,
-            "1 if the sink has a route that no instance serves",
-        ),
-        (EXPIRES_IN, "Time until an orphaned route is dead-lettered"),
-        (FAILED_COLLECTIONS, "Outboxes that the sidecar cannot relay"),
-        (MEMBERS, "Instances in the sink's group"),
-        (CONNECTED, "Open RabbitMQ connections"),
-        (BLOCKED, "Connections blocked by RabbitMQ"),
-        (
-            CIRCUIT_OPEN,
-            "1 while a sink, or a partition of it, is backing off",
-        ),
-        (
-            UNBOUND,
-            "Positive while the exchange drops unroutable messages",
-        ),
-    ] {
-        describe_gauge!(name, help);
-    }
-    describe_histogram!(POLL_DURATION, "Duration of a poll for due rows");
-    describe_histogram!(PUBLISH_LATENCY, "Time from publish to RabbitMQ's confirm");
-    describe_histogram!(COMMIT_TO_CONFIRM, "Time from row creation to delivery");
+/// Registers the help texts and the build information with the installed recorder.
+pub(crate) fn init() {
+    describe();
+    gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1);
 }
 
 #[cfg(test)]
@@ -94,7 +33,7 @@ mod tests {
     use super::*;
     use crate::telemetry::metrics::{
         BacklogMetrics, ConnectionMetrics, FailureKind, KINDS, MAX_EVENT_NAMES, SinkMetrics,
-        record_reopen, set_failed_collections, set_members, streamed_counter,
+        catalog::PUBLISHED, record_reopen, set_failed_collections, set_members, streamed_counter,
     };
 
     /// Records sample values and returns the Prometheus exposition text.
@@ -189,24 +128,5 @@ mod tests {
         for (index, (failure, _)) in KINDS.into_iter().enumerate() {
             assert_eq!(failure as usize, index);
         }
-    }
-
-    #[test]
-    fn every_metric_is_described_and_documented() {
-        let text = render_all();
-        let page = include_str!("../../../docs/operations.md");
-        let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-        let mut count = 0;
-        for (name, kind) in types.filter_map(|line| line.split_once(' ')) {
-            assert!(text.contains(&format!("# HELP {name} ")), "{name}");
-            let mut table = page.lines().filter(|line| line.starts_with('|'));
-            let row = table.find(|line| line.contains(&format!("`{name}`")));
-            assert!(
-                row.is_some_and(|row| row.contains(kind)),
-                "{name} in docs/operations.md"
-            );
-            count += 1;
-        }
-        assert_eq!(count, 21);
     }
 }
