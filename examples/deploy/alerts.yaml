@@ -1,15 +1,46 @@
 # Prometheus alerting rules. Add this file to `rule_files` and scrape /metrics on every instance.
-# All instances report the same backlog gauges, so the rules aggregate them with `max`.
+# All instances report the same backlog and state gauges, so the rules aggregate them with `max`.
+# Alerts about delivery have a `sink` label, by which they can be routed and silenced.
 groups:
   - name: toa-outbox
     rules:
+      - alert: ToaOutboxSinkDown
+        expr: max by (component, sink) (toa_outbox_sink_state{state="down"}) == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: 'Sink {{ $labels.sink }} is down for {{ $labels.component }}'
+          description: 'Events stay in the outbox. For the reason, run: toa-outbox status'
+
+      # Based on the age rather than the state, because a degraded sink may or may not be behind.
       - alert: ToaOutboxDeliveryDelayed
-        expr: max by (component) (toa_outbox_oldest_unpublished_seconds) > 60
+        expr: >-
+          max by (component, sink) (toa_outbox_sink_backlog_age_seconds) > 60
+          unless on (component, sink) toa_outbox_sink_state{state="paused"} == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: 'Events of {{ $labels.component }} are delayed by {{ $value | humanizeDuration }}'
+          summary: 'Sink {{ $labels.sink }} is {{ $value | humanizeDuration }} behind {{ $labels.component }}'
           description: 'Check the Failures page of the console, or run: toa-outbox status'
+
+      - alert: ToaOutboxSinkLagging
+        expr: max by (component, sink) (toa_outbox_sink_state{state="lagging"}) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: 'Sink {{ $labels.sink }} is not keeping up with {{ $labels.component }}'
+          description: 'Raise the concurrency of the sink, or add instances.'
+
+      # Dead letters have their own alert.
+      - alert: ToaOutboxSinkDegraded
+        expr: >-
+          max by (component, sink) (toa_outbox_sink_state{state="degraded"}) == 1
+          unless on (component, sink) toa_outbox_sink_dead_deliveries > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: 'Sink {{ $labels.sink }} is degraded for {{ $labels.component }}'
+          description: 'For the reason, run: toa-outbox status'
 
       - alert: ToaOutboxMetricsAbsent
         expr: absent(toa_outbox_oldest_unpublished_seconds)
@@ -35,7 +66,7 @@ groups:
           description: 'Check the Failures page of the console, or run: toa-outbox list --state dead --newest'
 
       - alert: ToaOutboxSinkPaused
-        expr: max by (sink) (toa_outbox_sink_paused) == 1
+        expr: max by (sink) (toa_outbox_sink_state{state="paused"}) == 1
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -51,10 +82,10 @@ groups:
           description: 'Its backlog is dead-lettered when the registration expires. Start an instance with this sink, or remove the sink.'
 
       - alert: ToaOutboxMalformedRows
-        expr: sum by (component) (increase(toa_outbox_malformed_rows_total[15m])) > 0
+        expr: sum by (component, sink) (increase(toa_outbox_malformed_rows_total[15m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.component }} has malformed rows that cannot be delivered'
+          summary: '{{ $labels.component }} has malformed rows that cannot be delivered to {{ $labels.sink }}'
           description: 'Run: toa-outbox list --state unreadable'
 
       - alert: ToaOutboxCircuitOpen
@@ -72,12 +103,3 @@ groups:
         annotations:
           summary: 'RabbitMQ is dropping unroutable messages on exchange {{ $labels.exchange }}'
           description: 'Bind a queue, then use toa-outbox replay before retention deletes the rows.'
-
-      # With several RabbitMQ sinks per instance, replace 1 with their number.
-      - alert: ToaOutboxBrokerUnavailable
-        expr: max(toa_outbox_connected) < 1 or max(toa_outbox_blocked) > 0
-        for: 5m
-        labels: { severity: critical }
-        annotations:
-          summary: 'RabbitMQ is unreachable or has blocked the connection'
-          description: 'Events stay in the outbox until it recovers.'
