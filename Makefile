@@ -22,17 +22,17 @@ test: ## run the core tests against private MongoDB and RabbitMQ servers
 	@$(support)/test.sh core
 
 test-extended: ## run the tests that `make test` leaves out; needs Python, Node and Chromium
-	@$(support)/install.sh rust clients browser
+	@$(support)/install.sh rust clients browser promtool
 	@$(support)/test.sh extended
 
 test-all: ## run `test` and `test-extended`
-	@$(support)/install.sh rust clients browser
+	@$(support)/install.sh rust clients browser promtool
 	@$(support)/test.sh core
 	@$(support)/test.sh extended
 
 # LTO would repeat its slow link for every test binary.
 soak: ## run all tests in release mode, with the long fault-injection runs
-	@$(support)/install.sh rust clients browser
+	@$(support)/install.sh rust clients browser promtool
 	SOAK=1 CARGO_PROFILE_RELEASE_LTO=false cargo test --release --features opentelemetry -- --nocapture
 
 # Source files that must not know the stored format of delivery state.
@@ -45,6 +45,7 @@ lint: lint-release ## check formatting, clippy, licenses, module layering, docs,
 	.servers/deny/bin/cargo-deny --log-level error check licenses bans
 	@! $(others) | xargs grep -nE '"((deliveries|dead|reopened)(\.[a-zA-Z]+)?|skipped\.[a-zA-Z]+|routedAt)" *:' || { echo 'only src/store may name the stored delivery fields'; exit 1; }
 	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer and replay may change delivery state'; exit 1; }
+	@! grep -rnE '\b(counter|gauge|histogram)!\("' src || { echo 'declare the metric and its help text in src/telemetry/metrics/catalog.rs'; exit 1; }
 	cargo clippy --workspace --all-targets --features micro,opentelemetry -- -D warnings
 	cargo clippy --no-default-features --features amqp,opentelemetry --all-targets -- -D warnings
 	cargo clippy --no-default-features -- -D warnings

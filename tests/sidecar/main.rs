@@ -21,6 +21,7 @@ mod health;
 mod integrity;
 mod membership;
 mod memory;
+mod monitoring;
 mod offline;
 mod ordered;
 mod ordered_history;

@@ -6,7 +6,7 @@
 #
 # The groups are those of prerequisites.sh, and are all checked before anything is downloaded.
 # `clients` also installs the Python and Node libraries, `debezium` the Debezium connector, and
-# `deny` cargo-deny.
+# `deny` cargo-deny. `promtool` installs .servers/promtool.
 #
 # MONGODB_VERSION and RABBITMQ_VERSION select the versions. The link .servers/current points to the
 # latest selection.
@@ -82,4 +82,25 @@ if [[ " $* " == *" deny "* && ! -x .servers/deny/bin/cargo-deny ]]; then
     tests/support/prerequisites.sh conda
     "$conda" create --quiet --yes --override-channels --channel conda-forge \
         --prefix "$PWD/.servers/deny" cargo-deny=0.19 >&2
+fi
+
+# The Prometheus package of conda-forge lacks promtool, so take it from PATH or unpack Debian's.
+# Private package lists make this work without root. Debian 12 has no separate promtool package.
+if [[ " $* " == *" promtool "* && ! -x .servers/promtool ]]; then
+    if command -v promtool >/dev/null; then
+        ln -sfn "$(command -v promtool)" .servers/promtool
+    else
+        download=$(mktemp -d)
+        mkdir -p "$download/lists/partial"
+        apt=(apt-get -qq -o "Dir::State::Lists=$download/lists" -o "Dir::Cache=$download"
+            -o "APT::Sandbox::User=$(id -un)")
+        (
+            cd "$download"
+            "${apt[@]}" update
+            "${apt[@]}" download promtool 2>/dev/null || "${apt[@]}" download prometheus
+            dpkg-deb --extract ./*.deb package
+        ) >&2
+        mv "$download/package/usr/bin/promtool" .servers/promtool
+        rm -rf "$download"
+    fi
 fi

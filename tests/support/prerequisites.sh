@@ -2,7 +2,7 @@
 # Reports every missing prerequisite in one message. Installs nothing.
 #
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
-#                         [deny] [release]
+#                         [deny] [release] [promtool]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -60,6 +60,11 @@ for group in "$@"; do
         has chromium || package Chromium chromium
         ;;
     deny) ;; # install.sh downloads it.
+    promtool)
+        # install.sh downloads it where there is APT.
+        has promtool || has apt-get ||
+            missing+=('promtool, which is part of Prometheus: https://prometheus.io/download/')
+        ;;
     valgrind)
         has valgrind || package Valgrind valgrind
         ;;
