@@ -2,6 +2,7 @@
 //!
 //! - [`servers`]: the MongoDB and RabbitMQ shared by all tests of one binary
 //! - [`ReplicaSet`], [`Mongo`], [`Rabbit`]: private servers, for tests that break them
+//! - [`ShardedCluster`]: a private cluster of two shards behind `mongos`
 //! - [`Proxy`]: a TCP proxy that can disconnect, blackhole or delay traffic
 //! - [`CertAuthority`]: certificates for TLS tests
 //! - [`TestConsumer`]: an AMQP consumer that records every delivery
@@ -33,6 +34,7 @@ mod rabbit;
 mod replica_set;
 mod rows;
 mod seed;
+mod sharded;
 mod signals;
 pub mod state;
 mod usage;
@@ -55,6 +57,7 @@ pub use rabbit::Rabbit;
 pub use replica_set::ReplicaSet;
 pub use rows::{id, ids, row};
 pub use seed::{is_soak, seed};
+pub use sharded::ShardedCluster;
 pub use signals::wait_sigterm_handler;
 pub use usage::{cpu_time, memory, peak_memory};
 pub use webhook_server::{Reply, Request, WebhookServer};

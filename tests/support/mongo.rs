@@ -22,7 +22,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One `mongod`: a standalone, or a member of a [`ReplicaSet`](super::ReplicaSet).
+/// One server: a standalone, a member of a [`ReplicaSet`](super::ReplicaSet), or a `mongos`.
 pub struct Mongo {
     process: ChildProcess,
     port: u16,
@@ -41,6 +41,20 @@ impl Mongo {
         let mongo = Self::start(args, "").await;
         mongo.wait_ready(|_| true).await;
         mongo
+    }
+
+    /// Starts a `mongos` for the config servers in `seed_list`.
+    pub(super) async fn router(seed_list: &str) -> Self {
+        let port = ports::allocate(1);
+        let mut command = Command::new(child_process::script_path("mongos.sh"));
+        command.arg(port.to_string()).arg(seed_list);
+        let router = Self {
+            process: ChildProcess::spawn(child_process::create_dir(), command).await,
+            port,
+            tls: String::new(),
+        };
+        router.wait_ready(|_| true).await;
+        router
     }
 
     pub fn port(&self) -> u16 {

@@ -18,6 +18,7 @@ const SET_NAME: &str = "rs0";
 
 /// A replica set. One member is enough for transactions and change streams.
 pub struct ReplicaSet {
+    name: &'static str,
     members: Vec<Mongo>,
     /// TLS options to append to the URI.
     tls: String,
@@ -31,7 +32,7 @@ impl ReplicaSet {
 
     /// Like [`start`](Self::start), with extra arguments for each `mongod`.
     pub async fn start_with(members: usize, args: &[&str]) -> Self {
-        Self::launch(members, args, String::new()).await
+        Self::launch(SET_NAME, members, args, String::new()).await
     }
 
     /// Starts one member that requires TLS and a client certificate signed by `ca`. Its URI
@@ -48,23 +49,33 @@ impl ReplicaSet {
         ];
         let client_pem = client.bundle.display();
         let tls = format!("&tls=true&tlsCAFile={ca}&tlsCertificateKeyFile={client_pem}");
-        Self::launch(1, args.as_flattened(), tls).await
+        Self::launch(SET_NAME, 1, args.as_flattened(), tls).await
     }
 
-    async fn launch(members: usize, args: &[&str], tls: String) -> Self {
-        let args = [&["--replSet", SET_NAME, "--oplogSize", "200"], args].concat();
+    pub(super) async fn launch(
+        name: &'static str,
+        members: usize,
+        args: &[&str],
+        tls: String,
+    ) -> Self {
+        let args = [&["--replSet", name, "--oplogSize", "200"], args].concat();
         let members = join_all((0..members).map(|_| Mongo::start(&args, &tls))).await;
         join_all(members.iter().map(|member| member.wait_ready(|_| true))).await;
 
-        let set = Self { members, tls };
+        let set = Self { name, members, tls };
         set.initiate().await;
         set
     }
 
     /// Returns the URI of the whole set.
     pub fn uri(&self) -> String {
-        let (hosts, tls) = (self.hosts().join(","), &self.tls);
-        format!("mongodb://{hosts}/?replicaSet={SET_NAME}{tls}")
+        let (hosts, name, tls) = (self.hosts().join(","), self.name, &self.tls);
+        format!("mongodb://{hosts}/?replicaSet={name}{tls}")
+    }
+
+    /// Returns `NAME/HOST,...`, the form in which a sharded cluster refers to a set.
+    pub(super) fn seed_list(&self) -> String {
+        format!("{}/{}", self.name, self.hosts().join(","))
     }
 
     /// Returns a URI that connects directly to one member.
@@ -176,7 +187,7 @@ impl ReplicaSet {
             .collect();
         // The defaults of 10 s and 2 s would make failover tests slow.
         let settings = doc! { "electionTimeoutMillis": 2000, "heartbeatIntervalMillis": 500 };
-        let config = doc! { "_id": SET_NAME, "members": members, "settings": settings };
+        let config = doc! { "_id": self.name, "members": members, "settings": settings };
 
         let first = &self.members[0];
         first
