@@ -42,9 +42,17 @@ impl Fixture {
     pub async fn create_db(&self) -> BenchDb {
         // A namespace ends at the first `_`.
         let name = unique("bench").replace('_', "");
+        let database = self.mongo.client().await.database(&name);
+        let uri = self.mongo.uri().replace("/?", &format!("/{name}?"));
+        self.prepare_db(database, uri).await
+    }
+
+    /// Like [`create_db`](Self::create_db), for an empty `database` on any server.
+    pub async fn prepare_db(&self, database: Database, uri: String) -> BenchDb {
+        let name = database.name().to_owned();
         let db = BenchDb {
-            database: self.mongo.client().await.database(&name),
-            uri: self.mongo.uri().replace("/?", &format!("/{name}?")),
+            database,
+            uri,
             exchange: format!("{name}.pots.created"),
             namespace: name,
         };

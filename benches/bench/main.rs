@@ -23,6 +23,7 @@ mod live;
 mod progress;
 mod raw;
 mod report;
+mod sharded;
 mod sidecar;
 mod sink_outage;
 mod sinks;
@@ -102,6 +103,7 @@ const BENCHES: &[Bench] = &[
     full("growth", |size| Box::pin(drain::growth(size))),
     full("keyed", |size| Box::pin(keyed::run(size))),
     full("keyed-write", |size| Box::pin(write::ordered(size))),
+    full("sharded", |size| Box::pin(sharded::run(size))),
     full("tail", |size| Box::pin(listener::run(size))),
     full("sinks", |size| Box::pin(sinks::run(size))),
     full("sink-outage", |size| Box::pin(sink_outage::run(size))),
