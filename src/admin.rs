@@ -3,11 +3,11 @@
 pub(crate) mod check;
 pub(crate) mod diff;
 pub(crate) mod failures;
-pub(crate) mod history;
 pub(crate) mod limits;
 pub(crate) mod replay;
 pub(crate) mod rows;
 pub(crate) mod sinks;
+pub(crate) mod stats;
 pub(crate) mod status;
 pub(crate) mod tail;
 

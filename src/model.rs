@@ -17,4 +17,5 @@ pub(crate) mod row;
 pub(crate) mod settings;
 pub(crate) mod sink;
 pub(crate) mod sink_state;
+pub(crate) mod stats;
 pub(crate) mod transition;

@@ -31,6 +31,7 @@ pub(crate) mod registry;
 mod sharding;
 mod source;
 pub(crate) mod standalone;
+pub(crate) mod stats;
 mod supervisor;
 pub(crate) mod worker;
 
@@ -70,6 +71,7 @@ use source::{
     ordered::OrderedStream,
     pump::{self, Pump},
 };
+use stats::{StatsCollector, StatsWriter};
 use supervisor::Supervisor;
 use worker::{SinkHandle, Worker, Workers};
 
@@ -95,6 +97,7 @@ pub(crate) struct Relay {
     pub(crate) registry: Arc<RegistryCache>,
     /// Any entry fails readiness.
     pub(crate) errors: TaskErrors,
+    stats: StatsCollector,
     tasks: mpsc::UnboundedSender<Task>,
     flush_rx: watch::Receiver<bool>,
     stop: CancellationToken,
@@ -130,6 +133,7 @@ pub struct ShutdownReport {
 impl Relay {
     /// Starts the relay. It delivers nothing until an outbox is [attached](Self::attach).
     pub(crate) fn start(
+        database: &Database,
         settings: &Settings,
         membership: Membership,
         workers: Workers,
@@ -140,6 +144,7 @@ impl Relay {
             workers,
             tasks: mut delivery_tasks,
             stop,
+            stats,
         } = workers;
         // Delivery can start before the registry maintainer's first refresh completes.
         registry::apply_pauses(&workers, &registry.snapshot());
@@ -167,6 +172,7 @@ impl Relay {
         let mut lease_tasks = JoinSet::new();
         lease_tasks.spawn(membership.task);
         lease_tasks.spawn(rebalance.run(membership.groups));
+        lease_tasks.spawn(StatsWriter::new(database, stats.clone()).run(membership.leave.clone()));
         let supervisor = Supervisor {
             delivery_tasks,
             completion_tasks: JoinSet::new(),
@@ -187,6 +193,7 @@ impl Relay {
             dispatchers,
             registry,
             errors: membership.errors,
+            stats,
             tasks,
             flush_rx,
             _stop_guard: stop.clone().drop_guard(),

@@ -21,6 +21,7 @@ pub(crate) mod sequenced;
 pub(crate) mod server;
 mod sharding;
 pub(crate) mod state;
+pub(crate) mod stats;
 
 use std::{
     sync::{Arc, Mutex, atomic::AtomicBool},

@@ -28,6 +28,8 @@ db.createRole({
     // Instance membership and the sink registry.
     privilege('outbox_members', ['insert', 'update']),
     privilege('outbox_sinks', ['insert', 'update', 'remove']),
+    // Delivery statistics. Without these privileges the console's charts omit this sidecar.
+    privilege('outbox_stats', ['insert', 'update', 'createIndex']),
     // The audit log. Without these privileges the console is read-only, and `discard` cannot
     // unblock an ordered sink.
     privilege('outbox_actions', ['insert', 'update', 'createIndex']),

@@ -109,7 +109,7 @@ impl Sidecar {
             unmatched: Mutex::default(),
             database: database.clone(),
             streams: connections.streams.clone(),
-            relay: Relay::start(settings, membership, workers, cache, is_mongos),
+            relay: Relay::start(database, settings, membership, workers, cache, is_mongos),
             is_mongos,
             registry,
             new_outbox: Arc::default(),
@@ -131,9 +131,8 @@ impl Sidecar {
                 .relay
                 .start_listener(database, &sidecar.new_outbox, is_discovering)
         }
-        if has_metrics {
-            sidecar.relay.start_gauges(true);
-        }
+        // Also without a metrics endpoint, because the gauges sample the lag for the console.
+        sidecar.relay.start_gauges(has_metrics);
         Ok(sidecar)
     }
 

@@ -25,7 +25,10 @@ use crate::{
         row::{EventData, Row, RowId, Sequence, now_millis, random_lane},
         settings::Settings,
     },
-    relay::{AttachedOutbox, Relay, ShutdownReport, in_flight::HoldGuard, worker::Worker},
+    relay::{
+        AttachedOutbox, Relay, ShutdownReport, in_flight::HoldGuard, stats::DetachedStatsWriter,
+        worker::Worker,
+    },
     routing::{component::Component, redact::Redact, routes::Routes},
     store::{Store, encode, encode_with_digest, keys::KeyCounters},
     telemetry::trace,
@@ -86,6 +89,7 @@ enum Mode {
     /// On a standalone server, each operation publishes its own events.
     Inline {
         workers: Vec<Arc<Worker>>,
+        stats: DetachedStatsWriter,
         /// Stops the workers on drop.
         _shutdown_guard: DropGuard,
     },
@@ -266,7 +270,10 @@ impl Outbox {
     pub async fn shutdown(&self) -> ShutdownReport {
         match &self.inner.mode {
             Mode::Relayed(relay, _) => relay.shutdown().await,
-            Mode::Inline { .. } => ShutdownReport::default(),
+            Mode::Inline { stats, .. } => {
+                stats.shutdown().await;
+                ShutdownReport::default()
+            }
         }
     }
 

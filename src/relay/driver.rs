@@ -20,6 +20,7 @@ use std::{
 
 use tokio::{sync::watch, time::Instant};
 
+use super::stats::StatsCollector;
 use crate::{
     model::{
         clock::sleep_until_opt,
@@ -66,6 +67,7 @@ pub(crate) struct Driver {
     pause_state: watch::Sender<PauseState>,
     /// Signalled by each abort.
     aborts: watch::Sender<()>,
+    stats: StatsCollector,
 }
 
 struct State {
@@ -117,6 +119,7 @@ impl Driver {
         sink: Arc<dyn DynSink>,
         options: &SinkOptions,
         settings: &Settings,
+        stats: StatsCollector,
     ) -> Self {
         let limits = sink.limits();
         let max_bytes = options.rate_limit.map(|limit| limit.max_bytes());
@@ -144,6 +147,7 @@ impl Driver {
             availability: watch::Sender::default(),
             pause_state: watch::Sender::new(PauseState::Running),
             aborts: watch::Sender::default(),
+            stats,
         };
         driver.notify();
         driver
@@ -488,6 +492,8 @@ impl Slot<'_> {
             result => result,
         };
         self.record(batch, &result, started_at.elapsed());
+        let outcomes = result.as_deref().unwrap_or_default();
+        driver.stats.record_batch(&driver.name, batch, outcomes);
         match result {
             Ok(outcomes) => BatchResult::Outcomes(outcomes),
             Err(BatchError::Unavailable(reason)) => {

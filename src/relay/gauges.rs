@@ -8,7 +8,9 @@ use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::{Dispatchers, Relay, dispatcher::Dispatcher, registry::RegistryCache};
+use super::{
+    Dispatchers, Relay, dispatcher::Dispatcher, registry::RegistryCache, stats::StatsCollector,
+};
 use crate::{
     error::Result,
     model::sink_state::SinkState,
@@ -41,6 +43,7 @@ const CONCURRENCY: usize = 4;
 pub(super) struct Gauges {
     cache: Arc<RegistryCache>,
     dispatchers: Dispatchers,
+    stats: StatsCollector,
     /// Whether to report per-outbox totals in addition to the per-sink gauges.
     with_backlog: bool,
     min_interval: Duration,
@@ -74,6 +77,7 @@ impl Gauges {
         Self {
             cache: relay.registry.clone(),
             dispatchers: relay.dispatchers.clone(),
+            stats: relay.stats.clone(),
             with_backlog,
             min_interval: relay.settings.interval.max(MIN_INTERVAL),
             outboxes: HashMap::new(),
@@ -196,6 +200,7 @@ impl Gauges {
             let (sink, outstanding) = (backlog.sink, backlog.outstanding);
             let (metrics, age) = gauges.sink(&sink.sink);
             *age = outstanding.age();
+            self.stats.record_lag(&sink.sink, *age);
             metrics.outstanding.set(outstanding.rows as f64);
             metrics.oldest.set(*age);
             metrics.retrying.set(outstanding.failed as f64);

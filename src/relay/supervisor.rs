@@ -21,7 +21,7 @@ pub(crate) struct Supervisor {
     /// Tasks that record outcomes. They exit after `drained`.
     pub(crate) completion_tasks: JoinSet<()>,
     pub(crate) task_rx: mpsc::UnboundedReceiver<Task>,
-    /// The membership and rebalance tasks. They exit after `leave`.
+    /// The membership, rebalance and statistics tasks. They exit after `leave`.
     pub(crate) membership: JoinSet<()>,
     pub(crate) stop: CancellationToken,
     pub(crate) drained: CancellationToken,
@@ -72,7 +72,7 @@ impl Supervisor {
                     Some(result) => self.check_exit(result),
                     None => return true,
                 },
-                // If either task dies, the group would wait for this instance forever.
+                // If one of them dies, the group could wait for this instance forever.
                 Some(result) = self.membership.join_next() => self.check_exit(result),
                 () = self.stop.cancelled(), if deadline.is_none() => {
                     *deadline = Some(Instant::now() + self.shutdown_timeout);

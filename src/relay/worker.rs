@@ -27,6 +27,7 @@ use super::{
     in_flight::Attempts,
     limit::{InFlightLimit, Permit},
     source::keyed::Sequencer,
+    stats::StatsCollector,
 };
 use crate::{
     error::BoxError,
@@ -73,6 +74,7 @@ pub(crate) struct Workers {
     pub(crate) workers: Vec<Arc<Worker>>,
     pub(super) tasks: JoinSet<()>,
     pub(super) stop: CancellationToken,
+    pub(crate) stats: StatsCollector,
 }
 
 impl Workers {
@@ -86,7 +88,7 @@ impl Workers {
         let (jobs, receiver) = mpsc::unbounded_channel();
         let worker = Arc::new(Worker {
             name: name.into(),
-            driver: Driver::new(name, sink, &options, settings),
+            driver: Driver::new(name, sink, &options, settings, self.stats.clone()),
             options,
             limit: InFlightLimit::new(settings),
             jobs,

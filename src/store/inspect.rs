@@ -1,11 +1,11 @@
 //! Read-only row queries for the CLI and console.
 
 mod failures;
-mod history;
 mod ids;
 mod malformed;
 mod merge;
 pub(crate) mod parse;
+mod published;
 mod query;
 
 use bson::{Bson, Document, RawBsonRef, RawDocument, RawDocumentBuf, doc};
@@ -31,7 +31,6 @@ use crate::{
 };
 
 pub(crate) use failures::FailureStats;
-pub(crate) use history::PublishHistory;
 use ids::display_id;
 pub(crate) use ids::id_candidates;
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE};

@@ -13,6 +13,7 @@ mod process;
 
 mod access;
 mod browser;
+mod chart;
 mod consistency;
 mod console;
 mod dead_letters;

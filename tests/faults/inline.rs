@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use bson::doc;
+use bson::{Document, doc};
 use toa_outbox::{BatchError, Error, Event, Http, Message, Outbox, Outcome, Sink};
 use tokio::time::timeout;
 
@@ -50,6 +50,15 @@ async fn inline_rejection_is_not_retried() {
     let result = timeout(CREATE_TIMEOUT, outbox.create(doc! {}, doc! {})).await;
     assert_eq!(sent.load(Relaxed), 1, "{result:?}");
     assert!(result.is_ok_and(|result| result.is_err()));
+
+    let entities = outbox.entities();
+    let database = entities.client().database(&entities.namespace().db);
+    let stats = database.collection::<Document>("outbox_stats");
+    eventually(TIMEOUT, "the failure is counted", async || {
+        let filter = doc! { "_id.sink": "till", "delivered": 0, "failed": 1 };
+        stats.count_documents(filter).await.unwrap() == 1
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -107,6 +107,12 @@ async fn documented_role_is_sufficient() {
     fixture.wait_published().await;
     consumer.wait_for(2, TIMEOUT).await;
     assert_eq!(consumer.count(), 2);
+    let stats = auth.database.collection::<Document>("outbox_stats");
+    eventually(TIMEOUT, "the deliveries are counted", async || {
+        let filter = doc! { "delivered": { "$gt": 0 } };
+        stats.count_documents(filter).await.unwrap() > 0
+    })
+    .await;
     let mut warnings = sidecar.logs(" WARN ");
     // A heartbeat can time out on a busy machine, whatever the privileges.
     warnings.retain(|line| !line.contains(MEMBERSHIP_FAILED) || line.contains(UNAUTHORIZED));
@@ -140,6 +146,25 @@ async fn missing_privilege_is_named() {
         }
         assert!(sidecar.logs("hunter2").is_empty());
     }
+}
+
+#[tokio::test]
+async fn missing_statistics_privilege_does_not_affect_delivery() {
+    let auth = AuthFixture::start().await;
+    auth.create_role().await;
+    let user = auth.user_without("createIndex", "outbox_stats").await;
+    let fixture = auth.fixture_for(&user);
+    let consumer = fixture.consumer().await;
+    fixture.commit_change().await;
+    let sidecar = fixture.sidecar();
+    sidecar.wait_for_log("createIndex on outbox_stats").await;
+    fixture.commit_change().await;
+    consumer.wait_for(2, TIMEOUT).await;
+    fixture.wait_published().await;
+    assert!(sidecar.stop().await.success());
+    // Without the TTL index, they would never be deleted.
+    let stats = auth.database.collection::<Document>("outbox_stats");
+    assert_eq!(stats.count_documents(doc! {}).await.unwrap(), 0);
 }
 
 /// Without `update`, deliveries cannot be recorded, so every poll would resend the rows.

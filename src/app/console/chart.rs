@@ -1,50 +1,228 @@
-//! Server-rendered SVG charts.
+//! Bar charts of each sink's throughput, failures and lag.
+//!
+//! The bars are SVG that stretches to the available width. The axis labels are HTML, so that they
+//! keep their size on any screen.
+
+use std::sync::Arc;
 
 use maud::{Markup, html};
+use serde_json::{Value, json};
 
-use super::view::relative_time;
-use crate::admin::history::MinuteStats;
+use super::{
+    Console,
+    view::{empty_state, format_count},
+};
+use crate::{
+    admin::{
+        format_millis,
+        stats::{LastHour, SinkStats},
+    },
+    error::Result,
+    model::stats::{Counts, MINUTE_MS, WINDOW_MINUTES},
+};
 
-const WIDTH: usize = 600;
-const HEIGHT: f64 = 80.0;
+/// The width of one minute and the height of the plot, in SVG user units.
+const STEP: usize = 10;
+const HEIGHT: f64 = 100.0;
 
-/// Renders one bar per minute, with a tooltip. Minutes without a value leave a gap.
-pub(super) fn bars(
-    title: &str,
-    minutes: &[MinuteStats],
-    value: impl Fn(&MinuteStats) -> Option<f64>,
-    format_value: impl Fn(f64) -> String,
-) -> Markup {
-    let values = || minutes.iter().filter_map(&value);
-    let max = values().fold(0.0, f64::max);
-    let width = WIDTH as f64 / minutes.len().max(1) as f64;
-    let height = |value: f64| {
-        if value > 0.0 {
-            // Keep small nonzero values visible.
-            (value / max * HEIGHT).max(1.0)
-        } else {
-            0.0
+/// Keeps small nonzero values visible.
+const MIN_BAR_HEIGHT: f64 = 2.0;
+
+/// The charts of all sinks. An error replaces only the charts, not the page.
+pub(super) struct Charts(Result<Arc<LastHour>>);
+
+impl Charts {
+    pub(super) async fn load(console: &Console) -> Self {
+        let load = LastHour::load(&console.database);
+        Self(console.last_hour.get(load).await)
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        match &self.0 {
+            Ok(hour) => json!(**hour),
+            Err(error) => json!({ "error": error.to_string() }),
         }
-    };
-    let last = values()
-        .next_back()
-        .map_or_else(|| "-".into(), &format_value);
-    let summary = format!("{title}: latest {last}, peak {}", format_value(max));
+    }
+
+    pub(super) fn render(&self) -> Markup {
+        html! {
+            h2 { "Last hour" }
+            @match &self.0 {
+                Ok(hour) => {
+                    @if hour.sinks.is_empty() {
+                        (empty_state("No instance has reported a delivery in the last hour."))
+                    }
+                    @for (sink, stats) in &hour.sinks { (sink_charts(sink, stats)) }
+                },
+                Err(error) => {
+                    p.error { "The charts are unavailable: " (error) }
+                },
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Series {
+    Delivered,
+    Failed,
+    Lag,
+}
+
+impl Series {
+    fn value(self, counts: &Counts) -> i64 {
+        match self {
+            Self::Delivered => counts.delivered,
+            Self::Failed => counts.failed,
+            Self::Lag => counts.lag_millis,
+        }
+    }
+
+    fn format(self, value: i64) -> String {
+        match (self, value) {
+            (Self::Lag, ..1000) => format!("{value} ms"),
+            (Self::Lag, ..60_000) => format!("{:.1} s", value as f64 / 1000.0),
+            (Self::Lag, _) => format_millis(value),
+            _ => format_count(value.unsigned_abs(), false),
+        }
+    }
+
+    /// Returns the units of the vertical axis, as size and label suffix, smallest first.
+    fn units(self) -> &'static [(i64, &'static str)] {
+        match self {
+            Self::Delivered | Self::Failed => &[(1, ""), (1000, "k"), (1_000_000, "M")],
+            Self::Lag => &[
+                (1, " ms"),
+                (1000, " s"),
+                (MINUTE_MS, " min"),
+                (60 * MINUTE_MS, " h"),
+                (24 * 60 * MINUTE_MS, " d"),
+            ],
+        }
+    }
+}
+
+/// A vertical axis with ticks at zero, one step and two steps.
+struct Axis {
+    /// In multiples of `unit`.
+    step: i64,
+    unit: i64,
+    suffix: &'static str,
+}
+
+impl Axis {
+    /// Returns the shortest axis with a round step that reaches `peak`.
+    fn new(series: Series, peak: i64) -> Self {
+        let units = series.units();
+        let largest = units.iter().rfind(|(unit, _)| peak > *unit);
+        let (unit, suffix) = *largest.unwrap_or(&units[0]);
+        let mut steps =
+            (0..16).flat_map(|exponent| [1_i64, 2, 5].map(|it| it * 10_i64.pow(exponent)));
+        let step = steps.find(|step| step.saturating_mul(2 * unit) >= peak);
+        Self {
+            step: step.unwrap_or(i64::MAX / 2),
+            unit,
+            suffix,
+        }
+    }
+
+    /// Returns the labels from top to bottom.
+    fn labels(&self) -> [String; 3] {
+        let label = |value: i64| format!("{value}{}", self.suffix);
+        [label(2 * self.step), label(self.step), "0".to_owned()]
+    }
+
+    fn bar_height(&self, value: i64) -> f64 {
+        let top = 2.0 * self.step as f64 * self.unit as f64;
+        (value as f64 / top * HEIGHT).max(MIN_BAR_HEIGHT)
+    }
+}
+
+fn sink_charts(sink: &str, stats: &SinkStats) -> Markup {
     html! {
-        figure.chart {
-            figcaption { (title) strong { (last) } }
-            svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img" aria-label=(summary) {
-                @for (index, minute) in minutes.iter().enumerate() {
-                    @if let Some(value) = value(minute) {
-                        rect x={ (index as f64 * width) } y=(HEIGHT - height(value)) width=(width - 2.0) height=(height(value)) {
-                            title { (format_value(value)) ", " (minute.at) }
+        section.charts data-sink=(sink) {
+            h3 { (sink) }
+            @for series in [Series::Delivered, Series::Failed, Series::Lag] {
+                (chart(sink, stats, series))
+            }
+        }
+    }
+}
+
+fn chart(sink: &str, stats: &SinkStats, series: Series) -> Markup {
+    let (class, title, total_name) = match series {
+        Series::Delivered => ("delivered", "Deliveries per minute", "total"),
+        Series::Failed => ("failed", "Failed attempts per minute", "total"),
+        Series::Lag => ("lag", "Maximum lag", "peak"),
+    };
+    let values: Vec<i64> = stats.minutes.iter().map(|it| series.value(it)).collect();
+    let peak = values.iter().copied().max().unwrap_or(0);
+    let axis = Axis::new(series, peak);
+    let width = values.len() * STEP;
+    let summary = format!(
+        "{title} of {sink} in the last hour: at most {}, and {} in the current minute",
+        series.format(peak),
+        series.format(values.last().copied().unwrap_or(0)),
+    );
+    html! {
+        figure class={ "chart " (class) } {
+            figcaption {
+                span { (title) }
+                span { (total_name) " " strong { (series.format(series.value(&stats.total))) } }
+            }
+            div.y-axis aria-hidden="true" {
+                @for text in axis.labels() { span { (text) } }
+            }
+            svg viewBox={ "0 0 " (width) " " (HEIGHT) } preserveAspectRatio="none" role="img" aria-label=(summary) {
+                @for y in [0.0, HEIGHT / 2.0, HEIGHT] {
+                    line x1="0" x2=(width) y1=(y) y2=(y) {}
+                }
+                @for (index, value) in values.iter().copied().enumerate() {
+                    @if value > 0 {
+                        @let height = axis.bar_height(value);
+                        rect x=(index * STEP + 1) y=(format!("{:.1}", HEIGHT - height)) width=(STEP - 2) height=(format!("{height:.1}")) {
+                            title { (series.format(value)) ", " (format_age(values.len() - 1 - index)) }
                         }
                     }
                 }
             }
-            p.scale {
-                @if let Some(first) = minutes.first() { span { (relative_time(first.at)) } }
-                span { "peak " (format_value(max)) }
+            div.x-axis aria-hidden="true" {
+                span { (WINDOW_MINUTES) " min ago" }
+                span { (WINDOW_MINUTES / 2) " min ago" }
+                span { "now" }
+            }
+        }
+    }
+}
+
+fn format_age(minutes: usize) -> String {
+    match minutes {
+        0 => "this minute so far".to_owned(),
+        minutes => format!("{minutes} min ago"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn axis_has_round_labels_with_units() {
+        let labels = |series, peak| Axis::new(series, peak).labels();
+        assert_eq!(labels(Series::Failed, 0), ["2", "1", "0"]);
+        assert_eq!(labels(Series::Delivered, 1000), ["1000", "500", "0"]);
+        assert_eq!(labels(Series::Delivered, 61_000), ["100k", "50k", "0"]);
+        assert_eq!(labels(Series::Lag, 35), ["40 ms", "20 ms", "0"]);
+        assert_eq!(labels(Series::Lag, 7 * MINUTE_MS), ["10 min", "5 min", "0"]);
+    }
+
+    #[test]
+    fn bars_are_visible_and_fit_the_plot() {
+        for series in [Series::Delivered, Series::Lag] {
+            for peak in [1, 3, 1001, 59_999, 86_400_001, 1 << 50] {
+                let axis = Axis::new(series, peak);
+                assert!((39.0..=HEIGHT).contains(&axis.bar_height(peak)), "{peak}");
+                assert!(axis.bar_height(1) >= MIN_BAR_HEIGHT);
             }
         }
     }

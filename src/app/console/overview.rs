@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
-    chart,
+    chart::Charts,
     form::{Fields, url},
     sinks,
     view::{View, badge, empty_state, format_count, table},
@@ -16,37 +16,27 @@ use super::{
 use crate::admin::{
     AdminError,
     check::{Findings, Level, quick_check},
-    format_millis, format_secs,
-    history::{History, MinuteStats},
+    format_secs,
     status::{CollectionStatus, InstanceStatus, Status, instance_statuses},
 };
 use crate::model::sink_state::SinkState;
 
 pub(super) struct Overview {
     status: Arc<Status>,
-    history: Arc<History>,
+    charts: Charts,
 }
 
 impl View for Overview {
     const PAGE: &str = "/";
 
     async fn load(console: &Console, _: &Fields) -> Result<Self, AdminError> {
-        let (status, outboxes) = (console.status().await?, console.outboxes().await?);
-        let history = console.history.clone();
-        if !history.is_complete() {
-            let history = history.clone();
-            // Load in the background. A later auto-refresh shows the result.
-            tokio::spawn(async move {
-                if let Err(error) = history.refresh(&outboxes.collections).await {
-                    tracing::debug!(%error, "failed to load delivery history");
-                }
-            });
-        }
-        Ok(Self { status, history })
+        let status = console.status().await?;
+        let charts = Charts::load(console).await;
+        Ok(Self { status, charts })
     }
 
     fn refresh_secs(&self) -> Option<u32> {
-        Some(if self.history.is_complete() { 5 } else { 1 })
+        Some(5)
     }
 
     fn to_json(&self) -> Value {
@@ -54,7 +44,7 @@ impl View for Overview {
             "findings": quick_check(&self.status).0,
             "collections": self.status.collections,
             "sinks": self.status.sinks,
-            "lastHour": self.history.snapshot(),
+            "lastHour": self.charts.to_json(),
         })
     }
 
@@ -63,13 +53,13 @@ impl View for Overview {
         html! {
             (render_findings(&quick_check(&self.status), &self.status))
             (stat_tiles(&self.status))
-            (history_charts(&self.history.snapshot()))
             h2 { "Sinks" }
             @if sinks.is_empty() {
                 (empty_state("No sinks are registered. Each instance registers its sinks at startup."))
             } @else {
                 (table(&sinks::COLUMNS, sinks.iter().map(sinks::cells)))
             }
+            (self.charts.render())
             h2 { "Collections" }
             @if collections.is_empty() {
                 (empty_state("No outbox collections yet. One appears when a service writes its first row."))
@@ -147,25 +137,6 @@ fn stat_tiles(status: &Status) -> Markup {
             (tile("/failures", "Retrying", format_count(retrying, retrying_more), retrying > 0))
             (tile("/rows?state=dead", "Dead letters", format_count(dead, dead_more), dead > 0))
         }
-    }
-}
-
-fn history_charts(minutes: &[MinuteStats]) -> Markup {
-    let rows = |minute: &MinuteStats| Some(minute.rows as f64);
-    let delays = |minute: &MinuteStats| minute.delay_millis.map(|millis| millis as f64);
-    html! {
-        div.charts {
-            (chart::bars("Rows delivered per minute", minutes, rows, |rows| format_count(rows as u64, false)))
-            (chart::bars("Median delivery latency", minutes, delays, format_delay))
-        }
-    }
-}
-
-fn format_delay(millis: f64) -> String {
-    match millis {
-        ..1000.0 => format!("{millis:.0} ms"),
-        ..60_000.0 => format!("{:.1} s", millis / 1000.0),
-        _ => format_millis(millis as i64),
     }
 }
 

@@ -34,6 +34,7 @@ use crate::{
             RegistryCache, omit_window,
             startup::{self, Activation},
         },
+        stats::StatsWriter,
         worker::Workers,
     },
     routing::{component::Component, message::Message, routes::Routes},
@@ -536,7 +537,8 @@ impl Builder {
         }
         metrics::describe();
         let membership = Membership::new(&self.settings, &self.database);
-        let relay = Relay::start(&self.settings, membership, workers, cache, is_mongos);
+        let (database, settings) = (&self.database, &self.settings);
+        let relay = Relay::start(database, settings, membership, workers, cache, is_mongos);
         if !requests.is_empty() {
             relay.start_gauges(false);
         }
@@ -551,7 +553,9 @@ impl Builder {
     }
 
     fn start_inline(&mut self, routes: Routes) -> Result<(Arc<Routes>, Mode)> {
-        let (workers, _shutdown_guard) = self.build_workers(&routes)?.detach();
+        let workers = self.build_workers(&routes)?;
+        let stats = StatsWriter::new(&self.database, workers.stats.clone());
+        let (workers, _shutdown_guard) = workers.detach();
         if let Some(worker) = workers.iter().find(|it| it.options.order != Order::None) {
             let reason = format!(
                 "has no change streams, which the ordered sink {:?} needs",
@@ -566,6 +570,7 @@ impl Builder {
         );
         let mode = Mode::Inline {
             workers,
+            stats: stats.detach(),
             _shutdown_guard,
         };
         Ok((Arc::new(routes), mode))

@@ -1,0 +1,33 @@
+//! Finds when a row was last published.
+
+use bson::{DateTime, doc};
+use mongodb::options::Hint;
+
+use super::super::{
+    BAD_HINT, Store,
+    migrate::{INDEX_NOT_FOUND, TTL_INDEX},
+    timed,
+};
+use crate::error::Result;
+
+impl Store {
+    /// Returns the latest `publishedAt`, using our TTL index or else another index on that field.
+    /// Without a usable index it returns `None`, rather than scan the collection.
+    pub(crate) async fn last_published_at(&self) -> Result<Option<DateTime>> {
+        let keys = doc! { "publishedAt": 1 };
+        for hint in [Hint::Name(TTL_INDEX.into()), Hint::Keys(keys.clone())] {
+            let query = self
+                .rows
+                .find_one(doc! { "published": true, "publishedAt": { "$exists": true } })
+                .sort(doc! { "publishedAt": -1 })
+                .projection(keys.clone())
+                .hint(hint);
+            match timed(&self.rows, "finding the last published row", query).await {
+                // The hint matches no index, or several.
+                Err(error) if error.has_code(BAD_HINT) || error.has_code(INDEX_NOT_FOUND) => {}
+                result => return Ok(result?.and_then(|row| row.get_datetime("publishedAt").ok())),
+            }
+        }
+        Ok(None)
+    }
+}
