@@ -192,11 +192,19 @@ impl Browser {
         .await;
     }
 
-    /// Captures the page as a PNG at the given viewport size.
-    pub async fn screenshot(&self, width: u32, height: u32, is_dark: bool) -> Vec<u8> {
+    async fn resize(&self, width: u64, height: u64) {
         let viewport = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
         self.call("Emulation.setDeviceMetricsOverride", viewport)
             .await;
+    }
+
+    /// Captures the page as a PNG, from the top to its end or to `max_height`.
+    pub async fn screenshot(&self, width: u64, max_height: u64, is_dark: bool) -> Vec<u8> {
+        // A page is at least as high as the viewport.
+        self.resize(width, 300).await;
+        let height = self.eval("document.documentElement.scrollHeight").await;
+        let height = height.and_then(|height| height.as_u64()).unwrap();
+        self.resize(width, height.min(max_height)).await;
         let scheme = if is_dark { "dark" } else { "light" };
         let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
         self.call("Emulation.setEmulatedMedia", media).await;
