@@ -78,11 +78,21 @@ struct PlanItem<'a> {
     id: String,
     /// The name of a named event.
     name: Option<String>,
+    key: Option<String>,
     stored_id: Bson,
     bytes: u64,
     steps: Vec<(RouteId, Step)>,
     /// The routes that were changed, or would be in a dry run.
     changed: Vec<RouteId>,
+}
+
+/// A dead letter that a [`Plan`] selects, with its route as displayed.
+#[derive(Serialize)]
+pub(crate) struct SelectedDeadLetter {
+    pub(crate) id: String,
+    pub(crate) name: Option<String>,
+    pub(crate) key: Option<String>,
+    pub(crate) dead: DeadDelivery,
 }
 
 /// The progress of a [`Plan`].
@@ -180,6 +190,7 @@ impl<'a> Plan<'a> {
                     store: &collection.store,
                     id: row.row.id,
                     name: row.row.name,
+                    key: row.row.key,
                     stored_id: row.stored_id,
                     bytes: row.bytes,
                     steps,
@@ -202,14 +213,18 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// Returns the selected dead letters with their row ids, and their routes as displayed.
-    pub(crate) fn dead_letters(&self) -> impl Iterator<Item = (String, DeadDelivery)> {
+    pub(crate) fn dead_letters(&self) -> impl Iterator<Item = SelectedDeadLetter> {
         self.items.iter().flat_map(|item| {
             item.steps.iter().filter_map(move |(_, step)| match step {
                 Step::Dead(dead) => {
                     let mut dead = dead.clone();
                     dead.route = dead.route.for_event(item.name.as_deref());
-                    Some((item.id.clone(), dead))
+                    Some(SelectedDeadLetter {
+                        id: item.id.clone(),
+                        name: item.name.clone(),
+                        key: item.key.clone(),
+                        dead,
+                    })
                 }
                 _ => None,
             })
@@ -501,9 +516,11 @@ fn plan_steps(
             };
             (is_selected && filter.matches(row, route, entry.error.as_deref())).then_some(step)
         }
-        RouteState::Unattempted => (selects(StateFilter::Outstanding)
-            && filter.matches(row, route, None))
-        .then_some(Step::Skip(SkipReason::Outstanding)),
+        RouteState::Unattempted => {
+            let is_selected = selects(StateFilter::Outstanding) || state == StateFilter::Scheduled;
+            (is_selected && filter.matches(row, route, None))
+                .then_some(Step::Skip(SkipReason::Outstanding))
+        }
         RouteState::Skipped(skipped) => {
             let is_selected = selects(StateFilter::Skipped) && may_reopen;
             let step = match registry.registration(&stored.collection, route) {

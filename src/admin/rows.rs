@@ -1,6 +1,6 @@
 //! Row search, pagination, and the per-route delivery state of a row.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bson::{Bson, Document, RawDocument};
@@ -43,16 +43,7 @@ pub(crate) async fn search<'a: 'f, 'f>(
 ) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
     let mut streams = Vec::new();
     for collection in collections {
-        let registered = registry
-            .sinks_for(collection.name())
-            .flat_map(|sink| &sink.routes);
-        let mut routes =
-            Vec::from_iter(registered.map(|entry| (entry.route.clone(), entry.since.into())));
-        // Until a relay registers, the configuration is the only source of labels.
-        if routes.is_empty() && filter.sink.is_none() {
-            let configured = collection.routes.list.iter();
-            routes.extend(configured.map(|route| (route.id.clone(), Date(i64::MIN))));
-        }
+        let routes = known_routes(collection, registry, filter);
         let (store, component) = (&collection.store, collection.component.id());
         for stream in store.query(&component, filter, &routes).await? {
             streams.push(stream.map_ok(move |row| (collection, row)).boxed());
@@ -62,7 +53,28 @@ pub(crate) async fn search<'a: 'f, 'f>(
     MergedStream::new(streams, |(_, row)| filter.sort_key(&row.row), limit).await
 }
 
+/// Returns the routes of `collection`, each with the time of its registration.
+fn known_routes(
+    collection: &OutboxHandle,
+    registry: &RegistrySnapshot,
+    filter: &Filter,
+) -> Vec<(RouteId, Date)> {
+    let registered = registry
+        .sinks_for(collection.name())
+        .flat_map(|sink| &sink.routes);
+    let mut routes =
+        Vec::from_iter(registered.map(|entry| (entry.route.clone(), entry.since.into())));
+    // Until a relay registers, the configuration is the only source of labels.
+    if routes.is_empty() && filter.sink.is_none() {
+        let configured = collection.routes.list.iter();
+        routes.extend(configured.map(|route| (route.id.clone(), Date(i64::MIN))));
+    }
+    routes
+}
+
 const PAGE_SIZE: usize = 100;
+
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pagination is capped because loading a page rereads all earlier pages.
 pub(crate) const MAX_PAGES: usize = SCAN_WINDOW / PAGE_SIZE;
@@ -72,6 +84,8 @@ pub(crate) const MAX_PAGES: usize = SCAN_WINDOW / PAGE_SIZE;
 pub(crate) struct Page {
     pub(crate) rows: Vec<RowMatch>,
     pub(crate) has_more: bool,
+    /// Whether this is the last page only because the search stopped at [`SCAN_WINDOW`].
+    pub(crate) scan_limited: bool,
 }
 
 /// Returns a page of the rows that match `filter`. `index` is zero-based, below [`MAX_PAGES`].
@@ -84,7 +98,7 @@ pub(crate) async fn load_page(
     let filter = Filter {
         // One extra row shows whether another page follows.
         limit: u32::try_from((index + 1) * PAGE_SIZE + 1).unwrap_or(u32::MAX),
-        is_bounded: true,
+        timeout: Some(PAGE_TIMEOUT),
         ..filter.clone()
     };
     let (mut matches, mut rows) = (search(collections, registry, &filter).await?, Vec::new());
@@ -94,7 +108,18 @@ pub(crate) async fn load_page(
     let mut rows = rows.split_off(rows.len().min(index * PAGE_SIZE));
     let has_more = rows.len() > PAGE_SIZE;
     rows.truncate(PAGE_SIZE);
-    Ok(Page { rows, has_more })
+    let mut scan_limited = false;
+    for collection in collections {
+        if !has_more && !scan_limited {
+            let routes = known_routes(collection, registry, &filter);
+            scan_limited = collection.store.exceeds_window(&filter, &routes).await?;
+        }
+    }
+    Ok(Page {
+        rows,
+        has_more,
+        scan_limited,
+    })
 }
 
 /// The state of one row on one route.

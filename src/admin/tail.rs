@@ -33,6 +33,9 @@ pub(crate) struct CommittedRow {
     /// The name of a named event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
+    /// See [`RowSummary::key`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key: Option<String>,
     /// The entity's new state or the named event's payload, if requested.
     pub(crate) state: Option<Value>,
 }
@@ -87,6 +90,7 @@ impl RowTail {
             lane: row.lane,
             pending: row.pending,
             name: row.name,
+            key: row.key,
             state: self
                 .with_state
                 .then(|| extended_json::relaxed(payload().unwrap_or_default())),

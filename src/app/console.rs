@@ -12,6 +12,7 @@ mod live;
 mod overview;
 mod row;
 mod rows;
+mod search;
 mod sinks;
 mod view;
 
@@ -93,6 +94,7 @@ impl Console {
             .merge(view_routes::<actions::Actions>("/actions", "/api/actions"))
             .merge(view_routes::<actions::Review>("/review", "/api/review"))
             .route("/review", post(page_handler::<actions::Review>))
+            .route("/search", get(search::find_row_or_key))
             .route("/live/rows", get(live::stream_rows))
             .route("/actions", post(actions::handle_action))
             .route("/api/actions", post(actions::handle_action))

@@ -82,10 +82,13 @@ impl InsertStream {
         collections: &Collections,
         with_payload: bool,
     ) -> Result<Self> {
-        // Keep `event` with only its name, so that the document is still recognized as a row.
+        // Keep `event` with only its name and key, so that it is still recognized as a row.
         let has_event = doc! { "$eq": [{ "$type": "$fullDocument.event" }, "object"] };
-        let event =
-            doc! { "$cond": [has_event, { "name": "$fullDocument.event.name" }, "$$REMOVE"] };
+        let summary = doc! {
+            "name": "$fullDocument.event.name",
+            "key": super::inspect::event_key_expr("$fullDocument.event"),
+        };
+        let event = doc! { "$cond": [has_event, summary, "$$REMOVE"] };
         let strip_payload =
             (!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } });
         let filter = insert_filter(collections);

@@ -59,7 +59,7 @@ pub(crate) struct RowSummary {
     routed: Option<Vec<i32>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
-    /// The ordering key, or else the key of a named event.
+    /// The ordering key, or else the key of a named event or the id of the changed entity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,6 +76,28 @@ pub(crate) enum RouteState<'a> {
     Skipped(&'a SkippedDelivery),
 }
 
+/// Where an event stores its key, in order of precedence. Toa names the entity id `id`.
+const EVENT_KEY_PATHS: [&str; 3] = ["key", "state._id", "state.id"];
+
+/// Returns an aggregation expression for the key of the event at the field path `event`.
+pub(super) fn event_key_expr(event: &str) -> Bson {
+    let paths = EVENT_KEY_PATHS.iter();
+    paths.rfold(Bson::Null, |fallback, path| {
+        Bson::from(doc! { "$ifNull": [format!("{event}.{path}"), fallback] })
+    })
+}
+
+/// Returns the displayed value at a dotted path, or `None` if it is missing or null.
+fn display_at(document: &RawDocument, path: &str) -> Option<String> {
+    if let Some((field, rest)) = path.split_once('.') {
+        return display_at(document.get_document(field).ok()?, rest);
+    }
+    match document.get(path).ok()?? {
+        RawBsonRef::Null => None,
+        value => Some(codec::display_value(value)),
+    }
+}
+
 fn summary_projection() -> Document {
     let content = ["origin", "state", "trailers", "input", "payload"];
     let fields = content.map(|field| (format!("event.{field}"), Bson::Int32(0)));
@@ -88,10 +110,14 @@ impl RowSummary {
         let published_at = raw.get_datetime("publishedAt").ok();
         let is_published = raw.get_bool("published").unwrap_or(false);
         let event = raw.get_document("event").ok();
-        let key = |document: &RawDocument| match document.get("key").ok()?? {
-            RawBsonRef::Null => None,
-            key => Some(codec::display_value(key)),
-        };
+        // A query that projects the state away computes `_eventKey` first.
+        let key = display_at(raw, "key")
+            .or_else(|| display_at(raw, "_eventKey"))
+            .or_else(|| {
+                EVENT_KEY_PATHS
+                    .iter()
+                    .find_map(|path| display_at(event?, path))
+            });
         Self {
             id: display_id(raw),
             lane: number("lane"),
@@ -109,7 +135,7 @@ impl RowSummary {
             reopened: state::parse_reopened(raw),
             routed: state::parse_routed(raw),
             name: event.and_then(|event| Some(event.get_str("name").ok()?.to_owned())),
-            key: key(raw).or_else(|| key(event?)),
+            key,
             seq: number("seq"),
         }
     }

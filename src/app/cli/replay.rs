@@ -25,6 +25,8 @@ use crate::{
     },
 };
 
+const BLOCKED_KEY_HINT: &str = "without --state, --key selects only dead letters; to unblock a key, find its first row with `toa-outbox list --key KEY`, then pass that row's id and --sink";
+
 /// The arguments that `replay` and `discard` share.
 #[derive(Args)]
 pub(super) struct ReplayArgs {
@@ -43,7 +45,11 @@ impl ReplayArgs {
         options: &Options,
     ) -> CliResult {
         let Selector { filter, target } = self.selector;
+        let is_by_key = filter.key.is_some() && filter.ids.is_empty() && filter.state.is_none();
         if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
+            if is_by_key {
+                print_stderr(BLOCKED_KEY_HINT);
+            }
             let expected =
                 "pass row ids, --sink or --state; `--state dead` selects all dead letters";
             return Err(invalid_arg("ID", "", expected).into());
@@ -64,6 +70,9 @@ impl ReplayArgs {
         let (ids, sink) = (filter.ids.clone(), filter.sink.clone());
         let mut plan =
             Plan::new(operation, &outboxes.database, &outboxes.collections, filter).await?;
+        if is_by_key && plan.summary.remaining == 0 {
+            print_stderr(BLOCKED_KEY_HINT);
+        }
         // Warn first, so that the operator does not wait for a canary that cannot be delivered.
         for warning in plan.warnings().await? {
             print_stderr(&warning);

@@ -31,12 +31,13 @@ pub(super) struct Selector {
     pub(super) target: Target,
 }
 
-const ROW_COLUMNS: [Column<RowMatch>; 6] = [
+const ROW_COLUMNS: [Column<RowMatch>; 7] = [
     ("ID", |item| item.row.id.clone()),
     ("COMPONENT", |item| item.component.clone()),
     ("LANE", |item| or_dash(item.row.lane)),
     ("STATE", |item| format_state(&item.row)),
     ("EVENT", |item| or_dash(item.row.name.as_ref())),
+    ("KEY", |item| or_dash(item.row.key.as_ref())),
     ("UNDELIVERED", |item| {
         item.problem
             .clone()
@@ -45,7 +46,7 @@ const ROW_COLUMNS: [Column<RowMatch>; 6] = [
 ];
 
 /// Rows are streamed, so the column widths are fixed.
-const WIDTHS: [usize; 6] = [36, 20, 4, 34, 16, 0];
+const WIDTHS: [usize; 7] = [36, 20, 4, 34, 16, 24, 0];
 
 const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
     ("SINK", |delivery| delivery.route.sink.to_string()),

@@ -72,10 +72,11 @@ impl Tail {
 fn print_row(output: &mut Output, row: &CommittedRow) -> std::io::Result<()> {
     let (lane, pending) = (or_dash(row.lane), or_dash(row.pending));
     let name = or_dash(row.name.as_ref());
+    let key = or_dash(row.key.as_ref());
     let state = row.state.as_ref();
     let state = state.map(|state| format!("\t{state}")).unwrap_or_default();
     let text = format!(
-        "{}\t{}\t{lane}\t{pending}\t{name}{state}",
+        "{}\t{}\t{lane}\t{pending}\t{name}\t{key}{state}",
         row.id, row.component
     );
     output.print(row, text)

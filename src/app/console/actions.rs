@@ -25,7 +25,8 @@ use super::{
     Console,
     auth::Session,
     form::{Fields, url},
-    rows::{row_link, selected_outboxes},
+    rows::{event_name, row_key, row_link},
+    search::Search,
     view::{
         HttpError, View, badge, empty_state, format_count, json_response, relative_time, table,
     },
@@ -34,14 +35,13 @@ use crate::{
     admin::{
         AdminError, Date, invalid_arg,
         limits::{APPROVAL_THRESHOLD, Limits, parse_approval},
-        replay::{Operation, Plan, SkipReason},
+        replay::{Operation, Plan, SelectedDeadLetter, SkipReason},
         sinks::{MAX_COUNT, pause, resume},
     },
     model::{lock::lock, route::RouteId},
     store::{
-        DeadDelivery,
         audit_log::{AuditEntry, AuditResult},
-        inspect::{Filter, StateFilter, parse},
+        inspect::{Filter, StateFilter},
         registry::Registry,
     },
 };
@@ -86,8 +86,8 @@ impl ActionKind {
         }
     }
 
-    fn targets_dead_letters(self) -> bool {
-        matches!(self, Self::Replay | Self::Discard)
+    fn targets_rows(self) -> bool {
+        matches!(self, Self::Replay | Self::Discard | Self::Retry)
     }
 
     fn from_fields(fields: &Fields) -> Result<Self, AdminError> {
@@ -103,67 +103,43 @@ impl ActionKind {
     }
 }
 
-/// Builds the filter for an action. Matching every dead letter requires an explicit `all`.
-fn action_filter(fields: &Fields) -> Result<Filter, AdminError> {
+/// Parses the rows that an action applies to. Matching all rows in a state requires `all`.
+fn parse_search(
+    console: &Console,
+    kind: ActionKind,
+    fields: &Fields,
+) -> Result<Search, AdminError> {
+    let states: &[&str] = match kind {
+        ActionKind::Replay => &["dead", "skipped"],
+        ActionKind::Retry => &["retrying"],
+        ActionKind::Discard | ActionKind::Pause | ActionKind::Resume => &["dead"],
+    };
+    let search = Search::parse(fields, states[0], console.config.process.console_payloads)?;
+    if !kind.targets_rows() {
+        return Ok(search);
+    }
+    if let Some(state) = fields.get("state").filter(|state| !states.contains(state)) {
+        let expected = format!("expected {} for this action", states.join(" or "));
+        return Err(invalid_arg("state", state, expected).into());
+    }
     if fields.get("selection").is_some() && fields.get("dead_letter").is_none() {
         let problem = "No rows are selected. Go back and select at least one.";
         return Err(AdminError::Failed(problem.into()));
     }
-    let filter_keys = [
-        "id",
-        "dead_letter",
-        "sink",
-        "label",
-        "reason",
-        "collection",
-        "all",
-    ];
-    if filter_keys.iter().all(|name| fields.get(name).is_none()) {
-        let problem = "A filter is required. Specify row ids, a sink, a label, a reason or a collection, or pass all=1 to match every dead letter.";
+    if !search.is_specific() && fields.get("all").is_none() {
+        let problem = "A filter is required. Specify row ids, a sink, a label, a reason, a key or a collection, or pass all=1 to match all rows in the state.";
         return Err(AdminError::Failed(problem.into()));
     }
-    Ok(Filter {
-        state: Some(target(fields).0),
-        until: fields.parse_field("until", parse::timestamp)?,
-        ..dead_letter_filter(fields)
-    })
+    Ok(search)
 }
 
-/// Returns the state of the deliveries that an action applies to, and their name.
-fn target(fields: &Fields) -> (StateFilter, &'static str) {
-    match (fields.get("action"), fields.get("state")) {
-        (Some("replay"), Some("skipped")) => (StateFilter::Skipped, "skipped deliveries"),
-        _ => (StateFilter::Dead, "dead letters"),
+/// Names the deliveries that an action applies to.
+fn deliveries_name(search: &Search) -> &'static str {
+    match search.filter().state() {
+        StateFilter::Skipped => "skipped deliveries",
+        StateFilter::Retrying => "retrying deliveries",
+        _ => "dead letters",
     }
-}
-
-pub(super) fn dead_letter_filter(fields: &Fields) -> Filter {
-    let dead_letters = fields.get_all("dead_letter").map(parse_dead_letter);
-    let dead_letters: Vec<_> = dead_letters.collect();
-    let rows = dead_letters.iter().map(|(_, row, _)| row.as_str());
-    let ids = fields.get_all("id").chain(rows);
-    Filter {
-        ids: ids.map(str::to_owned).collect(),
-        dead_letters,
-        state: Some(StateFilter::Dead),
-        sink: fields.get_owned("sink"),
-        labels: fields.get_all("label").map(str::to_owned).collect(),
-        reason: fields.get_owned("reason"),
-        ..Filter::default()
-    }
-}
-
-/// Parses `<collection>|<row>|<sink>/<label>`. Malformed input matches no dead letter.
-fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
-    let (collection, text) = text.split_once('|').unwrap_or_default();
-    // A row id can contain both separators, and an event name can contain `|`.
-    let (text, label) = text.rsplit_once('/').unwrap_or_default();
-    let (row, sink) = text.rsplit_once('|').unwrap_or_default();
-    (
-        collection.to_owned(),
-        row.to_owned(),
-        RouteId::new(sink, label),
-    )
 }
 
 fn parse_limits(fields: &Fields) -> Result<Limits, AdminError> {
@@ -180,23 +156,12 @@ fn parse_limits(fields: &Fields) -> Result<Limits, AdminError> {
 }
 
 /// Describes the target of an action, for the audit log and the confirmation page.
-fn describe_subject(fields: &Fields) -> String {
-    let filter = dead_letter_filter(fields);
-    let rows = match (filter.dead_letters.as_slice(), filter.ids.as_slice()) {
-        ([], []) => None,
-        ([], [id]) => Some(format!("row {id}")),
-        ([], ids) => Some(format!("{} rows", ids.len())),
-        ([(_, row, route)], _) => Some(format!("row {row} to {route}")),
-        (selected, _) => Some(format!("{} dead letters", selected.len())),
-    };
-    let filters = ["sink", "label", "collection", "reason"].into_iter();
-    let filters = filters.filter_map(|name| Some(format!("{name} {}", fields.get(name)?)));
-    let parts: Vec<String> = rows.into_iter().chain(filters).collect();
-    if parts.is_empty() {
-        format!("all {}", target(fields).1)
-    } else {
-        parts.join(", ")
+fn describe_subject(search: &Search) -> String {
+    let mut parts = search.describe();
+    if !search.is_specific() {
+        parts.insert(0, format!("all {}", deliveries_name(search)));
     }
+    parts.join(", ")
 }
 
 /// Starts an action, or cancels the one whose id is in the `stop` field.
@@ -235,18 +200,26 @@ fn stop(console: &Console, user: &str, fields: &Fields) -> Result<String, HttpEr
 /// Records the action in the audit log, then spawns it. Returns its id.
 async fn start(console: &Arc<Console>, user: &str, fields: Fields) -> Result<String, AdminError> {
     let kind = ActionKind::from_fields(&fields)?;
+    let search = parse_search(console, kind, &fields)?;
     let action = AuditEntry {
         id: Uuid::now_v7().simple().to_string(),
         actor: user.to_owned(),
         action: fields.get_owned("action").unwrap_or_default(),
-        subject: describe_subject(&fields),
+        subject: describe_subject(&search),
         at: DateTime::now(),
         result: None,
     };
     console.audit_log.begin(&action).await?;
     let (id, progress) = (action.id.clone(), Arc::new(Progress::default()));
     lock(&console.running).insert(id.clone(), progress.clone());
-    let task = tokio::spawn(execute(console.clone(), action, kind, fields, progress));
+    let task = tokio::spawn(execute(
+        console.clone(),
+        action,
+        kind,
+        search,
+        fields,
+        progress,
+    ));
     // The task keeps running after the timeout.
     let _ = timeout(RESPONSE_TIMEOUT, task).await;
     Ok(id)
@@ -256,12 +229,13 @@ async fn execute(
     console: Arc<Console>,
     action: AuditEntry,
     kind: ActionKind,
+    search: Search,
     fields: Fields,
     progress: Arc<Progress>,
 ) {
     let result = match kind {
         ActionKind::Replay | ActionKind::Discard | ActionKind::Retry => {
-            apply(&console, kind, &fields, &progress).await
+            apply(&console, kind, &search, &fields, &progress).await
         }
         ActionKind::Pause => pause_sink(&console, &fields).await,
         ActionKind::Resume => resume_sink(&console, &fields, &progress).await,
@@ -293,23 +267,21 @@ async fn execute(
 async fn apply(
     console: &Console,
     kind: ActionKind,
+    search: &Search,
     fields: &Fields,
     progress: &Progress,
 ) -> Result<String, AdminError> {
     let outboxes = console.outboxes().await?;
-    let mut filter = Filter {
+    let filter = Filter {
         limit: MAX_ROWS,
-        ..action_filter(fields)?
+        ..search.filter().clone()
     };
-    if kind == ActionKind::Retry {
-        filter.state = Some(StateFilter::Retrying);
-    }
     let limits = if kind == ActionKind::Replay {
         parse_limits(fields)?
     } else {
         Limits::default()
     };
-    let collections = selected_outboxes(&outboxes, fields);
+    let collections = search.outboxes(&outboxes);
     let mut plan = Plan::new(kind.operation(), &console.database, collections, filter).await?;
     let total = plan.summary.remaining;
     progress.total.store(total, Ordering::Relaxed);
@@ -394,10 +366,11 @@ async fn resume_sink(
 /// The confirmation page, which previews an action without running it.
 pub(super) struct Review {
     kind: ActionKind,
+    search: Search,
     params: Fields,
     count: u64,
     truncated: bool,
-    examples: Vec<(String, DeadDelivery)>,
+    examples: Vec<SelectedDeadLetter>,
     warnings: Vec<String>,
 }
 
@@ -405,15 +378,23 @@ impl View for Review {
     const PAGE: &str = "/actions";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
+        let kind = ActionKind::from_fields(fields)?;
+        let mut search = parse_search(console, kind, fields)?;
+        if matches!(kind, ActionKind::Replay | ActionKind::Discard) {
+            // Exclude deliveries that are dead-lettered after this preview.
+            let now = Registry::new(&console.database).load().await?.now();
+            search = search.before(DateTime::from_millis(now + 1))?;
+        }
         let mut review = Self {
-            kind: ActionKind::from_fields(fields)?,
+            kind,
+            search,
             params: fields.clone(),
             count: 0,
             truncated: false,
             examples: Vec::new(),
             warnings: Vec::new(),
         };
-        if !review.kind.targets_dead_letters() {
+        if !kind.targets_rows() {
             let (status, name) = (console.status().await?, fields.get("sink"));
             let sinks = status.sinks.iter();
             for sink in sinks.filter(|sink| Some(sink.sink.as_str()) == name) {
@@ -423,26 +404,28 @@ impl View for Review {
             return Ok(review);
         }
         let outboxes = console.outboxes().await?;
-        let collections = selected_outboxes(&outboxes, fields);
-        // Exclude deliveries that are dead-lettered after this preview.
-        let now = Registry::new(&console.database).load().await?.now();
-        review.params = fields.with("until", &Date(now + 1).to_string());
+        let collections = review.search.outboxes(&outboxes);
         let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
         let filter = Filter {
             limit,
-            ..action_filter(&review.params)?
+            ..review.search.filter().clone()
         };
         let operation = review.kind.operation();
         let plan = Plan::new(operation, &console.database, collections, filter).await?;
         (review.count, review.truncated) = (plan.summary.remaining, plan.summary.truncated);
         review.examples = plan.dead_letters().take(MAX_EXAMPLES).collect();
+        if !console.config.process.console_payloads {
+            for example in &mut review.examples {
+                example.key = None;
+            }
+        }
         review.warnings = plan.warnings().await?;
         Ok(review)
     }
 
     fn title(&self) -> String {
         match self.kind {
-            ActionKind::Replay => return format!("Replay {}?", target(&self.params).1),
+            ActionKind::Replay => return format!("Replay {}?", deliveries_name(&self.search)),
             ActionKind::Discard => "Discard dead letters?",
             ActionKind::Pause => "Pause sink?",
             ActionKind::Resume => "Resume sink?",
@@ -457,8 +440,8 @@ impl View for Review {
 
     fn render(&self, session: &Session) -> Markup {
         let number = format_count(self.count, self.truncated);
-        let subject = describe_subject(&self.params);
-        let (_, deliveries) = target(&self.params);
+        let subject = describe_subject(&self.search);
+        let deliveries = deliveries_name(&self.search);
         let summary = match self.kind {
             ActionKind::Replay => {
                 format!("{number} {deliveries} will be replayed ({subject}).")
@@ -474,15 +457,17 @@ impl View for Review {
             ActionKind::Resume => {
                 format!("Delivery of {number} outstanding rows will resume ({subject}).")
             }
-            ActionKind::Retry => format!(
-                "{number} rows are outstanding ({subject}). Failed deliveries will skip their backoff and retry now."
-            ),
+            ActionKind::Retry => {
+                format!("{number} {deliveries} will skip their backoff and retry now ({subject}).")
+            }
         };
-        let params = self.params.iter().filter(|(name, _)| *name != "selection");
+        let options = self.params.iter();
+        let options = options.filter(|(name, _)| *name != "selection" && !Search::is_param(name));
+        let params = options.chain(self.search.params().iter());
         html! {
             p.lead { (summary) }
             @for warning in &self.warnings { p.error { (warning) } }
-            @if self.count == 0 && self.kind.targets_dead_letters() {
+            @if self.count == 0 && self.kind.targets_rows() {
                 (empty_state(&format!("No matching {deliveries}.")))
             } @else if session.can_write {
                 form.card method="post" action="/actions" {
@@ -497,7 +482,7 @@ impl View for Review {
             }
             @if !self.examples.is_empty() {
                 h2 { "Preview" }
-                (table(&["Row", "Sink and label", "Dead-lettered", "Last error"], self.examples.iter().map(example_cells)))
+                (table(&["Row", "Event", "Key", "Sink and label", "Dead-lettered", "Last error"], self.examples.iter().map(example_cells)))
             }
         }
     }
@@ -534,9 +519,12 @@ impl Review {
     }
 }
 
-fn example_cells((id, dead): &(String, DeadDelivery)) -> Vec<Markup> {
+fn example_cells(example: &SelectedDeadLetter) -> Vec<Markup> {
+    let dead = &example.dead;
     vec![
-        row_link(id),
+        row_link(&example.id),
+        event_name(example.name.as_deref()),
+        row_key(example.key.as_deref()),
         html! { (dead.route) },
         relative_time(dead.at),
         html! { (dead.error) },

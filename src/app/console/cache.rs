@@ -9,6 +9,9 @@ use tokio::sync::Mutex;
 
 const MIN_TTL: Duration = Duration::from_secs(1);
 
+/// Keeps one slow query from freezing a page.
+const MAX_TTL: Duration = Duration::from_secs(10);
+
 /// The TTL as a multiple of the load time, which limits loading to about 5% of the time.
 const TTL_FACTOR: u32 = 20;
 
@@ -35,7 +38,7 @@ impl<T> Cached<T> {
         }
         let started = Instant::now();
         let value = Arc::new(load.await?);
-        let expires_at = Instant::now() + MIN_TTL.max(started.elapsed() * TTL_FACTOR);
+        let expires_at = Instant::now() + (started.elapsed() * TTL_FACTOR).clamp(MIN_TTL, MAX_TTL);
         *entry = Some((value.clone(), expires_at));
         Ok(value)
     }

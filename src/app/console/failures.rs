@@ -11,12 +11,9 @@ use super::{
     form::{Fields, url},
     view::{View, badge, empty_state, format_count, relative_time, table},
 };
-use crate::{
-    admin::{
-        AdminError,
-        failures::{FailureSummary, LikelyCause},
-    },
-    store::inspect::FailureStats,
+use crate::admin::{
+    AdminError,
+    failures::{FailureSummary, LikelyCause},
 };
 
 pub(super) struct Failures(Arc<Vec<FailureSummary>>);
@@ -53,7 +50,7 @@ fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
     let stats = &group.reason;
     vec![
         html! {
-            a.count href=(rows_url(group)) { (format_count(stats.deliveries, group.truncated)) } " "
+            a.count href=(group_url("/rows", group, None)) { (format_count(stats.deliveries, group.truncated)) } " "
             @if stats.is_dead { (badge("bad", "dead")) } @else { (badge("warn", "outstanding")) }
         },
         html! { (stats.sink) br; small { (join(&group.components)) } },
@@ -73,36 +70,30 @@ fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
         html! { @match stats.since { Some(since) => (relative_time(since)), None => "-" } },
         html! {
             @if session.can_write && stats.is_dead {
-                a.button href=(replay_url(stats)) { "Replay …" }
+                a.button href=(group_url("/review", group, Some("replay"))) { "Replay …" }
             } @else if session.can_write {
-                a.button href=(url("/review", [("action", "retry"), ("sink", stats.sink.as_str())])) { "Retry now …" }
+                a.button href=(group_url("/review", group, Some("retry"))) { "Retry now …" }
             }
         },
     ]
 }
 
-fn replay_url(stats: &FailureStats) -> String {
-    let fields = [
-        ("action", "replay"),
-        ("sink", &stats.sink),
-        ("reason", &stats.error),
-    ];
-    url("/review", fields)
-}
-
-fn rows_url(group: &FailureSummary) -> String {
+/// Links to the deliveries of `group`, so that its list and its action use the same filter.
+fn group_url(path: &str, group: &FailureSummary, action: Option<&str>) -> String {
     let stats = &group.reason;
     let state = if stats.is_dead {
         "dead"
-    } else if group.is_blocked {
-        // A sink-wide failure is not recorded in the rows, so list the whole backlog.
+    } else if group.is_blocked && action.is_none() {
+        // A sink-wide failure is not recorded in the rows, so list the whole backlog. Only its
+        // retrying deliveries have a backoff to clear.
         "outstanding"
     } else {
         "retrying"
     };
     let mut fields = vec![("sink", stats.sink.as_str()), ("state", state)];
-    if !group.is_blocked {
+    if stats.is_dead || !group.is_blocked {
         fields.push(("reason", &stats.error));
     }
-    url("/rows", fields)
+    fields.extend(action.map(|action| ("action", action)));
+    url(path, fields)
 }

@@ -55,6 +55,15 @@ impl Fields {
         Self(others.chain([pair]).collect())
     }
 
+    /// Returns a copy with only the fields in `names`.
+    pub(super) fn only(&self, names: &[&str]) -> Self {
+        let fields = self
+            .0
+            .iter()
+            .filter(|(key, _)| names.contains(&key.as_str()));
+        Self(fields.cloned().collect())
+    }
+
     pub(super) fn url(&self, path: &str) -> String {
         url(path, self.iter())
     }

@@ -22,7 +22,7 @@ use super::{
     Console,
     auth::Session,
     form::Fields,
-    rows::row_link,
+    rows::{event_name, row_key, row_link},
     view::{View, format_count},
 };
 use crate::{
@@ -61,7 +61,7 @@ impl View for Live {
             p.lead { "New rows appear here as they are committed, newest first." }
             noscript { p.error { "This page requires JavaScript. Use " code { "toa-outbox tail" } " instead." } }
             table {
-                thead { tr { th scope="col" { "Row" } th scope="col" { "Collection" } th scope="col" { "Event" } th scope="col" { "Lane" } th scope="col" { "Due" } } }
+                thead { tr { th scope="col" { "Row" } th scope="col" { "Collection" } th scope="col" { "Event" } th scope="col" { "Key" } th scope="col" { "Lane" } th scope="col" { "Due" } } }
                 tbody data-live="/live/rows" {}
             }
         }
@@ -108,6 +108,7 @@ fn subscribe(console: &Arc<Console>) -> Receiver<Arc<str>> {
 async fn broadcast_rows(console: &Console, sender: &Sender<Arc<str>>) -> Result<()> {
     let outboxes = console.outboxes().await?;
     let watch_all = console.config.components.is_empty();
+    let show_keys = console.config.process.console_payloads;
     let mut tail = RowTail::open(&outboxes, watch_all, false).await?;
     let (mut rows, mut omitted, mut last_flush) = (Vec::new(), 0, Instant::now());
     while sender.receiver_count() > 0 {
@@ -118,7 +119,7 @@ async fn broadcast_rows(console: &Console, sender: &Sender<Arc<str>>) -> Result<
         }
         if last_flush.elapsed() >= FLUSH_INTERVAL && !rows.is_empty() {
             // Fails only if the last subscriber has just disconnected.
-            let _ = sender.send(render_rows(&rows, omitted).into());
+            let _ = sender.send(render_rows(&rows, omitted, show_keys).into());
             rows.clear();
             (omitted, last_flush) = (0, Instant::now());
         }
@@ -126,16 +127,17 @@ async fn broadcast_rows(console: &Console, sender: &Sender<Arc<str>>) -> Result<
     Ok(())
 }
 
-fn render_rows(rows: &[CommittedRow], omitted: u64) -> String {
+fn render_rows(rows: &[CommittedRow], omitted: u64, show_keys: bool) -> String {
     let markup = html! {
         @if omitted > 0 {
-            tr { td colspan="5" { "and " (format_count(omitted, false)) " more" } }
+            tr { td colspan="6" { "and " (format_count(omitted, false)) " more" } }
         }
         @for row in rows.iter().rev() {
             tr {
                 td data-label="Row" { (row_link(&row.id)) }
                 td data-label="Collection" { (row.component) }
-                td data-label="Event" { (row.name.as_deref().unwrap_or("-")) }
+                td data-label="Event" { (event_name(row.name.as_deref())) }
+                td data-label="Key" { (row_key(row.key.as_deref().filter(|_| show_keys))) }
                 td data-label="Lane" { @match row.lane { Some(lane) => (lane), None => "-" } }
                 td data-label="Due" { @match row.pending { Some(due) => (due), None => "-" } }
             }

@@ -149,7 +149,7 @@ fn outbox_cells(outbox: &CollectionStatus) -> Vec<Markup> {
         html! { (outbox.component) },
         html! {
             a href=(rows_url("outstanding")) { (format_count(outbox.unpublished, outbox.unpublished_more)) }
-            @if outbox.scheduled > 0 { " and " (format_count(outbox.scheduled, outbox.scheduled_more)) " scheduled" }
+            @if outbox.scheduled > 0 { " and " a href=(rows_url("scheduled")) { (format_count(outbox.scheduled, outbox.scheduled_more)) " scheduled" } }
         },
         html! { (outbox.format_oldest().unwrap_or_else(|| "-".into())) },
         html! { a href=(rows_url("delivered")) { (outbox.published.map_or_else(|| "view".into(), |rows| format_count(rows, false))) } },

@@ -2,25 +2,25 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use bson::{Document, doc};
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
 use super::{
     Console,
-    actions::{dead_letter_filter, hidden_inputs},
+    actions::hidden_inputs,
     auth::Session,
     form::{Fields, url},
-    view::{View, badge, empty_state, format_attempts, relative_time, table},
+    search::{STATES, Search},
+    view::{View, badge, empty_state, format_attempts, format_count, relative_time, table},
 };
 use crate::{
     admin::{
-        AdminError, OutboxHandle, Outboxes, invalid_arg, load_registry,
+        AdminError, Outboxes, load_registry,
         rows::{MAX_PAGES, Page, WAITING_FOR_KEY, load_page},
     },
     store::{
         DeadDelivery,
-        inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter, id_candidates, parse},
+        inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter},
     },
 };
 
@@ -32,36 +32,28 @@ pub(super) struct Rows {
     show_payloads: bool,
     /// Zero-based.
     page_index: usize,
-    filter: Filter,
+    search: Search,
     page: Page,
 }
 
-/// The `state` parameter value, display name and filter of each state. The first is the default.
-const STATES: [(&str, &str, StateFilter); 5] = [
-    ("outstanding", "Outstanding", StateFilter::Outstanding),
-    ("retrying", "Retrying", StateFilter::Retrying),
-    ("dead", "Dead", StateFilter::Dead),
-    ("delivered", "Delivered", StateFilter::Delivered),
-    ("skipped", "Skipped", StateFilter::Skipped),
+const ROW_COLUMNS: [&str; 6] = [
+    "Row",
+    "Event",
+    "Key",
+    "Collection",
+    "State",
+    "Undelivered routes",
 ];
 
-const DEAD_COLUMNS: [&str; 5] = [
+const DEAD_COLUMNS: [&str; 7] = [
     "Row",
+    "Event",
+    "Key",
     "Collection",
     "Sink and label",
     "Dead-lettered",
     "Last error",
 ];
-
-/// Returns the outbox named by the `collection` parameter, or all outboxes if it is absent.
-pub(super) fn selected_outboxes<'a>(outboxes: &'a Outboxes, fields: &Fields) -> &'a [OutboxHandle] {
-    let collections = &outboxes.collections;
-    let Some(name) = fields.get("collection") else {
-        return collections;
-    };
-    let selected = collections.iter().find(|outbox| outbox.name() == name);
-    selected.map_or(&[], std::slice::from_ref)
-}
 
 impl View for Rows {
     const PAGE: &str = "/rows";
@@ -69,10 +61,10 @@ impl View for Rows {
     async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
         let outboxes = console.outboxes().await?;
         let registry = load_registry(&console.database, &outboxes.collections).await?;
-        let collections = selected_outboxes(&outboxes, fields);
         let show_payloads = console.config.process.console_payloads;
         let page_index = parse_page(fields)?;
-        let filter = parse_filter(fields, show_payloads)?;
+        let search = Search::parse(fields, STATES[0].0, show_payloads)?;
+        let (collections, filter) = (search.outboxes(&outboxes), list_filter(&search, fields));
         let mut page = load_page(collections, &registry, &filter, page_index).await?;
         if !show_payloads {
             page.rows.iter_mut().for_each(|item| item.row.key = None);
@@ -86,7 +78,7 @@ impl View for Rows {
             sinks: sinks.chain(fields.get_owned("sink")).collect(),
             show_payloads,
             page_index,
-            filter,
+            search,
             page,
         })
     }
@@ -98,12 +90,10 @@ impl View for Rows {
     fn render(&self, session: &Session) -> Markup {
         html! {
             (self.search_form())
-            @if self.filter.state() == StateFilter::Dead {
+            @if self.state() == StateFilter::Dead {
                 (self.render_dead(session))
             } @else {
-                @if self.filter.state() == StateFilter::Skipped && session.can_write {
-                    (self.replay_skipped_link())
-                }
+                @if session.can_write && !self.page.rows.is_empty() { (self.bulk_link()) }
                 (self.render_rows())
             }
         }
@@ -125,39 +115,27 @@ fn parse_page(fields: &Fields) -> Result<usize, AdminError> {
     Ok(fields.parse_field("page", parse)?.unwrap_or(1) - 1)
 }
 
-fn parse_filter(fields: &Fields, show_payloads: bool) -> Result<Filter, AdminError> {
-    let state = fields.get("state").unwrap_or(STATES[0].0);
-    let entry = STATES.iter().find(|(name, ..)| *name == state);
-    let (.., kind) = entry.ok_or_else(|| {
-        let names = STATES.map(|(name, ..)| name);
-        invalid_arg("state", state, format!("expected {}", names.join(", ")))
-    })?;
-    let mut filter = Filter {
-        state: Some(*kind),
-        newest: true,
-        ..dead_letter_filter(fields)
+/// Adds the order and the scan limit of the list to the filter of `search`.
+fn list_filter(search: &Search, fields: &Fields) -> Filter {
+    let mut filter = search.filter().clone();
+    filter.is_bounded = fields.get("scan") != Some("all");
+    filter.newest = match filter.state() {
+        StateFilter::Outstanding | StateFilter::Retrying => filter.condition.is_some(),
+        StateFilter::Scheduled => false,
+        _ => true,
     };
-    // Replay and discard ignore age and event fields, so the dead letter page must not use them.
-    if *kind == StateFilter::Dead {
-        return Ok(filter);
-    }
-    filter.until = fields.parse_field("older_than", parse::timestamp)?;
-    filter.condition = field_condition(fields).filter(|_| show_payloads);
-    if *kind == StateFilter::Delivered {
+    // No action applies to the list of delivered rows.
+    if filter.state() == StateFilter::Delivered {
         (filter.sink, filter.reason) = (None, None);
-    } else if *kind != StateFilter::Skipped {
-        filter.newest = filter.condition.is_some();
     }
-    Ok(filter)
-}
-
-/// Matches an event field against every BSON value that the input text could represent.
-fn field_condition(fields: &Fields) -> Option<Document> {
-    let (name, value) = (fields.get("field")?, fields.get("value")?);
-    Some(doc! { format!("event.{name}"): { "$in": id_candidates(value) } })
+    filter
 }
 
 impl Rows {
+    fn state(&self) -> StateFilter {
+        self.search.filter().state()
+    }
+
     fn search_form(&self) -> Markup {
         let param = |name: &'static str| self.params.get(name);
         let collections = self.outboxes.collections.iter();
@@ -170,8 +148,9 @@ impl Rows {
                 label { "Collection" (self.dropdown("collection", Some("all"), collections)) }
                 label { "Sink" (self.dropdown("sink", Some("all"), sinks)) }
                 label { "Label" input name="label" value=[param("label")] placeholder="created" size="9"; }
-                label { "Older than" input name="older_than" value=[param("older_than")] placeholder="5m" size="6"; }
-                @if self.show_payloads && param("state") != Some("dead") {
+                label { "Older than" input name="older_than" value=[param("older_than").or(param("until"))] placeholder="5m" size="6"; }
+                @if self.show_payloads {
+                    label { "Key" input name="key" value=[param("key")] placeholder="order-7" size="12"; }
                     label { "Event field" input name="field" value=[param("field")] placeholder="payload.country" size="14"; }
                     label { "Equals" input name="value" value=[param("value")] placeholder="de" size="12"; }
                 }
@@ -204,29 +183,24 @@ impl Rows {
         names.iter().any(|name| self.params.get(name).is_some())
     }
 
-    /// Renders nothing if the search uses a filter that actions ignore.
-    fn replay_skipped_link(&self) -> Markup {
-        let param = |name| Some((name, self.params.get(name)?));
-        let filters = ["state", "collection", "sink", "label", "reason"].map(param);
-        let fields = filters
-            .into_iter()
-            .flatten()
-            .chain([("action", "replay"), ("all", "1")]);
-        html! {
-            @if !self.page.rows.is_empty() && !self.has_any_param(&["older_than", "field"]) {
-                div.actions { a.button href=(url("/review", fields)) { "Replay all matching …" } }
-            }
-        }
+    fn bulk_link(&self) -> Markup {
+        let (action, text) = match self.state() {
+            StateFilter::Skipped => ("replay", "Replay all matching …"),
+            StateFilter::Retrying => ("retry", "Retry all matching …"),
+            _ => return html! {},
+        };
+        html! { div.actions { a.button href=(self.search.review_url(action)) { (text) } } }
     }
 
     fn render_rows(&self) -> Markup {
-        let is_delivered = self.params.get("state") == Some("delivered");
+        let is_delivered = self.state() == StateFilter::Delivered;
         html! {
-            @if self.params.get("field").is_some() {
-                p.lead { "The field filter scans only the newest " (SCAN_WINDOW) " rows per collection that match the other filters." }
-            }
-            @if self.params.get("state") == Some("retrying") {
-                p.lead { "This search scans at most " (SCAN_WINDOW) " rows per collection." }
+            @if self.page.scan_limited {
+                p.lead {
+                    "The search stopped after " (format_count(SCAN_WINDOW as u64, false))
+                    " rows per collection and state, so more rows may match. "
+                    a href=(self.params.with("scan", "all").with("page", "1").url("/rows")) { "Search all rows" }
+                }
             }
             @if is_delivered && self.has_any_param(&["sink", "reason"]) {
                 p.lead { "The sink and reason filters are ignored for delivered rows." }
@@ -234,7 +208,7 @@ impl Rows {
             @if self.page.rows.is_empty() {
                 (empty_state("No matching rows."))
             } @else {
-                (table(&["Row", "Collection", "State", "Undelivered routes"], self.page.rows.iter().map(cells)))
+                (table(&ROW_COLUMNS, self.page.rows.iter().map(cells)))
             }
             (self.pagination())
         }
@@ -253,13 +227,9 @@ impl Rows {
     }
 
     fn render_dead(&self, session: &Session) -> Markup {
-        let param = |name| Some((name, self.params.get(name)?));
-        let filters = ["collection", "sink", "label", "reason"].map(param);
-        let filters = || filters.into_iter().flatten();
-        let bulk_url = |action| {
-            let fields = filters().chain([("action", action), ("all", "1")]);
-            url("/review", fields)
-        };
+        // The checkboxes replace any selection in the URL.
+        let params = self.search.params().iter();
+        let params = params.filter(|(name, _)| *name != "dead_letter");
         let cells = |item: &RowMatch, dead: &DeadDelivery| {
             let id = &item.row.id;
             let route = item.row.display_route(&dead.route);
@@ -273,6 +243,8 @@ impl Rows {
                     }
                     (row_link(id))
                 },
+                event_name(item.row.name.as_deref()),
+                row_key(item.row.key.as_deref()),
                 html! { (item.component) },
                 html! { (route) },
                 html! { (relative_time(dead.at)) ", after " (format_attempts(dead.attempt.attempts)) },
@@ -280,25 +252,22 @@ impl Rows {
             ]
         };
         let rows = self.page.rows.iter().flat_map(|item| {
-            let dead_letters = self.filter.dead_deliveries(item);
+            let dead_letters = self.search.filter().dead_deliveries(item);
             dead_letters.map(move |dead| cells(item, dead))
         });
         let listing = table(&DEAD_COLUMNS, rows);
         html! {
-            @if self.has_any_param(&["older_than", "field"]) {
-                p.lead { "The age and event field filters are ignored for dead letters." }
-            }
             @if self.page.rows.is_empty() {
                 (empty_state("No matching dead letters."))
             } @else if session.can_write {
                 form method="post" action="/review" {
-                    (hidden_inputs(filters()))
+                    (hidden_inputs(params))
                     input type="hidden" name="selection" value="1";
                     div.actions {
                         button name="action" value="replay" { "Replay selected …" }
                         button name="action" value="discard" { "Discard selected …" }
-                        a.button href=(bulk_url("replay")) { "Replay all matching …" }
-                        a.button href=(bulk_url("discard")) { "Discard all matching …" }
+                        a.button href=(self.search.review_url("replay")) { "Replay all matching …" }
+                        a.button href=(self.search.review_url("discard")) { "Discard all matching …" }
                     }
                     (listing)
                 }
@@ -312,6 +281,21 @@ impl Rows {
 
 pub(super) fn row_link(row: &str) -> Markup {
     html! { a.id href=(url("/row", [("id", row)])) { (row) } }
+}
+
+/// Only named events have a name.
+pub(super) fn event_name(name: Option<&str>) -> Markup {
+    html! { (name.unwrap_or("entity change")) }
+}
+
+/// Links a key to all of its rows.
+pub(super) fn row_key(key: Option<&str>) -> Markup {
+    html! {
+        @match key {
+            Some(key) => a.id href=(url("/rows", [("state", "all"), ("key", key)])) { (key) },
+            None => "-",
+        }
+    }
 }
 
 fn cells(item: &RowMatch) -> Vec<Markup> {
@@ -329,14 +313,9 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
         (None, None) => badge("bad", "unreadable"),
     };
     vec![
-        html! {
-            (row_link(&row.id))
-            @if let Some(name) = &row.name {
-                p { (name) @if let Some(key) = &row.key { ", key " (key) } }
-            } @else if let Some(key) = &row.key {
-                p { "key " (key) }
-            }
-        },
+        row_link(&row.id),
+        event_name(row.name.as_deref()),
+        row_key(row.key.as_deref()),
         html! { (item.component) },
         state,
         html! {

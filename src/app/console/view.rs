@@ -125,8 +125,8 @@ pub(super) fn layout(
                                 a href=(path) aria-current=[(path == current_path).then_some("page")] { (name) }
                             }
                         }
-                        form.row-search action="/row" role="search" {
-                            input type="search" name="id" placeholder="Row id" aria-label="Find a row by id" required;
+                        form.row-search action="/search" role="search" {
+                            input type="search" name="q" placeholder="Row id or key" aria-label="Find rows by id or key" required;
                         }
                         (user_menu(session))
                     }

@@ -1,6 +1,7 @@
 //! Converts between a row's `_id` and its text form.
 
 use bson::{Bson, RawBsonRef, RawDocument};
+use serde_json::Value;
 
 use super::super::codec;
 
@@ -9,7 +10,7 @@ pub(super) fn display_id(raw: &RawDocument) -> String {
     codec::display_value(id.unwrap_or(RawBsonRef::Null))
 }
 
-/// Returns every BSON value that `text` may denote as an `_id`.
+/// Returns every BSON value that `text` may denote as an `_id` or a key.
 pub(crate) fn id_candidates(text: &str) -> Vec<Bson> {
     let mut ids = vec![Bson::from(text)];
     if let Ok(uuid) = uuid::Uuid::try_parse(text) {
@@ -22,8 +23,9 @@ pub(crate) fn id_candidates(text: &str) -> Vec<Bson> {
     }
     if let Ok(number) = text.parse::<i64>() {
         ids.push(number.into());
-    }
-    if let Ok(value @ serde_json::Value::Object(_)) = serde_json::from_str(text) {
+    } else if let Ok(value @ (Value::Object(_) | Value::Number(_) | Value::Bool(_))) =
+        serde_json::from_str(text)
+    {
         ids.extend(Bson::try_from(value));
     }
     ids
@@ -48,6 +50,8 @@ mod tests {
             Bson::from(ObjectId::new()),
             Bson::from("anything at all"),
             Bson::Int64(7),
+            Bson::Double(1.5),
+            Bson::Boolean(true),
             Bson::from(bson::DateTime::from_millis(1_700_000_000_000)),
         ] {
             let text = super::display_id(&raw(doc! { "_id": id.clone() }));

@@ -12,13 +12,13 @@ use futures::{
 use mongodb::options::AggregateOptions;
 use serde::Serialize;
 
-use super::{RowSummary, id_candidates, summary_projection};
+use super::{EVENT_KEY_PATHS, RowSummary, event_key_expr, id_candidates, summary_projection};
 use crate::{
     error::Result,
     model::{
         lane::LANES,
         route::{NAMED_PREFIX, RouteId},
-        row::{Date, EventKind},
+        row::{Date, EventKind, now_millis},
         transition::SkipCause,
     },
     routing::routes::matches_name,
@@ -36,7 +36,8 @@ use crate::{
 /// The number of rows that a [bounded](Filter::is_bounded) query examines per index.
 pub(crate) const SCAN_WINDOW: usize = 10_000;
 
-const BOUNDED_TIMEOUT: Duration = Duration::from_secs(5);
+/// One row more than the window, so that its last page can tell whether more rows follow.
+const MAX_SCANNED: i64 = SCAN_WINDOW as i64 + 1;
 
 /// Rows per cursor batch. Bounds memory use when a listing has no limit.
 const BATCH_SIZE: u32 = 1000;
@@ -44,8 +45,10 @@ const BATCH_SIZE: u32 = 1000;
 /// The delivery state that a [`Filter`] selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum StateFilter {
-    /// Not delivered yet
+    /// Not delivered yet, and not scheduled for later
     Outstanding,
+    /// Scheduled for later
+    Scheduled,
     /// Outstanding after a failed attempt
     Retrying,
     /// Dead-lettered
@@ -56,7 +59,7 @@ pub(crate) enum StateFilter {
     Skipped,
     /// Malformed or altered, so it cannot be delivered
     Unreadable,
-    /// Outstanding, dead-lettered, delivered or skipped
+    /// Outstanding, scheduled, dead-lettered, delivered or skipped
     All,
 }
 
@@ -88,7 +91,7 @@ pub(crate) struct Filter {
     /// Only rows in this lane
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..128))]
     pub(crate) lane: Option<u8>,
-    /// Only rows with this ordering key, and named events with this key
+    /// Only rows with this ordering key, event key or entity id
     #[arg(long, value_name = "KEY")]
     pub(crate) key: Option<String>,
     /// Only rows that match this MongoDB filter
@@ -103,9 +106,12 @@ pub(crate) struct Filter {
     /// If not empty, only these dead letters, each as collection, row id and displayed route.
     #[arg(skip)]
     pub(crate) dead_letters: Vec<(String, String, RouteId)>,
-    /// Caps the cost of a console page by examining only [`SCAN_WINDOW`] rows where no index helps.
+    /// Caps the cost of a console page by examining only [`SCAN_WINDOW`] rows of each index.
     #[arg(skip)]
     pub(crate) is_bounded: bool,
+    /// The server-side time limit of each query.
+    #[arg(skip)]
+    pub(crate) timeout: Option<Duration>,
     /// Makes [`StateFilter::Delivered`] keep rows on which some of the selected routes are skipped.
     #[arg(skip)]
     pub(crate) allows_skipped: bool,
@@ -297,13 +303,18 @@ impl Filter {
         // Listing every lane lets the server merge the index ranges in `pending` order.
         let mut new = RowFilter::New.filter();
         new.insert("lane", doc! { "$in": Vec::from_iter(0..i32::from(LANES)) });
-        let new = scan(
-            new,
-            Some(RowFilter::New.index()),
-            "pending",
-            true,
-            implied.clone(),
-        );
+        let now = now_millis();
+        let is_scheduled = doc! { "notBefore": { "$gt": DateTime::from_millis(now) } };
+        let residual = match state {
+            StateFilter::Outstanding => doc! { "$and": [&implied], "$nor": [is_scheduled] },
+            StateFilter::Scheduled => {
+                // `pending` is indexed, and is never earlier than `notBefore`.
+                new.insert("pending", doc! { "$gt": now });
+                doc! { "$and": [&implied, is_scheduled] }
+            }
+            _ => implied.clone(),
+        };
+        let new = scan(new, Some(RowFilter::New.index()), "pending", true, residual);
         let delivered = doc! { "published": true, "publishedAt": { "$gte": DateTime::MIN } };
         let finished = |residual| {
             scan(
@@ -352,6 +363,7 @@ impl Filter {
                 scans.extend(is_implied.then_some(new));
                 scans.push(partial);
             }
+            StateFilter::Scheduled => scans.extend(is_implied.then_some(new)),
             StateFilter::Retrying => scans.push(partial),
             StateFilter::Dead => {
                 entry.extend(self.time_range("at"));
@@ -424,34 +436,47 @@ impl Filter {
         self.state() == StateFilter::Unreadable || !self.ids.is_empty()
     }
 
+    /// Returns `true` if only [`SCAN_WINDOW`] rows of a scan are examined. The list of dead letters
+    /// is always complete, because operators act on it.
+    fn is_windowed(&self) -> bool {
+        self.is_bounded && self.ids.is_empty() && self.state() != StateFilter::Dead
+    }
+
+    /// Returns the stage that selects the index range of `scan`.
+    fn index_stage(&self, scan: &Scan) -> Document {
+        if scan.is_sorted {
+            doc! { "$match": { "$and": [&scan.base, self.time_range(scan.time_field)] } }
+        } else {
+            doc! { "$match": &scan.base }
+        }
+    }
+
     fn pipeline(&self, scan: Scan) -> Vec<Document> {
         // Only the client can tell whether a row is unreadable, so the server cannot sort or limit.
         let is_exact = self.state() != StateFilter::Unreadable;
         let direction = if self.newest { -1 } else { 1 };
         let sort = is_exact.then(|| doc! { "$sort": { scan.time_field: direction } });
-        let window = self
-            .is_bounded
-            .then(|| doc! { "$limit": SCAN_WINDOW as i64 });
-        let mut stages = vec![doc! { "$match": scan.base }];
-        if !scan.is_sorted && scan.index != Some(RowFilter::AnyDead.index()) {
-            stages.extend(window.clone());
-        }
+        let mut stages = vec![self.index_stage(&scan)];
+        stages.extend(sort.clone().filter(|_| scan.is_sorted));
+        stages.extend(self.is_windowed().then(|| doc! { "$limit": MAX_SCANNED }));
         stages.push(doc! { "$match": scan.residual });
         if let Some(lane) = self.lane {
             stages.push(doc! { "$match": { "lane": i32::from(lane) } });
         }
         if let Some(key) = &self.key {
-            let by_event = doc! { "event.key": { "$in": id_candidates(key) } };
-            stages.push(doc! { "$match": { "$or": [{ "key": key }, by_event] } });
+            let values = id_candidates(key);
+            let by_event = |path| doc! { format!("event.{path}"): { "$in": &values } };
+            let mut branches = Vec::from(EVENT_KEY_PATHS.map(by_event));
+            branches.push(doc! { "key": key });
+            stages.push(doc! { "$match": { "$or": branches } });
         }
-        stages.extend(sort.clone().filter(|_| scan.is_sorted));
         if let Some(condition) = &self.condition {
-            stages.extend(window);
             stages.push(doc! { "$match": condition });
         }
         stages.push(doc! { "$set": {
             "_bytes": { "$bsonSize": "$$ROOT" },
             "_hasState": { "$eq": [{ "$type": "$event.state" }, "object"] },
+            "_eventKey": event_key_expr("$event"),
         } });
         if !self.needs_validation() {
             stages.push(doc! { "$project": summary_projection() });
@@ -487,7 +512,7 @@ impl Store {
         let options = AggregateOptions::builder()
             .allow_disk_use(true)
             .batch_size(BATCH_SIZE)
-            .max_time(filter.is_bounded.then_some(BOUNDED_TIMEOUT))
+            .max_time(filter.timeout)
             .build();
         let (needs_validation, state) = (filter.needs_validation(), filter.state());
         let mut streams = Vec::new();
@@ -508,6 +533,33 @@ impl Store {
             streams.push(rows.boxed());
         }
         Ok(streams)
+    }
+
+    /// Returns `true` if [`query`](Self::query) leaves rows unexamined because `filter` is bounded.
+    pub(crate) async fn exceeds_window(
+        &self,
+        filter: &Filter,
+        routes: &[(RouteId, Date)],
+    ) -> Result<bool> {
+        if !filter.is_windowed() {
+            return Ok(false);
+        }
+        let options = AggregateOptions::builder().max_time(filter.timeout).build();
+        for scan in filter.scans(self, routes) {
+            let stages = [
+                filter.index_stage(&scan),
+                doc! { "$skip": MAX_SCANNED },
+                doc! { "$limit": 1 },
+                doc! { "$project": { "_id": 1 } },
+            ];
+            let cursor = self.aggregate(&stages, scan.index.unwrap_or(ID_INDEX), options.clone());
+            let mut cursor = timed(&self.rows, "querying rows", cursor).await?;
+            let next = timed(&self.rows, "reading rows", cursor.try_next()).await?;
+            if next.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn to_match(

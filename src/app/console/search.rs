@@ -1,0 +1,262 @@
+//! The row filter that lists, confirmation pages and actions share.
+
+use std::sync::Arc;
+
+use axum::{extract::State, response::Redirect};
+use bson::{DateTime, doc};
+
+use super::{
+    Console,
+    auth::Session,
+    form::{Fields, url},
+    view::HttpError,
+};
+use crate::{
+    admin::{AdminError, Date, OutboxHandle, Outboxes, invalid_arg},
+    model::route::RouteId,
+    store::inspect::{Filter, StateFilter, id_candidates, parse},
+};
+
+/// The `state` parameter value, display name and filter of each state. The first is the default.
+pub(super) const STATES: [(&str, &str, StateFilter); 7] = [
+    ("outstanding", "Outstanding", StateFilter::Outstanding),
+    ("scheduled", "Scheduled", StateFilter::Scheduled),
+    ("retrying", "Retrying", StateFilter::Retrying),
+    ("dead", "Dead", StateFilter::Dead),
+    ("delivered", "Delivered", StateFilter::Delivered),
+    ("skipped", "Skipped", StateFilter::Skipped),
+    ("all", "All", StateFilter::All),
+];
+
+/// The parameters of a search. `older_than` is an input only, and is resolved into `until`.
+const PARAMS: [&str; 11] = [
+    "id",
+    "dead_letter",
+    "state",
+    "sink",
+    "label",
+    "collection",
+    "reason",
+    "key",
+    "field",
+    "value",
+    "until",
+];
+
+/// The parameters whose results would reveal event contents.
+const PAYLOAD_PARAMS: [&str; 3] = ["key", "field", "value"];
+
+/// A row filter and the parameters that reproduce it.
+///
+/// The filter is derived from [`params`](Self::params) alone, and those contain no relative time.
+/// A link or form that carries them therefore applies the same filter, however late it is used.
+pub(super) struct Search {
+    params: Fields,
+    filter: Filter,
+}
+
+impl Search {
+    /// Parses the search in `fields`, and resolves an age against the current time.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a parameter is invalid or not allowed. Ignoring it would widen an action.
+    pub(super) fn parse(
+        fields: &Fields,
+        default_state: &str,
+        show_payloads: bool,
+    ) -> Result<Self, AdminError> {
+        let mut payload_params = PAYLOAD_PARAMS.into_iter();
+        if !show_payloads && let Some(name) = payload_params.find(|name| fields.get(name).is_some())
+        {
+            let problem = "keys and event fields cannot be searched because console_payloads is disabled; use `toa-outbox list`";
+            return Err(invalid_arg(name, "", problem).into());
+        }
+        let state = fields.get("state").unwrap_or(default_state);
+        let mut params = fields.only(&PARAMS).with("state", state);
+        let older_than = fields.parse_field("older_than", parse::timestamp)?;
+        let until = fields.parse_field("until", parse::timestamp)?;
+        if let Some(until) = older_than.into_iter().chain(until).min() {
+            params = params.with("until", &Date::from(until).to_string());
+        }
+        Self::from_params(params)
+    }
+
+    /// Narrows the search to the rows that reached their state before `time`.
+    pub(super) fn before(self, time: DateTime) -> Result<Self, AdminError> {
+        let until = self.filter.until.map_or(time, |until| until.min(time));
+        Self::from_params(self.params.with("until", &Date::from(until).to_string()))
+    }
+
+    fn from_params(params: Fields) -> Result<Self, AdminError> {
+        let state = params.parse_field("state", |text| {
+            let entry = STATES.iter().find(|(name, ..)| *name == text);
+            let names = STATES.map(|(name, ..)| name).join(", ");
+            let state = entry.map(|(.., state)| *state);
+            state.ok_or_else(|| format!("expected {names}"))
+        })?;
+        let condition = match (params.get("field"), params.get("value")) {
+            (Some(name), Some(value)) => {
+                Some(doc! { format!("event.{name}"): { "$in": id_candidates(value) } })
+            }
+            (None, None) => None,
+            (name, _) => {
+                let problem = "an event field and its value must be given together";
+                return Err(invalid_arg("field", name.unwrap_or_default(), problem).into());
+            }
+        };
+        let dead_letters = Vec::from_iter(params.get_all("dead_letter").map(parse_dead_letter));
+        let selected = dead_letters.iter().map(|(_, row, _)| row.clone());
+        let ids = params.get_all("id").map(str::to_owned).chain(selected);
+        let ids = Vec::from_iter(ids);
+        let filter = Filter {
+            ids,
+            dead_letters,
+            state,
+            sink: params.get_owned("sink"),
+            labels: params.get_all("label").map(str::to_owned).collect(),
+            reason: params.get_owned("reason"),
+            key: params.get_owned("key"),
+            condition,
+            until: params.parse_field("until", parse::timestamp)?,
+            ..Filter::default()
+        };
+        Ok(Self { params, filter })
+    }
+
+    /// Returns `true` if [`parse`](Self::parse) reads the parameter `name`.
+    pub(super) fn is_param(name: &str) -> bool {
+        name == "older_than" || PARAMS.contains(&name)
+    }
+
+    pub(super) fn params(&self) -> &Fields {
+        &self.params
+    }
+
+    pub(super) fn filter(&self) -> &Filter {
+        &self.filter
+    }
+
+    /// Returns the outbox named by the `collection` parameter, or all outboxes if it is absent.
+    pub(super) fn outboxes<'a>(&self, outboxes: &'a Outboxes) -> &'a [OutboxHandle] {
+        let collections = &outboxes.collections;
+        let Some(name) = self.params.get("collection") else {
+            return collections;
+        };
+        let selected = collections.iter().find(|outbox| outbox.name() == name);
+        selected.map_or(&[], std::slice::from_ref)
+    }
+
+    /// Returns `true` if the search selects by more than state and time.
+    pub(super) fn is_specific(&self) -> bool {
+        let mut params = self.params.iter();
+        params.any(|(name, _)| !matches!(name, "state" | "until"))
+    }
+
+    /// Returns the URL of the page that confirms `action` for all matching rows.
+    pub(super) fn review_url(&self, action: &str) -> String {
+        let params = self.params.with("action", action).with("all", "1");
+        params.url("/review")
+    }
+
+    /// Describes every parameter except the state, for the audit log and the confirmation page.
+    pub(super) fn describe(&self) -> Vec<String> {
+        let (dead_letters, ids) = (&self.filter.dead_letters, &self.filter.ids);
+        let rows = match (dead_letters.as_slice(), ids.as_slice()) {
+            ([], []) => None,
+            ([], [id]) => Some(format!("row {id}")),
+            ([], ids) => Some(format!("{} rows", ids.len())),
+            ([(_, row, route)], _) => Some(format!("row {row} to {route}")),
+            (selected, _) => Some(format!("{} dead letters", selected.len())),
+        };
+        let others = self.params.iter();
+        let others = others.filter(|(name, _)| !matches!(*name, "id" | "dead_letter" | "state"));
+        let others = others.map(|(name, value)| format!("{name} {value}"));
+        rows.into_iter().chain(others).collect()
+    }
+}
+
+/// Parses `<collection>|<row>|<sink>/<label>`. Malformed input matches no dead letter.
+fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
+    let (collection, text) = text.split_once('|').unwrap_or_default();
+    // A row id can contain both separators, and an event name can contain `|`.
+    let (text, label) = text.rsplit_once('/').unwrap_or_default();
+    let (row, sink) = text.rsplit_once('|').unwrap_or_default();
+    (
+        collection.to_owned(),
+        row.to_owned(),
+        RouteId::new(sink, label),
+    )
+}
+
+/// Handles the search box: redirects to the row whose id is `q`, or else to the rows with that key.
+pub(super) async fn find_row_or_key(
+    State(console): State<Arc<Console>>,
+    _: Session,
+    fields: Fields,
+) -> Result<Redirect, HttpError> {
+    let text = fields.get("q").unwrap_or_default();
+    let is_key = console.config.process.console_payloads && !has_row(&console, text).await?;
+    Ok(Redirect::to(&if is_key {
+        url("/rows", [("state", "all"), ("key", text)])
+    } else {
+        url("/row", [("id", text)])
+    }))
+}
+
+async fn has_row(console: &Console, id: &str) -> Result<bool, AdminError> {
+    let (outboxes, ids) = (console.outboxes().await?, id_candidates(id));
+    for outbox in &outboxes.collections {
+        if !outbox.store.summaries(&ids).await?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn search(query: &str) -> Search {
+        Search::parse(&Fields::parse(query), "dead", true).unwrap()
+    }
+
+    #[test]
+    fn review_url_reproduces_filter_with_absolute_time() {
+        let shown = search(
+            "state=skipped&id=1&sink=a&label=b&label=c&collection=d&reason=e&key=f&field=g&value=h&older_than=5m",
+        );
+        let link = shown.review_url("replay");
+        assert!(!link.contains("5m"), "{link}");
+        let applied = search(link.split_once('?').unwrap().1);
+        assert_eq!(applied.params.get("collection"), Some("d"));
+        assert_eq!(
+            format!("{:?}", applied.filter),
+            format!("{:?}", shown.filter)
+        );
+    }
+
+    #[test]
+    fn earliest_time_bound_applies() {
+        let early = DateTime::from_millis(1000);
+        let narrowed = search("older_than=5m&until=1970-01-01T00:00:01Z").before(DateTime::now());
+        assert_eq!(narrowed.unwrap().filter.until, Some(early));
+        let narrowed = search("older_than=5m").before(early);
+        assert_eq!(narrowed.unwrap().filter.until, Some(early));
+    }
+
+    #[test]
+    fn unusable_parameters_are_rejected() {
+        for (query, show_payloads) in [
+            ("field=a", true),
+            ("value=a", true),
+            ("state=gone", true),
+            ("key=a", false),
+            ("field=a&value=b", false),
+        ] {
+            let result = Search::parse(&Fields::parse(query), "dead", show_payloads);
+            assert!(result.is_err(), "{query}");
+        }
+    }
+}
