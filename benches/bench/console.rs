@@ -1,5 +1,5 @@
 //! Console performance on a large outbox: page latency, including the first request after startup,
-//! and the effect of ten open pages on drain throughput.
+//! and the effect of open pages on drain throughput.
 
 use std::{
     process::Stdio,
@@ -22,7 +22,7 @@ use crate::{
     support::{eventually, ports, state},
 };
 
-const PAGES: [&str; 10] = [
+const PAGES: [&str; 18] = [
     "/",
     "/failures",
     "/rows",
@@ -30,6 +30,14 @@ const PAGES: [&str; 10] = [
     "/rows?state=dead",
     "/rows?state=delivered",
     "/rows?state=retrying&sink=partner",
+    "/rows?state=scheduled",
+    "/rows?state=skipped",
+    "/rows?state=all",
+    "/rows?state=all&key=missing",
+    "/rows?state=outstanding&label=missing",
+    "/rows?state=delivered&field=payload.country&value=fr",
+    "/rows?state=dead&key=missing&older_than=1s",
+    "/rows?state=delivered&older_than=1s",
     "/sinks",
     "/live",
     "/actions",

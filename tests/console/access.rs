@@ -124,9 +124,12 @@ async fn payloads_can_be_hidden() {
         browser.wait_for("shop").await;
         assert!(!browser.text().await.contains("glass"), "{path}");
     }
-    let by_value = "/api/rows?state=delivered&field=state.material&value=nothing";
-    browser.open(&fixture.page(by_value)).await;
-    browser.wait_for(&id).await;
+    for query in ["field=state.material&value=glass", "key=pot-4711"] {
+        let path = format!("/api/rows?state=delivered&{query}");
+        let (status, body) = fixture.sidecar.get(&path).await;
+        assert_eq!(status, 400, "{body}");
+        assert!(body.contains("console_payloads"), "{body}");
+    }
 
     fixture.publish_named("brewed", "pot-4711").await;
     browser.open(&fixture.page("/rows?state=delivered")).await;
@@ -140,5 +143,6 @@ async fn row_list_shows_event_name_and_key() {
     fixture.publish_named("brewed", "pot-4711").await;
     let browser = Browser::start().await;
     browser.open(&fixture.page("/rows?state=delivered")).await;
-    browser.wait_for("brewed, key pot-4711").await;
+    browser.wait_for("brewed").await;
+    browser.wait_for("pot-4711").await;
 }

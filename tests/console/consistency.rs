@@ -206,7 +206,7 @@ async fn retry_count_links_to_rows_of_sink() {
     browser.wait_for("Retrying").await;
     let script = "document.querySelector('td[data-label=\"Retrying\"] a').click()";
     browser.eval(script).await;
-    browser.wait_for("This search scans at most").await;
+    browser.wait_for("No matching rows.").await;
     assert_eq!(selected_sink(&browser).await, Some(json!("shop")));
 }
 

@@ -12,8 +12,7 @@ use crate::{
     support::{WebhookServer, eventually, servers},
 };
 
-/// The console caches a query for 20 times its duration, and a page depends on up to three caches.
-/// One slow query can therefore keep a page stale for a minute.
+/// The console caches a query for up to 10 seconds, and a page depends on up to three caches.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 
 pub const WRITE_TOKEN: &str = "anna-0123456789abcdefghij";

@@ -20,3 +20,4 @@ mod dead_letters;
 mod live;
 mod pause;
 mod screenshots;
+mod search;

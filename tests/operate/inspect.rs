@@ -63,7 +63,7 @@ async fn list_sorts_oldest_first_across_components() {
         ["a", &format!("{}.cups", fixture.namespace), "3"]
     );
     assert!(
-        columns[3].starts_with("due for 3") && columns[4..] == ["-", "all"],
+        columns[3].starts_with("due for 3") && columns[4..] == ["-", "-", "all"],
         "{columns:?}"
     );
 }

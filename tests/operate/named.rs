@@ -1,6 +1,6 @@
 //! How the CLI displays and filters event names and keys.
 
-use bson::{DateTime, Document, doc};
+use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use serde_json::Value;
 
 use crate::{
@@ -84,4 +84,48 @@ async fn rows_show_key_sequence_and_schedule() {
     let listed = json(&fixture, "list reminded").await;
     let not_before = listed["notBefore"].as_str().unwrap();
     assert!(not_before.starts_with("1970-01-01T00:00:01.5"), "{listed}");
+}
+
+#[tokio::test]
+async fn list_finds_every_kind_of_key() {
+    let fixture = Fixture::new().await;
+    let (uuid, object_id) = (bson::Uuid::new(), ObjectId::new());
+    let event = |key: Bson| doc! { "event": { "name": "placed", "payload": {}, "key": key } };
+    let change = |state: Document| doc! { "event": { "origin": null, "state": state } };
+    let cases = [
+        ("text".to_owned(), event("text".into())),
+        ("7".to_owned(), event(Bson::Int32(7))),
+        ("1.5".to_owned(), event(Bson::Double(1.5))),
+        (uuid.to_string(), event(uuid.into())),
+        (object_id.to_hex(), event(object_id.into())),
+        ("8".to_owned(), change(doc! { "_id": 8_i64 })),
+        ("toa".to_owned(), change(doc! { "id": "toa" })),
+        ("order".to_owned(), doc! { "key": "order", "seq": 1_i64 }),
+    ];
+    for (key, fields) in &cases {
+        let row = named(&format!("row-{key}"), fields.clone());
+        fixture.insert([row]).await;
+    }
+    for (key, _) in &cases {
+        let text = stdout(&fixture, &format!("list --key {key}")).await;
+        let columns = Vec::from_iter(text.trim_end().split('\t'));
+        assert_eq!(columns.len(), 7, "{text}");
+        assert_eq!(columns[0], format!("row-{key}"));
+        assert_eq!(columns[5], key.as_str());
+    }
+    let output = fixture.run(&["discard", "--key", "order"]).await;
+    assert!(output.stderr.contains("to unblock a key"), "{output:?}");
+}
+
+#[tokio::test]
+async fn scheduled_events_have_their_own_state() {
+    let fixture = Fixture::new().await;
+    let due = DateTime::now().timestamp_millis() + 3_600_000;
+    let later = doc! { "pending": due, "notBefore": DateTime::from_millis(due) };
+    let overdue = doc! { "notBefore": DateTime::from_millis(1500) };
+    let rows = [named("later", later), named("overdue", overdue)];
+    fixture.insert(rows).await;
+    let scheduled = json(&fixture, "list --state scheduled").await;
+    assert_eq!(scheduled["id"], "later");
+    assert_eq!(json(&fixture, "list").await["id"], "overdue");
 }

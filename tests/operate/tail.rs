@@ -83,11 +83,11 @@ async fn tail_filters_component_and_tolerates_closed_stdout() {
             .await
             .starts_with(&format!("pot\t{}\t3\t", fixture.component()))
     );
-    let event = doc! { "name": "placed", "payload": {} };
+    let event = doc! { "name": "placed", "payload": {}, "key": 7 };
     fixture
         .insert([with(row("named", 0), "event", event)])
         .await;
-    assert!(next_row(&mut rows).await.ends_with("\tplaced"));
+    assert!(next_row(&mut rows).await.ends_with("\tplaced\t7"));
     drop(rows);
     fixture.insert([row("unread", 0)]).await;
     assert_eq!(exit_code(child).await, Some(0));

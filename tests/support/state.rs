@@ -115,9 +115,14 @@ pub fn parked_fields(route: &str) -> Document {
 
 /// Returns the fields of a row with these routes dead-lettered and none outstanding.
 pub fn dead_fields<const N: usize>(routes: [&str; N]) -> Document {
+    dead_fields_at(routes, DateTime::now())
+}
+
+/// Like [`dead_fields`], for routes that were dead-lettered at `at`.
+pub fn dead_fields_at<const N: usize>(routes: [&str; N], at: DateTime) -> Document {
     let dead_entry = |route| {
         let mut entry = entry(route);
-        entry.extend(doc! { "attempts": 1_i64, "error": "no such account", "at": DateTime::now() });
+        entry.extend(doc! { "attempts": 1_i64, "error": "no such account", "at": at });
         entry
     };
     doc! { "published": true, "dead": routes.map(dead_entry).to_vec() }
