@@ -436,10 +436,21 @@ impl Filter {
         self.state() == StateFilter::Unreadable || !self.ids.is_empty()
     }
 
-    /// Returns `true` if only [`SCAN_WINDOW`] rows of a scan are examined. The list of dead letters
-    /// is always complete, because operators act on it.
-    fn is_windowed(&self) -> bool {
-        self.is_bounded && self.ids.is_empty() && self.state() != StateFilter::Dead
+    /// Returns `true` if only [`SCAN_WINDOW`] rows of `scan` are examined. The server reads ahead
+    /// to the end of the window, so a scan that stops at the row limit by itself has none.
+    fn is_windowed(&self, scan: &Scan) -> bool {
+        let is_selective = self.sink.is_some()
+            || !self.labels.is_empty()
+            || self.reason.is_some()
+            || self.key.is_some()
+            || self.condition.is_some();
+        let needs_window = match self.state() {
+            // This list is always complete, because operators act on it.
+            StateFilter::Dead => false,
+            StateFilter::Delivered | StateFilter::All => is_selective || !scan.is_sorted,
+            _ => true,
+        };
+        self.is_bounded && self.ids.is_empty() && needs_window
     }
 
     /// Returns the stage that selects the index range of `scan`.
@@ -458,7 +469,10 @@ impl Filter {
         let sort = is_exact.then(|| doc! { "$sort": { scan.time_field: direction } });
         let mut stages = vec![self.index_stage(&scan)];
         stages.extend(sort.clone().filter(|_| scan.is_sorted));
-        stages.extend(self.is_windowed().then(|| doc! { "$limit": MAX_SCANNED }));
+        stages.extend(
+            self.is_windowed(&scan)
+                .then(|| doc! { "$limit": MAX_SCANNED }),
+        );
         stages.push(doc! { "$match": scan.residual });
         if let Some(lane) = self.lane {
             stages.push(doc! { "$match": { "lane": i32::from(lane) } });
@@ -541,11 +555,11 @@ impl Store {
         filter: &Filter,
         routes: &[(RouteId, Date)],
     ) -> Result<bool> {
-        if !filter.is_windowed() {
-            return Ok(false);
-        }
         let options = AggregateOptions::builder().max_time(filter.timeout).build();
         for scan in filter.scans(self, routes) {
+            if !filter.is_windowed(&scan) {
+                continue;
+            }
             let stages = [
                 filter.index_stage(&scan),
                 doc! { "$skip": MAX_SCANNED },
