@@ -4,6 +4,7 @@ mod cli;
 mod config;
 mod console;
 mod health;
+mod privacy;
 mod sidecar;
 
 pub use cli::main;

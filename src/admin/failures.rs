@@ -42,13 +42,19 @@ pub(crate) enum LikelyCause {
 }
 
 /// Groups the failures recorded in rows and the sink-wide issues in `sinks`, largest group first.
+///
+/// `display` maps the error of a row to the form that the errors in `sinks` have.
 pub(crate) async fn failure_groups(
     collections: &[OutboxHandle],
     sinks: &[SinkStatus],
+    display: impl Fn(String) -> String,
 ) -> Result<Vec<FailureSummary>> {
     let mut groups = Vec::new();
     for collection in collections {
         let mut reasons = collection.store.failure_stats(MAX_COUNT).await?;
+        for reason in &mut reasons {
+            reason.error = display(std::mem::take(&mut reason.error));
+        }
         let last_delivered = if reasons.is_empty() {
             None
         } else {

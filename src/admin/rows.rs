@@ -280,7 +280,7 @@ pub(crate) enum Rendered {
     Failed(String),
     /// The label is not in the local configuration.
     Unknown,
-    /// Withheld by [`RowDetails::without_payloads`].
+    /// Withheld because `console_payloads` is disabled.
     Hidden,
 }
 
@@ -461,19 +461,6 @@ impl RowDetails {
     pub(crate) fn trace_id(&self) -> Option<&str> {
         let parent = self.row.get("headers")?.get("traceparent")?.as_str()?;
         parent.split('-').nth(1)
-    }
-
-    pub(crate) fn without_payloads(mut self) -> Self {
-        if let Some(row) = self.row.as_object_mut() {
-            row.remove("event");
-            row.remove("key");
-        }
-        for (_, rendered) in &mut self.routes {
-            if matches!(rendered, Rendered::Message(_) | Rendered::Failed(_)) {
-                *rendered = Rendered::Hidden;
-            }
-        }
-        self
     }
 
     pub(crate) fn to_json(&self) -> Value {

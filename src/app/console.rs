@@ -34,7 +34,7 @@ use crate::{
         stats::LastHour,
         status::{Status, load_status},
     },
-    app::config::Config,
+    app::{config::Config, privacy::Privacy},
     error::Result,
     store::audit_log::AuditLog,
 };
@@ -49,6 +49,8 @@ pub(crate) struct Console {
     database: Database,
     config: Arc<Config>,
     auth: Authenticator,
+    /// Must be applied to everything that a page loads from rows, the registry or the audit log.
+    privacy: Privacy,
     audit_log: AuditLog,
     running: RunningActions,
     subscribers: Subscribers,
@@ -64,6 +66,7 @@ impl Console {
         let tokens = config.process.console_tokens.clone();
         Self {
             database: database.clone(),
+            privacy: Privacy::new(config.process.console_payloads),
             config,
             auth: Authenticator::new(tokens, address.ip().is_loopback()),
             audit_log: AuditLog::new(database),
@@ -76,6 +79,7 @@ impl Console {
         }
     }
 
+    /// Returns the routes. The server must provide `ConnectInfo<SocketAddr>`.
     pub(crate) fn router(self) -> Router {
         let console = Arc::new(self);
         let prefetch = console.clone();
@@ -116,7 +120,8 @@ impl Console {
     async fn status(&self) -> Result<Arc<Status>> {
         let load = async {
             let outboxes = self.outboxes().await?;
-            load_status(&outboxes, Some(MAX_COUNT)).await
+            let status = load_status(&outboxes, Some(MAX_COUNT)).await;
+            status.map(|status| self.privacy.apply(status))
         };
         self.status.get(load).await
     }
@@ -124,7 +129,8 @@ impl Console {
     async fn failures(&self) -> Result<Arc<Vec<FailureSummary>>> {
         let load = async {
             let (outboxes, status) = (self.outboxes().await?, self.status().await?);
-            failure_groups(&outboxes.collections, &status.sinks).await
+            let mask = |error: String| self.privacy.apply(error);
+            failure_groups(&outboxes.collections, &status.sinks, mask).await
         };
         self.failures.get(load).await
     }

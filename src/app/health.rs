@@ -4,6 +4,7 @@
 //! fails when a background task has died, which only a restart can fix.
 
 use std::{
+    net::SocketAddr,
     sync::{Arc, Mutex, OnceLock},
     time::{Duration, Instant, SystemTime},
 };
@@ -26,6 +27,7 @@ use tokio::{net::TcpListener, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    app::privacy::Privacy,
     model::{clock::ticker, lane::LANES, lock::lock},
     relay::worker::Worker,
     telemetry::metrics::process,
@@ -60,6 +62,7 @@ pub(crate) struct Health(Arc<HealthState>);
 
 struct HealthState {
     sinks: Vec<Arc<Worker>>,
+    privacy: Privacy,
     /// The last ping result. An error holds the start of the outage and the latest cause.
     mongodb: Mutex<Result<(), (Instant, String)>>,
     /// Readiness checks that the sidecar reports through the `set_*` methods.
@@ -69,9 +72,10 @@ struct HealthState {
 
 impl Health {
     /// Starts live, but not ready until MongoDB responds and the sinks are ready and active.
-    pub(crate) fn new(sinks: Vec<Arc<Worker>>) -> Self {
+    pub(crate) fn new(sinks: Vec<Arc<Worker>>, privacy: Privacy) -> Self {
         Self(Arc::new(HealthState {
             sinks,
+            privacy,
             mongodb: Mutex::new(Err((Instant::now(), "not checked yet".into()))),
             checks: Mutex::new(vec![
                 Check::new(Status::Failed, "sinks", "not active yet"),
@@ -119,6 +123,7 @@ impl Health {
 
     /// Fails readiness while a relay task reports an error.
     pub(crate) fn set_relay_error(&self, error: Option<String>) {
+        let error = error.map(|error| self.0.privacy.message(error));
         let check = error.map(|error| Check::new(Status::Failed, "relay", error));
         self.set_check("relay", check);
     }
@@ -153,7 +158,8 @@ impl Health {
     }
 
     fn readiness(&self) -> Vec<Check> {
-        let mut checks: Vec<Check> = self.0.sinks.iter().map(|it| sink_check(it)).collect();
+        let sinks = self.0.sinks.iter();
+        let mut checks: Vec<Check> = sinks.map(|it| sink_check(it, self.0.privacy)).collect();
         checks.push(self.mongodb_check());
         checks.extend(lock(&self.0.checks).iter().cloned());
         checks
@@ -172,9 +178,10 @@ impl Health {
 
 /// Fails only while the sink has no usable connection. Other issues, such as a failing exchange or
 /// webhook, are warnings, because the relay still delivers everything else.
-fn sink_check(worker: &Worker) -> Check {
+fn sink_check(worker: &Worker, privacy: Privacy) -> Check {
     let issues = worker.health_issues();
-    let reasons: Vec<&str> = issues.iter().map(|(_, reason)| &**reason).collect();
+    let reasons: Vec<String> = issues.iter().map(|(_, it)| it.to_string()).collect();
+    let reasons = privacy.apply(reasons);
     let (status, message) = match (worker.driver.is_ready(), reasons.join("; ")) {
         (true, reasons) if reasons.is_empty() => (Status::Ok, "ready".into()),
         (true, reasons) => (Status::Warning, reasons),
@@ -245,8 +252,9 @@ pub(crate) async fn serve(
     stop: CancellationToken,
 ) {
     let router = routes(health, metrics.clone()).merge(console);
+    let service = router.into_make_service_with_connect_info::<SocketAddr>();
     let server =
-        axum::serve(listener, router).with_graceful_shutdown(stop.clone().cancelled_owned());
+        axum::serve(listener, service).with_graceful_shutdown(stop.clone().cancelled_owned());
     let deadline = async {
         stop.cancelled().await;
         tokio::time::sleep(SHUTDOWN_TIMEOUT).await;

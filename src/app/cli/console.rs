@@ -1,6 +1,6 @@
 //! The `console` command: serves the web console without a relay.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use super::{
     failure::{CliResult, print_stderr},
@@ -25,8 +25,9 @@ pub(super) async fn run(options: &Options) -> CliResult {
     let local_addr = listener.local_addr()?;
     print_stderr(&format!("console listening on http://{local_addr}/"));
     let router = Console::new(&database, config.into(), address).router();
+    let service = router.into_make_service_with_connect_info::<SocketAddr>();
     tokio::select! {
-        result = axum::serve(listener, router).into_future() => Ok(result?),
+        result = axum::serve(listener, service).into_future() => Ok(result?),
         () = signals.next() => Ok(()),
     }
 }

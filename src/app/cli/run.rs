@@ -26,6 +26,7 @@ use crate::{
         config::Config,
         console::Console,
         health::{self, Health, ping_loop},
+        privacy::Privacy,
         sidecar::{Connections, Sidecar},
     },
     error::Error,
@@ -55,7 +56,8 @@ async fn start(config: &Arc<Config>, signals: &mut Signals, sighup: SighupListen
         let (started, options) = (sink.target.start(&config.layer)?, sink.options.clone());
         workers.add(&sink.name, started, options, &config.settings);
     }
-    let health = Health::new(workers.workers.clone());
+    let privacy = Privacy::new(config.process.console_payloads);
+    let health = Health::new(workers.workers.clone(), privacy);
     tokio::spawn(sighup.reload(workers.workers.clone()));
     let shutdown = CancellationToken::new();
     let server = http.map(|(listener, metrics, console)| {

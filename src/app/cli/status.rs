@@ -28,7 +28,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let topology = config.topology();
     let broker = probe_brokers(&topology);
     let (report, broker) = try_join!(load_status(&outboxes, None), broker)?;
-    let failures = failure_groups(&outboxes.collections, &report.sinks).await?;
+    let failures = failure_groups(&outboxes.collections, &report.sinks, |error| error).await?;
     let mut output = Output::new(options.json);
     if output.is_json {
         output.json_lines(&report.collections)?;

@@ -26,7 +26,7 @@ pub(crate) struct ProcessConfig {
     /// Loaded from the file that the `console_tokens` setting names.
     #[serde(skip)]
     pub(crate) console_tokens: Vec<Token>,
-    /// Whether the console shows event and message payloads.
+    /// Whether the console shows payloads, headers, keys and error texts.
     pub(crate) console_payloads: bool,
     #[serde(rename = "log_format", deserialize_with = "is_json")]
     pub(crate) json_logs: bool,

@@ -282,6 +282,7 @@ async fn apply(
         Limits::default()
     };
     let collections = search.outboxes(&outboxes);
+    let filter = console.privacy.resolve(collections, &filter).await?;
     let mut plan = Plan::new(kind.operation(), &console.database, collections, filter).await?;
     let total = plan.summary.remaining;
     progress.total.store(total, Ordering::Relaxed);
@@ -410,16 +411,14 @@ impl View for Review {
             limit,
             ..review.search.filter().clone()
         };
+        let filter = console.privacy.resolve(collections, &filter).await?;
         let operation = review.kind.operation();
         let plan = Plan::new(operation, &console.database, collections, filter).await?;
         (review.count, review.truncated) = (plan.summary.remaining, plan.summary.truncated);
         review.examples = plan.dead_letters().take(MAX_EXAMPLES).collect();
-        if !console.config.process.console_payloads {
-            for example in &mut review.examples {
-                example.key = None;
-            }
-        }
-        review.warnings = plan.warnings().await?;
+        review.examples = console.privacy.apply(review.examples);
+        let warnings = plan.warnings().await?.into_iter();
+        review.warnings = warnings.map(|it| console.privacy.message(it)).collect();
         Ok(review)
     }
 
@@ -545,6 +544,7 @@ impl View for Actions {
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
         let actions = console.audit_log.list(fields.get("id")).await?;
+        let actions = console.privacy.apply(actions);
         let running = lock(&console.running);
         let progress = |action: AuditEntry| {
             let progress = running.get(&action.id).cloned();

@@ -3,33 +3,45 @@
 //! A console bound to loopback allows anonymous reads, unless the request has proxy headers or a
 //! non-local `Host` (DNS rebinding). Everything else requires a token from `console_tokens`.
 //!
-//! Sessions are stateless. The cookie holds the token's name and an expiry time, signed with the
-//! token's secret, so any instance with that token accepts it and removing the token revokes it.
-//! Writes that use the cookie also require a CSRF token and a same-origin request.
+//! Signing in starts a [`Login`], which a cookie identifies. Writes that use the cookie also
+//! require a CSRF token and a same-origin request.
 
-use std::sync::Arc;
+mod logins;
+mod secret;
+mod throttle;
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex},
+    time::Instant,
+};
 
 use axum::{
-    extract::{FromRequestParts, State},
+    extract::{ConnectInfo, FromRequestParts, State},
     http::{
         HeaderMap, Method, StatusCode, Uri,
-        header::{AUTHORIZATION, COOKIE, HOST, HeaderName, ORIGIN, REFERER, SET_COOKIE},
+        header::{
+            AUTHORIZATION, COOKIE, HOST, HeaderName, ORIGIN, REFERER, RETRY_AFTER, SET_COOKIE,
+        },
         request::Parts,
     },
     response::{IntoResponse, Redirect, Response},
 };
 use maud::{Markup, html};
-use ring::hmac;
-use secrecy::ExposeSecret;
 
 use super::{
     Console,
     form::{Fields, url},
     view::{HttpError, layout},
 };
-use crate::{app::config::Token, model::row::now_millis};
+use crate::{app::config::Token, model::lock::lock};
+use logins::{LIFETIME, Login, Logins};
+use secret::Secret;
+use throttle::{Throttle, WINDOW};
 
-const SESSION_SECS: i64 = 12 * 3600;
+const THROTTLED_MESSAGE: &str = "Too many failed sign-ins from this address. Wait a minute.";
+
+const CSRF_MESSAGE: &str = "CSRF check failed. Nothing was changed. Reload the page and try again.";
 
 const SIGNED_OUT_MESSAGE: &str = "You are not signed in, or your session expired. Nothing was \
     changed. Sign in with a write token and try again.";
@@ -53,6 +65,23 @@ pub(super) struct Authenticator {
     tokens: Vec<Token>,
     /// Whether the listener is bound to a loopback address.
     is_loopback: bool,
+    logins: Logins,
+    throttle: Mutex<Throttle>,
+}
+
+/// How a client presented a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scheme {
+    Form,
+    Bearer,
+}
+
+#[derive(Debug)]
+enum AuthError {
+    /// The credentials are missing or wrong.
+    Unauthenticated,
+    /// The client has sent too many wrong tokens.
+    Throttled,
 }
 
 /// The identity and permissions of a request.
@@ -62,23 +91,40 @@ pub(super) struct Session {
     pub(super) name: Option<String>,
     pub(super) can_write: bool,
     /// Set only for cookie sessions.
-    pub(super) csrf_token: Option<String>,
+    login: Option<Arc<Login>>,
     /// The path and query of the referring console page.
     pub(super) referer: Option<String>,
 }
 
 impl Session {
-    fn from_token(token: &Token, csrf_token: Option<String>) -> Self {
+    fn from_token(token: &Token) -> Self {
         Self {
             name: Some(token.name.clone()),
             can_write: token.can_write,
-            csrf_token,
+            ..Self::default()
+        }
+    }
+
+    fn from_login(login: Arc<Login>) -> Self {
+        Self {
+            name: Some(login.name.clone()),
+            can_write: login.can_write,
+            login: Some(login),
             referer: None,
         }
     }
 
+    /// Waits until the user signs out or the login expires. Never returns without a login.
+    pub(super) async fn ended(self) {
+        match self.login {
+            Some(login) => login.ended().await,
+            None => std::future::pending().await,
+        }
+    }
+
     pub(super) fn csrf_input(&self) -> Markup {
-        html! { input type="hidden" name="csrf_token" value=[self.csrf_token.as_deref()]; }
+        let token = self.login.as_ref().map(|login| login.csrf_token.expose());
+        html! { input type="hidden" name="csrf_token" value=[token]; }
     }
 
     /// Checks write access, the CSRF token and the origin. Returns the user's name.
@@ -87,15 +133,15 @@ impl Session {
         headers: &HeaderMap,
         fields: &Fields,
     ) -> Result<&str, HttpError> {
-        let is_csrf_valid =
-            self.csrf_token.is_none() || fields.get("csrf_token") == self.csrf_token.as_deref();
+        let (login, token) = (self.login.as_ref(), fields.get("csrf_token"));
+        let is_csrf_valid = login.is_none_or(|it| it.csrf_token.matches(token.unwrap_or_default()));
         let reason = match &self.name {
             None => SIGNED_OUT_MESSAGE,
             Some(_) if !self.can_write => {
                 "This action requires a write token. Your token is read-only."
             }
             Some(name) if is_csrf_valid && is_same_origin(headers) => return Ok(name),
-            Some(_) => "CSRF check failed. Nothing was changed. Reload the page and try again.",
+            Some(_) => CSRF_MESSAGE,
         };
         Err(HttpError::new(StatusCode::FORBIDDEN, reason))
     }
@@ -106,44 +152,70 @@ impl Authenticator {
         Self {
             tokens,
             is_loopback,
+            logins: Logins::default(),
+            throttle: Mutex::default(),
         }
     }
 
-    fn authenticate(&self, headers: &HeaderMap) -> Option<Session> {
+    fn authenticate(&self, headers: &HeaderMap, client: IpAddr) -> Result<Session, AuthError> {
         let authorization = header(headers, AUTHORIZATION);
         if let Some(secret) = authorization.and_then(|value| value.strip_prefix("Bearer ")) {
-            let token = self.find_token(secret)?;
-            return Some(Session::from_token(token, None));
+            let token = self.verify_token(secret, client, Scheme::Bearer)?;
+            return Ok(Session::from_token(token));
         }
-        let cookies = header(headers, COOKIE).unwrap_or_default().split("; ");
-        let mut cookies =
-            cookies.filter_map(|cookie| cookie.strip_prefix(COOKIE_NAME)?.strip_prefix('='));
-        if let Some(session) = cookies.find_map(|cookie| self.verify_cookie(cookie, now_millis())) {
-            return Some(session);
+        if let Some(login) = self.find_login(headers) {
+            return Ok(Session::from_login(login));
         }
         let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
         let allow_anonymous =
             self.is_loopback && !is_proxied && header(headers, HOST).is_some_and(is_localhost);
-        allow_anonymous.then(Session::default)
+        let session = allow_anonymous.then(Session::default);
+        session.ok_or(AuthError::Unauthenticated)
     }
 
-    /// Looks up a token by its secret. Compares HMACs so that timing does not leak secrets.
-    fn find_token(&self, secret: &str) -> Option<&Token> {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, COOKIE_NAME.as_bytes());
-        let tag = hmac::sign(&key, secret.trim().as_bytes());
-        let matches = |token: &&Token| {
-            hmac::verify(&key, token.secret.expose_secret().as_bytes(), tag.as_ref()).is_ok()
+    /// Looks up a token by its secret, and logs and counts a failure.
+    ///
+    /// A blocked client is refused even with a valid token, or it could keep guessing. The
+    /// exception is a bearer token that it has used before, so that running scripts keep working.
+    fn verify_token(
+        &self,
+        secret: &str,
+        client: IpAddr,
+        scheme: Scheme,
+    ) -> Result<&Token, AuthError> {
+        let matches = |token: &&Token| Secret::new(token.secret.clone()).matches(secret.trim());
+        let token = self.tokens.iter().find(matches);
+        let (mut throttle, now) = (lock(&self.throttle), Instant::now());
+        let is_bearer = scheme == Scheme::Bearer;
+        let is_known = is_bearer && token.is_some_and(|it| throttle.is_known(client, &it.name));
+        if !is_known && throttle.is_blocked(client, now) {
+            return Err(AuthError::Throttled);
+        }
+        let Some(token) = token else {
+            if throttle.record_failure(client, secret, now) {
+                let blocked = throttle.is_blocked(client, now);
+                tracing::warn!(%client, ?scheme, blocked, "console sign-in failed: invalid token");
+            }
+            return Err(AuthError::Unauthenticated);
         };
-        self.tokens.iter().find(matches)
+        if is_bearer {
+            throttle.remember(client, &token.name);
+        }
+        Ok(token)
     }
 
-    /// Returns the session if the cookie has a valid signature and has not expired.
-    fn verify_cookie(&self, cookie: &str, now: i64) -> Option<Session> {
-        let (payload, _) = cookie.rsplit_once('.')?;
-        let (name, expires_at) = payload.split_once('.')?;
-        let token = self.tokens.iter().find(|token| token.name == name)?;
-        let is_valid = sign(token, payload) == cookie && expires_at.parse::<i64>().ok()? > now;
-        is_valid.then(|| Session::from_token(token, Some(signature(token, cookie))))
+    fn find_login(&self, headers: &HeaderMap) -> Option<Arc<Login>> {
+        let cookies = header(headers, COOKIE)?.split("; ");
+        let mut values = cookies.filter_map(|it| it.strip_prefix(COOKIE_NAME)?.strip_prefix('='));
+        values.find_map(|value| self.logins.find(value))
+    }
+
+    /// Ends the login that the request's cookie identifies, if any.
+    fn end_login(&self, headers: &HeaderMap) {
+        if let Some(login) = self.find_login(headers) {
+            login.end();
+            tracing::info!(user = login.name, "console user signed out");
+        }
     }
 }
 
@@ -151,14 +223,19 @@ fn header(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// Returns `<text>.<signature>`.
-fn sign(token: &Token, text: &str) -> String {
-    format!("{text}.{}", signature(token, text))
+/// Returns `true` if `target` is the path of a console page, with an optional query.
+///
+/// This is an allowlist because browsers repair URLs: they drop tabs and newlines, and read a
+/// backslash as a slash, so many strings that look like paths name another host.
+fn is_local_page(target: &str) -> bool {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let is_page = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase());
+    path.strip_prefix('/').is_some_and(is_page) && query.bytes().all(|it| it.is_ascii_graphic())
 }
 
-fn signature(token: &Token, text: &str) -> String {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, token.secret.expose_secret().as_bytes());
-    hex::encode(hmac::sign(&key, text.as_bytes()))
+/// Adds `Retry-After` to the response for a throttled client.
+fn with_retry_after(response: Response) -> Response {
+    ([(RETRY_AFTER, WINDOW.as_secs().to_string())], response).into_response()
 }
 
 fn is_localhost(host: &str) -> bool {
@@ -187,7 +264,7 @@ fn referer_path(headers: &HeaderMap) -> Option<String> {
         page.authority().map(|authority| authority.as_str()) == header(headers, HOST);
     let is_returnable = is_same_host && page.path() != "/login";
     let path = page.path_and_query().filter(|_| is_returnable)?;
-    Some(path.as_str().to_owned())
+    is_local_page(path.as_str()).then(|| path.as_str().to_owned())
 }
 
 impl FromRequestParts<Arc<Console>> for Session {
@@ -197,9 +274,18 @@ impl FromRequestParts<Arc<Console>> for Session {
         parts: &mut Parts,
         console: &Arc<Console>,
     ) -> Result<Self, Response> {
-        if let Some(session) = console.auth.authenticate(&parts.headers) {
-            let referer = referer_path(&parts.headers);
-            return Ok(Session { referer, ..session });
+        let peer = ConnectInfo::<SocketAddr>::from_request_parts(parts, console).await;
+        let ConnectInfo(peer) = peer.map_err(IntoResponse::into_response)?;
+        match console.auth.authenticate(&parts.headers, peer.ip()) {
+            Ok(session) => {
+                let referer = referer_path(&parts.headers);
+                return Ok(Session { referer, ..session });
+            }
+            Err(AuthError::Throttled) => {
+                let error = HttpError::new(StatusCode::TOO_MANY_REQUESTS, THROTTLED_MESSAGE);
+                return Err(with_retry_after(error.into_json()));
+            }
+            Err(AuthError::Unauthenticated) => {}
         }
         let target = parts.uri.path_and_query().map_or("/", |path| path.as_str());
         if target.starts_with("/api/") {
@@ -218,7 +304,7 @@ pub(super) async fn login_form(State(console): State<Arc<Console>>, fields: Fiel
     render_login(&console, &fields, None)
 }
 
-fn render_login(console: &Console, fields: &Fields, error: Option<&str>) -> Response {
+fn render_login(console: &Console, fields: &Fields, error: Option<(StatusCode, &str)>) -> Response {
     let body = html! {
         @if console.auth.tokens.is_empty() {
             div.card.narrow {
@@ -228,7 +314,7 @@ fn render_login(console: &Console, fields: &Fields, error: Option<&str>) -> Resp
             }
         } @else {
             form.card.narrow method="post" action="/login" {
-                @if let Some(error) = error {
+                @if let Some((_, error)) = error {
                     p.error role="alert" { (error) }
                 }
                 input type="hidden" name="next" value=(fields.get("next").unwrap_or("/"));
@@ -239,43 +325,51 @@ fn render_login(console: &Console, fields: &Fields, error: Option<&str>) -> Resp
             }
         }
     };
-    let status = match error {
-        Some(_) => StatusCode::FORBIDDEN,
-        None => StatusCode::OK,
-    };
+    let status = error.map_or(StatusCode::OK, |(status, _)| status);
     (status, layout(None, "/login", "Sign in", &body)).into_response()
 }
 
 pub(super) async fn login(
     State(console): State<Arc<Console>>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
     headers: HeaderMap,
     fields: Fields,
 ) -> Response {
+    let refuse = |status, message| render_login(&console, &fields, Some((status, message)));
+    // Checked first, so that another site cannot use up a visitor's attempts.
+    if !is_same_origin(&headers) {
+        tracing::debug!(client = %peer.ip(), "console sign-in failed: cross-site request");
+        return refuse(StatusCode::FORBIDDEN, CSRF_MESSAGE);
+    }
     let secret = fields.get("token").unwrap_or_default();
-    let token = console.auth.find_token(secret);
-    let Some(token) = token.filter(|_| is_same_origin(&headers)) else {
-        return render_login(&console, &fields, Some("Invalid token."));
+    let token = match console.auth.verify_token(secret, peer.ip(), Scheme::Form) {
+        Ok(token) => token,
+        Err(AuthError::Unauthenticated) => return refuse(StatusCode::FORBIDDEN, "Invalid token."),
+        Err(AuthError::Throttled) => {
+            return with_retry_after(refuse(StatusCode::TOO_MANY_REQUESTS, THROTTLED_MESSAGE));
+        }
     };
-    let expires_at = now_millis() + SESSION_SECS * 1000;
-    let cookie = sign(token, &format!("{}.{expires_at}", token.name));
-    // Allow only local paths, to prevent an open redirect.
-    let target = fields.get("next").filter(|target| {
-        target.starts_with('/') && !target.starts_with("//") && !target.contains('\\')
-    });
-    let redirect = Redirect::to(target.unwrap_or("/"));
-    tracing::info!(user = token.name, "console user signed in");
-    let set_cookie = [(SET_COOKIE, session_cookie(&headers, &cookie, SESSION_SECS))];
-    (set_cookie, redirect).into_response()
+    // The new cookie replaces the old one, whose login could then no longer be ended.
+    console.auth.end_login(&headers);
+    let login = console.auth.logins.start(token);
+    tracing::info!(user = token.name, client = %peer.ip(), "console user signed in");
+    let cookie = session_cookie(&headers, login.cookie.expose(), LIFETIME.as_secs());
+    let target = fields.get("next").filter(|target| is_local_page(target));
+    ([(SET_COOKIE, cookie)], Redirect::to(target.unwrap_or("/"))).into_response()
 }
 
-pub(super) async fn logout(headers: HeaderMap) -> Response {
+pub(super) async fn logout(State(console): State<Arc<Console>>, headers: HeaderMap) -> Response {
+    if !is_same_origin(&headers) {
+        return HttpError::new(StatusCode::FORBIDDEN, CSRF_MESSAGE).into_response();
+    }
+    console.auth.end_login(&headers);
     let clear_cookie = [(SET_COOKIE, session_cookie(&headers, "", 0))];
     (clear_cookie, Redirect::to("/")).into_response()
 }
 
 /// Builds the `Set-Cookie` value. `SameSite=Lax` keeps shared links working, but withholds the
 /// cookie from cross-site POSTs.
-fn session_cookie(headers: &HeaderMap, value: &str, seconds: i64) -> String {
+fn session_cookie(headers: &HeaderMap, value: &str, seconds: u64) -> String {
     let is_secure = header(headers, FORWARDED_PROTO) == Some("https");
     let secure = if is_secure { "; Secure" } else { "" };
     format!("{COOKIE_NAME}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
@@ -287,6 +381,7 @@ mod tests {
     use axum::http::HeaderValue;
 
     const SECRET: &str = "0123456789abcdefghij";
+    const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     fn authenticator(is_loopback: bool) -> Authenticator {
         let token = |name: &str, can_write, secret: String| Token {
@@ -315,12 +410,14 @@ mod tests {
             ("rebound.example:9464", false),
             ("localhost.example", false),
         ] {
-            let session = authenticator(true).authenticate(&headers([(HOST, host)]));
+            let session = authenticator(true)
+                .authenticate(&headers([(HOST, host)]), CLIENT)
+                .ok();
             assert_eq!(session.is_some(), is_allowed, "{host}");
             assert!(session.is_none_or(|session| !session.can_write));
         }
-        let remote = authenticator(false).authenticate(&headers([(HOST, "localhost")]));
-        assert!(remote.is_none());
+        let remote = authenticator(false).authenticate(&headers([(HOST, "localhost")]), CLIENT);
+        assert!(remote.is_err());
     }
 
     /// By default nginx rewrites `Host` to the upstream address, which may be `localhost`.
@@ -329,8 +426,8 @@ mod tests {
         for name in PROXY_HEADERS {
             let proxy_header = (HeaderName::from_static(name), "203.0.113.7");
             let session = authenticator(true)
-                .authenticate(&headers([(HOST, "localhost:9464"), proxy_header]));
-            assert!(session.is_none(), "{name}");
+                .authenticate(&headers([(HOST, "localhost:9464"), proxy_header]), CLIENT);
+            assert!(session.is_err(), "{name}");
         }
     }
 
@@ -338,7 +435,9 @@ mod tests {
     fn bearer_token_is_matched_by_secret() {
         let with_bearer = |secret: &str| {
             let bearer = format!("Bearer {secret}");
-            authenticator(false).authenticate(&headers([(AUTHORIZATION, &bearer)]))
+            authenticator(false)
+                .authenticate(&headers([(AUTHORIZATION, &bearer)]), CLIENT)
+                .ok()
         };
         assert_eq!(with_bearer(SECRET).unwrap().name.as_deref(), Some("anna"));
         assert!(!with_bearer(&format!("{SECRET}x")).unwrap().can_write);
@@ -346,19 +445,21 @@ mod tests {
     }
 
     #[test]
-    fn cookie_expires_and_cannot_be_forged() {
-        let auth = authenticator(false);
-        let anna = &auth.tokens[0];
-        let cookie = sign(anna, "anna.1000");
-        let session = auth.verify_cookie(&cookie, 999).unwrap();
-        assert!(session.can_write && session.csrf_token.is_some());
-        assert!(auth.verify_cookie(&cookie, 1000).is_none(), "expired");
-        let extended = cookie.replace("1000", "2000");
-        assert!(auth.verify_cookie(&extended, 999).is_none());
-        assert!(
-            auth.verify_cookie(&sign(anna, "screen.1000"), 999)
-                .is_none()
-        );
+    fn only_console_pages_are_local() {
+        for target in ["/", "/rows", "/rows?reason=a%2F%2Fb&next=//host"] {
+            assert!(is_local_page(target), "{target}");
+        }
+        for target in [
+            "",
+            "?a",
+            "//host",
+            "/\t/host",
+            "/.//host",
+            "/rows?a\r\nb",
+            "/\u{ff0f}host",
+        ] {
+            assert!(!is_local_page(target), "{target:?}");
+        }
     }
 
     #[test]
@@ -369,6 +470,7 @@ mod tests {
         for other in [
             "http://console:1/login?next=%2Freview",
             "http://evil.example/rows",
+            "http://console:1//evil.example",
             "/rows",
         ] {
             assert_eq!(path_of(other), None, "{other}");
@@ -379,9 +481,9 @@ mod tests {
     #[test]
     fn cross_site_form_is_rejected() {
         let auth = authenticator(false);
-        let anna = auth.verify_cookie(&sign(&auth.tokens[0], "anna.1000"), 0);
-        let anna = anna.unwrap();
-        let form = Fields::parse(&format!("csrf_token={}", anna.csrf_token.as_ref().unwrap()));
+        let login = auth.logins.start(&auth.tokens[0]);
+        let form = Fields::parse(&format!("csrf_token={}", login.csrf_token.expose()));
+        let anna = Session::from_login(login);
         let same_origin = [(HOST, "console:1"), (ORIGIN, "http://console:1")];
         assert!(
             anna.authorize_write(&headers(same_origin.clone()), &form)

@@ -13,7 +13,7 @@ use axum::{
         sse::{Event, KeepAlive, Sse},
     },
 };
-use futures::stream;
+use futures::{StreamExt, stream};
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use tokio::sync::broadcast::{self, Receiver, Sender, WeakSender, error::RecvError};
@@ -71,8 +71,8 @@ impl View for Live {
 /// The broadcast task holds the only strong sender, so client streams end when the task does.
 pub(super) type Subscribers = Mutex<Option<WeakSender<Arc<str>>>>;
 
-/// Streams HTML table rows as server-sent events.
-pub(super) async fn stream_rows(State(console): State<Arc<Console>>, _: Session) -> Response {
+/// Streams HTML table rows as server-sent events, until the login ends.
+pub(super) async fn stream_rows(State(console): State<Arc<Console>>, session: Session) -> Response {
     let events = stream::unfold(subscribe(&console), async |mut events| {
         loop {
             return match events.recv().await {
@@ -83,7 +83,7 @@ pub(super) async fn stream_rows(State(console): State<Arc<Console>>, _: Session)
             };
         }
     });
-    Sse::new(events)
+    Sse::new(events.take_until(session.ended()))
         .keep_alive(KeepAlive::default())
         .into_response()
 }

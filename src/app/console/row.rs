@@ -34,11 +34,8 @@ impl View for Row {
         let id = fields.get_owned("id");
         let id = id.ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes().await?;
-        let mut rows = row_details(&outboxes, &id).await?;
+        let rows = console.privacy.apply(row_details(&outboxes, &id).await?);
         let show_payloads = console.config.process.console_payloads;
-        if !show_payloads {
-            rows = rows.into_iter().map(RowDetails::without_payloads).collect();
-        }
         Ok(Self {
             rows,
             id,

@@ -65,10 +65,9 @@ impl View for Rows {
         let page_index = parse_page(fields)?;
         let search = Search::parse(fields, STATES[0].0, show_payloads)?;
         let (collections, filter) = (search.outboxes(&outboxes), list_filter(&search, fields));
-        let mut page = load_page(collections, &registry, &filter, page_index).await?;
-        if !show_payloads {
-            page.rows.iter_mut().for_each(|item| item.row.key = None);
-        }
+        let query = console.privacy.resolve(collections, &filter).await?;
+        let page = load_page(collections, &registry, &query, page_index).await?;
+        let page = console.privacy.apply(page);
         // A removed sink may still have dead letters. Keep it in the dropdown, or the next search
         // would silently cover all sinks.
         let sinks = registry.sinks().map(|sink| sink.sink.clone());

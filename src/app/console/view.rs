@@ -67,13 +67,24 @@ pub(super) trait View: Sized + Send {
 /// Serves `V` as HTML at `path` and as JSON at `api`.
 pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Arc<Console>> {
     let json = async |State(console): State<Arc<Console>>, _: Session, fields: Fields| {
-        let view = V::load(&console, &fields).await;
-        let view = view.map_err(|error| HttpError::from(error).into_json())?;
+        let view = load::<V>(&console, &fields).await;
+        let view = view.map_err(HttpError::into_json)?;
         Ok::<_, Response>(json_response(&view.to_json()))
     };
     Router::new()
         .route(path, get(page_handler::<V>))
         .route(api, get(json))
+}
+
+async fn load<V: View>(console: &Console, fields: &Fields) -> Result<V, HttpError> {
+    V::load(console, fields).await.map_err(|error| {
+        let mut error = HttpError::from(error);
+        // MongoDB can echo a query, which can contain the text behind a mask.
+        if error.status == StatusCode::BAD_GATEWAY {
+            error.reason = console.privacy.message(error.reason);
+        }
+        error
+    })
 }
 
 /// Renders `V` as a page. Also handles POST, since proxies reject URLs longer than about 8 KB.
@@ -82,7 +93,7 @@ pub(super) async fn page_handler<V: View>(
     session: Session,
     fields: Fields,
 ) -> Result<Response, HttpError> {
-    let view = V::load(&console, &fields).await?;
+    let view = load::<V>(&console, &fields).await?;
     let body = html! {
         div data-refresh=[view.refresh_secs()] { (view.render(&session)) }
     };

@@ -4,8 +4,6 @@ use tokio::{
     sync::watch,
 };
 
-use std::net::SocketAddr;
-
 use super::*;
 use crate::{
     BatchError, Message, Outcome, Settings, Sink, SinkOptions, model::sink::HealthIssue,
@@ -59,7 +57,7 @@ impl TestServer {
                 &Settings::default(),
             );
         }
-        let health = Health::new(workers.workers);
+        let health = Health::new(workers.workers, Privacy::new(true));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let recorder = recorder().unwrap();

@@ -1,0 +1,267 @@
+//! Enforces `console_payloads = false` on everything that the HTTP listener serves.
+//!
+//! Any error text can quote an event: CEL and serialization errors print values, destinations echo
+//! requests, and health issues name keys. Such text cannot be cleaned reliably, so it is replaced
+//! with a mask. Equal texts have equal masks, so failures can still be grouped and selected.
+
+use std::sync::LazyLock;
+
+use ring::hmac;
+use serde_json::Value;
+
+use crate::{
+    admin::{
+        AdminError, OutboxHandle,
+        replay::SelectedDeadLetter,
+        rows::{Page, Rendered, RowDetails},
+        sinks::MAX_COUNT,
+        status::Status,
+    },
+    store::{
+        audit_log::AuditEntry,
+        inspect::{Filter, StateFilter},
+    },
+};
+
+/// Masks are keyed, so that a reader cannot confirm a guessed value by hashing it.
+static MASK_KEY: LazyLock<hmac::Key> =
+    LazyLock::new(|| hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()));
+
+/// The fields of a stored row that reveal nothing about its event.
+const ROW_METADATA: [&str; 7] = [
+    "_id",
+    "lane",
+    "seq",
+    "pending",
+    "notBefore",
+    "published",
+    "publishedAt",
+];
+
+/// The first words of the parts of an audit log subject that reveal nothing about an event.
+const SUBJECT_METADATA: [&str; 6] = ["all", "row", "rows", "sink", "label", "collection"];
+
+const HTTP_STATUS_PREFIX: &str = "the destination returned HTTP ";
+
+/// Whether event data may be served.
+#[derive(Clone, Copy)]
+pub(crate) struct Privacy {
+    show_payloads: bool,
+}
+
+impl Privacy {
+    pub(crate) fn new(show_payloads: bool) -> Self {
+        Self { show_payloads }
+    }
+
+    /// Returns `value` without event data, unless payloads may be shown.
+    pub(crate) fn apply<T: Conceal>(self, mut value: T) -> T {
+        if !self.show_payloads {
+            value.conceal();
+        }
+        value
+    }
+
+    /// Like [`apply`](Self::apply), for a message that the relay composed as `summary: cause` or
+    /// `summary (cause)`. Keeps the summary.
+    pub(crate) fn message(self, message: String) -> String {
+        if self.show_payloads {
+            return message;
+        }
+        mask_cause(&message)
+    }
+
+    /// Returns the filter to query with, in which a masked reason is replaced by its text. The
+    /// result must not be displayed.
+    ///
+    /// A search must not confirm a guessed value. A reason that is not a mask therefore matches
+    /// nothing, and a filter on keys or event fields is an error.
+    pub(crate) async fn resolve(
+        self,
+        outboxes: &[OutboxHandle],
+        filter: &Filter,
+    ) -> Result<Filter, AdminError> {
+        let mut resolved = filter.clone();
+        if self.show_payloads {
+            return Ok(resolved);
+        }
+        if filter.key.is_some() || filter.condition.is_some() {
+            let problem = "Cannot filter by key or event field: console_payloads is disabled.";
+            return Err(AdminError::Failed(problem.into()));
+        }
+        // The reason of a skipped delivery is a fixed word, which is not masked.
+        let reason = filter.reason.as_ref();
+        let Some(reason) = reason.filter(|_| filter.state() != StateFilter::Skipped) else {
+            return Ok(resolved);
+        };
+        for outbox in outboxes {
+            let groups = outbox.store.failure_stats(MAX_COUNT).await?;
+            let mut errors = groups.into_iter().map(|group| group.error);
+            resolved.reason = errors.find(|error| mask_error(error) == *reason);
+            if resolved.reason.is_some() {
+                return Ok(resolved);
+            }
+        }
+        resolved.reason = Some(mask(reason));
+        Ok(resolved)
+    }
+}
+
+/// Data that may contain parts of an event.
+pub(crate) trait Conceal {
+    /// Removes keys, headers and payloads, and masks error texts.
+    fn conceal(&mut self);
+}
+
+fn mask(text: &str) -> String {
+    let tag = hmac::sign(&MASK_KEY, text.as_bytes());
+    format!("[hidden {}]", hex::encode(&tag.as_ref()[..6]))
+}
+
+/// Masks an error, except for the status code of a webhook response.
+fn mask_error(error: &str) -> String {
+    let status = error.strip_prefix(HTTP_STATUS_PREFIX);
+    match status.and_then(|rest| rest.get(..3)?.parse::<u16>().ok()) {
+        Some(status) => format!("{HTTP_STATUS_PREFIX}{status} {}", mask(error)),
+        None => mask(error),
+    }
+}
+
+fn mask_cause(message: &str) -> String {
+    match message.split_once([':', '(']) {
+        Some((summary, cause)) => format!("{}: {}", summary.trim_end(), mask(cause)),
+        None => message.to_owned(),
+    }
+}
+
+/// Masks a comma-separated description of a filter, from the first part that is not metadata.
+fn mask_subject(subject: &str) -> String {
+    let is_metadata = |part: &&str| {
+        let word = part.split(' ').next().unwrap_or_default();
+        SUBJECT_METADATA.contains(&word) || word.parse::<u64>().is_ok()
+    };
+    let visible: Vec<&str> = subject.split(", ").take_while(is_metadata).collect();
+    let visible = visible.join(", ");
+    if visible == subject {
+        return visible;
+    }
+    format!("{visible} {}", mask(subject)).trim().to_owned()
+}
+
+/// A string is treated as an error text.
+impl Conceal for String {
+    fn conceal(&mut self) {
+        *self = mask_error(self);
+    }
+}
+
+impl<T: Conceal> Conceal for Option<T> {
+    fn conceal(&mut self) {
+        self.iter_mut().for_each(T::conceal);
+    }
+}
+
+impl<T: Conceal> Conceal for Vec<T> {
+    fn conceal(&mut self) {
+        self.iter_mut().for_each(T::conceal);
+    }
+}
+
+impl Conceal for SelectedDeadLetter {
+    fn conceal(&mut self) {
+        self.key = None;
+        self.dead.error.conceal();
+    }
+}
+
+impl Conceal for Status {
+    fn conceal(&mut self) {
+        for sink in &mut self.sinks {
+            sink.error.conceal();
+            for issue in &mut sink.issues {
+                issue.reason.conceal();
+            }
+            if let Some(pause) = &mut sink.paused {
+                pause.reason.conceal();
+            }
+        }
+    }
+}
+
+impl Conceal for Page {
+    fn conceal(&mut self) {
+        for item in &mut self.rows {
+            item.problem.conceal();
+            item.row.key = None;
+            for delivery in item.row.outstanding.iter_mut().flatten() {
+                delivery.error.conceal();
+            }
+            for dead in &mut item.row.dead {
+                dead.error.conceal();
+            }
+        }
+    }
+}
+
+impl Conceal for RowDetails {
+    fn conceal(&mut self) {
+        match &mut self.row {
+            Value::Object(row) => row.retain(|name, _| ROW_METADATA.contains(&name.as_str())),
+            unreadable => *unreadable = Value::Null,
+        }
+        self.problem.conceal();
+        for (delivery, rendered) in &mut self.routes {
+            delivery.issue.conceal();
+            if delivery.skip_reason.is_none() {
+                delivery.error.conceal();
+            }
+            if matches!(rendered, Rendered::Message(_) | Rendered::Failed(_)) {
+                *rendered = Rendered::Hidden;
+            }
+        }
+    }
+}
+
+/// Entries are stored in full, and may come from a console that shows payloads.
+impl Conceal for AuditEntry {
+    fn conceal(&mut self) {
+        // The reason in the subject of a pause is the operator's own text.
+        if self.action != "pause" {
+            self.subject = mask_subject(&self.subject);
+        }
+        if let Some(result) = &mut self.result {
+            result.outcome = mask_cause(&result.outcome);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mask_identifies_error_and_keeps_only_http_status() {
+        let error = "the destination returned HTTP 400; response: anna";
+        let masked = mask_error(error);
+        assert!(masked.starts_with("the destination returned HTTP 400 [hidden "));
+        assert!(!masked.contains("anna"));
+        assert_eq!(masked, mask_error(error));
+        assert_ne!(masked, mask_error(&error.replace("anna", "bert")));
+        assert!(mask_error("when: anna is not a number").starts_with("[hidden "));
+        assert_eq!(Privacy::new(true).apply(error.to_owned()), error);
+    }
+
+    #[test]
+    fn audit_texts_keep_only_metadata() {
+        for subject in ["all dead letters", "3 rows, sink shop, label created"] {
+            assert_eq!(mask_subject(subject), subject);
+        }
+        let masked = mask_subject("sink shop, reason no user anna, row anna");
+        assert!(masked.starts_with("sink shop [hidden ") && !masked.contains("anna"));
+        assert!(mask_subject("key anna").starts_with("[hidden "));
+        assert_eq!(mask_cause("3 delivered"), "3 delivered");
+        for outcome in ["replay stopped: anna", "sink shop is paused (anna): wait"] {
+            assert!(!mask_cause(outcome).contains("anna"), "{outcome}");
+        }
+    }
+}
