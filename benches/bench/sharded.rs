@@ -1,7 +1,7 @@
 //! Latency behind `mongos` while one shard is quiet, compared with a replica set.
 //!
-//! The outbox is unsharded and the sink is unordered. A quiet shard holds back the change stream,
-//! so the latency depends on polling.
+//! The outbox is unsharded and the sink is unordered. The relay polls behind `mongos`, where a
+//! quiet shard would hold back a change stream.
 
 use std::{collections::HashMap, time::Duration};
 

@@ -116,7 +116,12 @@ impl Fixture {
 
     /// Starts a sidecar without waiting for it.
     pub fn spawn(&self) -> Sidecar {
-        let settings = vec![("NO_PROXY", "127.0.0.1".to_owned())];
+        self.spawn_with(Vec::new())
+    }
+
+    /// Like [`spawn`](Self::spawn), with additional environment variables.
+    pub fn spawn_with(&self, mut settings: Vec<(&str, String)>) -> Sidecar {
+        settings.push(("NO_PROXY", "127.0.0.1".to_owned()));
         Sidecar::start_with_config(settings, &self.render_config())
     }
 

@@ -37,7 +37,8 @@ async fn coinciding_cluster_times_cause_no_duplicates_or_reordering() {
     let on_shard = client.database(&name).collection::<Document>(&name);
     let on_config = client.database("config").collection::<Document>(&name);
 
-    let _sidecar = fixture.spawn();
+    // The ordered sinks scan for missed rows once per interval.
+    let _sidecar = fixture.spawn_with(vec![("TOA_OUTBOX_INTERVAL", "100ms".to_owned())]);
     let mut committed = Vec::new();
     // Concurrent writes carry the same cluster time, so each node assigns the same next one.
     let write = async |committed: &mut Vec<String>| {
