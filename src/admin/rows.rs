@@ -372,8 +372,10 @@ fn find_issue(
     };
     let mut issues = registry.issues(collection, &delivery.route.sink);
     let issue = issues.find(|issue| match &issue.scope {
-        IssueScope::Sink => is_outstanding,
-        IssueScope::Order | IssueScope::Key | IssueScope::Unnumbered => false,
+        IssueScope::Sink | IssueScope::Outbox(_) => is_outstanding,
+        IssueScope::Sharding(_) | IssueScope::Order | IssueScope::Key | IssueScope::Unnumbered => {
+            false
+        }
         IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == exchange,
     })?;
     Some(issue.reason.clone())

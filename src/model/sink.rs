@@ -88,6 +88,10 @@ impl HealthIssue {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum IssueScope {
     Sink,
+    /// The rows of one outbox, which cannot be read for the sink.
+    Outbox(String),
+    /// The sharding of one outbox, which is not supported.
+    Sharding(String),
     /// One partition, such as an exchange, whose messages stay outstanding.
     Partition(String),
     /// One partition, whose messages the destination drops because it has no recipient.

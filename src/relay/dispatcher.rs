@@ -314,7 +314,7 @@ impl Dispatcher {
                 tracing::warn!(
                     collection = self.store.name(),
                     count,
-                    "{malformed}; such rows are left untouched, keep Toa running to deliver them"
+                    "{malformed}; such rows are left untouched; docs/toa.md describes how to take them over"
                 );
             });
         }

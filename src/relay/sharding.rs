@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{Dispatchers, worker::SinkHandle};
 use crate::{
     error::Error,
-    model::clock::ticker,
+    model::{clock::ticker, sink::IssueScope},
     store::Store,
     telemetry::log::{LogThrottle, TaskErrors},
 };
@@ -53,7 +53,8 @@ pub(super) async fn monitor(store: Store, sinks: Vec<Arc<SinkHandle>>, errors: T
         }
         errors.set(&task, problem.as_ref());
         for sink in &sinks {
-            sink.worker.source_errors.set(&task, problem.as_ref());
+            let scope = IssueScope::Sharding(store.collection().to_owned());
+            sink.worker.set_source_issue(&task, scope, problem.as_ref());
         }
     }
 }

@@ -119,9 +119,9 @@ pub(crate) struct HealthIssue {
 }
 
 impl HealthIssue {
-    /// Returns `true` if the issue does not block the whole sink.
+    /// Returns `true` if the issue does not block the whole sink in the outboxes it affects.
     pub(crate) fn is_partial(&self) -> bool {
-        self.scope != IssueScope::Sink
+        !matches!(self.scope, IssueScope::Sink | IssueScope::Outbox(_))
     }
 }
 
@@ -373,7 +373,10 @@ fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let reasons = reasons.filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
     let to_issue = |(scope, reason)| HealthIssue {
         sink: sink.to_owned(),
-        collection: None,
+        collection: match &scope {
+            IssueScope::Outbox(name) | IssueScope::Sharding(name) => Some(name.clone()),
+            _ => None,
+        },
         scope,
         reason,
         since: get_date(health, "since"),

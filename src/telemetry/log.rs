@@ -49,11 +49,6 @@ impl TaskErrors {
         });
     }
 
-    /// Returns the error of one failing task.
-    pub(crate) fn first(&self) -> Option<String> {
-        self.0.borrow().values().next().cloned()
-    }
-
     #[cfg(feature = "sidecar")]
     pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<String, String>> {
         self.0.subscribe()

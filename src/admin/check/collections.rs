@@ -100,7 +100,7 @@ impl Findings {
         report(
             &unreadable.toa_managed,
             "can only be delivered by Toa",
-            "; keep Toa running, because toa-outbox neither sends nor modifies them",
+            "; let Toa publish them, or take them over as docs/toa.md describes",
         );
         if !unreadable.is_complete && unreadable.count() == 0 {
             self.warn(
@@ -318,7 +318,8 @@ impl Findings {
                         IssueScope::Key => &format!(
                             "other keys are not affected; fix the cause, or skip a blocking row: `toa-outbox discard ID --sink {name}`"
                         ),
-                        IssueScope::Sink | IssueScope::Partition(_) => {
+                        IssueScope::Sharding(_) => "see docs/sharding.md",
+                        IssueScope::Sink | IssueScope::Outbox(_) | IssueScope::Partition(_) => {
                             "fix the cause; delivery then resumes automatically"
                         }
                     };

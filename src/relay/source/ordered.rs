@@ -40,6 +40,7 @@ use crate::{
         retry::{OrderOptions, RetryPolicy},
         route::RouteId,
         row::now_millis,
+        sink::IssueScope,
     },
     relay::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
     routing::routes::Routes,
@@ -182,7 +183,8 @@ impl OrderedStream {
     fn set_error(&self, error: Option<&Error>) {
         let (collection, sink) = (self.dispatcher.store.name(), self.driver().name());
         let task = format!("stream {collection} to {sink}");
-        self.sink.worker.source_errors.set(&task, error);
+        let scope = IssueScope::Outbox(self.dispatcher.store.collection().to_owned());
+        self.sink.worker.set_source_issue(&task, scope, error);
         let unauthorized = error.filter(|error| error.has_code(UNAUTHORIZED));
         self.errors.set(&task, unauthorized);
     }

@@ -19,7 +19,10 @@ use super::super::{
 };
 use crate::{
     error::Result,
-    model::clock::{sleep_until_opt, ticker},
+    model::{
+        clock::{sleep_until_opt, ticker},
+        sink::IssueScope,
+    },
     relay::lease::{Lanes, leased_routes},
     routing::routes::RouteSet,
     store::{BatchCursor, documents},
@@ -111,7 +114,9 @@ impl Pump {
         let task = format!("poll {} {:?}", self.dispatcher.store.name(), self.sink);
         errors.set(&task, result.as_ref().err());
         for sink in self.sinks() {
-            sink.worker.source_errors.set(&task, result.as_ref().err());
+            let scope = IssueScope::Outbox(self.dispatcher.store.collection().to_owned());
+            sink.worker
+                .set_source_issue(&task, scope, result.as_ref().err());
         }
         result.is_ok()
     }
