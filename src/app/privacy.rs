@@ -16,6 +16,7 @@ use crate::{
         rows::{Page, Rendered, RowDetails},
         sinks::MAX_COUNT,
         status::Status,
+        tail::CommittedRow,
     },
     store::{
         audit_log::AuditEntry,
@@ -39,7 +40,7 @@ const ROW_METADATA: [&str; 7] = [
 ];
 
 /// The first words of the parts of an audit log subject that reveal nothing about an event.
-const SUBJECT_METADATA: [&str; 6] = ["all", "row", "rows", "sink", "label", "collection"];
+const SUBJECT_METADATA: [&str; 7] = ["all", "row", "rows", "sink", "label", "collection", "until"];
 
 const HTTP_STATUS_PREFIX: &str = "the destination returned HTTP ";
 
@@ -75,7 +76,7 @@ impl Privacy {
     /// result must not be displayed.
     ///
     /// A search must not confirm a guessed value. A reason that is not a mask therefore matches
-    /// nothing, and a filter on keys or event fields is an error.
+    /// nothing. Filters on keys and event fields are rejected when the search is parsed.
     pub(crate) async fn resolve(
         self,
         outboxes: &[OutboxHandle],
@@ -84,10 +85,6 @@ impl Privacy {
         let mut resolved = filter.clone();
         if self.show_payloads {
             return Ok(resolved);
-        }
-        if filter.key.is_some() || filter.condition.is_some() {
-            let problem = "Cannot filter by key or event field: console_payloads is disabled.";
-            return Err(AdminError::Failed(problem.into()));
         }
         // The reason of a skipped delivery is a fixed word, which is not masked.
         let reason = filter.reason.as_ref();
@@ -171,6 +168,12 @@ impl Conceal for SelectedDeadLetter {
     fn conceal(&mut self) {
         self.key = None;
         self.dead.error.conceal();
+    }
+}
+
+impl Conceal for CommittedRow {
+    fn conceal(&mut self) {
+        (self.key, self.state) = (None, None);
     }
 }
 

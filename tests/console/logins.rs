@@ -77,16 +77,14 @@ async fn failed_sign_ins_are_logged_and_limited() {
         assert_eq!(bearer.get("/api/live").await.status, 401);
     }
     // A correct guess must look like a wrong one.
-    for token in ["guess-again", WRITE_TOKEN] {
+    for token in ["guess-again", WRITE_TOKEN, READ_TOKEN] {
         let response = attacker.post("/login", &format!("token={token}")).await;
         assert_eq!(response.status, 429);
         assert_eq!(response.header("retry-after"), Some("60"));
         let bearer = Client::bearer(&fixture, token);
         assert_eq!(bearer.get("/api/live").await.status, 429);
     }
-    for client in [&operator, &script] {
-        assert_eq!(client.get("/api/live").await.status, 200);
-    }
+    assert_eq!(operator.get("/api/live").await.status, 200);
 
     fixture.sidecar.wait_for_log("blocked=true").await;
     let lines = fixture.sidecar.logs("console sign-in failed");

@@ -70,7 +70,7 @@ pub(super) struct Authenticator {
 }
 
 /// How a client presented a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 enum Scheme {
     Form,
     Bearer,
@@ -175,8 +175,7 @@ impl Authenticator {
 
     /// Looks up a token by its secret, and logs and counts a failure.
     ///
-    /// A blocked client is refused even with a valid token, or it could keep guessing. The
-    /// exception is a bearer token that it has used before, so that running scripts keep working.
+    /// A blocked client is refused even with a valid token, or it could keep guessing.
     fn verify_token(
         &self,
         secret: &str,
@@ -186,9 +185,7 @@ impl Authenticator {
         let matches = |token: &&Token| Secret::new(token.secret.clone()).matches(secret.trim());
         let token = self.tokens.iter().find(matches);
         let (mut throttle, now) = (lock(&self.throttle), Instant::now());
-        let is_bearer = scheme == Scheme::Bearer;
-        let is_known = is_bearer && token.is_some_and(|it| throttle.is_known(client, &it.name));
-        if !is_known && throttle.is_blocked(client, now) {
+        if throttle.is_blocked(client, now) {
             return Err(AuthError::Throttled);
         }
         let Some(token) = token else {
@@ -198,9 +195,6 @@ impl Authenticator {
             }
             return Err(AuthError::Unauthenticated);
         };
-        if is_bearer {
-            throttle.remember(client, &token.name);
-        }
         Ok(token)
     }
 

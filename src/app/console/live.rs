@@ -108,18 +108,17 @@ fn subscribe(console: &Arc<Console>) -> Receiver<Arc<str>> {
 async fn broadcast_rows(console: &Console, sender: &Sender<Arc<str>>) -> Result<()> {
     let outboxes = console.outboxes().await?;
     let watch_all = console.config.components.is_empty();
-    let show_keys = console.config.process.console_payloads;
     let mut tail = RowTail::open(&outboxes, watch_all, false).await?;
     let (mut rows, mut omitted, mut last_flush) = (Vec::new(), 0, Instant::now());
     while sender.receiver_count() > 0 {
         match tail.next().await? {
-            Some(row) if rows.len() < MAX_ROWS => rows.push(row),
+            Some(row) if rows.len() < MAX_ROWS => rows.push(console.privacy.apply(row)),
             Some(_) => omitted += 1,
             None => {}
         }
         if last_flush.elapsed() >= FLUSH_INTERVAL && !rows.is_empty() {
             // Fails only if the last subscriber has just disconnected.
-            let _ = sender.send(render_rows(&rows, omitted, show_keys).into());
+            let _ = sender.send(render_rows(&rows, omitted).into());
             rows.clear();
             (omitted, last_flush) = (0, Instant::now());
         }
@@ -127,7 +126,7 @@ async fn broadcast_rows(console: &Console, sender: &Sender<Arc<str>>) -> Result<
     Ok(())
 }
 
-fn render_rows(rows: &[CommittedRow], omitted: u64, show_keys: bool) -> String {
+fn render_rows(rows: &[CommittedRow], omitted: u64) -> String {
     let markup = html! {
         @if omitted > 0 {
             tr { td colspan="6" { "and " (format_count(omitted, false)) " more" } }
@@ -137,7 +136,7 @@ fn render_rows(rows: &[CommittedRow], omitted: u64, show_keys: bool) -> String {
                 td data-label="Row" { (row_link(&row.id)) }
                 td data-label="Collection" { (row.component) }
                 td data-label="Event" { (event_name(row.name.as_deref())) }
-                td data-label="Key" { (row_key(row.key.as_deref().filter(|_| show_keys))) }
+                td data-label="Key" { (row_key(row.key.as_deref())) }
                 td data-label="Lane" { @match row.lane { Some(lane) => (lane), None => "-" } }
                 td data-label="Due" { @match row.pending { Some(due) => (due), None => "-" } }
             }

@@ -1,7 +1,7 @@
 //! Limits the number of wrong tokens that a client address can try.
 
 use std::{
-    collections::{HashMap, HashSet, VecDeque},
+    collections::{HashMap, HashSet},
     hash::{BuildHasher, RandomState},
     net::{IpAddr, Ipv6Addr},
     time::{Duration, Instant},
@@ -13,7 +13,7 @@ pub(super) const WINDOW: Duration = Duration::from_secs(60);
 /// with an outdated token does not block the other users of its address.
 const MAX_FAILURES: usize = 10;
 
-/// Bounds both tables. Further failing clients share one limit.
+/// Bounds the table. Further failing clients share one limit.
 const MAX_CLIENTS: usize = 1024;
 
 #[derive(Default)]
@@ -22,8 +22,6 @@ pub(super) struct Throttle {
     /// Hashes of the wrong tokens in this window. `None` is the key of the shared limit.
     failures: HashMap<Option<IpAddr>, HashSet<u64>>,
     hasher: RandomState,
-    /// The clients that have used a bearer token, with the token's name. Oldest first.
-    known: VecDeque<(IpAddr, String)>,
 }
 
 impl Throttle {
@@ -44,21 +42,6 @@ impl Throttle {
         self.window_start.get_or_insert(now);
         let (key, hash) = (self.key(client), self.hasher.hash_one(token));
         self.failures.entry(key).or_default().insert(hash)
-    }
-
-    /// Returns `true` if `client` has used the bearer token called `name`.
-    pub(super) fn is_known(&self, client: IpAddr, name: &str) -> bool {
-        self.known.iter().any(|it| it.0 == client && it.1 == name)
-    }
-
-    pub(super) fn remember(&mut self, client: IpAddr, name: &str) {
-        if self.is_known(client, name) {
-            return;
-        }
-        if self.known.len() == MAX_CLIENTS {
-            self.known.pop_front();
-        }
-        self.known.push_back((client, name.to_owned()));
     }
 
     fn key(&self, client: IpAddr) -> Option<IpAddr> {
@@ -98,10 +81,8 @@ mod tests {
         for number in 0..3000_u32 {
             let client = IpAddr::from(number.to_be_bytes());
             throttle.record_failure(client, &number.to_string(), now);
-            throttle.remember(client, "anna");
         }
         assert_eq!(throttle.failures.len(), MAX_CLIENTS + 1);
-        assert_eq!(throttle.known.len(), MAX_CLIENTS);
         assert!(throttle.is_blocked(IpAddr::from([203, 0, 113, 7]), now));
     }
 }
