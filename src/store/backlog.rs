@@ -198,6 +198,11 @@ impl Store {
             "input": { "$cond": [{ "$isArray": "$deliveries" }, "$deliveries", []] },
             "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
         } };
+        // A replay has been due only since it was requested, however old its row is.
+        let is_new_replay = doc! { "$and": ["$$this.replays", { "$not": ["$$this.attempts"] }] };
+        let due_at = doc! { "$cond": [is_new_replay, "$$this.nextAttemptAt", pending_expr()] };
+        let due_at = doc! { "$min": { "$map": { "input": &entries, "in": due_at } } };
+        let due_at = doc! { "$max": [due_at, pending_expr()] };
         let failed =
             doc! { "$filter": { "input": entries, "cond": { "$gt": ["$$this.attempts", 0] } } };
         let group = doc! {
@@ -205,7 +210,7 @@ impl Store {
             "rows": { "$sum": 1_i64 },
             "failed": { "$sum": { "$size": failed.clone() } },
             "error": { "$max": { "$max": { "$map": { "input": failed, "in": "$$this.error" } } } },
-            "first": { "$min": { "pending": pending_expr(), "id": "$_id" } },
+            "first": { "$min": { "pending": due_at, "id": "$_id" } },
             "now": { "$first": server_now() },
         };
         let query = async {

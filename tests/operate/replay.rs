@@ -221,3 +221,15 @@ async fn replay_ignores_labels_that_the_event_does_not_have() {
     let output = fixture.run(&["replay", "new"]).await.assert_code(0);
     output.line("replayed 1 rows (1 deliveries");
 }
+
+#[tokio::test]
+async fn replayed_row_lags_only_since_the_replay() {
+    let fixture = Fixture::new().await;
+    fixture.insert([published(row("old", 36_000))]).await;
+    state::register(&fixture.rows(), "amqp/created", false).await;
+    state::replay(&fixture.rows(), &"old".into(), "amqp/created").await;
+    let lines = fixture.run(&["status", "--json"]).await.json();
+    let sink = lines.iter().find(|line| line["outstanding"] == 1).unwrap();
+    let seconds = sink["oldest"]["seconds"].as_i64().unwrap();
+    assert!((0..3600).contains(&seconds), "{sink}");
+}
