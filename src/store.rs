@@ -19,7 +19,7 @@ pub(crate) mod registry;
 pub(crate) mod schema_check;
 pub(crate) mod sequenced;
 pub(crate) mod server;
-mod sharding;
+pub(crate) mod sharding;
 pub(crate) mod state;
 pub(crate) mod stats;
 

@@ -71,7 +71,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: 'Sink {{ $labels.sink }} has been paused for an hour'
-          description: 'Its backlog is retained. The Sinks page of the console shows who paused it and why.'
+          description: 'Its backlog is retained. The Sinks page of the console shows why it is paused.'
 
       - alert: ToaOutboxSinkOrphaned
         expr: max by (component, sink) (toa_outbox_sink_orphaned) == 1

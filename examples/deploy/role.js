@@ -5,6 +5,10 @@
 // Then, in that shell:
 //
 //   db.createUser({ user: 'toa-outbox', pwd: passwordPrompt(), roles: ['toaOutbox'] })
+//
+// On a sharded cluster, connect to mongos, and also let the user read shard keys:
+//
+//   db.grantRolesToUser('toa-outbox', [{ role: 'read', db: 'config' }])
 
 // This role is for the sidecar, which needs no access to the key counters of an ordered outbox
 // (`tea_pots_outbox_keys`). For the privileges of writers, see docs/deployment.md.

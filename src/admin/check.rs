@@ -68,8 +68,9 @@ pub(crate) async fn check(
     if let Some(server) = findings.check_server(database).await {
         ctx.is_mongos = server.is_mongos();
         let outboxes = Outboxes::find(database, topology, only).await;
+        let is_complete = outboxes.is_ok() && only.is_empty();
         ctx.collections = findings.check_discovery(database, outboxes)?;
-        if only.is_empty() {
+        if is_complete {
             findings.check_patterns(&ctx);
         }
         let membership = MembershipSnapshot::load(database).await;
@@ -123,11 +124,11 @@ impl Findings {
             Ok(outboxes) => outboxes,
             Err(error @ Error::Setting { .. }) => return Err(error),
             Err(error) => {
-                self.error(
-                    "components",
-                    error.to_string(),
-                    "fix the component declarations, or the error that prevents listing collections",
-                );
+                let remedy = match error {
+                    Error::Store { .. } => RETRY_HINT,
+                    _ => "fix the component declarations",
+                };
+                self.error("components", error.to_string(), remedy);
                 return Ok(Vec::new());
             }
         };
@@ -203,4 +204,4 @@ impl Findings {
     }
 }
 
-const RETRY_HINT: &str = "grant any missing privilege, then run the check again";
+const RETRY_HINT: &str = "fix the cause, such as a missing privilege, then run the check again";

@@ -131,7 +131,7 @@ impl InsertStream {
         let result = tokio::time::timeout(READ_TIMEOUT, request).await;
         let operation = "opening the change stream (privileges find, changeStream)";
         let stream = result
-            .unwrap_or_else(|_| Err(timeout_error()))
+            .map_err(|_| Error::store("opening the change stream", &name, timeout_error()))?
             .map_err(|error| Error::store(operation, &name, error))?;
         Ok(Self {
             stream: stream.with_type(),
@@ -227,7 +227,10 @@ pub(crate) async fn operation_time_for(store: &Store) -> Result<Timestamp> {
 }
 
 fn timeout_error() -> DriverError {
-    DriverError::custom(format!("timed out after {}s", READ_TIMEOUT.as_secs()))
+    let seconds = READ_TIMEOUT.as_secs();
+    DriverError::custom(format!(
+        "timed out after {seconds}s; check that the primary, or every shard, is up"
+    ))
 }
 
 fn insert_filter(collections: &Collections) -> Document {

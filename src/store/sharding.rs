@@ -6,9 +6,36 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use bson::{Document, doc};
+use mongodb::Database;
 
 use super::{Store, majority_collection, timed};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, UNAUTHORIZED};
+
+/// Fails if the user may not read shard keys. Call this only behind `mongos`.
+#[cfg(feature = "sidecar")]
+pub(crate) async fn check_access(database: &Database) -> Result<()> {
+    match shard_key(database, database.name()).await {
+        Err(error @ Error::Unsupported { .. }) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Returns `None` if the collection is not sharded or does not exist.
+async fn shard_key(database: &Database, namespace: &str) -> Result<Option<Document>> {
+    let catalog = majority_collection(&database.client().database("config"), "collections");
+    // The catalog also lists unsharded collections that were moved to another shard.
+    let query = catalog.find_one(doc! { "_id": namespace, "unsplittable": { "$ne": true } });
+    match timed(&catalog, "reading the shard key", query).await {
+        Ok(entry) => Ok(entry.map(|it| it.get_document("key").cloned().unwrap_or_default())),
+        Err(error) if error.has_code(UNAUTHORIZED) => Err(Error::Unsupported {
+            database: database.name().to_owned(),
+            problem: "shard keys cannot be checked without privilege find on config.collections; \
+                      run db.grantRolesToUser(USER, [{ role: \"read\", db: \"config\" }])"
+                .into(),
+        }),
+        Err(error) => Err(error),
+    }
+}
 
 impl Store {
     /// Fails if the outbox is sharded in a way that the relay does not support. `ordered_sink` is
@@ -17,7 +44,7 @@ impl Store {
     /// After finding an unsupported shard key, this store and its clones refuse to update rows
     /// until a later call finds a supported one.
     pub(crate) async fn check_sharding(&self, ordered_sink: Option<&str>) -> Result<()> {
-        let key = self.shard_key().await?;
+        let key = shard_key(&self.database, &self.name()).await?;
         let is_unsupported = key.as_ref().is_some_and(|key| !key.keys().eq(["_id"]));
         self.has_unsupported_key.store(is_unsupported, Relaxed);
         self.ensure_unique_ids()?;
@@ -31,7 +58,7 @@ impl Store {
     /// as for [`check_sharding`](Self::check_sharding).
     #[cfg(feature = "sidecar")]
     pub(crate) async fn shard(&self, ordered_sink: Option<&str>) -> Result<()> {
-        if self.shard_key().await?.is_some() {
+        if shard_key(&self.database, &self.name()).await?.is_some() {
             return self.check_sharding(ordered_sink).await;
         }
         if let Some(sink) = ordered_sink {
@@ -60,17 +87,6 @@ impl Store {
             self.collection(),
             self.name(),
         )))
-    }
-
-    /// Returns `None` if the collection is not sharded or does not exist.
-    async fn shard_key(&self) -> Result<Option<Document>> {
-        let config = self.database.client().database("config");
-        let catalog = majority_collection(&config, "collections");
-        // The catalog also lists unsharded collections that were moved to another shard.
-        let filter = doc! { "_id": self.name(), "unsplittable": { "$ne": true } };
-        let operation = "reading the shard key (privilege find)";
-        let entry: Option<Document> = timed(&catalog, operation, catalog.find_one(filter)).await?;
-        Ok(entry.map(|entry| entry.get_document("key").cloned().unwrap_or_default()))
     }
 
     fn order_error(&self, state: &str, sink: &str) -> Error {

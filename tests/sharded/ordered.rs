@@ -38,7 +38,7 @@ async fn coinciding_cluster_times_cause_no_duplicates_or_reordering() {
     let on_config = client.database("config").collection::<Document>(&name);
 
     // The ordered sinks scan for missed rows once per interval.
-    let _sidecar = fixture.spawn_with(vec![("TOA_OUTBOX_INTERVAL", "100ms".to_owned())]);
+    let _sidecar = fixture.spawn_with(vec![("INTERVAL", "100ms".to_owned())]);
     let mut committed = Vec::new();
     // Concurrent writes carry the same cluster time, so each node assigns the same next one.
     let write = async |committed: &mut Vec<String>| {

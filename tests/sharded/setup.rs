@@ -64,6 +64,27 @@ async fn shard_key_must_be_id() {
 }
 
 #[tokio::test]
+async fn running_relay_marks_no_row_under_unsupported_shard_key() {
+    let cluster = shared_cluster().await;
+    let fixture = Fixture::new(cluster, &[UNORDERED]).await;
+    let (rows, sidecar) = (fixture.rows("pots"), fixture.spawn());
+    let first = fixture.insert("pots", 1).await;
+    fixture.wait_received(UNORDERED.name, &first).await;
+
+    cluster.shard(&rows.namespace(), doc! { "lane": 1 }).await;
+
+    sidecar.wait_for_log("sharding check failed").await;
+    let later = fixture.insert("pots", 1).await;
+    fixture.wait_received(UNORDERED.name, &later).await;
+    let line = sidecar.wait_for_log("row update failed").await;
+    assert!(line.contains("shard key"), "{line}");
+    let unpublished = rows.count_documents(doc! { "published": false }).await;
+    assert!(unpublished.unwrap() > 0);
+    let (code, body) = sidecar.get("/readyz").await;
+    assert!(code == 503 && body.contains("shard key"), "{body}");
+}
+
+#[tokio::test]
 async fn commit_and_audit_order_refuse_sharded_outbox() {
     let cluster = shared_cluster().await;
     for order in ["commit", "audit"] {

@@ -76,8 +76,15 @@ impl ShardedCluster {
             .await;
     }
 
-    /// Shards an empty collection. With a hashed key, each shard gets a chunk.
+    /// Shards a collection. If it is empty and the key is hashed, each shard gets a chunk.
     pub async fn shard(&self, collection: &Namespace, key: Document) {
+        // The server creates no index itself if a partial one starts with the same field.
+        let index = doc! { "key": &key, "name": "shard_key" };
+        if key != doc! { "_id": 1 } {
+            let command = doc! { "createIndexes": &collection.coll, "indexes": [index] };
+            let database = self.client().await.database(&collection.db);
+            database.run_command(command).await.expect("an index");
+        }
         self.run_admin(doc! { "shardCollection": collection.to_string(), "key": key })
             .await;
     }

@@ -8,6 +8,7 @@ use crate::store::{
     change_stream::{Collections, InsertStream},
     registry::SinkRecord,
     server::{ClockSkew, Hello},
+    sharding,
 };
 
 impl Findings {
@@ -61,6 +62,9 @@ impl Findings {
     pub(super) async fn check_privileges(&mut self, ctx: &CheckContext<'_>) {
         let database = ctx.database;
         let mut results = vec![access::check_shared(database).await];
+        if ctx.is_mongos {
+            results.push(sharding::check_access(database).await);
+        }
         for collection in &ctx.collections {
             let name = collection.name();
             results.push(access::check(database, name, WriteKind::Update).await);

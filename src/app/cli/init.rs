@@ -91,7 +91,12 @@ impl Init {
                 .collect();
             let mut lines = vec![format!("{collection}: ready")];
             if self.shard {
-                lines.push(format!("{collection}: sharded by _id"));
+                let counters = if self.ordered {
+                    ", with its key counters"
+                } else {
+                    ""
+                };
+                lines.push(format!("{collection}: sharded by _id{counters}"));
             }
             if self.clear_embedded && Registry::new(&database).clear_embedded(collection).await? {
                 lines.push(format!("{collection}: no longer embedded"));

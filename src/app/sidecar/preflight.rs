@@ -9,6 +9,7 @@ use crate::{
         access,
         change_stream::{Collections, InsertStream},
         server::Hello,
+        sharding,
     },
 };
 
@@ -19,7 +20,10 @@ pub(super) async fn check(database: &Database, server: &Hello, settings: &Settin
         return Err(Error::standalone(database, reason));
     }
     access::check_shared(database).await?;
-    if settings.defer || server.is_mongos() {
+    if server.is_mongos() {
+        return sharding::check_access(database).await;
+    }
+    if settings.defer {
         return Ok(());
     }
     match InsertStream::open(database, &Collections::All, &[]).await {
