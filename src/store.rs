@@ -94,8 +94,8 @@ pub(crate) struct Store {
     require_digest: bool,
     /// How far ahead `pending` may be in a row that counts as backlog.
     horizon: Duration,
-    /// See [`Store::check_sharding`].
-    has_unsupported_key: Arc<AtomicBool>,
+    /// Set by [`Store::check_sharding`].
+    is_mongos: Arc<AtomicBool>,
     log_throttle: Arc<Mutex<LogThrottle>>,
     /// Lets tests delay or duplicate updates.
     #[cfg(test)]
@@ -116,7 +116,7 @@ impl Store {
             stream_rows: database.collection(collection),
             require_digest: false,
             horizon: backlog::MIN_HORIZON,
-            has_unsupported_key: Arc::default(),
+            is_mongos: Arc::default(),
             log_throttle: Arc::default(),
             #[cfg(test)]
             interceptor: None,
@@ -382,7 +382,7 @@ impl Store {
         ids: &[impl StoredId],
         transition: &Transition<'_>,
     ) -> Result<u64> {
-        self.ensure_unique_ids()?;
+        self.ensure_unique_ids().await?;
         let update = RowUpdate::new(ids, transition);
         #[cfg(test)]
         let update = match &self.interceptor {

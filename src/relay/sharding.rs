@@ -46,7 +46,7 @@ pub(super) async fn monitor(store: Store, sinks: Vec<Arc<SinkHandle>>, errors: T
             log_throttle.log_similar(&error.to_string(), |count| {
                 tracing::error!(%error, count, "sharding check failed");
             });
-            // Delivery does not need the config server, so keep the last result while it is down.
+            // Keep the last result during an outage, which other tasks report.
             if !matches!(error, Error::Unsupported { .. }) {
                 continue;
             }

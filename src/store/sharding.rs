@@ -41,13 +41,10 @@ impl Store {
     /// Fails if the outbox is sharded in a way that the relay does not support. `ordered_sink` is
     /// one of its sinks with commit or audit order, if it has any. Call this only behind `mongos`.
     ///
-    /// After finding an unsupported shard key, this store and its clones refuse to update rows
-    /// until a later call finds a supported one.
+    /// From then on, this store and its clones also check the shard key before each update.
     pub(crate) async fn check_sharding(&self, ordered_sink: Option<&str>) -> Result<()> {
-        let key = shard_key(&self.database, &self.name()).await?;
-        let is_unsupported = key.as_ref().is_some_and(|key| !key.keys().eq(["_id"]));
-        self.has_unsupported_key.store(is_unsupported, Relaxed);
-        self.ensure_unique_ids()?;
+        self.is_mongos.store(true, Relaxed);
+        let key = self.supported_key().await?;
         match (key, ordered_sink) {
             (Some(_), Some(sink)) => Err(self.order_error("is sharded", sink)),
             _ => Ok(()),
@@ -76,14 +73,25 @@ impl Store {
         result.map(drop).map_err(|it| self.error(operation, it))
     }
 
-    /// Fails if the last check found an unsupported shard key.
-    pub(super) fn ensure_unique_ids(&self) -> Result<()> {
-        if !self.has_unsupported_key.load(Relaxed) {
-            return Ok(());
+    /// Fails if the outbox has been given an unsupported shard key since startup. A cached answer
+    /// would let updates through after rows with equal ids can exist.
+    pub(super) async fn ensure_unique_ids(&self) -> Result<()> {
+        if self.is_mongos.load(Relaxed) {
+            self.supported_key().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the shard key, if there is one. Fails unless it is `_id`.
+    async fn supported_key(&self) -> Result<Option<Document>> {
+        let key = shard_key(&self.database, &self.name()).await?;
+        if key.as_ref().is_none_or(|key| key.keys().eq(["_id"])) {
+            return Ok(key);
         }
         Err(self.unsupported(format!(
             "the shard key of {} is not _id alone, so two rows can share an _id and one of them \
-             would be lost; run sh.reshardCollection({:?}, {{ _id: \"hashed\" }})",
+             would be lost; give such rows new ids, then run \
+             sh.reshardCollection({:?}, {{ _id: \"hashed\" }})",
             self.collection(),
             self.name(),
         )))

@@ -73,7 +73,6 @@ async fn running_relay_marks_no_row_under_unsupported_shard_key() {
 
     cluster.shard(&rows.namespace(), doc! { "lane": 1 }).await;
 
-    sidecar.wait_for_log("sharding check failed").await;
     let later = fixture.insert("pots", 1).await;
     fixture.wait_received(UNORDERED.name, &later).await;
     let line = sidecar.wait_for_log("row update failed").await;
