@@ -21,9 +21,10 @@ use crate::{console::TIMEOUT, support::eventually};
 /// With `--remote-debugging-pipe`, Chromium reads commands from fd 3 and writes responses to fd 4.
 const LAUNCH_SCRIPT: &str = r#"exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
 
-const CHROMIUM_ARGS: [&str; 10] = [
+const CHROMIUM_ARGS: [&str; 11] = [
     "--headless",
     "--remote-debugging-pipe",
+    "--hide-scrollbars",
     "--disable-gpu",
     "--disable-quic",
     "--disable-sync",

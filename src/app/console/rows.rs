@@ -36,14 +36,7 @@ pub(super) struct Rows {
     page: Page,
 }
 
-const ROW_COLUMNS: [&str; 6] = [
-    "Row",
-    "Event",
-    "Key",
-    "Collection",
-    "State",
-    "Undelivered routes",
-];
+const ROW_COLUMNS: [&str; 6] = ["Row", "Event", "Key", "Collection", "State", "Undelivered"];
 
 const DEAD_COLUMNS: [&str; 7] = [
     "Row",
