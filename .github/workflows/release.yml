@@ -168,7 +168,6 @@ jobs:
       - uses: actions/setup-node@v6
         with:
           node-version: 24
-          registry-url: https://registry.npmjs.org
           package-manager-cache: false
       # The main package goes last, because it depends on the others.
       - run: |
