@@ -10,11 +10,9 @@ use toa_outbox::{Event, ShutdownReport};
 
 use crate::{
     fixture::{Fixture, TIMEOUT},
-    load::{
-        StallMonitor, commit, exclusive_broker, p50, padded, proxy_uri, run_isolated, seed, soak_or,
-    },
+    load::{StallMonitor, commit, exclusive_broker, p50, padded, proxy_uri, seed, soak_or},
     log::LogCapture,
-    support::{Proxy, TestConsumer, eventually, memory},
+    support::{Proxy, TestConsumer, eventually, memory, run_isolated},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

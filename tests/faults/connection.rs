@@ -11,9 +11,9 @@ use toa_outbox::{Amqp, Outbox, Settings, Sink};
 
 use crate::{
     fixture::{Fixture, TIMEOUT},
-    load::{commit, exclusive_broker, p50, padded, proxy_uri, run_isolated},
+    load::{commit, exclusive_broker, p50, padded, proxy_uri},
     log::LogCapture,
-    support::{BrokerAdmin, Proxy, TestConsumer, eventually, memory, servers},
+    support::{BrokerAdmin, Proxy, TestConsumer, eventually, memory, run_isolated, servers},
 };
 
 fn closed_port() -> u16 {

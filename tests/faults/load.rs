@@ -28,21 +28,6 @@ pub async fn measurement_lock() -> tokio::sync::MutexGuard<'static, ()> {
     LOCK.lock().await
 }
 
-/// Runs `test` in a child process, which isolates its memory usage and global state. Returns `true`
-/// in the child. In the parent, waits for the child to pass and returns `false`.
-pub fn run_isolated(test: &str) -> bool {
-    const ISOLATED_ENV: &str = "TEST_IS_ISOLATED";
-    if std::env::var_os(ISOLATED_ENV).is_some() {
-        return true;
-    }
-    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-    command
-        .args([test, "--exact", "--nocapture"])
-        .env(ISOLATED_ENV, "1");
-    assert!(command.status().unwrap().success());
-    false
-}
-
 /// Locks the broker reserved for tests that stop, block or otherwise disrupt it.
 pub async fn exclusive_broker() -> tokio::sync::MutexGuard<'static, Rabbit> {
     static BROKER: OnceCell<tokio::sync::Mutex<Rabbit>> = OnceCell::const_new();

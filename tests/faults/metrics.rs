@@ -8,8 +8,8 @@ use toa_outbox::{BatchError, Message, Outbox, Outcome, Sink};
 
 use crate::{
     fixture::{Fixture, TIMEOUT},
-    load::{commit, exclusive_broker, run_isolated},
-    support::{eventually, state},
+    load::{commit, exclusive_broker},
+    support::{eventually, run_isolated, state},
 };
 
 /// Returns the value of the series `key`, given as its name and labels in Prometheus text format.

@@ -9,7 +9,7 @@ use crate::{
     PATH, SECRET,
     fixture::Fixture,
     retry_forever,
-    support::{Reply, Request, WebhookServer, memory},
+    support::{Reply, Request, WebhookServer, memory, run_isolated},
 };
 
 /// Response content that must not appear in logs.
@@ -97,6 +97,9 @@ async fn slow_or_verbose_success_is_delivered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endless_response_uses_bounded_memory() {
+    if !run_isolated("responses::endless_response_uses_bounded_memory") {
+        return;
+    }
     let fixture = Fixture::new().await;
     fixture.hook.respond_with(|_| Reply::Endless(200));
     let outbox = fixture.open(fixture.sink(), retry_forever()).await;
@@ -104,7 +107,6 @@ async fn endless_response_uses_bounded_memory() {
     fixture.base.create_entities(&outbox, 0..100).await;
     fixture.wait_backlog(0).await;
     let growth = memory(std::process::id()).saturating_sub(before);
-    // The bound is loose because other tests share this process.
     assert!(growth < 64 * 1024, "memory grew by {growth} KiB");
     assert_eq!(fixture.hook.requests().len(), 100);
     outbox.shutdown().await;

@@ -59,7 +59,7 @@ pub use rows::{id, ids, row};
 pub use seed::{is_soak, seed};
 pub use sharded::ShardedCluster;
 pub use signals::wait_sigterm_handler;
-pub use usage::{cpu_time, memory, peak_memory};
+pub use usage::{cpu_time, memory, peak_memory, run_isolated};
 pub use webhook_server::{Reply, Request, WebhookServer};
 
 use tokio::sync::OnceCell;
