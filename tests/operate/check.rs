@@ -54,6 +54,24 @@ async fn keep_first_member_alive(fixture: &Fixture) {
 }
 
 #[tokio::test]
+async fn warns_about_pending_in_microseconds() {
+    let fixture = initialized().await;
+    let micros = bson::DateTime::now().timestamp_millis() * 1000;
+    let mut scheduled = row("scheduled", -3600);
+    let due = bson::DateTime::from_millis(scheduled.get_i64("pending").unwrap());
+    scheduled.insert("notBefore", due);
+    let postdated = with(row("postdated", 0), "pending", micros);
+    fixture.insert([scheduled, postdated]).await;
+    let output = fixture.run(&["check"]).await.assert_code(0);
+    assert_finding(
+        &output,
+        "warning",
+        "row postdated is not scheduled",
+        "milliseconds",
+    );
+}
+
+#[tokio::test]
 async fn healthy_setup_passes() {
     let fixture = initialized().await;
     let output = fixture.run(&["check"]).await.assert_code(0);

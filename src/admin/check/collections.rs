@@ -27,7 +27,7 @@ impl Findings {
         for collection in &ctx.collections {
             let initial_len = self.0.len();
             let name = collection.store.name();
-            if let Err(error) = check_sharding(ctx, collection).await {
+            if let Err(error) = self.check_sharding(ctx, collection).await {
                 self.add(Level::Error, &name, error.to_string(), None);
             }
             if let Err(error) = self.check_rows(ctx, collection).await {
@@ -43,6 +43,27 @@ impl Findings {
         if let Some(membership) = membership {
             self.check_members(membership, ctx.collections.iter().map(OutboxHandle::name));
         }
+    }
+
+    async fn check_sharding(
+        &mut self,
+        ctx: &CheckContext<'_>,
+        collection: &OutboxHandle,
+    ) -> Result<()> {
+        if !ctx.is_mongos {
+            return Ok(());
+        }
+        let (store, component) = (&collection.store, &collection.component);
+        let ordered = ctx.topology.ordered_sink(component, &ctx.registry)?;
+        store.check_sharding(ordered.as_deref()).await?;
+        if let Some(sink) = ordered {
+            self.warn(
+                &store.name(),
+                format!("transactions that span shards can reach sink {sink} out of order"),
+                "keep the entities on the outbox's shard, or open the outbox as ordered in every writer; see docs/sharding.md",
+            );
+        }
+        Ok(())
     }
 
     async fn check_rows(
@@ -68,6 +89,13 @@ impl Findings {
         let mut backlog = stats(RowFilter::New).await?;
         backlog.merge(stats(RowFilter::Partial).await?);
         self.check_age(&name, backlog.rows, backlog.age());
+        if let Some(id) = store.find_postdated().await? {
+            self.warn(
+                &name,
+                format!("row {id} is not scheduled, but its `pending` time is in the future"),
+                "such rows may wait until then; check the writer's clock, and that it writes Unix milliseconds",
+            );
+        }
         let has_validator = !drift.contains(&SchemaDrift::Validator);
         let unreadable = store.scan_unreadable(has_validator).await?;
         let mut report = |invalid: &InvalidRows, problem: &str, remedy: &str| {
@@ -307,7 +335,7 @@ impl Findings {
                 if reported.insert(format!("{name}: {}", issue.reason)) {
                     let remedy = match issue.scope {
                         IssueScope::Dropping(_) => &format!(
-                            "bind a queue, then resend the dropped messages: `toa-outbox replay --sink {name} --state delivered --since TIME`"
+                            "bind a queue, then resend the dropped messages: `toa-outbox replay --sink {name} --state skipped --reason unroutable`"
                         ),
                         IssueScope::Order => {
                             "check whether the destination needs repair, and size the oplog for the longest outage; this warning ends 24 hours after commit order is restored"
@@ -374,16 +402,6 @@ impl Findings {
             }
         }
     }
-}
-
-async fn check_sharding(ctx: &CheckContext<'_>, collection: &OutboxHandle) -> Result<()> {
-    if !ctx.is_mongos {
-        return Ok(());
-    }
-    let ordered = ctx
-        .topology
-        .ordered_sink(&collection.component, &ctx.registry)?;
-    collection.store.check_sharding(ordered.as_deref()).await
 }
 
 /// Returns the warnings and errors that can be derived from `status` without further queries.

@@ -130,6 +130,21 @@ impl Store {
         })
     }
 
+    /// Returns the id of a row that has no `notBefore`, but is due too late to count as backlog.
+    pub(crate) async fn find_postdated(&self) -> Result<Option<String>> {
+        let stages = [
+            doc! { "$match": { "notBefore": null } },
+            doc! { "$limit": 1 },
+            doc! { "$project": { "_id": 1 } },
+        ];
+        let query = self.run_pipeline(RowFilter::Scheduled, &stages, Some(SCAN_TIMEOUT));
+        match timed(&self.rows, "scanning for postdated rows", query).await {
+            // Best effort: report nothing if the scan times out.
+            Err(error) if error.has_code(MAX_TIME_EXPIRED) => Ok(None),
+            result => Ok(result?.first().map(|row| display_id(row))),
+        }
+    }
+
     /// Returns up to 20 routes that rows list but that are not in `known`, with their row counts.
     pub(crate) async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
         let known: Vec<String> = known.iter().map(RouteId::to_string).collect();
