@@ -41,6 +41,7 @@ use mongodb::{
     raw_batch_cursor::{RawBatch, RawBatchCursor},
 };
 use serde::de::DeserializeOwned;
+use tokio::sync::OnceCell;
 
 use crate::{
     error::{Error, Result, code},
@@ -94,8 +95,10 @@ pub(crate) struct Store {
     require_digest: bool,
     /// How far ahead `pending` may be in a row that counts as backlog.
     horizon: Duration,
-    /// Set by [`Store::check_sharding`].
-    is_mongos: Arc<AtomicBool>,
+    /// Detected before the first row update.
+    is_mongos: Arc<OnceCell<bool>>,
+    /// Set for good once the outbox is seen with an unsupported shard key.
+    has_ambiguous_ids: Arc<AtomicBool>,
     log_throttle: Arc<Mutex<LogThrottle>>,
     /// Lets tests delay or duplicate updates.
     #[cfg(test)]
@@ -117,6 +120,7 @@ impl Store {
             require_digest: false,
             horizon: backlog::MIN_HORIZON,
             is_mongos: Arc::default(),
+            has_ambiguous_ids: Arc::default(),
             log_throttle: Arc::default(),
             #[cfg(test)]
             interceptor: None,

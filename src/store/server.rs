@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 pub(crate) use clock::ClockSkew;
 
 #[derive(Debug)]
-pub(crate) struct Hello(Document);
+pub(crate) struct Hello(pub(super) Document);
 
 impl Hello {
     pub(crate) async fn fetch(database: &Database) -> Result<Self> {

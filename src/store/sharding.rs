@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bson::{Document, doc};
 use mongodb::Database;
 
-use super::{Store, majority_collection, timed};
+use super::{Store, majority_collection, server::Hello, timed};
 use crate::error::{Error, Result, UNAUTHORIZED};
 
 /// Fails if the user may not read shard keys. Call this only behind `mongos`.
@@ -40,10 +40,7 @@ async fn shard_key(database: &Database, namespace: &str) -> Result<Option<Docume
 impl Store {
     /// Fails if the outbox is sharded in a way that the relay does not support. `ordered_sink` is
     /// one of its sinks with commit or audit order, if it has any. Call this only behind `mongos`.
-    ///
-    /// From then on, this store and its clones also check the shard key before each update.
     pub(crate) async fn check_sharding(&self, ordered_sink: Option<&str>) -> Result<()> {
-        self.is_mongos.store(true, Relaxed);
         let key = self.supported_key().await?;
         match (key, ordered_sink) {
             (Some(_), Some(sink)) => Err(self.order_error("is sharded", sink)),
@@ -73,27 +70,36 @@ impl Store {
         result.map(drop).map_err(|it| self.error(operation, it))
     }
 
-    /// Fails if the outbox has been given an unsupported shard key since startup. A cached answer
-    /// would let updates through after rows with equal ids can exist.
+    /// Fails if the outbox has an unsupported shard key. The key is not cached, because it can
+    /// change at any time.
     pub(super) async fn ensure_unique_ids(&self) -> Result<()> {
-        if self.is_mongos.load(Relaxed) {
+        let detect = || async {
+            let request = self.database.run_command(doc! { "hello": 1 });
+            let reply = timed(&self.rows, "detecting the server topology", request).await;
+            reply.map(|reply| Hello(reply).is_mongos())
+        };
+        if *self.is_mongos.get_or_try_init(detect).await? {
             self.supported_key().await?;
         }
         Ok(())
     }
 
     /// Returns the shard key, if there is one. Fails unless it is `_id`.
+    ///
+    /// The failure is permanent for this store and its clones. Once the outbox is repaired, an id
+    /// that was read earlier may identify a different row, which was never delivered.
     async fn supported_key(&self) -> Result<Option<Document>> {
         let key = shard_key(&self.database, &self.name()).await?;
-        if key.as_ref().is_none_or(|key| key.keys().eq(["_id"])) {
+        if key.as_ref().is_some_and(|key| key.keys().ne(["_id"])) {
+            self.has_ambiguous_ids.store(true, Relaxed);
+        }
+        if !self.has_ambiguous_ids.load(Relaxed) {
             return Ok(key);
         }
         Err(self.unsupported(format!(
-            "the shard key of {} is not _id alone, so two rows can share an _id and one of them \
-             would be lost; give such rows new ids, then run \
-             sh.reshardCollection({:?}, {{ _id: \"hashed\" }})",
+            "found a shard key other than _id on {}, so two rows can share an _id and one would be \
+             lost; stop the relays, give such rows new ids, reshard by _id, then restart",
             self.collection(),
-            self.name(),
         )))
     }
 

@@ -2,11 +2,13 @@
 
 use bson::doc;
 use mongodb::Namespace;
+use rustix::process::Signal;
 use tokio::process::Command;
 
 use crate::{
     fixture::{Fixture, Hook, shared_cluster},
-    support::ReplicaSet,
+    process::TIMEOUT,
+    support::{ReplicaSet, eventually, id, row, state},
 };
 
 const UNORDERED: Hook = Hook::new("hook", "pots", "none");
@@ -68,8 +70,15 @@ async fn running_relay_marks_no_row_under_unsupported_shard_key() {
     let cluster = shared_cluster().await;
     let fixture = Fixture::new(cluster, &[UNORDERED]).await;
     let (rows, sidecar) = (fixture.rows("pots"), fixture.spawn());
-    let first = fixture.insert("pots", 1).await;
-    fixture.wait_received(UNORDERED.name, &first).await;
+    let unpublished = async || {
+        let count = rows.count_documents(doc! { "published": false }).await;
+        count.unwrap()
+    };
+    fixture.insert("pots", 1).await;
+    eventually(TIMEOUT * 2, "the first row is published", async || {
+        unpublished().await == 0
+    })
+    .await;
 
     cluster.shard(&rows.namespace(), doc! { "lane": 1 }).await;
 
@@ -77,10 +86,62 @@ async fn running_relay_marks_no_row_under_unsupported_shard_key() {
     fixture.wait_received(UNORDERED.name, &later).await;
     let line = sidecar.wait_for_log("row update failed").await;
     assert!(line.contains("shard key"), "{line}");
-    let unpublished = rows.count_documents(doc! { "published": false }).await;
-    assert!(unpublished.unwrap() > 0);
-    let (code, body) = sidecar.get("/readyz").await;
-    assert!(code == 503 && body.contains("shard key"), "{body}");
+    assert_eq!(unpublished().await, 1);
+    eventually(TIMEOUT, "/readyz names the shard key", async || {
+        let (code, body) = sidecar.get("/readyz").await;
+        let is_reported = code == 503 && body.contains("shard key");
+        is_reported.then_some(()).ok_or(body)
+    })
+    .await;
+
+    // After a repair, the id that the relay still holds can belong to a row that it never sent.
+    let sent = rows.find_one(doc! { "published": false }).await.unwrap();
+    let mut unsent = row(doc! { "_id": "unsent" });
+    unsent.insert("_id", sent.unwrap().get("_id"));
+    sidecar.signal(Signal::STOP);
+    rows.drop().await.unwrap();
+    rows.insert_one(unsent).await.unwrap();
+    sidecar.signal(Signal::CONT);
+    sidecar.stop().await;
+    assert_eq!(unpublished().await, 1);
+}
+
+#[tokio::test]
+async fn commands_change_no_row_under_unsupported_shard_key() {
+    let cluster = shared_cluster().await;
+    let fixture = Fixture::new(cluster, &[UNORDERED]).await;
+    let (rows, dead) = (fixture.rows("pots"), row(doc! {}));
+    cluster.shard(&rows.namespace(), doc! { "lane": 1 }).await;
+    state::insert_dead(&rows, vec![dead.clone()], "hook/created").await;
+
+    for command in ["discard", "replay"] {
+        let output = fixture.cli(&[command, &id(&dead)]).await;
+        assert!(!output.is_success, "{command}: {output:?}");
+        assert!(output.text.contains("shard key"), "{command}: {output:?}");
+        assert_eq!(state::dead(&rows).await.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn init_does_not_shard_an_outbox_with_a_commit_sink() {
+    let cluster = shared_cluster().await;
+    let fixture = Fixture::new(cluster, &[Hook::new("ledger", "pots", "commit")]).await;
+
+    let output = fixture.cli(&["init", "--shard"]).await;
+
+    assert!(!output.is_success, "{output:?}");
+    assert!(output.text.contains("cannot be sharded"), "{output:?}");
+    let outbox = fixture.rows("pots").namespace();
+    assert_eq!(cluster.shard_key(&outbox).await, None);
+}
+
+#[tokio::test]
+async fn check_warns_about_commit_order_across_shards() {
+    let hooks = [Hook::new("ledger", "pots", "commit")];
+    let fixture = Fixture::new(shared_cluster().await, &hooks).await;
+    let output = fixture.cli(&["check"]).await;
+    assert!(output.is_success, "{output:?}");
+    assert!(output.text.contains("span shards"), "{output:?}");
 }
 
 #[tokio::test]
