@@ -288,7 +288,7 @@ impl RegistryMaintainer {
             let is_current = match self.reported.get(sink) {
                 None => issues.is_empty(),
                 Some((previous, reported_at)) => {
-                    *previous == issues && reported_at.elapsed() < ISSUE_TTL / 2
+                    *previous == issues && reported_at.elapsed() < ISSUE_TTL / 3
                 }
             };
             if is_current {

@@ -4,7 +4,7 @@
 //!
 //! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records)
 //! - `{ sink }`: a pause, which applies to all outboxes
-//! - `{ health }`: a sink's latest health issues
+//! - `{ health, instance }`: the [health issues](health) of a sink on one instance
 //! - `{ cursor }` and `{ watermark }`: the [positions](super::cursors) of an ordered sink
 //! - `{ approval, .. }`: an operator's approval
 //!
@@ -12,6 +12,7 @@
 
 #[cfg(feature = "sidecar")]
 mod admin;
+mod health;
 mod outboxes;
 mod records;
 mod recovery;
@@ -19,11 +20,10 @@ mod removal;
 mod sink_state;
 mod snapshot;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use mongodb::{Collection, Database, error::Error as DriverError, options::ReadConcern};
-use serde::Serialize;
 
 use super::{cursors, fetch_all, millis, server::Hello, state::REGISTRY_MAX_AGE, timed, upsert};
 use crate::{
@@ -33,17 +33,15 @@ use crate::{
         pause::Pause,
         route::RouteId,
         row::Date,
-        sink::{IssueScope, Order, SinkKind},
+        sink::{Order, SinkKind},
     },
 };
 
+pub(crate) use health::{HealthIssue, ISSUE_TTL};
 pub(crate) use records::RegistrationId;
 pub(crate) use snapshot::{Registration, RegistrySnapshot, RemovedRegistration, SinkRecord};
 
 pub(crate) const COLLECTION: &str = "outbox_sinks";
-
-/// How long a health report stays valid, since the reporting instance may have crashed.
-pub(crate) const ISSUE_TTL: Duration = Duration::from_secs(120);
 
 /// How long a route stays registered without renewal, by default.
 pub(crate) const DEFAULT_GRACE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -105,26 +103,6 @@ impl RegistrationRequest {
     }
 }
 
-/// A problem, other than a pause, that keeps a sink from delivering.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct HealthIssue {
-    #[serde(skip)]
-    pub(super) sink: String,
-    /// The affected outbox, or `None` for all.
-    #[serde(skip)]
-    pub(super) collection: Option<String>,
-    pub(crate) scope: IssueScope,
-    pub(crate) reason: String,
-    pub(crate) since: Option<Date>,
-}
-
-impl HealthIssue {
-    /// Returns `true` if the issue does not block the whole sink in the outboxes it affects.
-    pub(crate) fn is_partial(&self) -> bool {
-        !matches!(self.scope, IssueScope::Sink | IssueScope::Outbox(_))
-    }
-}
-
 impl RegistrySnapshot {
     /// Adds a registry document. Ignores unknown kinds.
     fn insert(&mut self, document: Document) -> bson::error::Result<()> {
@@ -138,8 +116,7 @@ impl RegistrySnapshot {
             self.stored.insert(sink.id.clone(), sink);
         } else {
             self.paused.extend(parse_pause(&document));
-            let issues = parse_issues(&document).unwrap_or_default();
-            self.issues.extend(issues);
+            self.merge_issues(health::parse_issues(&document).unwrap_or_default());
             let issues = cursors::parse_issues(&document).unwrap_or_default();
             self.issues.extend(issues);
         }
@@ -300,34 +277,6 @@ impl Registry {
         Ok(result.deleted_count > 0)
     }
 
-    /// Stores the health issues that `instance` observes, or clears them if `reasons` is empty.
-    pub(crate) async fn report_issues(
-        &self,
-        sink: &str,
-        instance: &str,
-        reasons: &[(IssueScope, Arc<str>)],
-    ) -> Result<()> {
-        let id = doc! { "_id": { "health": sink } };
-        let operation = "recording sink health";
-        if reasons.is_empty() {
-            // Keep a newer report from another instance.
-            let mut filter = id;
-            filter.insert("health.instance", instance);
-            return self.delete(operation, filter).await.map(drop);
-        }
-        let encode = |(scope, reason): &(IssueScope, Arc<str>)| {
-            bson::serialize_to_bson(&(scope, &**reason)).ok()
-        };
-        let reasons: Vec<Bson> = reasons.iter().filter_map(encode).collect();
-        let reasons = doc! { "$literal": reasons };
-        let is_same = doc! { "$eq": ["$health.reasons", reasons.clone()] };
-        let since = doc! { "$cond": [is_same, "$health.since", "$$NOW"] };
-        let health =
-            doc! { "instance": instance, "reasons": reasons, "since": since, "at": "$$NOW" };
-        let update = vec![doc! { "$set": { "health": health } }];
-        upsert(&self.sinks, operation, id, update).await.map(drop)
-    }
-
     /// Pauses a sink on all instances. An existing pause is left unchanged.
     pub(crate) async fn pause(&self, sink: &str, pause: &Pause) -> Result<()> {
         let (id, fields) = encode_pause(sink, pause);
@@ -361,28 +310,6 @@ fn is_listed(routes: &[RouteId]) -> Document {
 fn without(field: &str, routes: &[RouteId]) -> Document {
     let keep = doc! { "$not": [is_listed(routes)] };
     doc! { "$filter": { "input": { "$ifNull": [field, []] }, "cond": keep } }
-}
-
-/// Returns `None` unless the document is a health report younger than [`ISSUE_TTL`].
-fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
-    let sink = document.get_document("_id").ok()?.get_str("health").ok()?;
-    let health = document.get_document("health").ok()?;
-    let now = get_datetime(document, "now")?;
-    let at = get_datetime(health, "at")?;
-    let reasons = health.get_array("reasons").ok()?.iter();
-    let reasons = reasons.filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
-    let to_issue = |(scope, reason)| HealthIssue {
-        sink: sink.to_owned(),
-        collection: match &scope {
-            IssueScope::Outbox(name) | IssueScope::Sharding(name) => Some(name.clone()),
-            _ => None,
-        },
-        scope,
-        reason,
-        since: get_date(health, "since"),
-    };
-    let is_recent = now.saturating_duration_since(at) < ISSUE_TTL;
-    is_recent.then(|| reasons.map(to_issue).collect())
 }
 
 pub(super) fn get_date(document: &Document, field: &str) -> Option<Date> {

@@ -29,6 +29,33 @@ async fn every_instance_delivers_a_share() {
 }
 
 #[tokio::test]
+async fn status_names_the_blocked_keys_of_every_instance() {
+    let fixture = Fixture::shared().await;
+    let sink = "retry = 'forever'";
+    let sidecars = [0, 1].map(|instance| {
+        fixture.spawn(Config {
+            instance,
+            sink,
+            ..KEYED
+        })
+    });
+    for sidecar in &sidecars {
+        sidecar.wait_for_log("members=2").await;
+    }
+    // These keys have adjacent lanes, and therefore different owners.
+    let failing = [row("a", 1), row("b", 1)];
+    failing.iter().for_each(|row| fixture.respond(row, 500));
+    fixture.insert(&failing).await;
+
+    eventually(TIMEOUT, "`status` names both keys", async || {
+        let status = fixture.cli(&["status"]).await;
+        let has_both = status.contains("key \"a\"") && status.contains("key \"b\"");
+        has_both.then_some(()).ok_or(status)
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn instances_with_different_labels_keep_the_order() {
     let fixture = Fixture::shared().await;
     let full = Config {
