@@ -122,6 +122,7 @@ impl Outboxes {
         if components.is_empty() {
             registry = Registry::new(database).load().await?;
             for outbox in discover(database, |_| false).await? {
+                let outbox = outbox?;
                 if let Some(reason) = outbox.sidecar_skip_reason {
                     skipped.push((outbox.component.outbox_collection(), reason));
                 }

@@ -163,10 +163,16 @@ impl Sidecar {
                 lock(&self.attached).contains(name)
                     || lock(&self.unmatched).get(name) == Some(&snapshot.aliases(name).len())
             };
-            let mut problems = match discover(&self.database, is_known).await {
-                Ok(outboxes) => self.try_attach(self.filter_attachable(outboxes), &[]).await,
-                Err(error) => vec![error.to_string()],
-            };
+            let results = discover(&self.database, is_known).await;
+            let (mut outboxes, mut problems) = (Vec::new(), Vec::new());
+            for result in results.unwrap_or_else(|error| vec![Err(error)]) {
+                match result {
+                    Ok(outbox) => outboxes.push(outbox),
+                    Err(error) => problems.push(error.to_string()),
+                }
+            }
+            problems.extend(self.try_attach(self.filter_attachable(outboxes), &[]).await);
+            self.report_discovery(&problems);
             if let Err(error) = self.watermarks.advance().await {
                 problems.push(error.to_string());
             }
@@ -243,7 +249,9 @@ impl Sidecar {
         let snapshot = self.relay.registry.snapshot();
         startup::check_orders(&requests, &snapshot)?;
         self.watermarks = Watermarks::open(&self.database, self.workers()).await?;
-        let components = self.filter_attachable(discover(&self.database, |_| false).await?);
+        // Every outbox must be readable, because `start = "now"` is applied only once.
+        let outboxes = discover(&self.database, |_| false).await?;
+        let components = self.filter_attachable(outboxes.into_iter().collect::<Result<_>>()?);
         let stores: Vec<Store> = components.iter().map(|it| self.store(it)).collect();
         let activation = startup::register(&self.relay.registry, &requests, &stores).await?;
         self.relay.start_registry(requests.clone());
@@ -252,7 +260,9 @@ impl Sidecar {
             self.relay.attach(Vec::new());
         }
         let starting = startup::starting_now(&requests, None, &snapshot);
-        for problem in self.try_attach(components, &starting).await {
+        let problems = self.try_attach(components, &starting).await;
+        self.report_discovery(&problems);
+        for problem in problems {
             tracing::error!(error = %problem, "outbox discovery failed, retrying");
         }
         Ok(activation)
@@ -345,10 +355,13 @@ impl Sidecar {
             }
         }
         self.attach(prepared);
+        problems
+    }
+
+    fn report_discovery(&self, problems: &[String]) {
         metrics::set_failed_collections(problems.len());
         let attached = self.relay.dispatchers.list().len();
-        self.health.set_collections(attached, &problems);
-        problems
+        self.health.set_collections(attached, problems);
     }
 
     fn attach(&self, prepared: Vec<(Store, Arc<Routes>)>) {

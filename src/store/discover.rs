@@ -113,15 +113,16 @@ impl Candidate {
 }
 
 /// Returns the collections that are named like an outbox and are not `is_known`, sorted by name.
+/// The entry of a collection that cannot be read is an error.
 ///
 /// # Errors
 ///
-/// [`Error::Store`] if the collections cannot be listed or read.
+/// [`Error::Store`] if the collections cannot be listed, or the registry cannot be read.
 #[cfg(feature = "sidecar")]
 pub(crate) async fn discover(
     database: &Database,
     is_known: impl Fn(&str) -> bool,
-) -> Result<Vec<Candidate>> {
+) -> Result<Vec<Result<Candidate>>> {
     let mut collections = list_collections(database, outbox_filter()).await?;
     collections.retain(|collection| !is_known(&collection.name));
     collections.sort_by(|a, b| a.name.cmp(&b.name));
@@ -134,17 +135,21 @@ pub(crate) async fn discover(
         let contents = sample_contents(database, &component.outbox_collection()).await?;
         Ok::<_, Error>((component, contents, is_initialized))
     });
-    let sampled: Vec<_> = sampled.buffered(CONCURRENCY).try_collect().await?;
+    let sampled: Vec<_> = sampled.buffered(CONCURRENCY).collect().await;
     if sampled.is_empty() {
         return Ok(Vec::new());
     }
     // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
     let registry = Registry::new(database).load().await?;
-    let candidates = sampled
-        .into_iter()
-        .map(|(component, contents, is_initialized)| {
-            Candidate::new(component, contents, is_initialized, &registry)
-        });
+    let candidates = sampled.into_iter().map(|sample| {
+        let (component, contents, is_initialized) = sample?;
+        Ok(Candidate::new(
+            component,
+            contents,
+            is_initialized,
+            &registry,
+        ))
+    });
     Ok(candidates.collect())
 }
 
@@ -156,6 +161,7 @@ pub(crate) async fn undeclared_outboxes(
 ) -> Result<Vec<String>> {
     let declared: Vec<_> = declared.iter().map(Component::outbox_collection).collect();
     let candidates = discover(database, |name| declared.iter().any(|other| other == name)).await?;
+    let candidates: Vec<_> = candidates.into_iter().collect::<Result<_>>()?;
     Ok(candidates
         .iter()
         .filter(|candidate| candidate.sidecar_skip_reason.is_none())

@@ -7,7 +7,7 @@ use bson::doc;
 use crate::{
     fixture::Fixture,
     process::{Sidecar, TIMEOUT},
-    support::{Reply, WebhookServer, eventually, state},
+    support::{ReplicaSet, Reply, WebhookServer, eventually, state},
 };
 
 fn webhook(hook: &WebhookServer, pattern: &str) -> String {
@@ -244,4 +244,29 @@ async fn removed_sink_starts_now_again() {
     let _sidecar = fixture.sidecar_with_config(&sink);
     fixture.wait_published().await;
     assert_eq!(count_delivered(&hook, &ids), 0, "{output}");
+}
+
+#[tokio::test]
+async fn unreadable_collection_is_reported_and_blocks_no_other() {
+    let (mongo, hook) = tokio::join!(ReplicaSet::start(1), WebhookServer::start());
+    let fixture = Fixture::with_servers(&mongo, "").await;
+    let config = format!("listen = '127.0.0.1:0'\n{}", webhook(&hook, "*"));
+    let sidecar = fixture.sidecar_with_config(&config);
+    sidecar.wait_for_log("no outbox collections found").await;
+    let unreadable = fixture.sibling();
+    let namespace = unreadable.rows().namespace().to_string();
+    let data = doc! { "failCommands": ["find"], "namespace": &namespace, "errorCode": 8 };
+    mongo
+        .fail_command(doc! { "mode": "alwaysOn", "data": data })
+        .await;
+
+    unreadable.write(1).await;
+    fixture.write(1).await;
+
+    fixture.wait_published().await;
+    let is_reported = async || sidecar.get("/readyz").await.1.contains(&namespace);
+    eventually(TIMEOUT, "/readyz names the collection", is_reported).await;
+    mongo.clear_fail_point().await;
+    unreadable.wait_published().await;
+    eventually(TIMEOUT, "the report ends", async || !is_reported().await).await;
 }
