@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     app::privacy::Privacy,
-    model::{clock::ticker, lane::LANES, lock::lock},
+    model::{clock::ticker, lane::LANES, lock::lock, sink::IssueScope},
     relay::worker::Worker,
     telemetry::metrics::process,
 };
@@ -179,9 +179,13 @@ impl Health {
 /// Fails only while the sink has no usable connection. Other issues, such as a failing exchange or
 /// webhook, are warnings, because the relay still delivers everything else.
 fn sink_check(worker: &Worker, privacy: Privacy) -> Check {
-    let issues = worker.health_issues();
-    let reasons: Vec<String> = issues.iter().map(|(_, it)| it.to_string()).collect();
-    let reasons = privacy.apply(reasons);
+    let describe = |(scope, reason): (IssueScope, Arc<str>)| match scope {
+        // Keys are event data, and this endpoint needs no token.
+        IssueScope::Key => "keys are blocked, see `toa-outbox status`".to_owned(),
+        _ => privacy.apply(reason.to_string()),
+    };
+    let mut reasons = Vec::from_iter(worker.health_issues().into_iter().map(describe));
+    reasons.dedup();
     let (status, message) = match (worker.driver.is_ready(), reasons.join("; ")) {
         (true, reasons) if reasons.is_empty() => (Status::Ok, "ready".into()),
         (true, reasons) => (Status::Warning, reasons),

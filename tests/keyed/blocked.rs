@@ -92,6 +92,28 @@ async fn stuck_key_blocks_no_other_and_is_not_polled() {
 }
 
 #[tokio::test]
+async fn readiness_does_not_reveal_blocked_keys() {
+    let fixture = Fixture::shared().await;
+    let failing = rows::<1>("anna@example.com");
+    fixture.respond(&failing[0], 500);
+    fixture.insert(&failing).await;
+    let settings = "listen = '127.0.0.1:0'";
+    let sidecar = fixture
+        .start(Config {
+            settings,
+            ..SLOW_RETRY
+        })
+        .await;
+
+    let body = eventually(TIMEOUT, "/readyz reports a blocked key", async || {
+        let (_, body) = sidecar.get("/readyz").await;
+        body.contains("blocked").then_some(body)
+    })
+    .await;
+    assert!(!body.contains("anna"), "{body}");
+}
+
+#[tokio::test]
 async fn dead_letter_unblocks_key_and_its_replay_bypasses_order() {
     let fixture = Fixture::shared().await;
     let backlog = rows::<4>("a");
@@ -168,6 +190,28 @@ async fn only_keyed_rows_without_sequence_number_degrade_the_sink() {
     fixture.insert(&unnumbered).await;
     fixture.wait_accepted(&unnumbered[0]).await;
     fixture.wait_for_status(DEGRADED).await;
+}
+
+#[tokio::test]
+async fn scheduled_row_bypasses_a_blocked_key_only_once_due() {
+    let scheduled = |delay_ms: i64| {
+        let due = DateTime::now().timestamp_millis() + delay_ms;
+        let schedule = doc! { "pending": due, "notBefore": DateTime::from_millis(due) };
+        with(support::row(doc! { "_id": "a" }), schedule)
+    };
+    let fixture = Fixture::shared().await;
+    let blocked = rows::<2>("a");
+    fixture.respond(&blocked[0], 500);
+    fixture.insert(&blocked).await;
+    let _sidecar = fixture.start(SLOW_RETRY).await;
+    fixture.wait_attempts(&blocked[0], 1).await;
+
+    let (later, soon) = (scheduled(3_600_000), scheduled(2000));
+    fixture.insert(&[later, soon.clone()]).await;
+
+    fixture.wait_accepted(&soon).await;
+    assert!(DateTime::now() >= *soon.get_datetime("notBefore").unwrap());
+    assert!(fixture.accepted().iter().all(|row| *row == id(&soon)));
 }
 
 #[tokio::test]
