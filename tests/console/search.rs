@@ -7,6 +7,7 @@ use crate::{
     browser::Browser,
     console::{ConsoleFixture, WRITE_TOKEN},
     fixture::row,
+    http::Client,
     support::state,
 };
 
@@ -102,6 +103,22 @@ async fn bulk_action_applies_every_filter_on_screen() {
 
     let other_state = "/api/review?action=discard&state=skipped&all=1";
     assert_eq!(fixture.sidecar.get(other_state).await.0, 400);
+}
+
+#[tokio::test]
+async fn action_rejects_parameters_that_it_would_ignore() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let rows = fixture.base.rows();
+    state::insert_dead(&rows, vec![row(doc! {}).1], "shop/created").await;
+    let client = Client::bearer(&fixture, WRITE_TOKEN);
+    for (name, value) in [("older-than", "7d"), ("max_rows", "1")] {
+        let form = format!("action=discard&sink=shop&{name}={value}");
+        let response = client.post("/api/actions", &form).await;
+        assert_eq!(response.status, 400, "{}", response.body);
+        assert!(response.body.contains(name), "{}", response.body);
+    }
+    assert_eq!(state::dead(&rows).await.len(), 1);
 }
 
 #[tokio::test]

@@ -90,6 +90,16 @@ impl ActionKind {
         matches!(self, Self::Replay | Self::Discard | Self::Retry)
     }
 
+    /// Returns `true` if a request for this action may have the parameter `name`.
+    fn accepts(self, name: &str) -> bool {
+        match name {
+            "action" | "all" | "csrf_token" | "selection" => true,
+            "approval" | "canary" | "max_rows" => matches!(self, Self::Replay | Self::Resume),
+            "circuit" => self == Self::Resume,
+            _ => Search::is_param(name),
+        }
+    }
+
     fn from_fields(fields: &Fields) -> Result<Self, AdminError> {
         let kind = fields.parse_field("action", |text| match text {
             "replay" => Ok(Self::Replay),
@@ -109,6 +119,11 @@ fn parse_search(
     kind: ActionKind,
     fields: &Fields,
 ) -> Result<Search, AdminError> {
+    // Ignoring a misspelled filter or an unsupported limit would widen the action.
+    if let Some((name, _)) = fields.iter().find(|(name, _)| !kind.accepts(name)) {
+        let problem = "this action has no such parameter; see docs/console.md";
+        return Err(invalid_arg(name, "", problem).into());
+    }
     let states: &[&str] = match kind {
         ActionKind::Replay => &["dead", "skipped"],
         ActionKind::Retry => &["retrying"],
@@ -276,11 +291,7 @@ async fn apply(
         limit: MAX_ROWS,
         ..search.filter().clone()
     };
-    let limits = if kind == ActionKind::Replay {
-        parse_limits(fields)?
-    } else {
-        Limits::default()
-    };
+    let limits = parse_limits(fields)?;
     let collections = search.outboxes(&outboxes);
     let filter = console.privacy.resolve(collections, &filter).await?;
     let mut plan = Plan::new(kind.operation(), &console.database, collections, filter).await?;
