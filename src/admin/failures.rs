@@ -33,6 +33,8 @@ pub(crate) struct FailureSummary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum LikelyCause {
+    /// The sink is paused, by an operator or at the destination's request.
+    Paused,
     /// The destination appears to be down, or is throttling these deliveries.
     Destination,
     /// Other rows were delivered to every sink after the failure or shortly before it.
@@ -71,7 +73,10 @@ pub(crate) async fn failure_groups(
         let in_outbox = |sink: &&SinkStatus| sink.collection == collection.name();
         for sink in sinks.iter().filter(in_outbox) {
             let blockers = blocking_reasons(sink).into_iter();
-            groups.extend(blockers.map(|reason| failure(reason, sink.outstanding_more, true)));
+            groups.extend(blockers.map(|(likely_cause, reason)| FailureSummary {
+                likely_cause,
+                ..failure(reason, sink.outstanding_more, true)
+            }));
         }
         // If the count hit `MAX_COUNT`, the uncounted rows could belong to any of these groups.
         let truncated = [false, true].map(|is_dead| {
@@ -91,7 +96,7 @@ pub(crate) async fn failure_groups(
 }
 
 /// Returns the pause and the sink-wide issues that block `sink`. Rows do not record these.
-fn blocking_reasons(sink: &SinkStatus) -> Vec<FailureStats> {
+fn blocking_reasons(sink: &SinkStatus) -> Vec<(LikelyCause, FailureStats)> {
     let paused = sink.paused.iter().map(|pause| {
         let reason = format!("sink is paused: {}", pause.reason);
         (reason, Some(pause.since))
@@ -109,7 +114,9 @@ fn blocking_reasons(sink: &SinkStatus) -> Vec<FailureStats> {
         last: None,
         row: sink.oldest.as_ref().map(|oldest| oldest.row.clone()),
     };
-    paused.chain(issues).map(reason).collect()
+    let paused = paused.map(|it| (LikelyCause::Paused, reason(it)));
+    let issues = issues.map(|it| (LikelyCause::Destination, reason(it)));
+    paused.chain(issues).collect()
 }
 
 fn likely_cause(reason: &FailureStats, last_delivered: Option<DateTime>, now: i64) -> LikelyCause {

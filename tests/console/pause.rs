@@ -30,7 +30,8 @@ async fn sink_can_be_paused_and_resumed() {
     browser
         .wait_for("sink is paused: planned maintenance")
         .await;
-    browser.click("Sinks").await;
+    browser.wait_for("waiting to be resumed").await;
+    browser.click("View sink").await;
     browser.click("Resume …").await;
     browser.wait_for("outstanding rows will resume").await;
     browser.click("Resume").await;

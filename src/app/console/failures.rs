@@ -56,6 +56,9 @@ fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
         html! { (stats.sink) br; small { (join(&group.components)) } },
         html! { strong { (stats.error) } },
         match group.likely_cause {
+            LikelyCause::Paused => {
+                html! { strong { "Paused" } br; small { "waiting to be resumed" } }
+            }
             LikelyCause::Destination => {
                 html! { strong { "Destination" } br; small { "not accepting messages" } }
             }
@@ -71,6 +74,8 @@ fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
         html! {
             @if session.can_write && stats.is_dead {
                 a.button href=(group_url("/review", group, Some("replay"))) { "Replay …" }
+            } @else if group.is_blocked {
+                a.button href={ "/sinks#sink-" (stats.sink) } { "View sink" }
             } @else if session.can_write {
                 a.button href=(group_url("/review", group, Some("retry"))) { "Retry now …" }
             }
@@ -83,9 +88,8 @@ fn group_url(path: &str, group: &FailureSummary, action: Option<&str>) -> String
     let stats = &group.reason;
     let state = if stats.is_dead {
         "dead"
-    } else if group.is_blocked && action.is_none() {
-        // A sink-wide failure is not recorded in the rows, so list the whole backlog. Only its
-        // retrying deliveries have a backoff to clear.
+    } else if group.is_blocked {
+        // A sink-wide failure is not recorded in the rows, so list the whole backlog.
         "outstanding"
     } else {
         "retrying"

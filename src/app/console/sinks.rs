@@ -147,7 +147,7 @@ pub(super) fn state_badge(state: SinkState) -> Markup {
 fn render_reasons(sink: &SinkStatus) -> Markup {
     html! {
         @for (reason, since) in sink.reasons() {
-            p { (reason) @if let Some(since) = since { ", since " (relative_time(since)) } }
+            p { (reason) @if let Some(since) = since { " (started " (relative_time(since)) ")" } }
         }
     }
 }
