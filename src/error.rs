@@ -44,8 +44,11 @@ pub enum Error {
     },
 
     /// A MongoDB operation failed, or the server is unreachable.
-    // Displays only `kind`, because the full driver error includes the raw server reply.
-    #[error("{operation} on {collection}: {}{}", .source.kind, privilege_hint(source))]
+    #[error(
+        "{operation} on {collection}: {}{}",
+        cause(source),
+        privilege_hint(source)
+    )]
     Store {
         /// The operation, such as `starting a session`.
         operation: &'static str,
@@ -361,6 +364,12 @@ fn is_permanent(error: &mongodb::error::Error) -> bool {
                 })
         }
     }
+}
+
+/// Describes a driver error without the raw server reply, which its `Display` includes.
+fn cause(error: &mongodb::error::Error) -> String {
+    let custom = error.get_custom::<String>().cloned();
+    custom.unwrap_or_else(|| error.kind.to_string())
 }
 
 /// Returns the fix for an `Unauthorized` error, whose own text names the refused command.
