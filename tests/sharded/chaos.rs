@@ -114,6 +114,8 @@ async fn run(cluster: &ShardedCluster, seed: u64) {
                 sidecar.signal(Signal::KILL);
                 assert_eq!(sidecar.wait().await.signal(), Some(Signal::KILL.as_raw()));
                 sidecar = fixture.spawn();
+                // A sidecar exits if the next fault interrupts its startup.
+                sidecar.wait_for_log("acquired lanes").await;
             }
             Fault::KillService => {
                 service.kill().await;
@@ -133,6 +135,7 @@ async fn run(cluster: &ShardedCluster, seed: u64) {
         }
         wait_for_flow(&fixture, journal, 5).await;
     }
+    wait_for_both_relays(&fixture).await;
     service.stop_writing(journal).await;
 
     for sink in ["unordered", "key"] {
@@ -160,12 +163,14 @@ async fn server_pid(client: Client) -> i64 {
     status.unwrap().get_i64("pid").unwrap()
 }
 
+/// Waits for a new delivery from each relay.
 async fn wait_for_both_relays(fixture: &Fixture) {
+    let seen = fixture.webhook.requests().len();
     for relay in ["sidecar", "library"] {
         let prefix = format!("POST /key/{relay} ");
         eventually(TIMEOUT * 2, &format!("the {relay} delivers"), async || {
             let requests = fixture.webhook.requests();
-            let mut lines = requests.iter().map(|request| &request.request_line);
+            let mut lines = requests[seen..].iter().map(|request| &request.request_line);
             lines.any(|line| line.starts_with(&prefix))
         })
         .await;

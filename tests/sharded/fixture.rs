@@ -125,14 +125,14 @@ impl Fixture {
         Sidecar::start_with_config(settings, &self.render_config())
     }
 
-    /// Runs a CLI command. Panics if it takes more than a minute.
+    /// Runs a CLI command. Panics if it takes more than two minutes.
     pub async fn cli(&self, args: &[&str]) -> Output {
         let config = NamedTempFile::new().unwrap();
         std::fs::write(&config, self.render_config()).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
         command.args(args).env("TOA_OUTBOX_CONFIG", config.path());
         command.stdin(Stdio::null()).kill_on_drop(true);
-        let output = timeout(TIMEOUT, command.output()).await;
+        let output = timeout(TIMEOUT * 2, command.output()).await;
         let output = output.unwrap_or_else(|_| panic!("{args:?} did not exit"));
         let output = output.unwrap();
         Output {

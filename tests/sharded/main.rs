@@ -17,5 +17,6 @@ mod chaos;
 mod fixture;
 mod ordered;
 mod outage;
+mod polling;
 mod service;
 mod setup;

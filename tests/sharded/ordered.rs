@@ -37,8 +37,9 @@ async fn coinciding_cluster_times_cause_no_duplicates_or_reordering() {
     let on_shard = client.database(&name).collection::<Document>(&name);
     let on_config = client.database("config").collection::<Document>(&name);
 
-    // The ordered sinks scan for missed rows once per interval.
-    let _sidecar = fixture.spawn_with(vec![("INTERVAL", "100ms".to_owned())]);
+    // The ordered sinks scan for missed rows once per interval. An expired lease may repeat rows.
+    let settings = vec![("INTERVAL", "100ms".into()), ("HEARTBEAT", "10s".into())];
+    let _sidecar = fixture.spawn_with(settings);
     let mut committed = Vec::new();
     // Concurrent writes carry the same cluster time, so each node assigns the same next one.
     let write = async |committed: &mut Vec<String>| {

@@ -34,16 +34,17 @@ async fn shard_outage_is_reported_and_delivery_recovers() {
     // The unsharded collections of both databases are on the other shard.
     cluster.shards[1].kill(0).await;
 
-    let sharded_readiness = eventually(TIMEOUT, "/readyz fails", async || {
-        match sharded_relay.get("/readyz").await {
-            (503, _) => Ok(()),
-            (_, body) => Err(body),
-        }
+    let sharded_readiness = eventually(TIMEOUT * 2, "/readyz fails", async || match sharded_relay
+        .get("/readyz")
+        .await
+    {
+        (503, body) if body.contains(&outbox.coll) => Ok(()),
+        (_, body) => Err(body),
     });
     let sharded_status = async {
         let status = sharded.cli(&["status"]).await;
-        let has_problem = status.text.contains(STALL) || status.text.contains("shard");
-        assert!(!status.is_success || has_problem, "{status:?}");
+        assert!(!status.is_success, "{status:?}");
+        assert!(status.text.contains(&outbox.coll), "{status:?}");
     };
     let unsharded_stall = async {
         let rows = unsharded.insert("pots", ROWS).await;

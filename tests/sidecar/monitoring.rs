@@ -77,6 +77,8 @@ async fn state_is_the_same_in_status_metrics_and_console() {
     wait_for_state(&fixture, &sidecar, "healthy").await;
     base.write(11_000).await;
     wait_for_state(&fixture, &sidecar, "lagging").await;
+    state::insert_dead(&base.rows(), vec![row(doc! {}).1], "hook/created").await;
+    wait_for_state(&fixture, &sidecar, "degraded").await;
     state::pause(&base.database, "hook").await;
     wait_for_state(&fixture, &sidecar, "paused").await;
 }

@@ -22,6 +22,7 @@ declare -A core=(
 
 # Tests of the extended tier that saturate two cores, by suite. Each runs alone.
 declare -A serial=(
+    [console]='charts_match_receiver'
     [sidecar]='hundred_collections'
 )
 
