@@ -27,6 +27,8 @@ services:
   rabbitmq:
     image: rabbitmq:4.2.5-management
     hostname: rabbitmq # RabbitMQ stores its data per hostname
+    # A health check that runs as root can create an Erlang cookie that the broker cannot read.
+    user: rabbitmq
     ports:
       - 127.0.0.1:5672:5672
       - 127.0.0.1:15672:15672
