@@ -81,10 +81,6 @@ impl Console {
 
     /// Returns the routes. The server must provide `ConnectInfo<SocketAddr>`.
     pub(crate) fn router(self) -> Router {
-        let console = Arc::new(self);
-        let prefetch = console.clone();
-        // Warm the caches. On error, the first request retries the load and reports the failure.
-        tokio::spawn(async move { prefetch.failures().await.map(drop) });
         Router::new()
             .merge(view_routes::<overview::Overview>("/", "/api/status"))
             .merge(view_routes::<failures::Failures>(
@@ -107,7 +103,7 @@ impl Console {
             .route("/style.css", get(async || asset("text/css", STYLE)))
             .route("/script.js", get(async || asset("text/javascript", SCRIPT)))
             .route("/icon.svg", get(async || asset("image/svg+xml", ICON)))
-            .with_state(console)
+            .with_state(Arc::new(self))
     }
 
     async fn outboxes(&self) -> Result<Arc<Outboxes>> {

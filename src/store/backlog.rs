@@ -190,31 +190,10 @@ impl Store {
         kind: RowFilter<'_>,
         max: u64,
     ) -> Result<BacklogStats> {
-        let sink = match kind {
-            RowFilter::OutstandingFor(sink) => sink,
-            _ => "",
-        };
-        let entries = doc! { "$filter": {
-            "input": { "$cond": [{ "$isArray": "$deliveries" }, "$deliveries", []] },
-            "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
-        } };
-        // A replay has been due only since it was requested, however old its row is.
-        let is_new_replay = doc! { "$and": ["$$this.replays", { "$not": ["$$this.attempts"] }] };
-        let due_at = doc! { "$cond": [is_new_replay, "$$this.nextAttemptAt", pending_expr()] };
-        let due_at = doc! { "$min": { "$map": { "input": &entries, "in": due_at } } };
-        let due_at = doc! { "$max": [due_at, pending_expr()] };
-        let failed =
-            doc! { "$filter": { "input": entries, "cond": { "$gt": ["$$this.attempts", 0] } } };
-        let group = doc! {
-            "_id": null,
-            "rows": { "$sum": 1_i64 },
-            "failed": { "$sum": { "$size": failed.clone() } },
-            "error": { "$max": { "$max": { "$map": { "input": failed, "in": "$$this.error" } } } },
-            "first": { "$min": { "pending": due_at, "id": "$_id" } },
-            "now": { "$first": server_now() },
-        };
         let query = async {
-            let totals = self.aggregate_totals(kind, max, group, None).await?;
+            let totals = self
+                .aggregate_totals(kind, max, stats_group(kind), None)
+                .await?;
             let (first, now) = (totals.get_document("first").ok(), get_i64(&totals, "now"));
             let (rows, failed) = (get_u64(&totals, "rows"), get_u64(&totals, "failed"));
             let mut stats = BacklogStats {
@@ -411,6 +390,35 @@ impl LaneBacklog {
             *self.by_lane.entry(index).or_default() += rows;
         }
     }
+}
+
+/// Returns the `$group` of [`BacklogStats`]. Only the backlog of one sink has failures.
+fn stats_group(kind: RowFilter<'_>) -> Document {
+    let mut group =
+        doc! { "_id": null, "rows": { "$sum": 1_i64 }, "now": { "$first": server_now() } };
+    let mut due_at = pending_expr();
+    if let RowFilter::OutstandingFor(sink) = kind {
+        let entries = doc! { "$filter": {
+            "input": "$deliveries",
+            "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
+        } };
+        // A replay has been due only since it was requested, however old its row is.
+        let is_new_replay = doc! { "$and": ["$$this.replays", { "$not": ["$$this.attempts"] }] };
+        let entry_due_at = doc! { "$cond": [is_new_replay, "$$this.nextAttemptAt", &due_at] };
+        let earliest = doc! { "$min": { "$map": { "input": &entries, "in": entry_due_at } } };
+        due_at = doc! { "$max": [earliest, due_at] };
+        let failed =
+            doc! { "$filter": { "input": entries, "cond": { "$gt": ["$$this.attempts", 0] } } };
+        group.extend(doc! {
+            "failed": { "$sum": { "$size": &failed } },
+            "error": { "$max": { "$max": { "$map": { "input": failed, "in": "$$this.error" } } } },
+        });
+    }
+    group.insert(
+        "first",
+        doc! { "$min": { "pending": due_at, "id": "$_id" } },
+    );
+    group
 }
 
 fn size_group() -> Document {

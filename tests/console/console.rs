@@ -101,7 +101,7 @@ impl ConsoleFixture {
         id
     }
 
-    /// The console caches the list of outboxes at startup, before the test's outbox exists.
+    /// The console may have cached the list of outboxes before the test's outbox existed.
     async fn wait_until_listed(&self, id: &str) {
         self.base.wait_published().await;
         eventually(TIMEOUT, "the console lists the row", async || {

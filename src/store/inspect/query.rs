@@ -6,7 +6,7 @@ use bson::{Bson, DateTime, Document, RawDocument, doc};
 use clap::{Args, ValueEnum};
 use futures::{
     StreamExt, TryStreamExt,
-    future::ready,
+    future::{ready, try_join_all},
     stream::{BoxStream, try_unfold},
 };
 use mongodb::options::AggregateOptions;
@@ -529,11 +529,13 @@ impl Store {
             .max_time(filter.timeout)
             .build();
         let (needs_validation, state) = (filter.needs_validation(), filter.state());
-        let mut streams = Vec::new();
-        for scan in filter.scans(self, routes) {
+        let open = |scan: Scan| async {
             let (index, stages) = (scan.index.unwrap_or(ID_INDEX), filter.pipeline(scan));
             let cursor = self.aggregate(&stages, index, options.clone());
-            let cursor = timed(&self.rows, "querying rows", cursor).await?;
+            timed(&self.rows, "querying rows", cursor).await
+        };
+        let mut streams = Vec::new();
+        for cursor in try_join_all(filter.scans(self, routes).into_iter().map(open)).await? {
             let (component, routes) = (component.to_owned(), routes.to_vec());
             let rows = try_unfold(cursor, move |mut cursor| async move {
                 let next = timed(&self.rows, "reading rows", cursor.try_next()).await?;
