@@ -217,9 +217,7 @@ def run(sidecar, deployment, name, remote=None):
         channel.queue_purge(name)
         return {**deployment.measure(events, action), "messages": queued() / events}
 
-    # Behind mongos, the relay opens no change stream and polls every 100 ms.
-    polling = ["--defer", "--interval", "100ms"] if "mongos" in deployment.pids else []
-    command = [sidecar, "run", *connection, "--amqp", AMQP, "--log-level", "warn", *polling]
+    command = [sidecar, "run", *connection, "--amqp", AMQP, "--log-level", "warn"]
     with process(*command) as pid:
         deployment.pids["relay"], deployment.idle["relay"] = [pid], 0
         deliver(100, partial(transact, orders, outbox, 100))

@@ -17,19 +17,19 @@ use tokio::{
 use crate::{
     Scale,
     fixture::{BenchDb, Fixture, TIMEOUT, row},
-    report::{Goal, Metric},
+    report::{Goal, Metric, Samples},
     sidecar::Launch,
     support::{eventually, ports, state},
 };
 
-const PAGES: [&str; 18] = [
+const PAGES: [&str; 20] = [
     "/",
     "/failures",
     "/rows",
     "/rows?state=outstanding",
     "/rows?state=dead",
     "/rows?state=delivered",
-    "/rows?state=retrying&sink=partner",
+    "/rows?state=retrying&sink=amqp",
     "/rows?state=scheduled",
     "/rows?state=skipped",
     "/rows?state=all",
@@ -38,6 +38,8 @@ const PAGES: [&str; 18] = [
     "/rows?state=delivered&field=payload.country&value=fr",
     "/rows?state=dead&key=missing&older_than=1s",
     "/rows?state=delivered&older_than=1s",
+    "/row?id=example",
+    "/review?action=replay&state=dead&all=1",
     "/sinks",
     "/live",
     "/actions",
@@ -45,12 +47,16 @@ const PAGES: [&str; 18] = [
 
 const DEAD_ROWS: usize = 10_000;
 
-pub async fn run(size: &Scale) -> Vec<Metric> {
+pub async fn pages(size: &Scale) -> Vec<Metric> {
     let fixture = Fixture::new().await;
-    let db = fixture.create_db().await;
+    let db = seed(&fixture, size.rows(100_000, 1_000_000)).await;
+    vec![page_latency(&db, size).await]
+}
+
+pub async fn drain(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
     let rows = size.rows(100_000, 1_000_000);
-    seed(&db, rows).await;
-    let pages = page_latency(&db, size).await;
+    let db = seed(&fixture, rows).await;
     let mut pairs = Vec::new();
     for _ in 0..size.pairs() {
         let mut rates = [0.0; 2];
@@ -60,12 +66,21 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         }
         pairs.push((rates[0], rates[1]));
     }
-    let drain = Metric::from_pairs("drain-watched", "rows/s", &pairs).goal(Goal::AtLeast(0.95));
-    vec![pages, drain]
+    vec![Metric::from_pairs("drain-watched", "rows/s", &pairs).goal(Goal::AtLeast(0.95))]
 }
 
-/// Inserts `rows` published rows, `rows` outstanding rows and `DEAD_ROWS` dead letters.
-async fn seed(db: &BenchDb, rows: usize) {
+/// Creates an outbox with `rows` published rows, `rows` outstanding rows and `DEAD_ROWS` dead
+/// letters.
+async fn seed(fixture: &Fixture, rows: usize) -> BenchDb {
+    let db = fixture.create_db().await;
+    // Register the sink, because pages count each sink's backlog.
+    let mut example = row();
+    example.insert("_id", "example");
+    db.rows().insert_one(example).await.unwrap();
+    let sidecar = Launch::new().start(fixture, &db);
+    sidecar.wait_completed(1).await;
+    sidecar.stop().await;
+
     let done = state::published_fields(DateTime::now());
     let mark_done = |row| {
         let mut row = shrink(row);
@@ -75,7 +90,8 @@ async fn seed(db: &BenchDb, rows: usize) {
     db.seed_with(rows, mark_done).await;
     db.seed_with(rows, shrink).await;
     let dead = (0..DEAD_ROWS).map(|_| shrink(row())).collect();
-    state::insert_dead(&db.rows(), dead, "partner/placed").await;
+    state::insert_dead(&db.rows(), dead, "amqp/*").await;
+    db
 }
 
 fn shrink(mut row: Document) -> Document {
@@ -93,11 +109,11 @@ async fn refill(db: &BenchDb, rows: usize) {
     db.seed_with(rows - backlog as usize, shrink).await;
 }
 
-/// Measures the worst latency of each page, starting a new console process for every sample.
+/// Measures the slowest page of each round. Every request goes to a new process, with empty caches.
 async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
-    let mut slowest = [Duration::ZERO; PAGES.len()];
-    for _ in 0..size.pairs() {
-        for (page, slowest) in PAGES.iter().zip(&mut slowest) {
+    let mut rounds = vec![[0.0; PAGES.len()]; size.pairs()];
+    for round in &mut rounds {
+        for (page, millis) in PAGES.iter().zip(round) {
             let port = ports::allocate(1);
             let mut command = Command::new(Launch::new().binary);
             command.args([
@@ -113,19 +129,21 @@ async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
                 .spawn()
                 .unwrap();
             wait_listening(port).await;
-            for _ in 0..2 {
-                let start = Instant::now();
-                get(port, page).await;
-                *slowest = start.elapsed().max(*slowest);
-            }
+            let start = Instant::now();
+            get(port, page).await;
+            *millis = start.elapsed().as_secs_f64() * 1000.0;
         }
     }
-    let millis = slowest.map(|elapsed| elapsed.as_secs_f64() * 1000.0);
-    let timings = PAGES.iter().zip(millis);
-    let timings: Vec<String> = timings
-        .map(|(page, ms)| format!("{page} {ms:.0}"))
-        .collect();
-    Metric::from_samples("page", "ms", millis.to_vec()).note(timings.join(", "))
+    let slowest = rounds
+        .iter()
+        .map(|round| Samples::from(round.to_vec()).max());
+    let mut metric = Metric::from_samples("slowest-page", "ms", slowest.collect());
+    for (index, page) in PAGES.iter().enumerate() {
+        let samples = Samples::from(Vec::from_iter(rounds.iter().map(|round| round[index])));
+        let (median, max) = (samples.median(), samples.max());
+        metric = metric.note(format!("{page}: median {median:.0} ms, max {max:.0} ms"));
+    }
+    metric.goal(Goal::AtMost(200.0))
 }
 
 /// Returns the drain rate in rows per second, with all `PAGES` open if `is_watched`.

@@ -109,7 +109,8 @@ const BENCHES: &[Bench] = &[
     full("sink-outage", |size| Box::pin(sink_outage::run(size))),
     full("idle", |size| Box::pin(idle::run(size))),
     full("idle-after", |size| Box::pin(idle::after_drain(size))),
-    full("console", |size| Box::pin(console::run(size))),
+    full("console", |size| Box::pin(console::pages(size))),
+    full("console-drain", |size| Box::pin(console::drain(size))),
     full("many", |size| Box::pin(components::run(size))),
 ];
 

@@ -68,7 +68,7 @@ impl Samples {
         self.0.iter().copied().fold(f64::NAN, f64::min)
     }
 
-    fn max(&self) -> f64 {
+    pub fn max(&self) -> f64 {
         self.0.iter().copied().fold(f64::NAN, f64::max)
     }
 
