@@ -112,8 +112,12 @@ async fn action_rejects_parameters_that_it_would_ignore() {
     let rows = fixture.base.rows();
     state::insert_dead(&rows, vec![row(doc! {}).1], "shop/created").await;
     let client = Client::bearer(&fixture, WRITE_TOKEN);
-    for (name, value) in [("older-than", "7d"), ("max_rows", "1")] {
-        let form = format!("action=discard&sink=shop&{name}={value}");
+    for (action, name, value) in [
+        ("discard", "older-than", "7d"),
+        ("discard", "max_rows", "1"),
+        ("pause", "label", "created"),
+    ] {
+        let form = format!("action={action}&sink=shop&{name}={value}");
         let response = client.post("/api/actions", &form).await;
         assert_eq!(response.status, 400, "{}", response.body);
         assert!(response.body.contains(name), "{}", response.body);

@@ -96,7 +96,9 @@ impl ActionKind {
             "action" | "all" | "csrf_token" | "selection" => true,
             "approval" | "canary" | "max_rows" => matches!(self, Self::Replay | Self::Resume),
             "circuit" => self == Self::Resume,
-            _ => Search::is_param(name),
+            // Every confirmation form includes `state`.
+            "reason" | "sink" | "state" => true,
+            _ => self.targets_rows() && Search::is_param(name),
         }
     }
 
