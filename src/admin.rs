@@ -13,8 +13,6 @@ pub(crate) mod tail;
 
 use std::path::Path;
 
-use mongodb::Database;
-
 use crate::{
     error::{Error, Result},
     model::{
@@ -27,7 +25,7 @@ use crate::{
         routes::Routes,
     },
     store::{
-        SkipReason, Store, discover,
+        DatabaseRef, SkipReason, StoreOptions, StoreRef, discover,
         registry::{Registry, RegistrySnapshot},
         undeclared_outboxes,
     },
@@ -102,7 +100,7 @@ impl Topology<'_> {
 
 /// The outboxes that an operator command applies to.
 pub(crate) struct Outboxes {
-    pub(crate) database: Database,
+    pub(crate) database: DatabaseRef,
     pub(crate) collections: Vec<OutboxHandle>,
     /// Outbox-like collections that the sidecar skips. Empty outboxes and those that a service
     /// relays itself also appear in `collections`.
@@ -113,7 +111,7 @@ impl Outboxes {
     /// Opens the outboxes of the declared components, or discovers them if none are declared. A
     /// non-empty `only` filters them by component id or collection name.
     pub(crate) async fn find(
-        database: &Database,
+        database: &DatabaseRef,
         topology: &Topology<'_>,
         only: &[String],
     ) -> Result<Self> {
@@ -150,7 +148,7 @@ impl Outboxes {
 
 /// Reads the registry, and includes the sinks of those `outboxes` that no relay has attached yet.
 pub(crate) async fn load_registry(
-    database: &Database,
+    database: &DatabaseRef,
     outboxes: &[OutboxHandle],
 ) -> Result<RegistrySnapshot> {
     let mut snapshot = Registry::new(database).load().await?;
@@ -163,7 +161,7 @@ fn retain_named(
     components: &mut Vec<Component>,
     skipped: &mut Vec<(String, SkipReason)>,
     only: &[String],
-    database: &Database,
+    database: &DatabaseRef,
 ) -> Result<()> {
     let has_name = |component: &Component, name: &String| {
         component.id() == *name || component.outbox_collection() == *name
@@ -191,7 +189,7 @@ fn retain_named(
 /// A component's outbox collection, with the routes from the local configuration.
 pub(crate) struct OutboxHandle {
     pub(crate) component: Component,
-    pub(crate) store: Store,
+    pub(crate) store: StoreRef,
     pub(crate) routes: Routes,
     /// The sinks known to be RabbitMQ: the configured ones, and the default sink.
     brokers: Vec<String>,
@@ -200,7 +198,7 @@ pub(crate) struct OutboxHandle {
 impl OutboxHandle {
     fn new(
         component: Component,
-        database: &Database,
+        database: &DatabaseRef,
         topology: &Topology<'_>,
         registry: &RegistrySnapshot,
     ) -> Result<Self> {
@@ -208,8 +206,7 @@ impl OutboxHandle {
         Ok(Self {
             brokers: brokers.chain([AMQP]).map(str::to_owned).collect(),
             routes: topology.routes(&component, registry)?,
-            store: Store::new(database, &component.outbox_collection())
-                .require_digest(component.integrity),
+            store: open_store(database, &component),
             component,
         })
     }
@@ -221,6 +218,14 @@ impl OutboxHandle {
     fn is_broker(&self, sink: &str) -> bool {
         self.brokers.iter().any(|name| name == sink)
     }
+}
+
+pub(crate) fn open_store(database: &DatabaseRef, component: &Component) -> StoreRef {
+    let options = StoreOptions {
+        require_digest: component.integrity,
+        ..StoreOptions::default()
+    };
+    database.store(&component.outbox_collection(), options)
 }
 
 /// Formats a duration with at most two units, such as `2h 1m`.

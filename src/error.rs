@@ -43,19 +43,15 @@ pub enum Error {
         problem: String,
     },
 
-    /// A MongoDB operation failed, or the server is unreachable.
-    #[error(
-        "{operation} on {collection}: {}{}",
-        cause(source),
-        privilege_hint(source)
-    )]
+    /// A database operation failed, or the server is unreachable.
+    #[error("{operation} on {collection}: {}", describe(source))]
     Store {
         /// The operation, such as `starting a session`.
         operation: &'static str,
         /// The collection, as `<database>.<collection>`.
         collection: String,
-        /// The driver error.
-        source: Box<mongodb::error::Error>,
+        /// The driver error. With MongoDB, it downcasts to [`mongodb::error::Error`].
+        source: BoxError,
     },
 
     /// The server's topology, contents or granted privileges do not allow the operation.
@@ -233,46 +229,81 @@ impl Error {
             | Self::OutcomeUnknown { .. }
             | Self::BacklogFull { .. }
             | Self::NotPublished { .. } => true,
-            Self::Store { source, .. } | Self::Driver(source) => !is_permanent(source),
+            Self::Store { .. } => !self.mongo_source().is_some_and(is_permanent),
+            Self::Driver(source) => !is_permanent(source),
         }
     }
 
     pub(crate) fn store(
         operation: &'static str,
         collection: impl Into<String>,
-        source: mongodb::error::Error,
+        source: impl Into<BoxError>,
     ) -> Self {
         Self::Store {
             operation,
             collection: collection.into(),
-            source: Box::new(source),
+            source: source.into(),
         }
+    }
+
+    pub(crate) fn unsupported(database: impl Into<String>, problem: impl Into<String>) -> Self {
+        Self::Unsupported {
+            database: database.into(),
+            problem: problem.into(),
+        }
+    }
+
+    /// Returns the source of an [`Error::Store`] that comes from MongoDB.
+    pub(crate) fn mongo_source(&self) -> Option<&mongodb::error::Error> {
+        match self {
+            Self::Store { source, .. } => source.downcast_ref(),
+            _ => None,
+        }
+    }
+
+    /// Returns `true` if the user lacks a privilege.
+    pub(crate) fn is_unauthorized(&self) -> bool {
+        self.has_code(UNAUTHORIZED)
+    }
+
+    /// Returns `true` if the server cancelled a query that exceeded its time limit.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn is_timeout(&self) -> bool {
+        self.has_code(MAX_TIME_EXPIRED)
     }
 
     /// Returns `true` if a write failed permanently because a document is too large or invalid.
     pub(crate) fn is_rejected_write(&self) -> bool {
-        matches!(self, Self::Store { source, .. } if write_code(source).is_some_and(|code| BAD_DOCUMENT_CODES.contains(&code)))
+        self.mongo_source().is_some_and(|source| {
+            write_code(source).is_some_and(|code| BAD_DOCUMENT_CODES.contains(&code))
+        })
     }
 
     pub(crate) fn is_duplicate(&self) -> bool {
-        matches!(self, Self::Store { source, .. } if write_code(source).or(code(source)) == Some(DUPLICATE_KEY))
+        self.mongo_source()
+            .is_some_and(|source| write_code(source).or(code(source)) == Some(DUPLICATE_KEY))
     }
 
     /// Returns `true` if a change stream cannot resume from its position.
     pub(crate) fn is_history_lost(&self) -> bool {
-        matches!(self, Self::Store { source, .. } if code(source).is_some_and(|code| HISTORY_LOST_CODES.contains(&code)))
+        self.mongo_source().is_some_and(|source| {
+            code(source).is_some_and(|code| HISTORY_LOST_CODES.contains(&code))
+        })
     }
 
     pub(crate) fn has_code(&self, expected: i32) -> bool {
-        matches!(self, Self::Store { source, .. } if code(source) == Some(expected))
+        self.mongo_source()
+            .is_some_and(|source| code(source) == Some(expected))
     }
 
     /// Returns `true` if the whole transaction can be retried.
     pub(crate) fn is_transient(&self) -> bool {
         use mongodb::error::TRANSIENT_TRANSACTION_ERROR as LABEL;
         match self {
-            Self::Store { source, .. } | Self::Driver(source) => source.contains_label(LABEL),
-            _ => false,
+            Self::Driver(source) => source.contains_label(LABEL),
+            _ => self
+                .mongo_source()
+                .is_some_and(|it| it.contains_label(LABEL)),
         }
     }
 }
@@ -363,6 +394,13 @@ fn is_permanent(error: &mongodb::error::Error) -> bool {
                         || BAD_DOCUMENT_CODES.contains(&code)
                 })
         }
+    }
+}
+
+fn describe(source: &BoxError) -> String {
+    match source.downcast_ref() {
+        Some(error) => format!("{}{}", cause(error), privilege_hint(error)),
+        None => source.to_string(),
     }
 }
 

@@ -28,6 +28,7 @@ pub(crate) mod lease;
 mod limit;
 mod rebalance;
 pub(crate) mod registry;
+mod retention;
 mod sharding;
 mod source;
 pub(crate) mod standalone;
@@ -44,7 +45,6 @@ use futures::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
-use mongodb::Database;
 use tokio::{
     sync::{Notify, mpsc, watch},
     task::JoinSet,
@@ -55,7 +55,7 @@ use crate::{
     error::Result,
     model::{lock::lock, settings::Settings, sink::Order},
     routing::routes::Routes,
-    store::{Store, registry::RegistrationRequest},
+    store::{DatabaseRef, NewRows, RelayGuard, StoreRef, registry::RegistrationRequest},
     telemetry::log::{LogThrottle, TaskErrors},
 };
 use completer::{Completer, PumpTimer};
@@ -69,14 +69,12 @@ use source::{
     keyed::{KeyedDelivery, Sequencer},
     listener::{ChangeListener, StreamProgress},
     ordered::OrderedStream,
-    pump::{self, Pump},
+    pump::{self, PollRange, Pump},
 };
 use stats::{StatsCollector, StatsWriter};
 use supervisor::Supervisor;
 use worker::{SinkHandle, Worker, Workers};
 
-#[cfg(feature = "sidecar")]
-pub(crate) use source::ordered::Watermarks;
 pub(crate) use source::ordered::{create_cursors, ordered_sinks};
 
 /// Upper bound on the time a completion waits to be batched with others.
@@ -90,8 +88,8 @@ const DEDUP_FACTOR: usize = 10;
 
 /// Handle to the relay's tasks. Dropping it starts a graceful shutdown in the background.
 pub(crate) struct Relay {
-    settings: Settings,
-    is_mongos: bool,
+    pub(crate) settings: Settings,
+    database: DatabaseRef,
     pub(crate) leases: Leases,
     pub(crate) dispatchers: Dispatchers,
     pub(crate) registry: Arc<RegistryCache>,
@@ -126,19 +124,19 @@ pub(super) enum Task {
 pub struct ShutdownReport {
     /// Rows that a sink had not acknowledged yet. The sink may have received them.
     pub in_flight: usize,
-    /// Rows whose outcome was not yet written to MongoDB. Their messages may be sent again.
+    /// Rows whose outcome was not yet written to the outbox. Their messages may be sent again.
     pub unwritten: usize,
 }
 
 impl Relay {
     /// Starts the relay. It delivers nothing until an outbox is [attached](Self::attach).
     pub(crate) fn start(
-        database: &Database,
+        database: &DatabaseRef,
         settings: &Settings,
         membership: Membership,
         workers: Workers,
         registry: Arc<RegistryCache>,
-        is_mongos: bool,
+        guard: RelayGuard,
     ) -> Self {
         let Workers {
             workers,
@@ -185,10 +183,11 @@ impl Relay {
             dispatchers: dispatchers.clone(),
             shutdown_timeout: settings.shutdown_timeout,
         };
-        let finished = tokio::spawn(supervisor.run()).map(Result::unwrap_or_default);
+        let supervise = supervisor.run().inspect(move |_| drop(guard));
+        let finished = tokio::spawn(supervise).map(Result::unwrap_or_default);
         Self {
             settings: settings.clone(),
-            is_mongos,
+            database: database.clone(),
             leases: membership.leases,
             dispatchers,
             registry,
@@ -207,7 +206,10 @@ impl Relay {
     /// Starts delivering the rows of these outboxes, in the lanes assigned to this instance.
     ///
     /// If there is no outbox yet, joins the groups of all sinks in anticipation of the first one.
-    pub(crate) fn attach(&self, components: Vec<(Store, Arc<Routes>)>) -> Vec<Arc<AttachedOutbox>> {
+    pub(crate) fn attach(
+        &self,
+        components: Vec<(StoreRef, Arc<Routes>)>,
+    ) -> Vec<Arc<AttachedOutbox>> {
         let total = self.dispatchers.list().len() + components.len();
         let (mut outboxes, mut subscribers) = (Vec::new(), Vec::new());
         for (store, routes) in components {
@@ -231,14 +233,15 @@ impl Relay {
             let sinks = sinks.filter(|sink| !sink.routes.is_empty()).map(Arc::new);
             let sinks: Vec<Arc<SinkHandle>> = sinks.collect();
             let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
-            if self.is_mongos {
-                // Every poll reads a delivered row again until it is marked.
-                linger = linger.min(sharding::POLL_INTERVAL / 2);
-                let errors = self.errors.clone();
-                if !sinks.is_empty() {
-                    self.spawn_cancellable(sharding::monitor(store.clone(), sinks.clone(), errors));
-                }
+            if let NewRows::Poll { max, .. } = self.database.new_rows() {
+                // A poll may read a delivered row again until it is marked.
+                linger = linger.min(max / 2);
             }
+            if self.database.is_sharded() && !sinks.is_empty() {
+                let errors = self.errors.clone();
+                self.spawn_cancellable(sharding::monitor(store.clone(), sinks.clone(), errors));
+            }
+            self.spawn_cancellable(retention::run(store.clone(), self.settings.interval));
             let completer = Completer {
                 store: store.clone(),
                 routes: routes.clone(),
@@ -304,6 +307,7 @@ impl Relay {
                 sink: sink.map(|sink| sink.worker.name.clone()),
                 batch_size: self.settings.batch,
                 start_lane: 0,
+                is_interrupted: false,
             }))
         };
         let shared_pump = (!dispatcher.sinks.is_empty()).then(|| new_pump(&dispatcher, None));
@@ -337,18 +341,16 @@ impl Relay {
     ///
     /// With `all_outboxes`, an insert into an unattached outbox notifies `discovery`.
     ///
-    /// Behind `mongos`, starts [frequent polls](sharding::poll_new_rows) instead.
-    pub(crate) fn start_listener(
-        &self,
-        database: &Database,
-        discovery: &Arc<Notify>,
-        all_outboxes: bool,
-    ) {
-        if self.is_mongos {
-            return self.spawn_cancellable(sharding::poll_new_rows(self.dispatchers.clone()));
-        }
+    /// If the database has no change stream, makes the pumps poll frequently instead.
+    pub(crate) fn start_listener(&self, discovery: &Arc<Notify>, all_outboxes: bool) {
+        let source = match self.database.new_rows() {
+            NewRows::Stream(source) => source,
+            NewRows::Poll { min, max } => {
+                return self.dispatchers.start_polling(PollRange { min, max });
+            }
+        };
         let listener = ChangeListener {
-            database: database.clone(),
+            source,
             dispatchers: self.dispatchers.clone(),
             assigned: self.leases.assigned(),
             discovery: discovery.clone(),
@@ -426,6 +428,17 @@ pub(crate) struct Dispatchers {
 struct Inner {
     dispatchers: Vec<Arc<Dispatcher>>,
     is_listening: bool,
+    polling: Option<PollRange>,
+}
+
+impl Inner {
+    fn update_polling(&self) {
+        let Some(range) = self.polling else { return };
+        let range = range.shared_by(self.dispatchers.len());
+        for dispatcher in &self.dispatchers {
+            dispatcher.timer.polling.send_replace(Some(range));
+        }
+    }
 }
 
 impl Dispatchers {
@@ -435,6 +448,14 @@ impl Dispatchers {
             dispatcher.in_flight.open_listener();
         }
         inner.dispatchers.push(dispatcher.clone());
+        inner.update_polling();
+    }
+
+    /// Enables fast polls, also in outboxes attached later.
+    fn start_polling(&self, range: PollRange) {
+        let mut inner = lock(&self.inner);
+        inner.polling = Some(range);
+        inner.update_polling();
     }
 
     pub(crate) fn list(&self) -> Vec<Arc<Dispatcher>> {

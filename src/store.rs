@@ -1,234 +1,135 @@
-//! MongoDB storage. Only this module and its submodules know the stored document formats.
+//! The storage interface. Only this module and its submodules know the stored formats.
+//!
+//! A [`Database`] holds outboxes and the metadata that relays share. A [`Store`] is one outbox.
+//! Every implementation returns rows as raw BSON documents, in the shape that [`state`] describes.
 
-pub(crate) mod access;
 #[cfg(feature = "sidecar")]
 pub(crate) mod audit_log;
-pub(crate) mod backfill;
 pub(crate) mod backlog;
-mod cancel;
 pub(crate) mod change_stream;
+#[cfg(feature = "sidecar")]
+pub(crate) mod check;
 mod codec;
+#[cfg(feature = "sidecar")]
+mod connect;
 pub(crate) mod cursors;
+mod database;
 mod discover;
+pub(crate) mod feed;
 #[cfg(feature = "sidecar")]
 pub(crate) mod inspect;
-pub(crate) mod keys;
 pub(crate) mod members;
-mod migrate;
+pub(crate) mod metadata;
+pub(crate) mod mongo;
 pub(crate) mod registry;
-pub(crate) mod schema_check;
-pub(crate) mod sequenced;
-pub(crate) mod server;
-pub(crate) mod sharding;
 pub(crate) mod state;
 pub(crate) mod stats;
 
-use std::{
-    sync::{Arc, Mutex, atomic::AtomicBool},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 use backon::{BackoffBuilder, ExponentialBuilder};
-use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
-use futures::TryStreamExt;
-use mongodb::{
-    ClientSession, Collection, Cursor, Database,
-    error::Error as DriverError,
-    options::{
-        AggregateOptions, CollectionOptions, FindOptions, Hint, ReadConcern, ReadPreference,
-        ReturnDocument, SelectionCriteria, UpdateModifications, WriteConcern,
-    },
-    raw_batch_cursor::{RawBatch, RawBatchCursor},
-};
-use serde::de::DeserializeOwned;
-use tokio::sync::OnceCell;
+use bson::{Bson, DateTime, RawDocument, RawDocumentBuf};
+#[cfg(feature = "sidecar")]
+use futures::stream::BoxStream;
 
+#[cfg(feature = "sidecar")]
+use crate::model::row::Date;
 use crate::{
-    error::{Error, Result, code},
+    error::Result,
     model::{
-        clock::millis,
-        lane::LANES,
-        lock::lock,
+        backlog_limit::BacklogLimit,
+        retention::Retention,
         route::RouteId,
-        row::{Row, RowId},
+        row::{Row, RowId, Sequence},
+        settings::Settings,
         sink::Order,
-        transition::{PARKED, Transition},
+        transition::Transition,
     },
-    telemetry::log::LogThrottle,
 };
-use state::{RowUpdate, StoredId};
+#[cfg(feature = "sidecar")]
+use backlog::LaneBacklog;
+use backlog::{BacklogStats, RowFilter};
+#[cfg(feature = "sidecar")]
+use check::Drift;
+use cursors::CursorStore;
+use feed::{InsertFeed, Position};
+#[cfg(feature = "sidecar")]
+use inspect::{FailureStats, Filter, RowMatch, RowSummary, UnreadableReport};
 
+#[cfg(test)]
+pub(crate) use crate::model::transition::REGISTRY_MAX_AGE;
 #[cfg(feature = "sidecar")]
 pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
+#[cfg(feature = "micro")]
+pub(crate) use codec::decode;
 pub(crate) use codec::{
-    Malformed, decode, encode, encode_with_digest, id as encode_id, read_row_id as row_id,
+    Malformed, encode, encode_with_digest, id as encode_id, ids as encode_ids,
+    read_row_id as row_id, read_sequence,
 };
 #[cfg(feature = "sidecar")]
-pub(crate) use discover::{
-    Candidate, SkipReason, discover, is_row, other_databases, undeclared_outboxes,
+pub(crate) use connect::{
+    ConnectError, ConnectOptions, Purpose, connect, describe_error, url_kind, validate_url,
 };
-pub use migrate::init;
-#[cfg(test)]
-pub(crate) use state::REGISTRY_MAX_AGE;
+pub(crate) use database::{Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions};
+#[cfg(feature = "sidecar")]
+pub(crate) use discover::{Candidate, SkipReason, discover, is_row, undeclared_outboxes};
+pub use mongo::init;
 pub(crate) use state::{
-    Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, is_scheduled, sanitize_error,
+    Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
 };
-
-/// The client-side timeout of one request. `maxTimeMS` is unsuitable because it accumulates over
-/// the life of a cursor, and would abort a long drain.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum number of rows that a lookup returns for a subsequent update.
 const BATCH_SIZE: i64 = 1000;
 
-/// `BadValue`, which the server returns if a hinted index does not exist.
-const BAD_HINT: i32 = 2;
+/// The retention of a new outbox, unless one is configured.
+const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
 
-const OUTBOX_PATTERN: &str = "._outbox$";
+pub(crate) type StoreRef = Arc<dyn Store>;
 
-#[derive(Clone)]
-pub(crate) struct Store {
-    database: Database,
-    rows: Collection<RawDocumentBuf>,
-    /// The same collection as `rows`, for change streams. May use a separate connection pool.
-    stream_rows: Collection<Document>,
-    require_digest: bool,
-    /// How far ahead `pending` may be in a row that counts as backlog.
-    horizon: Duration,
-    /// Detected before the first row update.
-    is_mongos: Arc<OnceCell<bool>>,
-    /// Set for good once the outbox is seen with an unsupported shard key.
-    has_ambiguous_ids: Arc<AtomicBool>,
-    log_throttle: Arc<Mutex<LogThrottle>>,
-    /// Lets tests delay or duplicate updates.
-    #[cfg(test)]
-    interceptor: Option<Interceptor>,
-}
+pub(crate) type RowPredicate<'a> = dyn Fn(&RawDocument) -> bool + Sync + 'a;
 
-#[cfg(test)]
-pub(crate) type Interceptor =
-    Arc<dyn Fn(RowUpdate) -> futures::future::BoxFuture<'static, RowUpdate> + Send + Sync>;
-
-impl Store {
-    pub(crate) fn new(database: &Database, collection: &str) -> Self {
-        // Override the connection string's read preference: a secondary may lack recent writes.
-        let options = CollectionOptions::builder().selection_criteria(primary());
-        Self {
-            database: database.clone(),
-            rows: database.collection_with_options(collection, options.build()),
-            stream_rows: database.collection(collection),
-            require_digest: false,
-            horizon: backlog::MIN_HORIZON,
-            is_mongos: Arc::default(),
-            has_ambiguous_ids: Arc::default(),
-            log_throttle: Arc::default(),
-            #[cfg(test)]
-            interceptor: None,
-        }
-    }
-
-    /// Counts rows as backlog while they are reserved for their writer, however long `gap` is.
-    pub(crate) fn with_gap(mut self, gap: Duration) -> Self {
-        self.horizon = backlog::MIN_HORIZON.saturating_add(gap);
-        self
-    }
-
-    #[cfg(test)]
-    pub(crate) fn with_interceptor(mut self, interceptor: Interceptor) -> Self {
-        self.interceptor = Some(interceptor);
-        self
-    }
-
-    /// Opens change streams through `database`, so that their long polls use its connection pool.
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn with_stream_database(mut self, database: &Database) -> Self {
-        self.stream_rows = database.collection(self.collection());
-        self
-    }
-
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn require_digest(mut self, require_digest: bool) -> Self {
-        self.require_digest = require_digest;
-        self
-    }
-
-    pub(crate) fn decode(&self, raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed> {
-        let row = decode(raw)?;
-        let problem = match state::parse_remaining(raw) {
-            _ if self.require_digest && codec::lacks_digest(raw) => {
-                "digest is missing, but `integrity = true` requires one"
-            }
-            Ok(remaining) => return Ok((row, remaining)),
-            Err(problem) => problem,
-        };
-        Err(Malformed {
-            id: row.id.to_string(),
-            problem: problem.into(),
-            is_toa_managed: false,
-            #[cfg(feature = "sidecar")]
-            is_altered: false,
-        })
-    }
-
+/// One outbox.
+///
+/// Reads return only committed rows, and a write is durable once it returns. Times are Unix
+/// milliseconds by the server's clock. Any future may be dropped before it completes.
+#[async_trait]
+pub(crate) trait Store: Send + Sync {
     /// Returns `<database>.<collection>`, for errors and logs.
-    pub(crate) fn name(&self) -> String {
-        self.rows.namespace().to_string()
-    }
+    fn name(&self) -> String;
 
-    pub(crate) fn collection(&self) -> &str {
-        self.rows.name()
-    }
+    /// Returns the name under which the registry knows the outbox.
+    fn collection(&self) -> &str;
 
-    pub(crate) async fn insert(
-        &self,
-        session: &mut ClientSession,
-        row: &RawDocumentBuf,
-    ) -> Result<()> {
-        let result = self.rows.insert_one(row).session(session).await;
-        let result = result.map_err(|error| self.error("inserting a row", error));
-        result.map(drop)
-    }
+    /// Decodes a row that this store returned, and verifies its digest.
+    fn decode(&self, raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed>;
 
-    pub(crate) async fn find_by_id(
-        &self,
-        session: &mut ClientSession,
-        id: &RowId,
-    ) -> Result<Option<RawDocumentBuf>> {
-        let query = self.rows.find_one(doc! { "_id": codec::id(id) });
-        let result = query.session(session).await;
-        result.map_err(|error| self.error("reading a row", error))
-    }
+    /// Returns `true` if the outbox exists and has a row in any state.
+    async fn has_rows(&self) -> Result<bool>;
 
-    /// Returns the rows in `lanes` that have no `deliveries` and are due by the server's clock,
-    /// unsorted. `until`, in Unix milliseconds, additionally caps their `pending` time.
+    /// Returns the rows in `lanes` that have no `deliveries` and are due, in any order. `until`
+    /// additionally caps their `pending` time.
     ///
-    /// `$$NOW` is fixed for the life of the cursor, so rows that become due while it is read are
-    /// left to the next poll.
-    pub(crate) async fn find_due(
+    /// The cursor must end even while rows keep arriving. Each batch must be read no earlier than
+    /// the request for the batch before it.
+    async fn find_due(
         &self,
         lanes: &[u8],
         until: Option<i64>,
         batch_size: u32,
-    ) -> Result<BatchCursor> {
-        let until = match until {
-            Some(until) => doc! { "$min": [server_now(), until] },
-            None => server_now(),
-        };
-        let filter = doc! {
-            "published": false,
-            "deliveries": null,
-            "lane": lane_filter(lanes),
-            "$expr": { "$lte": ["$pending", until] },
-        };
-        self.find(filter, Some(migrate::DUE_INDEX), batch_size)
-            .await
+    ) -> Result<Box<dyn RowCursor>>;
+
+    /// Like [`find_due`](Self::find_due), but may omit the rows that were inserted before the
+    /// previous call. A caller that does not process every row must call `find_due` next.
+    async fn find_recent(&self, lanes: &[u8], batch_size: u32) -> Result<Box<dyn RowCursor>> {
+        self.find_due(lanes, None, batch_size).await
     }
 
     /// Returns the rows in `lanes` with a delivery to `sink`, under one of `labels`, that is due at
-    /// `now` (server time, Unix milliseconds). Deliveries under other labels are not scanned.
+    /// `now`. Deliveries under other labels are not scanned.
     ///
-    /// Omits the deliveries that the sink's `order` schedules by other means; see [`Order::is_due`].
-    pub(crate) async fn find_due_for_sink(
+    /// Omits the deliveries that the sink's `order` schedules itself; see [`Order::is_due`].
+    async fn find_due_for_sink(
         &self,
         sink: &str,
         labels: &[&str],
@@ -236,174 +137,216 @@ impl Store {
         now: i64,
         lanes: &[u8],
         batch_size: u32,
-    ) -> Result<BatchCursor> {
-        let mut delivery = doc! { "sink": sink, "label": { "$in": labels } };
-        // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
-        let others = [None, Some(PARKED)].into_iter();
-        let others = others.filter(|&time| order.is_due(time, now));
-        let others = others.map(|time| doc! { "nextAttemptAt": time });
-        let due = others.chain([doc! { "nextAttemptAt": { "$lte": now } }]);
-        delivery.insert("$or", due.collect::<Vec<_>>());
-        let filter = doc! {
-            "published": false,
-            "lane": lane_filter(lanes),
-            "deliveries": { "$elemMatch": delivery },
-        };
-        self.find(filter, Some(migrate::DELIVERIES_INDEX), batch_size)
-            .await
-    }
+    ) -> Result<Box<dyn RowCursor>>;
 
     /// Returns the scheduled rows that are not routed yet and have no dead letter on `route`.
-    pub(crate) async fn find_scheduled(&self, route: &RouteId) -> Result<BatchCursor> {
-        let filter = state::is_scheduled_for(route);
-        self.find(filter, Some(migrate::DUE_INDEX), BATCH_SIZE as u32)
-            .await
-    }
+    async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>>;
 
     /// Passes the ids of the rows that are due and have no `deliveries` to `each`.
-    pub(crate) async fn list_due(&self, mut each: impl FnMut(RowId) -> Result<()>) -> Result<()> {
-        let filter = doc! {
-            "published": false,
-            "deliveries": null,
-            "lane": { "$gte": 0 },
-            "$expr": { "$lte": ["$pending", server_now()] },
-        };
-        let query = self.rows.find(filter).projection(doc! { "_id": 1 });
-        let query = query.read_concern(ReadConcern::majority()).batch();
-        let mut cursor = timed(&self.rows, "listing due rows", query).await?;
-        while let Some(batch) = self.next_batch(&mut cursor).await? {
-            let mut ids = documents(&batch).filter_map(codec::read_row_id);
-            ids.try_for_each(&mut each)?;
-        }
-        Ok(())
-    }
+    async fn list_due(&self, each: &mut (dyn FnMut(RowId) -> Result<()> + Send)) -> Result<()>;
 
-    async fn has_rows(&self) -> Result<bool> {
-        let query = self.rows.find_one(doc! {}).projection(doc! { "_id": 1 });
-        Ok(timed(&self.rows, "reading a row", query).await?.is_some())
-    }
-
-    pub(crate) async fn next_batch(&self, cursor: &mut BatchCursor) -> Result<Option<RawBatch>> {
-        timed(&self.rows, "fetching more due rows", cursor.try_next()).await
-    }
-
-    async fn find(
-        &self,
-        filter: Document,
-        index: Option<&str>,
-        batch_size: u32,
-    ) -> Result<BatchCursor> {
-        let query = with_hint(index, |hint| {
-            if let (Some(index), None) = (index, &hint) {
-                lock(&self.log_throttle).log(index, |count| {
-                    let collection = self.name();
-                    tracing::warn!(
-                        collection,
-                        index,
-                        count,
-                        "index is missing, polling without it; run `toa-outbox init`"
-                    );
-                });
-            }
-            let options = FindOptions::builder().hint(hint).build();
-            let rows = self.rows.find(filter.clone()).with_options(options);
-            let rows = rows.batch_size(batch_size);
-            rows.read_concern(ReadConcern::majority()).batch()
-        });
-        timed(&self.rows, "querying due rows", query).await
-    }
-
-    async fn aggregate(
-        &self,
-        stages: &[Document],
-        index: &str,
-        options: AggregateOptions,
-    ) -> Result<Cursor<RawDocumentBuf>, DriverError> {
-        with_hint(Some(index), |hint| {
-            let mut options = options.clone();
-            options.hint = hint;
-            let rows = self.rows.aggregate(stages.to_vec()).with_options(options);
-            rows.with_type::<RawDocumentBuf>()
-        })
-        .await
-    }
-
-    /// Returns a batch of rows that are outstanding on `route`, and `true` if there may be more.
-    /// Rows without `deliveries` are included only if the route `is_registered`, and they are not
-    /// scheduled for later.
-    pub(crate) async fn find_outstanding<T>(
+    /// Returns a batch of rows that are outstanding on `route`, each with the result of `test`, and
+    /// `true` if there may be more. Rows without `deliveries` are included only if the route
+    /// `is_registered`, and they are not scheduled for later.
+    async fn find_outstanding(
         &self,
         route: &RouteId,
         is_registered: bool,
-        extract: impl Fn(&RawDocument) -> T,
-    ) -> Result<(Vec<(RowId, T)>, bool)> {
-        let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
-        // Two queries rather than an `$or`, because each has its own index.
-        let explicit = doc! { "published": false, "deliveries": { "$elemMatch": delivery } };
-        let implicit = doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
-        let implicit = state::exclude_early(implicit);
-        let (mut matches, mut has_more) = (Vec::new(), false);
-        for filter in [Some(explicit), is_registered.then_some(implicit)] {
-            let Some(filter) = filter else { continue };
-            let filter = codec::exclude_toa_managed(filter);
-            let query = self.rows.find(filter).limit(BATCH_SIZE);
-            let to_entry = |row: RawDocumentBuf| Some((codec::read_row_id(&row)?, extract(&row)));
-            let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
-            let rows = timed(&self.rows, "querying outstanding rows", query).await?;
-            has_more |= rows.len() as i64 >= BATCH_SIZE;
-            matches.extend(rows.into_iter().flatten());
-        }
-        Ok((matches, has_more))
-    }
+        test: &RowPredicate<'_>,
+    ) -> Result<(Vec<(RowId, bool)>, bool)>;
 
-    pub(crate) async fn dead_ids_before(
-        &self,
-        sink: &str,
-        before: bson::DateTime,
-    ) -> Result<Vec<Bson>> {
-        let expired = doc! { "sink": sink, "at": { "$lt": before } };
-        self.find_ids(doc! { "dead": { "$elemMatch": expired } })
-            .await
-    }
+    /// Returns a batch of ids of rows with a dead letter for `sink` that is older than `before`.
+    async fn dead_ids_before(&self, sink: &str, before: DateTime) -> Result<Vec<Bson>>;
 
     /// Returns a batch of ids of rows that list `route` in `deliveries`.
-    pub(crate) async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<Bson>> {
-        let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
-        self.find_ids(doc! { "published": false, "deliveries": { "$elemMatch": delivery } })
-            .await
-    }
+    async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<Bson>>;
 
-    async fn find_ids(&self, filter: Document) -> Result<Vec<Bson>> {
-        let query = self.rows.find(codec::exclude_toa_managed(filter));
-        let query = query.limit(BATCH_SIZE).projection(doc! { "_id": 1 });
-        let rows = fetch_all(&self.rows, "querying row ids", query).await?;
-        Ok(rows.iter().filter_map(|row| codec::raw_id(row)).collect())
-    }
-
-    /// Applies a transition with majority write concern, and returns the number of matched rows.
-    pub(crate) async fn apply(
+    /// Returns up to `limit` numbered rows of `keys` that are new, or outstanding for `sink` under
+    /// one of `labels`, sorted by key and sequence number. Replays do not count as outstanding.
+    ///
+    /// Must read one snapshot. An ordinary read could return a row without its predecessor, if that
+    /// is committed or routed behind the position of the scan.
+    async fn find_sequenced(
         &self,
-        ids: &[impl StoredId],
-        transition: &Transition<'_>,
-    ) -> Result<u64> {
-        self.ensure_unique_ids().await?;
-        let update = RowUpdate::new(ids, transition);
-        #[cfg(test)]
-        let update = match &self.interceptor {
-            Some(interceptor) => interceptor(update).await,
-            None => update,
-        };
-        let request = self
-            .rows
-            .update_many(update.filter, update.update)
-            .hint(Hint::Keys(doc! { "_id": 1 }))
-            .write_concern(WriteConcern::majority());
-        let result = timed(&self.rows, "updating delivery state", request).await?;
-        Ok(result.matched_count)
+        sink: &str,
+        labels: &[&str],
+        keys: &[Arc<str>],
+        limit: u32,
+    ) -> Result<Box<dyn RowCursor>>;
+
+    /// Returns the first row and the lane of some keys after `after` that have a delivery to `sink`
+    /// under one of `labels`, sorted by key. Returns nothing if there are no more keys.
+    async fn scan_keys(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        after: &str,
+    ) -> Result<Vec<(Sequence, Option<u8>)>>;
+
+    /// Applies a transition atomically to each row, and returns the number of rows that met its
+    /// precondition. `ids` may be empty.
+    async fn apply(&self, ids: &[Bson], transition: &Transition<'_>) -> Result<u64>;
+
+    /// Deletes a batch of finished rows whose retention is over, unless the server does that
+    /// itself. Returns `true` if there may be more.
+    async fn delete_expired(&self) -> Result<bool> {
+        Ok(false)
     }
 
-    fn error(&self, operation: &'static str, error: DriverError) -> Error {
-        Error::store(operation, self.name(), error)
+    /// Summarizes up to `max` rows of one class.
+    async fn backlog_stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats>;
+
+    /// Counts the dead letters of `sink` in up to `max` rows.
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64>;
+
+    /// Measures unpublished and dead-lettered rows in the unit of `limit`, stopping at the limit.
+    async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64>;
+
+    /// Follows the rows that are inserted from now on, each in the state it was inserted in.
+    async fn watch(&self) -> Result<Box<dyn InsertFeed>>;
+
+    /// Returns a position at or after that of every row committed so far.
+    async fn position(&self) -> Result<Position>;
+
+    /// Returns the cursor of a sink with commit or audit order. Sends no request.
+    fn cursor(&self, sink: &str) -> Arc<dyn CursorStore>;
+
+    /// Fails if the user lacks a privilege that `role` needs on the outbox, which may not exist.
+    async fn check_access(&self, role: RelayRole) -> Result<()>;
+
+    /// Fails if the outbox is sharded in a way that the relay does not support. `ordered_sink` is
+    /// one of its sinks with commit or audit order. Call this only if [`Database::is_sharded`].
+    async fn check_sharding(&self, _ordered_sink: Option<&str>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Prepares the outbox at startup. With `auto_migrate`, creates it and any missing indexes, and
+    /// applies the retention if one is set. Safe to run concurrently. Missing privileges are logged
+    /// as a warning rather than returned.
+    async fn ensure_schema(&self, settings: &Settings) -> Result<()>;
+
+    /// Prepares the key counters for the writer of an ordered outbox. Runs before
+    /// [`ensure_schema`](Self::ensure_schema), so the outbox may not exist yet.
+    async fn ensure_keys(&self, settings: &Settings) -> Result<()>;
+
+    /// Creates the outbox with its complete schema. Idempotent. Fails if its name is taken by
+    /// something that is not an outbox.
+    #[cfg(feature = "sidecar")]
+    async fn init(&self, options: InitOptions) -> Result<()>;
+
+    /// Shards the outbox and, if `with_keys`, its key counters. Otherwise like
+    /// [`check_sharding`](Self::check_sharding).
+    #[cfg(feature = "sidecar")]
+    async fn shard(&self, _ordered_sink: Option<&str>, _with_keys: bool) -> Result<()> {
+        Ok(())
+    }
+
+    /// Compares the outbox with what [`init`](Self::init) creates. A `retention` of `None` accepts
+    /// the current one.
+    #[cfg(feature = "sidecar")]
+    async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>>;
+
+    /// Returns the id of the row of one class that a poll finds first in each lane.
+    #[cfg(feature = "sidecar")]
+    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<Bson>>;
+
+    /// Returns the total size of up to `max` rows of one class.
+    #[cfg(feature = "sidecar")]
+    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64>;
+
+    /// Counts unpublished rows by lane, scanning up to `max` rows of each class.
+    #[cfg(feature = "sidecar")]
+    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog>;
+
+    /// Returns the rows with these ids, which may have any BSON type.
+    #[cfg(feature = "sidecar")]
+    async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>>;
+
+    /// Like [`find_by_ids`](Self::find_by_ids), but need not read the payloads.
+    #[cfg(feature = "sidecar")]
+    async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
+        let rows = self.find_by_ids(ids).await?;
+        Ok(rows.iter().map(|row| RowSummary::from_raw(row)).collect())
+    }
+
+    /// Groups the failures in up to `max_rows` dead-lettered and `max_rows` outstanding rows.
+    #[cfg(feature = "sidecar")]
+    async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>>;
+
+    /// Returns the latest `publishedAt`, or `None` if no index can find it.
+    #[cfg(feature = "sidecar")]
+    async fn last_published_at(&self) -> Result<Option<DateTime>>;
+
+    /// Counts undeliverable rows and collects examples. With `has_validator`, it need not look for
+    /// rows that the schema rejects.
+    #[cfg(feature = "sidecar")]
+    async fn scan_unreadable(&self, has_validator: bool) -> Result<UnreadableReport>;
+
+    /// Returns the id of a row that has no `notBefore`, but is due too late to count as backlog.
+    /// Such rows exist only where writers set `pending`.
+    #[cfg(feature = "sidecar")]
+    async fn find_postdated(&self) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// Returns up to 20 routes that rows list but that are not in `known`, with their row counts.
+    #[cfg(feature = "sidecar")]
+    async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>>;
+
+    /// Returns the rows that match `filter`, as streams that are each sorted by
+    /// [`Filter::sort_key`]. `routes` are those of the outbox, with their registration times.
+    #[cfg(feature = "sidecar")]
+    async fn query<'a>(
+        &'a self,
+        component: &str,
+        filter: &Filter,
+        routes: &[(RouteId, Date)],
+    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>>;
+
+    /// Returns `true` if [`query`](Self::query) leaves rows unexamined because `filter` is bounded.
+    #[cfg(feature = "sidecar")]
+    async fn exceeds_window(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<bool>;
+}
+
+impl dyn Store {
+    /// Makes `route` due now in those of `rows` where it is outstanding without `nextAttemptAt`.
+    pub(crate) async fn schedule(&self, rows: &[RowId], route: &RouteId) -> Result<()> {
+        let transition = Transition::Schedule(route);
+        self.apply(&encode_ids(rows), &transition).await.map(drop)
+    }
+}
+
+#[cfg(feature = "sidecar")]
+#[derive(Clone, Copy)]
+pub(crate) struct InitOptions {
+    /// `None` keeps the current retention, or uses the default for a new outbox.
+    pub(crate) retention: Option<Retention>,
+    /// Whether to create the key counters too.
+    pub(crate) ordered: bool,
+}
+
+/// The result of a query, read in batches.
+#[async_trait]
+pub(crate) trait RowCursor: Send {
+    /// Returns `None` after the last batch. Not cancel safe.
+    async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>>;
+}
+
+/// Rows in the buffer that they were read into.
+pub(crate) trait RowBatch: Send + Sync {
+    fn documents(&self) -> Box<dyn Iterator<Item = &RawDocument> + Send + '_>;
+
+    /// Returns the size in bytes.
+    fn size(&self) -> usize;
+}
+
+impl RowBatch for Vec<RawDocumentBuf> {
+    fn documents(&self) -> Box<dyn Iterator<Item = &RawDocument> + Send + '_> {
+        Box::new(self.iter().map(|row| &**row))
+    }
+
+    fn size(&self) -> usize {
+        self.iter().map(|row| row.as_bytes().len()).sum()
     }
 }
 
@@ -416,99 +359,4 @@ pub(crate) fn retry_delays() -> impl Iterator<Item = Duration> {
         .without_max_times()
         .with_jitter()
         .build()
-}
-
-pub(crate) type BatchCursor = RawBatchCursor;
-
-pub(crate) fn documents(batch: &RawBatch) -> impl Iterator<Item = &RawDocument> {
-    let slices = batch.doc_slices().into_iter().flatten();
-    slices.filter_map(|raw| raw.ok()?.as_document())
-}
-
-/// Returns an expression for the server's time in Unix milliseconds.
-fn server_now() -> Document {
-    doc! { "$toLong": "$$NOW" }
-}
-
-/// Matches `lanes`, as one range if it contains all of them. With `$in`, every lane's seek passes
-/// over the index keys of recently published rows, which the server retains for some minutes.
-fn lane_filter(lanes: &[u8]) -> Document {
-    if lanes.len() == usize::from(LANES) {
-        doc! { "$gte": 0, "$lt": i32::from(LANES) }
-    } else {
-        doc! { "$in": lanes.iter().map(|&lane| i32::from(lane)).collect::<Vec<_>>() }
-    }
-}
-
-pub(crate) fn primary() -> SelectionCriteria {
-    SelectionCriteria::ReadPreference(ReadPreference::Primary)
-}
-
-fn majority_collection(database: &Database, name: &str) -> Collection<Document> {
-    let options = CollectionOptions::builder()
-        .selection_criteria(primary())
-        .write_concern(WriteConcern::majority());
-    database.collection_with_options(name, options.build())
-}
-
-async fn upsert(
-    collection: &Collection<Document>,
-    operation: &'static str,
-    filter: Document,
-    update: impl Into<UpdateModifications>,
-) -> Result<Option<Document>> {
-    let update = update.into();
-    let attempt = || {
-        let request = collection
-            .find_one_and_update(filter.clone(), update.clone())
-            .upsert(true)
-            .return_document(ReturnDocument::After);
-        timed(collection, operation, request)
-    };
-    match attempt().await {
-        // A concurrent upsert inserted the document first.
-        Err(error) if error.is_duplicate() => attempt().await,
-        result => result,
-    }
-}
-
-/// Runs a query with a hint for the named index, or without one if that index does not exist.
-async fn with_hint<T, Fut: IntoFuture<Output = Result<T, DriverError>>>(
-    index: Option<&str>,
-    query: impl Fn(Option<Hint>) -> Fut,
-) -> Result<T, DriverError> {
-    match query(index.map(|name| Hint::Name(name.into()))).await {
-        Err(error) if code(&error) == Some(BAD_HINT) => query(None).await,
-        result => result,
-    }
-}
-
-async fn fetch_all<T: DeserializeOwned>(
-    collection: &Collection<impl Send + Sync>,
-    operation: &'static str,
-    request: impl IntoFuture<Output = Result<Cursor<T>, DriverError>>,
-) -> Result<Vec<T>> {
-    let query = async { request.await?.try_collect().await };
-    timed(collection, operation, query).await
-}
-
-async fn timed<T>(
-    collection: &Collection<impl Send + Sync>,
-    operation: &'static str,
-    request: impl IntoFuture<Output = Result<T, DriverError>>,
-) -> Result<T> {
-    timed_with(REQUEST_TIMEOUT, collection, operation, request).await
-}
-
-async fn timed_with<T>(
-    timeout: Duration,
-    collection: &Collection<impl Send + Sync>,
-    operation: &'static str,
-    request: impl IntoFuture<Output = Result<T, DriverError>>,
-) -> Result<T> {
-    let result = tokio::time::timeout(timeout, request).await;
-    let timeout_error = || DriverError::custom(format!("timed out after {}s", timeout.as_secs()));
-    result
-        .unwrap_or_else(|_| Err(timeout_error()))
-        .map_err(|error| Error::store(operation, collection.namespace().to_string(), error))
 }

@@ -5,45 +5,25 @@ mod collections;
 mod file;
 mod server;
 
+pub(crate) use crate::store::check::{Finding, Level};
 pub(crate) use collections::quick_check;
-
-use mongodb::Database;
-use serde::Serialize;
 
 use super::{OutboxHandle, Outboxes, Topology, load_registry, sinks::sink_statuses};
 use crate::{
     error::{Error, Result},
     store::{
-        SkipReason,
+        DatabaseRef, SkipReason,
         members::{COLLECTION, snapshot::MembershipSnapshot},
         registry::RegistrySnapshot,
     },
 };
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Level {
-    Ok,
-    Warning,
-    Error,
-}
-
-#[derive(Debug, Serialize)]
-pub(crate) struct Finding {
-    pub(crate) level: Level,
-    pub(crate) subject: String,
-    pub(crate) message: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) remedy: Option<String>,
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct Findings(pub(crate) Vec<Finding>);
 
 /// The inputs of the checks. Parts that could not be loaded are empty.
 struct CheckContext<'a> {
-    database: &'a Database,
-    is_mongos: bool,
+    database: &'a DatabaseRef,
     topology: &'a Topology<'a>,
     collections: Vec<OutboxHandle>,
     membership: Option<MembershipSnapshot>,
@@ -52,21 +32,19 @@ struct CheckContext<'a> {
 
 /// Runs all checks. A non-empty `only` restricts them to the named components.
 pub(crate) async fn check(
-    database: &Database,
+    database: &DatabaseRef,
     topology: &Topology<'_>,
     only: &[String],
 ) -> Result<Findings> {
     let mut findings = Findings::default();
     let mut ctx = CheckContext {
         database,
-        is_mongos: false,
         topology,
         collections: Vec::new(),
         membership: None,
         registry: RegistrySnapshot::default(),
     };
-    if let Some(server) = findings.check_server(database).await {
-        ctx.is_mongos = server.is_mongos();
+    if findings.check_server(database).await {
         let outboxes = Outboxes::find(database, topology, only).await;
         let is_complete = outboxes.is_ok() && only.is_empty();
         ctx.collections = findings.check_discovery(database, outboxes)?;
@@ -117,7 +95,7 @@ impl Findings {
     /// Reports skipped collections and discovery errors, and returns the outboxes to check.
     fn check_discovery(
         &mut self,
-        database: &Database,
+        database: &DatabaseRef,
         result: Result<Outboxes>,
     ) -> Result<Vec<OutboxHandle>> {
         let outboxes = match result {
@@ -152,13 +130,13 @@ impl Findings {
 
     fn ok_or_report<T>(
         &mut self,
-        database: &Database,
+        database: &DatabaseRef,
         collection: &str,
         result: Result<T>,
     ) -> Option<T> {
         let name = format!("{}.{collection}", database.name());
         if let Err(error) = &result {
-            let remedy = "grant the `find` privilege on this collection";
+            let remedy = database.wording().grant_read;
             self.error(&name, error.to_string(), remedy);
         }
         result.ok()

@@ -7,7 +7,6 @@ use std::{
 };
 
 use bson::Bson;
-use mongodb::Database;
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +23,7 @@ use crate::{
     model::{route::RouteId, settings::mask_uris, sink::Order, transition::Transition},
     routing::routes::Routes,
     store::{
-        DeadDelivery, RegisteredRoutes, Store,
+        DatabaseRef, DeadDelivery, RegisteredRoutes, StoreRef,
         inspect::{Filter, RouteState, RowMatch, RowSummary, StateFilter, id_candidates},
         members::snapshot::MembershipSnapshot,
         registry::{Registry, RegistrySnapshot},
@@ -74,7 +73,7 @@ pub(crate) enum SkipReason {
 
 /// A row and the steps for its selected deliveries.
 struct PlanItem<'a> {
-    store: &'a Store,
+    store: &'a StoreRef,
     id: String,
     /// The name of a named event.
     name: Option<String>,
@@ -129,7 +128,7 @@ pub(crate) struct Outcomes {
 /// and a replayed row cannot match the query a second time.
 pub(crate) struct Plan<'a> {
     operation: Operation,
-    database: &'a Database,
+    database: &'a DatabaseRef,
     registry: RegistrySnapshot,
     items: Vec<PlanItem<'a>>,
     pub(crate) summary: Summary,
@@ -141,7 +140,7 @@ impl<'a> Plan<'a> {
     /// selects the deliveries that wait in that sink's stream.
     pub(crate) async fn new(
         operation: Operation,
-        database: &'a Database,
+        database: &'a DatabaseRef,
         collections: &'a [OutboxHandle],
         mut filter: Filter,
     ) -> Result<Self> {

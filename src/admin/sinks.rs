@@ -7,7 +7,6 @@ use std::{collections::BTreeSet, sync::Arc, time::Instant};
 use bson::{Bson, DateTime};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream, try_join};
-use mongodb::Database;
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -25,9 +24,8 @@ use crate::{
     },
     relay::completer,
     store::{
-        Store,
+        DatabaseRef, StoreOptions, StoreRef,
         backlog::{BacklogStats, OldestRow, RowFilter},
-        cursors::Watermark,
         inspect::RouteState,
         members::snapshot::MembershipSnapshot,
         registry::{
@@ -146,7 +144,7 @@ async fn outbox_sinks(
 }
 
 /// Counts the rows outstanding for `sink`, including new rows unless the sink was removed.
-async fn sink_backlog(store: &Store, sink: &SinkRecord) -> Result<BacklogStats> {
+async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStats> {
     let mut outstanding = store
         .backlog_stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT)
         .await?;
@@ -300,7 +298,7 @@ impl OrphanedLabel {
 fn unknown_sink_hint(
     name: &str,
     snapshot: &RegistrySnapshot,
-    database: &Database,
+    database: &DatabaseRef,
 ) -> Option<String> {
     let names = snapshot.sink_names();
     if names.contains(name) {
@@ -316,7 +314,7 @@ fn unknown_sink_hint(
 pub(crate) fn require_sink(
     name: &str,
     snapshot: &RegistrySnapshot,
-    database: &Database,
+    database: &DatabaseRef,
 ) -> Result<()> {
     let expected = unknown_sink_hint(name, snapshot, database);
     expected.map_or(Ok(()), |expected| Err(invalid_arg("sink", name, expected)))
@@ -325,7 +323,7 @@ pub(crate) fn require_sink(
 /// Pauses a sink on all instances. Returns the pause in effect and whether this call created it;
 /// an existing pause is left unchanged.
 pub(crate) async fn pause(
-    database: &Database,
+    database: &DatabaseRef,
     name: &str,
     reason: &str,
 ) -> Result<(Pause, bool), AdminError> {
@@ -369,7 +367,12 @@ pub(crate) async fn resume(
         registry,
         sinks: snapshot
             .sinks_named(name)
-            .map(|sink| (Store::new(database, &sink.collection), sink.clone()))
+            .map(|sink| {
+                (
+                    database.store(&sink.collection, StoreOptions::default()),
+                    sink.clone(),
+                )
+            })
             .collect(),
         pause,
         name,
@@ -407,7 +410,7 @@ pub(crate) async fn resume(
 
 struct Resumption<'a> {
     registry: Registry,
-    sinks: Vec<(Store, SinkRecord)>,
+    sinks: Vec<(StoreRef, SinkRecord)>,
     pause: Pause,
     name: &'a str,
     stop: &'a CancellationToken,
@@ -626,7 +629,7 @@ pub(crate) async fn remove(
         if routes.is_empty() {
             continue;
         }
-        let store = Store::new(database, &sink.collection);
+        let store = database.store(&sink.collection, StoreOptions::default());
         let after = remaining.without(&sink.source(), &routes);
         let is_kept = |route| after.registration(&sink.collection, route).is_some();
         let outstanding = if sink.is_declared() && routes.iter().all(is_kept) {
@@ -689,7 +692,7 @@ pub(crate) async fn remove(
         registry.remove(sink, routes).await?;
     }
     for (sink, routes) in &targets {
-        let store = &Store::new(database, &sink.collection);
+        let store = &database.store(&sink.collection, StoreOptions::default());
         for route in routes {
             while completer::release_route(store, route, &registry)
                 .await?
@@ -704,7 +707,7 @@ pub(crate) async fn remove(
     if !args.force {
         registry.reset_sink(name).await?;
         if !selectors.is_empty() && args.events.is_none() {
-            Watermark::delete(database, name).await?;
+            database.delete_watermark(name).await?;
         }
     }
     Ok(reports)

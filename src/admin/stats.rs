@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use mongodb::Database;
 use serde::Serialize;
 
 use super::Date;
@@ -12,7 +11,7 @@ use crate::{
         row::now_millis,
         stats::{Counts, MINUTE_MS, WINDOW_MINUTES, minute_of},
     },
-    store::stats::{SinkMinute, StatsStore},
+    store::{DatabaseRef, stats::SinkMinute},
 };
 
 #[derive(Debug, Serialize)]
@@ -31,9 +30,9 @@ pub(crate) struct SinkStats {
 }
 
 impl LastHour {
-    pub(crate) async fn load(database: &Database) -> Result<Self> {
+    pub(crate) async fn load(database: &DatabaseRef) -> Result<Self> {
         let since = window_start(now_millis());
-        let stored = StatsStore::new(database).read(since).await?;
+        let stored = database.read_stats(since).await?;
         Ok(Self::new(since, stored))
     }
 

@@ -1,4 +1,4 @@
-//! Streams rows as they are committed. Uses its own change stream and does not affect delivery.
+//! Streams rows as they are committed. Does not affect delivery.
 
 use bson::Bson;
 use serde::Serialize;
@@ -10,16 +10,16 @@ use crate::{
     model::extended_json,
     routing::component::Component,
     store::{
-        change_stream::{Collections, InsertStream},
-        decode,
+        DatabaseRef, StoreOptions,
+        feed::{Collections, InsertFeed},
         inspect::RowSummary,
         is_row,
     },
 };
 
 pub(crate) struct RowTail {
-    stream: InsertStream,
-    database: String,
+    stream: Box<dyn InsertFeed>,
+    database: DatabaseRef,
     components: Vec<Component>,
     with_state: bool,
 }
@@ -56,8 +56,8 @@ impl RowTail {
             Collections::Only(names.collect())
         };
         Ok(Self {
-            stream: InsertStream::open_all(database, &collections, with_state).await?,
-            database: database.name().to_owned(),
+            stream: database.tail(&collections, with_state).await?,
+            database: database.clone(),
             components,
             with_state,
         })
@@ -68,9 +68,7 @@ impl RowTail {
         let Some(inserted) = self.stream.next().await? else {
             return Ok(None);
         };
-        let (Some(collection), Some(raw)) = (inserted.collection(), inserted.row()) else {
-            return Ok(None);
-        };
+        let (database, collection, raw) = (&self.database, &*inserted.collection, &*inserted.row);
         let declared = self
             .components
             .iter()
@@ -78,11 +76,17 @@ impl RowTail {
         // For an outbox created after the stream opened, derive the component from its name.
         let component = match declared {
             Some(declared) => declared.id(),
-            None if is_row(raw) => Component::from_outbox(&self.database, collection)
-                .map_or_else(|| collection.to_owned(), |component| component.id()),
+            None if is_row(raw) => {
+                Component::from_outbox(database.name(), collection, database.default_outbox())
+                    .map_or_else(|| collection.to_owned(), |component| component.id())
+            }
             None => return Ok(None),
         };
-        let payload = || Bson::try_from(decode(raw).ok()?.event.payload()).ok();
+        let payload = || {
+            let store = database.store(collection, StoreOptions::default());
+            let (row, _) = store.decode(raw).ok()?;
+            Bson::try_from(row.event.payload()).ok()
+        };
         let row = RowSummary::from_raw(raw);
         Ok(Some(CommittedRow {
             id: row.id,

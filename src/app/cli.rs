@@ -55,7 +55,7 @@ enum Command {
     /// none, every current and future outbox in the database. On SIGTERM or SIGINT, waits up to 10s
     /// for in-flight deliveries. A second signal exits immediately.
     #[command(after_help = "Examples:
-  toa-outbox run --mongodb 'mongodb://localhost/tea?replicaSet=rs0' --amqp amqp://localhost
+  toa-outbox run --store 'mongodb://localhost/tea?replicaSet=rs0' --amqp amqp://localhost
   toa-outbox run --config toa-outbox.toml --listen 9464 --log-format json")]
     Run,
     /// Serve the web console without running a relay.
@@ -63,7 +63,7 @@ enum Command {
     /// The console shows the backlog and failures, and can replay deliveries. `run --listen` serves
     /// it too. Actions and remote access require a token; see --console-tokens.
     #[command(after_help = "Example:
-  toa-outbox console --mongodb 'mongodb://localhost/tea?replicaSet=rs0'")]
+  toa-outbox console --store 'mongodb://localhost/tea?replicaSet=rs0'")]
     Console,
     /// Show the effective settings and where each came from.
     ///
@@ -76,7 +76,7 @@ enum Command {
     ///
     /// Suggests remedies, but changes nothing. Exits with 1 on errors, and 0 on warnings alone.
     #[command(after_help = "Example:
-  toa-outbox check --mongodb 'mongodb://localhost/tea?replicaSet=rs0' --amqp amqp://localhost")]
+  toa-outbox check --store 'mongodb://localhost/tea?replicaSet=rs0' --amqp amqp://localhost")]
     Check(Target),
     /// Show the backlog, the running relays, the sinks and why deliveries fail.
     ///

@@ -24,7 +24,6 @@ use axum::{
     response::IntoResponse,
     routing::{get, post},
 };
-use mongodb::Database;
 
 use crate::{
     admin::{
@@ -36,7 +35,7 @@ use crate::{
     },
     app::{config::Config, privacy::Privacy},
     error::Result,
-    store::audit_log::AuditLog,
+    store::{DatabaseRef, audit_log::AuditLog},
 };
 use actions::RunningActions;
 use auth::Authenticator;
@@ -46,7 +45,7 @@ use view::{page_handler, view_routes};
 
 /// State shared by all request handlers.
 pub(crate) struct Console {
-    database: Database,
+    database: DatabaseRef,
     config: Arc<Config>,
     auth: Authenticator,
     /// Must be applied to everything that a page loads from rows, the registry or the audit log.
@@ -62,7 +61,7 @@ pub(crate) struct Console {
 
 impl Console {
     /// Creates a console. Anonymous reads are allowed only if the listen `address` is loopback.
-    pub(crate) fn new(database: &Database, config: Arc<Config>, address: SocketAddr) -> Self {
+    pub(crate) fn new(database: &DatabaseRef, config: Arc<Config>, address: SocketAddr) -> Self {
         let tokens = config.process.console_tokens.clone();
         Self {
             database: database.clone(),

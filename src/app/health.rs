@@ -1,6 +1,6 @@
 //! The `/livez`, `/readyz` and `/metrics` endpoints.
 //!
-//! A broker or MongoDB outage fails only readiness, because a restart would not fix it. Liveness
+//! A broker or database outage fails only readiness, because a restart would not fix it. Liveness
 //! fails when a background task has died, which only a restart can fix.
 
 use std::{
@@ -19,9 +19,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use bson::doc;
 use metrics_exporter_prometheus::PrometheusHandle;
-use mongodb::Database;
 use serde_json::{Map, Value, json};
 use tokio::{net::TcpListener, time::timeout};
 use tokio_util::sync::CancellationToken;
@@ -30,6 +28,7 @@ use crate::{
     app::privacy::Privacy,
     model::{clock::ticker, lane::LANES, lock::lock, sink::IssueScope},
     relay::worker::Worker,
+    store::DatabaseRef,
     telemetry::metrics::process,
 };
 
@@ -52,7 +51,7 @@ const NOT_FOUND_BODY: &str = "\
 toa-outbox
 /         operator console
 /livez    200 unless a background task died and a restart is required
-/readyz   200 if the relay can deliver: MongoDB and the brokers are up, and the sinks are active
+/readyz   200 if the relay can deliver: the database and the brokers are up, and the sinks are active
 /metrics  Prometheus metrics
 ";
 
@@ -63,20 +62,27 @@ pub(crate) struct Health(Arc<HealthState>);
 struct HealthState {
     sinks: Vec<Arc<Worker>>,
     privacy: Privacy,
+    /// The name of the database's check.
+    database_kind: &'static str,
     /// The last ping result. An error holds the start of the outage and the latest cause.
-    mongodb: Mutex<Result<(), (Instant, String)>>,
+    database: Mutex<Result<(), (Instant, String)>>,
     /// Readiness checks that the sidecar reports through the `set_*` methods.
     checks: Mutex<Vec<Check>>,
     dead_task: OnceLock<String>,
 }
 
 impl Health {
-    /// Starts live, but not ready until MongoDB responds and the sinks are ready and active.
-    pub(crate) fn new(sinks: Vec<Arc<Worker>>, privacy: Privacy) -> Self {
+    /// Starts live, but not ready until the server responds and the sinks are ready and active.
+    pub(crate) fn new(
+        sinks: Vec<Arc<Worker>>,
+        privacy: Privacy,
+        database_kind: &'static str,
+    ) -> Self {
         Self(Arc::new(HealthState {
             sinks,
             privacy,
-            mongodb: Mutex::new(Err((Instant::now(), "not checked yet".into()))),
+            database_kind,
+            database: Mutex::new(Err((Instant::now(), "not checked yet".into()))),
             checks: Mutex::new(vec![
                 Check::new(Status::Failed, "sinks", "not active yet"),
                 Check::new(Status::Ok, "lanes", "not assigned yet"),
@@ -86,8 +92,8 @@ impl Health {
     }
 
     /// Records a ping result. Consecutive failures keep the time of the first one.
-    pub(crate) fn set_mongodb(&self, result: Result<(), String>) {
-        let mut state = lock(&self.0.mongodb);
+    pub(crate) fn set_database(&self, result: Result<(), String>) {
+        let mut state = lock(&self.0.database);
         let since = match &*state {
             Err((since, _)) => *since,
             Ok(()) => Instant::now(),
@@ -160,17 +166,17 @@ impl Health {
     fn readiness(&self) -> Vec<Check> {
         let sinks = self.0.sinks.iter();
         let mut checks: Vec<Check> = sinks.map(|it| sink_check(it, self.0.privacy)).collect();
-        checks.push(self.mongodb_check());
+        checks.push(self.database_check());
         checks.extend(lock(&self.0.checks).iter().cloned());
         checks
     }
 
-    fn mongodb_check(&self) -> Check {
-        match &*lock(&self.0.mongodb) {
-            Ok(()) => Check::new(Status::Ok, "mongodb", "reachable"),
+    fn database_check(&self) -> Check {
+        match &*lock(&self.0.database) {
+            Ok(()) => Check::new(Status::Ok, self.0.database_kind, "reachable"),
             Err((since, reason)) => {
                 let message = format!("unreachable for {} s: {reason}", since.elapsed().as_secs());
-                Check::new(Status::Failed, "mongodb", message)
+                Check::new(Status::Failed, self.0.database_kind, message)
             }
         }
     }
@@ -231,16 +237,14 @@ impl Check {
     }
 }
 
-/// Pings the MongoDB primary, which the relay reads from and writes to, until dropped.
-pub(crate) async fn ping_loop(database: &Database, health: &Health) {
+/// Pings the server that the relay reads from and writes to, until dropped.
+pub(crate) async fn ping_loop(database: &DatabaseRef, health: &Health) {
     let mut tick = ticker(PING_INTERVAL);
     loop {
         tick.tick().await;
-        let result = timeout(PING_TIMEOUT, database.run_command(doc! { "ping": 1 })).await;
-        health.set_mongodb(match result {
-            Ok(Ok(_)) => Ok(()),
-            // Use only the kind: the full error includes the raw server reply.
-            Ok(Err(error)) => Err(error.kind.to_string()),
+        let result = timeout(PING_TIMEOUT, database.ping()).await;
+        health.set_database(match result {
+            Ok(result) => result,
             Err(_) => Err(format!("ping timed out after {} s", PING_TIMEOUT.as_secs())),
         });
     }

@@ -3,8 +3,6 @@
 //! A sidecar serves the declared outboxes of one database, or discovers all of them. They share a
 //! change stream, and one worker and group per sink. Each has its own dispatcher and completer.
 
-mod preflight;
-
 use std::{
     collections::{HashMap, HashSet},
     mem::{Discriminant, discriminant},
@@ -13,18 +11,18 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
-use mongodb::Database;
 use tokio::{
     sync::Notify,
     time::{sleep, timeout},
 };
 
 use crate::{
+    admin::open_store,
     app::{config::Config, health::Health},
     error::{Error, Result},
     model::lock::lock,
     relay::{
-        Relay, ShutdownReport, Watermarks, create_cursors,
+        Relay, ShutdownReport, create_cursors,
         lease::Membership,
         ordered_sinks,
         registry::{
@@ -39,11 +37,10 @@ use crate::{
         selector::Selector,
     },
     store::{
-        Candidate, SkipReason, Store,
-        access::{self, WriteKind},
+        Candidate, DatabaseRef, RelayRole, SkipReason, StoreRef,
+        cursors::Watermarks,
         discover,
         registry::{RegistrationRequest, Registry, RegistrySnapshot},
-        server::Hello,
         undeclared_outboxes,
     },
     telemetry::{log::LogThrottle, metrics},
@@ -56,19 +53,16 @@ const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Separate connection pools for one database, so that a burst of polls cannot delay a heartbeat.
 pub(crate) struct Connections {
-    pub(crate) rows: Database,
-    pub(crate) membership: Database,
-    /// For the change streams of ordered sinks, one per collection.
-    pub(crate) streams: Database,
+    pub(crate) rows: DatabaseRef,
+    pub(crate) membership: DatabaseRef,
 }
 
 pub(crate) struct Sidecar {
-    database: Database,
-    streams: Database,
-    is_mongos: bool,
+    database: DatabaseRef,
+    role: RelayRole,
     config: Arc<Config>,
     registry: Registry,
-    watermarks: Watermarks,
+    watermarks: Option<Box<dyn Watermarks>>,
     activation: Activation,
     relay: Relay,
     /// Notified when the change stream sees a row in an unknown collection.
@@ -97,20 +91,22 @@ impl Sidecar {
         let settings = &config.settings;
         settings.validate("settings")?;
         let is_discovering = config.components.is_empty();
-        let server = Hello::fetch(database).await?;
-        preflight::check(database, &server, settings).await?;
-        let is_mongos = server.is_mongos();
+        let role = if is_discovering {
+            RelayRole::Discovering
+        } else {
+            RelayRole::Declaring
+        };
+        let guard = database.prepare_relay(settings, role).await?;
         let membership = Membership::new(settings, &connections.membership);
         let registry = Registry::new(database);
         let cache = RegistryCache::open(registry.clone()).await?;
         let mut sidecar = Self {
-            watermarks: Watermarks::default(),
+            watermarks: None,
             activation: Activation::default(),
             unmatched: Mutex::default(),
             database: database.clone(),
-            streams: connections.streams.clone(),
-            relay: Relay::start(database, settings, membership, workers, cache, is_mongos),
-            is_mongos,
+            role,
+            relay: Relay::start(database, settings, membership, workers, cache, guard),
             registry,
             new_outbox: Arc::default(),
             attached: Mutex::default(),
@@ -129,7 +125,7 @@ impl Sidecar {
         } else {
             sidecar
                 .relay
-                .start_listener(database, &sidecar.new_outbox, is_discovering)
+                .start_listener(&sidecar.new_outbox, is_discovering)
         }
         // Also without a metrics endpoint, because the gauges sample the lag for the console.
         sidecar.relay.start_gauges(has_metrics);
@@ -173,7 +169,9 @@ impl Sidecar {
             }
             problems.extend(self.try_attach(self.filter_attachable(outboxes), &[]).await);
             self.report_discovery(&problems);
-            if let Err(error) = self.watermarks.advance().await {
+            if let Some(watermarks) = &self.watermarks
+                && let Err(error) = watermarks.advance().await
+            {
                 problems.push(error.to_string());
             }
             for problem in problems {
@@ -248,11 +246,21 @@ impl Sidecar {
             .collect();
         let snapshot = self.relay.registry.snapshot();
         startup::check_orders(&requests, &snapshot)?;
-        self.watermarks = Watermarks::open(&self.database, self.workers()).await?;
+        let ordered = self
+            .workers()
+            .iter()
+            .filter(|it| it.options.order.is_ordered());
+        let ordered: Vec<_> = ordered.map(|sink| sink.name.clone()).collect();
+        if !ordered.is_empty() {
+            self.watermarks = self.database.open_watermarks(ordered).await?;
+        }
         // Every outbox must be readable, because `start = "now"` is applied only once.
         let outboxes = discover(&self.database, |_| false).await?;
         let components = self.filter_attachable(outboxes.into_iter().collect::<Result<_>>()?);
-        let stores: Vec<Store> = components.iter().map(|it| self.store(it)).collect();
+        let stores: Vec<StoreRef> = components
+            .iter()
+            .map(|it| open_store(&self.database, it))
+            .collect();
         let activation = startup::register(&self.relay.registry, &requests, &stores).await?;
         self.relay.start_registry(requests.clone());
         if components.is_empty() {
@@ -297,7 +305,7 @@ impl Sidecar {
                     self.workers(),
                     settings,
                 ));
-                outboxes.push((self.store(component), Arc::new(routes)));
+                outboxes.push((open_store(&self.database, component), Arc::new(routes)));
             }
         }
         startup::check_orders(&requests, &snapshot)?;
@@ -309,7 +317,7 @@ impl Sidecar {
             let starting = startup::starting_now(&requests, Some(store.collection()), &snapshot);
             create_cursors(store, routes, self.workers(), &starting).await?;
         }
-        let stores: Vec<Store> = outboxes.iter().map(|(store, _)| store.clone()).collect();
+        let stores: Vec<StoreRef> = outboxes.iter().map(|(store, _)| store.clone()).collect();
         let activation = startup::register(&self.relay.registry, &requests, &stores).await?;
         self.relay.start_registry(requests);
         self.attach(outboxes);
@@ -364,7 +372,7 @@ impl Sidecar {
         self.health.set_collections(attached, problems);
     }
 
-    fn attach(&self, prepared: Vec<(Store, Arc<Routes>)>) {
+    fn attach(&self, prepared: Vec<(StoreRef, Arc<Routes>)>) {
         if prepared.is_empty() {
             return;
         }
@@ -377,7 +385,7 @@ impl Sidecar {
     }
 
     /// Warns if two collections map to the same component name.
-    fn warn_duplicates(&self, prepared: &[(Store, Arc<Routes>)]) {
+    fn warn_duplicates(&self, prepared: &[(StoreRef, Arc<Routes>)]) {
         let dispatchers = self.relay.dispatchers.list();
         let names = dispatchers
             .iter()
@@ -423,11 +431,11 @@ impl Sidecar {
         component: &Component,
         snapshot: &RegistrySnapshot,
         starting: &[&str],
-    ) -> Result<Option<(Store, Arc<Routes>)>> {
+    ) -> Result<Option<(StoreRef, Arc<Routes>)>> {
         let Some(routes) = self.routes(component, snapshot)? else {
             return Ok(None);
         };
-        let store = self.store(component);
+        let store = open_store(&self.database, component);
         self.prepare(&store, &routes).await?;
         let sinks: Vec<&str> = self.workers().iter().map(|it| &*it.name).collect();
         self.registry
@@ -436,17 +444,23 @@ impl Sidecar {
         let served = snapshot.served(store.collection(), &routes);
         let mut workers = self.workers().to_vec();
         workers.retain(|it| !routes.for_sink(&it.name).intersection(served).is_empty());
-        let watermarks = &self.watermarks;
-        watermarks
-            .create_cursors(&store, &routes, &workers, starting)
-            .await?;
+        if let Some(watermarks) = &self.watermarks {
+            for sink in ordered_sinks(&routes, &workers) {
+                let start = watermarks
+                    .start(store.collection(), sink, starting.contains(&sink))
+                    .await?;
+                store.cursor(sink).create(start).await?;
+            }
+        } else {
+            create_cursors(&store, &routes, &workers, starting).await?;
+        }
         Ok(Some((store, Arc::new(routes))))
     }
 
     /// Checks access and sharding, and migrates the schema.
-    async fn prepare(&self, store: &Store, routes: &Routes) -> Result<()> {
-        access::check(&self.database, store.collection(), WriteKind::Update).await?;
-        if self.is_mongos {
+    async fn prepare(&self, store: &StoreRef, routes: &Routes) -> Result<()> {
+        store.check_access(self.role).await?;
+        if self.database.is_sharded() {
             let ordered = ordered_sinks(routes, self.workers());
             store.check_sharding(ordered.first().copied()).await?;
         }
@@ -455,12 +469,6 @@ impl Sidecar {
 
     fn workers(&self) -> &[Arc<Worker>] {
         &self.relay.dispatchers.workers
-    }
-
-    fn store(&self, component: &Component) -> Store {
-        Store::new(&self.database, &component.outbox_collection())
-            .with_stream_database(&self.streams)
-            .require_digest(component.integrity)
     }
 
     /// Returns `None`, with a warning, if no local sink matches the component.

@@ -13,7 +13,7 @@ use crate::{
     client::outbox::commit::{Session, TransactionContext, run_transaction, start_session},
     error::{AsStdError, Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     routing::message::Message,
-    store::server::Hello,
+    store::mongo::server::Hello,
 };
 
 const DEFAULT_COLLECTION: &str = "inbox";

@@ -1,13 +1,13 @@
 //! [`Outbox`], the entry point for writing events.
 
-mod backlog;
-mod builder;
+pub(super) mod backlog;
+pub(super) mod builder;
 mod cancel;
 pub(crate) mod commit;
 mod entity;
 mod event;
 mod key;
-mod subscription;
+pub(super) mod subscription;
 mod transaction;
 
 use std::{sync::Arc, time::Duration};
@@ -30,10 +30,12 @@ use crate::{
         worker::Worker,
     },
     routing::{component::Component, redact::Redact, routes::Routes},
-    store::{Store, encode, encode_with_digest, keys::KeyCounters},
+    store::{
+        encode, encode_with_digest,
+        mongo::{MongoStore, keys::KeyCounters},
+    },
     telemetry::trace,
 };
-
 use backlog::BacklogLimiter;
 use key::ordering_key;
 use subscription::SubscriptionHub;
@@ -72,7 +74,7 @@ struct Inner {
     entities: Collection<Document>,
     /// Set after the first attempt to create the entity collection.
     entities_created: OnceCell<()>,
-    store: Store,
+    store: MongoStore,
     counters: KeyCounters,
     /// The longest possible transaction. Read from the server at the first cancellation.
     cancel_margin: OnceCell<Duration>,
@@ -141,8 +143,8 @@ impl Outbox {
     /// `transaction`, it does not check again before the commit.
     ///
     /// In an [ordered](Component::ordered) outbox, concurrent transactions on one key conflict.
-    /// Retry the transaction if the source of an [`Error::Store`] has the label
-    /// `TransientTransactionError`.
+    /// Retry the transaction if the source of an [`Error::Store`], downcast to
+    /// [`mongodb::error::Error`], has the label `TransientTransactionError`.
     ///
     /// # Errors
     ///
@@ -248,18 +250,12 @@ impl Outbox {
     /// standalone server, and [`Error::Store`] if the change stream cannot be opened.
     pub async fn subscribe(&self, pattern: &str) -> Result<Subscription> {
         let inner = &self.inner;
-        let invalid = |expected: &str| Error::setting("pattern", "subscribe", pattern, expected);
-        if let Some(problem) = inner.component.pattern_error(pattern) {
-            return Err(invalid(&problem));
-        }
-        if inner.routes.list.is_empty() {
-            return Err(invalid("this outbox routes no events to any sink"));
-        }
-        let Mode::Relayed(relay, _) = &inner.mode else {
+        subscription::check_pattern(&inner.component, &inner.routes, pattern)?;
+        let Mode::Relayed(relay, outbox) = &inner.mode else {
             let reason = "has no change streams, which subscriptions need";
             return Err(Error::standalone(&inner.database, reason));
         };
-        inner.subscriptions.subscribe(inner, pattern, relay).await
+        inner.subscriptions.subscribe(relay, outbox, pattern).await
     }
 
     /// Stops the relay gracefully and reports what it left unfinished.

@@ -51,3 +51,50 @@ pub enum Response {
     /// A timeout, connection error or write concern error. The write may still take effect.
     Failed,
 }
+
+#[cfg(any(feature = "sql", feature = "model-check"))]
+impl GroupState {
+    /// Applies a write to an existing group. Returns `None`, and changes nothing, if the request's
+    /// precondition does not hold.
+    pub fn apply(&mut self, request: &Request) -> Option<()> {
+        match request {
+            Request::Read | Request::Create(_) => return None,
+            Request::Ack { epoch, .. }
+            | Request::Renew { epoch, .. }
+            | Request::Evict { epoch, .. }
+                if *epoch != self.epoch =>
+            {
+                return None;
+            }
+            Request::Join { member, .. } if self.member(&member.id).is_some() => return None,
+            Request::Evict { id, heartbeat, .. } if self.member(id)?.heartbeat != *heartbeat => {
+                return None;
+            }
+            Request::Join { member, nonce } => {
+                self.epoch = self.epoch.successor(nonce.clone());
+                self.members.push(Member {
+                    acked_epoch: Some(self.epoch.clone()),
+                    ..member.clone()
+                });
+            }
+            Request::Heartbeat { id } => self.member_mut(id)?.heartbeat += 1,
+            Request::Ack { id, epoch } => self.member_mut(id)?.acked_epoch = Some(epoch.clone()),
+            Request::Renew {
+                id, routes, nonce, ..
+            } => {
+                self.member_mut(id)?.routes = routes.clone();
+                self.epoch = self.epoch.successor(nonce.clone());
+            }
+            Request::Evict { id, nonce, .. } | Request::Leave { id, nonce } => {
+                self.member(id)?;
+                self.members.retain(|member| member.id != *id);
+                self.epoch = self.epoch.successor(nonce.clone());
+            }
+        }
+        Some(())
+    }
+
+    fn member_mut(&mut self, id: &str) -> Option<&mut Member> {
+        self.members.iter_mut().find(|member| &*member.id == id)
+    }
+}

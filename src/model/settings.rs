@@ -36,9 +36,10 @@ pub(crate) use uri::mask_uris;
 #[derive(Clone, Deserialize)]
 #[serde(default)]
 pub struct Settings {
-    /// MongoDB connection string. Only the sidecar uses it; the library is given a database.
-    /// Set by `TOA_OUTBOX_MONGODB` or `TOA_OUTBOX_MONGODB_FILE`.
-    pub mongodb: Option<String>,
+    /// URL of the database. Only the sidecar uses it; the library is given a connection.
+    /// Set by `TOA_OUTBOX_STORE` or `TOA_OUTBOX_STORE_FILE`, or their aliases `TOA_OUTBOX_MONGODB`
+    /// and `TOA_OUTBOX_MONGODB_FILE`.
+    pub store: Option<String>,
     /// Database name. Only the sidecar uses it. Set by `TOA_OUTBOX_DATABASE`.
     pub database: Option<String>,
     /// AMQP URIs, tried in order. Set by `TOA_OUTBOX_AMQP` (space-separated) or
@@ -129,7 +130,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            mongodb: None,
+            store: None,
             database: None,
             amqp: Vec::new(),
             amqp_file: None,
@@ -159,7 +160,7 @@ impl Default for Settings {
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Settings")
-            .field("mongodb", &self.mongodb.as_ref().map(|_| "…"))
+            .field("store", &self.store.as_ref().map(|_| "…"))
             .field("database", &self.database)
             .field("amqp", &format_args!("{} nodes", self.amqp.len()))
             .field("amqp_file", &self.amqp_file)
@@ -364,5 +365,16 @@ mod tests {
             ("TOA_OUTBOX_AMQP", "amqp://me:secret@mq"),
         ]);
         assert!(!format!("{:?}", settings.unwrap()).contains("secret"));
+    }
+
+    #[test]
+    fn mongodb_is_an_alias_of_store() {
+        let vars = ["TOA_OUTBOX_STORE", "TOA_OUTBOX_MONGODB"].map(|name| (name, "mongodb://db"));
+        for var in vars {
+            assert_eq!(load(&[var]).unwrap().store.unwrap(), "mongodb://db");
+        }
+        let text = load(&vars).unwrap_err().to_string();
+        assert!(text.contains("`TOA_OUTBOX_MONGODB`"), "{text}");
+        assert!(text.contains("TOA_OUTBOX_STORE is also set"), "{text}");
     }
 }

@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     in_flight::{Attempts, InFlight},
     registry::RegistryCache,
+    source::pump::PollRange,
     worker::SinkHandle,
 };
 use crate::{
@@ -43,7 +44,7 @@ use crate::{
     },
     routing::routes::{RouteSet, Routes, matches_name},
     store::{
-        DeliveryUpdate, RegisteredRoutes, Store, documents,
+        DeliveryUpdate, RegisteredRoutes, StoreRef, encode_id, encode_ids,
         registry::{Registry, RegistrySnapshot},
         retry_delays, row_id,
     },
@@ -239,7 +240,7 @@ impl RowOutcome {
 }
 
 pub(crate) struct Completer {
-    pub(super) store: Store,
+    pub(super) store: StoreRef,
     pub(super) routes: Arc<Routes>,
     pub(super) registry: Arc<RegistryCache>,
     pub(super) in_flight: Arc<InFlight>,
@@ -258,8 +259,10 @@ pub(crate) struct PumpTimer {
     pub(super) wakeups: watch::Sender<()>,
     /// The earliest scheduled wakeup.
     pub(super) scheduled: watch::Sender<Option<Instant>>,
-    /// Wakes only the pump for new rows.
-    pub(super) new_rows: tokio::sync::Notify,
+    /// Enables the fast polls of the pump for new rows.
+    pub(super) polling: watch::Sender<Option<PollRange>>,
+    /// Brings the next fast poll forward, if they are enabled.
+    pub(crate) new_rows: tokio::sync::Notify,
 }
 
 impl PumpTimer {
@@ -465,6 +468,7 @@ impl Completer {
         if outcome.routes().is_empty() {
             return Ok(true);
         }
+        let ids = &encode_ids(ids);
         let mut registrations = snapshot.registered_routes(self.store.collection(), &self.routes);
         if outcome.by_writer {
             registrations = registrations.for_writer(|route| self.routes.index_of(route).is_some());
@@ -590,7 +594,7 @@ impl Batch {
 /// outstanding for the sink through another pattern. Label conditions are not evaluated, because
 /// the orphan's declaration may differ from ours.
 pub(crate) async fn expire_route(
-    store: &Store,
+    store: &StoreRef,
     routes: &Routes,
     route: &RouteId,
     snapshot: &RegistrySnapshot,
@@ -615,7 +619,7 @@ pub(crate) async fn expire_route(
         }
     };
     let (rows, mut has_more) = store
-        .find_outstanding(route, is_registered, is_skippable)
+        .find_outstanding(route, is_registered, &is_skippable)
         .await?;
     // A route registered since `registrations` was read may need these rows, so start over.
     let current = registry.load_routes(store.collection()).await?;
@@ -628,7 +632,8 @@ pub(crate) async fn expire_route(
     let (skippable, outstanding): (Vec<_>, Vec<_>) = rows
         .into_iter()
         .partition(|(_, is_skippable)| *is_skippable);
-    let ids = |rows: Vec<(RowId, bool)>| rows.into_iter().map(|(id, _)| id).collect::<Vec<_>>();
+    let ids =
+        |rows: Vec<(RowId, bool)>| rows.iter().map(|(id, _)| encode_id(id)).collect::<Vec<_>>();
     if !skippable.is_empty() {
         let transition = Transition::Complete {
             registry: registrations,
@@ -647,9 +652,9 @@ pub(crate) async fn expire_route(
     // Scheduled rows are routed once they are due, and the route will be gone by then.
     if is_registered && !has_more {
         let mut batches = store.find_scheduled(route).await?;
-        while let Some(batch) = store.next_batch(&mut batches).await? {
-            let rows = documents(&batch).filter(|raw| !is_skippable(raw));
-            let rows: Vec<RowId> = rows.filter_map(row_id).collect();
+        while let Some(batch) = batches.next_batch().await? {
+            let rows = batch.documents().filter(|raw| !is_skippable(raw));
+            let rows: Vec<Bson> = rows.filter_map(row_id).map(|id| encode_id(&id)).collect();
             store
                 .apply(&rows, &Transition::DeadLetterScheduled(route))
                 .await?;
@@ -660,18 +665,18 @@ pub(crate) async fn expire_route(
 
 /// Marks `routes` as skipped in those of `rows` that name no sink yet, and returns their number.
 pub(super) async fn skip_backlog(
-    store: &Store,
+    store: &StoreRef,
     rows: &[RowId],
     routes: &[RouteId],
     registry: &RegisteredRoutes,
 ) -> Result<u64> {
     let transition = Transition::SkipBacklog { routes, registry };
-    store.apply(rows, &transition).await
+    store.apply(&encode_ids(rows), &transition).await
 }
 
 /// Lists the registered routes as outstanding in those of `rows` that are not routed yet.
 pub(super) async fn route_rows(
-    store: &Store,
+    store: &StoreRef,
     rows: &[Bson],
     registry: &RegisteredRoutes,
 ) -> Result<()> {
@@ -685,7 +690,7 @@ pub(super) async fn route_rows(
 /// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no
 /// rows remain or the route was registered again.
 pub(crate) async fn release_route(
-    store: &Store,
+    store: &StoreRef,
     route: &RouteId,
     registry: &Registry,
 ) -> Result<Option<u64>> {
@@ -704,7 +709,7 @@ pub(crate) async fn release_route(
 
 /// Marks the sink's dead letters that are older than `cutoff` as skipped.
 pub(crate) async fn prune_dead(
-    store: &Store,
+    store: &StoreRef,
     sink: &str,
     cutoff: DateTime,
     cause: SkipCause,

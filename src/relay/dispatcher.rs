@@ -30,7 +30,7 @@ use crate::{
     },
     relay::lease::{Lease, Ownership, leased_routes},
     routing::routes::{RouteSet, Routes},
-    store::{Malformed, RemainingRoutes, Store, registry::RegistrySnapshot},
+    store::{Malformed, RemainingRoutes, StoreRef, registry::RegistrySnapshot},
     telemetry::log::LogThrottle,
 };
 
@@ -38,7 +38,7 @@ use crate::{
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Dispatcher {
-    pub(crate) store: Store,
+    pub(crate) store: StoreRef,
     pub(crate) routes: Arc<Routes>,
     pub(crate) lanes: Ownership,
     pub(super) registry: Arc<RegistryCache>,

@@ -15,7 +15,6 @@ use std::{
 };
 
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use mongodb::Database;
 use rand::seq::IndexedRandom;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -30,7 +29,7 @@ use crate::{
         sink::Order,
     },
     routing::routes::{RouteSet, Routes},
-    store::members::COLLECTION,
+    store::DatabaseRef,
     telemetry::log::TaskErrors,
 };
 use member::{GroupMember, Shared};
@@ -103,7 +102,7 @@ fn process_name() -> String {
 
 impl Membership {
     /// Creates a membership that joins a sink's group once an outbox serves a route to that sink.
-    pub(crate) fn new(settings: &Settings, database: &Database) -> Self {
+    pub(crate) fn new(settings: &Settings, database: &DatabaseRef) -> Self {
         let (subscriptions, subscription_rx) = watch::channel(Subscriptions::default());
         let (assigned, assigned_rx) = watch::channel(());
         let (groups, group_rx) = mpsc::unbounded_channel();
@@ -111,7 +110,7 @@ impl Membership {
         let (leave, errors) = (CancellationToken::new(), TaskErrors::default());
         let shared = Shared {
             instance: format!("{}-{:016x}", process_name(), rand::random::<u64>()),
-            collection: database.collection(COLLECTION),
+            database: database.clone(),
             heartbeat: settings.heartbeat,
             subscriptions: subscription_rx,
             assigned,

@@ -29,7 +29,7 @@ use crate::{
     },
     routing::routes::Routes,
     store::{
-        Store,
+        StoreRef,
         registry::{
             ISSUE_TTL, PROPAGATION_DELAY, Registration, RegistrationRequest, Registry,
             RegistrySnapshot, SinkRecord,
@@ -133,7 +133,12 @@ impl RegistryCache {
 
     /// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
     /// Does nothing if the route is served again.
-    async fn expire_route(&self, store: &Store, local: &Routes, route: &RouteId) -> Result<bool> {
+    async fn expire_route(
+        &self,
+        store: &StoreRef,
+        local: &Routes,
+        route: &RouteId,
+    ) -> Result<bool> {
         let (collection, snapshot) = (store.collection(), self.refresh().await?);
         let mut removals = snapshot
             .sinks_for(collection)

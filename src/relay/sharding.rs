@@ -1,40 +1,19 @@
-//! Tasks that the relay runs only behind `mongos`.
+//! Monitors the outboxes of a sharded cluster.
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Dispatchers, worker::SinkHandle};
+use super::worker::SinkHandle;
 use crate::{
     error::Error,
     model::{clock::ticker, sink::IssueScope},
-    store::Store,
+    store::StoreRef,
     telemetry::log::{LogThrottle, TaskErrors},
 };
 
-/// The time between polls for new rows.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Limits an instance with many outboxes to 100 such polls per second.
-const MIN_INTERVAL_PER_OUTBOX: Duration = Duration::from_millis(10);
-
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Polls for new rows often enough to replace the change listener.
-///
-/// `mongos` returns a change only once every shard has reported a later cluster time. A quiet shard
-/// therefore delays a change stream by seconds, and one that is down stops it.
-pub(super) async fn poll_new_rows(dispatchers: Dispatchers) {
-    loop {
-        let outboxes = dispatchers.list();
-        for outbox in &outboxes {
-            outbox.timer.new_rows.notify_one();
-        }
-        let count = u32::try_from(outboxes.len()).unwrap_or(u32::MAX);
-        tokio::time::sleep(POLL_INTERVAL.max(MIN_INTERVAL_PER_OUTBOX * count)).await;
-    }
-}
-
 /// Repeats the startup check of an outbox's sharding, which can change while the relay runs.
-pub(super) async fn monitor(store: Store, sinks: Vec<Arc<SinkHandle>>, errors: TaskErrors) {
+pub(super) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, errors: TaskErrors) {
     let ordered = sinks.iter().find(|it| it.worker.options.order.is_ordered());
     let ordered = ordered.map(|sink| &*sink.worker.name);
     let task = format!("check sharding of {}", store.name());

@@ -9,16 +9,16 @@ use std::{
     time::Duration,
 };
 
+use bson::oid::ObjectId;
 use futures::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
-use mongodb::Database;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    error::{Result, UNAUTHORIZED},
+    error::Result,
     model::{
         clock::millis,
         lock::lock,
@@ -27,7 +27,7 @@ use crate::{
     },
     routing::message::Message,
     sink::Outcome,
-    store::stats::StatsStore,
+    store::{DatabaseRef, stats::SinkMinute},
     telemetry::log::LogThrottle,
 };
 
@@ -106,17 +106,20 @@ fn lag_millis(message: &Message, now: i64) -> i64 {
 /// Writes the counters of a [`StatsCollector`] to the database.
 pub(crate) struct StatsWriter {
     collector: StatsCollector,
-    store: StatsStore,
-    has_ttl_index: bool,
+    database: DatabaseRef,
+    /// Distinguishes the documents of this writer, so that it is the only one to update them.
+    instance: ObjectId,
+    is_prepared: bool,
     log_throttle: LogThrottle,
 }
 
 impl StatsWriter {
-    pub(crate) fn new(database: &Database, collector: StatsCollector) -> Self {
+    pub(crate) fn new(database: &DatabaseRef, collector: StatsCollector) -> Self {
         Self {
             collector,
-            store: StatsStore::new(database),
-            has_ttl_index: false,
+            database: database.clone(),
+            instance: ObjectId::new(),
+            is_prepared: false,
             log_throttle: LogThrottle::default(),
         }
     }
@@ -146,7 +149,7 @@ impl StatsWriter {
     async fn flush(&mut self) {
         match self.write_changes().await {
             Ok(()) => {}
-            Err(error) if error.has_code(UNAUTHORIZED) => {
+            Err(error) if error.is_unauthorized() => {
                 self.log_throttle.log("unauthorized", |count| {
                     tracing::warn!(
                         count,
@@ -163,11 +166,16 @@ impl StatsWriter {
     async fn write_changes(&mut self) -> Result<()> {
         for (key, counts) in self.collector.unwritten() {
             // Never write documents that would not expire.
-            if !self.has_ttl_index {
-                self.store.create_ttl_index().await?;
-                self.has_ttl_index = true;
+            if !self.is_prepared {
+                self.database.prepare_stats().await?;
+                self.is_prepared = true;
             }
-            self.store.write(&key.1, key.0, counts).await?;
+            let entry = SinkMinute {
+                sink: key.1.to_string(),
+                minute: key.0,
+                counts,
+            };
+            self.database.write_stats(self.instance, &entry).await?;
             self.collector.mark_written(&key, counts);
         }
         Ok(())

@@ -244,8 +244,19 @@ impl Component {
     }
 
     /// Infers an undeclared component from its outbox collection. Both `shop_orders_outbox` and
-    /// `orders_outbox` in the database `shop` give `shop.orders`.
-    pub(crate) fn from_outbox(database: &str, collection: &str) -> Option<Self> {
+    /// `orders_outbox` in the database `shop` give `shop.orders`. Its `default_outbox`, such as
+    /// `outbox`, gives `shop.outbox`.
+    pub(crate) fn from_outbox(
+        database: &str,
+        collection: &str,
+        default_outbox: Option<&str>,
+    ) -> Option<Self> {
+        if default_outbox == Some(collection) {
+            return Some(Self {
+                origin: Origin::Discovered,
+                ..Self::new(database, collection).outbox(collection)
+            });
+        }
         let entities = collection.strip_suffix("_outbox")?;
         let parts = entities.split_once('_');
         let parts = parts.filter(|(namespace, name)| !namespace.is_empty() && !name.is_empty());
@@ -570,7 +581,7 @@ mod tests {
     #[cfg(feature = "sidecar")]
     #[test]
     fn component_is_inferred_from_outbox_name() {
-        let id = |collection| Component::from_outbox("tea", collection).map(|pots| pots.id());
+        let id = |collection| Component::from_outbox("tea", collection, None).map(|pots| pots.id());
         assert_eq!(id("tea_pots_outbox").as_deref(), Some("tea.pots"));
         assert_eq!(id("tea_big_pots_outbox").as_deref(), Some("tea.big_pots"));
         assert_eq!(id("pots_outbox").as_deref(), Some("tea.pots"));
@@ -675,7 +686,7 @@ mod tests {
     fn entity_fields_are_part_of_the_digest() {
         let fields = EntityFields::new("id", "VERSION", "DELETED");
         let digest = |component: &Component| component.broker_routes(None).unwrap().digest();
-        let discovered = Component::from_outbox("tea", "tea_pots_outbox").unwrap();
+        let discovered = Component::from_outbox("tea", "tea_pots_outbox", None).unwrap();
         for default in [pots(), discovered] {
             let renamed = default.clone().entity_fields(fields.clone());
             assert_ne!(digest(&renamed), digest(&default));

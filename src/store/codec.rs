@@ -5,11 +5,14 @@ use bson::{
     spec::BinarySubtype,
 };
 
-use crate::model::{
-    canonical, extended_json,
-    lane::LANES,
-    raw_event::RawEvent,
-    row::{MAX_KEY_LEN, Row, RowId, Sequence},
+use crate::{
+    error::Result,
+    model::{
+        canonical, extended_json,
+        lane::LANES,
+        raw_event::RawEvent,
+        row::{MAX_KEY_LEN, Row, RowId, Sequence},
+    },
 };
 
 /// A row that cannot be decoded, and therefore cannot be delivered.
@@ -41,6 +44,8 @@ pub(super) fn exclude_toa_managed(mut filter: Document) -> Document {
 }
 
 pub(super) const DIGEST_FIELD: &str = "digest";
+
+pub(super) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
 
 pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     let digest = canonical::digest(&canonical::encode_event(&row.event.decoded())?);
@@ -81,6 +86,10 @@ pub(crate) fn id(id: &RowId) -> Bson {
         RowId::ObjectId(id) => (*id).into(),
         RowId::Text(text) => text.as_str().into(),
     }
+}
+
+pub(crate) fn ids(ids: &[RowId]) -> Vec<Bson> {
+    ids.iter().map(id).collect()
 }
 
 /// Decodes a row, and verifies its digest if it has one.
@@ -192,6 +201,14 @@ fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'static str> 
         number: number.ok_or("seq is not a positive integer")?,
         key: key.ok_or("key is not a string of 1 to 255 bytes")?.into(),
     }))
+}
+
+/// Returns the position of a numbered row, even if it is malformed.
+pub(crate) fn read_sequence(raw: &RawDocument) -> Option<Sequence> {
+    Some(Sequence {
+        key: raw.get_str("key").ok()?.into(),
+        number: get_i64(raw, "seq").unwrap_or(i64::MAX),
+    })
 }
 
 pub(super) fn decode_lane(raw: &RawDocument) -> Option<u8> {

@@ -15,40 +15,224 @@
 //! ```
 
 mod order_loss;
-#[cfg(feature = "sidecar")]
-mod watermark;
 
-use bson::{Bson, DateTime, Document, Timestamp, doc};
-use mongodb::{Collection, options::ReturnDocument};
+use std::{borrow::Cow, time::Duration};
+
+use async_trait::async_trait;
+use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, Timestamp, doc};
 
 use super::{
-    Store, change_stream, codec,
+    codec,
     registry::{self, HealthIssue},
-    sanitize_error, timed, upsert,
+    sanitize_error, state,
 };
 use crate::{
-    error::Result,
-    model::{row::RowId, sink::IssueScope},
+    error::{Error, Result},
+    model::{pause::Pause, route::RouteId, row::RowId, sink::IssueScope},
+    routing::routes::Routes,
 };
 
 pub(crate) use order_loss::OrderLoss;
+/// The cursor of one sink in one outbox, and the rows that it has to deliver.
+///
+/// Those are the new rows without `notBefore`, and the deliveries without `nextAttemptAt`.
+#[async_trait]
+pub(crate) trait CursorStore: Send + Sync {
+    /// Creates the cursor with epoch and version 0, unless it exists. Fails if the user may not
+    /// read the feed.
+    async fn create(&self, start: Start) -> Result<()>;
+
+    /// Increments the epoch, which fences earlier owners. Returns `None` if the cursor is missing.
+    async fn acquire(&self) -> Result<Option<Cursor>>;
+
+    /// Calls [`Cursor::next_version`] and stores the result, provided that the stored cursor has
+    /// the same epoch and a lower version. Returns `false` otherwise.
+    async fn write(&self, cursor: &mut Cursor) -> Result<bool>;
+
+    /// Makes every existing row outstanding for the sink, so that retention cannot delete it, and
+    /// ends the `snapshot` phase. Does nothing in other phases. Rows that are scheduled for later
+    /// stay unrouted.
+    ///
+    /// Each batch must check the phase in its transaction. Once any instance has finished the
+    /// snapshot, a slower one then cannot reopen rows that the sink has received since.
+    async fn snapshot(&self, routes: &Routes) -> Result<()>;
+
+    /// Ends the `snapshot` phase, if any. The backlog is then whatever is outstanding.
+    async fn end_snapshot(&self) -> Result<()>;
+
+    /// Returns the rows after `cursor`, which is past the `snapshot` phase, in delivery order.
+    fn feed<'a>(&'a self, cursor: Cursor, options: FeedOptions<'a>) -> Box<dyn OrderedFeed + 'a>;
+
+    /// Returns those of `rows` that are still outstanding on `routes` without `nextAttemptAt`,
+    /// except for new rows that are scheduled.
+    async fn filter_outstanding(&self, rows: &[RowId], routes: &[RouteId]) -> Result<Vec<RowId>>;
+
+    /// Returns the ids of those of `rows` that are scheduled and not routed yet.
+    async fn filter_scheduled(&self, rows: &[RowId]) -> Result<Vec<Bson>>;
+
+    /// Reads the latest version of a row that the feed has returned; see [`StoredRow::new`].
+    async fn reload(&self, row: &RowId, routes: &[RouteId]) -> Result<StoredRow>;
+
+    /// Returns those of `rows` that an operator has discarded for this sink, with the routes.
+    async fn find_discarded(&self, rows: &[RowId]) -> Result<Vec<(RowId, Vec<RouteId>)>>;
+
+    /// Resets `cursor` to deliver what is outstanding on `routes` in id order, and then stream from
+    /// now. The caller saves it. Returns whether anything is outstanding, or `None` if ownership
+    /// was lost. Called only after [`FeedError::HistoryLost`].
+    async fn restart(&self, _cursor: &mut Cursor, _routes: &[RouteId]) -> Result<Option<bool>> {
+        Ok(None)
+    }
+
+    /// Saves the cursor and pauses the sink in one transaction, so that a loss pauses it exactly
+    /// once. Returns `false` if ownership was lost. Called only after [`restart`](Self::restart).
+    ///
+    /// Replaces an existing pause, because resuming that one must not approve the loss.
+    async fn save_and_pause(&self, _cursor: &mut Cursor, _pause: &Pause) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Advances the cursor to `row` and `token`. Returns `false` if ownership was lost. Safe to
+    /// retry until the next save.
+    async fn save(
+        &self,
+        cursor: &mut Cursor,
+        row: Option<&RowId>,
+        token: Option<&Bson>,
+    ) -> Result<bool> {
+        if let Some(row) = row {
+            (cursor.row, cursor.failure) = (Some(codec::id(row)), None);
+        }
+        if let Some(token) = token {
+            cursor.token = Some(token.clone());
+        }
+        self.write(cursor).await
+    }
+
+    /// Records why `row` blocks the sink, for `status` and later owners. Returns `false` if
+    /// ownership was lost. An unchanged failure is not written again, and returns `true`.
+    async fn record_failure(
+        &self,
+        cursor: &mut Cursor,
+        row: &RowId,
+        count: u32,
+        reason: &str,
+    ) -> Result<bool> {
+        let (row, error) = (codec::id(row), sanitize_error(reason));
+        let previous = cursor.failure.as_ref();
+        let previous = previous.filter(|failure| failure.get("row") == Some(&row));
+        let since = previous.and_then(|failure| failure.get_datetime("since").copied().ok());
+        let since = since.unwrap_or_else(DateTime::now);
+        let failure =
+            doc! { "row": row, "count": i64::from(count), "error": &*error, "since": since };
+        if cursor.failure.as_ref() == Some(&failure) {
+            return Ok(true);
+        }
+        cursor.failure = Some(failure);
+        self.write(cursor).await
+    }
+}
+
+/// Where a new cursor begins.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Start {
+    /// With the existing rows, in the `snapshot` phase.
+    Existing,
+    /// With future commits, in the `stream` phase.
+    Now,
+    /// At a cluster time from [`Watermarks::start`], in the `stream` phase.
+    #[cfg(feature = "sidecar")]
+    At(Timestamp),
+}
+
+/// Gives the ordered sinks of a discovering sidecar commit order from a new outbox's first row.
+///
+/// An outbox is discovered only after it has rows, so a cursor that started then would have to read
+/// them in id order. It starts at an earlier time instead, the sink's watermark.
 #[cfg(feature = "sidecar")]
-pub(crate) use watermark::Watermark;
+#[async_trait]
+pub(crate) trait Watermarks: Send + Sync {
+    /// Returns where the cursor of `sink` begins in a discovered outbox.
+    async fn start(&self, collection: &str, sink: &str, starts_now: bool) -> Result<Start>;
 
-const SAVE_OPERATION: &str = "saving the cursor of an ordered sink";
+    /// Advances the watermarks if that is due. Call this after each discovery round has attached
+    /// its outboxes.
+    async fn advance(&self) -> Result<()>;
+}
 
-#[derive(Clone)]
-pub(crate) struct CursorStore {
-    pub(super) outbox: Store,
-    pub(super) cursors: Collection<Document>,
-    pub(super) sink: String,
+pub(crate) struct FeedOptions<'a> {
+    pub(crate) batch_size: u32,
+    /// How often to look for [passed rows](FeedEntry::passed_rows).
+    pub(crate) interval: Duration,
+    /// The sink's routes in this instance.
+    pub(crate) routes: Vec<RouteId>,
+    /// Returns the sink's other registered routes.
+    pub(crate) remote_routes: &'a (dyn Fn() -> Vec<RouteId> + Sync),
+    /// Returns the estimated server time in Unix milliseconds.
+    pub(crate) now: &'a (dyn Fn() -> i64 + Sync),
+}
+
+/// The rows of an ordered sink. It is read ahead of delivery, so a row that it has returned may
+/// stay outstanding for any length of time.
+#[async_trait]
+pub(crate) trait OrderedFeed: Send {
+    /// Returns the next entry. An idle feed returns one without a row after a short wait.
+    ///
+    /// Not cancel safe. Discard the feed after an error or a cancellation.
+    async fn next(&mut self) -> Result<FeedEntry<'_>, FeedError>;
+}
+
+pub(crate) struct FeedEntry<'a> {
+    /// The cursor enters this phase once it advances past the entry.
+    pub(crate) phase: Phase,
+    /// Never a new row with `notBefore`. May be malformed.
+    pub(crate) row: Option<Cow<'a, RawDocument>>,
+    /// The resume token after this entry, if the feed has positions.
+    pub(crate) token: Option<Bson>,
+    /// Due rows that may be outstanding, but that neither this entry nor a later one returns:
+    /// scheduled rows, malformed rows, and rows for remote routes. The relay hands them to the
+    /// pumps, unless they are finished or still queued.
+    pub(crate) passed_rows: Vec<RowId>,
+}
+
+#[derive(Debug)]
+pub(crate) enum FeedError {
+    /// The feed cannot resume from the cursor's position.
+    HistoryLost(String),
+    Failed(Error),
+}
+
+impl From<Error> for FeedError {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// The current state of a row that an ordered sink is about to retry.
+pub(crate) enum StoredRow {
+    Deleted,
+    /// It was routed before the sink was registered, so its state says nothing about the sink.
+    Unrouted,
+    Published,
+    Unpublished(RawDocumentBuf),
+}
+
+impl StoredRow {
+    /// Classifies the result of a lookup for a sink with these `routes`.
+    pub(super) fn new(raw: Option<RawDocumentBuf>, routes: &[RouteId]) -> Self {
+        match raw {
+            None => Self::Deleted,
+            Some(raw) if !state::was_routed_to(&raw, routes) => Self::Unrouted,
+            Some(raw) if matches!(raw.get_bool("published"), Ok(true)) => Self::Published,
+            Some(raw) => Self::Unpublished(raw),
+        }
+    }
 }
 
 /// The owner's copy of a cursor. Saving it fails once another instance has acquired the cursor.
 #[derive(Clone, Debug)]
 pub(crate) struct Cursor {
-    epoch: i64,
-    version: i64,
+    pub(super) epoch: i64,
+    pub(super) version: i64,
     pub(crate) phase: Phase,
     pub(crate) start: Timestamp,
     pub(crate) max_id: Option<Bson>,
@@ -76,6 +260,16 @@ impl Cursor {
         (self.row, self.token, self.failure) = (None, None, None);
     }
 
+    /// Prepares the cursor for a write.
+    pub(super) fn next_version(&mut self) {
+        if let Some(loss) = &mut self.order_loss
+            && self.phase == Phase::Stream
+        {
+            loss.recovered_at.get_or_insert_with(DateTime::now);
+        }
+        self.version += 1;
+    }
+
     /// Returns how often `row` has failed when sent on its own, including under earlier owners.
     pub(crate) fn failures(&self, row: &RowId) -> u32 {
         let failure = self.failure.as_ref();
@@ -96,7 +290,7 @@ pub(crate) enum Phase {
 }
 
 impl Phase {
-    fn as_str(self) -> &'static str {
+    pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Snapshot => "snapshot",
             Self::Backlog => "backlog",
@@ -114,127 +308,12 @@ impl Phase {
     }
 }
 
-impl CursorStore {
-    pub(crate) fn new(outbox: &Store, sink: &str) -> Self {
-        Self {
-            cursors: super::majority_collection(&outbox.database, registry::COLLECTION),
-            outbox: outbox.clone(),
-            sink: sink.to_owned(),
-        }
-    }
-
-    pub(super) fn id_filter(&self) -> Document {
-        id_filter(self.outbox.collection(), &self.sink)
-    }
-
-    /// Returns the `start` of a stream that returns only future commits.
-    pub(crate) async fn next_start(&self) -> Result<Timestamp> {
-        change_stream::next_operation_time(&self.outbox.database).await
-    }
-
-    /// Creates the cursor unless it exists. The write is majority-acknowledged, so later majority
-    /// reads see every row committed before `start`.
-    pub(crate) async fn create(&self, phase: Phase, start: Timestamp) -> Result<()> {
-        let update = doc! { "$setOnInsert": {
-            "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str(), "start": start,
-        } };
-        let operation = "creating the cursor of an ordered sink";
-        upsert(&self.cursors, operation, self.id_filter(), update).await?;
-        Ok(())
-    }
-
-    /// Takes ownership of the cursor and fences earlier owners. Returns `None` if it is missing.
-    pub(crate) async fn acquire(&self) -> Result<Option<Cursor>> {
-        let request = self
-            .cursors
-            .find_one_and_update(self.id_filter(), doc! { "$inc": { "epoch": 1_i64 } })
-            .return_document(ReturnDocument::After);
-        let operation = "acquiring the cursor of an ordered sink";
-        let document = timed(&self.cursors, operation, request).await?;
-        Ok(document.as_ref().map(parse_cursor))
-    }
-
-    /// Advances the cursor to `row` and `token`. Returns `false` if ownership was lost. Safe to
-    /// retry until the next save.
-    pub(crate) async fn save(
-        &self,
-        cursor: &mut Cursor,
-        row: Option<&RowId>,
-        token: Option<&Bson>,
-    ) -> Result<bool> {
-        if let Some(row) = row {
-            (cursor.row, cursor.failure) = (Some(codec::id(row)), None);
-        }
-        if let Some(token) = token {
-            cursor.token = Some(token.clone());
-        }
-        self.write(cursor).await
-    }
-
-    /// Records why `row` blocks the sink, for `status` and later owners. Returns `false` if
-    /// ownership was lost. An unchanged failure is not written again, and returns `true`.
-    pub(crate) async fn record_failure(
-        &self,
-        cursor: &mut Cursor,
-        row: &RowId,
-        count: u32,
-        reason: &str,
-    ) -> Result<bool> {
-        let (row, error) = (codec::id(row), sanitize_error(reason));
-        let previous = cursor.failure.as_ref();
-        let previous = previous.filter(|failure| failure.get("row") == Some(&row));
-        let since = previous.and_then(|failure| failure.get_datetime("since").copied().ok());
-        let since = since.unwrap_or_else(DateTime::now);
-        let failure =
-            doc! { "row": row, "count": i64::from(count), "error": &*error, "since": since };
-        if cursor.failure.as_ref() == Some(&failure) {
-            return Ok(true);
-        }
-        cursor.failure = Some(failure);
-        self.write(cursor).await
-    }
-
-    async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
-        let (filter, update) = self.next_write(cursor);
-        let request = self.cursors.update_one(filter, update);
-        let result = timed(&self.cursors, SAVE_OPERATION, request).await?;
-        Ok(result.matched_count > 0)
-    }
-
-    /// Returns the filter and update that store the next version of `cursor`.
-    fn next_write(&self, cursor: &mut Cursor) -> (Document, Vec<Document>) {
-        if let Some(loss) = &mut cursor.order_loss
-            && cursor.phase == Phase::Stream
-        {
-            loss.recovered_at.get_or_insert_with(DateTime::now);
-        }
-        cursor.version += 1;
-        let mut filter = self.id_filter();
-        filter.extend(doc! { "epoch": cursor.epoch, "version": { "$lt": cursor.version } });
-        let update = vec![doc! { "$set": {
-            "version": cursor.version,
-            "phase": cursor.phase.as_str(),
-            "start": cursor.start,
-            "maxId": set_or_remove(cursor.max_id.clone()),
-            "row": set_or_remove(cursor.row.clone()),
-            "token": set_or_remove(cursor.token.clone()),
-            "failure": set_or_remove(cursor.failure.clone().map(Bson::from)),
-            "orderLoss": set_or_remove(cursor.order_loss.as_ref().map(|loss| loss.encode().into())),
-            "at": "$$NOW",
-        } }];
-        (filter, update)
-    }
-}
-
-fn set_or_remove(value: Option<Bson>) -> Bson {
-    match value {
-        Some(value) => doc! { "$literal": value }.into(),
-        None => "$$REMOVE".into(),
-    }
-}
-
 pub(super) fn id_filter(collection: &str, sink: &str) -> Document {
-    doc! { "_id": { "cursor": { "collection": collection, "sink": sink } } }
+    doc! { "_id": id(collection, sink) }
+}
+
+pub(super) fn id(collection: &str, sink: &str) -> Document {
+    doc! { "cursor": { "collection": collection, "sink": sink } }
 }
 
 /// Returns the health issues that a cursor records. Returns `None` for other registry documents.
@@ -263,7 +342,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     Some(blocked.into_iter().chain(lost).collect())
 }
 
-fn parse_cursor(document: &Document) -> Cursor {
+pub(super) fn parse_cursor(document: &Document) -> Cursor {
     let get_i64 = |field| document.get_i64(field).unwrap_or(0);
     Cursor {
         epoch: get_i64("epoch"),
@@ -279,4 +358,9 @@ fn parse_cursor(document: &Document) -> Cursor {
         failure: document.get_document("failure").ok().cloned(),
         order_loss: OrderLoss::parse(document),
     }
+}
+
+/// Returns the resume token's `_data` string, which sorts in commit order.
+pub(crate) fn token_position(token: &Bson) -> Option<&str> {
+    token.as_document()?.get_str("_data").ok()
 }

@@ -3,30 +3,23 @@
 
 #[cfg(feature = "sidecar")]
 use bson::RawDocument;
-use bson::{Document, doc};
-use futures::TryStreamExt;
 #[cfg(feature = "sidecar")]
 use futures::{StreamExt, stream};
-use mongodb::{Database, results::CollectionSpecification};
 
 #[cfg(feature = "sidecar")]
-use super::registry::{Registry, RegistrySnapshot};
-use super::{OUTBOX_PATTERN, fetch_all, majority_collection, migrate};
-use crate::error::{Error, Result};
+use super::{
+    DatabaseRef,
+    codec::REQUIRED_FIELDS,
+    registry::{Registry, RegistrySnapshot},
+};
 #[cfg(feature = "sidecar")]
-use crate::routing::component::Component;
-
-/// Documents sampled from each end of a collection, so that one malformed row cannot hide it.
-const SAMPLE_SIZE: i64 = 10;
-
-#[cfg(feature = "sidecar")]
-const CONCURRENCY: usize = 16;
-
-#[cfg(feature = "sidecar")]
-const SYSTEM_DATABASES: [&str; 3] = ["admin", "config", "local"];
+use crate::{
+    error::{Error, Result},
+    routing::component::Component,
+};
 
 #[cfg(feature = "sidecar")]
-const MAX_DATABASES: usize = 100;
+pub(super) const CONCURRENCY: usize = 16;
 
 /// A collection that is named like an outbox.
 #[cfg(feature = "sidecar")]
@@ -39,7 +32,7 @@ pub(crate) struct Candidate {
     pub(crate) sidecar_skip_reason: Option<SkipReason>,
 }
 
-enum Contents {
+pub(crate) enum Contents {
     Rows,
     Empty,
     /// Documents that are not rows. Holds the names of the missing fields.
@@ -120,19 +113,24 @@ impl Candidate {
 /// [`Error::Store`] if the collections cannot be listed, or the registry cannot be read.
 #[cfg(feature = "sidecar")]
 pub(crate) async fn discover(
-    database: &Database,
+    database: &DatabaseRef,
     is_known: impl Fn(&str) -> bool,
 ) -> Result<Vec<Result<Candidate>>> {
-    let mut collections = list_collections(database, outbox_filter()).await?;
-    collections.retain(|collection| !is_known(&collection.name));
-    collections.sort_by(|a, b| a.name.cmp(&b.name));
-    let outboxes = collections.iter().filter_map(|collection| {
-        let component = Component::from_outbox(database.name(), &collection.name)?;
-        Some((component, is_initialized(collection)))
-    });
+    let mut collections = database.list_outboxes().await?;
+    collections.retain(|(name, _)| !is_known(name));
+    collections.sort();
+    let outboxes = collections
+        .into_iter()
+        .filter_map(|(name, is_initialized)| {
+            let component =
+                Component::from_outbox(database.name(), &name, database.default_outbox())?;
+            Some((component, is_initialized))
+        });
     let outboxes: Vec<_> = outboxes.collect();
     let sampled = stream::iter(outboxes).map(async |(component, is_initialized)| {
-        let contents = sample_contents(database, &component.outbox_collection()).await?;
+        let contents = database
+            .sample_contents(&component.outbox_collection())
+            .await?;
         Ok::<_, Error>((component, contents, is_initialized))
     });
     let sampled: Vec<_> = sampled.buffered(CONCURRENCY).collect().await;
@@ -156,7 +154,7 @@ pub(crate) async fn discover(
 /// Returns the names of the outboxes that discovery would relay but that are not `declared`.
 #[cfg(feature = "sidecar")]
 pub(crate) async fn undeclared_outboxes(
-    database: &Database,
+    database: &DatabaseRef,
     declared: &[Component],
 ) -> Result<Vec<String>> {
     let declared: Vec<_> = declared.iter().map(Component::outbox_collection).collect();
@@ -169,87 +167,8 @@ pub(crate) async fn undeclared_outboxes(
         .collect())
 }
 
-/// Returns other databases with a collection named like an outbox. Best effort: ignores errors, and
-/// checks at most [`MAX_DATABASES`].
-#[cfg(feature = "sidecar")]
-pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
-    let names = database.client().list_database_names().await;
-    let mut names = names.unwrap_or_default();
-    names.retain(|name| name != database.name() && !SYSTEM_DATABASES.contains(&name.as_str()));
-    names.truncate(MAX_DATABASES);
-    let sampled = stream::iter(names).map(async |name| {
-        let other = database.client().database(&name);
-        let collections = list_collections(&other, outbox_filter()).await.ok()?;
-        (!collections.is_empty()).then_some(name)
-    });
-    sampled
-        .buffered(CONCURRENCY)
-        .filter_map(async |name| name)
-        .collect()
-        .await
-}
-
-/// Returns the names of all collections that are named like an outbox.
-pub(super) async fn outbox_names(database: &Database) -> Result<Vec<String>> {
-    let collections = list_collections(database, outbox_filter()).await?;
-    Ok(collections.into_iter().map(|it| it.name).collect())
-}
-
-fn outbox_filter() -> Document {
-    doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" }
-}
-
-pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Option<SkipReason>> {
-    let collections = list_collections(database, doc! { "name": name }).await?;
-    match sample_contents(database, name).await? {
-        Contents::Foreign(missing) if !collections.iter().any(is_initialized) => {
-            Ok(Some(SkipReason::Foreign { missing }))
-        }
-        _ => Ok(None),
-    }
-}
-
-async fn list_collections(
-    database: &Database,
-    filter: Document,
-) -> Result<Vec<CollectionSpecification>> {
-    let operation = "listing collections (privilege listCollections)";
-    let to_error = |error| Error::store(operation, database.name(), error);
-    let cursor = database.list_collections().filter(filter).await;
-    let cursor = cursor.map_err(to_error)?;
-    cursor.try_collect().await.map_err(to_error)
-}
-
-fn is_initialized(collection: &CollectionSpecification) -> bool {
-    let validator = collection.options.validator.as_ref();
-    validator.is_some_and(migrate::is_outbox_validator)
-}
-
-async fn sample_contents(database: &Database, name: &str) -> Result<Contents> {
-    let collection = majority_collection(database, name);
-    // Project only the field types, because events can be large.
-    let mut types = doc! { "_id": 0 };
-    for field in migrate::REQUIRED_FIELDS {
-        types.insert(field, doc! { "$type": format!("${field}") });
-    }
-    let mut contents = Contents::Empty;
-    for order in [1, -1] {
-        let sample = collection.find(doc! {}).sort(doc! { "$natural": order });
-        let sample = sample.limit(SAMPLE_SIZE).projection(types.clone());
-        for document in fetch_all(&collection, "sampling documents", sample).await? {
-            let mut missing = migrate::REQUIRED_FIELDS.to_vec();
-            missing.retain(|field| matches!(document.get_str(field), Ok("missing")));
-            if missing.is_empty() {
-                return Ok(Contents::Rows);
-            }
-            contents = Contents::Foreign(missing.join(", "));
-        }
-    }
-    Ok(contents)
-}
-
 #[cfg(feature = "sidecar")]
 pub(crate) fn is_row(document: &RawDocument) -> bool {
-    let mut fields = migrate::REQUIRED_FIELDS.into_iter();
+    let mut fields = REQUIRED_FIELDS.into_iter();
     fields.all(|field| matches!(document.get(field), Ok(Some(_))))
 }

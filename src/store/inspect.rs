@@ -1,26 +1,17 @@
-//! Read-only row queries for the CLI and console.
+//! The filters and results of the row queries of the CLI and console.
 
 mod failures;
 mod ids;
 mod malformed;
 mod merge;
 pub(crate) mod parse;
-mod published;
 mod query;
 
-use bson::{Bson, Document, RawBsonRef, RawDocument, RawDocumentBuf, doc};
-use mongodb::{
-    Cursor,
-    options::{FindOptions, ReadConcern},
-};
+use bson::{RawBsonRef, RawDocument};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use super::{
-    Store, codec, fetch_all,
-    state::{self, RemainingRoutes},
-    timed, with_hint,
-};
+use super::{RemainingRoutes, codec, state};
 use crate::{
     error::Result,
     model::{
@@ -31,9 +22,11 @@ use crate::{
 };
 
 pub(crate) use failures::FailureStats;
-use ids::display_id;
+pub(super) use failures::{MAX_LABELS, MAX_REASONS};
+pub(super) use ids::display_id;
 pub(crate) use ids::id_candidates;
-pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE};
+pub(super) use malformed::SCAN_TIMEOUT;
+pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, UnreadableReport};
 pub(crate) use merge::MergedStream;
 pub(crate) use query::{Filter, RowMatch, SCAN_WINDOW, StateFilter};
 
@@ -77,15 +70,7 @@ pub(crate) enum RouteState<'a> {
 }
 
 /// Where an event stores its key, in order of precedence. Toa names the entity id `id`.
-const EVENT_KEY_PATHS: [&str; 3] = ["key", "state._id", "state.id"];
-
-/// Returns an aggregation expression for the key of the event at the field path `event`.
-pub(super) fn event_key_expr(event: &str) -> Bson {
-    let paths = EVENT_KEY_PATHS.iter();
-    paths.rfold(Bson::Null, |fallback, path| {
-        Bson::from(doc! { "$ifNull": [format!("{event}.{path}"), fallback] })
-    })
-}
+pub(super) const EVENT_KEY_PATHS: [&str; 3] = ["key", "state._id", "state.id"];
 
 /// Returns the displayed value at a dotted path, or `None` if it is missing or null.
 fn display_at(document: &RawDocument, path: &str) -> Option<String> {
@@ -96,12 +81,6 @@ fn display_at(document: &RawDocument, path: &str) -> Option<String> {
         RawBsonRef::Null => None,
         value => Some(codec::display_value(value)),
     }
-}
-
-fn summary_projection() -> Document {
-    let content = ["origin", "state", "trailers", "input", "payload"];
-    let fields = content.map(|field| (format!("event.{field}"), Bson::Int32(0)));
-    fields.into_iter().collect()
 }
 
 impl RowSummary {
@@ -226,35 +205,5 @@ impl RowSummary {
                 at: since,
             });
         }
-    }
-}
-
-impl Store {
-    async fn open_cursor(
-        &self,
-        filter: Document,
-        index: Option<&str>,
-        options: FindOptions,
-    ) -> Result<Cursor<RawDocumentBuf>> {
-        let query = with_hint(index, |hint| {
-            let mut options = options.clone();
-            options.hint = hint;
-            options.read_concern = Some(ReadConcern::majority());
-            self.rows.find(filter.clone()).with_options(options)
-        });
-        timed(&self.rows, "querying rows", query).await
-    }
-
-    pub(crate) async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
-        let query = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
-        let query = query.read_concern(ReadConcern::majority());
-        fetch_all(&self.rows, "reading rows by id", query).await
-    }
-
-    pub(crate) async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
-        let query = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
-        let query = query.projection(summary_projection());
-        let rows = fetch_all(&self.rows, "reading row summaries", query).await?;
-        Ok(rows.iter().map(|row| RowSummary::from_raw(row)).collect())
     }
 }

@@ -5,13 +5,14 @@
 //! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records)
 //! - `{ sink }`: a pause, which applies to all outboxes
 //! - `{ health, instance }`: the [health issues](health) of a sink on one instance
-//! - `{ cursor }` and `{ watermark }`: the [positions](super::cursors) of an ordered sink
+//! - `{ cursor }` and `{ watermark }`: the positions of an ordered sink
 //! - `{ approval, .. }`: an operator's approval
 //!
 //! Every instance polls the registry, and checks it again before it completes rows.
 
 #[cfg(feature = "sidecar")]
 mod admin;
+mod edit;
 mod health;
 mod outboxes;
 mod records;
@@ -19,23 +20,26 @@ mod recovery;
 mod removal;
 mod sink_state;
 mod snapshot;
+#[cfg(test)]
+mod tests;
 
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
-use mongodb::{Collection, Database, error::Error as DriverError, options::ReadConcern};
 
-use super::{cursors, fetch_all, millis, server::Hello, state::REGISTRY_MAX_AGE, timed, upsert};
+use super::{DatabaseRef, cursors};
 use crate::{
     error::{Error, Result},
     model::{
-        clock::BootInstant,
+        clock::{BootInstant, millis},
         pause::Pause,
         route::RouteId,
         row::Date,
         sink::{Order, SinkKind},
+        transition::REGISTRY_MAX_AGE,
     },
 };
+use edit::{EditResult, array, entries_for, remove_entries, set_default};
 
 pub(crate) use health::{HealthIssue, ISSUE_TTL};
 pub(crate) use records::RegistrationId;
@@ -52,8 +56,16 @@ pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// are stale, and updates based on them have finished.
 pub(crate) const PROPAGATION_DELAY: Duration = Duration::from_secs(45);
 
+/// How long a registration may take without postponing its activation. The rest of
+/// [`REGISTRY_MAX_AGE`] exceeds every writer's omit window.
+const MAX_STALL: Duration = REGISTRY_MAX_AGE
+    .checked_div(5)
+    .expect("the divisor is not zero");
+
+const REGISTER_OPERATION: &str = "registering a sink";
+
 /// The fields that a snapshot needs. The rest, such as resume tokens, can be large.
-const FIELDS: [&str; 14] = [
+pub(super) const FIELDS: [&str; 14] = [
     "kind",
     "order",
     "since",
@@ -72,8 +84,7 @@ const FIELDS: [&str; 14] = [
 
 #[derive(Clone)]
 pub(crate) struct Registry {
-    database: Database,
-    sinks: Collection<Document>,
+    database: DatabaseRef,
 }
 
 /// The routes and options that an instance registers for one sink and scope.
@@ -101,6 +112,50 @@ impl RegistrationRequest {
         );
         Error::setting("sink", "builder", &self.id.sink, expected)
     }
+
+    /// Returns the order of the stored `sink` if it conflicts with the requested one.
+    fn conflict(&self, sink: &Document) -> Option<Order> {
+        let has_routes = sink.get_array("routes").is_ok_and(|it| !it.is_empty());
+        let without_cursor = [Order::None, Order::Key].map(Order::name);
+        let registered = match sink.get_str("order") {
+            Ok(name) if without_cursor.contains(&name) => Order::None,
+            _ => Order::Commit,
+        };
+        (has_routes && registered.is_ordered() != self.order.is_ordered()).then_some(registered)
+    }
+
+    /// Adds or renews the routes in the stored `sink`. If that has no routes, it also gets the
+    /// `displaced` ones and is attributed to `creator`.
+    fn apply(
+        &self,
+        sink: &mut Document,
+        displaced: &[RouteId],
+        creator: ObjectId,
+        now: DateTime,
+    ) -> EditResult {
+        let entry = |route: &RouteId, grace: i64, since: DateTime| {
+            let route = route.to_string();
+            Bson::from(doc! { "route": route, "at": now, "grace": grace, "since": since })
+        };
+        sink.insert("kind", self.kind.name());
+        sink.insert("order", self.order.name());
+        let mut entries = Vec::new();
+        if array(sink, "routes")?.is_empty() {
+            sink.insert("since", now);
+            sink.insert("creator", creator);
+            entries.extend(displaced.iter().map(|route| entry(route, 0, now)));
+            remove_entries(sink, "removed", displaced)?;
+        }
+        for route in &self.routes {
+            let previous = entries_for(sink, "routes", route)?;
+            let since = previous.filter_map(|it| get_datetime(it, "since")).min();
+            entries.push(entry(route, millis(self.grace), since.unwrap_or(now)));
+        }
+        remove_entries(sink, "routes", &self.routes)?.extend(entries);
+        remove_entries(sink, "removed", &self.routes)?;
+        set_default(sink, "activeAt", now);
+        Ok(())
+    }
 }
 
 impl RegistrySnapshot {
@@ -125,14 +180,13 @@ impl RegistrySnapshot {
 }
 
 impl Registry {
-    pub(crate) fn new(database: &Database) -> Self {
+    pub(crate) fn new(database: &DatabaseRef) -> Self {
         Self {
             database: database.clone(),
-            sinks: super::majority_collection(database, COLLECTION),
         }
     }
 
-    pub(crate) fn database(&self) -> &Database {
+    pub(crate) fn database(&self) -> &DatabaseRef {
         &self.database
     }
 
@@ -153,78 +207,60 @@ impl Registry {
         request: &RegistrationRequest,
         snapshot: &RegistrySnapshot,
     ) -> Result<bool> {
-        let previous = doc! { "$filter": {
-            "input": { "$ifNull": ["$routes", []] },
-            "as": "existing",
-            "cond": { "$eq": ["$$existing.route", "$$this"] },
-        } };
-        let previous =
-            doc! { "$map": { "input": previous, "as": "existing", "in": "$$existing.since" } };
-        let since = doc! { "$ifNull": [{ "$min": previous }, "$$NOW"] };
-        let grace = millis(request.grace);
-        let entry = doc! { "route": "$$this", "at": "$$NOW", "grace": grace, "since": since };
-        let entries = doc! { "$map": { "input": encode_routes(&request.routes), "in": entry } };
-        let is_new = doc! { "$eq": [{ "$ifNull": ["$routes", []] }, []] };
+        let (id, token) = (request.id.encode(), ObjectId::new());
         let displaced = snapshot.displaced_by(request);
-        let orphan = doc! { "route": "$$this", "at": "$$NOW", "grace": 0_i64, "since": "$$NOW" };
-        let orphans = doc! { "$map": { "input": encode_routes(&displaced), "in": orphan } };
-        let kept = doc! { "$cond": [&is_new, orphans, without("$routes", &request.routes)] };
-        let removed = doc! { "$cond": [
-            &is_new,
-            without("$removed", &[&request.routes[..], &displaced].concat()),
-            without("$removed", &request.routes),
-        ] };
-        let token = ObjectId::new();
-        let delayed = doc! { "$add": ["$$NOW", millis(REGISTRY_MAX_AGE)] };
-        let update = vec![doc! { "$set": {
-            "kind": request.kind.name(),
-            "order": request.order.name(),
-            "since": { "$cond": [&is_new, "$$NOW", "$since"] },
-            "creator": { "$cond": [&is_new, token, "$creator"] },
-            "activeAt": { "$cond": [snapshot.adds_routes(request), delayed, { "$ifNull": ["$activeAt", "$$NOW"] }] },
-            "routes": { "$concatArrays": [kept, entries] },
-            "removed": removed,
-        } }];
-        // With a conflicting order, the filter does not match and the upsert hits a duplicate key.
-        let (operator, conflicting) = if request.order.is_ordered() {
-            ("$nin", Order::None)
-        } else {
-            ("$in", Order::Commit)
-        };
-        let mut filter = request.id.filter();
-        let without_cursor = [Order::None, Order::Key].map(Order::name).to_vec();
-        let is_compatible = doc! { "order": { operator: without_cursor } };
-        filter.insert("$or", [is_compatible, doc! { "routes": [] }]);
-        match upsert(&self.sinks, "registering a sink", filter, update).await {
-            Ok(stored) => Ok(stored.is_some_and(|it| it.get("creator") == Some(&token.into()))),
-            Err(error) if error.is_duplicate() => Err(request.order_error(conflicting)),
-            Err(error) => Err(error),
+        let adds_routes = snapshot.adds_routes(request);
+        let upsert = self.upsert(REGISTER_OPERATION, &id, |sink, now| {
+            if let Some(order) = request.conflict(sink) {
+                return Ok(Err(order));
+            }
+            request.apply(sink, &displaced, token, now)?;
+            if adds_routes {
+                delay_activation(sink, now);
+            }
+            Ok(Ok((sink.get("creator") == Some(&token.into()), now)))
+        });
+        let (is_creator, edited_at) = upsert.await?.map_err(|it| request.order_error(it))?;
+        if adds_routes {
+            self.postpone_if_stalled(&id, edited_at).await?;
         }
+        Ok(is_creator)
     }
 
-    /// Makes sinks active after `delay`, unless they are active sooner.
-    pub(crate) async fn activate(&self, ids: &[&RegistrationId], delay: Duration) -> Result<()> {
-        let ids: Vec<Document> = ids.iter().map(|id| id.encode()).collect();
-        let active_at = doc! { "$min": ["$activeAt", { "$add": ["$$NOW", millis(delay)] }] };
-        let update = vec![doc! { "$set": { "activeAt": active_at } }];
-        let request = self
-            .sinks
-            .update_many(doc! { "_id": { "$in": ids } }, update);
-        let result = timed(&self.sinks, "activating a sink", request).await;
-        result.map(drop)
+    /// Restarts the activation delay of a registration that may have been committed long after
+    /// `edited_at`. Writers could not see it in the meantime.
+    async fn postpone_if_stalled(&self, id: &Document, edited_at: DateTime) -> Result<()> {
+        let (_, now) = self.database.get_record(REGISTER_OPERATION, id).await?;
+        if DateTime::from_millis(now).saturating_duration_since(edited_at) <= MAX_STALL {
+            return Ok(());
+        }
+        // This edit's time follows the commit, so another stall is harmless.
+        self.update(REGISTER_OPERATION, id, |sink, now| {
+            delay_activation(sink, now);
+            Ok(())
+        })
+        .await
     }
 
-    /// Reads the whole registry with majority read concern.
+    /// Makes a sink active after `delay`, unless it is active sooner.
+    pub(crate) async fn activate(&self, id: &RegistrationId, delay: Duration) -> Result<()> {
+        self.update("activating a sink", &id.encode(), |sink, now| {
+            let active_at = now.saturating_add_duration(delay);
+            if get_datetime(sink, "activeAt").is_none_or(|stored| active_at < stored) {
+                sink.insert("activeAt", active_at);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Reads the durable state of the whole registry.
     ///
     /// # Errors
     ///
     /// [`Error::Store`] if it cannot be read. Callers must not complete any row then.
     pub(crate) async fn load(&self) -> Result<RegistrySnapshot> {
-        let mut snapshot = self.read(doc! {}).await?;
-        if snapshot.read_at == 0 {
-            let hello = Hello::fetch(&self.database).await?;
-            snapshot.read_at = hello.local_time().unwrap_or(0);
-        }
+        let mut snapshot = self.read(None).await?;
         snapshot.include_recorded();
         Ok(snapshot)
     }
@@ -232,58 +268,62 @@ impl Registry {
     /// Reads only what decides the routes of `collection`. Much cheaper than [`load`](Self::load)
     /// in a database with many outboxes.
     pub(crate) async fn load_routes(&self, collection: &str) -> Result<RegistrySnapshot> {
-        // A range, because a filter on `_id.collection` cannot use the `_id` index.
-        let scope = |collection: Option<&str>| {
-            let bound = |sink: Bson| doc! { "collection": collection, "sink": sink };
-            doc! { "_id": { "$gte": bound(Bson::MinKey), "$lte": bound(Bson::MaxKey) } }
-        };
-        let (declared, discovered) = (scope(Some(collection)), scope(None));
-        let filter = doc! { "$or": [declared, discovered, outboxes::filter(collection)] };
-        self.read(filter).await
+        self.read(Some(collection)).await
     }
 
-    async fn read(&self, filter: Document) -> Result<RegistrySnapshot> {
-        let operation = "reading the sink registry";
+    async fn read(&self, collection: Option<&str>) -> Result<RegistrySnapshot> {
+        let (operation, requested_at) = ("reading the sink registry", BootInstant::now());
+        let (documents, read_at) = self.database.read_registry(operation, collection).await?;
         let mut snapshot = RegistrySnapshot {
             database: self.database.name().to_owned(),
-            requested_at: BootInstant::now(),
+            default_outbox: self.database.default_outbox(),
+            read_at,
+            requested_at,
             ..RegistrySnapshot::default()
         };
-        let mut projection: Document = FIELDS.map(|it| (it.into(), 1.into())).into_iter().collect();
-        projection.insert("now", "$$NOW");
-        let query = self.sinks.find(filter).projection(projection);
-        let query = query.read_concern(ReadConcern::majority());
-        for document in fetch_all(&self.sinks, operation, query).await? {
-            if let Some(now) = get_datetime(&document, "now") {
-                snapshot.read_at = now.timestamp_millis();
-            }
+        for mut document in documents {
+            // Health reports and order losses expire relative to this field.
+            document.insert("now", DateTime::from_millis(read_at));
             let id = document.get("_id").cloned().unwrap_or_default();
             // Ignoring a damaged registration would complete rows without its sink.
-            snapshot.insert(document).map_err(|error| {
-                let problem = format!("document {id} is damaged ({error}); repair or delete it");
-                self.error(operation, problem)
-            })?;
+            let result = snapshot.insert(document);
+            result.map_err(|error| self.damaged(operation, id, error))?;
         }
         Ok(snapshot)
     }
 
     fn error(&self, operation: &'static str, problem: String) -> Error {
-        let namespace = self.sinks.namespace().to_string();
-        Error::store(operation, namespace, DriverError::custom(problem))
+        Error::store(operation, self.database.metadata_name(COLLECTION), problem)
     }
 
-    async fn delete(&self, operation: &'static str, filter: Document) -> Result<bool> {
-        let result = timed(&self.sinks, operation, self.sinks.delete_one(filter)).await?;
-        Ok(result.deleted_count > 0)
+    fn damaged(&self, operation: &'static str, id: impl Display, error: impl Display) -> Error {
+        let problem = format!("document {id} is damaged ({error}); repair or delete it");
+        self.error(operation, problem)
     }
 
     /// Pauses a sink on all instances. An existing pause is left unchanged.
     pub(crate) async fn pause(&self, sink: &str, pause: &Pause) -> Result<()> {
-        let (id, fields) = encode_pause(sink, pause);
-        let update = doc! { "$setOnInsert": fields };
-        let result = upsert(&self.sinks, "pausing a sink", id, update).await;
-        result.map(drop)
+        let (_, fields) = encode_pause(sink, pause);
+        self.upsert("pausing a sink", &pause_id(sink), |stored, _| {
+            if !stored.contains_key("paused") {
+                stored.extend(fields.clone());
+            }
+            Ok(())
+        })
+        .await
     }
+}
+
+fn delay_activation(sink: &mut Document, now: DateTime) {
+    sink.insert("activeAt", now.saturating_add_duration(REGISTRY_MAX_AGE));
+}
+
+fn pause_id(sink: &str) -> Document {
+    doc! { "sink": sink }
+}
+
+pub(super) fn outbox_id(collection: &str) -> Document {
+    doc! { "outbox": collection }
 }
 
 /// Returns the filter and the fields of a pause document.
@@ -294,22 +334,7 @@ pub(super) fn encode_pause(sink: &str, pause: &Pause) -> (Document, Document) {
         "since": pause.since,
         "retryAfter": pause.retry_after_seconds.and_then(|seconds| i64::try_from(seconds).ok()),
     } };
-    (doc! { "_id": { "sink": sink } }, fields)
-}
-
-fn encode_routes(routes: &[RouteId]) -> Document {
-    doc! { "$literal": routes.iter().map(RouteId::to_string).collect::<Vec<_>>() }
-}
-
-/// Returns an expression that is true if the entry `$$this` is for one of `routes`.
-fn is_listed(routes: &[RouteId]) -> Document {
-    doc! { "$in": ["$$this.route", encode_routes(routes)] }
-}
-
-/// Returns an expression for the array `field` without the entries for `routes`.
-fn without(field: &str, routes: &[RouteId]) -> Document {
-    let keep = doc! { "$not": [is_listed(routes)] };
-    doc! { "$filter": { "input": { "$ifNull": [field, []] }, "cond": keep } }
+    (doc! { "_id": pause_id(sink) }, fields)
 }
 
 pub(super) fn get_date(document: &Document, field: &str) -> Option<Date> {

@@ -10,22 +10,22 @@ use crate::{
 #[tokio::test]
 async fn mongodb_errors_are_actionable() {
     let table = r#"
--MONGODB => 2 | `TOA_OUTBOX_MONGODB` (not set) | pass --mongodb
+-MONGODB => 2 | `TOA_OUTBOX_STORE` (not set) | pass --store
 -DATABASE --mongodb mongodb://me:hunter2@127.0.0.1:{MONGO} => 2 | `TOA_OUTBOX_DATABASE` (not set) | pass --database | name it in the URI
---mongodb mongodb://me:hunter2@127.0.0.1:1/?{LONG_TIMEOUT} => 1 | 127.0.0.1:1 | Connection refused | check hosts | TOA_OUTBOX_MONGODB
---mongodb mongodb://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => 1 | nowhere.invalid | check hosts | TOA_OUTBOX_MONGODB
---mongodb mongodb+srv://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => 1 | nowhere.invalid | check hosts | TOA_OUTBOX_MONGODB
---mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&replicaSet=rs7 => 1 | Server selection timeout | check hosts, replicaSet | TOA_OUTBOX_MONGODB
---mongodb mongodb://127.0.0.1:{RABBIT}/?{SHORT_TIMEOUT} => 1 | 127.0.0.1:{RABBIT} | check hosts | TOA_OUTBOX_MONGODB
---mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT} => 1 | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_MONGODB
---mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&tls=true => 1 | 127.0.0.1:{MONGO} | tls | TOA_OUTBOX_MONGODB
---mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{LONG_TIMEOUT}&tls=true => 1 | 127.0.0.1:{MONGO_TLS} | UnknownIssuer | tls | TOA_OUTBOX_MONGODB
---mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCAFile={CA} => 1 | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_MONGODB
---mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCAFile=/nowhere/ca.pem => 1 | /nowhere/ca.pem | check that tlsCAFile | TOA_OUTBOX_MONGODB
---mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCertificateKeyFile={EMPTY} => 1 | {EMPTY} | tlsCertificateKeyFile | TOA_OUTBOX_MONGODB
---mongodb mongodb://me:hunter22@127.0.0.1:{MONGO_AUTH}/?authSource=tea => 1 | Authentication failed | check user, password and authSource | TOA_OUTBOX_MONGODB
+--mongodb mongodb://me:hunter2@127.0.0.1:1/?{LONG_TIMEOUT} => 1 | 127.0.0.1:1 | Connection refused | check hosts | TOA_OUTBOX_STORE
+--mongodb mongodb://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => 1 | nowhere.invalid | check hosts | TOA_OUTBOX_STORE
+--mongodb mongodb+srv://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => 1 | nowhere.invalid | check hosts | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&replicaSet=rs7 => 1 | Server selection timeout | check hosts, replicaSet | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{RABBIT}/?{SHORT_TIMEOUT} => 1 | 127.0.0.1:{RABBIT} | check hosts | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT} => 1 | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&tls=true => 1 | 127.0.0.1:{MONGO} | tls | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{LONG_TIMEOUT}&tls=true => 1 | 127.0.0.1:{MONGO_TLS} | UnknownIssuer | tls | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCAFile={CA} => 1 | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCAFile=/nowhere/ca.pem => 1 | /nowhere/ca.pem | check that tlsCAFile | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCertificateKeyFile={EMPTY} => 1 | {EMPTY} | tlsCertificateKeyFile | TOA_OUTBOX_STORE
+--mongodb mongodb://me:hunter22@127.0.0.1:{MONGO_AUTH}/?authSource=tea => 1 | Authentication failed | check user, password and authSource | TOA_OUTBOX_STORE
 --mongodb mongodb://you:hunter2@127.0.0.1:{MONGO_AUTH}/?authSource=tea => 1 | Authentication failed | check user, password and authSource
---mongodb mongodb://me:hunter2@127.0.0.1:{MONGO_AUTH}/ => 1 | Authentication failed | authSource | TOA_OUTBOX_MONGODB
+--mongodb mongodb://me:hunter2@127.0.0.1:{MONGO_AUTH}/ => 1 | Authentication failed | authSource | TOA_OUTBOX_STORE
 --mongodb mongodb://127.0.0.1:{MONGO_AUTH}/ => 1 | requires authentication | connection string has credentials
 --mongodb mongodb://me:hunter2@127.0.0.1:{MONGO_AUTH}/?authSource=tea --defer => 1 | privileges find, insert, update on | outbox_members | grantPrivilegesToRole
 "#;

@@ -29,7 +29,7 @@ fn rejects_invalid_variables() {
         r#"
 TOA_OUTBOX_INTERVALL=hunter2 => TOA_OUTBOX_INTERVALL | did you mean TOA_OUTBOX_INTERVAL?
 TOA_OUTBOX_MONGO=mongodb://me:hunter2@db => TOA_OUTBOX_MONGO | did you mean TOA_OUTBOX_MONGODB?
-TOA_OUTBOX_XYZZY_PLUGH=1 => unknown setting; expected one of TOA_OUTBOX_MONGODB
+TOA_OUTBOX_XYZZY_PLUGH=1 => unknown setting; expected one of TOA_OUTBOX_STORE
 TOA_OUTBOX_INTERVAL=soon => `TOA_OUTBOX_INTERVAL` (environment) | a duration such as "5s"
 TOA_OUTBOX_INTERVAL=9 => "9ms" | from 10ms to 1h
 TOA_OUTBOX_INTERVAL=mongodb://me:hunter2@db => TOA_OUTBOX_INTERVAL | a duration
@@ -420,9 +420,9 @@ fn secret_files_and_layer_precedence_apply() {
     let text = String::from_utf8(run_config(dir.path(), &input).stdout).unwrap();
     let json: serde_json::Value = serde_json::from_str(&text).unwrap();
     let settings = &json["settings"];
-    assert_eq!(settings["mongodb"]["value"], "mongodb://…@mounted/tea");
+    assert_eq!(settings["store"]["value"], "mongodb://…@mounted/tea");
     assert_eq!(
-        settings["mongodb"]["origin"],
+        settings["store"]["origin"],
         "environment, from uri: TOA_OUTBOX_MONGODB_FILE"
     );
     assert_eq!(settings["batch"]["value"], 1);
@@ -516,7 +516,7 @@ replica | "amqp://…@c" | "commit" | "beginning" | "backoff"
 "#;
 
 const EXPECTED_SETTINGS: &str = r#"
-mongodb | "mongodb://…@db,db2:2/tea?replicaSet=rs0" | toa-outbox.toml line 2: mongodb
+store | "mongodb://…@db,db2:2/tea?replicaSet=rs0" | toa-outbox.toml line 2: mongodb
 amqp | ["amqp://…@a","amqp://b/v"] | toa-outbox.toml line 3: amqp
 interval | "1s" | toa-outbox.toml line 4: interval
 batch | 60 | environment: TOA_OUTBOX_BATCH

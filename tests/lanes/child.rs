@@ -40,7 +40,7 @@ pub async fn run() -> ExitCode {
         .unwrap();
     let var = |name| std::env::var(name).unwrap();
     let settings = Settings::from_env().unwrap();
-    let mongodb = mongodb::Client::with_uri_str(settings.mongodb.as_ref().unwrap());
+    let mongodb = mongodb::Client::with_uri_str(settings.store.as_ref().unwrap());
     let database = mongodb
         .await
         .unwrap()

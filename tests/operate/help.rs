@@ -63,7 +63,7 @@ async fn invalid_arguments_are_reported() {
         (&["list", "--state", "gone"], "possible values"),
         (&["replay", "--where", "{}"], "--state"),
         (&["discard", "--state", "delivered"], "only dead letters"),
-        (&["status"], "TOA_OUTBOX_MONGODB"),
+        (&["status"], "TOA_OUTBOX_STORE"),
         (&["replay"], "--state dead"),
         (&["discard"], "--state dead"),
         (&["list", "--since", "yesterday"], "such as 2h"),
@@ -75,7 +75,7 @@ async fn invalid_arguments_are_reported() {
             &["sinks", "resume", "till", "--max-rows", "0"],
             "is not in 1..18446744073709551615; see --help\n",
         ),
-        (&["sinks", "pause", "amqp"], "TOA_OUTBOX_MONGODB"),
+        (&["sinks", "pause", "amqp"], "TOA_OUTBOX_STORE"),
     ] {
         let output = cli(args).await.assert_code(2);
         assert!(output.stderr.contains(text), "{args:?}: {output:?}");

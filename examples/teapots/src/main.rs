@@ -43,7 +43,7 @@ fn pots() -> Component {
 async fn run_service() -> Result<(), Box<dyn std::error::Error>> {
     let settings = Settings::from_env()?;
     let uri = settings
-        .mongodb
+        .store
         .clone()
         .ok_or("TOA_OUTBOX_MONGODB is not set")?;
     let database = mongodb::Client::with_uri_str(uri)

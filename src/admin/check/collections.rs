@@ -13,9 +13,9 @@ use crate::{
     model::{route::RouteId, sink::IssueScope, sink_state::LAG_AGE},
     store::{
         backlog::RowFilter,
+        check::DriftKind,
         inspect::{InvalidRows, MAX_UNREADABLE},
         members::snapshot::{Group, MembershipSnapshot},
-        schema_check::SchemaDrift,
     },
 };
 
@@ -34,7 +34,7 @@ impl Findings {
                 self.error(&name, error.to_string(), RETRY_HINT);
             }
             if self.0.len() == initial_len {
-                self.ok(&name, "indexes, validator and rows are valid");
+                self.ok(&name, ctx.database.wording().valid_outbox);
             }
             if let Some(membership) = membership {
                 self.check_routes(ctx, collection, membership);
@@ -50,7 +50,7 @@ impl Findings {
         ctx: &CheckContext<'_>,
         collection: &OutboxHandle,
     ) -> Result<()> {
-        if !ctx.is_mongos {
+        if !ctx.database.is_sharded() {
             return Ok(());
         }
         let (store, component) = (&collection.store, &collection.component);
@@ -75,14 +75,14 @@ impl Findings {
         let (name, component) = (store.name(), collection.component.id());
         let drift = store.drift(ctx.topology.settings.retention).await?;
         for drift in &drift {
-            match drift {
-                SchemaDrift::Index(_) | SchemaDrift::IndexConflict(_) => {
-                    self.error(&name, drift.to_string(), drift.remedy(outbox))
-                }
-                _ => self.warn(&name, drift.to_string(), drift.remedy(outbox)),
+            if drift.kind == DriftKind::Broken {
+                self.error(&name, &drift.message, &drift.remedy);
+            } else {
+                self.warn(&name, &drift.message, &drift.remedy);
             }
         }
-        if drift.contains(&SchemaDrift::Collection) {
+        let has_drift = |kind| drift.iter().any(|drift| drift.kind == kind);
+        if has_drift(DriftKind::Missing) {
             return Ok(());
         }
         let stats = |filter| store.backlog_stats(filter, MAX_BACKLOG_ROWS);
@@ -96,7 +96,7 @@ impl Findings {
                 "such rows may wait until then; check the writer's clock, and that it writes Unix milliseconds",
             );
         }
-        let has_validator = !drift.contains(&SchemaDrift::Validator);
+        let has_validator = !has_drift(DriftKind::Validator);
         let unreadable = store.scan_unreadable(has_validator).await?;
         let mut report = |invalid: &InvalidRows, problem: &str, remedy: &str| {
             let count = match invalid.rows {
@@ -116,9 +116,7 @@ impl Findings {
         report(
             &unreadable.malformed,
             "are malformed",
-            &format!(
-                ", fix or delete them, and run `toa-outbox init {outbox}` to install a validator that rejects such rows"
-            ),
+            &format!(", {}", (ctx.database.wording().fix_malformed)(outbox)),
         );
         report(
             &unreadable.altered,

@@ -59,7 +59,7 @@ fn summarize(config: &Config) -> Value {
     let retention = settings.retention.map(|retention| retention.to_string());
     let log_format = if process.json_logs { "json" } else { "text" };
     let values = [
-        ("mongodb", masked(settings.mongodb.as_deref())),
+        ("store", masked(settings.store.as_deref())),
         ("database", masked(settings.database.as_deref())),
         ("amqp", amqp.collect()),
         ("amqp_ca", json!(settings.amqp_ca)),

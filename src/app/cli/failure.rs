@@ -5,12 +5,7 @@ use std::{
     process::ExitCode,
 };
 
-use mongodb::error::ErrorKind;
-
-use crate::{
-    admin::AdminError,
-    error::{Error, MAX_TIME_EXPIRED, code},
-};
+use crate::{admin::AdminError, error::Error, store::describe_error};
 
 pub(super) type CliResult = Result<(), CliError>;
 
@@ -65,61 +60,6 @@ impl CliError {
             Self::Outbox(Error::Setting { .. } | Error::Component { .. }) => ExitCode::from(2),
             _ => ExitCode::FAILURE,
         }
-    }
-}
-
-/// Formats `error`, adding a remedy for common MongoDB errors.
-pub(super) fn describe_error(error: &Error) -> String {
-    let Error::Store { source, .. } = error else {
-        return error.to_string();
-    };
-    let remedy = remedy_for(source);
-    match source.kind.as_ref() {
-        // Omit the operation, which is irrelevant when no server is reachable.
-        ErrorKind::ServerSelection { message, .. } => {
-            let servers = server_errors(message);
-            format!("cannot reach MongoDB: {servers}{remedy}")
-        }
-        _ => format!("{error}{remedy}"),
-    }
-}
-
-/// Extracts each server's address and error from the driver's message, or returns it unchanged.
-fn server_errors(message: &str) -> String {
-    let parse_server = |message: &str| {
-        let (address, rest) = message.split_once(',')?;
-        let (_, reason) = rest.split_once("Error: Kind: ")?;
-        let reason = reason.split(", labels:").next()?;
-        let reason = reason.strip_prefix("I/O error: ").unwrap_or(reason);
-        Some(format!("{address}: {reason}"))
-    };
-    let servers: Vec<String> = message
-        .split("Address: ")
-        .skip(1)
-        .filter_map(parse_server)
-        .collect();
-    if servers.is_empty() {
-        message.to_owned()
-    } else {
-        servers.join("; ")
-    }
-}
-
-fn remedy_for(error: &mongodb::error::Error) -> &'static str {
-    match error.kind.as_ref() {
-        ErrorKind::ServerSelection { .. } | ErrorKind::DnsResolve { .. } | ErrorKind::Io(_) => {
-            "; check hosts, replicaSet and tls in TOA_OUTBOX_MONGODB, and that MongoDB is running"
-        }
-        ErrorKind::Authentication { .. } => {
-            "; check user, password and authSource in TOA_OUTBOX_MONGODB"
-        }
-        ErrorKind::InvalidTlsConfig { .. } => {
-            "; check that tlsCAFile and tlsCertificateKeyFile in TOA_OUTBOX_MONGODB are readable PEM files"
-        }
-        _ => match code(error) {
-            Some(MAX_TIME_EXPIRED) => "; narrow the query, for example with --component or row ids",
-            _ => "",
-        },
     }
 }
 

@@ -1,7 +1,6 @@
 //! The `init` command.
 
 use clap::Args;
-use mongodb::Database;
 use serde_json::json;
 
 use super::{
@@ -15,10 +14,7 @@ use crate::{
     app::config::Config,
     error::Error,
     routing::component::Component,
-    store::{
-        Store, init, keys::KeyCounters, registry::Registry, schema_check::SchemaDrift,
-        server::Hello,
-    },
+    store::{DatabaseRef, InitOptions, StoreOptions, check::DriftKind, registry::Registry},
 };
 
 /// Create outbox collections with their indexes, retention and validator.
@@ -27,7 +23,7 @@ use crate::{
 /// comes from TOA_OUTBOX_RETENTION. The command is idempotent.
 #[derive(Args)]
 #[command(after_help = "Example:
-  toa-outbox init --mongodb 'mongodb://localhost/tea?replicaSet=rs0' tea_pots_outbox")]
+  toa-outbox init --store 'mongodb://localhost/tea?replicaSet=rs0' tea_pots_outbox")]
 pub(super) struct Init {
     /// The outbox collections, such as tea_pots_outbox [default: those of all components]
     #[arg(value_name = "COLLECTION")]
@@ -52,9 +48,12 @@ impl Init {
         let database = config.connect().await?;
         let retention = config.settings.retention;
         for name in &self.collections {
-            find_component(name, &config, database.name())?;
+            find_component(name, &config, &database)?;
         }
-        if self.shard && !Hello::fetch(&database).await?.is_mongos() {
+        if self.shard {
+            database.probe().await?;
+        }
+        if self.shard && !database.is_sharded() {
             let message = "--shard needs a sharded cluster; connect to mongos, or omit the option";
             return Err(CliError::Failed(message.into()));
         }
@@ -66,6 +65,9 @@ impl Init {
             collections.extend(outboxes.map(|outbox| outbox.name().to_owned()));
         }
         if collections.is_empty() {
+            collections.extend(database.default_outbox().map(str::to_owned));
+        }
+        if collections.is_empty() {
             return Err(CliError::Failed(format!(
                 "no component is configured and database {} has no outbox collection; pass a name such as tea_pots_outbox",
                 database.name()
@@ -73,11 +75,9 @@ impl Init {
         }
         let mut output = Output::best_effort(options.json);
         for collection in &collections {
-            init(&database, collection, retention).await?;
-            let store = Store::new(&database, collection);
-            if self.ordered {
-                KeyCounters::new(&store).create().await?;
-            }
+            let store = database.store(collection, StoreOptions::default());
+            let ordered = self.ordered;
+            store.init(InitOptions { retention, ordered }).await?;
             if self.shard {
                 self.shard_outbox(&config, &database, collection).await?;
             }
@@ -86,8 +86,8 @@ impl Init {
             let warnings: Vec<_> = drift
                 .iter()
                 .flatten()
-                .filter(|drift| matches!(drift, SchemaDrift::ForeignTtl { .. }))
-                .map(|drift| format!("{drift}; {}", drift.remedy(collection)))
+                .filter(|drift| drift.kind == DriftKind::Unmanaged)
+                .map(|drift| format!("{}; {}", drift.message, drift.remedy))
                 .collect();
             let mut lines = vec![format!("{collection}: ready")];
             if self.shard {
@@ -111,30 +111,26 @@ impl Init {
     async fn shard_outbox(
         &self,
         config: &Config,
-        database: &Database,
+        database: &DatabaseRef,
         collection: &str,
     ) -> Result<(), Error> {
-        let component = find_component(collection, config, database.name())?;
+        let component = find_component(collection, config, database)?;
         let registry = Registry::new(database).load().await?;
         let ordered_sink = config.topology().ordered_sink(&component, &registry)?;
-        let store = Store::new(database, collection);
-        store.shard(ordered_sink.as_deref()).await?;
-        if self.ordered {
-            KeyCounters::new(&store).shard().await?;
-        }
-        Ok(())
+        let store = database.store(collection, StoreOptions::default());
+        store.shard(ordered_sink.as_deref(), self.ordered).await
     }
 }
 
 /// Returns the component of the outbox called `name`.
 ///
 /// Rejects names that are not outboxes. The validator would block writes to any other collection.
-fn find_component(name: &str, config: &Config, database: &str) -> Result<Component, Error> {
+fn find_component(name: &str, config: &Config, database: &DatabaseRef) -> Result<Component, Error> {
     let declared = &config.components;
     let component = declared.iter().find(|it| it.outbox_collection() == name);
     if let Some(component) = component
         .cloned()
-        .or_else(|| Component::from_outbox(database, name))
+        .or_else(|| Component::from_outbox(database.name(), name, database.default_outbox()))
     {
         return Ok(component);
     }

@@ -1,12 +1,6 @@
 //! Global command-line options, and the database connections they configure.
 
-use std::time::Duration;
-
 use clap::Args;
-use mongodb::{
-    Client, Database,
-    options::{ClientOptions, ConnectionString},
-};
 use serde::Serialize;
 use serde_json::json;
 
@@ -14,26 +8,28 @@ use super::config::format_plain;
 use crate::{
     app::config::{Config, sinks::validate_webhooks},
     error::Error,
-    model::settings::{env::KEYS, layer::Layer},
-    store::server::Hello,
+    model::settings::{env::accepted_keys, layer::Layer},
+    store::{self, ConnectError, ConnectOptions, DatabaseRef, Purpose},
 };
 
 const CONNECTION: &str = "Connection options";
 const RELAY: &str = "Relay options";
 const GENERAL: &str = "General options";
 
-/// Server selection timeout for the first request to MongoDB.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-
 /// Global options. Each also has an environment variable and a configuration file key: --log-level
 /// is TOA_OUTBOX_LOG_LEVEL and log_level.
 #[derive(Args, Serialize)]
 pub(super) struct Options {
-    /// MongoDB connection string; its path may name the database [TOA_OUTBOX_MONGODB]
-    #[arg(long, global = true, value_name = "URI", help_heading = CONNECTION)]
-    mongodb: Option<String>,
-    /// File that contains the MongoDB connection string [TOA_OUTBOX_MONGODB_FILE]
+    /// URL of the database that holds the outboxes [TOA_OUTBOX_STORE]
+    #[arg(long, global = true, value_name = "URL", help_heading = CONNECTION)]
+    store: Option<String>,
+    /// File that contains the database URL [TOA_OUTBOX_STORE_FILE]
     #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION)]
+    store_file: Option<String>,
+    // These aliases are separate arguments, so that errors can name the flag that was used.
+    #[arg(long, global = true, value_name = "URL", hide = true)]
+    mongodb: Option<String>,
+    #[arg(long, global = true, value_name = "PATH", hide = true)]
     mongodb_file: Option<String>,
     /// Database name; defaults to the one in the connection string [TOA_OUTBOX_DATABASE]
     #[arg(long, global = true, value_name = "NAME", help_heading = CONNECTION)]
@@ -113,8 +109,8 @@ impl Options {
     /// Loads the configuration and validates its URIs without connecting.
     pub(super) fn load_config(&self) -> Result<Config, Error> {
         let config = Config::load(self.layer()?)?;
-        if let Some(uri) = &config.settings.mongodb {
-            ConnectionString::parse(uri).map_err(|_| config.invalid_uri())?;
+        if let Some(url) = &config.settings.store {
+            store::validate_url(url).map_err(|error| config.connect_error(error))?;
         }
         Ok(config)
     }
@@ -128,7 +124,7 @@ impl Options {
 
     fn layer(&self) -> Result<Layer, Error> {
         let (options, mut layer) = (json!(self), Layer::default());
-        for key in KEYS.into_iter().filter(|key| !options[key].is_null()) {
+        for key in accepted_keys().filter(|key| !options[key].is_null()) {
             let flag = format!("--{}", key.replace('_', "-"));
             layer.insert(
                 key,
@@ -153,62 +149,35 @@ impl Config {
 
     /// Connects to the database, failing fast if no server responds. The returned handle uses the
     /// driver's longer timeout, so that it survives an election.
-    pub(crate) async fn connect(&self) -> Result<Database, Error> {
-        Hello::fetch(&self.connect_fail_fast().await?).await?;
+    pub(crate) async fn connect(&self) -> Result<DatabaseRef, Error> {
+        self.connect_fail_fast().await?.probe().await?;
         self.connect_lazy().await
     }
 
     /// Returns a handle whose requests fail fast if no server responds.
-    pub(super) async fn connect_fail_fast(&self) -> Result<Database, Error> {
-        let fail_fast = |options: &mut ClientOptions| {
-            options
-                .server_selection_timeout
-                .get_or_insert(CONNECT_TIMEOUT);
-        };
-        self.connect_with(fail_fast).await
+    pub(super) async fn connect_fail_fast(&self) -> Result<DatabaseRef, Error> {
+        self.connect_for(Purpose::FailFast).await
     }
 
     /// Returns a handle without checking that a server responds.
-    pub(crate) async fn connect_lazy(&self) -> Result<Database, Error> {
-        self.connect_with(|_| {}).await
+    pub(crate) async fn connect_lazy(&self) -> Result<DatabaseRef, Error> {
+        self.connect_for(Purpose::General).await
     }
 
-    /// Returns a handle with an unbounded pool, because each change stream holds a connection.
-    pub(crate) async fn connect_streams(&self) -> Result<Database, Error> {
-        self.connect_with(|options| options.max_pool_size = Some(u32::MAX))
-            .await
+    pub(super) async fn connect_for(&self, purpose: Purpose) -> Result<DatabaseRef, Error> {
+        let url = self.settings.store.as_ref();
+        let url = url.ok_or_else(|| missing("TOA_OUTBOX_STORE", "set it, or pass --store"))?;
+        let database = self.settings.database.as_deref();
+        let result = store::connect(url, ConnectOptions { database, purpose }).await;
+        result.map_err(|error| self.connect_error(error))
     }
 
-    async fn connect_with(
-        &self,
-        configure: impl FnOnce(&mut ClientOptions),
-    ) -> Result<Database, Error> {
-        let uri = self.settings.mongodb.as_ref();
-        let uri = uri.ok_or_else(|| missing("TOA_OUTBOX_MONGODB", "set it, or pass --mongodb"))?;
-        let connect = async {
-            let mut options = ClientOptions::parse(uri).await?;
-            configure(&mut options);
-            Client::with_options(options)
-        };
-        let client = connect.await.map_err(|error| match error.kind.as_ref() {
-            mongodb::error::ErrorKind::InvalidArgument { .. } => self.invalid_uri(),
-            _ => Error::store("opening connections", "MongoDB", error),
-        })?;
-        match &self.settings.database {
-            Some(name) => Ok(client.database(name)),
-            None => client.default_database().ok_or_else(|| {
-                let remedy =
-                    "set it, pass --database, or name it in the URI: mongodb://host/NAME?…";
-                missing("TOA_OUTBOX_DATABASE", remedy)
-            }),
+    fn connect_error(&self, error: ConnectError) -> Error {
+        match error {
+            ConnectError::InvalidUrl { expected } => self.setting_error("store", "…", expected),
+            ConnectError::NoDatabase { remedy } => missing("TOA_OUTBOX_DATABASE", remedy),
+            ConnectError::Failed(error) => error,
         }
-    }
-
-    /// Replaces the driver's error, which may quote the password.
-    fn invalid_uri(&self) -> Error {
-        let expected = "expected a connection string such as \
-            mongodb://user:password@host/?replicaSet=rs0, with user and password percent-encoded";
-        self.setting_error("mongodb", "…", expected)
     }
 
     /// Builds an error that includes where `key` was set.
@@ -229,6 +198,7 @@ fn missing(variable: &str, remedy: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::settings::env::KEYS;
 
     const BEGIN: &str = "cargo test --lib documentation -->\n";
     const END: &str = "<!-- end -->";

@@ -17,7 +17,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    failure::{CliError, CliResult, describe_error},
+    failure::{CliError, CliResult},
     log,
     options::Options,
 };
@@ -31,6 +31,7 @@ use crate::{
     },
     error::Error,
     relay::worker::{Worker, Workers},
+    store::{Purpose, describe_error, url_kind},
     telemetry::metrics::prometheus,
 };
 
@@ -57,7 +58,8 @@ async fn start(config: &Arc<Config>, signals: &mut Signals, sighup: SighupListen
         workers.add(&sink.name, started, options, &config.settings);
     }
     let privacy = Privacy::new(config.process.console_payloads);
-    let health = Health::new(workers.workers.clone(), privacy);
+    let kind = url_kind(config.settings.store.as_deref().unwrap_or_default());
+    let health = Health::new(workers.workers.clone(), privacy, kind);
     tokio::spawn(sighup.reload(workers.workers.clone()));
     let shutdown = CancellationToken::new();
     let server = http.map(|(listener, metrics, console)| {
@@ -69,27 +71,19 @@ async fn start(config: &Arc<Config>, signals: &mut Signals, sighup: SighupListen
     result
 }
 
-/// Creates the connection pools. If MongoDB is unreachable, only warns: the sidecar waits longer.
+/// Creates the connection pools. If the server is unreachable, only warns: the relay waits longer.
 async fn connect(config: &Config) -> Result<Connections, Error> {
-    let (rows, membership) = try_join!(config.connect_lazy(), config.connect_lazy())?;
-    let streams = if config
-        .sinks
-        .iter()
-        .any(|sink| sink.options.order.is_ordered())
-    {
-        config.connect_streams().await?
+    let is_ordered = config.sinks.iter().any(|it| it.options.order.is_ordered());
+    let purpose = if is_ordered {
+        Purpose::OrderedRelay
     } else {
-        // Only ordered sinks use this pool.
-        rows.clone()
+        Purpose::General
     };
+    let (rows, membership) = try_join!(config.connect_for(purpose), config.connect_lazy())?;
     if let Err(error) = config.connect().await {
         tracing::warn!("{}", describe_error(&error));
     }
-    Ok(Connections {
-        rows,
-        membership,
-        streams,
-    })
+    Ok(Connections { rows, membership })
 }
 
 async fn run_relay(

@@ -1,7 +1,6 @@
 //! The `tail` command.
 
 use clap::Args;
-use mongodb::Database;
 
 use super::{
     failure::{CliError, CliResult, print_stderr},
@@ -16,12 +15,13 @@ use crate::{
         tail::{CommittedRow, RowTail},
     },
     app::config::Config,
-    store::server::Hello,
+    error::Error,
+    store::DatabaseRef,
 };
 
 /// Print rows as they are committed, until Ctrl-C.
 ///
-/// Uses its own change stream and does not affect delivery.
+/// Does not affect delivery.
 #[derive(Args)]
 #[command(after_help = "Example:
   toa-outbox tail --component tea.pots --state --json | jq .state.material")]
@@ -37,12 +37,6 @@ impl Tail {
     pub(super) async fn run(self, options: &Options) -> CliResult {
         let config = options.load_config()?;
         let database = config.connect().await?;
-        if !Hello::fetch(&database).await?.supports_transactions() {
-            return Err(CliError::Failed(format!(
-                "cannot tail {}: a standalone server has no change streams; run it as a replica set (one member is enough)",
-                database.name()
-            )));
-        }
         let mut signals = Signals::new();
         tokio::select! {
             result = self.follow(&config, &database, Output::new(options.json)) => result,
@@ -50,12 +44,24 @@ impl Tail {
         }
     }
 
-    async fn follow(&self, config: &Config, database: &Database, mut output: Output) -> CliResult {
+    async fn follow(
+        &self,
+        config: &Config,
+        database: &DatabaseRef,
+        mut output: Output,
+    ) -> CliResult {
         let outboxes = Outboxes::find(database, &config.topology(), &self.target.names).await?;
         let watch_all = config.components.is_empty() && !self.target.is_filtered();
         let names = outboxes.collections.iter().map(OutboxHandle::name);
         let names: Vec<&str> = names.collect();
-        let mut stream = RowTail::open(&outboxes, watch_all, self.state).await?;
+        let mut stream = match RowTail::open(&outboxes, watch_all, self.state).await {
+            Err(Error::Unsupported { database, problem }) => {
+                return Err(CliError::Failed(format!(
+                    "cannot tail {database}: {problem}"
+                )));
+            }
+            result => result?,
+        };
         print_stderr(&if watch_all {
             format!("following every outbox collection of {}", database.name())
         } else {

@@ -3,12 +3,7 @@
 use clap::Args;
 
 use super::options::Options;
-use crate::{
-    admin::Outboxes,
-    app::config::Config,
-    error::Error,
-    store::{other_databases, registry::Registry},
-};
+use crate::{admin::Outboxes, app::config::Config, error::Error, store::registry::Registry};
 
 /// The components that a command applies to. Defaults to all declared or discovered ones.
 #[derive(Args, Default)]
@@ -35,7 +30,7 @@ impl Target {
         {
             return Ok((config, outboxes));
         }
-        let databases = other_databases(database).await;
+        let databases = database.other_databases().await;
         let remedy = if databases.is_empty() {
             "create one with `toa-outbox init NAME`, or by writing a first row from a service"
         } else {
@@ -47,7 +42,7 @@ impl Target {
         let key = if config.layer.values.contains_key("database") {
             "database"
         } else {
-            "mongodb"
+            "store"
         };
         Err(config.setting_error(key, database.name(), expected))
     }

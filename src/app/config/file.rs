@@ -11,7 +11,7 @@ use toml::{
 use crate::{
     error::{Error, Result},
     model::settings::{
-        env::KEYS,
+        env::accepted_keys,
         layer::{Layer, Origin, join, unknown_name},
     },
 };
@@ -48,7 +48,7 @@ fn parse(file: &str, text: &str) -> Result<Layer> {
         let offset = error.span().map_or(0, |span| span.start);
         Error::setting("config", location(offset), "…", problem)
     })?;
-    let mut known = [KEYS.as_slice(), &["component", "sink"]].concat();
+    let mut known = Vec::from_iter(accepted_keys().chain(["component", "sink"]));
     known.retain(|key| !["config", "backlog_limit"].contains(key));
     let mut layer = Layer::default();
     for (key, value) in table.get_ref() {

@@ -57,7 +57,7 @@ impl TestServer {
                 &Settings::default(),
             );
         }
-        let health = Health::new(workers.workers, Privacy::new(true));
+        let health = Health::new(workers.workers, Privacy::new(true), "mongodb");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let recorder = recorder().unwrap();
@@ -84,7 +84,7 @@ impl TestServer {
     async fn healthy() -> Self {
         let server = Self::start().await;
         server.brokers.iter().for_each(|it| it.set(true, None));
-        server.health.set_mongodb(Ok(()));
+        server.health.set_database(Ok(()));
         server.health.set_active();
         server
     }
@@ -127,7 +127,7 @@ async fn live_but_not_ready_at_startup() {
 async fn not_ready_until_sinks_are_active() {
     let server = TestServer::start().await;
     server.brokers.iter().for_each(|it| it.set(true, None));
-    server.health.set_mongodb(Ok(()));
+    server.health.set_database(Ok(()));
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 503);
     assert!(response.contains("sinks: failed: "), "{response}");
@@ -165,13 +165,13 @@ async fn not_ready_during_outage_or_drain() {
         assert!(status == 503 && response.contains(&expected), "{response}");
         broker.set(true, None);
     }
-    server.health.set_mongodb(Err("no primary".into()));
+    server.health.set_database(Err("no primary".into()));
     let (status, response) = server.get("/readyz").await;
     assert!(
         status == 503 && response.contains("no primary"),
         "{response}"
     );
-    server.health.set_mongodb(Ok(()));
+    server.health.set_database(Ok(()));
     assert_eq!(server.get("/readyz").await.0, 200);
     server.health.set_draining();
     let (status, response) = server.get("/readyz").await;

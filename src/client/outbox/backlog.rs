@@ -11,7 +11,7 @@ use std::{
 use crate::{
     error::{Error, Result},
     model::{backlog_limit::BacklogLimit, lock::lock},
-    store::Store,
+    store::StoreRef,
 };
 
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,16 +26,16 @@ const COUNT_INTERVAL_WHEN_FULL: Duration = Duration::from_millis(100);
 const SLOW_COUNT_FACTOR: u32 = 10;
 
 /// Rejects writes while the estimated backlog is at its limit.
-pub(super) struct BacklogLimiter {
+pub(in crate::client) struct BacklogLimiter {
     limit: BacklogLimit,
-    store: Store,
+    store: StoreRef,
     estimate: Mutex<BacklogEstimate>,
     /// Held while counting, so that concurrent writers share one query.
     count_lock: tokio::sync::Mutex<()>,
 }
 
 impl BacklogLimiter {
-    pub(super) fn new(limit: BacklogLimit, store: Store) -> Self {
+    pub(in crate::client) fn new(limit: BacklogLimit, store: StoreRef) -> Self {
         Self {
             limit,
             store,
@@ -45,7 +45,7 @@ impl BacklogLimiter {
     }
 
     /// Adds a row of `size` bytes to the estimate, recounting first if it is stale. Cancel safe.
-    pub(super) async fn admit(&self, size: usize) -> Result<()> {
+    pub(in crate::client) async fn admit(&self, size: usize) -> Result<()> {
         let weight = self.limit.weight(size);
         let is_stale = || lock(&self.estimate).is_stale(weight, Instant::now());
         if is_stale() {
@@ -71,7 +71,7 @@ impl BacklogLimiter {
     }
 
     /// Adds a row of `size` bytes to the estimate without checking the limit.
-    pub(super) fn record(&self, size: usize) {
+    pub(in crate::client) fn record(&self, size: usize) {
         lock(&self.estimate).written += self.limit.weight(size);
     }
 

@@ -27,7 +27,7 @@ use crate::{
         sink::{AMQP, Order, SinkKind},
     },
     relay::{
-        Relay, create_cursors,
+        AttachedOutbox, Relay, create_cursors,
         lease::Membership,
         ordered_sinks,
         registry::{
@@ -40,11 +40,9 @@ use crate::{
     routing::{component::Component, message::Message, routes::Routes},
     sink::{BatchError, Consumer, DynSink, Handler, Sink, name_error},
     store::{
-        Store,
-        access::{self, WriteKind},
-        keys::KeyCounters,
+        DatabaseRef, RelayRole, StoreOptions, StoreRef,
+        mongo::{MongoDatabase, MongoStore, keys::KeyCounters},
         registry::Registry,
-        server::Hello,
     },
     telemetry::metrics,
 };
@@ -52,10 +50,10 @@ use crate::{
 const MAX_HANDLER_ATTEMPTS: u32 = 10;
 
 /// Configures an [`Outbox`]; see [`Outbox::builder`]. Sinks cannot be changed after opening.
-pub struct Builder {
-    database: Database,
-    component: Component,
-    settings: Settings,
+pub struct Builder<D = Database> {
+    pub(in crate::client) database: D,
+    pub(in crate::client) component: Component,
+    pub(in crate::client) settings: Settings,
     #[cfg(feature = "amqp")]
     amqp: Option<Amqp>,
     #[cfg(feature = "amqp")]
@@ -80,8 +78,19 @@ struct SinkSpec {
     options: SinkOptions,
 }
 
-impl Builder {
-    pub(super) fn new(database: &Database, component: Component, settings: Settings) -> Self {
+pub(in crate::client) struct StartedRelay {
+    pub(in crate::client) relay: Relay,
+    pub(in crate::client) outbox: Arc<AttachedOutbox>,
+    pub(in crate::client) routes: Arc<Routes>,
+    /// Wait for this before returning the outbox to the application.
+    pub(in crate::client) activation: Activation,
+}
+
+impl<D> Builder<D> {
+    pub(in crate::client) fn new(database: &D, component: Component, settings: Settings) -> Self
+    where
+        D: Clone,
+    {
         Self {
             database: database.clone(),
             component,
@@ -196,75 +205,6 @@ impl Builder {
         self
     }
 
-    /// Adds a handler like [`consume`](Self::consume) whose database writes take effect only once.
-    ///
-    /// Its writes and events commit together with an [`Inbox`] record of the message. Write
-    /// conflicts are retried. Failing to commit within [`Settings::transaction_timeout`] counts as
-    /// a failed attempt, unless MongoDB is unreachable.
-    ///
-    /// ```no_run
-    /// # use toa_outbox::{Component, Event, Outbox, Result, Settings};
-    /// # async fn example(shop: mongodb::Database) -> Result<()> {
-    /// let bills = shop.collection::<bson::Document>("bills");
-    /// let orders = Component::new("shop", "orders");
-    /// let orders = Outbox::builder(&shop, orders, Settings::from_env()?)
-    ///     .consume_once("billing", "shop.orders.placed", move |tx, message| {
-    ///         let bills = bills.clone();
-    ///         Box::pin(async move {
-    ///             let bill = bson::doc! { "order": message.entity_id() };
-    ///             bills.insert_one(&bill).session(tx.session()).await?;
-    ///             tx.emit(Event::named("billed", bill)).await?;
-    ///             Ok(())
-    ///         })
-    ///     })
-    ///     .open()
-    ///     .await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn consume_once(
-        self,
-        name: impl Into<String>,
-        pattern: impl Into<String>,
-        handler: impl for<'a> Fn(&'a mut Transaction, Message) -> BoxFuture<'a, Result<(), BoxError>>
-        + Send
-        + Sync
-        + 'static,
-    ) -> Self {
-        let (name, handler, context) = (name.into(), Arc::new(handler), self.context.subscribe());
-        let consumer = name.clone();
-        self.consume(name, pattern, move |message| {
-            let (consumer, handler) = (consumer.clone(), handler.clone());
-            let mut context = context.clone();
-            async move {
-                let context = context.wait_for(Option::is_some).await;
-                let context = context.ok().and_then(|context| context.clone());
-                let context = context.and_then(|(outbox, inbox)| Some((outbox.upgrade()?, inbox)));
-                let Some((inner, inbox)) = context else {
-                    return Err(BatchError::unavailable("the outbox is closed").into());
-                };
-                let has_run = Arc::new(AtomicBool::new(false));
-                let (tx_inbox, ran) = (inbox.clone(), has_run.clone());
-                let body = async move |tx: &mut Transaction| -> Result<(), BoxError> {
-                    let is_new = tx_inbox.mark_handled(tx.session(), &consumer, &message);
-                    if !is_new.await? {
-                        return Ok(());
-                    }
-                    ran.store(true, Relaxed);
-                    tx.bypass_limit = true;
-                    handler(tx, message.clone()).await
-                };
-                let Err(error) = Outbox { inner }.transaction(body).await else {
-                    return Ok(());
-                };
-                if is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
-                    Err(error)
-                } else {
-                    Err(BatchError::unavailable(error).into())
-                }
-            }
-        })
-    }
-
     /// Sets the options of the [handlers](Self::consume) called `name`, such as
     /// [key order](SinkOptions::key_order) or a retry policy.
     ///
@@ -291,59 +231,11 @@ impl Builder {
         self
     }
 
-    /// Creates the outbox collection and indexes if needed, and starts the relay.
-    ///
-    /// Returns once the sinks are active: from then on, no instance completes or omits a row
-    /// without knowing them. That is immediate, unless a sink is new and the outbox has had a
-    /// writer without sinks, which gets up to 6 seconds to notice.
-    ///
-    /// Must be called within a Tokio runtime. An unreachable broker is retried in the background.
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::Component`] or [`Error::Setting`] if the configuration is invalid.
-    /// - [`Error::Unsupported`] for an ordered sink or `consume_once` on a standalone server,
-    ///   for a shard key other than `_id`, and for commit or audit order on a sharded outbox.
-    /// - [`Error::Store`] if MongoDB is unreachable or the user lacks a privilege.
-    pub async fn open(mut self) -> Result<Outbox> {
+    /// Validates the configuration and returns the routes. Call this once, before starting.
+    pub(in crate::client) fn routes(&mut self) -> Result<Routes> {
         self.settings.validate("builder")?;
         self.group_handlers()?;
-        let routes = self.build_routes()?;
-        let server = Hello::fetch(&self.database).await?;
-        // Only `consume_once` handlers subscribe to the context.
-        let inbox = match self.context.receiver_count() {
-            0 => None,
-            _ => Some(Inbox::open(&self.database).await?),
-        };
-        let (routes, mode, activation) = if server.supports_transactions() {
-            self.start_relay(routes, server.is_mongos()).await?
-        } else {
-            let (routes, mode) = self.start_inline(routes)?;
-            (routes, mode, Activation::default())
-        };
-        let (store, limit) = (self.store(), self.settings.backlog_limit);
-        let inner = Arc::new(Inner {
-            limiter: limit.map(|limit| BacklogLimiter::new(limit, self.store())),
-            entities: self
-                .database
-                .collection(&self.component.entity_collection()),
-            entities_created: OnceCell::new(),
-            counters: KeyCounters::new(&store),
-            cancel_margin: OnceCell::new(),
-            store,
-            component: self.component,
-            database: self.database,
-            routes,
-            settings: self.settings,
-            mode,
-            subscriptions: SubscriptionHub::default(),
-        });
-        if let Some(inbox) = inbox {
-            let outbox = Arc::downgrade(&inner);
-            self.context.send_replace(Some((outbox, inbox)));
-        }
-        activation.wait().await;
-        Ok(Outbox { inner })
+        self.build_routes()
     }
 
     /// Combines the handlers that share a name into one sink.
@@ -411,11 +303,6 @@ impl Builder {
             )),
             None => Ok(()),
         }
-    }
-
-    fn store(&self) -> Store {
-        Store::new(&self.database, &self.component.outbox_collection())
-            .with_gap(self.settings.gap())
     }
 
     /// Lists the default sink's routes first, then those of the other sinks.
@@ -487,18 +374,23 @@ impl Builder {
     }
 
     /// Registers the routes and starts the relay. A widened pattern also serves its earlier routes.
-    async fn start_relay(
+    ///
+    /// `always_listens` is for writers without a commit hook. It has no effect with `defer`.
+    pub(in crate::client) async fn start_relay(
         &mut self,
+        database: &DatabaseRef,
+        store: StoreRef,
         mut routes: Routes,
-        is_mongos: bool,
-    ) -> Result<(Arc<Routes>, Mode, Activation)> {
-        let store = self.store();
-        let (collection, registry) = (store.collection(), Registry::new(&self.database));
-        access::check(&self.database, collection, WriteKind::Upsert).await?;
-        access::check_shared(&self.database).await?;
+        always_listens: bool,
+    ) -> Result<StartedRelay> {
+        let (collection, registry) = (store.collection(), Registry::new(database));
+        store.check_access(RelayRole::Embedded).await?;
+        let guard = database
+            .prepare_relay(&self.settings, RelayRole::Embedded)
+            .await?;
         // Also without sinks, because writing starts as soon as another instance registers one.
         if self.component.ordered {
-            KeyCounters::new(&store).prepare(&self.settings).await?;
+            store.ensure_keys(&self.settings).await?;
         }
         let cache = RegistryCache::open(registry.clone()).await?;
         let (snapshot, workers) = (cache.snapshot(), self.build_workers(&routes)?);
@@ -506,7 +398,7 @@ impl Builder {
         startup::complete_routes(&mut routes, collection, &snapshot, &workers.workers);
         let requests = startup::declared_requests(collection, &routes, &workers.workers, settings);
         startup::check_orders(&requests, &snapshot)?;
-        if is_mongos && !requests.is_empty() {
+        if database.is_sharded() && !requests.is_empty() {
             let ordered = ordered_sinks(&routes, &workers.workers);
             store.check_sharding(ordered.first().copied()).await?;
         }
@@ -536,25 +428,170 @@ impl Builder {
             );
         }
         metrics::describe();
-        let membership = Membership::new(&self.settings, &self.database);
-        let (database, settings) = (&self.database, &self.settings);
-        let relay = Relay::start(database, settings, membership, workers, cache, is_mongos);
+        let membership = Membership::new(settings, database);
+        let relay = Relay::start(database, settings, membership, workers, cache, guard);
         if !requests.is_empty() {
             relay.start_gauges(false);
         }
         relay.start_registry(requests);
         let mut collections = relay.attach(vec![(store, routes.clone())]);
         // Only a lane's owner sends to a key-ordered sink, so it has to see other instances' rows.
-        if !self.settings.defer && routes.list.iter().any(|route| route.order == Order::Key) {
-            relay.start_listener(&self.database, &Arc::default(), false);
+        let is_keyed = routes.list.iter().any(|route| route.order == Order::Key);
+        if !settings.defer && (always_listens || is_keyed) {
+            relay.start_listener(&Arc::default(), false);
         }
-        let mode = Mode::Relayed(Box::new(relay), collections.swap_remove(0));
-        Ok((routes, mode, activation))
+        Ok(StartedRelay {
+            relay,
+            outbox: collections.swap_remove(0),
+            routes,
+            activation,
+        })
+    }
+}
+
+impl Builder<Database> {
+    /// Adds a handler like [`consume`](Self::consume) whose database writes take effect only once.
+    ///
+    /// Its writes and events commit together with an [`Inbox`] record of the message. Write
+    /// conflicts are retried. Failing to commit within [`Settings::transaction_timeout`] counts as
+    /// a failed attempt, unless MongoDB is unreachable.
+    ///
+    /// ```no_run
+    /// # use toa_outbox::{Component, Event, Outbox, Result, Settings};
+    /// # async fn example(shop: mongodb::Database) -> Result<()> {
+    /// let bills = shop.collection::<bson::Document>("bills");
+    /// let orders = Component::new("shop", "orders");
+    /// let orders = Outbox::builder(&shop, orders, Settings::from_env()?)
+    ///     .consume_once("billing", "shop.orders.placed", move |tx, message| {
+    ///         let bills = bills.clone();
+    ///         Box::pin(async move {
+    ///             let bill = bson::doc! { "order": message.entity_id() };
+    ///             bills.insert_one(&bill).session(tx.session()).await?;
+    ///             tx.emit(Event::named("billed", bill)).await?;
+    ///             Ok(())
+    ///         })
+    ///     })
+    ///     .open()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn consume_once(
+        self,
+        name: impl Into<String>,
+        pattern: impl Into<String>,
+        handler: impl for<'a> Fn(&'a mut Transaction, Message) -> BoxFuture<'a, Result<(), BoxError>>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Self {
+        let (name, handler, context) = (name.into(), Arc::new(handler), self.context.subscribe());
+        let consumer = name.clone();
+        self.consume(name, pattern, move |message| {
+            let (consumer, handler) = (consumer.clone(), handler.clone());
+            let mut context = context.clone();
+            async move {
+                let context = context.wait_for(Option::is_some).await;
+                let context = context.ok().and_then(|context| context.clone());
+                let context = context.and_then(|(outbox, inbox)| Some((outbox.upgrade()?, inbox)));
+                let Some((inner, inbox)) = context else {
+                    return Err(BatchError::unavailable("the outbox is closed").into());
+                };
+                let has_run = Arc::new(AtomicBool::new(false));
+                let (tx_inbox, ran) = (inbox.clone(), has_run.clone());
+                let body = async move |tx: &mut Transaction| -> Result<(), BoxError> {
+                    let is_new = tx_inbox.mark_handled(tx.session(), &consumer, &message);
+                    if !is_new.await? {
+                        return Ok(());
+                    }
+                    ran.store(true, Relaxed);
+                    tx.bypass_limit = true;
+                    handler(tx, message.clone()).await
+                };
+                let Err(error) = Outbox { inner }.transaction(body).await else {
+                    return Ok(());
+                };
+                if is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
+                    Err(error)
+                } else {
+                    Err(BatchError::unavailable(error).into())
+                }
+            }
+        })
     }
 
-    fn start_inline(&mut self, routes: Routes) -> Result<(Arc<Routes>, Mode)> {
+    /// Creates the outbox collection and indexes if needed, and starts the relay.
+    ///
+    /// Returns once the sinks are active: from then on, no instance completes or omits a row
+    /// without knowing them. That is immediate, unless a sink is new and the outbox has had a
+    /// writer without sinks, which gets up to 6 seconds to notice.
+    ///
+    /// Must be called within a Tokio runtime. An unreachable broker is retried in the background.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Component`] or [`Error::Setting`] if the configuration is invalid.
+    /// - [`Error::Unsupported`] for an ordered sink or `consume_once` on a standalone server,
+    ///   for a shard key other than `_id`, and for commit or audit order on a sharded outbox.
+    /// - [`Error::Store`] if MongoDB is unreachable or the user lacks a privilege.
+    pub async fn open(mut self) -> Result<Outbox> {
+        let routes = self.routes()?;
+        let database = MongoDatabase::new(&self.database);
+        let has_transactions = database.topology().await?.supports_transactions();
+        let database: DatabaseRef = Arc::new(database);
+        // Only `consume_once` handlers subscribe to the context.
+        let inbox = match self.context.receiver_count() {
+            0 => None,
+            _ => Some(Inbox::open(&self.database).await?),
+        };
+        let options = StoreOptions {
+            gap: self.settings.gap(),
+            ..StoreOptions::default()
+        };
+        let store = MongoStore::new(&self.database, &self.component.outbox_collection())
+            .with_options(options);
+        let shared: StoreRef = Arc::new(store.clone());
+        let (routes, mode, activation) = if has_transactions {
+            let started = self
+                .start_relay(&database, shared.clone(), routes, false)
+                .await?;
+            let mode = Mode::Relayed(Box::new(started.relay), started.outbox);
+            (started.routes, mode, started.activation)
+        } else {
+            let (routes, mode) = self.start_inline(&database, routes)?;
+            (routes, mode, Activation::default())
+        };
+        let limit = self.settings.backlog_limit;
+        let inner = Arc::new(Inner {
+            limiter: limit.map(|limit| BacklogLimiter::new(limit, shared)),
+            entities: self
+                .database
+                .collection(&self.component.entity_collection()),
+            entities_created: OnceCell::new(),
+            counters: KeyCounters::new(&store),
+            cancel_margin: OnceCell::new(),
+            store,
+            component: self.component,
+            database: self.database,
+            routes,
+            settings: self.settings,
+            mode,
+            subscriptions: SubscriptionHub::default(),
+        });
+        if let Some(inbox) = inbox {
+            let outbox = Arc::downgrade(&inner);
+            self.context.send_replace(Some((outbox, inbox)));
+        }
+        activation.wait().await;
+        Ok(Outbox { inner })
+    }
+
+    fn start_inline(
+        &mut self,
+        database: &DatabaseRef,
+        routes: Routes,
+    ) -> Result<(Arc<Routes>, Mode)> {
         let workers = self.build_workers(&routes)?;
-        let stats = StatsWriter::new(&self.database, workers.stats.clone());
+        let stats = StatsWriter::new(database, workers.stats.clone());
         let (workers, _shutdown_guard) = workers.detach();
         if let Some(worker) = workers.iter().find(|it| it.options.order != Order::None) {
             let reason = format!(

@@ -28,7 +28,7 @@ use tokio::{
 
 use crate::{
     error::{AsStdError, Error, Result},
-    store::primary,
+    store::mongo::primary,
 };
 
 /// Retry limit for a body whose error hides why the server aborted the transaction.
@@ -234,7 +234,7 @@ pub(super) fn transient_label(error: &(dyn StdError + 'static)) -> Option<bool> 
             _ => error.is_transient(),
         });
     }
-    // A transparent wrapper around `Error` exposes only its source, which is boxed.
+    // A transparent wrapper around `Error` exposes only its source, which may be boxed.
     let boxed = error.downcast_ref::<Box<DriverError>>().map(Box::as_ref);
     match boxed.or(error.downcast_ref()) {
         Some(driver) => Some(driver.contains_label(TRANSIENT_TRANSACTION_ERROR)),

@@ -9,7 +9,7 @@ use super::Outbox;
 use crate::{
     error::{Error, Result},
     model::{entity_fields::EntityFields, row::Change},
-    store::primary,
+    store::mongo::primary,
 };
 
 /// Attempts per change before a version conflict is returned to the caller.

@@ -13,7 +13,7 @@ use crate::{
         canonical,
         row::{Change, EventData, NamedEvent, RowId, event_name_error, now_millis},
     },
-    store::decode,
+    store::Store,
 };
 
 /// In bytes, the limit of an AMQP `message_id`.
@@ -191,9 +191,9 @@ impl Outbox {
         let Some(stored) = store.find_by_id(session, id).await? else {
             return Ok(None);
         };
-        match decode(&stored) {
+        match store.decode(&stored) {
             // The original writer publishes it.
-            Ok(row) if is_same_event(&row.event.decoded(), event) => Ok(Some(StagedRow {
+            Ok((row, _)) if is_same_event(&row.event.decoded(), event) => Ok(Some(StagedRow {
                 row,
                 publish_now: false,
                 guard: None,

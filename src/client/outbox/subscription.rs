@@ -9,18 +9,16 @@ use std::{
     time::Duration,
 };
 
-use bson::Timestamp;
 use tokio::sync::watch;
 
-use super::Inner;
 use crate::{
     error::{Error, Result},
     model::{clock::LeaseDeadline, lock::lock},
-    relay::Relay,
-    routing::{label::pattern, message::Message, routes::Routes},
+    relay::{AttachedOutbox, Relay},
+    routing::{component::Component, label::pattern, message::Message, routes::Routes},
     store::{
-        Store,
-        change_stream::{InsertEvent, InsertStream, operation_time_for},
+        StoreRef,
+        feed::{Insert, InsertFeed, Position},
     },
     telemetry::log::LogThrottle,
 };
@@ -105,15 +103,15 @@ impl Buffer {
 /// Each subscriber has its own buffer, so that messages it did not ask for cannot make it lag.
 struct Subscriber {
     pattern: String,
-    /// Rows committed up to this cluster time are skipped.
-    since: Timestamp,
+    /// Rows committed up to this position are skipped.
+    since: Position,
     buffer: Arc<Mutex<Buffer>>,
     sender: watch::Sender<()>,
 }
 
 impl Subscriber {
-    fn matches(&self, name: &str, commit_time: Option<Timestamp>) -> bool {
-        commit_time.is_none_or(|at| at > self.since) && pattern::matches(&self.pattern, name)
+    fn matches(&self, name: &str, position: Position) -> bool {
+        position > self.since && pattern::matches(&self.pattern, name)
     }
 
     fn send(&self, event: SubscriptionEvent) {
@@ -122,26 +120,43 @@ impl Subscriber {
     }
 }
 
+/// Fails if a subscription to `pattern` could never receive a message.
+pub(in crate::client) fn check_pattern(
+    component: &Component,
+    routes: &Routes,
+    pattern: &str,
+) -> Result<()> {
+    let invalid = |expected: &str| Error::setting("pattern", "subscribe", pattern, expected);
+    if let Some(problem) = component.pattern_error(pattern) {
+        return Err(invalid(&problem));
+    }
+    if routes.list.is_empty() {
+        return Err(invalid("this outbox routes no events to any sink"));
+    }
+    Ok(())
+}
+
 /// A weak handle to the running [`Broadcaster`], so that subscriptions end when its task does.
 #[derive(Default)]
-pub(super) struct SubscriptionHub(tokio::sync::Mutex<Weak<Broadcaster>>);
+pub(in crate::client) struct SubscriptionHub(tokio::sync::Mutex<Weak<Broadcaster>>);
 
 impl SubscriptionHub {
     /// Subscribes to rows committed from now on, opening the change stream if necessary.
-    pub(super) async fn subscribe(
+    pub(in crate::client) async fn subscribe(
         &self,
-        outbox: &Inner,
-        pattern: &str,
         relay: &Relay,
+        outbox: &AttachedOutbox,
+        pattern: &str,
     ) -> Result<Subscription> {
+        let outbox = &outbox.dispatcher;
         let (sender, pushed) = watch::channel(());
         let buffer = Arc::new(Mutex::new(Buffer {
-            max_bytes: outbox.settings.max_in_flight_bytes,
+            max_bytes: relay.settings.max_in_flight_bytes,
             ..Buffer::default()
         }));
         let subscriber = Subscriber {
             pattern: pattern.to_owned(),
-            since: operation_time_for(&outbox.store).await?,
+            since: outbox.store.position().await?,
             buffer: buffer.clone(),
             sender,
         };
@@ -153,7 +168,7 @@ impl SubscriptionHub {
                 return Ok(Subscription { buffer, pushed });
             }
         }
-        let stream = InsertStream::open_outbox(&outbox.store).await?;
+        let stream = outbox.store.watch().await?;
         let broadcaster = Arc::new(Broadcaster {
             store: outbox.store.clone(),
             routes: outbox.routes.clone(),
@@ -167,14 +182,14 @@ impl SubscriptionHub {
 
 /// Forwards the change stream to the subscribers.
 struct Broadcaster {
-    store: Store,
+    store: StoreRef,
     routes: Arc<Routes>,
     /// Once this is empty the task exits, and new subscribers must start another.
     subscribers: Mutex<Vec<Subscriber>>,
 }
 
 impl Broadcaster {
-    async fn run(self: Arc<Self>, mut stream: InsertStream) {
+    async fn run(self: Arc<Self>, mut stream: Box<dyn InsertFeed>) {
         let mut log = LogThrottle::default();
         while self.has_subscribers() {
             match stream.next().await {
@@ -196,8 +211,8 @@ impl Broadcaster {
     }
 
     /// Skips rows and labels that fail to decode or render. The relay reports those.
-    fn broadcast(&self, inserted: &InsertEvent) {
-        let Some(Ok((row, remaining))) = inserted.row().map(|raw| self.store.decode(raw)) else {
+    fn broadcast(&self, inserted: &Insert) {
+        let Ok((row, remaining)) = self.store.decode(&inserted.row) else {
             return;
         };
         // The stream shows neither when a scheduled row becomes due nor that it was cancelled.
@@ -216,7 +231,7 @@ impl Broadcaster {
             let full_name = format!("{}.{name}", self.routes.component());
             let mut matching = subscribers
                 .iter()
-                .filter(|subscriber| subscriber.matches(&full_name, inserted.cluster_time()))
+                .filter(|subscriber| subscriber.matches(&full_name, inserted.position))
                 .peekable();
             if matching.peek().is_some()
                 && seen.insert(name)
@@ -229,14 +244,14 @@ impl Broadcaster {
     }
 
     /// Reopens the change stream and reports the gap. Returns `None` if no subscribers remain.
-    async fn reopen(&self, mut error: Error, log: &mut LogThrottle) -> Option<InsertStream> {
+    async fn reopen(&self, mut error: Error, log: &mut LogThrottle) -> Option<Box<dyn InsertFeed>> {
         while self.has_subscribers() {
             let collection = self.store.collection();
             log.log_similar(&error.to_string(), |count| {
                 tracing::warn!(%error, collection, count, "subscription change stream failed, reconnecting");
             });
             tokio::time::sleep(RECONNECT_DELAY).await;
-            match InsertStream::open_outbox(&self.store).await {
+            match self.store.watch().await {
                 Ok(stream) => {
                     for subscriber in lock(&self.subscribers).iter() {
                         subscriber.send(SubscriptionEvent::Gap);

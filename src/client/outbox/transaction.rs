@@ -17,6 +17,7 @@ use crate::{
     error::{AsStdError, Error, Result},
     model::row::{Row, RowId},
     relay::standalone,
+    store::Store,
 };
 
 /// The handle passed to the body of [`Outbox::transaction`].

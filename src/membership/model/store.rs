@@ -144,71 +144,28 @@ fn write(
     next_heartbeat: u64,
     mutation: Mutation,
 ) -> Option<()> {
-    match request {
-        Request::Read | Request::Create(_) => return None,
-        Request::Join { member, nonce } => {
-            if document.member(&member.id).is_some() {
-                return None;
-            }
-            document.epoch = document.epoch.successor(nonce.clone());
-            let acked_epoch = Some(document.epoch.clone());
-            document.members.push(Member {
-                acked_epoch,
-                ..member.clone()
-            });
+    match (mutation, request) {
+        (Mutation::AbsoluteHeartbeat, Request::Heartbeat { id }) => {
+            find(document, id)?.heartbeat = next_heartbeat;
+            Some(())
         }
-        Request::Heartbeat { id } => {
-            let member = find(document, id)?;
-            member.heartbeat = if mutation == Mutation::AbsoluteHeartbeat {
-                next_heartbeat
-            } else {
-                member.heartbeat + 1
-            };
+        (Mutation::AckCurrent, Request::Ack { id, .. }) => {
+            let (id, epoch) = (id.clone(), document.epoch.clone());
+            document.apply(&Request::Ack { id, epoch })
         }
-        Request::Ack { id, epoch } => {
-            let current = document.epoch.clone();
-            if current != *epoch && mutation != Mutation::AckCurrent {
-                return None;
-            }
-            find(document, id)?.acked_epoch = Some(current);
-        }
-        Request::Renew {
-            id,
-            epoch,
-            routes,
-            nonce,
-        } => {
-            if document.epoch != *epoch {
-                return None;
-            }
-            find(document, id)?.routes = routes.clone();
-            document.epoch = document.epoch.successor(nonce.clone());
-        }
-        Request::Evict {
-            id,
-            heartbeat,
-            epoch,
-            nonce,
-        } => {
-            let victim = find(document, id)?;
-            if (victim.heartbeat != *heartbeat && mutation != Mutation::EvictUnconditionally)
-                || document.epoch != *epoch
-            {
-                return None;
-            }
-            remove(document, id, nonce);
-        }
-        Request::Leave { id, nonce } => {
-            find(document, id)?;
-            remove(document, id, nonce);
-        }
+        (
+            Mutation::EvictUnconditionally,
+            Request::Evict {
+                id, epoch, nonce, ..
+            },
+        ) => document.apply(&Request::Evict {
+            id: id.clone(),
+            heartbeat: document.member(id)?.heartbeat,
+            epoch: epoch.clone(),
+            nonce: nonce.clone(),
+        }),
+        _ => document.apply(request),
     }
-    Some(())
-}
-
-fn remove(document: &mut GroupState, id: &UniqueId, nonce: &UniqueId) {
-    document.members.retain(|member| member.id != *id);
-    document.epoch = document.epoch.successor(nonce.clone());
 }
 
 /// Applies the mutation to an outgoing request.

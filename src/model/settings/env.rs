@@ -11,8 +11,8 @@ const PREFIX: &str = "TOA_OUTBOX_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
 pub(crate) const KEYS: [&str; 24] = [
-    "mongodb",
-    "mongodb_file",
+    "store",
+    "store_file",
     "database",
     "amqp",
     "amqp_file",
@@ -37,6 +37,15 @@ pub(crate) const KEYS: [&str; 24] = [
     "config",
 ];
 
+/// Alternative names, each with the key that it stands for.
+pub(super) const ALIASES: [(&str, &str); 2] =
+    [("mongodb", "store"), ("mongodb_file", "store_file")];
+
+/// Returns every key and alias.
+pub(crate) fn accepted_keys() -> impl Iterator<Item = &'static str> {
+    KEYS.into_iter().chain(ALIASES.map(|(alias, _)| alias))
+}
+
 pub(crate) fn var_name(key: &str) -> String {
     match key {
         "heartbeat" => "TOA_ATOMICITY_INTERVAL".to_owned(),
@@ -45,7 +54,7 @@ pub(crate) fn var_name(key: &str) -> String {
 }
 
 pub(crate) fn key_for_var(name: &str) -> Option<&'static str> {
-    KEYS.into_iter().find(|key| var_name(key) == name)
+    accepted_keys().find(|key| var_name(key) == name)
 }
 
 /// Collects the settings in `vars`. An unknown `TOA_OUTBOX_*` variable is an error.
@@ -63,7 +72,7 @@ pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<L
             };
             layer.insert(key, format!("{value}{unit}"), &name, "environment");
         } else if name.starts_with(PREFIX) {
-            let problem = unknown_name(&name, &KEYS.map(var_name));
+            let problem = unknown_name(&name, &Vec::from_iter(accepted_keys().map(var_name)));
             return Err(Error::setting(name, "environment", "…", problem));
         } else if name.starts_with("TOA_EVENTS_") {
             let labels: Vec<_> = value.split_whitespace().map(str::to_owned).collect();

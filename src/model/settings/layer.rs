@@ -32,25 +32,41 @@ impl Layer {
         self.origins.insert(key.into(), Origin { name, location });
     }
 
-    /// Rejects empty values and resolves `mongodb_file` and `amqp_file`.
+    /// Rejects empty values, and resolves aliases, `store_file` and `amqp_file`.
     pub(crate) fn finish(mut self) -> Result<Self> {
         let is_empty = |value: &Value| value.clone().into_string().is_ok_and(|s| s.is_empty());
         if let Some((key, _)) = self.values.iter().find(|(_, value)| is_empty(value)) {
             return Err(self.error(key, "", "expected a value; omit it to use the default"));
         }
-        for (key, file_key) in [("mongodb", "mongodb_file"), ("amqp", "amqp_file")] {
+        for (alias, key) in super::env::ALIASES {
+            let Some(value) = self.values.remove(alias) else {
+                continue;
+            };
+            self.check_unset(key, alias)?;
+            self.values.insert(key.into(), value);
+            if let Some(origin) = self.origins.remove(alias) {
+                self.origins.insert(key.into(), origin);
+            }
+        }
+        for (key, file_key) in [("store", "store_file"), ("amqp", "amqp_file")] {
             let Some(Origin { name, location }) = self.origins.get(file_key) else {
                 continue;
             };
-            if let Some(other) = self.origins.get(key) {
-                let problem = format!("{} is also set; remove one of them", other.name);
-                return Err(self.error(file_key, "…", problem));
-            }
+            self.check_unset(key, file_key)?;
             let (path, content) = self.read_file(file_key)?;
             let (name, location) = (name.clone(), format!("{location}, from {path}"));
             self.insert(key, content.trim().to_owned(), &name, &location);
         }
         Ok(self)
+    }
+
+    /// Fails if `key` is set in addition to its `alternative`.
+    fn check_unset(&self, key: &str, alternative: &str) -> Result<()> {
+        let Some(other) = self.origins.get(key) else {
+            return Ok(());
+        };
+        let problem = format!("{} is also set; remove one of them", other.name);
+        Err(self.error(alternative, "…", problem))
     }
 
     /// Returns the path that `key` is set to and the content of that file, which must not be empty.

@@ -24,9 +24,10 @@ use crate::{
     relay::in_flight::Source,
     routing::{component::Component, label::Label},
     store::{
-        Attempt, DeadDelivery, REGISTRY_MAX_AGE, RemainingRoutes,
+        Attempt, DeadDelivery, REGISTRY_MAX_AGE, RemainingRoutes, Store,
+        mongo::{MongoDatabase, MongoStore, update::RowUpdate},
         registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, Registry},
-        state::{self, RowUpdate},
+        state,
     },
     support::{ReplicaSet, unique},
 };
@@ -81,7 +82,7 @@ fn flaky_network(
     defect: Defect,
     rows: Collection<Document>,
     seed: u64,
-) -> crate::store::Interceptor {
+) -> crate::store::mongo::Interceptor {
     let rng = Arc::new(Mutex::new(StdRng::seed_from_u64(seed)));
     Arc::new(move |transition: RowUpdate| {
         let (rows, rng) = (rows.clone(), rng.clone());
@@ -183,13 +184,13 @@ fn routes(sinks: &[&str]) -> Routes {
 async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&str]) {
     let mut rng = StdRng::seed_from_u64(seed * 100 + number);
     let rows: Collection<Document> = sim.database.collection(COLLECTION);
-    let store = Store::new(&sim.database, COLLECTION).with_interceptor(flaky_network(
+    let store = MongoStore::new(&sim.database, COLLECTION).with_interceptor(flaky_network(
         sim.defect,
         rows.clone(),
         seed * 1000 + number,
     ));
     let routes = Arc::new(routes(sinks));
-    let registry = Registry::new(&sim.database);
+    let registry = Registry::new(&MongoDatabase::shared(&sim.database));
     for sink in sinks {
         let route_ids = routes.ids(routes.for_sink(sink));
         register(&registry, sink, route_ids).await;
@@ -201,7 +202,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
     let (sender, receiver) = mpsc::unbounded_channel();
     let cache = RegistryCache::open(registry).await.unwrap();
     let completer = Completer {
-        store: store.clone(),
+        store: Arc::new(store.clone()),
         routes: routes.clone(),
         registry: cache.clone(),
         in_flight: in_flight.clone(),
@@ -340,7 +341,7 @@ impl Simulation {
 
     async fn run_operator(&self, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
-        let store = Store::new(&self.database, COLLECTION);
+        let store = MongoStore::new(&self.database, COLLECTION);
         let rows = self.database.collection::<bson::RawDocumentBuf>(COLLECTION);
         while !self.stop.load(Relaxed) {
             let dead = rows
@@ -403,7 +404,7 @@ impl Simulation {
             .into_iter()
             .map(|row| (row.get_str("_id").unwrap().to_owned(), row))
             .collect();
-        let store = Store::new(&self.database, COLLECTION);
+        let store = MongoStore::new(&self.database, COLLECTION);
         let (base, new) = (routes(&["hook", "ware", "amqp2"]), routes(&["new"]));
         let mut history = self.history.lock().unwrap();
         for (id, inserted_at) in std::mem::take(&mut history.inserted) {
@@ -462,7 +463,7 @@ async fn simulate(seconds: f64, seed: u64, defect: Defect) -> HashMap<&'static s
     });
     let base = ["hook", "ware", "amqp2"];
     // Register the sinks before any row is written.
-    let registry = Registry::new(&sim.database);
+    let registry = Registry::new(&MongoDatabase::shared(&sim.database));
     for sink in base {
         let route_ids = routes(&[sink]).ids(RouteSet::all());
         register(&registry, sink, route_ids).await;

@@ -8,19 +8,21 @@ use super::*;
 use crate::{
     relay::in_flight::Source,
     routing::{component::Component, label::Label},
-    store::state::RowUpdate,
+    store::mongo::{MongoDatabase, MongoStore, update::RowUpdate},
     support::{row, shared_mongo, unique},
 };
 
-async fn outbox_with(row: Document) -> (Collection<Document>, Store) {
+async fn outbox_with(row: Document) -> (Collection<Document>, MongoStore) {
     let client = shared_mongo().await.client().await;
     let database = client.database(&unique("completer"));
     let rows = database.collection("pots_outbox");
     rows.insert_one(row).await.unwrap();
-    (rows, Store::new(&database, "pots_outbox"))
+    (rows, MongoStore::new(&database, "pots_outbox"))
 }
 
-async fn completer(wrap_store: impl FnOnce(Store) -> Store) -> (Completer, Arc<InFlight>) {
+async fn completer(
+    wrap_store: impl FnOnce(MongoStore) -> MongoStore,
+) -> (Completer, Arc<InFlight>) {
     let database = shared_mongo()
         .await
         .client()
@@ -32,9 +34,11 @@ async fn completer(wrap_store: impl FnOnce(Store) -> Store) -> (Completer, Arc<I
     routes.list.extend(hook_routes);
     let in_flight = InFlight::new(10 * BATCH_SIZE);
     let completer = Completer {
-        store: wrap_store(Store::new(&database, "pots_outbox")),
+        store: Arc::new(wrap_store(MongoStore::new(&database, "pots_outbox"))),
         routes: Arc::new(routes),
-        registry: RegistryCache::open(Registry::new(&database)).await.unwrap(),
+        registry: RegistryCache::open(Registry::new(&MongoDatabase::shared(&database)))
+            .await
+            .unwrap(),
         in_flight: in_flight.clone(),
         linger: Duration::ZERO,
         flush_rx: watch::channel(false).1,
@@ -165,7 +169,8 @@ async fn orphaned_route_expires_under_constant_writes() {
     // Keep the snapshot fresh even if the test runs slowly.
     snapshot.read_at += 60_000;
     let route = &completer.routes.list[0].id;
-    let registry = Registry::new(&rows.client().database(&rows.namespace().db));
+    let database = rows.client().database(&rows.namespace().db);
+    let registry = Registry::new(&MongoDatabase::shared(&database));
     let has_more = expire_route(
         &completer.store,
         &completer.routes,

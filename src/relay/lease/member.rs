@@ -1,4 +1,4 @@
-//! Runs the membership protocol for one sink against MongoDB.
+//! Runs the membership protocol for one sink against the database.
 //!
 //! The members of an instance have their own task, so delivery work cannot block them. They do
 //! share the connection pool: if it is exhausted, heartbeats time out and the leases expire.
@@ -8,9 +8,7 @@ mod requests;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use bson::Document;
 use futures::{StreamExt, stream::BoxStream};
-use mongodb::Collection;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +17,10 @@ use crate::{
     membership::{self, Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
     model::clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
     routing::routes::RouteSet,
-    store::members::{self, Owners, declaration_name, route_name},
+    store::{
+        DatabaseRef,
+        members::{self, Owners, declaration_name, route_name},
+    },
     telemetry::log::TaskErrors,
 };
 use log::MembershipLog;
@@ -34,7 +35,7 @@ const MAX_HINT_MEMBERS: usize = 32;
 pub(super) struct Shared {
     /// Starts every member id. Never reused, not even by a process with the same name.
     pub(super) instance: String,
-    pub(super) collection: Collection<Document>,
+    pub(super) database: DatabaseRef,
     pub(super) heartbeat: Duration,
     pub(super) subscriptions: watch::Receiver<Subscriptions>,
     /// Notified when lane ownership changes.
@@ -73,14 +74,14 @@ impl GroupMember {
     ) -> Self {
         let timing = Timing::new(shared.heartbeat);
         let sample = ClockSample::now();
-        let (collection, errors) = (shared.collection.clone(), shared.errors.clone());
+        let (database, errors) = (shared.database.clone(), shared.errors.clone());
         Self {
             protocol: Protocol::new(&shared.instance, Routes::default(), timing, sample.now),
             timing,
             is_yielding: false,
             held: None,
             acks: mpsc::unbounded_channel(),
-            requests: RequestRunner::new(collection, &sink, timing, errors),
+            requests: RequestRunner::new(database, &sink, timing, errors),
             last_sample: sample,
             log: MembershipLog::new(&sink, timing.lease),
             sink,
@@ -161,8 +162,8 @@ impl GroupMember {
         if !(1..=MAX_HINT_MEMBERS).contains(&self.member_count()) {
             *hints = None;
         } else if hints.is_none() {
-            let (collection, id) = (self.shared.collection.clone(), self.sink.to_string());
-            *hints = Some(members::watch::watch(collection, id, self.timing.heartbeat).boxed());
+            let (database, id) = (self.shared.database.clone(), self.sink.to_string());
+            *hints = Some(members::watch::watch(database, id, self.timing.heartbeat).boxed());
         }
     }
 

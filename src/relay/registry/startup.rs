@@ -15,7 +15,7 @@ use super::{
     spool::{SpoolReader, SpoolWriter},
 };
 use crate::{
-    error::{BoxError, Error, Result, UNAUTHORIZED},
+    error::{BoxError, Error, Result},
     model::{route::RouteId, row::Date, settings::Settings},
     relay::{
         completer::{BATCH_SIZE, skip_backlog},
@@ -23,7 +23,7 @@ use crate::{
     },
     routing::routes::Routes,
     store::{
-        Store,
+        StoreRef,
         registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, RegistrySnapshot},
     },
 };
@@ -152,7 +152,7 @@ impl Activation {
 pub(crate) async fn register(
     cache: &RegistryCache,
     requests: &[RegistrationRequest],
-    outboxes: &[Store],
+    outboxes: &[StoreRef],
 ) -> Result<Activation> {
     let (registry, before) = (&cache.registry, cache.snapshot());
     let mut backlogs = Vec::new();
@@ -194,18 +194,17 @@ pub(crate) async fn register(
 async fn activate(cache: &RegistryCache, requests: &[RegistrationRequest]) -> Result<Activation> {
     // Read after registering. A writer that announces itself later sees the registrations.
     let mut snapshot = cache.refresh().await?;
-    let mut pending = BTreeMap::<_, Vec<_>>::new();
+    let mut pending = Vec::new();
     for RegistrationRequest { id, .. } in requests {
         let active_at = snapshot.active_at(id);
         if active_at.is_some_and(|at| at.timestamp_millis() > snapshot.read_at) {
             let delay = snapshot.omit_window(id);
-            pending.entry(delay).or_default().push(id);
+            pending.push(cache.registry.activate(id, delay));
         }
     }
-    for (delay, ids) in &pending {
-        cache.registry.activate(ids, *delay).await?;
-    }
     if !pending.is_empty() {
+        let activated = stream::iter(pending).buffer_unordered(CONCURRENCY);
+        activated.try_collect::<()>().await?;
         snapshot = cache.refresh().await?;
     }
     Ok(Activation::new(requests, &snapshot))
@@ -213,7 +212,7 @@ async fn activate(cache: &RegistryCache, requests: &[RegistrationRequest]) -> Re
 
 /// Dead-letters the deliveries on the routes that a declaration has displaced, and removes those
 /// routes. The registry maintainer would do the same, but only after new rows have arrived.
-async fn expire_displaced(cache: &RegistryCache, store: &Store) -> Result<()> {
+async fn expire_displaced(cache: &RegistryCache, store: &StoreRef) -> Result<()> {
     let collection = store.collection();
     for sink in cache.snapshot().sinks_for(collection) {
         let displaced = sink.routes.iter().filter(|entry| entry.grace.is_zero());
@@ -239,15 +238,18 @@ async fn expire_displaced(cache: &RegistryCache, store: &Store) -> Result<()> {
 }
 
 /// Returns `None` if the outbox may not be read. Attaching it reports that.
-async fn list_backlog(store: &Store) -> Result<Option<SpoolReader>> {
+async fn list_backlog(store: &StoreRef) -> Result<Option<SpoolReader>> {
     let to_error = |source: io::Error| Error::File {
         path: std::env::temp_dir(),
         source,
     };
     let mut spool = SpoolWriter::new();
-    match store.list_due(|id| spool.push(&id).map_err(to_error)).await {
+    match store
+        .list_due(&mut |id| spool.push(&id).map_err(to_error))
+        .await
+    {
         Ok(()) => spool.finish().map(Some).map_err(to_error),
-        Err(error) if error.has_code(UNAUTHORIZED) => Ok(None),
+        Err(error) if error.is_unauthorized() => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -255,7 +257,7 @@ async fn list_backlog(store: &Store) -> Result<Option<SpoolReader>> {
 /// Skips the listed rows for those of `sinks` whose registration is in effect for the outbox.
 async fn skip(
     cache: &RegistryCache,
-    store: &Store,
+    store: &StoreRef,
     sinks: &[&RegistrationId],
     mut ids: SpoolReader,
 ) -> Result<(), BoxError> {

@@ -15,21 +15,20 @@ use std::{
 };
 
 use bson::Timestamp;
-use mongodb::Database;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
 };
 
-use super::{
-    super::{Dispatchers, dispatcher::Dispatcher, in_flight::Source},
-    has_passed,
-};
+use super::super::{Dispatchers, dispatcher::Dispatcher, in_flight::Source};
 use crate::{
     error::Result,
     model::lock::lock,
     relay::lease::{Lanes, leased_routes},
-    store::change_stream::{Collections, InsertEvent, InsertStream, operation_time},
+    store::{
+        change_stream::{ChangeSource, InsertEvent, has_passed},
+        feed::Collections,
+    },
     telemetry::{
         log::LogThrottle,
         metrics::{self, Counter},
@@ -44,7 +43,7 @@ const LAG_THRESHOLD: Duration = Duration::from_secs(1);
 const FENCE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct ChangeListener {
-    pub(crate) database: Database,
+    pub(crate) source: Arc<dyn ChangeSource>,
     pub(crate) dispatchers: Dispatchers,
     /// Changes whenever lanes are assigned or revoked.
     pub(crate) assigned: watch::Receiver<()>,
@@ -115,14 +114,14 @@ impl ChangeListener {
         } else {
             Collections::Only(outboxes.keys().cloned().collect())
         };
-        let mut stream = InsertStream::open(&self.database, &collections, lanes).await?;
+        let mut stream = self.source.open(&collections, lanes).await?;
         tracing::debug!(lanes = lanes.len(), "change stream opened");
         // The pumps find the rows committed before the stream opened.
         self.dispatchers.progress.mark_caught_up();
         self.wake_pumps();
         let mut fences = FenceTracker::default();
         loop {
-            fences.refresh(&self.database, &self.dispatchers).await?;
+            fences.refresh(&*self.source, &self.dispatchers).await?;
             let started = Instant::now();
             let event = tokio::select! {
                 biased;
@@ -279,7 +278,11 @@ struct FenceTracker {
 impl FenceTracker {
     /// Sets a fence if one is needed and none is active. Throttled, because it locks every outbox's
     /// in-flight set. Outboxes attached after the stream opened need fences for their polled rows.
-    async fn refresh(&mut self, database: &Database, dispatchers: &Dispatchers) -> Result<()> {
+    async fn refresh(
+        &mut self,
+        source: &dyn ChangeSource,
+        dispatchers: &Dispatchers,
+    ) -> Result<()> {
         let is_recent = self
             .checked_at
             .is_some_and(|checked_at| checked_at.elapsed() < FENCE_INTERVAL);
@@ -293,7 +296,7 @@ impl FenceTracker {
         }
         if needs_fence {
             // Read the time after `set_fence`, so that it is later than every fenced row.
-            self.active = Some(operation_time(database).await?);
+            self.active = Some(source.fence().await?);
         }
         Ok(())
     }
@@ -334,7 +337,7 @@ mod tests {
         let client = mongodb::Client::with_uri_str("mongodb://localhost").await;
         let (_sender, assigned) = watch::channel(());
         let mut listener = ChangeListener {
-            database: client.unwrap().database("tea"),
+            source: Arc::new(client.unwrap().database("tea")),
             dispatchers: Dispatchers::default(),
             assigned,
             discovery: Arc::default(),

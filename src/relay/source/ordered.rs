@@ -25,16 +25,13 @@ mod policy;
 mod reader;
 mod recovery;
 mod start;
-#[cfg(feature = "sidecar")]
-mod watermarks;
-
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    error::{Error, UNAUTHORIZED},
+    error::{Error, Result},
     model::{
         clock::LeaseDeadline,
         retry::{OrderOptions, RetryPolicy},
@@ -44,7 +41,7 @@ use crate::{
     },
     relay::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
     routing::routes::Routes,
-    store::cursors::{Cursor, CursorStore, Phase},
+    store::cursors::{Cursor, CursorStore, FeedError, Phase, Start},
     telemetry::{
         log::{LogThrottle, TaskErrors},
         metrics,
@@ -53,9 +50,6 @@ use crate::{
 use delivery::DeliveryLoop;
 
 pub(crate) use start::{create_cursors, ordered_sinks};
-#[cfg(feature = "sidecar")]
-pub(crate) use watermarks::Watermarks;
-
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Lease expiry sends no notification, so the owner polls for it.
@@ -67,7 +61,7 @@ pub(in crate::relay) struct OrderedStream {
     dispatcher: Arc<Dispatcher>,
     sink: Arc<SinkHandle>,
     order: OrderOptions,
-    cursors: CursorStore,
+    cursors: Arc<dyn CursorStore>,
     errors: TaskErrors,
 }
 
@@ -88,6 +82,15 @@ impl From<Error> for StopReason {
     }
 }
 
+impl From<FeedError> for StopReason {
+    fn from(error: FeedError) -> Self {
+        match error {
+            FeedError::HistoryLost(reason) => Self::HistoryLost(reason),
+            FeedError::Failed(error) => Self::Failed(error),
+        }
+    }
+}
+
 impl OrderedStream {
     pub(in crate::relay) fn new(
         dispatcher: &Arc<Dispatcher>,
@@ -98,7 +101,7 @@ impl OrderedStream {
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
             order: sink.worker.options.cursor()?,
-            cursors: CursorStore::new(&dispatcher.store, &sink.worker.name),
+            cursors: dispatcher.store.cursor(&sink.worker.name),
             errors: errors.clone(),
         })
     }
@@ -185,7 +188,7 @@ impl OrderedStream {
         let task = format!("stream {collection} to {sink}");
         let scope = IssueScope::Outbox(self.dispatcher.store.collection().to_owned());
         self.sink.worker.set_source_issue(&task, scope, error);
-        let unauthorized = error.filter(|error| error.has_code(UNAUTHORIZED));
+        let unauthorized = error.filter(|error| error.is_unauthorized());
         self.errors.set(&task, unauthorized);
     }
 
@@ -257,8 +260,7 @@ impl Owner<'_> {
                 return Ok(cursor);
             }
             // The cursor was deleted. Starting over repeats rows, but never loses any.
-            let start = self.stream.cursors.next_start().await?;
-            self.stream.cursors.create(Phase::Snapshot, start).await?;
+            self.stream.cursors.create(Start::Existing).await?;
         }
     }
 

@@ -2,15 +2,17 @@
 //!
 //! Each outbox has one pump for new rows and one per sink for partially delivered rows, so a slow
 //! sink delays no other. Each pump has its own index, and reads nothing while its sinks are down.
+//!
+//! Without a change stream, the pump for new rows also runs *fast polls*, which need only find the
+//! rows inserted since the previous one. All other polls are *full*.
 
-use std::{
-    mem,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{mem, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::select_all};
-use tokio::sync::{Mutex, MutexGuard, watch};
+use tokio::{
+    sync::{Mutex, MutexGuard, watch},
+    time::{Instant, sleep_until, timeout_at},
+};
 
 use super::super::{
     dispatcher::{Dispatcher, routes_to},
@@ -25,10 +27,14 @@ use crate::{
     },
     relay::lease::{Lanes, leased_routes},
     routing::routes::RouteSet,
-    store::{BatchCursor, documents},
+    store::RowCursor,
     telemetry::log::TaskErrors,
 };
 
+/// Limits an instance with many outboxes to 100 fast polls per second.
+const MIN_DELAY_PER_OUTBOX: Duration = Duration::from_millis(10);
+
+/// The minimum time between full polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The server limits a batch only to 16 MiB, and a pump holds it while it waits for capacity. Pumps
@@ -42,6 +48,32 @@ pub(in crate::relay) struct Pump {
     pub(in crate::relay) batch_size: u32,
     /// The lane at which the last poll was interrupted. Resuming there prevents starvation.
     pub(in crate::relay) start_lane: u8,
+    /// Whether the last poll stopped early, failed or was cancelled. The next one must be full.
+    pub(in crate::relay) is_interrupted: bool,
+}
+
+/// The bounds of the delay between fast polls.
+#[derive(Clone, Copy)]
+pub(in crate::relay) struct PollRange {
+    pub(in crate::relay) min: Duration,
+    pub(in crate::relay) max: Duration,
+}
+
+impl PollRange {
+    /// Returns the range for each of an instance's `outboxes`.
+    pub(in crate::relay) fn shared_by(self, outboxes: usize) -> Self {
+        let floor = MIN_DELAY_PER_OUTBOX * u32::try_from(outboxes).unwrap_or(u32::MAX);
+        Self {
+            min: self.min.max(floor),
+            max: self.max.max(floor),
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PollKind {
+    Full,
+    Fast,
 }
 
 /// Polls every interval, and earlier when woken, until cancelled. Polls never overlap.
@@ -63,45 +95,67 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
     let mut lanes = dispatcher.lanes.clone();
     let mut wakeups = dispatcher.timer.wakeups.subscribe();
     let mut scheduled = dispatcher.timer.scheduled.subscribe();
-    let mut polled_at = tokio::time::Instant::now();
-    let mut has_failed = false;
+    let mut polling = dispatcher.timer.polling.subscribe();
+    let [mut polled_at, mut full_at, mut next_full_at] = [Instant::now(); 3];
+    let (mut wake_at, mut delay, mut has_failed) = (None, Duration::ZERO, false);
     loop {
-        let wake_at = scheduled
+        // Keep a wakeup until a full poll has covered it, even if the timer has replaced it.
+        let times = wake_at.into_iter().chain(*scheduled.borrow_and_update());
+        wake_at = times.filter(|&due_at| due_at > full_at).min();
+        let range = polling
             .borrow_and_update()
-            .filter(|&due_at| due_at > polled_at);
-        tokio::select! {
-            _ = tick.tick() => {}
-            _ = wakeups.changed() => {}
-            () = dispatcher.timer.new_rows.notified(), if reads_new_rows && !has_failed => {}
-            () = lanes.changed() => {}
-            () = any_available(&mut availability) => {}
-            () = sleep_until_opt(wake_at) => {}
+            .filter(|_| reads_new_rows && !has_failed);
+        delay = range.map_or(Duration::ZERO, |range| delay.clamp(range.min, range.max));
+        let fast_poll_due = async {
+            sleep_until_opt(range.map(|range| polled_at + range.min)).await;
+            let _ = timeout_at(polled_at + delay, dispatcher.timer.new_rows.notified()).await;
+        };
+        let mut kind = tokio::select! {
+            biased;
+            _ = tick.tick() => PollKind::Full,
+            _ = wakeups.changed() => PollKind::Full,
+            () = lanes.changed() => PollKind::Full,
+            () = any_available(&mut availability) => PollKind::Full,
+            () = sleep_until_opt(wake_at) => PollKind::Full,
+            () = fast_poll_due => PollKind::Fast,
             _ = scheduled.changed() => continue,
-        }
-        // This poll covers every wakeup received so far.
-        polled_at = tokio::time::Instant::now();
-        wakeups.mark_unchanged();
-        lanes.mark_unchanged();
-        availability
-            .iter_mut()
-            .for_each(watch::Receiver::mark_unchanged);
+            _ = polling.changed() => continue,
+        };
         let mut pump = pump.lock().await;
+        if pump.is_interrupted {
+            kind = PollKind::Full;
+        }
+        if kind == PollKind::Full {
+            if Instant::now() < next_full_at {
+                sleep_until(next_full_at).await;
+            }
+            // This poll covers every wakeup received so far.
+            full_at = Instant::now();
+            next_full_at = full_at + MIN_POLL_INTERVAL;
+            wakeups.mark_unchanged();
+            lanes.mark_unchanged();
+            availability
+                .iter_mut()
+                .for_each(watch::Receiver::mark_unchanged);
+        }
+        polled_at = Instant::now();
         tokio::select! {
-            is_ok = pump.poll(&errors) => has_failed = !is_ok,
+            rows = pump.poll(kind, &errors) => {
+                has_failed = rows.is_none();
+                delay = if rows == Some(0) { delay * 2 } else { Duration::ZERO };
+            }
             // A poll uses the leases it began with. Start over, or a poll that is waiting for a
             // stalled sink would keep the other sinks from using their new ones.
             () = lanes.changed() => dispatcher.timer.wake(),
         }
-        drop(pump);
-        tokio::time::sleep_until(polled_at + MIN_POLL_INTERVAL).await;
     }
 }
 
 impl Pump {
-    /// Returns `false` if the poll failed.
-    async fn poll(&mut self, errors: &TaskErrors) -> bool {
+    /// Returns the number of rows, or `None` if the poll failed.
+    async fn poll(&mut self, kind: PollKind, errors: &TaskErrors) -> Option<u64> {
         let started = Instant::now();
-        let result = self.run_once().await;
+        let result = self.try_poll(kind).await;
         match &result {
             Ok(0) => {}
             Ok(rows) => {
@@ -118,7 +172,7 @@ impl Pump {
             sink.worker
                 .set_source_issue(&task, scope, result.as_ref().err());
         }
-        result.is_ok()
+        result.ok()
     }
 
     fn sinks(&self) -> impl Iterator<Item = &Arc<SinkHandle>> {
@@ -135,6 +189,10 @@ impl Pump {
 
     /// Dispatches every due row in the owned lanes and returns the number of rows.
     pub(in crate::relay) async fn run_once(&mut self) -> Result<u64> {
+        self.try_poll(PollKind::Full).await
+    }
+
+    async fn try_poll(&mut self, kind: PollKind) -> Result<u64> {
         let _timer = self.sinks().next().map(|sink| sink.metrics.time_poll());
         let lanes = self.dispatcher.lanes.restrict(self.routes()).lanes();
         for sink in self.sinks() {
@@ -152,6 +210,8 @@ impl Pump {
         if owned.is_empty() {
             return Ok(0);
         }
+        self.is_interrupted = true;
+        // Zero in a fast poll, which therefore has only one segment.
         let start_lane = mem::take(&mut self.start_lane);
         let (wrapped, leading): (Vec<u8>, Vec<u8>) =
             owned.into_iter().partition(|&lane| lane < start_lane);
@@ -161,13 +221,14 @@ impl Pump {
             if segment.is_empty() || !is_available {
                 continue;
             }
-            let (count, stopped_at) = self.dispatch(&segment, &lanes).await?;
+            let (count, stopped_at) = self.dispatch(kind, &segment, &lanes).await?;
             rows += count;
             if let Some(lane) = stopped_at {
                 self.start_lane = lane;
-                break;
+                return Ok(rows);
             }
         }
+        self.is_interrupted = false;
         Ok(rows)
     }
 
@@ -175,17 +236,25 @@ impl Pump {
     /// interrupted, the lane where it stopped.
     ///
     /// `owned` must predate the query: once it expires, another instance may deliver these rows.
-    async fn dispatch(&self, lanes: &[u8], owned: &Lanes) -> Result<(u64, Option<u8>)> {
+    async fn dispatch(
+        &self,
+        kind: PollKind,
+        lanes: &[u8],
+        owned: &Lanes,
+    ) -> Result<(u64, Option<u8>)> {
         let (dispatcher, mut rows) = (&self.dispatcher, 0);
         let in_flight = &dispatcher.in_flight;
         // Begin the reads before querying. A document that did not fit in one batch is returned
         // unchanged in the next, so each batch is attributed to the previous batch's read.
         let mut previous_read = in_flight.begin_read();
         let mut current_read = in_flight.begin_read();
-        let mut batches = self.query_due(lanes).await?;
+        let mut batches = match kind {
+            PollKind::Full => self.query_due(lanes).await?,
+            PollKind::Fast => dispatcher.store.find_recent(lanes, self.batch_size).await?,
+        };
         let mut turn = None;
-        while let Some(batch) = dispatcher.store.next_batch(&mut batches).await? {
-            if turn.is_none() && batch.as_raw_document().as_bytes().len() > LARGE_BATCH_BYTES {
+        while let Some(batch) = batches.next_batch().await? {
+            if turn.is_none() && batch.size() > LARGE_BATCH_BYTES {
                 turn = self.lock_large_read().now_or_never();
                 if turn.is_none() {
                     // Wait without the batch, and then read its rows again.
@@ -197,7 +266,7 @@ impl Pump {
                     continue;
                 }
             }
-            for raw in documents(&batch) {
+            for raw in batch.documents() {
                 // Nothing else in this loop yields while the sinks have capacity.
                 tokio::task::coop::consume_budget().await;
                 let Some((row, remaining)) = dispatcher.decode(raw) else {
@@ -236,7 +305,7 @@ impl Pump {
         select_all(turns).await.0
     }
 
-    async fn query_due(&self, lanes: &[u8]) -> Result<BatchCursor> {
+    async fn query_due(&self, lanes: &[u8]) -> Result<Box<dyn RowCursor>> {
         let dispatcher = &self.dispatcher;
         let (store, now) = (&dispatcher.store, dispatcher.registry.now());
         match &self.sink {

@@ -3,14 +3,8 @@
 use std::time::Duration;
 
 use bson::{DateTime, Document, doc};
-use mongodb::options::WriteConcern;
 
-use super::{Cursor, CursorStore, SAVE_OPERATION};
-use crate::{
-    error::Result,
-    model::{pause::Pause, row::Date},
-    store::{registry, retry_delays, sanitize_error, timed},
-};
+use crate::{model::row::Date, store::sanitize_error};
 
 /// How long a loss is still reported after the sink has returned to commit order.
 const REPORT_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
@@ -41,7 +35,7 @@ impl OrderLoss {
         })
     }
 
-    pub(super) fn encode(&self) -> Document {
+    pub(in crate::store) fn encode(&self) -> Document {
         doc! { "at": self.at, "reason": &self.reason, "recoveredAt": self.recovered_at }
     }
 
@@ -58,41 +52,6 @@ impl OrderLoss {
         Some(format!(
             "commit order was lost in {collection}, {state}: {reason}"
         ))
-    }
-}
-
-impl CursorStore {
-    /// Saves the cursor and pauses the sink in one transaction, so that a loss pauses it exactly
-    /// once. Returns `false` if ownership was lost.
-    ///
-    /// Replaces an existing pause, because resuming that one must not approve the loss.
-    pub(crate) async fn save_and_pause(&self, cursor: &mut Cursor, pause: &Pause) -> Result<bool> {
-        let (filter, update) = self.next_write(cursor);
-        let mut delays = retry_delays();
-        loop {
-            let transaction = async {
-                let mut session = self.cursors.client().start_session().await?;
-                let request = session.start_transaction();
-                request.write_concern(WriteConcern::majority()).await?;
-                let request = self.cursors.update_one(filter.clone(), update.clone());
-                if request.session(&mut session).await?.matched_count == 0 {
-                    session.abort_transaction().await?;
-                    return Ok(false);
-                }
-                let (id, fields) = registry::encode_pause(&self.sink, pause);
-                let request = self.cursors.update_one(id, doc! { "$set": fields });
-                request.upsert(true).session(&mut session).await?;
-                session.commit_transaction().await?;
-                Ok(true)
-            };
-            match timed(&self.cursors, SAVE_OPERATION, transaction).await {
-                // The sink's other outboxes usually lose their history at the same time.
-                Err(error) if error.is_transient() => {
-                    tokio::time::sleep(delays.next().unwrap_or_default()).await;
-                }
-                result => return result,
-            }
-        }
     }
 }
 

@@ -3,9 +3,9 @@
 use bson::{Bson, RawBsonRef, RawDocument};
 use serde_json::Value;
 
-use super::super::codec;
+use crate::store::codec;
 
-pub(super) fn display_id(raw: &RawDocument) -> String {
+pub(crate) fn display_id(raw: &RawDocument) -> String {
     let id = raw.get("_id").ok().flatten();
     codec::display_value(id.unwrap_or(RawBsonRef::Null))
 }

@@ -1,21 +1,13 @@
-//! Finds rows that can never be delivered.
+//! Classifies rows that can never be delivered.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bson::{Document, RawDocument, doc};
-use mongodb::options::FindOptions;
+use bson::RawDocument;
 
-use super::{
-    super::{backlog::RowFilter, codec, migrate, timed},
-    ids::display_id,
-};
-use crate::{
-    error::{MAX_TIME_EXPIRED, Result},
-    model::route::RouteId,
-    store::Store,
-};
+use super::display_id;
+use crate::store::{Store, codec};
 
-const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The scan stops after this many rows, so the counts are then lower bounds.
 pub(crate) const MAX_UNREADABLE: u64 = 1000;
 const MAX_EXAMPLES: usize = 3;
@@ -50,124 +42,29 @@ impl UnreadableReport {
     pub(crate) fn count(&self) -> u64 {
         self.malformed.rows + self.altered.rows + self.toa_managed.rows
     }
+
+    /// Counts `raw` if it is undeliverable.
+    pub(crate) fn add(&mut self, store: &dyn Store, raw: &RawDocument) {
+        let Some(problem) = store.diagnose(raw) else {
+            return;
+        };
+        if codec::is_toa_managed(raw) {
+            self.toa_managed.add(problem);
+        } else if store.decode(raw).is_err_and(|error| error.is_altered) {
+            self.altered.add(problem);
+        } else {
+            self.malformed.add(problem);
+        }
+    }
 }
 
-impl Store {
-    /// Returns filters for possibly undeliverable rows, each with its index. No index covers rows
-    /// whose `published` is not a boolean, so they are included only with `full_scan`.
-    pub(super) fn suspect_filters(&self, full_scan: bool) -> Vec<(Document, Option<&'static str>)> {
-        let uuid = |byte: u8| bson::Uuid::from_bytes([byte; 16]);
-        // Binary values sort by length, then subtype, so this range contains only UUIDs.
-        let is_uuid = doc! { "_id": { "$gte": uuid(0), "$lte": uuid(255) } };
-        let mut conditions = vec![
-            doc! { "$nor": [migrate::validator()] },
-            doc! { "$and": [{ "_id": { "$type": "binData" } }, { "$nor": [is_uuid] }] },
-            doc! { "pending": { "$in": [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] } },
-            doc! { codec::OUTSTANDING_FIELD: { "$type": "array" } },
-            // Only the client can verify a digest.
-            doc! { codec::DIGEST_FIELD: { "$ne": null } },
-        ];
-        if self.require_digest {
-            conditions.push(doc! { codec::DIGEST_FIELD: null });
-        }
-        let unpublished = [RowFilter::New, RowFilter::Partial].map(|kind| {
-            let mut filter = kind.filter();
-            filter.insert("$or", conditions.clone());
-            (filter, Some(kind.index()))
-        });
-        // "Not a date" as a negated range, which can use the index, unlike a negated `$type`.
-        let undated = doc! { "$not": { "$gte": bson::DateTime::MIN } };
-        let incomplete = doc! { "published": true, "publishedAt": undated, "dead": null };
-        let mut filters = unpublished.to_vec();
-        filters.push((incomplete, Some(migrate::TTL_INDEX)));
-        if full_scan {
-            filters.push((doc! { "published": { "$nin": [true, false] } }, None));
-        }
-        filters
-    }
-
-    /// Counts undeliverable rows and collects examples. `has_validator` avoids a collection scan,
-    /// because the validator rejects a non-boolean `published`.
-    pub(crate) async fn scan_unreadable(&self, has_validator: bool) -> Result<UnreadableReport> {
-        let started = Instant::now();
-        let mut report = UnreadableReport::default();
-        let scan = async {
-            for (filter, index) in self.suspect_filters(!has_validator) {
-                let options = FindOptions::builder().max_time(SCAN_TIMEOUT).build();
-                let mut rows = self.open_cursor(filter, index, options).await?;
-                let operation = "scanning for unreadable rows";
-                while timed(&self.rows, operation, rows.advance()).await? {
-                    if started.elapsed() > SCAN_TIMEOUT || report.count() >= MAX_UNREADABLE {
-                        return Ok(false);
-                    }
-                    let raw = rows.current();
-                    let Some(problem) = self.diagnose(raw) else {
-                        continue;
-                    };
-                    if codec::is_toa_managed(raw) {
-                        report.toa_managed.add(problem);
-                    } else if self.decode(raw).is_err_and(|error| error.is_altered) {
-                        report.altered.add(problem);
-                    } else {
-                        report.malformed.add(problem);
-                    }
-                }
-            }
-            Ok(true)
-        };
-        let result: Result<bool> = scan.await;
-        report.is_complete = match result {
-            Err(error) if error.has_code(MAX_TIME_EXPIRED) => false,
-            result => result?,
-        };
-        Ok(report)
-    }
-
+impl dyn Store + '_ {
+    /// Returns why the row cannot be delivered, if it cannot.
     pub(crate) fn diagnose(&self, raw: &RawDocument) -> Option<String> {
         state_problem(raw).or_else(|| {
             let malformed = self.decode(raw).err()?;
             Some(format!("row {}: {}", display_id(raw), malformed.problem))
         })
-    }
-
-    /// Returns the id of a row that has no `notBefore`, but is due too late to count as backlog.
-    pub(crate) async fn find_postdated(&self) -> Result<Option<String>> {
-        let stages = [
-            doc! { "$match": { "notBefore": null } },
-            doc! { "$limit": 1 },
-            doc! { "$project": { "_id": 1 } },
-        ];
-        let query = self.run_pipeline(RowFilter::Scheduled, &stages, Some(SCAN_TIMEOUT));
-        match timed(&self.rows, "scanning for postdated rows", query).await {
-            // Best effort: report nothing if the scan times out.
-            Err(error) if error.has_code(MAX_TIME_EXPIRED) => Ok(None),
-            result => Ok(result?.first().map(|row| display_id(row))),
-        }
-    }
-
-    /// Returns up to 20 routes that rows list but that are not in `known`, with their row counts.
-    pub(crate) async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
-        let known: Vec<String> = known.iter().map(RouteId::to_string).collect();
-        let route = doc! { "$concat": ["$deliveries.sink", "/", "$deliveries.label"] };
-        let stages = [
-            doc! { "$unwind": "$deliveries" },
-            doc! { "$group": { "_id": route, "rows": { "$sum": 1_i64 } } },
-            doc! { "$match": { "_id": { "$nin": known, "$type": "string" } } },
-            doc! { "$sort": { "_id": 1 } },
-            doc! { "$limit": 20 },
-        ];
-        let query = self.run_pipeline(RowFilter::Partial, &stages, Some(SCAN_TIMEOUT));
-        let operation = "scanning for unregistered routes";
-        let groups = match timed(&self.rows, operation, query).await {
-            // Best effort: report nothing if the scan times out.
-            Err(error) if error.has_code(MAX_TIME_EXPIRED) => Vec::new(),
-            result => result?,
-        };
-        let route = |group: &bson::RawDocumentBuf| {
-            let rows = codec::get_i64(group, "rows")?.unsigned_abs();
-            Some((RouteId::parse(group.get_str("_id").ok()?)?, rows))
-        };
-        Ok(groups.iter().filter_map(route).collect())
     }
 }
 
@@ -194,7 +91,7 @@ fn state_problem(raw: &RawDocument) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bson::{Bson, RawDocumentBuf};
+    use bson::{Bson, Document, RawDocumentBuf, doc};
 
     fn raw(document: Document) -> RawDocumentBuf {
         RawDocumentBuf::try_from(&document).unwrap()

@@ -1,4 +1,4 @@
-//! Encodes membership requests as MongoDB commands and decodes their replies.
+//! The stored form of a membership group.
 //!
 //! ```js
 //! { _id: 'amqp',                               // the sink
@@ -9,141 +9,17 @@
 //!               lease: 6000,                   // milliseconds
 //!               heartbeatAt: ISODate('…') }] } // for status reports; the protocol ignores it
 //! ```
-//!
-//! Raw commands bypass the driver's retries, read preference and error handling.
 
 use std::time::Duration;
 
 use bson::{Bson, Document, doc};
 
+#[cfg(feature = "sql")]
+use crate::membership::Request;
 use crate::{
-    error::DUPLICATE_KEY,
-    membership::{self, Epoch, Member, PROTOCOL_VERSION, Request, Response, Routes, UniqueId},
+    membership::{self, Epoch, Member, PROTOCOL_VERSION, Response, Routes, UniqueId},
     model::clock::millis,
 };
-
-pub(crate) fn command(
-    collection: &str,
-    group: &str,
-    request: &Request,
-    timeout: Duration,
-) -> Document {
-    let timeout = millis(timeout);
-    let (filter, update): (_, Bson) = match request {
-        Request::Read => {
-            return doc! {
-                "find": collection,
-                "filter": { "_id": group },
-                "limit": 1,
-                "singleBatch": true,
-                "readConcern": { "level": "majority" },
-                "maxTimeMS": timeout,
-            };
-        }
-        Request::Create(document) => {
-            return majority_write(create_command(collection, group, document), timeout);
-        }
-        Request::Join { member, nonce } => {
-            let id = &*member.id;
-            // A pipeline, because `ackedEpoch` must equal the epoch that this update computes.
-            let member = doc! {
-                "id": { "$literal": id },
-                "heartbeat": 0_i64,
-                "ackedEpoch": "$epoch",
-                "routes": { "$literal": encode_routes(&member.routes) },
-                "lease": millis(member.lease),
-                "heartbeatAt": "$$NOW",
-            };
-            let number = doc! { "$add": ["$epoch.number", 1_i64] };
-            let stages = vec![
-                doc! { "$set": { "epoch": { "number": number, "nonce": { "$literal": &**nonce } } } },
-                doc! { "$set": { "members": { "$concatArrays": ["$members", [member]] } } },
-            ];
-            (doc! { "members.id": { "$ne": id } }, stages.into())
-        }
-        Request::Heartbeat { id } => {
-            let update = doc! { "$inc": { "members.$.heartbeat": 1_i64 }, "$currentDate": { "members.$.heartbeatAt": true } };
-            (doc! { "members.id": &**id }, update.into())
-        }
-        Request::Ack { id, epoch } => {
-            let update = doc! { "$set": { "members.$.ackedEpoch": encode_epoch(epoch) } };
-            let filter = doc! { "members.id": &**id };
-            (with_epoch(epoch, filter), update.into())
-        }
-        Request::Renew {
-            id,
-            epoch,
-            routes,
-            nonce,
-        } => {
-            let update = doc! { "$set": {
-                "epoch": encode_epoch(&epoch.successor(nonce.clone())),
-                "members.$.routes": encode_routes(routes),
-            } };
-            let filter = doc! { "members.id": &**id };
-            (with_epoch(epoch, filter), update.into())
-        }
-        Request::Evict {
-            id,
-            heartbeat,
-            epoch,
-            nonce,
-        } => {
-            let filter = doc! { "members": { "$elemMatch": { "id": &**id, "heartbeat": to_i64(*heartbeat) } } };
-            let update = doc! {
-                "$pull": { "members": { "id": &**id } },
-                "$set": { "epoch": encode_epoch(&epoch.successor(nonce.clone())) },
-            };
-            (with_epoch(epoch, filter), update.into())
-        }
-        Request::Leave { id, nonce } => {
-            let update = doc! {
-                "$pull": { "members": { "id": &**id } },
-                "$inc": { "epoch.number": 1_i64 },
-                "$set": { "epoch.nonce": &**nonce },
-            };
-            (doc! { "members.id": &**id }, update.into())
-        }
-    };
-    let mut query = doc! { "_id": group, "protocol": PROTOCOL_VERSION };
-    query.extend(filter);
-    let command =
-        doc! { "findAndModify": collection, "query": query, "update": update, "new": true };
-    majority_write(command, timeout)
-}
-
-/// Uses an upsert because an insert cannot read the server time. The filter never matches an
-/// existing group, so the upsert then fails with a duplicate key.
-fn create_command(collection: &str, group: &str, document: &membership::GroupState) -> Document {
-    let mut document = document.encode();
-    let members = doc! { "$map": {
-        "input": { "$literal": document.remove("members") },
-        "in": { "$mergeObjects": ["$$this", { "heartbeatAt": "$$NOW" }] },
-    } };
-    let stages = vec![
-        doc! { "$set": { "protocol": PROTOCOL_VERSION, "epoch": { "$literal": document.remove("epoch") } } },
-        doc! { "$set": { "members": members } },
-    ];
-    let filter = doc! { "_id": group, "protocol": { "$exists": false } };
-    doc! {
-        "update": collection,
-        "updates": [{ "q": filter, "u": stages, "upsert": true }],
-    }
-}
-
-/// `wtimeout` is shorter than the client timeout, so an unreplicated write is reported as such.
-fn majority_write(mut command: Document, timeout: i64) -> Document {
-    command.extend(doc! {
-        "maxTimeMS": timeout,
-        "writeConcern": { "w": "majority", "wtimeout": timeout * 2 / 3 },
-    });
-    command
-}
-
-fn with_epoch(epoch: &Epoch, mut filter: Document) -> Document {
-    filter.extend(doc! { "epoch.number": to_i64(epoch.number), "epoch.nonce": &*epoch.nonce });
-    filter
-}
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RequestError {
@@ -157,57 +33,77 @@ pub(crate) enum RequestError {
     NotSent,
 }
 
-/// A write concern error fails the request, even if the reply contains a document.
-pub(crate) fn parse_response(
-    request: &Request,
-    reply: &Document,
-) -> Result<Response, RequestError> {
-    match reply.get_document("writeConcernError") {
-        Ok(error) => Err(RequestError::Unacknowledged(error.clone())),
-        Err(_) => parse_reply(request, reply).map_err(RequestError::Failed),
+/// Returns the response to a [read](membership::Request::Read) that found `group`.
+pub(in crate::store) fn parse_read(group: &Document) -> Result<Response, String> {
+    match u32::try_from(protocol_version(group)?).unwrap_or(u32::MAX) {
+        PROTOCOL_VERSION => decode(group).map(Response::Found),
+        version => Ok(Response::Incompatible(version)),
     }
 }
 
-fn parse_reply(request: &Request, reply: &Document) -> Result<Response, String> {
-    match request {
-        Request::Read => {
-            let cursor = reply.get_document("cursor").map_err(decode_error)?;
-            let batch = cursor.get_array("firstBatch").map_err(decode_error)?;
-            let Some(document) = batch.first() else {
-                return Ok(Response::Missing);
-            };
-            let document = document
-                .as_document()
-                .ok_or("the group is not a document")?;
-            match protocol_version(document)? {
-                version if version == u64::from(PROTOCOL_VERSION) => {
-                    Ok(Response::Found(decode(document)?))
-                }
-                version => Ok(Response::Incompatible(
-                    u32::try_from(version).unwrap_or(u32::MAX),
-                )),
-            }
+/// Executes `request` on the `stored` document of `group` at server time `now` (Unix milliseconds).
+///
+/// If this returns a document, the response holds only once that has atomically replaced `stored`.
+#[cfg(feature = "sql")]
+pub(crate) fn apply(
+    stored: Option<&Document>,
+    group: &str,
+    request: &Request,
+    now: i64,
+) -> Result<(Response, Option<Document>), String> {
+    let current = stored.map_or(Ok(Response::Missing), parse_read)?;
+    let state = match (request, current) {
+        (Request::Read, current) => return Ok((current, None)),
+        (Request::Create(state), Response::Missing) => Some(state.clone()),
+        (_, Response::Found(mut state)) => state.apply(request).map(|()| state),
+        _ => None,
+    };
+    let Some(state) = state else {
+        return Ok((Response::Unmatched, None));
+    };
+    let heartbeat_at = |id: &str| {
+        let members = stored.and_then(|it| it.get_array("members").ok());
+        let mut members = members.into_iter().flatten().filter_map(Bson::as_document);
+        let is_renewed = matches!(request, Request::Heartbeat { id: sender } if **sender == *id);
+        match members.find(|member| member.get_str("id").ok() == Some(id)) {
+            Some(previous) if !is_renewed => previous.get("heartbeatAt").cloned(),
+            _ => Some(bson::DateTime::from_millis(now).into()),
         }
-        Request::Create(document) => {
-            let errors = reply.get_array("writeErrors").ok();
-            match errors.and_then(|errors| errors.first()?.as_document()) {
-                None => Ok(Response::Written(document.clone())),
-                Some(error) if matches!(error.get_i32("code"), Ok(DUPLICATE_KEY)) => {
-                    Ok(Response::Unmatched)
-                }
-                Some(error) => Err(format!("failed to create the group: {error}")),
-            }
+    };
+    let mut document = doc! { "_id": group };
+    document.extend(state.encode());
+    let entries = document.get_array_mut("members").into_iter().flatten();
+    for (entry, member) in entries
+        .filter_map(Bson::as_document_mut)
+        .zip(&state.members)
+    {
+        if let Some(at) = heartbeat_at(&member.id) {
+            entry.insert("heartbeatAt", at);
         }
-        // All other requests use `findAndModify`.
-        _ => match reply.get("value") {
-            Some(Bson::Document(document)) => Ok(Response::Written(decode(document)?)),
-            _ => Ok(Response::Unmatched),
-        },
     }
+    Ok((Response::Written(state), Some(document)))
+}
+
+/// Returns a group with a new epoch and no members, whose first joiner owns its lanes at once.
+///
+/// Storing it is safe only if no member of any earlier version of the group is still running.
+#[cfg(feature = "sql")]
+pub(crate) fn empty_group(group: &str, previous: Option<&Document>) -> Document {
+    let previous = previous.and_then(|previous| decode(previous).ok());
+    let state = membership::GroupState {
+        epoch: Epoch {
+            number: previous.map_or(0, |state| state.epoch.number) + 1,
+            nonce: format!("{:016x}", rand::random::<u64>()).into(),
+        },
+        members: Vec::new(),
+    };
+    let mut document = doc! { "_id": group };
+    document.extend(state.encode());
+    document
 }
 
 impl membership::GroupState {
-    fn encode(&self) -> Document {
+    pub(in crate::store) fn encode(&self) -> Document {
         let members = self.members.iter().map(|member| {
             let mut document = doc! { "id": &*member.id, "heartbeat": to_i64(member.heartbeat) };
             if let Some(acked) = &member.acked_epoch {
@@ -257,15 +153,15 @@ fn parse_epoch(epoch: &Document) -> Result<Epoch, String> {
     })
 }
 
-fn encode_epoch(epoch: &Epoch) -> Document {
+pub(in crate::store) fn encode_epoch(epoch: &Epoch) -> Document {
     doc! { "number": to_i64(epoch.number), "nonce": &*epoch.nonce }
 }
 
-fn encode_routes(routes: &Routes) -> Vec<&str> {
+pub(in crate::store) fn encode_routes(routes: &Routes) -> Vec<&str> {
     routes.iter().map(|route| &**route).collect()
 }
 
-fn to_i64(number: u64) -> i64 {
+pub(in crate::store) fn to_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
@@ -288,219 +184,53 @@ pub(super) fn get_u64(document: &Document, field: &str) -> Result<u64, String> {
     u64::try_from(number).map_err(|_| format!("`{field}` is negative"))
 }
 
-fn decode_error(error: bson::error::Error) -> String {
+pub(in crate::store) fn decode_error(error: bson::error::Error) -> String {
     format!("malformed group document: {error}")
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "sql"))]
 mod tests {
     use super::*;
 
-    const SECOND: Duration = Duration::from_secs(1);
-
-    fn routes() -> Routes {
-        std::sync::Arc::new(["amqp/$a".into(), "amqp/b".into()].into())
-    }
-
-    fn epoch(number: u64) -> Epoch {
-        Epoch {
-            number,
-            nonce: "x.1".into(),
+    fn join(id: &str) -> Request {
+        let member = Member {
+            id: id.into(),
+            heartbeat: 0,
+            acked_epoch: None,
+            routes: Routes::default(),
+            lease: Duration::from_secs(3),
+        };
+        Request::Join {
+            member,
+            nonce: id.into(),
         }
     }
 
-    fn group() -> membership::GroupState {
-        membership::GroupState {
-            members: vec![
-                Member {
-                    id: "a.1".into(),
-                    heartbeat: 5,
-                    acked_epoch: Some(epoch(2)),
-                    routes: routes(),
-                    lease: 3 * SECOND,
-                },
-                Member {
-                    id: "b.1".into(),
-                    heartbeat: 0,
-                    acked_epoch: None,
-                    routes: Routes::default(),
-                    lease: SECOND,
-                },
-            ],
-            epoch: epoch(2),
+    fn write(stored: &Document, request: &Request, now: i64) -> Document {
+        apply(Some(stored), "g", request, now).unwrap().1.unwrap()
+    }
+
+    #[test]
+    fn empty_group_is_stable_after_one_join() {
+        let group = write(&empty_group("g", None), &join("a"), 1);
+        assert!(decode(&group).unwrap().is_stable());
+    }
+
+    #[test]
+    fn heartbeat_renews_only_its_sender() {
+        let group = write(&empty_group("g", None), &join("a"), 1);
+        let group = write(&group, &join("b"), 2);
+        let group = write(&group, &Request::Heartbeat { id: "a".into() }, 3);
+        let members = group.get_array("members").unwrap().iter();
+        let times = members.map(|it| it["heartbeatAt"].as_datetime().unwrap().timestamp_millis());
+        assert_eq!(Vec::from_iter(times), [3, 2]);
+    }
+
+    #[test]
+    fn missing_or_incompatible_group_is_not_written() {
+        for stored in [None, Some(doc! { "protocol": 2 })] {
+            let result = apply(stored.as_ref(), "g", &join("a"), 1);
+            assert_eq!(result, Ok((Response::Unmatched, None)));
         }
-    }
-
-    fn member() -> Member {
-        group().members.remove(0)
-    }
-
-    /// Returns a write's filter, without `_id` and `protocol`, and its update.
-    fn write_parts(request: &Request) -> (Document, Bson) {
-        let mut command = command("outbox_members", "g", request, SECOND);
-        let mut filter = command.get_document("query").unwrap().clone();
-        filter.remove("_id");
-        filter.remove("protocol");
-        (filter, command.remove("update").unwrap())
-    }
-
-    #[test]
-    fn group_round_trips() {
-        assert_eq!(decode(&group().encode()).unwrap(), group());
-    }
-
-    #[test]
-    fn writes_are_scoped_majority_and_never_upsert() {
-        let (id, nonce): (UniqueId, UniqueId) = ("a.1".into(), "x.2".into());
-        let epoch = epoch(2);
-        let writes = [
-            Request::Join {
-                member: member(),
-                nonce: nonce.clone(),
-            },
-            Request::Heartbeat { id: id.clone() },
-            Request::Ack {
-                id: id.clone(),
-                epoch: epoch.clone(),
-            },
-            Request::Renew {
-                id: id.clone(),
-                epoch: epoch.clone(),
-                routes: routes(),
-                nonce: nonce.clone(),
-            },
-            Request::Evict {
-                id: id.clone(),
-                heartbeat: 5,
-                epoch,
-                nonce: nonce.clone(),
-            },
-            Request::Leave { id, nonce },
-        ];
-        for write in writes {
-            let command = command("outbox_members", "g", &write, SECOND);
-            let query = command.get_document("query").unwrap();
-            assert_eq!(query.get_str("_id").unwrap(), "g", "{write:?}");
-            assert!(query.contains_key("protocol"), "{write:?}");
-            let concern = command.get_document("writeConcern").unwrap();
-            assert_eq!(concern.get_str("w").unwrap(), "majority", "{write:?}");
-            assert!(!command.contains_key("upsert") && command.get_bool("new").unwrap());
-            let members = query.keys().any(|key| key.starts_with("members"));
-            assert!(members, "{write:?}");
-        }
-    }
-
-    /// The filters make concurrent, delayed and duplicated writes harmless.
-    #[test]
-    fn writes_filter_on_their_preconditions() {
-        let (id, nonce): (UniqueId, UniqueId) = ("a.1".into(), "x.2".into());
-        let (current, next) = (epoch(2), doc! { "number": 3_i64, "nonce": "x.2" });
-        let epoch_filter = doc! { "epoch.number": 2_i64, "epoch.nonce": "x.1" };
-        let filter_with = |member: Document| {
-            let mut filter = member;
-            filter.extend(epoch_filter.clone());
-            filter
-        };
-        let by_id = doc! { "members.id": "a.1" };
-        let route_names = ["amqp/$a", "amqp/b"];
-
-        let ack = Request::Ack {
-            id: id.clone(),
-            epoch: current.clone(),
-        };
-        let fields = doc! { "members.$.ackedEpoch": { "number": 2_i64, "nonce": "x.1" } };
-        assert_eq!(
-            write_parts(&ack),
-            (filter_with(by_id.clone()), doc! { "$set": fields }.into())
-        );
-
-        let renew = Request::Renew {
-            id: id.clone(),
-            epoch: current.clone(),
-            routes: routes(),
-            nonce: nonce.clone(),
-        };
-        let update = doc! { "$set": { "epoch": next.clone(), "members.$.routes": route_names } };
-        assert_eq!(
-            write_parts(&renew),
-            (filter_with(by_id.clone()), update.into())
-        );
-
-        let evict = Request::Evict {
-            id: id.clone(),
-            heartbeat: 5,
-            epoch: current,
-            nonce: nonce.clone(),
-        };
-        let filter = doc! { "members": { "$elemMatch": { "id": "a.1", "heartbeat": 5_i64 } } };
-        let update = doc! { "$pull": { "members": { "id": "a.1" } }, "$set": { "epoch": next } };
-        assert_eq!(write_parts(&evict), (filter_with(filter), update.into()));
-
-        let heartbeat = doc! { "$inc": { "members.$.heartbeat": 1_i64 }, "$currentDate": { "members.$.heartbeatAt": true } };
-        assert_eq!(
-            write_parts(&Request::Heartbeat { id }),
-            (by_id, heartbeat.into())
-        );
-
-        let (filter, stages) = write_parts(&Request::Join {
-            member: member(),
-            nonce,
-        });
-        assert_eq!(filter, doc! { "members.id": { "$ne": "a.1" } });
-        let literal = format!("{:?}", doc! { "$literal": route_names });
-        assert!(
-            format!("{stages:?}").contains(&literal),
-            "a `$` in a route name must be escaped: {stages:?}"
-        );
-    }
-
-    #[test]
-    fn write_concern_error_fails_request() {
-        let heartbeat = Request::Heartbeat { id: "a.1".into() };
-        let mut reply = doc! { "ok": 1, "value": group().encode() };
-        let written = parse_response(&heartbeat, &reply).unwrap();
-        assert_eq!(written, Response::Written(group()));
-        reply.insert("writeConcernError", doc! { "code": 64 });
-        assert!(matches!(
-            parse_response(&heartbeat, &reply),
-            Err(RequestError::Unacknowledged(_))
-        ));
-        let unmatched = doc! { "ok": 1, "value": null };
-        assert_eq!(
-            parse_response(&heartbeat, &unmatched).unwrap(),
-            Response::Unmatched
-        );
-        let invalid = doc! { "ok": 1, "value": { "protocol": 1, "epoch": 5 } };
-        assert!(matches!(
-            parse_response(&heartbeat, &invalid),
-            Err(RequestError::Failed(_))
-        ));
-    }
-
-    #[test]
-    fn read_reports_group_state() {
-        let read = |batch: Vec<Document>| {
-            let reply = doc! { "cursor": { "firstBatch": batch } };
-            parse_response(&Request::Read, &reply).unwrap()
-        };
-        assert_eq!(read(vec![]), Response::Missing);
-        assert_eq!(read(vec![group().encode()]), Response::Found(group()));
-        assert_eq!(
-            read(vec![doc! { "protocol": 2, "epoch": "?" }]),
-            Response::Incompatible(2)
-        );
-    }
-
-    #[test]
-    fn duplicate_create_is_unmatched() {
-        let create = Request::Create(group());
-        let refused = |code: i32| doc! { "n": 0, "writeErrors": [{ "code": code }] };
-        assert_eq!(
-            parse_response(&create, &refused(DUPLICATE_KEY)).unwrap(),
-            Response::Unmatched
-        );
-        assert!(parse_response(&create, &refused(13)).is_err());
-        let created = parse_response(&create, &doc! { "n": 1 }).unwrap();
-        assert_eq!(created, Response::Written(group()));
     }
 }

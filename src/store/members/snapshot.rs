@@ -5,19 +5,17 @@ use std::{
     time::Duration,
 };
 
-use bson::{Bson, DateTime, Document, doc};
-use futures::TryStreamExt;
-use mongodb::{Collection, Database, options::ReadConcern};
+use bson::{Bson, DateTime, Document};
 
-use super::{COLLECTION, Owners, codec, declaration_name, route_name};
+use super::{Owners, codec, declaration_name, route_name};
 use crate::{
-    error::{Error, Result},
+    error::Result,
     membership::{GroupState, Member},
     model::{
         lane::{LANES, Slot},
         route::RouteId,
     },
-    store::primary,
+    store::DatabaseRef,
 };
 
 #[derive(Debug, Default)]
@@ -36,29 +34,17 @@ pub(crate) struct Group {
 }
 
 impl MembershipSnapshot {
-    pub(crate) async fn load(database: &Database) -> Result<Self> {
-        let collection: Collection<Document> = database.collection(COLLECTION);
-        let query = async {
-            // Compare with the server's clock, which also wrote the timestamps.
-            let pipeline = vec![doc! { "$addFields": { "now": "$$NOW" } }];
-            let cursor = collection
-                .aggregate(pipeline)
-                .read_concern(ReadConcern::majority())
-                .selection_criteria(primary())
-                .into_future();
-            cursor.await?.try_collect::<Vec<_>>().await
-        };
-        let namespace = collection.namespace().to_string();
-        let to_error = |error| Error::store("reading group membership", namespace, error);
+    pub(crate) async fn load(database: &DatabaseRef) -> Result<Self> {
+        // Compare with the server's clock, which also wrote the timestamps.
+        let (documents, now) = database.read_groups().await?;
         let mut snapshot = Self::default();
-        for document in &query.await.map_err(to_error)? {
+        for document in &documents {
             let Ok(sink) = document.get_str("_id").map(str::to_owned) else {
                 continue;
             };
             match codec::decode(document) {
                 Ok(state) => {
-                    let now = document.get_datetime("now").copied();
-                    let alive = live_members(document, now.unwrap_or_else(|_| DateTime::now()));
+                    let alive = live_members(document, DateTime::from_millis(now));
                     snapshot.groups.insert(sink, Group { state, alive });
                 }
                 Err(error) => {
@@ -189,6 +175,8 @@ fn live_members(group: &Document, now: DateTime) -> BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+
+    use bson::doc;
 
     use super::*;
     use crate::membership::Epoch;

@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
-use bson::{Document, doc};
+use bson::{Bson, Document, doc};
 use futures::{Stream, stream};
-use mongodb::Collection;
 
 use super::codec;
-use crate::{membership::PROTOCOL_VERSION, store::primary, telemetry::log::LogThrottle};
+use crate::{
+    error::Result, membership::PROTOCOL_VERSION, store::DatabaseRef, telemetry::log::LogThrottle,
+};
 
 /// Polls per heartbeat interval while the group is stable.
 const STABLE_POLLS: u32 = 4;
@@ -20,12 +21,12 @@ const REBALANCE_POLLS: u32 = 40;
 
 /// Yields after the first poll, and whenever the epoch or an acknowledgement changes.
 pub(crate) fn watch(
-    collection: Collection<Document>,
+    database: DatabaseRef,
     group: String,
     heartbeat: Duration,
 ) -> impl Stream<Item = ()> {
     let watcher = GroupWatcher {
-        collection,
+        database,
         group,
         heartbeat,
         last: None,
@@ -39,7 +40,7 @@ pub(crate) fn watch(
 }
 
 struct GroupWatcher {
-    collection: Collection<Document>,
+    database: DatabaseRef,
     group: String,
     heartbeat: Duration,
     /// `None` before the first poll, `Some(None)` if the document does not exist.
@@ -52,7 +53,7 @@ impl GroupWatcher {
     async fn changed(&mut self) {
         loop {
             tokio::time::sleep(self.delay).await;
-            // Longer than `max_time`, so that the server normally times out first.
+            // Longer than the query's timeout, so that the server normally times out first.
             let result = tokio::time::timeout(self.heartbeat * 2, self.load()).await;
             match result {
                 Ok(Ok(document)) => {
@@ -67,19 +68,15 @@ impl GroupWatcher {
                         return;
                     }
                 }
-                Ok(Err(error)) => self.log_failure(&error.kind.to_string()),
+                Ok(Err(error)) => self.log_failure(&error.to_string()),
                 Err(_) => self.log_failure("timed out"),
             }
         }
     }
 
-    async fn load(&self) -> mongodb::error::Result<Option<Document>> {
-        self.collection
-            .find_one(doc! { "_id": &self.group })
-            .projection(doc! { "protocol": 1, "epoch": 1, "members.ackedEpoch": 1 })
-            .max_time(self.heartbeat)
-            .selection_criteria(primary())
-            .await
+    async fn load(&self) -> Result<Option<Document>> {
+        let group = self.database.poll_group(&self.group, self.heartbeat);
+        Ok(group.await?.as_ref().map(watched_fields))
     }
 
     /// Throttles on a fixed key, because server errors quote the command and so differ each time.
@@ -95,6 +92,14 @@ impl GroupWatcher {
             );
         });
     }
+}
+
+/// Returns the fields whose changes matter. Heartbeats leave them unchanged.
+fn watched_fields(group: &Document) -> Document {
+    let members = group.get_array("members").into_iter().flatten();
+    let members = members.filter_map(Bson::as_document);
+    let members = Vec::from_iter(members.map(|it| doc! { "ackedEpoch": it.get("ackedEpoch") }));
+    doc! { "protocol": group.get("protocol"), "epoch": group.get("epoch"), "members": members }
 }
 
 /// Returns `true` unless a rebalance is in progress. Affects only the polling rate.

@@ -5,8 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bson::{DateTime, doc};
 
 use super::{
-    Registration, RegistrationId, Registry, RegistrySnapshot, RouteId, SinkRecord, is_listed,
-    upsert,
+    Registration, RegistrationId, Registry, RegistrySnapshot, RouteId, SinkRecord, pause_id,
 };
 use crate::{error::Result, routing::selector::Selector};
 
@@ -74,27 +73,30 @@ impl RegistrySnapshot {
 
 impl Registry {
     pub(crate) async fn approve(&self, sink: &str, circuit: &str, approval: &str) -> Result<()> {
-        let id = doc! { "_id": { "approval": approval, "sink": sink, "circuit": circuit } };
-        let update = vec![doc! { "$set": { "at": "$$NOW" } }];
-        let result = upsert(&self.sinks, "recording an approval", id, update).await;
-        result.map(drop)
+        let id = doc! { "approval": approval, "sink": sink, "circuit": circuit };
+        self.upsert("recording an approval", &id, |approval, now| {
+            approval.insert("at", now);
+            Ok(())
+        })
+        .await
     }
 
     /// Deletes the sink's pause if its id is `circuit`, and returns `true` if it did.
     pub(crate) async fn resume(&self, sink: &str, circuit: &str) -> Result<bool> {
-        let filter = doc! { "_id": { "sink": sink }, "paused.circuit": circuit };
-        self.delete("resuming a sink", filter).await
+        self.delete_if("resuming a sink", &pause_id(sink), |stored, _| {
+            let pause = stored.get_document("paused");
+            pause.is_ok_and(|pause| pause.get_str("circuit").ok() == Some(circuit))
+        })
+        .await
     }
 
     /// Unregisters `routes`. A relay cancels their remaining deliveries about a minute later.
     pub(crate) async fn remove(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
-        let condition = is_listed(routes);
-        self.remove_routes(sink, routes, &condition, true).await
+        self.remove_routes(sink, routes, true).await
     }
 
     pub(crate) async fn remove_selectors(&self, sink: &str, selectors: &[RouteId]) -> Result<()> {
         let id = RegistrationId::new(None, sink);
-        self.replace_with_tombstones(&id, &is_listed(selectors), true)
-            .await
+        self.replace_with_tombstones(&id, selectors, true).await
     }
 }

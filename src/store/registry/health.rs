@@ -2,10 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bson::{Bson, Document, doc};
+use bson::{Bson, DateTime, Document, doc};
 use serde::Serialize;
 
-use super::{Registry, RegistrySnapshot, get_date, get_datetime, millis, timed, upsert};
+use super::{Registry, RegistrySnapshot, get_date, get_datetime};
 use crate::{
     error::Result,
     model::{row::Date, sink::IssueScope},
@@ -57,32 +57,47 @@ impl Registry {
         instance: &str,
         reasons: &[(IssueScope, Arc<str>)],
     ) -> Result<()> {
-        let id = doc! { "_id": { "health": sink, "instance": instance } };
+        let id = doc! { "health": sink, "instance": instance };
         let operation = "recording sink health";
         if reasons.is_empty() {
-            return self.delete(operation, id).await.map(drop);
+            return self.database.delete_record(operation, &id).await;
         }
         let encode = |(scope, reason): &(IssueScope, Arc<str>)| {
             bson::serialize_to_bson(&(scope, &**reason)).ok()
         };
         let reasons: Vec<Bson> = reasons.iter().filter_map(encode).collect();
-        let reasons = doc! { "$literal": reasons };
-        let is_same = doc! { "$eq": ["$health.reasons", reasons.clone()] };
-        let since = doc! { "$cond": [is_same, "$health.since", "$$NOW"] };
-        let health = doc! { "reasons": reasons, "since": since, "at": "$$NOW" };
-        let update = vec![doc! { "$set": { "health": health } }];
-        upsert(&self.sinks, operation, id, update).await?;
+        self.upsert(operation, &id, |report, now| {
+            let previous = report.get_document("health").ok();
+            let same = previous.filter(|it| it.get_array("reasons").ok() == Some(&reasons));
+            let since = same.and_then(|it| get_datetime(it, "since")).unwrap_or(now);
+            let health = doc! { "reasons": &reasons, "since": since, "at": now };
+            report.insert("health", health);
+            Ok(())
+        })
+        .await?;
         self.delete_expired_reports(sink).await
     }
 
     /// Deletes the reports that crashed instances left behind.
     async fn delete_expired_reports(&self, sink: &str) -> Result<()> {
-        let cutoff = doc! { "$subtract": ["$$NOW", millis(ISSUE_TTL)] };
-        let filter = doc! { "_id.health": sink, "$expr": { "$lt": ["$health.at", cutoff] } };
-        let request = self.sinks.delete_many(filter);
-        timed(&self.sinks, "deleting expired health reports", request).await?;
+        let operation = "deleting expired health reports";
+        let (documents, now) = self.database.read_registry(operation, None).await?;
+        for report in &documents {
+            let id = report.get_document("_id").ok();
+            if let Some(id) = id.filter(|id| id.get_str("health").ok() == Some(sink))
+                && is_expired(report, DateTime::from_millis(now))
+            {
+                self.delete_if(operation, id, is_expired).await?;
+            }
+        }
         Ok(())
     }
+}
+
+fn is_expired(report: &Document, now: DateTime) -> bool {
+    let health = report.get_document("health").ok();
+    let at = health.and_then(|health| get_datetime(health, "at"));
+    at.is_none_or(|at| now.saturating_duration_since(at) >= ISSUE_TTL)
 }
 
 /// Returns `None` unless the document is a health report younger than [`ISSUE_TTL`].
@@ -90,7 +105,6 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let sink = document.get_document("_id").ok()?.get_str("health").ok()?;
     let health = document.get_document("health").ok()?;
     let now = get_datetime(document, "now")?;
-    let at = get_datetime(health, "at")?;
     let reasons = health.get_array("reasons").ok()?.iter();
     let reasons = reasons.filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
     let to_issue = |(scope, reason)| HealthIssue {
@@ -103,21 +117,17 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         reason,
         since: get_date(health, "since"),
     };
-    let is_recent = now.saturating_duration_since(at) < ISSUE_TTL;
-    is_recent.then(|| reasons.map(to_issue).collect())
+    (!is_expired(document, now)).then(|| reasons.map(to_issue).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use bson::DateTime;
-
     use super::*;
-    use crate::support::{shared_mongo, unique};
+    use crate::store::registry::tests::open;
 
     #[tokio::test]
     async fn reports_are_merged_until_cleared_or_expired() {
-        let client = shared_mongo().await.client().await;
-        let registry = Registry::new(&client.database(&unique("health")));
+        let (registry, documents) = open().await;
         let report = async |instance, reasons: &[&str]| {
             let issues = Vec::from_iter(reasons.iter().map(|&it| (IssueScope::Sink, it.into())));
             registry
@@ -132,8 +142,8 @@ mod tests {
         assert_eq!(report("b", &[]).await, ["timeout"]);
 
         let expire = doc! { "$set": { "health.at": DateTime::from_millis(0) } };
-        registry.sinks.update_many(doc! {}, expire).await.unwrap();
+        documents.update_many(doc! {}, expire).await.unwrap();
         assert_eq!(report("b", &["503"]).await, ["503"]);
-        assert_eq!(registry.sinks.count_documents(doc! {}).await.unwrap(), 1);
+        assert_eq!(documents.count_documents(doc! {}).await.unwrap(), 1);
     }
 }

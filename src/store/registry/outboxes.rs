@@ -2,16 +2,20 @@
 
 use std::time::Duration;
 
-use bson::{Document, doc};
+use bson::{Bson, Document};
 
-use super::{Registry, RegistrySnapshot, millis, upsert};
-use crate::{error::Result, store::Store};
+use super::{
+    Registry, RegistrySnapshot,
+    edit::{EditResult, array, get_number},
+    millis, outbox_id,
+};
+use crate::{error::Result, store::StoreRef};
 
 impl Registry {
     /// Records that `collection` is declared as `component`.
     pub(crate) async fn declare(&self, collection: &str, component: &str) -> Result<()> {
-        let fields = doc! { "components": union("$components", &[component]) };
-        self.update_outbox(collection, fields).await
+        self.update_outbox(collection, |it| add_names(it, "components", &[component]))
+            .await
     }
 
     /// Announces a writer that omits rows while a snapshot younger than `window` shows no sink.
@@ -19,14 +23,17 @@ impl Registry {
     /// The writer must load its first such snapshot after this call. A new sink then either appears
     /// in that snapshot, or finds the announcement and delays its activation.
     pub(crate) async fn allow_omitting(&self, collection: &str, window: Duration) -> Result<()> {
-        let fields = doc! { "omitWindow": { "$max": ["$omitWindow", millis(window)] } };
-        self.update_outbox(collection, fields).await
+        self.update_outbox(collection, |outbox| {
+            widen_omit_window(outbox, millis(window));
+            Ok(())
+        })
+        .await
     }
 
     /// Flags an outbox as relayed by its service. Call this before the service writes a row.
     ///
     /// If the outbox is already in use, the discovering sinks in `snapshot` keep it.
-    pub(crate) async fn embed(&self, store: &Store, snapshot: &RegistrySnapshot) -> Result<()> {
+    pub(crate) async fn embed(&self, store: &StoreRef, snapshot: &RegistrySnapshot) -> Result<()> {
         let collection = store.collection();
         let is_used = match snapshot.outbox(collection) {
             Some(outbox) if outbox.embedded => return Ok(()),
@@ -36,46 +43,63 @@ impl Registry {
         let active = snapshot.stored_in(None);
         let active = active.filter(|sink| is_used && !sink.routes.is_empty());
         let active: Vec<&str> = active.map(|sink| sink.id.sink.as_str()).collect();
-        let mut fields = add_discoverers(&active);
-        fields.insert("embedded", true);
-        self.update_outbox(collection, fields).await
+        self.update_outbox(collection, |outbox| {
+            add_discoverers(outbox, &active)?;
+            outbox.insert("embedded", true);
+            Ok(())
+        })
+        .await
     }
 
     /// Records that discovering `sinks` are active on `collection`, unless it is embedded.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn mark_discovered(&self, collection: &str, sinks: &[&str]) -> Result<()> {
-        self.update_outbox(collection, add_discoverers(sinks)).await
+        self.update_outbox(collection, |outbox| add_discoverers(outbox, sinks))
+            .await
     }
 
     /// Returns an embedded outbox to discovery. Returns `false` if it was not embedded.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn clear_embedded(&self, collection: &str) -> Result<bool> {
-        let mut filter = filter(collection);
-        filter.insert("embedded", true);
-        let update = doc! { "$set": { "embedded": false } };
-        let request = self.sinks.update_one(filter, update);
-        let result = super::timed(&self.sinks, "clearing the embedded flag", request).await?;
-        Ok(result.matched_count > 0)
+        let id = outbox_id(collection);
+        self.update("clearing the embedded flag", &id, |outbox, _| {
+            Ok(outbox.get_bool_mut("embedded").is_ok_and(std::mem::take))
+        })
+        .await
     }
 
-    async fn update_outbox(&self, collection: &str, fields: Document) -> Result<()> {
-        let (operation, update) = ("registering an outbox", vec![doc! { "$set": fields }]);
-        let result = upsert(&self.sinks, operation, filter(collection), update).await;
-        result.map(drop)
+    async fn update_outbox(
+        &self,
+        collection: &str,
+        edit: impl Fn(&mut Document) -> EditResult,
+    ) -> Result<()> {
+        let (operation, id) = ("registering an outbox", outbox_id(collection));
+        self.upsert(operation, &id, |outbox, _| edit(outbox)).await
     }
 }
 
-pub(super) fn filter(collection: &str) -> Document {
-    doc! { "_id": { "outbox": collection } }
+/// Adds `names` to the sorted set `field`.
+pub(super) fn add_names(
+    outbox: &mut Document,
+    field: &'static str,
+    names: &[impl AsRef<str>],
+) -> EditResult {
+    let stored = array(outbox, field)?;
+    stored.extend(names.iter().map(|name| Bson::from(name.as_ref())));
+    stored.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
+    stored.dedup();
+    Ok(())
 }
 
-/// Returns an expression for the array `field` with `names` added.
-pub(super) fn union(field: &str, names: &[impl AsRef<str>]) -> Document {
-    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
-    doc! { "$setUnion": [{ "$ifNull": [field, []] }, { "$literal": names }] }
+pub(super) fn widen_omit_window(outbox: &mut Document, window: i64) {
+    if get_number(outbox, "omitWindow").is_none_or(|stored| stored < window) {
+        outbox.insert("omitWindow", window);
+    }
 }
 
-fn add_discoverers(sinks: &[&str]) -> Document {
-    let added = union("$discoveredBy", sinks);
-    doc! { "discoveredBy": { "$cond": ["$embedded", "$discoveredBy", added] } }
+fn add_discoverers(outbox: &mut Document, sinks: &[&str]) -> EditResult {
+    if outbox.get_bool("embedded").unwrap_or(false) {
+        return Ok(());
+    }
+    add_names(outbox, "discoveredBy", sinks)
 }

@@ -48,10 +48,6 @@ impl RegistrationId {
     pub(super) fn encode(&self) -> Document {
         doc! { "collection": &self.collection, "sink": &self.sink }
     }
-
-    pub(super) fn filter(&self) -> Document {
-        doc! { "_id": self.encode() }
-    }
 }
 
 #[derive(Clone, Debug, Deserialize)]

@@ -3,13 +3,12 @@
 //!
 //! Removal always leaves a tombstone, so a route that disappears without one was lost.
 
-use bson::doc;
-
 use super::{
     Registry, RegistrySnapshot,
-    outboxes::{self, union},
+    edit::{array, entries_for, remove_entries, set_default},
+    outbox_id,
+    outboxes::{add_names, widen_omit_window},
     records::{OutboxRecord, StoredRoute, StoredSink},
-    upsert, without,
 };
 use crate::error::Result;
 
@@ -56,14 +55,15 @@ impl Registry {
             .filter(|(name, old)| current.has_lost(name, old))
             .collect();
         for (name, outbox) in &outboxes {
-            let update = vec![doc! { "$set": {
-                "components": union("$components", &outbox.components),
-                "discoveredBy": union("$discoveredBy", &outbox.discovered_by),
-                "embedded": { "$ifNull": ["$embedded", outbox.embedded] },
-                "omitWindow": { "$max": ["$omitWindow", outbox.omit_window] },
-            } }];
             let operation = "restoring the record of an outbox";
-            upsert(&self.sinks, operation, outboxes::filter(name), update).await?;
+            self.upsert(operation, &outbox_id(name), |stored, _| {
+                add_names(stored, "components", &outbox.components)?;
+                add_names(stored, "discoveredBy", &outbox.discovered_by)?;
+                set_default(stored, "embedded", outbox.embedded);
+                widen_omit_window(stored, outbox.omit_window);
+                Ok(())
+            })
+            .await?;
         }
         for sink in &sinks {
             tracing::warn!(
@@ -79,30 +79,30 @@ impl Registry {
     /// Adds the routes of `sink` that are not registered, with their old renewal times. Idempotent.
     async fn restore_sink(&self, sink: &StoredSink) -> Result<()> {
         let operation = "restoring a sink registration";
-        let routes = bson::serialize_to_bson(&sink.routes);
-        let routes = routes.map_err(|error| self.error(operation, error.to_string()))?;
-        let registered = doc! { "$ifNull": ["$routes.route", []] };
-        let is_missing = doc! { "$not": [{ "$in": ["$$this.route", registered] }] };
-        let missing = doc! { "$filter": { "input": { "$literal": routes }, "cond": is_missing } };
-        let restored: Vec<_> = sink.routes.iter().map(|it| it.route.clone()).collect();
-        let update = vec![doc! { "$set": {
-            "kind": { "$ifNull": ["$kind", sink.kind.name()] },
-            "order": { "$ifNull": ["$order", sink.order.name()] },
-            "since": { "$ifNull": ["$since", sink.since] },
-            "activeAt": { "$ifNull": ["$activeAt", sink.active_at] },
-            "routes": { "$concatArrays": [{ "$ifNull": ["$routes", []] }, missing] },
-            "removed": without("$removed", &restored),
-        } }];
-        let result = upsert(&self.sinks, operation, sink.id.filter(), update).await;
-        result.map(drop)
+        let entries: Result<Vec<_>, _> = sink.routes.iter().map(bson::serialize_to_bson).collect();
+        let entries = entries.map_err(|error| self.error(operation, error.to_string()))?;
+        let routes: Vec<_> = sink.routes.iter().map(|it| it.route.clone()).collect();
+        self.upsert(operation, &sink.id.encode(), |stored, _| {
+            set_default(stored, "kind", sink.kind.name());
+            set_default(stored, "order", sink.order.name());
+            set_default(stored, "since", sink.since);
+            set_default(stored, "activeAt", sink.active_at);
+            for (route, entry) in routes.iter().zip(&entries) {
+                if entries_for(stored, "routes", route)?.next().is_none() {
+                    array(stored, "routes")?.push(entry.clone());
+                }
+            }
+            remove_entries(stored, "removed", &routes)?;
+            Ok(())
+        })
+        .await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bson::Document;
+    use bson::{Document, doc};
 
-    use super::*;
     use crate::store::registry::snapshot::tests::{at, declared, snapshot};
 
     fn lost(current: &[Document]) -> Vec<String> {

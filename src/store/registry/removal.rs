@@ -1,78 +1,85 @@
 //! Removal and expiry of routes. Both leave tombstones.
 
-use bson::{Document, doc};
+use bson::{Bson, DateTime, Document, doc};
 
 use super::{
-    DEFAULT_GRACE, RegistrationId, Registry, RemovedRegistration, SinkRecord, is_listed, millis,
-    timed, upsert, without,
+    DEFAULT_GRACE, RegistrationId, Registry, RemovedRegistration, SinkRecord,
+    edit::{array, entries_for, get_number, is_listed, remove_entries},
+    get_datetime, millis, pause_id,
 };
-use crate::{
-    error::Result,
-    model::route::RouteId,
-    store::{cursors, discover::outbox_names},
-};
+use crate::{error::Result, model::route::RouteId, store::cursors};
 
 const OPERATION: &str = "removing routes from a sink";
 
 impl Registry {
     /// Removes those of `routes` that were not renewed within their grace period. Idempotent.
     pub(crate) async fn expire_routes(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
-        let condition = doc! { "$and": [is_listed(routes), is_expired()] };
-        self.remove_routes(sink, routes, &condition, false).await
+        self.remove_routes(sink, routes, false).await
     }
 
     /// Limits an expired selector to the outboxes that exist now. Its routes in those expire one by
     /// one, once a relay has dead-lettered their deliveries.
     pub(crate) async fn close_selector(&self, selector: &RouteId) -> Result<()> {
-        let outboxes = outbox_names(&self.database).await?;
-        let closed = doc! { "$mergeObjects": [{ "outboxes": { "$literal": outboxes } }, "$$this"] };
-        let condition = doc! { "$and": [is_listed(std::slice::from_ref(selector)), is_expired()] };
-        let entry = doc! { "$cond": [condition, closed, "$$this"] };
-        let routes = doc! { "$map": { "input": "$routes", "in": entry } };
+        let outboxes = self.database.outbox_names().await?;
         let id = RegistrationId::new(None, &selector.sink);
-        self.update(&id, doc! { "routes": routes }).await
+        self.update(OPERATION, &id.encode(), |stored, now| {
+            for entry in entries_for(stored, "routes", selector)? {
+                if is_expired(entry, now) && !entry.contains_key("outboxes") {
+                    entry.insert("outboxes", &outboxes);
+                }
+            }
+            Ok(())
+        })
+        .await
     }
 
-    /// Removes `routes` from one outbox. Declared routes must also satisfy `condition`.
+    /// Removes `routes` from one outbox. Only an operator removes unexpired declared routes.
     pub(super) async fn remove_routes(
         &self,
         sink: &SinkRecord,
         routes: &[RouteId],
-        condition: &Document,
         by_operator: bool,
     ) -> Result<()> {
         let id = RegistrationId::new(Some(&sink.collection), &sink.sink);
         let Some(selectors) = &sink.selectors else {
-            return self
-                .replace_with_tombstones(&id, condition, by_operator)
-                .await;
+            return self.replace_with_tombstones(&id, routes, by_operator).await;
         };
-        let names: Vec<String> = routes.iter().map(RouteId::to_string).collect();
-        let tombstone = doc! { "route": "$$this", "at": "$$NOW", "byOperator": by_operator, "masks": selectors };
-        let tombstones = doc! { "$map": { "input": { "$literal": names }, "in": tombstone } };
-        let update = vec![doc! { "$set": {
-            "routes": { "$ifNull": ["$routes", []] },
-            "removed": { "$concatArrays": [without("$removed", routes), tombstones] },
-        } }];
-        let result = upsert(&self.sinks, OPERATION, id.filter(), update).await;
-        result.map(drop)
+        self.upsert(OPERATION, &id.encode(), |stored, now| {
+            array(stored, "routes")?;
+            let removed = remove_entries(stored, "removed", routes)?;
+            for route in routes {
+                let mut tombstone = tombstone(route.to_string(), now, by_operator);
+                tombstone.insert("masks", selectors);
+                removed.push(tombstone.into());
+            }
+            Ok(())
+        })
+        .await
     }
 
-    /// Replaces the stored routes that satisfy `condition` with tombstones.
+    /// Replaces stored `routes` with tombstones. Only an operator removes unexpired ones.
     pub(super) async fn replace_with_tombstones(
         &self,
         id: &RegistrationId,
-        condition: &Document,
+        routes: &[RouteId],
         by_operator: bool,
     ) -> Result<()> {
-        let dropped = doc! { "$filter": { "input": "$routes", "cond": condition } };
-        let tombstone = doc! { "route": "$$this.route", "at": "$$NOW", "byOperator": by_operator };
-        let tombstones = doc! { "$map": { "input": dropped, "in": tombstone } };
-        let fields = doc! {
-            "removed": { "$concatArrays": [{ "$ifNull": ["$removed", []] }, tombstones] },
-            "routes": { "$filter": { "input": "$routes", "cond": { "$not": [condition] } } },
-        };
-        self.update(id, fields).await
+        self.update(OPERATION, &id.encode(), |stored, now| {
+            let is_dropped = |entry: &Document| {
+                is_listed(entry, routes) && (by_operator || is_expired(entry, now))
+            };
+            let dropped: Vec<Bson> = array(stored, "routes")?
+                .extract_if(.., |entry| entry.as_document().is_some_and(is_dropped))
+                .collect();
+            let removed = array(stored, "removed")?;
+            for entry in dropped.iter().filter_map(Bson::as_document) {
+                // Recovery would restore a route that is newer than its tombstone.
+                let at = get_datetime(entry, "since").map_or(now, |since| since.max(now));
+                removed.push(tombstone(entry.get("route"), at, by_operator).into());
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Records that no row lists a removed route, and deletes the cursor of a sink without routes.
@@ -84,13 +91,16 @@ impl Registry {
         if sink.is_removed() {
             self.delete_cursor(sink).await?;
         }
-        let is_route = is_listed(std::slice::from_ref(&removed.route));
-        let is_match = doc! { "$and": [is_route, { "$eq": ["$$this.at", removed.at] }] };
-        let cleaned = doc! { "$mergeObjects": ["$$this", { "cleaned": true }] };
-        let entry = doc! { "$cond": [is_match, cleaned, "$$this"] };
-        let tombstones = doc! { "$map": { "input": "$removed", "in": entry } };
         let id = RegistrationId::new(Some(&sink.collection), &sink.sink);
-        self.update(&id, doc! { "removed": tombstones }).await
+        self.update(OPERATION, &id.encode(), |stored, _| {
+            for entry in entries_for(stored, "removed", &removed.route)? {
+                if get_datetime(entry, "at") == Some(removed.at) {
+                    entry.insert("cleaned", true);
+                }
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Deletes the cursors of a sink that an operator removed, so that it starts over if registered
@@ -107,26 +117,24 @@ impl Registry {
         if discovered.is_none_or(|discovered| discovered.routes.is_empty())
             && snapshot.sinks_named(sink).all(|sink| is_removed(&sink))
         {
-            let pause = doc! { "_id": { "sink": sink } };
-            self.delete(OPERATION, pause).await?;
+            let pause = pause_id(sink);
+            self.database.delete_record(OPERATION, &pause).await?;
         }
         Ok(())
     }
 
     pub(crate) async fn delete_cursor(&self, sink: &SinkRecord) -> Result<()> {
-        let cursor = cursors::id_filter(&sink.collection, &sink.sink);
-        self.delete(OPERATION, cursor).await.map(drop)
-    }
-
-    async fn update(&self, id: &RegistrationId, fields: Document) -> Result<()> {
-        let update = vec![doc! { "$set": fields }];
-        let request = self.sinks.update_one(id.filter(), update);
-        timed(&self.sinks, OPERATION, request).await.map(drop)
+        let cursor = cursors::id(&sink.collection, &sink.sink);
+        self.database.delete_record(OPERATION, &cursor).await
     }
 }
 
-/// Returns an expression that is true if the route `$$this` was not renewed in time.
-fn is_expired() -> Document {
-    let grace = doc! { "$ifNull": ["$$this.grace", millis(DEFAULT_GRACE)] };
-    doc! { "$lte": ["$$this.at", { "$subtract": ["$$NOW", grace] }] }
+fn tombstone(route: impl Into<Bson>, at: DateTime, by_operator: bool) -> Document {
+    doc! { "route": route.into(), "at": at, "byOperator": by_operator }
+}
+
+/// Returns `true` if a stored route was not renewed in time.
+fn is_expired(entry: &Document, now: DateTime) -> bool {
+    let grace = get_number(entry, "grace").unwrap_or(millis(DEFAULT_GRACE));
+    get_datetime(entry, "at").is_none_or(|at| at.saturating_add_millis(grace) <= now)
 }

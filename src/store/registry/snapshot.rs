@@ -24,13 +24,13 @@ use crate::{
         pause::Pause,
         route::RouteId,
         sink::{Order, SinkKind},
+        transition::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
     },
     routing::{
         component::Component,
         routes::{RouteSet, Routes},
         selector::Selector,
     },
-    store::state::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
 };
 
 /// The tolerated clock skew between replica set members. Beyond it, an instance may mistake an
@@ -122,6 +122,7 @@ pub(crate) struct RemovedRegistration {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegistrySnapshot {
     pub(super) database: String,
+    pub(super) default_outbox: Option<&'static str>,
     pub(super) stored: BTreeMap<RegistrationId, StoredSink>,
     pub(super) outboxes: BTreeMap<String, OutboxRecord>,
     /// The result of [`resolve`](Self::resolve) for each [included](Self::include) outbox.
@@ -409,7 +410,9 @@ impl RegistrySnapshot {
         sink: &StoredSink,
         own: Option<&StoredSink>,
     ) -> Vec<Registration> {
-        let Some(component) = Component::from_outbox(&self.database, collection) else {
+        let Some(component) =
+            Component::from_outbox(&self.database, collection, self.default_outbox)
+        else {
             return Vec::new();
         };
         let covers = |entry: &&StoredRoute| {

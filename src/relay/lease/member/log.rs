@@ -126,7 +126,7 @@ impl MembershipLog {
             IdleReason::LeaseExpired => tracing::warn!(
                 sink,
                 member_id,
-                "no lanes: lease expired, polling resumes when MongoDB acknowledges a heartbeat"
+                "no lanes: lease expired, polling resumes when a heartbeat is acknowledged"
             ),
             IdleReason::NoRoutes => tracing::info!(
                 sink,

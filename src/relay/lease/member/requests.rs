@@ -1,24 +1,25 @@
 //! Executes membership requests with a timeout.
 
-use bson::Document;
 use futures::{
     FutureExt, StreamExt,
     future::{BoxFuture, ready},
     stream::FuturesUnordered,
 };
-use mongodb::Collection;
 
 use super::log::MembershipLog;
 use crate::{
     error::Error,
     membership::{Request, Response, Timing},
     model::clock::BootInstant,
-    store::members::codec::{self, RequestError},
+    store::{
+        DatabaseRef,
+        members::{COLLECTION, codec::RequestError},
+    },
     telemetry::log::TaskErrors,
 };
 
 pub(super) struct RequestRunner {
-    collection: Collection<Document>,
+    database: DatabaseRef,
     group: String,
     timing: Timing,
     /// May include requests that the protocol has abandoned. They time out shortly after.
@@ -38,14 +39,14 @@ struct FinishedRequest {
 
 impl RequestRunner {
     pub(super) fn new(
-        collection: Collection<Document>,
+        database: DatabaseRef,
         group: &str,
         timing: Timing,
         errors: TaskErrors,
     ) -> Self {
         let now = BootInstant::now();
         Self {
-            collection,
+            database,
             group: group.to_owned(),
             timing,
             in_flight: FuturesUnordered::new(),
@@ -65,14 +66,11 @@ impl RequestRunner {
             return self.in_flight.push(ready(unsent).boxed());
         }
         let timeout = self.timing.timeout;
-        let command = codec::command(self.collection.name(), &self.group, &request, timeout);
-        let collection = self.collection.clone();
+        let (database, group) = (self.database.clone(), self.group.clone());
         let future = async move {
-            let database = collection.client().database(&collection.namespace().db);
-            let result = tokio::time::timeout(timeout, database.run_command(command)).await;
-            let outcome = match result {
-                Ok(Ok(reply)) => codec::parse_response(&request, &reply),
-                Ok(Err(error)) => Err(RequestError::Failed(error.kind.to_string())),
+            let response = database.execute_request(&group, &request, timeout);
+            let outcome = match tokio::time::timeout(timeout, response).await {
+                Ok(outcome) => outcome,
                 Err(_) => Err(RequestError::Failed(format!("timed out after {timeout:?}"))),
             };
             FinishedRequest {
@@ -100,9 +98,8 @@ impl RequestRunner {
             }
             Err(RequestError::NotSent) => {}
             Err(error) if now.duration_since(self.last_reply) > self.timing.lease => {
-                let namespace = self.collection.namespace().to_string();
-                let cause = mongodb::error::Error::custom(error.to_string());
-                let failure = Error::store("maintaining the lease", namespace, cause);
+                let name = self.database.metadata_name(COLLECTION);
+                let failure = Error::store("maintaining the lease", name, error.to_string());
                 self.errors.set(&task, Some(&failure));
                 if matches!(error, RequestError::Unacknowledged(_)) {
                     self.muted_until = now + self.timing.lease + self.timing.heartbeat;

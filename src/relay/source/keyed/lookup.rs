@@ -9,7 +9,7 @@ use crate::{
     error::Result,
     model::{row::Row, transition::PendingDelivery},
     relay::{dispatcher::Dispatcher, in_flight::Attempts, lease::Lease},
-    store::{RemainingRoutes, documents, sequenced::read_sequence},
+    store::{RemainingRoutes, read_sequence},
 };
 
 /// The range of the number of rows that one lookup reads.
@@ -67,11 +67,11 @@ impl Lookup {
         let (mut runs, mut last_key) = (HashMap::<Arc<str>, Run>::new(), None);
         let (mut rows, mut useful, mut read_bytes, mut queued_bytes) = (0, 0, 0, 0);
         while read_bytes < self.max_bytes
-            && let Some(batch) = store.next_batch(&mut batches).await?
+            && let Some(batch) = batches.next_batch().await?
         {
             let now = dispatcher.registry.now();
-            read_bytes += batch.as_raw_document().as_bytes().len();
-            for raw in documents(&batch) {
+            read_bytes += batch.size();
+            for raw in batch.documents() {
                 if queued_bytes >= self.max_bytes {
                     break;
                 }

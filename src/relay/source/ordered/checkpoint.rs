@@ -11,6 +11,7 @@ use tokio::{
 
 use super::{Owner, StopReason, check_saved, item::Item};
 use crate::{
+    error::Result,
     model::row::RowId,
     relay::{
         completer::{Completion, route_rows},
@@ -173,7 +174,7 @@ impl Owner<'_> {
         self.complete(completions.collect()).await?;
         // This comes last, because a new row has no deliveries until it is first completed.
         for route in self.stream.remote_routes() {
-            cursors.schedule(rows, &route).await?;
+            self.stream.dispatcher.store.schedule(rows, &route).await?;
         }
         Ok(())
     }

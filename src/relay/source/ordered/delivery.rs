@@ -12,6 +12,7 @@ use super::{
     reader::MAX_ROW_BYTES,
 };
 use crate::{
+    error::Result,
     model::{
         clock::sleep_until_opt,
         row::{RowId, now_millis},
@@ -19,7 +20,10 @@ use crate::{
     relay::driver::BatchResult,
     routing::message::Message,
     sink::Outcome,
-    store::{Attempt, backfill::StoredRow, cursors::Cursor},
+    store::{
+        Attempt,
+        cursors::{Cursor, StoredRow},
+    },
     telemetry::log::LogThrottle,
 };
 

@@ -5,8 +5,9 @@ use tokio::time::sleep;
 
 use super::{LEASE_CHECK_INTERVAL, Owner, StopReason, check_saved};
 use crate::{
+    error::Result,
     model::pause::Pause,
-    store::cursors::{Cursor, OrderLoss, Phase},
+    store::cursors::{Cursor, OrderLoss},
 };
 
 const PAUSE_REASON: &str = "commit order was lost with the change stream history; resuming \
@@ -22,22 +23,11 @@ impl Owner<'_> {
     ) -> Result<(), StopReason> {
         let (stream, cursors) = (self.stream, &self.stream.cursors);
         let (collection, sink) = (stream.dispatcher.store.name(), stream.driver().name());
-        // The stream was to stand in for the snapshot, but has returned nothing.
-        let needs_snapshot = cursor.phase == Phase::Stream && cursor.is_unused();
-        let start = cursors.next_start().await?;
-        // This majority write makes every commit before `start` visible to the next reads.
-        check_saved(cursors.save(cursor, None, None).await?)?;
         let routes = stream.routes().ids(stream.sink.routes);
-        let has_backlog = cursors.has_outstanding(&routes).await?;
+        let has_backlog = cursors.restart(cursor, &routes).await?;
+        let has_backlog = has_backlog.ok_or(StopReason::Superseded)?;
         // The history can expire again before the sink has caught up, for example during the pause.
         let is_new_loss = has_backlog && !cursor.is_out_of_order();
-        if needs_snapshot {
-            cursor.reset(Phase::Snapshot, start, None);
-        } else if has_backlog {
-            cursor.reset(Phase::Backlog, start, cursors.max_id().await?);
-        } else {
-            cursor.reset(Phase::Stream, start, None);
-        }
         if !is_new_loss {
             check_saved(cursors.save(cursor, None, None).await?)?;
             tracing::info!(

@@ -2,17 +2,11 @@
 
 use std::sync::Arc;
 
-use bson::Timestamp;
-
 use crate::{
     error::Result,
     relay::worker::Worker,
     routing::routes::Routes,
-    store::{
-        Store, access,
-        change_stream::InsertStream,
-        cursors::{CursorStore, Phase},
-    },
+    store::{StoreRef, cursors::Start},
 };
 
 /// Creates the missing cursors of the ordered `sinks` for a declared outbox. Idempotent. The
@@ -24,20 +18,20 @@ use crate::{
 ///
 /// # Errors
 ///
-/// Fails if the user may not open a change stream, or if a MongoDB operation fails.
+/// Fails if the user may not open a change stream, or if a database operation fails.
 pub(crate) async fn create_cursors(
-    store: &Store,
+    store: &StoreRef,
     routes: &Routes,
     sinks: &[Arc<Worker>],
     starts_now: &[&str],
 ) -> Result<()> {
     for sink in ordered_sinks(routes, sinks) {
         let start = if starts_now.contains(&sink) {
-            Some(CursorStore::new(store, sink).next_start().await?)
+            Start::Now
         } else {
-            None
+            Start::Existing
         };
-        create_cursor(store, sink, start).await?;
+        store.cursor(sink).create(start).await?;
     }
     Ok(())
 }
@@ -49,21 +43,4 @@ pub(crate) fn ordered_sinks<'a>(routes: &Routes, sinks: &'a [Arc<Worker>]) -> Ve
     names
         .filter(|name| !routes.for_sink(name).is_empty())
         .collect()
-}
-
-/// Creates a cursor that streams from `start`, or else one that begins with the existing rows.
-pub(super) async fn create_cursor(
-    store: &Store,
-    sink: &str,
-    start: Option<Timestamp>,
-) -> Result<()> {
-    // Fail early, because rows would pile up for a sink that cannot read its stream.
-    access::ensure_authorized(InsertStream::open_outbox(store).await)?;
-    let cursors = CursorStore::new(store, sink);
-    if let Some(start) = start {
-        return cursors.create(Phase::Stream, start).await;
-    }
-    let start = cursors.next_start().await?;
-    cursors.create(Phase::Snapshot, start).await?;
-    cursors.stream_if_empty().await
 }

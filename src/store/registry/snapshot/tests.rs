@@ -68,7 +68,7 @@ fn declaration_beats_selector_until_it_is_removed() {
     let selector = discovered("*", 10, Bson::Null);
     let documents = [selector.clone(), declared(&["boiled"])];
     assert_eq!(labels(&documents, POTS), ["boiled"]);
-    let pots = Component::from_outbox("tea", POTS).unwrap();
+    let pots = Component::from_outbox("tea", POTS, None).unwrap();
     let local = Routes {
         list: pots.sink_routes(&"hook".into(), &["*".into()]),
         ..Routes::default()

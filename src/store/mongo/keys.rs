@@ -13,9 +13,9 @@ use mongodb::{
 };
 
 use super::{
-    Store,
+    MongoStore,
     access::{self, WriteKind},
-    codec, timed,
+    timed,
 };
 use crate::{
     error::{Error, Result},
@@ -23,6 +23,7 @@ use crate::{
         row::{Sequence, random_lane},
         settings::Settings,
     },
+    store::{Store, codec},
 };
 
 const NAMESPACE_EXISTS: i32 = 48;
@@ -33,7 +34,7 @@ pub(crate) struct KeyCounters {
 }
 
 impl KeyCounters {
-    pub(crate) fn new(store: &Store) -> Self {
+    pub(crate) fn new(store: &MongoStore) -> Self {
         let name = format!("{}_keys", store.collection());
         Self {
             database: store.database.clone(),
@@ -65,8 +66,8 @@ impl KeyCounters {
     /// Shards the collection by hashed `_id`, unless it is sharded by `_id` already.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn shard(&self) -> Result<()> {
-        Store::new(&self.database, self.counters.name())
-            .shard(None)
+        MongoStore::new(&self.database, self.counters.name())
+            .shard_by_id(None)
             .await
     }
 

@@ -1,14 +1,9 @@
 //! The server's topology and clock.
 
-#[cfg(feature = "sidecar")]
-mod clock;
-
 use bson::{Bson, Document, Timestamp, doc};
 use mongodb::{Database, error::Error as DriverError};
 
 use crate::error::{Error, Result};
-#[cfg(feature = "sidecar")]
-pub(crate) use clock::ClockSkew;
 
 #[derive(Debug)]
 pub(crate) struct Hello(pub(super) Document);

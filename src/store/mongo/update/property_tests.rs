@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use bson::RawDocumentBuf;
+use bson::{RawDocument, RawDocumentBuf};
 use futures::TryStreamExt;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
@@ -15,7 +15,7 @@ use crate::{
         row::{Date, now_millis},
         transition::reference::RowState,
     },
-    store::Store,
+    store::{Store, mongo::MongoStore, state::*},
     support::{shared_mongo, unique},
 };
 
@@ -258,7 +258,7 @@ fn normalize(mut row: RowState, now: i64) -> RowState {
     row
 }
 
-async fn load(store: &Store) -> Vec<RowState> {
+async fn load(store: &MongoStore) -> Vec<RowState> {
     let rows = store.rows.find(doc! {}).sort(doc! { "_id": 1 });
     let rows: Vec<_> = rows.await.unwrap().try_collect().await.unwrap();
     rows.iter().map(|raw| parse(raw)).collect()
@@ -267,7 +267,7 @@ async fn load(store: &Store) -> Vec<RowState> {
 #[tokio::test]
 async fn transitions_match_their_definition() {
     let client = shared_mongo().await.client().await;
-    let store = Store::new(&client.database(&unique("transitions")), "pots_outbox");
+    let store = MongoStore::new(&client.database(&unique("transitions")), "pots_outbox");
     let only = std::env::var("SEED")
         .ok()
         .and_then(|seed| seed.parse().ok());

@@ -5,25 +5,24 @@ use std::sync::Arc;
 use bson::{Document, RawDocument, doc};
 use mongodb::options::{FindOptions, ReadConcern};
 
-use super::{BatchCursor, Store, codec, fetch_all, migrate::KEYS_INDEX, timed, with_hint};
-use crate::{error::Result, model::row::Sequence};
+use super::{MongoStore, fetch_all, migrate::KEYS_INDEX, timed, with_hint};
+use crate::{
+    error::Result,
+    model::row::Sequence,
+    store::{RowCursor, codec, read_sequence},
+};
 
 /// The most rows that one page of a scan for keys returns.
 const SCAN_PAGE_SIZE: i64 = 100;
 
-impl Store {
-    /// Returns up to `limit` rows of `keys` that are outstanding for `sink` under one of `labels`,
-    /// sorted by key and sequence number. Replays do not count as outstanding.
-    ///
-    /// Reads one majority-committed snapshot. An ordinary read could return a row without its
-    /// predecessor, if that is committed or routed behind the position of the scan.
+impl MongoStore {
     pub(crate) async fn find_sequenced(
         &self,
         sink: &str,
         labels: &[&str],
         keys: &[Arc<str>],
         limit: u32,
-    ) -> Result<BatchCursor> {
+    ) -> Result<Box<dyn RowCursor>> {
         let keys = doc! { "$in": Vec::from_iter(keys.iter().map(|key| &**key)) };
         // Each clause is a complete index range, so that the server merges them without sorting.
         let (mut new, mut routed) = (is_sequenced(keys.clone()), is_sequenced(keys));
@@ -37,11 +36,10 @@ impl Store {
             let rows = rows.limit(limit.into()).batch_size(limit);
             rows.read_concern(ReadConcern::snapshot()).batch()
         });
-        timed(&self.rows, "querying the next rows of keys", query).await
+        let cursor = timed(&self.rows, "querying the next rows of keys", query).await?;
+        Ok(self.batches(cursor))
     }
 
-    /// Returns the first row and the lane of some keys after `after` that have a delivery to `sink`
-    /// under one of `labels`, sorted by key. Returns nothing if there are no more keys.
     pub(crate) async fn scan_keys(
         &self,
         sink: &str,
@@ -62,14 +60,6 @@ impl Store {
         keys.dedup_by(|(later, _), (first, _)| later.key == first.key);
         Ok(keys)
     }
-}
-
-/// Returns the position of a row that one of these queries returned, even if it is malformed.
-pub(crate) fn read_sequence(raw: &RawDocument) -> Option<Sequence> {
-    Some(Sequence {
-        key: raw.get_str("key").ok()?.into(),
-        number: codec::get_i64(raw, "seq").unwrap_or(i64::MAX),
-    })
 }
 
 fn is_sequenced(mut key: Document) -> Document {

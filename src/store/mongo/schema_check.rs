@@ -5,11 +5,10 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use mongodb::IndexModel;
 
-use super::{Store, migrate};
-use crate::{error::Result, model::retention::Retention};
-
-/// The retention of a new outbox, unless one is configured.
-const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
+use super::{MongoStore, migrate};
+#[cfg(feature = "sidecar")]
+use crate::store::check::{Drift, DriftKind};
+use crate::{error::Result, model::retention::Retention, store::DEFAULT_RETENTION};
 
 /// A difference between an outbox and its expected schema.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -51,12 +50,30 @@ impl SchemaDrift {
             _ => format!("run: {init}"),
         }
     }
+
+    #[cfg(feature = "sidecar")]
+    pub(super) fn report(&self, collection: &str) -> Drift {
+        Drift {
+            kind: match self {
+                Self::Collection => DriftKind::Missing,
+                Self::Index(_) | Self::IndexConflict(_) => DriftKind::Broken,
+                Self::Retention { .. } => DriftKind::Retention,
+                Self::ForeignTtl { .. } => DriftKind::Unmanaged,
+                Self::Validator => DriftKind::Validator,
+            },
+            message: self.to_string(),
+            remedy: self.remedy(collection),
+        }
+    }
 }
 
-impl Store {
+impl MongoStore {
     /// Returns all drift of this outbox. A `retention` of `None` accepts the current one.
     #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
-    pub(crate) async fn drift(&self, retention: Option<Retention>) -> Result<Vec<SchemaDrift>> {
+    pub(crate) async fn schema_drift(
+        &self,
+        retention: Option<Retention>,
+    ) -> Result<Vec<SchemaDrift>> {
         let query = async {
             let name = bson::doc! { "name": self.rows.name() };
             let mut collections = self.database.list_collections().filter(name).await?;

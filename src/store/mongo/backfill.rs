@@ -10,23 +10,21 @@ use mongodb::{
     options::{Hint, ReadConcern, WriteConcern},
 };
 
-use super::{
-    codec,
-    cursors::{self, CursorStore},
-    fetch_all,
-    registry::Registry,
-    retry_delays,
-    state::{self, RegisteredRoutes, RowUpdate},
-    timed, timed_with,
-};
+use super::{MongoDatabase, cursors::MongoCursor, fetch_all, timed, timed_with, update::RowUpdate};
 use crate::{
     error::Result,
     model::{
         route::RouteId,
         row::RowId,
-        transition::{SkipCause, Transition},
+        transition::{RegisteredRoutes, SkipCause, Transition},
     },
     routing::routes::Routes,
+    store::{
+        Store, codec,
+        cursors::{Cursor, StoredRow},
+        registry::Registry,
+        retry_delays, state,
+    },
 };
 
 /// Rows per snapshot transaction. Kept small because the transaction blocks their completion.
@@ -38,13 +36,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 const READ_OPERATION: &str = "scanning rows for an ordered sink";
 const SNAPSHOT_OPERATION: &str = "snapshotting rows for an ordered sink";
 
-impl CursorStore {
-    /// Makes every existing row outstanding for the sink, so that the TTL index cannot delete it.
-    /// Does nothing unless the cursor is in the `snapshot` phase. Rows that are scheduled for later
-    /// stay unrouted, which has the same effect.
-    ///
-    /// Each batch checks the phase in its transaction. Once any instance has finished the snapshot,
-    /// a slower one therefore cannot reopen rows that the sink has received since.
+impl MongoCursor {
     pub(crate) async fn snapshot(&self, routes: &Routes) -> Result<()> {
         let query = self.cursors.find_one(self.snapshot_filter());
         let cursor = timed(&self.cursors, SNAPSHOT_OPERATION, query).await?;
@@ -68,7 +60,6 @@ impl CursorStore {
         self.end_snapshot().await
     }
 
-    /// Ends the `snapshot` phase, if any. The backlog is then whatever is outstanding.
     pub(crate) async fn end_snapshot(&self) -> Result<()> {
         self.finish_snapshot(self.max_id().await?).await
     }
@@ -108,7 +99,7 @@ impl CursorStore {
         sink_routes: &[RouteId],
         routes: &Routes,
     ) -> Result<bool> {
-        let registry = Registry::new(&self.outbox.database);
+        let registry = Registry::new(&MongoDatabase::shared(&self.outbox.database));
         let mut delays = retry_delays();
         loop {
             let snapshot = registry.load().await?;
@@ -193,7 +184,7 @@ impl CursorStore {
     /// range filter matches ids of only one BSON type.
     pub(crate) async fn read_backlog(
         &self,
-        cursor: &cursors::Cursor,
+        cursor: &Cursor,
         batch_size: u32,
     ) -> Result<Rows<RawDocumentBuf>> {
         let mut filter = doc! {
@@ -250,8 +241,6 @@ impl CursorStore {
         Ok(false)
     }
 
-    /// Returns those of `rows` that are still outstanding on `routes` without `nextAttemptAt`,
-    /// except for new rows that are scheduled.
     pub(crate) async fn filter_outstanding(
         &self,
         rows: &[RowId],
@@ -274,7 +263,6 @@ impl CursorStore {
         Ok(rows.into_iter().flatten().collect())
     }
 
-    /// Returns the ids of those of `rows` that are scheduled and not routed yet.
     pub(crate) async fn filter_scheduled(&self, rows: &[RowId]) -> Result<Vec<Bson>> {
         let filter = doc! {
             "_id": { "$in": rows.iter().map(codec::id).collect::<Vec<_>>() },
@@ -285,14 +273,6 @@ impl CursorStore {
         self.outbox.find_ids(filter).await
     }
 
-    /// Makes `route` due now in those of `rows` where it is outstanding without `nextAttemptAt`.
-    pub(crate) async fn schedule(&self, rows: &[RowId], route: &RouteId) -> Result<()> {
-        self.outbox
-            .apply(rows, &Transition::Schedule(route))
-            .await?;
-        Ok(())
-    }
-
     /// Reads the current version of a row that the stream has returned.
     ///
     /// Reads the primary's latest data, because a secondary or the majority snapshot of a new
@@ -300,15 +280,10 @@ impl CursorStore {
     pub(crate) async fn reload(&self, row: &RowId, routes: &[RouteId]) -> Result<StoredRow> {
         let query = self.outbox.rows.find_one(doc! { "_id": codec::id(row) });
         let query = query.read_concern(ReadConcern::local());
-        Ok(match timed(&self.cursors, READ_OPERATION, query).await? {
-            None => StoredRow::Deleted,
-            Some(raw) if !state::was_routed_to(&raw, routes) => StoredRow::Unrouted,
-            Some(raw) if matches!(raw.get_bool("published"), Ok(true)) => StoredRow::Published,
-            Some(raw) => StoredRow::Unpublished(raw),
-        })
+        let raw = timed(&self.cursors, READ_OPERATION, query).await?;
+        Ok(StoredRow::new(raw, routes))
     }
 
-    /// Returns those of `rows` that an operator has discarded for this sink, with the routes.
     pub(crate) async fn find_discarded(
         &self,
         rows: &[RowId],
@@ -329,17 +304,8 @@ impl CursorStore {
     }
 }
 
-/// The current state of a row that an ordered sink is about to retry.
-pub(crate) enum StoredRow {
-    Deleted,
-    /// It was routed before the sink was registered, so its state says nothing about the sink.
-    Unrouted,
-    Published,
-    Unpublished(RawDocumentBuf),
-}
-
 pub(crate) struct IdScan<'a> {
-    store: &'a CursorStore,
+    store: &'a MongoCursor,
     /// The remaining `(filter, sort)` pairs.
     queries: std::vec::IntoIter<(Document, Document)>,
     cursor: Option<Rows<RawDocumentBuf>>,
@@ -380,7 +346,7 @@ mod tests {
     use super::*;
     use crate::{
         routing::{component::Component, label::Label},
-        store::{REGISTRY_MAX_AGE, Store, cursors::Phase},
+        store::{REGISTRY_MAX_AGE, cursors::Phase, mongo::MongoStore},
         support::{shared_mongo, unique},
     };
 
@@ -398,7 +364,7 @@ mod tests {
         let delivered = doc! { "_id": "delivered", "published": true, "publishedAt": epoch };
         rows.insert_many([&dead, &delivered]).await.unwrap();
 
-        let cursors = CursorStore::new(&Store::new(&database, OUTBOX), "new");
+        let cursors = MongoCursor::new(&MongoStore::new(&database, OUTBOX), "new");
         cursors.renew_ttl().await.unwrap();
 
         let find = async |id| rows.find_one(doc! { "_id": id }).await.unwrap().unwrap();
@@ -414,12 +380,12 @@ mod tests {
         let mut routes = pots.broker_routes(Some(&[])).unwrap();
         let new_routes = pots.sink_routes(&"new".into(), &["*".into()]);
         routes.list.extend(new_routes);
-        let cursors = CursorStore::new(&Store::new(&database, OUTBOX), "new");
+        let cursors = MongoCursor::new(&MongoStore::new(&database, OUTBOX), "new");
         let start = bson::Timestamp {
             time: 1,
             increment: 0,
         };
-        cursors.create(Phase::Snapshot, start).await.unwrap();
+        cursors.insert(Phase::Snapshot, start).await.unwrap();
         let rows = database.collection::<Document>(OUTBOX);
         let delivery = doc! { "sink": "other", "label": "created", "nextAttemptAt": 0_i64 };
         let row = doc! { "published": false, "deliveries": [delivery], "event": { "state": {} } };

@@ -9,17 +9,81 @@
 //! A change stream from `start` returns every row of any other outbox. This does not depend on the
 //! sink's state, so an old or overwritten watermark is still correct.
 
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
 use bson::{Document, Timestamp, doc};
 use futures::{StreamExt, future::ready, stream};
 use mongodb::Database;
 use serde::Deserialize;
+use tokio::{sync::Mutex, time::Instant};
 
+use super::{OUTBOX_PATTERN, change_stream, majority_collection, timed, upsert};
 use crate::{
     error::Result,
-    store::{OUTBOX_PATTERN, change_stream, majority_collection, registry, timed, upsert},
+    store::{
+        cursors::{Start, Watermarks},
+        registry,
+    },
 };
 
 const CONCURRENCY: usize = 16;
+
+/// How often to advance the watermarks, so that they stay within the oplog.
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The watermarks of a sidecar's ordered sinks.
+pub(super) struct SinkWatermarks {
+    database: Database,
+    sinks: Vec<Arc<str>>,
+    /// The cluster time before this instance registered its sinks.
+    opened_at: Timestamp,
+    /// The next watermark, and when to store it. The delay lets discovery create the cursors of
+    /// the outboxes it lists, which need the previous watermark.
+    next: Mutex<(Watermark, Instant)>,
+}
+
+impl SinkWatermarks {
+    pub(super) async fn open(database: &Database, sinks: Vec<Arc<str>>) -> Result<Self> {
+        let watermark = Watermark::measure(database).await?;
+        for sink in &sinks {
+            watermark.create(database, sink).await?;
+        }
+        Ok(Self {
+            database: database.clone(),
+            sinks,
+            opened_at: watermark.start,
+            // After a long outage, the stored watermarks may no longer be in the oplog.
+            next: Mutex::new((watermark, Instant::now())),
+        })
+    }
+}
+
+#[async_trait]
+impl Watermarks for SinkWatermarks {
+    async fn start(&self, collection: &str, sink: &str, starts_now: bool) -> Result<Start> {
+        if starts_now {
+            return Ok(Start::At(self.opened_at));
+        }
+        let watermark = Watermark::load(&self.database, sink).await?;
+        let start = watermark.and_then(|watermark| watermark.before_first_row(collection));
+        Ok(start.map_or(Start::Existing, Start::At))
+    }
+
+    async fn advance(&self) -> Result<()> {
+        let mut next = self.next.lock().await;
+        let (watermark, due_at) = &*next;
+        if Instant::now() < *due_at {
+            return Ok(());
+        }
+        for sink in &self.sinks {
+            watermark.replace(&self.database, sink).await?;
+        }
+        let watermark = Watermark::measure(&self.database).await?;
+        *next = (watermark, Instant::now() + ADVANCE_INTERVAL);
+        Ok(())
+    }
+}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -8,11 +8,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use bson::{Document, doc};
 use mongodb::Database;
 
-use super::{Store, majority_collection, server::Hello, timed};
-use crate::error::{Error, Result, UNAUTHORIZED};
+use super::{MongoStore, majority_collection, server::Hello, timed};
+use crate::{
+    error::{Error, Result, UNAUTHORIZED},
+    store::Store,
+};
 
 /// Fails if the user may not read shard keys. Call this only behind `mongos`.
-#[cfg(feature = "sidecar")]
 pub(crate) async fn check_access(database: &Database) -> Result<()> {
     match shard_key(database, database.name()).await {
         Err(error @ Error::Unsupported { .. }) => Err(error),
@@ -37,7 +39,7 @@ async fn shard_key(database: &Database, namespace: &str) -> Result<Option<Docume
     }
 }
 
-impl Store {
+impl MongoStore {
     /// Fails if the outbox is sharded in a way that the relay does not support. `ordered_sink` is
     /// one of its sinks with commit or audit order, if it has any. Call this only behind `mongos`.
     pub(crate) async fn check_sharding(&self, ordered_sink: Option<&str>) -> Result<()> {
@@ -51,7 +53,7 @@ impl Store {
     /// Shards the outbox by hashed `_id`, unless it is sharded by `_id` already. `ordered_sink` is
     /// as for [`check_sharding`](Self::check_sharding).
     #[cfg(feature = "sidecar")]
-    pub(crate) async fn shard(&self, ordered_sink: Option<&str>) -> Result<()> {
+    pub(crate) async fn shard_by_id(&self, ordered_sink: Option<&str>) -> Result<()> {
         if shard_key(&self.database, &self.name()).await?.is_some() {
             return self.check_sharding(ordered_sink).await;
         }

@@ -5,10 +5,11 @@ use std::time::Duration;
 use bson::doc;
 use mongodb::ClientSession;
 
-use super::{Store, codec, primary, timed};
+use super::{MongoStore, primary, timed};
 use crate::{
     error::{Result, UNAUTHORIZED},
     model::{clock::millis, row::RowId},
+    store::codec,
 };
 
 const LIFETIME_PARAMETER: &str = "transactionLifetimeLimitSeconds";
@@ -20,7 +21,7 @@ const MAX_ABORT_INTERVAL: Duration = Duration::from_secs(60);
 /// `Unauthorized`, `CommandNotFound`, `InvalidOptions`, `CommandNotSupported`, `AtlasError`.
 const UNAVAILABLE_CODES: [i32; 5] = [UNAUTHORIZED, 59, 72, 115, 8000];
 
-impl Store {
+impl MongoStore {
     /// Returns how long a transaction can stay open before the server aborts it. Assumes the
     /// default limit if the server does not reveal its own.
     pub(crate) async fn max_transaction_duration(&self) -> Result<Duration> {

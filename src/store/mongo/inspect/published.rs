@@ -3,14 +3,16 @@
 use bson::{DateTime, doc};
 use mongodb::options::Hint;
 
-use super::super::{
-    BAD_HINT, Store,
-    migrate::{INDEX_NOT_FOUND, TTL_INDEX},
-    timed,
+use crate::{
+    error::Result,
+    store::mongo::{
+        BAD_HINT, MongoStore,
+        migrate::{INDEX_NOT_FOUND, TTL_INDEX},
+        timed,
+    },
 };
-use crate::error::Result;
 
-impl Store {
+impl MongoStore {
     /// Returns the latest `publishedAt`, using our TTL index or else another index on that field.
     /// Without a usable index it returns `None`, rather than scan the collection.
     pub(crate) async fn last_published_at(&self) -> Result<Option<DateTime>> {

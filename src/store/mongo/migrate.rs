@@ -13,13 +13,14 @@ use mongodb::{
 };
 
 use super::{
-    Store, discover,
+    MongoStore, discover,
     schema_check::{self, SchemaDrift},
     server::Hello,
 };
 use crate::{
     error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     model::{lane::LANES, retention::Retention, row::MAX_KEY_LEN, settings::Settings},
+    store::{Store, codec::REQUIRED_FIELDS},
 };
 
 // MongoDB error codes.
@@ -35,8 +36,6 @@ pub(super) const DEAD_INDEX: &str = "toa_outbox_dead";
 pub(super) const TTL_INDEX: &str = "toa_outbox_ttl";
 #[cfg(feature = "sidecar")]
 pub(super) const ID_INDEX: &str = "_id_";
-
-pub(super) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
 
 /// Creates an outbox collection with its indexes and a validator that rejects malformed rows.
 ///
@@ -62,17 +61,14 @@ pub async fn init(
             problem: format!("{collection} cannot become an outbox: {reason}"),
         });
     }
-    let store = Store::new(database, collection);
+    let store = MongoStore::new(database, collection);
     let to_error = |error| store.error("initializing the outbox collection", error);
     store.check_index_conflicts().await?;
     store.migrate(retention).await.map_err(to_error)?;
     store.install_validator().await.map_err(to_error)
 }
 
-impl Store {
-    /// Prepares the outbox at startup. With `auto_migrate`, creates the collection and any missing
-    /// indexes, and applies the retention if one is set. Safe to run concurrently. Missing
-    /// privileges are logged as a warning rather than returned.
+impl MongoStore {
     pub(crate) async fn ensure_schema(&self, settings: &Settings) -> Result<()> {
         if !settings.auto_migrate {
             return self.check_index_conflicts().await;

@@ -6,12 +6,14 @@
 use bson::{Document, doc};
 use mongodb::Database;
 
-use super::{registry, timed};
-use crate::error::{Result, UNAUTHORIZED};
+use super::timed;
+use crate::{
+    error::{Result, UNAUTHORIZED},
+    store::{members, registry},
+};
 
 #[derive(Clone, Copy)]
 pub(crate) enum WriteKind {
-    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     Update,
     Upsert,
     Remove,
@@ -39,7 +41,7 @@ pub(crate) async fn check(database: &Database, collection: &str, write: WriteKin
 
 /// Checks access to the membership collection and the registry, which every relay writes.
 pub(crate) async fn check_shared(database: &Database) -> Result<()> {
-    check(database, super::members::COLLECTION, WriteKind::Upsert).await?;
+    check(database, members::COLLECTION, WriteKind::Upsert).await?;
     check(database, registry::COLLECTION, WriteKind::Upsert).await?;
     check(database, registry::COLLECTION, WriteKind::Remove).await
 }

@@ -1,0 +1,114 @@
+//! What a store reports to the `check` command.
+
+use serde::Serialize;
+
+/// Above this skew, rows become due noticeably early or late.
+const MAX_SKEW_MS: i64 = 1000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Level {
+    Ok,
+    Warning,
+    Error,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Finding {
+    pub(crate) level: Level,
+    pub(crate) subject: String,
+    pub(crate) message: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) remedy: Option<String>,
+}
+
+/// A difference between an outbox and its expected schema.
+#[derive(Debug)]
+pub(crate) struct Drift {
+    pub(crate) kind: DriftKind,
+    pub(crate) message: String,
+    pub(crate) remedy: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DriftKind {
+    /// The outbox does not exist, so its rows are not checked.
+    Missing,
+    /// Polls are slow or incorrect. This is the only kind that is an error.
+    Broken,
+    /// Malformed rows may be accepted.
+    Validator,
+    /// The retention differs from the configured one.
+    Retention,
+    /// Something that `init` warns about but leaves unchanged.
+    Unmanaged,
+}
+
+/// What relays do with a database, which determines the privileges that they need.
+pub(crate) struct Usage<'a> {
+    /// The name of each outbox, and `true` if it has a sink with commit or audit order.
+    pub(crate) outboxes: Vec<(&'a str, bool)>,
+    /// Whether a sidecar watches the whole database for new rows.
+    pub(crate) is_watched: bool,
+}
+
+/// The texts of `check` that depend on the database.
+pub(crate) struct Wording {
+    /// The remedy for an unreachable server.
+    pub(crate) check_connection: &'static str,
+    /// The remedy for unreadable metadata.
+    pub(crate) grant_read: &'static str,
+    /// The message for an outbox without findings.
+    pub(crate) valid_outbox: &'static str,
+    /// Returns the remedy for malformed rows in an outbox. It continues "list them with ..., ".
+    pub(crate) fix_malformed: fn(&str) -> String,
+}
+
+/// The server's clock minus the local clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ClockSkew {
+    pub(crate) offset_ms: i64,
+    /// The measurement's margin of error: half the round-trip time.
+    pub(crate) margin_ms: i64,
+}
+
+impl ClockSkew {
+    /// Compares `server_time` with the local times around the request that read it.
+    pub(super) fn estimate(sent: i64, server_time: i64, received: i64) -> Self {
+        let margin_ms = (received - sent) / 2;
+        Self {
+            offset_ms: server_time - sent - margin_ms,
+            margin_ms,
+        }
+    }
+
+    pub(crate) fn is_large(self) -> bool {
+        self.offset_ms.abs() - self.margin_ms > MAX_SKEW_MS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn network_latency_is_not_skew() {
+        assert!(!ClockSkew::estimate(0, 2500, 5000).is_large());
+        assert!(
+            !ClockSkew::estimate(0, 5000, 5000).is_large(),
+            "the round-trip time explains the offset"
+        );
+        assert!(!ClockSkew::estimate(0, 900, 2).is_large());
+        assert!(
+            ClockSkew::estimate(0, 1500, 2).is_large()
+                && ClockSkew::estimate(5000, 2000, 5002).is_large()
+        );
+        assert_eq!(
+            ClockSkew::estimate(1000, 3000, 1100),
+            ClockSkew {
+                offset_ms: 1950,
+                margin_ms: 50
+            }
+        );
+    }
+}

@@ -1,0 +1,143 @@
+//! A database that holds outboxes.
+
+use std::{fs::File, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+
+use super::{StoreRef, change_stream::ChangeSource, metadata::Metadata};
+#[cfg(feature = "sidecar")]
+use super::{
+    check::{ClockSkew, Finding, Usage, Wording},
+    cursors::Watermarks,
+    discover::Contents,
+    feed::{Collections, InsertFeed},
+};
+#[cfg(feature = "sidecar")]
+use crate::error::Error;
+use crate::{error::Result, model::settings::Settings};
+
+pub(crate) type DatabaseRef = Arc<dyn Database>;
+
+/// A locked file that excludes other relays, if the database supports only one.
+pub(crate) type RelayGuard = Option<File>;
+
+/// A connection pool for one database.
+#[async_trait]
+pub(crate) trait Database: Metadata + Send + Sync {
+    fn name(&self) -> &str;
+
+    /// Returns the name of the outbox that is discovered in addition to those named `*_outbox`.
+    fn default_outbox(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns a handle to an outbox, which need not exist. Sends no request.
+    fn store(&self, name: &str, options: StoreOptions) -> StoreRef;
+
+    /// Returns the names of all collections that are named like an outbox.
+    async fn outbox_names(&self) -> Result<Vec<String>>;
+
+    /// Fails if a relay could not run here. Call this before reading the registry, and hold the
+    /// guard until the relay has finished.
+    async fn prepare_relay(&self, settings: &Settings, role: RelayRole) -> Result<RelayGuard>;
+
+    /// Returns how a relay learns of new rows. Valid after [`prepare_relay`](Self::prepare_relay).
+    fn new_rows(&self) -> NewRows;
+
+    /// Returns `true` for a sharded cluster. Valid after `prepare_relay`, `probe` or
+    /// `check_server`.
+    fn is_sharded(&self) -> bool {
+        false
+    }
+
+    /// Returns the product's name in findings and health checks, such as `mongodb`.
+    #[cfg(feature = "sidecar")]
+    fn kind(&self) -> &'static str;
+
+    /// Fails unless a usable server responds.
+    #[cfg(feature = "sidecar")]
+    async fn probe(&self) -> Result<()>;
+
+    /// Sends a request to the server that the relay uses. The error is shown in `/readyz`.
+    #[cfg(feature = "sidecar")]
+    async fn ping(&self) -> Result<(), String> {
+        self.probe().await.map_err(|error| error.to_string())
+    }
+
+    /// Returns the [`outbox_names`](Self::outbox_names), each with `true` if it has our schema.
+    #[cfg(feature = "sidecar")]
+    async fn list_outboxes(&self) -> Result<Vec<(String, bool)>>;
+
+    /// Returns what a collection from [`list_outboxes`](Self::list_outboxes) holds.
+    #[cfg(feature = "sidecar")]
+    async fn sample_contents(&self, name: &str) -> Result<Contents>;
+
+    /// Returns other databases of the server that seem to have an outbox. Best effort.
+    #[cfg(feature = "sidecar")]
+    async fn other_databases(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Follows all inserts from now on, including malformed rows. Without `with_payload`, events
+    /// need only have their name and key.
+    #[cfg(feature = "sidecar")]
+    async fn tail(
+        &self,
+        collections: &Collections,
+        with_payload: bool,
+    ) -> Result<Box<dyn InsertFeed>>;
+
+    /// Creates the missing watermarks of a discovering sidecar's ordered `sinks`, before they are
+    /// registered. Returns `None` if a cursor can order the rows that predate it.
+    #[cfg(feature = "sidecar")]
+    async fn open_watermarks(&self, _sinks: Vec<Arc<str>>) -> Result<Option<Box<dyn Watermarks>>> {
+        Ok(None)
+    }
+
+    /// Deletes the watermark of a removed sink, if it has one.
+    #[cfg(feature = "sidecar")]
+    async fn delete_watermark(&self, _sink: &str) -> Result<()> {
+        Ok(())
+    }
+
+    /// Checks that the server is suitable, and measures its clock. Fails if it is unreachable.
+    #[cfg(feature = "sidecar")]
+    async fn check_server(&self) -> Result<(Vec<Finding>, ClockSkew)>;
+
+    /// Returns an error for each missing privilege of a relay. Changes nothing.
+    #[cfg(feature = "sidecar")]
+    async fn check_privileges(&self, usage: &Usage<'_>) -> Vec<Error>;
+
+    #[cfg(feature = "sidecar")]
+    fn wording(&self) -> Wording;
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct StoreOptions {
+    /// Whether a row without a digest is malformed.
+    pub(crate) require_digest: bool,
+    /// How long a new row may be reserved for its writer. It counts as backlog meanwhile.
+    pub(crate) gap: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
+pub(crate) enum RelayRole {
+    /// Part of the service that writes the outbox.
+    Embedded,
+    /// A sidecar with declared components.
+    Declaring,
+    /// A sidecar that discovers its outboxes.
+    Discovering,
+}
+
+/// How a relay learns of the rows of other writers before its next full poll.
+pub(crate) enum NewRows {
+    Stream(Arc<dyn ChangeSource>),
+    /// By calling [`Store::find_recent`](super::Store::find_recent). The delay is `min` after a
+    /// poll that found rows, and then doubles up to `max`.
+    Poll {
+        min: Duration,
+        max: Duration,
+    },
+}

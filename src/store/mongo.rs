@@ -1,0 +1,246 @@
+//! The MongoDB implementation of the storage interface.
+
+mod access;
+mod backfill;
+mod backlog;
+mod cancel;
+mod change_stream;
+#[cfg(feature = "sidecar")]
+pub(super) mod connect;
+mod cursors;
+mod database;
+mod discover;
+#[cfg(feature = "sidecar")]
+mod inspect;
+pub(crate) mod keys;
+mod metadata;
+mod migrate;
+mod ordered_feed;
+mod rows;
+mod schema_check;
+mod sequenced;
+pub(crate) mod server;
+mod sharding;
+pub(crate) mod update;
+#[cfg(feature = "sidecar")]
+mod watermark;
+
+use std::{
+    sync::{Arc, Mutex, atomic::AtomicBool},
+    time::Duration,
+};
+
+use bson::{Bson, Document, RawDocumentBuf, doc};
+use futures::TryStreamExt;
+use mongodb::{
+    ClientSession, Collection, Cursor, Database,
+    error::Error as DriverError,
+    options::{
+        AggregateOptions, CollectionOptions, Hint, ReadPreference, ReturnDocument,
+        SelectionCriteria, UpdateModifications, WriteConcern,
+    },
+};
+use serde::de::DeserializeOwned;
+use tokio::sync::OnceCell;
+
+use super::{BATCH_SIZE, Store, StoreOptions, codec};
+use crate::{
+    error::{Error, Result, code},
+    model::row::RowId,
+    telemetry::log::LogThrottle,
+};
+#[cfg(test)]
+use update::RowUpdate;
+
+pub(crate) use database::MongoDatabase;
+pub use migrate::init;
+
+#[cfg(feature = "sidecar")]
+pub(super) const KIND: &str = "mongodb";
+
+/// The client-side timeout of one request. `maxTimeMS` is unsuitable because it accumulates over
+/// the life of a cursor, and would abort a long drain.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// `BadValue`, which the server returns if a hinted index does not exist.
+const BAD_HINT: i32 = 2;
+
+const OUTBOX_PATTERN: &str = "._outbox$";
+
+#[derive(Clone)]
+pub(crate) struct MongoStore {
+    database: Database,
+    rows: Collection<RawDocumentBuf>,
+    /// The same collection as `rows`, for change streams. May use a separate connection pool.
+    stream_rows: Collection<Document>,
+    require_digest: bool,
+    /// How far ahead `pending` may be in a row that counts as backlog.
+    horizon: Duration,
+    /// Detected before the first row update.
+    is_mongos: Arc<OnceCell<bool>>,
+    /// Set for good once the outbox is seen with an unsupported shard key.
+    has_ambiguous_ids: Arc<AtomicBool>,
+    log_throttle: Arc<Mutex<LogThrottle>>,
+    /// Lets tests delay or duplicate updates.
+    #[cfg(test)]
+    interceptor: Option<Interceptor>,
+}
+
+#[cfg(test)]
+pub(crate) type Interceptor =
+    Arc<dyn Fn(RowUpdate) -> futures::future::BoxFuture<'static, RowUpdate> + Send + Sync>;
+
+impl MongoStore {
+    pub(crate) fn new(database: &Database, collection: &str) -> Self {
+        // Override the connection string's read preference: a secondary may lack recent writes.
+        let options = CollectionOptions::builder().selection_criteria(primary());
+        Self {
+            database: database.clone(),
+            rows: database.collection_with_options(collection, options.build()),
+            stream_rows: database.collection(collection),
+            require_digest: false,
+            horizon: backlog::MIN_HORIZON,
+            is_mongos: Arc::default(),
+            has_ambiguous_ids: Arc::default(),
+            log_throttle: Arc::default(),
+            #[cfg(test)]
+            interceptor: None,
+        }
+    }
+
+    pub(crate) fn with_options(mut self, options: StoreOptions) -> Self {
+        self.require_digest = options.require_digest;
+        self.horizon = backlog::MIN_HORIZON.saturating_add(options.gap);
+        self
+    }
+
+    #[cfg(test)]
+    pub(crate) fn with_interceptor(mut self, interceptor: Interceptor) -> Self {
+        self.interceptor = Some(interceptor);
+        self
+    }
+
+    pub(crate) async fn insert(
+        &self,
+        session: &mut ClientSession,
+        row: &RawDocumentBuf,
+    ) -> Result<()> {
+        let result = self.rows.insert_one(row).session(session).await;
+        let result = result.map_err(|error| self.error("inserting a row", error));
+        result.map(drop)
+    }
+
+    pub(crate) async fn find_by_id(
+        &self,
+        session: &mut ClientSession,
+        id: &RowId,
+    ) -> Result<Option<RawDocumentBuf>> {
+        let query = self.rows.find_one(doc! { "_id": codec::id(id) });
+        let result = query.session(session).await;
+        result.map_err(|error| self.error("reading a row", error))
+    }
+
+    async fn aggregate(
+        &self,
+        stages: &[Document],
+        index: &str,
+        options: AggregateOptions,
+    ) -> Result<Cursor<RawDocumentBuf>, DriverError> {
+        with_hint(Some(index), |hint| {
+            let mut options = options.clone();
+            options.hint = hint;
+            let rows = self.rows.aggregate(stages.to_vec()).with_options(options);
+            rows.with_type::<RawDocumentBuf>()
+        })
+        .await
+    }
+
+    async fn find_ids(&self, filter: Document) -> Result<Vec<Bson>> {
+        let query = self.rows.find(codec::exclude_toa_managed(filter));
+        let query = query.limit(BATCH_SIZE).projection(doc! { "_id": 1 });
+        let rows = fetch_all(&self.rows, "querying row ids", query).await?;
+        Ok(rows.iter().filter_map(|row| codec::raw_id(row)).collect())
+    }
+
+    fn error(&self, operation: &'static str, error: DriverError) -> Error {
+        Error::store(operation, self.name(), error)
+    }
+}
+
+/// Returns an expression for the server's time in Unix milliseconds.
+fn server_now() -> Document {
+    doc! { "$toLong": "$$NOW" }
+}
+
+pub(crate) fn primary() -> SelectionCriteria {
+    SelectionCriteria::ReadPreference(ReadPreference::Primary)
+}
+
+fn majority_collection(database: &Database, name: &str) -> Collection<Document> {
+    let options = CollectionOptions::builder()
+        .selection_criteria(primary())
+        .write_concern(WriteConcern::majority());
+    database.collection_with_options(name, options.build())
+}
+
+async fn upsert(
+    collection: &Collection<Document>,
+    operation: &'static str,
+    filter: Document,
+    update: impl Into<UpdateModifications>,
+) -> Result<Option<Document>> {
+    let update = update.into();
+    let attempt = || {
+        let request = collection
+            .find_one_and_update(filter.clone(), update.clone())
+            .upsert(true)
+            .return_document(ReturnDocument::After);
+        timed(collection, operation, request)
+    };
+    match attempt().await {
+        // A concurrent upsert inserted the document first.
+        Err(error) if error.is_duplicate() => attempt().await,
+        result => result,
+    }
+}
+
+/// Runs a query with a hint for the named index, or without one if that index does not exist.
+async fn with_hint<T, Fut: IntoFuture<Output = Result<T, DriverError>>>(
+    index: Option<&str>,
+    query: impl Fn(Option<Hint>) -> Fut,
+) -> Result<T, DriverError> {
+    match query(index.map(|name| Hint::Name(name.into()))).await {
+        Err(error) if code(&error) == Some(BAD_HINT) => query(None).await,
+        result => result,
+    }
+}
+
+async fn fetch_all<T: DeserializeOwned>(
+    collection: &Collection<impl Send + Sync>,
+    operation: &'static str,
+    request: impl IntoFuture<Output = Result<Cursor<T>, DriverError>>,
+) -> Result<Vec<T>> {
+    let query = async { request.await?.try_collect().await };
+    timed(collection, operation, query).await
+}
+
+async fn timed<T>(
+    collection: &Collection<impl Send + Sync>,
+    operation: &'static str,
+    request: impl IntoFuture<Output = Result<T, DriverError>>,
+) -> Result<T> {
+    timed_with(REQUEST_TIMEOUT, collection, operation, request).await
+}
+
+async fn timed_with<T>(
+    timeout: Duration,
+    collection: &Collection<impl Send + Sync>,
+    operation: &'static str,
+    request: impl IntoFuture<Output = Result<T, DriverError>>,
+) -> Result<T> {
+    let result = tokio::time::timeout(timeout, request).await;
+    let timeout_error = || DriverError::custom(format!("timed out after {}s", timeout.as_secs()));
+    result
+        .unwrap_or_else(|_| Err(timeout_error()))
+        .map_err(|error| Error::store(operation, collection.namespace().to_string(), error))
+}

@@ -1,0 +1,243 @@
+//! Change streams of the rows inserted into outboxes.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bson::{Bson, Document, RawDocumentBuf, Timestamp, doc};
+use mongodb::{
+    Database, action::Watch, change_stream::event::ResumeToken, error::Error as DriverError,
+};
+
+use super::{MongoStore, OUTBOX_PATTERN, primary, server::Hello};
+use crate::{
+    error::{Error, Result},
+    store::{
+        change_stream::{ChangeSource, ChangeStream, InsertEvent},
+        feed::{Collections, Insert, InsertFeed, Position},
+    },
+};
+
+/// How long the server holds an idle `getMore`, and so how soon an empty result arrives.
+const MAX_AWAIT: Duration = Duration::from_millis(250);
+
+/// Without a limit, the server fills batches up to 16 MB.
+const BATCH_SIZE: u32 = 1000;
+
+/// The stream is considered dead if the server does not reply within this time.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A change stream of inserts. Always reads from the primary, which sees commits first.
+pub(crate) struct InsertStream {
+    stream: mongodb::change_stream::ChangeStream<RawDocumentBuf>,
+    database: String,
+    /// Set once the server has ended the stream because the collection was dropped or renamed.
+    pub(crate) is_closed: bool,
+}
+
+impl InsertStream {
+    /// Watches unpublished rows inserted into `lanes` from now on. The server applies the filter,
+    /// so rows of other instances are not transferred.
+    pub(crate) async fn open(
+        database: &Database,
+        collections: &Collections,
+        lanes: &[u8],
+    ) -> Result<Self> {
+        let lanes: Vec<i32> = lanes.iter().map(|&lane| lane.into()).collect();
+        let mut filter = insert_filter(collections);
+        filter.extend(doc! {
+            "fullDocument.published": false,
+            "fullDocument.lane": { "$in": lanes },
+        });
+        Self::open_with(database, database.watch(), filter, None).await
+    }
+
+    /// Watches all inserts, including malformed rows. Empties `event` unless `with_payload` is set.
+    #[cfg(feature = "sidecar")]
+    pub(crate) async fn open_all(
+        database: &Database,
+        collections: &Collections,
+        with_payload: bool,
+    ) -> Result<Self> {
+        // Keep `event` with only its name and key, so that it is still recognized as a row.
+        let has_event = doc! { "$eq": [{ "$type": "$fullDocument.event" }, "object"] };
+        let summary = doc! {
+            "name": "$fullDocument.event.name",
+            "key": super::inspect::event_key_expr("$fullDocument.event"),
+        };
+        let event = doc! { "$cond": [has_event, summary, "$$REMOVE"] };
+        let strip_payload =
+            (!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } });
+        let filter = insert_filter(collections);
+        Self::open_with(database, database.watch(), filter, strip_payload).await
+    }
+
+    /// Watches unpublished rows inserted into one outbox. Ends if the collection is dropped.
+    pub(crate) async fn open_outbox(store: &MongoStore) -> Result<Self> {
+        let filter = doc! { "operationType": "insert", "fullDocument.published": false };
+        Self::open_with(&store.database, store.stream_rows.watch(), filter, None).await
+    }
+
+    /// Watches one outbox from the token `after`, or else from `start`. Includes malformed rows
+    /// unless they have `published: true`.
+    pub(crate) async fn resume_outbox(
+        store: &MongoStore,
+        start: Timestamp,
+        after: Option<ResumeToken>,
+    ) -> Result<Self> {
+        let filter = doc! { "operationType": "insert", "fullDocument.published": { "$ne": true } };
+        let stream = match after {
+            Some(token) => store.stream_rows.watch().resume_after(token),
+            None => store.stream_rows.watch().start_at_operation_time(start),
+        };
+        Self::open_with(&store.database, stream, filter, None).await
+    }
+
+    async fn open_with(
+        database: &Database,
+        stream: Watch<'_>,
+        filter: Document,
+        stage: Option<Document>,
+    ) -> Result<Self> {
+        let name = database.name().to_owned();
+        let request = stream
+            .pipeline([doc! { "$match": filter }].into_iter().chain(stage))
+            .max_await_time(MAX_AWAIT)
+            .batch_size(BATCH_SIZE)
+            .selection_criteria(primary());
+        let result = tokio::time::timeout(READ_TIMEOUT, request).await;
+        let operation = "opening the change stream (privileges find, changeStream)";
+        let stream = result
+            .map_err(|_| Error::store("opening the change stream", &name, timeout_error()))?
+            .map_err(|error| Error::store(operation, &name, error))?;
+        Ok(Self {
+            stream: stream.with_type(),
+            database: name,
+            is_closed: false,
+        })
+    }
+
+    /// Returns the token that resumes after all events returned or filtered out so far.
+    pub(crate) fn resume_token(&self) -> Option<Bson> {
+        bson::serialize_to_bson(&self.stream.resume_token()?).ok()
+    }
+
+    /// Returns the error for a stream that responds but has not advanced for `duration`.
+    pub(crate) fn stalled_error(&self, duration: Duration) -> Error {
+        let seconds = duration.as_secs();
+        let message = format!("it has not advanced for {seconds}s; check that every shard is up");
+        self.error(DriverError::custom(message))
+    }
+
+    fn error(&self, error: DriverError) -> Error {
+        Error::store("reading the change stream", &self.database, error)
+    }
+}
+
+#[async_trait]
+impl ChangeStream for InsertStream {
+    async fn next(&mut self) -> Result<Option<InsertEvent>> {
+        let next = tokio::time::timeout(READ_TIMEOUT, self.stream.next_if_any()).await;
+        match next.unwrap_or_else(|_| Err(timeout_error())) {
+            Ok(None) if !self.stream.is_alive() => {
+                self.is_closed = true;
+                let message = "the server closed the stream; the database or collection may have been dropped";
+                Err(self.error(DriverError::custom(message.to_owned())))
+            }
+            Ok(event) => Ok(event.map(InsertEvent)),
+            Err(error) => Err(self.error(error)),
+        }
+    }
+
+    fn cluster_time(&self) -> Option<Timestamp> {
+        let token = self.resume_token()?;
+        let data = token.as_document()?.get_str("_data").ok()?;
+        // `_data` is hex: the timestamp type byte 0x82, then 4 bytes each of time and increment.
+        let hex = data.strip_prefix("82")?;
+        Some(Timestamp {
+            time: u32::from_str_radix(hex.get(..8)?, 16).ok()?,
+            increment: u32::from_str_radix(hex.get(8..16)?, 16).ok()?,
+        })
+    }
+}
+
+#[async_trait]
+impl InsertFeed for InsertStream {
+    async fn next(&mut self) -> Result<Option<Insert>> {
+        let event = ChangeStream::next(self).await?;
+        Ok(event.and_then(|event| {
+            Some(Insert {
+                collection: event.collection()?.to_owned(),
+                row: event.row()?.to_owned(),
+                position: to_position(event.cluster_time()?),
+            })
+        }))
+    }
+}
+
+#[async_trait]
+impl ChangeSource for Database {
+    async fn open(&self, collections: &Collections, lanes: &[u8]) -> Result<Box<dyn ChangeStream>> {
+        Ok(Box::new(
+            InsertStream::open(self, collections, lanes).await?,
+        ))
+    }
+
+    async fn fence(&self) -> Result<Timestamp> {
+        operation_time(self).await
+    }
+}
+
+pub(super) fn to_position(time: Timestamp) -> Position {
+    Position((u64::from(time.time) << 32) | u64::from(time.increment))
+}
+
+/// Returns a cluster time that is at or after every write majority-committed so far.
+pub(crate) async fn operation_time(database: &Database) -> Result<Timestamp> {
+    Ok(read_clock(database).await?.0)
+}
+
+/// Returns a cluster time that a change stream's position reaches only after the stream has
+/// returned every write majority-committed so far.
+///
+/// On a sharded cluster, several shards can write at the same cluster time, so a stream at that
+/// time may have returned only some of their writes.
+pub(crate) async fn fence(store: &MongoStore) -> Result<Timestamp> {
+    let (mut time, hello) = read_clock(&store.database).await?;
+    time.increment += u32::from(hello.is_mongos());
+    Ok(time)
+}
+
+async fn read_clock(database: &Database) -> Result<(Timestamp, Hello)> {
+    let to_error = |error| Error::store("reading the cluster time", database.name(), error);
+    let result = tokio::time::timeout(READ_TIMEOUT, Hello::fetch(database)).await;
+    let hello = result.map_err(|_| to_error(timeout_error()))??;
+    let missing_time = || DriverError::custom("the reply has no operationTime".to_owned());
+    let time = hello.operation_time();
+    Ok((time.ok_or_else(|| to_error(missing_time()))?, hello))
+}
+
+/// Returns the earliest cluster time that is after every write majority-committed so far.
+pub(super) async fn next_operation_time(database: &Database) -> Result<Timestamp> {
+    let mut time = operation_time(database).await?;
+    time.increment += 1;
+    Ok(time)
+}
+
+pub(crate) fn parse_token(token: &Bson) -> Result<ResumeToken, String> {
+    bson::deserialize_from_bson(token.clone()).map_err(|error| error.to_string())
+}
+
+fn timeout_error() -> DriverError {
+    let seconds = READ_TIMEOUT.as_secs();
+    DriverError::custom(format!(
+        "timed out after {seconds}s; check that the primary, or every shard, is up"
+    ))
+}
+
+fn insert_filter(collections: &Collections) -> Document {
+    let collections = match collections {
+        Collections::Only(names) => doc! { "$in": names },
+        Collections::All => doc! { "$regex": OUTBOX_PATTERN },
+    };
+    doc! { "operationType": "insert", "ns.coll": collections }
+}

@@ -1,0 +1,119 @@
+//! Connects to MongoDB, and explains connection errors.
+
+use std::{sync::Arc, time::Duration};
+
+use mongodb::{
+    Client,
+    error::ErrorKind,
+    options::{ClientOptions, ConnectionString},
+};
+
+use super::MongoDatabase;
+use crate::{
+    error::{Error, Result},
+    store::{ConnectError, ConnectOptions, DatabaseRef, Purpose},
+};
+
+/// Server selection timeout for the first request to MongoDB.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Replaces the driver's error, which may quote the password.
+const INVALID_URL: ConnectError = ConnectError::InvalidUrl {
+    expected: "expected a connection string such as \
+               mongodb://user:password@host/?replicaSet=rs0, with user and password percent-encoded",
+};
+
+pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
+    ConnectionString::parse(url)
+        .map(drop)
+        .map_err(|_| INVALID_URL)
+}
+
+pub(crate) async fn connect(
+    url: &str,
+    options: ConnectOptions<'_>,
+) -> Result<DatabaseRef, ConnectError> {
+    let mut client_options = ClientOptions::parse(url).await.map_err(to_connect_error)?;
+    if options.purpose == Purpose::FailFast {
+        client_options
+            .server_selection_timeout
+            .get_or_insert(CONNECT_TIMEOUT);
+    }
+    let mut database = MongoDatabase::new(&open(client_options.clone(), options.database)?);
+    if options.purpose == Purpose::OrderedRelay {
+        // An unbounded pool, because each change stream holds a connection.
+        client_options.max_pool_size = Some(u32::MAX);
+        database.streams = open(client_options, options.database)?;
+    }
+    Ok(Arc::new(database))
+}
+
+fn open(options: ClientOptions, name: Option<&str>) -> Result<mongodb::Database, ConnectError> {
+    let client = Client::with_options(options).map_err(to_connect_error)?;
+    match name {
+        Some(name) => Ok(client.database(name)),
+        None => client.default_database().ok_or(ConnectError::NoDatabase {
+            remedy: "set it, pass --database, or name it in the URI: mongodb://host/NAME?…",
+        }),
+    }
+}
+
+fn to_connect_error(error: mongodb::error::Error) -> ConnectError {
+    match error.kind.as_ref() {
+        ErrorKind::InvalidArgument { .. } => INVALID_URL,
+        _ => ConnectError::Failed(Error::store("opening connections", "MongoDB", error)),
+    }
+}
+
+/// Returns `None` unless `error` comes from the MongoDB driver.
+pub(crate) fn describe_error(error: &Error) -> Option<String> {
+    let source = error.mongo_source()?;
+    let remedy = remedy_for(source);
+    Some(match source.kind.as_ref() {
+        // Omit the operation, which is irrelevant when no server is reachable.
+        ErrorKind::ServerSelection { message, .. } => {
+            let servers = server_errors(message);
+            format!("cannot reach MongoDB: {servers}{remedy}")
+        }
+        _ if error.is_timeout() => {
+            format!("{error}; narrow the query, for example with --component or row ids")
+        }
+        _ => format!("{error}{remedy}"),
+    })
+}
+
+/// Extracts each server's address and error from the driver's message, or returns it unchanged.
+fn server_errors(message: &str) -> String {
+    let parse_server = |message: &str| {
+        let (address, rest) = message.split_once(',')?;
+        let (_, reason) = rest.split_once("Error: Kind: ")?;
+        let reason = reason.split(", labels:").next()?;
+        let reason = reason.strip_prefix("I/O error: ").unwrap_or(reason);
+        Some(format!("{address}: {reason}"))
+    };
+    let servers: Vec<String> = message
+        .split("Address: ")
+        .skip(1)
+        .filter_map(parse_server)
+        .collect();
+    if servers.is_empty() {
+        message.to_owned()
+    } else {
+        servers.join("; ")
+    }
+}
+
+fn remedy_for(error: &mongodb::error::Error) -> &'static str {
+    match error.kind.as_ref() {
+        ErrorKind::ServerSelection { .. } | ErrorKind::DnsResolve { .. } | ErrorKind::Io(_) => {
+            "; check hosts, replicaSet and tls in TOA_OUTBOX_STORE, and that MongoDB is running"
+        }
+        ErrorKind::Authentication { .. } => {
+            "; check user, password and authSource in TOA_OUTBOX_STORE"
+        }
+        ErrorKind::InvalidTlsConfig { .. } => {
+            "; check that tlsCAFile and tlsCertificateKeyFile in TOA_OUTBOX_STORE are readable PEM files"
+        }
+        _ => "",
+    }
+}

@@ -1,0 +1,248 @@
+//! A MongoDB database: its topology, its outboxes and the user's privileges.
+
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+#[cfg(feature = "sidecar")]
+use bson::doc;
+use tokio::sync::OnceCell;
+
+use super::{MongoStore, access, change_stream::InsertStream, discover, server::Hello, sharding};
+#[cfg(feature = "sidecar")]
+use super::{
+    access::WriteKind,
+    watermark::{SinkWatermarks, Watermark},
+};
+use crate::{
+    error::{Error, Result},
+    model::settings::Settings,
+    store::{
+        Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions, StoreRef,
+        feed::Collections,
+    },
+};
+#[cfg(feature = "sidecar")]
+use crate::{
+    model::row::now_millis,
+    store::{
+        check::{ClockSkew, Finding, Level, Usage, Wording},
+        cursors::Watermarks,
+        discover::Contents,
+        feed::InsertFeed,
+    },
+};
+
+/// The time between polls for new rows behind `mongos`.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) struct MongoDatabase {
+    pub(super) database: mongodb::Database,
+    /// The same database, for the change streams of outboxes. May use a separate connection pool.
+    pub(super) streams: mongodb::Database,
+    topology: OnceCell<Hello>,
+}
+
+impl MongoDatabase {
+    pub(crate) fn new(database: &mongodb::Database) -> Self {
+        Self {
+            database: database.clone(),
+            streams: database.clone(),
+            topology: OnceCell::new(),
+        }
+    }
+
+    pub(crate) fn shared(database: &mongodb::Database) -> DatabaseRef {
+        Arc::new(Self::new(database))
+    }
+
+    /// Returns the server's topology, which is read once.
+    pub(crate) async fn topology(&self) -> Result<&Hello> {
+        self.topology
+            .get_or_try_init(|| Hello::fetch(&self.database))
+            .await
+    }
+
+    /// Opens the change stream that a sidecar listens to, and discards it.
+    async fn try_watch(&self) -> Result<()> {
+        let stream = InsertStream::open(&self.database, &Collections::All, &[]).await;
+        stream.map(drop)
+    }
+}
+
+#[async_trait]
+impl Database for MongoDatabase {
+    fn name(&self) -> &str {
+        self.database.name()
+    }
+
+    fn store(&self, name: &str, options: StoreOptions) -> StoreRef {
+        Arc::new(MongoStore {
+            stream_rows: self.streams.collection(name),
+            ..MongoStore::new(&self.database, name).with_options(options)
+        })
+    }
+
+    async fn outbox_names(&self) -> Result<Vec<String>> {
+        discover::outbox_names(&self.database).await
+    }
+
+    async fn prepare_relay(&self, settings: &Settings, role: RelayRole) -> Result<RelayGuard> {
+        if !self.topology().await?.supports_transactions() {
+            let reason = "supports neither transactions nor change streams";
+            return Err(Error::standalone(&self.database, reason));
+        }
+        access::check_shared(&self.database).await?;
+        if role == RelayRole::Embedded {
+            return Ok(None);
+        }
+        if self.is_sharded() {
+            sharding::check_access(&self.database).await?;
+        } else if !settings.defer {
+            match self.try_watch().await {
+                Err(error) if error.is_unauthorized() => {
+                    let problem = format!("{error}, or set TOA_OUTBOX_DEFER=1 to rely on polling");
+                    return Err(Error::unsupported(self.name(), problem));
+                }
+                result => result?,
+            }
+        }
+        Ok(None)
+    }
+
+    /// `mongos` returns a change only once every shard has reported a later cluster time. A quiet
+    /// shard therefore delays a change stream by seconds, and one that is down stops it.
+    fn new_rows(&self) -> NewRows {
+        if self.is_sharded() {
+            NewRows::Poll {
+                min: POLL_INTERVAL,
+                max: POLL_INTERVAL,
+            }
+        } else {
+            NewRows::Stream(Arc::new(self.database.clone()))
+        }
+    }
+
+    fn is_sharded(&self) -> bool {
+        self.topology.get().is_some_and(Hello::is_mongos)
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn kind(&self) -> &'static str {
+        super::KIND
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn probe(&self) -> Result<()> {
+        self.topology().await.map(drop)
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn ping(&self) -> Result<(), String> {
+        let result = self.database.run_command(doc! { "ping": 1 }).await;
+        // Use only the kind: the full error includes the raw server reply.
+        result.map(drop).map_err(|error| error.kind.to_string())
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn list_outboxes(&self) -> Result<Vec<(String, bool)>> {
+        discover::list_outboxes(&self.database).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn sample_contents(&self, name: &str) -> Result<Contents> {
+        discover::sample_contents(&self.database, name).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn other_databases(&self) -> Vec<String> {
+        discover::other_databases(&self.database).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn tail(
+        &self,
+        collections: &Collections,
+        with_payload: bool,
+    ) -> Result<Box<dyn InsertFeed>> {
+        if !self.topology().await?.supports_transactions() {
+            let problem = "a standalone server has no change streams; run it as a replica set \
+                           (one member is enough)";
+            return Err(Error::unsupported(self.name(), problem));
+        }
+        let stream = InsertStream::open_all(&self.database, collections, with_payload).await?;
+        Ok(Box::new(stream))
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn open_watermarks(&self, sinks: Vec<Arc<str>>) -> Result<Option<Box<dyn Watermarks>>> {
+        let watermarks = SinkWatermarks::open(&self.database, sinks).await?;
+        Ok(Some(Box::new(watermarks)))
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn delete_watermark(&self, sink: &str) -> Result<()> {
+        Watermark::delete(&self.database, sink).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn check_server(&self) -> Result<(Vec<Finding>, ClockSkew)> {
+        // Time the second request, since the first may wait for a connection.
+        self.topology().await?;
+        let sent = now_millis();
+        let hello = Hello::fetch(&self.database).await?;
+        let skew = ClockSkew::estimate(sent, hello.local_time().unwrap_or(sent), now_millis());
+        let (level, message, remedy) = if hello.is_mongos() {
+            (Level::Ok, "connected to a sharded cluster", None)
+        } else if hello.supports_transactions() {
+            (Level::Ok, "connected to a replica set", None)
+        } else {
+            let message = "a standalone server supports neither transactions nor change streams";
+            let remedy = "run it as a replica set (one member is enough): mongod --replSet rs0, \
+                          then rs.initiate()";
+            (Level::Error, message, Some(remedy.to_owned()))
+        };
+        let finding = Finding {
+            level,
+            subject: self.kind().to_owned(),
+            message: message.to_owned(),
+            remedy,
+        };
+        Ok((vec![finding], skew))
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn check_privileges(&self, usage: &Usage<'_>) -> Vec<Error> {
+        let database = &self.database;
+        let mut results = vec![access::check_shared(database).await];
+        if self.is_sharded() {
+            results.push(sharding::check_access(database).await);
+        }
+        for &(name, is_ordered) in &usage.outboxes {
+            results.push(access::check(database, name, WriteKind::Update).await);
+            if is_ordered {
+                let stream = InsertStream::open_outbox(&MongoStore::new(database, name)).await;
+                results.push(access::ensure_authorized(stream));
+            }
+        }
+        if usage.is_watched && !self.is_sharded() {
+            results.push(access::ensure_authorized(self.try_watch().await));
+        }
+        results.into_iter().filter_map(Result::err).collect()
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn wording(&self) -> Wording {
+        Wording {
+            check_connection: "check the connection string: hosts, replicaSet, user and password, \
+                               tls options",
+            grant_read: "grant the `find` privilege on this collection",
+            valid_outbox: "indexes, validator and rows are valid",
+            fix_malformed: |outbox| {
+                format!(
+                    "fix or delete them, and run `toa-outbox init {outbox}` to install a \
+                     validator that rejects such rows"
+                )
+            },
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Groups failed deliveries by sink and error.
+
+use bson::{Document, RawDocument, doc};
+
+use crate::{
+    error::Result,
+    model::{route::RouteId, row::Date},
+    store::{
+        backlog::RowFilter,
+        codec,
+        inspect::{FailureStats, MAX_LABELS, MAX_REASONS},
+        mongo::{MongoStore, timed},
+    },
+};
+
+impl MongoStore {
+    pub(crate) async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
+        let query = async {
+            let mut failures = Vec::new();
+            for (kind, field) in [
+                (RowFilter::AnyDead, "dead"),
+                (RowFilter::Partial, "deliveries"),
+            ] {
+                let stages = pipeline(field, max_rows);
+                let groups = self.run_pipeline(kind, &stages, None).await?;
+                let groups = groups
+                    .iter()
+                    .filter_map(|group| FailureStats::from_raw(group, field == "dead"));
+                failures.extend(groups);
+            }
+            Ok(failures)
+        };
+        timed(&self.rows, "reading failure statistics", query).await
+    }
+}
+
+fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
+    let path = |name: &str| format!("${field}.{name}");
+    vec![
+        doc! { "$limit": i64::try_from(max_rows).unwrap_or(i64::MAX) },
+        doc! { "$project": { field: 1, "event.name": 1 } },
+        doc! { "$unwind": format!("${field}") },
+        doc! { "$match": { format!("{field}.error"): { "$exists": true } } },
+        doc! { "$group": {
+            "_id": { "sink": path("sink"), "error": path("error") },
+            "deliveries": { "$sum": 1_i64 },
+            "attempts": { "$max": path("attempts") },
+            "labels": { "$addToSet": { "label": path("label"), "name": "$event.name" } },
+            "first": { "$min": path("at") },
+            "last": { "$max": path("at") },
+            "row": { "$first": "$_id" },
+        } },
+        doc! { "$sort": { "deliveries": -1 } },
+        doc! { "$limit": MAX_REASONS },
+        doc! { "$set": { "labels": { "$slice": ["$labels", MAX_LABELS] } } },
+    ]
+}
+
+impl FailureStats {
+    fn from_raw(group: &RawDocument, is_dead: bool) -> Option<Self> {
+        let key = group.get_document("_id").ok()?;
+        let sink = key.get_str("sink").ok()?;
+        let labels = group.get_array("labels").ok()?.into_iter();
+        let labels = labels.filter_map(|entry| {
+            let entry = entry.ok()?.as_document()?;
+            let route = RouteId::new(sink, entry.get_str("label").ok()?);
+            Some(
+                route
+                    .for_event(entry.get_str("name").ok())
+                    .label
+                    .to_string(),
+            )
+        });
+        let get_date = |field| group.get_datetime(field).ok().map(Date::from);
+        Some(Self {
+            sink: sink.to_owned(),
+            error: key.get_str("error").ok()?.to_owned(),
+            is_dead,
+            deliveries: codec::get_i64(group, "deliveries")?.unsigned_abs(),
+            was_attempted: codec::get_i64(group, "attempts").is_some_and(|attempts| attempts > 0),
+            labels: labels.collect(),
+            since: get_date("first"),
+            last: get_date("last"),
+            row: Some(codec::display_value(group.get("row").ok()??)),
+        })
+    }
+}

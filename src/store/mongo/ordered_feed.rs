@@ -1,0 +1,252 @@
+//! Reads the rows of an ordered sink: the backlog, then the change stream.
+//!
+//! The stream misses some outstanding rows: those that were malformed, had an unknown label, were
+//! reset by hand, or predate its start. To find them, the feed lists the outstanding rows every
+//! interval and then reads the cluster time as a fence. Once the stream passes the fence, it
+//! reports the listed rows as passed.
+
+use std::{borrow::Cow, collections::HashMap, time::Duration};
+
+use async_trait::async_trait;
+use bson::{RawDocumentBuf, Timestamp};
+use mongodb::Cursor as Rows;
+use tokio::time::Instant;
+
+use super::{
+    MongoStore,
+    backfill::IdScan,
+    change_stream::{self, InsertStream},
+    cursors::MongoCursor,
+};
+use crate::{
+    error::{Error, Result},
+    model::row::RowId,
+    store::{
+        change_stream::{ChangeStream, InsertEvent, has_passed},
+        codec,
+        cursors::{Cursor, FeedEntry, FeedError, FeedOptions, OrderedFeed, Phase},
+        state,
+    },
+};
+
+/// Clock skew between writers and MongoDB beyond which a backlog row may be delivered twice.
+const MAX_SKEW_MS: i64 = 60_000;
+
+/// How long the stream may stay empty without advancing, while rows are waiting for it. Even an
+/// idle shard writes to its oplog every 20 seconds.
+const STALL_TIMEOUT: Duration = Duration::from_secs(45);
+
+const MAX_DEDUP_ROWS: usize = 100_000;
+
+pub(super) struct Feed<'a> {
+    store: &'a MongoCursor,
+    cursor: Cursor,
+    options: FeedOptions<'a>,
+    backlog: Option<Rows<RawDocumentBuf>>,
+    dedup: BacklogDedup,
+    stream: Option<InsertStream>,
+    /// The event that the last entry borrows its row from.
+    event: Option<InsertEvent>,
+    scan: Option<IdScan<'a>>,
+    next_scan: Instant,
+    /// Outstanding rows, and the fence that was read after listing them.
+    fenced: Option<(Vec<RowId>, Timestamp)>,
+    last_advance: (Option<Timestamp>, Instant),
+}
+
+#[async_trait]
+impl OrderedFeed for Feed<'_> {
+    async fn next(&mut self) -> Result<FeedEntry<'_>, FeedError> {
+        if self.cursor.phase != Phase::Backlog || !self.advance_backlog().await? {
+            return self.next_in_stream().await;
+        }
+        Ok(FeedEntry {
+            phase: Phase::Backlog,
+            row: self
+                .backlog
+                .as_ref()
+                .map(|rows| Cow::Borrowed(rows.current())),
+            token: None,
+            passed_rows: Vec::new(),
+        })
+    }
+}
+
+impl<'a> Feed<'a> {
+    pub(super) fn new(store: &'a MongoCursor, cursor: Cursor, options: FeedOptions<'a>) -> Self {
+        Self {
+            store,
+            cursor,
+            options,
+            backlog: None,
+            dedup: BacklogDedup::default(),
+            stream: None,
+            event: None,
+            scan: None,
+            next_scan: Instant::now(),
+            fenced: None,
+            last_advance: (None, Instant::now()),
+        }
+    }
+
+    /// Moves to the next backlog row. At the end, enters the stream phase and returns `false`.
+    async fn advance_backlog(&mut self) -> Result<bool> {
+        let rows = match &mut self.backlog {
+            Some(rows) => rows,
+            None => {
+                let query = self
+                    .store
+                    .read_backlog(&self.cursor, self.options.batch_size);
+                self.backlog.insert(query.await?)
+            }
+        };
+        let start_ms = i64::from(self.cursor.start.time) * 1000;
+        while self.store.advance(rows).await? {
+            let raw = rows.current();
+            if state::is_scheduled(raw) {
+                continue;
+            }
+            if let Some(id) = codec::read_row_id(raw) {
+                let created_at = id
+                    .timestamp_millis()
+                    .or_else(|| codec::get_i64(raw, "pending"));
+                if created_at.is_none_or(|at| at > start_ms - MAX_SKEW_MS) {
+                    self.dedup.add(&id);
+                }
+            }
+            return Ok(true);
+        }
+        (self.backlog, self.cursor.phase) = (None, Phase::Stream);
+        Ok(false)
+    }
+
+    async fn next_in_stream(&mut self) -> Result<FeedEntry<'_>, FeedError> {
+        self.event = None;
+        let outbox = &self.store.outbox;
+        let stream = match &mut self.stream {
+            Some(stream) => stream,
+            None => {
+                let stream = open_stream(outbox, &self.cursor).await?;
+                self.last_advance = (None, Instant::now());
+                self.stream.insert(stream)
+            }
+        };
+        if self.fenced.is_none() && self.next_scan <= Instant::now() {
+            let options = &self.options;
+            let scan = self.scan.get_or_insert_with(|| {
+                let routes = [options.routes.clone(), (options.remote_routes)()].concat();
+                self.store.scan_outstanding(&routes, (options.now)())
+            });
+            match scan.next_row_ids().await {
+                Ok(Some(rows)) => self.fenced = Some((rows, change_stream::fence(outbox).await?)),
+                result => {
+                    if let Err(error) = result {
+                        tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
+                    }
+                    self.scan = None;
+                    self.next_scan = Instant::now() + options.interval;
+                }
+            }
+        }
+        let result = ChangeStream::next(stream).await;
+        // The stream closes if the collection is dropped or renamed.
+        self.event = result.map_err(|error| classify(error, stream.is_closed))?;
+        let (event, position) = (self.event.as_ref(), stream.cluster_time());
+        if event.is_some() || self.fenced.is_none() || position != self.last_advance.0 {
+            self.last_advance = (position, Instant::now());
+        } else if self.last_advance.1.elapsed() >= STALL_TIMEOUT {
+            return Err(stream.stalled_error(STALL_TIMEOUT).into());
+        }
+        let reached = self
+            .fenced
+            .take_if(|(_, fence)| has_passed(*fence, event, position));
+        let row = event.and_then(InsertEvent::row);
+        let token = match event {
+            Some(event) => row.and(event.resume_token()),
+            None => stream.resume_token(),
+        };
+        let row = row.filter(|row| {
+            !state::is_scheduled(row)
+                && codec::read_row_id(row).is_none_or(|id| !self.dedup.is_duplicate(&id))
+        });
+        Ok(FeedEntry {
+            phase: self.cursor.phase,
+            row: row.map(Cow::Borrowed),
+            token,
+            passed_rows: reached.map(|(rows, _)| rows).unwrap_or_default(),
+        })
+    }
+}
+
+async fn open_stream(outbox: &MongoStore, cursor: &Cursor) -> Result<InsertStream, FeedError> {
+    let token = cursor.token.as_ref().map(change_stream::parse_token);
+    let token = token.transpose().map_err(FeedError::HistoryLost)?;
+    // Boxed, so that the future for each row stays small.
+    let result = Box::pin(InsertStream::resume_outbox(outbox, cursor.start, token)).await;
+    result.map_err(|error| classify(error, false))
+}
+
+fn classify(error: Error, is_closed: bool) -> FeedError {
+    match error.mongo_source() {
+        // Leave out the operation, whose mention of privileges would mislead.
+        Some(source) if is_closed || error.is_history_lost() => {
+            FeedError::HistoryLost(source.kind.to_string())
+        }
+        _ => FeedError::Failed(error),
+    }
+}
+
+/// Backlog rows that were written around the cursor's start, which the stream may repeat.
+#[derive(Default)]
+struct BacklogDedup {
+    positions: HashMap<RowId, usize>,
+    /// The backlog position of the last row that the stream repeated.
+    last_position: usize,
+}
+
+impl BacklogDedup {
+    fn add(&mut self, row: &RowId) {
+        if self.positions.len() < MAX_DEDUP_ROWS {
+            self.positions.insert(row.clone(), self.positions.len());
+        }
+    }
+
+    /// Returns `true` if the stream's next row can be skipped because the backlog included it.
+    ///
+    /// Deduplication ends at the first row that is new or out of id order. From there the sink
+    /// receives every row in commit order, so that its final state is correct.
+    fn is_duplicate(&mut self, row: &RowId) -> bool {
+        match self.positions.remove(row) {
+            Some(position) if position >= self.last_position => {
+                self.last_position = position;
+                true
+            }
+            _ => {
+                self.positions.clear();
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dedup_skips_rows_while_order_matches() {
+        let [a, b, c, d] = [0; 4].map(|_| RowId::new());
+        let new_dedup = || {
+            let mut dedup = BacklogDedup::default();
+            [&a, &b, &c].into_iter().for_each(|row| dedup.add(row));
+            dedup
+        };
+        let duplicates = |rows: [&RowId; 4]| {
+            let mut dedup = new_dedup();
+            rows.map(|row| dedup.is_duplicate(row))
+        };
+        assert_eq!(duplicates([&a, &b, &c, &d]), [true, true, true, false]);
+        assert_eq!(duplicates([&b, &a, &c, &d]), [true, false, false, false]);
+        assert_eq!(duplicates([&a, &d, &b, &c]), [true, false, false, false]);
+    }
+}

@@ -1,0 +1,440 @@
+//! Polls and updates the rows of an outbox. The other operations have their own modules.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+#[cfg(feature = "sidecar")]
+use bson::DateTime;
+use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
+use futures::TryStreamExt;
+#[cfg(feature = "sidecar")]
+use futures::stream::BoxStream;
+use mongodb::{
+    Collection,
+    options::{FindOptions, Hint, ReadConcern, WriteConcern},
+    raw_batch_cursor::{RawBatch, RawBatchCursor},
+};
+
+use super::{
+    MongoStore,
+    access::{self, WriteKind},
+    change_stream::{self, InsertStream},
+    cursors::MongoCursor,
+    keys::KeyCounters,
+    migrate, server_now, timed,
+    update::{self, RowUpdate},
+    with_hint,
+};
+use crate::{
+    error::Result,
+    model::{
+        backlog_limit::BacklogLimit,
+        lane::LANES,
+        lock::lock,
+        route::RouteId,
+        row::{Row, RowId, Sequence},
+        settings::Settings,
+        sink::Order,
+        transition::{PARKED, Transition},
+    },
+    store::{
+        BATCH_SIZE, Malformed, RelayRole, RemainingRoutes, RowBatch, RowCursor, RowPredicate,
+        Store,
+        backlog::{BacklogStats, RowFilter},
+        codec,
+        cursors::CursorStore,
+        feed::{InsertFeed, Position},
+        state,
+    },
+};
+#[cfg(feature = "sidecar")]
+use crate::{
+    model::{retention::Retention, row::Date},
+    store::{
+        InitOptions,
+        backlog::LaneBacklog,
+        check::Drift,
+        inspect::{FailureStats, Filter, RowMatch, RowSummary, UnreadableReport},
+    },
+};
+
+#[async_trait]
+impl Store for MongoStore {
+    fn name(&self) -> String {
+        self.rows.namespace().to_string()
+    }
+
+    fn collection(&self) -> &str {
+        self.rows.name()
+    }
+
+    fn decode(&self, raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed> {
+        let row = codec::decode(raw)?;
+        let problem = match state::parse_remaining(raw) {
+            _ if self.require_digest && codec::lacks_digest(raw) => {
+                "digest is missing, but `integrity = true` requires one"
+            }
+            Ok(remaining) => return Ok((row, remaining)),
+            Err(problem) => problem,
+        };
+        Err(Malformed {
+            id: row.id.to_string(),
+            problem: problem.into(),
+            is_toa_managed: false,
+            #[cfg(feature = "sidecar")]
+            is_altered: false,
+        })
+    }
+
+    async fn has_rows(&self) -> Result<bool> {
+        let query = self.rows.find_one(doc! {}).projection(doc! { "_id": 1 });
+        Ok(timed(&self.rows, "reading a row", query).await?.is_some())
+    }
+
+    /// `$$NOW` is fixed for the life of the cursor, so rows that become due while it is read are
+    /// left to the next poll.
+    async fn find_due(
+        &self,
+        lanes: &[u8],
+        until: Option<i64>,
+        batch_size: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        let until = match until {
+            Some(until) => doc! { "$min": [server_now(), until] },
+            None => server_now(),
+        };
+        let filter = doc! {
+            "published": false,
+            "deliveries": null,
+            "lane": lane_filter(lanes),
+            "$expr": { "$lte": ["$pending", until] },
+        };
+        self.find(filter, Some(migrate::DUE_INDEX), batch_size)
+            .await
+    }
+
+    async fn find_due_for_sink(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        order: Order,
+        now: i64,
+        lanes: &[u8],
+        batch_size: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        let mut delivery = doc! { "sink": sink, "label": { "$in": labels } };
+        // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
+        let others = [None, Some(PARKED)].into_iter();
+        let others = others.filter(|&time| order.is_due(time, now));
+        let others = others.map(|time| doc! { "nextAttemptAt": time });
+        let due = others.chain([doc! { "nextAttemptAt": { "$lte": now } }]);
+        delivery.insert("$or", due.collect::<Vec<_>>());
+        let filter = doc! {
+            "published": false,
+            "lane": lane_filter(lanes),
+            "deliveries": { "$elemMatch": delivery },
+        };
+        self.find(filter, Some(migrate::DELIVERIES_INDEX), batch_size)
+            .await
+    }
+
+    async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>> {
+        let filter = update::is_scheduled_for(route);
+        self.find(filter, Some(migrate::DUE_INDEX), BATCH_SIZE as u32)
+            .await
+    }
+
+    async fn list_due(&self, each: &mut (dyn FnMut(RowId) -> Result<()> + Send)) -> Result<()> {
+        let filter = doc! {
+            "published": false,
+            "deliveries": null,
+            "lane": { "$gte": 0 },
+            "$expr": { "$lte": ["$pending", server_now()] },
+        };
+        let query = self.rows.find(filter).projection(doc! { "_id": 1 });
+        let query = query.read_concern(ReadConcern::majority()).batch();
+        let mut cursor = self.batches(timed(&self.rows, "listing due rows", query).await?);
+        while let Some(batch) = cursor.next_batch().await? {
+            let mut ids = batch.documents().filter_map(codec::read_row_id);
+            ids.try_for_each(&mut *each)?;
+        }
+        Ok(())
+    }
+
+    async fn find_outstanding(
+        &self,
+        route: &RouteId,
+        is_registered: bool,
+        test: &RowPredicate<'_>,
+    ) -> Result<(Vec<(RowId, bool)>, bool)> {
+        let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
+        // Two queries rather than an `$or`, because each has its own index.
+        let explicit = doc! { "published": false, "deliveries": { "$elemMatch": delivery } };
+        let implicit = doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
+        let implicit = update::exclude_early(implicit);
+        let (mut matches, mut has_more) = (Vec::new(), false);
+        for filter in [Some(explicit), is_registered.then_some(implicit)] {
+            let Some(filter) = filter else { continue };
+            let filter = codec::exclude_toa_managed(filter);
+            let query = self.rows.find(filter).limit(BATCH_SIZE);
+            let to_entry = |row: RawDocumentBuf| Some((codec::read_row_id(&row)?, test(&row)));
+            let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
+            let rows = timed(&self.rows, "querying outstanding rows", query).await?;
+            has_more |= rows.len() as i64 >= BATCH_SIZE;
+            matches.extend(rows.into_iter().flatten());
+        }
+        Ok((matches, has_more))
+    }
+
+    async fn dead_ids_before(&self, sink: &str, before: bson::DateTime) -> Result<Vec<Bson>> {
+        let expired = doc! { "sink": sink, "at": { "$lt": before } };
+        self.find_ids(doc! { "dead": { "$elemMatch": expired } })
+            .await
+    }
+
+    async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<Bson>> {
+        let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
+        self.find_ids(doc! { "published": false, "deliveries": { "$elemMatch": delivery } })
+            .await
+    }
+
+    async fn apply(&self, ids: &[Bson], transition: &Transition<'_>) -> Result<u64> {
+        self.ensure_unique_ids().await?;
+        let update = RowUpdate::new(ids, transition);
+        #[cfg(test)]
+        let update = match &self.interceptor {
+            Some(interceptor) => interceptor(update).await,
+            None => update,
+        };
+        let request = self
+            .rows
+            .update_many(update.filter, update.update)
+            .hint(Hint::Keys(doc! { "_id": 1 }))
+            .write_concern(WriteConcern::majority());
+        let result = timed(&self.rows, "updating delivery state", request).await?;
+        Ok(result.matched_count)
+    }
+
+    async fn watch(&self) -> Result<Box<dyn InsertFeed>> {
+        Ok(Box::new(InsertStream::open_outbox(self).await?))
+    }
+
+    async fn position(&self) -> Result<Position> {
+        let time = change_stream::operation_time(&self.database).await?;
+        Ok(change_stream::to_position(time))
+    }
+
+    fn cursor(&self, sink: &str) -> Arc<dyn CursorStore> {
+        Arc::new(MongoCursor::new(self, sink))
+    }
+
+    async fn check_access(&self, role: RelayRole) -> Result<()> {
+        let write = match role {
+            RelayRole::Embedded => WriteKind::Upsert,
+            RelayRole::Declaring | RelayRole::Discovering => WriteKind::Update,
+        };
+        access::check(&self.database, self.collection(), write).await
+    }
+
+    async fn ensure_keys(&self, settings: &Settings) -> Result<()> {
+        KeyCounters::new(self).prepare(settings).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn init(&self, options: InitOptions) -> Result<()> {
+        migrate::init(&self.database, self.collection(), options.retention).await?;
+        if options.ordered {
+            KeyCounters::new(self).create().await?;
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn shard(&self, ordered_sink: Option<&str>, with_keys: bool) -> Result<()> {
+        self.shard_by_id(ordered_sink).await?;
+        if with_keys {
+            KeyCounters::new(self).shard().await?;
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
+        let drift = self.schema_drift(retention).await?;
+        Ok(drift
+            .iter()
+            .map(|it| it.report(self.collection()))
+            .collect())
+    }
+
+    async fn find_sequenced(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        keys: &[Arc<str>],
+        limit: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        Self::find_sequenced(self, sink, labels, keys, limit).await
+    }
+
+    async fn scan_keys(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        after: &str,
+    ) -> Result<Vec<(Sequence, Option<u8>)>> {
+        Self::scan_keys(self, sink, labels, after).await
+    }
+
+    async fn backlog_stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
+        Self::backlog_stats(self, kind, max).await
+    }
+
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
+        Self::count_dead(self, sink, max).await
+    }
+
+    async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64> {
+        Self::backlog_size(self, limit).await
+    }
+
+    async fn check_sharding(&self, ordered_sink: Option<&str>) -> Result<()> {
+        Self::check_sharding(self, ordered_sink).await
+    }
+
+    async fn ensure_schema(&self, settings: &Settings) -> Result<()> {
+        Self::ensure_schema(self, settings).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<Bson>> {
+        Self::first_by_lane(self, kind).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
+        Self::count_bytes(self, kind, max).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
+        Self::lane_backlog(self, max).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
+        Self::find_by_ids(self, ids).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
+        Self::summaries(self, ids).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
+        Self::failure_stats(self, max_rows).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn last_published_at(&self) -> Result<Option<DateTime>> {
+        Self::last_published_at(self).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn scan_unreadable(&self, has_validator: bool) -> Result<UnreadableReport> {
+        Self::scan_unreadable(self, has_validator).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn find_postdated(&self) -> Result<Option<String>> {
+        Self::find_postdated(self).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
+        Self::unknown_routes(self, known).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn query<'a>(
+        &'a self,
+        component: &str,
+        filter: &Filter,
+        routes: &[(RouteId, Date)],
+    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
+        Self::query(self, component, filter, routes).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn exceeds_window(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<bool> {
+        Self::exceeds_window(self, filter, routes).await
+    }
+}
+
+impl MongoStore {
+    async fn find(
+        &self,
+        filter: Document,
+        index: Option<&str>,
+        batch_size: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        let query = with_hint(index, |hint| {
+            if let (Some(index), None) = (index, &hint) {
+                lock(&self.log_throttle).log(index, |count| {
+                    let collection = self.name();
+                    tracing::warn!(
+                        collection,
+                        index,
+                        count,
+                        "index is missing, polling without it; run `toa-outbox init`"
+                    );
+                });
+            }
+            let options = FindOptions::builder().hint(hint).build();
+            let rows = self.rows.find(filter.clone()).with_options(options);
+            let rows = rows.batch_size(batch_size);
+            rows.read_concern(ReadConcern::majority()).batch()
+        });
+        Ok(self.batches(timed(&self.rows, "querying due rows", query).await?))
+    }
+
+    pub(super) fn batches(&self, cursor: RawBatchCursor) -> Box<dyn RowCursor> {
+        let rows = self.rows.clone();
+        Box::new(Batches { rows, cursor })
+    }
+}
+
+struct Batches {
+    rows: Collection<RawDocumentBuf>,
+    cursor: RawBatchCursor,
+}
+
+#[async_trait]
+impl RowCursor for Batches {
+    async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>> {
+        let batch = timed(&self.rows, "fetching more due rows", self.cursor.try_next()).await?;
+        Ok(batch.map(|batch| Box::new(batch) as _))
+    }
+}
+
+impl RowBatch for RawBatch {
+    fn documents(&self) -> Box<dyn Iterator<Item = &RawDocument> + Send + '_> {
+        let slices = self.doc_slices().into_iter().flatten();
+        Box::new(slices.filter_map(|raw| raw.ok()?.as_document()))
+    }
+
+    fn size(&self) -> usize {
+        self.as_raw_document().as_bytes().len()
+    }
+}
+
+/// Matches `lanes`, as one range if it contains all of them. With `$in`, every lane's seek passes
+/// over the index keys of recently published rows, which the server retains for some minutes.
+fn lane_filter(lanes: &[u8]) -> Document {
+    if lanes.len() == usize::from(LANES) {
+        doc! { "$gte": 0, "$lt": i32::from(LANES) }
+    } else {
+        doc! { "$in": lanes.iter().map(|&lane| i32::from(lane)).collect::<Vec<_>>() }
+    }
+}

@@ -1,0 +1,513 @@
+//! The MongoDB filter and update for each [`Transition`].
+
+#[cfg(all(test, feature = "sidecar"))]
+mod property_tests;
+
+use std::time::Duration;
+
+use bson::{Bson, DateTime, Document, doc};
+use mongodb::options::UpdateModifications;
+
+use super::server_now;
+#[cfg(feature = "sidecar")]
+use crate::model::transition::DeadDelivery;
+use crate::{
+    model::{
+        clock::millis,
+        route::RouteId,
+        row::EventKind,
+        transition::{
+            Attempt, DeliveryUpdate, ORPHANED, PARKED, REGISTRY_MAX_AGE, RegisteredRoute,
+            RegisteredRoutes, SkipCause, Transition,
+        },
+    },
+    store::codec,
+};
+
+const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
+
+/// A [`Transition`] of some rows, as a MongoDB filter and update.
+#[derive(Clone)]
+pub(crate) struct RowUpdate {
+    pub(crate) filter: Document,
+    pub(crate) update: UpdateModifications,
+}
+
+impl RowUpdate {
+    pub(super) fn new(ids: &[Bson], transition: &Transition<'_>) -> Self {
+        let mut filter = doc! { "_id": { "$in": ids.to_vec() } };
+        filter.extend(to_filter(transition));
+        if !matches!(transition, Transition::DeadLetterScheduled(_)) {
+            filter = exclude_early(filter);
+        }
+        Self {
+            filter: codec::exclude_toa_managed(filter),
+            update: to_update(transition),
+        }
+    }
+}
+
+/// Excludes the new rows that are scheduled for later, which must not be routed yet.
+pub(super) fn exclude_early(mut filter: Document) -> Document {
+    let is_early = doc! {
+        "notBefore": { "$type": "date" },
+        "published": false,
+        "deliveries": null,
+        "$expr": { "$gt": ["$notBefore", "$$NOW"] },
+    };
+    filter.insert("$nor", vec![is_early]);
+    filter
+}
+
+/// Matches the scheduled rows that are not routed yet and have no dead letter on `route`.
+pub(super) fn is_scheduled_for(route: &RouteId) -> Document {
+    doc! {
+        "published": false,
+        "deliveries": null,
+        "notBefore": { "$type": "date" },
+        "dead": { "$not": has_entry(route) },
+    }
+}
+
+fn to_filter(transition: &Transition<'_>) -> Document {
+    match *transition {
+        Transition::Publish { registry } => doc! {
+            "published": false,
+            "deliveries": null,
+            "dead": null,
+            "skipped": null,
+            "$expr": is_fresh(registry.read_at),
+        },
+        // Ignores `publishedAt`, which may remain after an operator resets `published` by hand.
+        Transition::Complete { registry, .. } | Transition::DeadLetterOrphans { registry, .. } => {
+            doc! {
+                "$or": [
+                    { "published": { "$ne": true } },
+                    { "dead": { "$type": "array" } },
+                    { "skipped": { "$type": "array" } },
+                ],
+                "$expr": is_fresh(registry.read_at),
+            }
+        }
+        Transition::DeadLetterScheduled(route) => is_scheduled_for(route),
+        Transition::SkipBacklog { registry, .. } => {
+            doc! { "published": false, "deliveries": null, "$expr": is_fresh(registry.read_at) }
+        }
+        Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.read_at) },
+        Transition::Cancel { route, read_at } => {
+            doc! { "deliveries": has_entry(route), "$expr": is_fresh(read_at) }
+        }
+        Transition::PruneDead { sink, before, .. } => {
+            let entry = doc! { "sink": sink, "at": { "$lt": before } };
+            doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
+        }
+        Transition::RenewTtl => doc! {
+            "published": true,
+            "publishedAt": { "$type": "date" },
+            "deliveries": { "$not": { "$type": "array" } },
+            "dead": { "$not": { "$type": "array" } },
+        },
+        Transition::Schedule(route) => {
+            let entry =
+                doc! { "sink": &*route.sink, "label": &*route.label, "nextAttemptAt": null };
+            doc! { "published": false, "deliveries": { "$elemMatch": entry } }
+        }
+        // Matches on `at`, so a delivery that was replayed and dead-lettered again does not match.
+        #[cfg(feature = "sidecar")]
+        Transition::Replay(dead) | Transition::Discard(dead) => {
+            let route = &dead.route;
+            let entry = doc! { "sink": &*route.sink, "label": &*route.label, "at": dead.at };
+            doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardOutstanding { registry, route } => doc! {
+            "published": false,
+            "$or": [{ "deliveries": null }, { "deliveries": has_entry(route) }],
+            "$expr": is_fresh(registry.read_at),
+        },
+        #[cfg(feature = "sidecar")]
+        Transition::Reopen(route) => {
+            let absent = doc! { "$not": has_entry(route) };
+            doc! { "$or": is_routed(), "deliveries": &absent, "dead": &absent }
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::ClearBackoff(route) => {
+            let failed = doc! {
+                "sink": &*route.sink,
+                "label": &*route.label,
+                "error": { "$exists": true },
+                "nextAttemptAt": { "$type": "number" },
+            };
+            doc! { "published": false, "deliveries": { "$elemMatch": failed } }
+        }
+    }
+}
+
+fn to_update(transition: &Transition<'_>) -> UpdateModifications {
+    let (registry, changes) = match *transition {
+        Transition::Publish { registry } => {
+            let fields = doc! { "published": true, "routed": registry.fingerprints() };
+            return doc! { "$set": fields, "$currentDate": { "publishedAt": true } }.into();
+        }
+        Transition::RenewTtl => return doc! { "$currentDate": { "publishedAt": true } }.into(),
+        Transition::Complete { registry, updates } => (Some(registry), complete(updates)),
+        Transition::DeadLetterOrphans { registry, route } => {
+            let fields = doc! {
+                "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
+                "error": { "$ifNull": ["$$this.error", ORPHANED] },
+            };
+            let change = move_entries("deliveries", "dead", &matches_route(route), fields);
+            (Some(registry), vec![change])
+        }
+        Transition::DeadLetterScheduled(route) => {
+            let entry = doc! {
+                "sink": literal(&route.sink), "label": literal(&route.label),
+                "attempts": 0_i64, "error": ORPHANED, "at": "$$NOW",
+            };
+            let dead = doc! { "$cond": [{ "$isArray": "$dead" }, "$dead", []] };
+            let dead = doc! { "$concatArrays": [dead, [entry]] };
+            return vec![doc! { "$set": { "dead": dead, "publishedAt": "$$REMOVE" } }].into();
+        }
+        Transition::SkipBacklog { routes, registry } => {
+            let change = skip("deliveries", &matches_any(routes), SkipCause::BeforeStart);
+            (Some(registry), vec![change])
+        }
+        Transition::AddRoutes { routes, registry } => {
+            (Some(registry), routes.iter().map(add_route).collect())
+        }
+        Transition::Cancel { route, .. } => {
+            let change = skip("deliveries", &matches_route(route), SkipCause::Cancelled);
+            (None, vec![change])
+        }
+        Transition::PruneDead {
+            sink,
+            before,
+            cause,
+        } => {
+            let is_old = doc! { "$and": [
+                { "$eq": ["$$this.sink", literal(sink)] },
+                { "$lt": ["$$this.at", before] },
+            ] };
+            (None, vec![skip("dead", &is_old, cause)])
+        }
+        Transition::Schedule(route) => {
+            let due = doc! { "nextAttemptAt": server_now() };
+            (None, vec![update_deliveries(&matches_route(route), &due)])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::Replay(DeadDelivery { route, .. }) | Transition::Reopen(route) => {
+            (None, vec![reopen(route)])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::Discard(dead) => {
+            let change = skip("dead", &matches_route(&dead.route), SkipCause::Discarded);
+            (None, vec![change])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardOutstanding { registry, route } => {
+            let change = skip("deliveries", &matches_route(route), SkipCause::Discarded);
+            (Some(registry), vec![change])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::ClearBackoff(route) => {
+            let due = doc! { "nextAttemptAt": { "$min": ["$$this.nextAttemptAt", server_now()] } };
+            (None, vec![update_deliveries(&matches_route(route), &due)])
+        }
+    };
+    let stages = [expand(registry)]
+        .into_iter()
+        .chain(changes)
+        .chain(finalize());
+    let stages = stages.map(|fields| doc! { "$set": fields });
+    stages.collect::<Vec<_>>().into()
+}
+
+// The functions below that change a row return the fields of one `$set` stage.
+
+fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
+    let (mut delivered, mut changes) = (Vec::new(), Vec::new());
+    for (route, update) in updates {
+        let is_current = |attempt: &Attempt| matches_attempt(route, *attempt);
+        let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;
+        match update {
+            DeliveryUpdate::Delivered => delivered.push(route.clone()),
+            DeliveryUpdate::Parked => {
+                let is_untried = doc! { "$and": [
+                    matches_route(route),
+                    { "$ne": [{ "$type": "$$this.error" }, "string"] },
+                    { "$lte": [{ "$ifNull": ["$$this.replays", 0] }, 0] },
+                ] };
+                changes.push(update_deliveries(
+                    &is_untried,
+                    &doc! { "nextAttemptAt": PARKED },
+                ));
+            }
+            DeliveryUpdate::Postponed {
+                attempt,
+                delay,
+                error,
+            } => {
+                let fields = doc! { "nextAttemptAt": now_plus(*delay), "error": literal(error) };
+                changes.push(update_deliveries(&is_current(attempt), &fields));
+            }
+            DeliveryUpdate::Failed {
+                attempt,
+                delay,
+                error,
+            } => {
+                let fields = doc! {
+                    "nextAttemptAt": now_plus(*delay),
+                    "attempts": next(attempt),
+                    "error": literal(error),
+                };
+                changes.push(update_deliveries(&is_current(attempt), &fields));
+            }
+            DeliveryUpdate::Dead { attempt, error } => {
+                let fields = doc! { "attempts": next(attempt), "error": literal(error) };
+                changes.push(move_entries(
+                    "deliveries",
+                    "dead",
+                    &is_current(attempt),
+                    fields,
+                ));
+            }
+            DeliveryUpdate::Unroutable { attempt } => {
+                changes.push(skip(
+                    "deliveries",
+                    &is_current(attempt),
+                    SkipCause::Unroutable,
+                ));
+            }
+        }
+    }
+    if !delivered.is_empty() {
+        let is_delivered = matches_any(&delivered);
+        changes.push(doc! {
+            "deliveries": without("$deliveries", &is_delivered),
+            "dead": without("$dead", &is_delivered),
+            "skipped": without("$skipped", &is_delivered),
+        });
+    }
+    changes
+}
+
+/// Adds an unscheduled delivery, unless the route is outstanding, dead or of the wrong kind. It is
+/// not a replay: an ordered sink reports its outcome as that of a first attempt.
+fn add_route(route: &RouteId) -> Document {
+    let is_in = |list: &str| doc! { "$in": [route_key(route), entry_keys(list)] };
+    let is_other_kind = doc! { "$ne": [is_named(), route.kind() == EventKind::Named] };
+    let is_unchanged = doc! { "$or": [is_other_kind, is_in("$deliveries"), is_in("$dead")] };
+    let entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
+    let append = |list: &str| doc! { "$concatArrays": [list, [&entry]] };
+    let was_reopened = doc! { "$or": [&is_unchanged, is_in("$reopened")] };
+    let skipped = without("$skipped", &matches_route(route));
+    doc! {
+        "deliveries": { "$cond": [&is_unchanged, "$deliveries", append("$deliveries")] },
+        "skipped": { "$cond": [&is_unchanged, "$skipped", skipped] },
+        "reopened": { "$cond": [was_reopened, "$reopened", append("$reopened")] },
+    }
+}
+
+/// Makes the route due now, with one replay more than any of its entries has.
+#[cfg(feature = "sidecar")]
+fn reopen(route: &RouteId) -> Document {
+    let is_route = matches_route(route);
+    let entries = doc! { "$concatArrays": LISTS.map(|list| format!("${list}")).to_vec() };
+    let entries = doc! { "$filter": { "input": entries, "cond": &is_route } };
+    let counts = doc! { "$map": { "input": entries, "in": "$$this.replays" } };
+    let count = doc! { "$convert": {
+        "input": { "$max": counts }, "to": "long", "onError": 0_i64, "onNull": 0_i64,
+    } };
+    let reopened = doc! {
+        "sink": literal(&route.sink),
+        "label": literal(&route.label),
+        "replays": { "$add": [count, 1_i64] },
+    };
+    let mut delivery = reopened.clone();
+    delivery.insert("nextAttemptAt", server_now());
+    doc! {
+        "deliveries": { "$concatArrays": [without("$deliveries", &is_route), [delivery]] },
+        "dead": without("$dead", &is_route),
+        "skipped": without("$skipped", &is_route),
+        "reopened": { "$concatArrays": [without("$reopened", &is_route), [reopened]] },
+    }
+}
+
+fn skip(from: &str, condition: &Document, cause: SkipCause) -> Document {
+    move_entries(
+        from,
+        "skipped",
+        condition,
+        doc! { "reason": cause.as_str() },
+    )
+}
+
+/// Moves the matching entries to another list, where they replace those of the same route.
+fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) -> Document {
+    let mut entry = doc! {
+        "sink": "$$this.sink", "label": "$$this.label", "replays": "$$this.replays", "at": "$$NOW",
+    };
+    entry.extend(fields);
+    let source = format!("${from}");
+    let matching = doc! { "$filter": { "input": &source, "cond": condition } };
+    let is_replaced = doc! { "$in": [entry_key(), "$$keys"] };
+    let target = doc! { "$let": {
+        "vars": { "keys": entry_keys(&matching) },
+        "in": { "$concatArrays": [
+            without(&format!("${to}"), &is_replaced),
+            { "$map": { "input": &matching, "in": entry } },
+        ] },
+    } };
+    doc! { from: without(&source, condition), to: target }
+}
+
+fn update_deliveries(condition: &Document, fields: &Document) -> Document {
+    let merged = doc! { "$mergeObjects": ["$$this", fields] };
+    let entry = doc! { "$cond": [condition, merged, "$$this"] };
+    doc! { "deliveries": { "$map": { "input": "$deliveries", "in": entry } } }
+}
+
+/// Turns every list into an array, and routes a new row: its `deliveries` become the registered
+/// routes for its event kind. Without a `registry`, the filter must exclude new rows.
+fn expand(registry: Option<&RegisteredRoutes>) -> Document {
+    // Another writer may have stored a non-array such as `dead: false`. It must not fail the batch.
+    let array_or_empty = |list: &str| {
+        let field = format!("${list}");
+        let array = doc! { "$cond": [{ "$isArray": &field }, &field, []] };
+        (list.to_owned(), Bson::from(array))
+    };
+    let mut fields = Document::from_iter(LISTS.map(array_or_empty));
+    let Some(registry) = registry else {
+        return fields;
+    };
+    let all_routes: Vec<Document> = registry.routes.iter().map(new_entry).collect();
+    let routes_for = |kind: EventKind| {
+        let routes = registry
+            .routes
+            .iter()
+            .filter(|route| route.route.kind() == kind);
+        routes.map(new_entry).collect::<Vec<_>>()
+    };
+    let deliveries = doc! { "$switch": {
+        "branches": [
+            { "case": { "$isArray": "$deliveries" }, "then": "$deliveries" },
+            { "case": "$published", "then": [] },
+            { "case": is_named(), "then": routes_for(EventKind::Named) },
+            { "case": { "$eq": [{ "$type": "$event.state" }, "object"] }, "then": routes_for(EventKind::Change) },
+        ],
+        // A malformed row may turn out to be of either kind once it is repaired.
+        "default": all_routes,
+    } };
+    let is_routed = doc! { "$or": ["$published", { "$isArray": "$deliveries" }] };
+    fields.extend(doc! {
+        "deliveries": deliveries,
+        "routed": { "$cond": [is_routed, "$routed", registry.fingerprints()] },
+    });
+    fields
+}
+
+/// Recomputes `published` and `publishedAt`, and removes empty lists.
+fn finalize() -> [Document; 2] {
+    let is_finished = doc! { "$eq": [["$deliveries", "$dead"], [[], []]] };
+    let remove_if_empty = |list: &str| {
+        let field = format!("${list}");
+        let value = doc! { "$cond": [{ "$eq": [&field, []] }, "$$REMOVE", &field] };
+        (list.to_owned(), Bson::from(value))
+    };
+    [
+        doc! {
+            "published": { "$eq": ["$deliveries", []] },
+            "publishedAt": { "$cond": [is_finished, "$$NOW", "$$REMOVE"] },
+        },
+        Document::from_iter(LISTS.map(remove_if_empty)),
+    ]
+}
+
+/// Returns the `$or` clauses that exclude a row which is outstanding on every registered route. A
+/// transition without a registry snapshot would otherwise complete those routes.
+fn is_routed() -> Bson {
+    bson::bson!([{ "published": true }, { "deliveries": { "$type": "array" } }])
+}
+
+/// Returns the query condition that a list has an entry for `route`.
+pub(super) fn has_entry(route: &RouteId) -> Document {
+    doc! { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } }
+}
+
+fn is_fresh(read_at: i64) -> Document {
+    let until = DateTime::from_millis(read_at.saturating_add(millis(REGISTRY_MAX_AGE)));
+    doc! { "$lt": ["$$NOW", until] }
+}
+
+/// Returns an expression that is true for a named event. Must agree with [`codec::decode`].
+fn is_named() -> Document {
+    doc! { "$and": [
+        { "$eq": [{ "$type": "$event.name" }, "string"] },
+        { "$ne": [{ "$type": "$event.state" }, "object"] },
+    ] }
+}
+
+fn new_entry(registered: &RegisteredRoute) -> Document {
+    let route = &registered.route;
+    // An invalid `pending` makes the delivery due now rather than failing the batch.
+    let pending = doc! { "$convert": {
+        "input": "$pending", "to": "long", "onError": server_now(), "onNull": server_now(),
+    } };
+    let due = if registered.is_remote {
+        doc! { "$min": [pending, server_now()] }
+    } else {
+        pending
+    };
+    let due = if registered.is_ordered {
+        // The cursor skips scheduled rows, so the pump must find them.
+        doc! { "$cond": [{ "$eq": [{ "$type": "$notBefore" }, "date"] }, due, "$$REMOVE"] }
+    } else {
+        due
+    };
+    doc! { "sink": literal(&route.sink), "label": literal(&route.label), "nextAttemptAt": due }
+}
+
+fn without(list: &str, condition: &Document) -> Document {
+    doc! { "$filter": { "input": list, "cond": { "$not": [condition.clone()] } } }
+}
+
+fn matches_route(route: &RouteId) -> Document {
+    doc! { "$eq": [entry_key(), route_key(route)] }
+}
+
+/// Matches the entry of `route` unless it has advanced past `attempt`. The stored count may be
+/// lower, because an ordered sink counts attempts in its cursor.
+fn matches_attempt(route: &RouteId, attempt: Attempt) -> Document {
+    let number = |field: &str| doc! { "$ifNull": [field, 0_i64] };
+    doc! { "$and": [
+        matches_route(route),
+        { "$eq": [number("$$this.replays"), i64::from(attempt.replays)] },
+        { "$lte": [number("$$this.attempts"), i64::from(attempt.attempts)] },
+    ] }
+}
+
+fn matches_any(routes: &[RouteId]) -> Document {
+    doc! { "$in": [entry_key(), Vec::from_iter(routes.iter().map(route_key))] }
+}
+
+fn entry_keys(list: impl Into<Bson>) -> Document {
+    doc! { "$map": { "input": list.into(), "in": entry_key() } }
+}
+
+/// Returns `[sink, label]` of an entry. Unlike `$concat`, this cannot fail on a non-string.
+fn entry_key() -> Bson {
+    vec!["$$this.sink", "$$this.label"].into()
+}
+
+fn route_key(route: &RouteId) -> Bson {
+    doc! { "$literal": [&*route.sink, &*route.label] }.into()
+}
+
+/// Prevents a leading `$` from being parsed as a field path.
+fn literal(text: &str) -> Bson {
+    doc! { "$literal": text }.into()
+}
+
+fn now_plus(delay: Duration) -> Document {
+    doc! { "$add": [server_now(), millis(delay)] }
+}

@@ -1,0 +1,157 @@
+//! Atomic updates of registry documents: read, edit, then compare and swap.
+//!
+//! Edits work on the stored documents rather than on decoded records, so unknown fields survive.
+//! The time that an edit sees precedes its write, by a long time if the process stalls in between.
+
+use std::time::Duration;
+
+use backon::{BackoffBuilder, ExponentialBuilder};
+use bson::{Bson, DateTime, Document, doc};
+
+use super::Registry;
+use crate::{error::Result, model::route::RouteId};
+
+/// With the backoff, this allows for about half a minute of contention.
+const MAX_RETRIES: usize = 80;
+
+/// A field that must be an array has another type.
+#[derive(Debug, thiserror::Error)]
+#[error("`{0}` is not an array")]
+pub(super) struct NotAnArray(&'static str);
+
+pub(super) type EditResult<T = ()> = Result<T, NotAnArray>;
+
+impl Registry {
+    /// Applies `edit` to a document and the server's time, and repeats that after each conflict.
+    ///
+    /// An unchanged document is swapped too, because the version that was read may not be durable.
+    async fn modify<T>(
+        &self,
+        operation: &'static str,
+        id: &Document,
+        edit: impl Fn(&mut Option<Document>, DateTime) -> EditResult<T>,
+    ) -> Result<T> {
+        let database = &self.database;
+        let mut delays = ExponentialBuilder::default()
+            .with_min_delay(Duration::from_millis(4))
+            .with_max_delay(Duration::from_millis(250))
+            .with_max_times(MAX_RETRIES)
+            .with_jitter()
+            .build();
+        loop {
+            let (old, now) = database.get_record(operation, id).await?;
+            let mut new = old.clone();
+            let output = edit(&mut new, DateTime::from_millis(now));
+            let output = output.map_err(|error| self.damaged(operation, id, error))?;
+            let swap = database.swap_record(operation, id, old.as_ref(), new.as_ref());
+            if swap.await? {
+                return Ok(output);
+            }
+            let Some(delay) = delays.next() else {
+                let problem = format!("too many concurrent updates of document {id}");
+                return Err(self.error(operation, problem));
+            };
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// Edits a document, which starts out with only its `_id` if it is missing.
+    pub(super) async fn upsert<T>(
+        &self,
+        operation: &'static str,
+        id: &Document,
+        edit: impl Fn(&mut Document, DateTime) -> EditResult<T>,
+    ) -> Result<T> {
+        self.modify(operation, id, |stored, now| {
+            edit(stored.get_or_insert_with(|| doc! { "_id": id }), now)
+        })
+        .await
+    }
+
+    /// Edits a document. Returns the default value if it is missing.
+    pub(super) async fn update<T: Default>(
+        &self,
+        operation: &'static str,
+        id: &Document,
+        edit: impl Fn(&mut Document, DateTime) -> EditResult<T>,
+    ) -> Result<T> {
+        self.modify(operation, id, |stored, now| match stored {
+            Some(document) => edit(document, now),
+            None => Ok(T::default()),
+        })
+        .await
+    }
+
+    /// Deletes a document if it satisfies `condition`, and returns `true` if it did.
+    pub(super) async fn delete_if(
+        &self,
+        operation: &'static str,
+        id: &Document,
+        condition: impl Fn(&Document, DateTime) -> bool,
+    ) -> Result<bool> {
+        self.modify(operation, id, |stored, now| {
+            Ok(stored.take_if(|it| condition(it, now)).is_some())
+        })
+        .await
+    }
+}
+
+/// Sets `field` to `default` if it is missing or null, and returns its value.
+pub(super) fn set_default<'a>(
+    document: &'a mut Document,
+    field: &str,
+    default: impl Into<Bson>,
+) -> &'a mut Bson {
+    let value = document.entry(field.to_owned()).or_insert(Bson::Null);
+    if *value == Bson::Null {
+        *value = default.into();
+    }
+    value
+}
+
+/// Returns the array `field`, creating it if it is missing or null.
+pub(super) fn array<'a>(
+    document: &'a mut Document,
+    field: &'static str,
+) -> EditResult<&'a mut Vec<Bson>> {
+    let value = set_default(document, field, Bson::Array(Vec::new()));
+    value.as_array_mut().ok_or(NotAnArray(field))
+}
+
+/// Returns the entries for `route` in the array `field`.
+pub(super) fn entries_for<'a>(
+    document: &'a mut Document,
+    field: &'static str,
+    route: &RouteId,
+) -> EditResult<impl Iterator<Item = &'a mut Document>> {
+    let entries = array(document, field)?.iter_mut();
+    let entries = entries.filter_map(Bson::as_document_mut);
+    Ok(entries.filter(move |entry| is_listed(entry, std::slice::from_ref(route))))
+}
+
+/// Removes the entries for `routes` from the array `field`, and returns that array.
+pub(super) fn remove_entries<'a>(
+    document: &'a mut Document,
+    field: &'static str,
+    routes: &[RouteId],
+) -> EditResult<&'a mut Vec<Bson>> {
+    let entries = array(document, field)?;
+    entries.retain(|entry| entry.as_document().is_none_or(|it| !is_listed(it, routes)));
+    Ok(entries)
+}
+
+/// Returns `true` if a stored route or tombstone is for one of `routes`.
+pub(super) fn is_listed(entry: &Document, routes: &[RouteId]) -> bool {
+    let route = entry.get_str("route").ok().and_then(RouteId::parse);
+    route.is_some_and(|route| routes.contains(&route))
+}
+
+/// Accepts doubles and both integer types, in case the document was edited by hand.
+pub(super) fn get_number(document: &Document, field: &str) -> Option<i64> {
+    match *document.get(field)? {
+        Bson::Int32(number) => Some(number.into()),
+        Bson::Int64(number) => Some(number),
+        Bson::Double(number) => Some(number as i64),
+        _ => None,
+    }
+}

@@ -1,0 +1,88 @@
+use futures::future::try_join_all;
+use mongodb::Collection;
+
+use super::*;
+use crate::{
+    store::mongo::MongoDatabase,
+    support::{shared_mongo, unique},
+};
+
+pub(super) async fn open() -> (Registry, Collection<Document>) {
+    let client = shared_mongo().await.client().await;
+    let database = client.database(&unique("registry"));
+    let documents = database.collection(COLLECTION);
+    let database = MongoDatabase::shared(&database);
+    (Registry::new(&database), documents)
+}
+
+fn request(label: &str) -> RegistrationRequest {
+    RegistrationRequest {
+        id: RegistrationId::new(Some("tea_pots_outbox"), "hook"),
+        kind: SinkKind::default(),
+        order: Order::None,
+        grace: DEFAULT_GRACE,
+        routes: vec![RouteId::new("hook", label)],
+        starts_now: false,
+    }
+}
+
+#[tokio::test]
+async fn concurrent_registrations_keep_all_routes_and_have_one_creator() {
+    let (registry, _) = open().await;
+    let before = RegistrySnapshot::default();
+    let requests = Vec::from_iter((0..16).map(|index| request(&format!("label{index}"))));
+    let created = try_join_all(requests.iter().map(|it| registry.register(it, &before)));
+    let created = created.await.unwrap();
+    assert_eq!(created.into_iter().filter(|is_new| *is_new).count(), 1);
+    let snapshot = registry.load().await.unwrap();
+    assert_eq!(snapshot.sinks().next().unwrap().routes.len(), 16);
+}
+
+#[tokio::test]
+async fn unknown_fields_survive_edits() {
+    let ((registry, documents), request) = (open().await, request("created"));
+    let route = doc! { "route": "hook/old", "at": DateTime::now(), "note": "$kept" };
+    let edited =
+        doc! { "_id": request.id.encode(), "order": "none", "routes": [&route], "now": 1.5 };
+    documents.insert_one(edited).await.unwrap();
+    let before = registry.load().await.unwrap();
+    assert!(!registry.register(&request, &before).await.unwrap());
+    let stored = documents.find_one(doc! {}).await.unwrap().unwrap();
+    assert_eq!(stored.get("now"), Some(&Bson::Double(1.5)));
+    assert_eq!(stored.get_array("routes").unwrap()[0], route.into());
+}
+
+#[tokio::test]
+async fn update_does_not_create_a_document() {
+    let ((registry, documents), id) = (open().await, request("created").id);
+    registry.activate(&id, Duration::ZERO).await.unwrap();
+    assert_eq!(documents.count_documents(doc! {}).await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn stalled_registration_is_activated_later() {
+    let ((registry, documents), request) = (open().await, request("created"));
+    let (id, stale) = (request.id.encode(), DateTime::from_millis(0));
+    let stalled = doc! { "_id": &id, "activeAt": stale };
+    documents.insert_one(stalled).await.unwrap();
+    let committed_at = registry.load().await.unwrap().read_at;
+    registry.postpone_if_stalled(&id, stale).await.unwrap();
+    let active_at = registry.load().await.unwrap().active_at(&request.id);
+    assert!(active_at.unwrap().timestamp_millis() >= committed_at + millis(REGISTRY_MAX_AGE));
+}
+
+#[tokio::test]
+async fn tombstone_never_predates_its_route() {
+    let ((registry, documents), id) = (open().await, request("created").id);
+    let since = DateTime::now().saturating_add_duration(DEFAULT_GRACE);
+    let route = doc! { "route": "hook/created", "at": since, "since": since };
+    let sink = doc! { "_id": id.encode(), "routes": [route] };
+    documents.insert_one(sink).await.unwrap();
+    let before = registry.load().await.unwrap();
+    let routes = request("created").routes;
+    let removal = registry.replace_with_tombstones(&id, &routes, true);
+    removal.await.unwrap();
+    let after = registry.load().await.unwrap();
+    assert!(after.sinks().next().unwrap().is_removed());
+    assert!(!registry.restore(&before, &after).await.unwrap());
+}
