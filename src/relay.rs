@@ -308,6 +308,7 @@ impl Relay {
                 batch_size: self.settings.batch,
                 start_lane: 0,
                 is_interrupted: false,
+                routing: Default::default(),
             }))
         };
         let shared_pump = (!dispatcher.sinks.is_empty()).then(|| new_pump(&dispatcher, None));

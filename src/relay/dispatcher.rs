@@ -10,17 +10,18 @@
 
 use std::{cell::LazyCell, collections::BTreeSet, sync::Arc, time::Duration};
 
-use bson::RawDocument;
+use bson::{Bson, RawDocument};
 use futures::{FutureExt, future::select_all};
 
 use super::{
-    completer::PumpTimer,
+    completer::{PumpTimer, route_rows},
     in_flight::{Attempts, InFlight, Source},
     registry::{RegistryCache, omit_window},
     source::{keyed::Sequencer, listener::StreamProgress},
     worker::{Job, SinkHandle, Worker},
 };
 use crate::{
+    error::Result,
     model::{
         clock::{BootInstant, LeaseDeadline},
         lock::lock,
@@ -292,6 +293,28 @@ impl Dispatcher {
         sinks.filter(move |sink| !sink.routes.intersection(routes).is_empty())
     }
 
+    /// Routes scheduled rows that are due, so that the pumps of their sinks find them. If the
+    /// server refuses the update for a stale snapshot, the next poll lists them again.
+    ///
+    /// A scheduled row is never sent before this update, which waits for a transaction that has
+    /// cancelled it. That transaction may reuse the id, and completing the old row would then mark
+    /// the new one as delivered.
+    pub(super) async fn route_scheduled(&self, rows: &[Bson]) -> Result<()> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let collection = self.store.collection();
+        self.registry.sync_routes(collection).await?;
+        let snapshot = self.registry.fresh_snapshot().await?;
+        let registry = snapshot.registered_routes(collection, &self.routes);
+        // Without a route, the update would mark the rows as published.
+        if !registry.routes.is_empty() {
+            route_rows(&self.store, rows, &registry).await?;
+            self.timer.wake();
+        }
+        Ok(())
+    }
+
     /// Decodes a row and its remaining routes. Reports a malformed row and returns `None`.
     pub(super) fn decode(&self, raw: &RawDocument) -> Option<(Arc<Row>, RemainingRoutes)> {
         match self.store.decode(raw) {
@@ -322,7 +345,7 @@ impl Dispatcher {
             tracing::error!(
                 collection = self.store.name(),
                 count,
-                "{malformed}; fix or delete the row, other rows are not affected"
+                "{malformed}; fix or delete the row, it delays only rows that are ordered behind it"
             );
         });
     }

@@ -6,12 +6,14 @@
 //! Without a change stream, the pump for new rows also runs *fast polls*, which need only find the
 //! rows inserted since the previous one. All other polls are *full*.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{mem, panic::resume_unwind, sync::Arc, time::Duration};
 
+use bson::Bson;
 use futures::{FutureExt, future::select_all};
 use tokio::{
     sync::{Mutex, MutexGuard, watch},
-    time::{Instant, sleep_until, timeout_at},
+    task::{JoinError, JoinSet},
+    time::{Instant, sleep_until, timeout, timeout_at},
 };
 
 use super::super::{
@@ -27,12 +29,15 @@ use crate::{
     },
     relay::lease::{Lanes, leased_routes},
     routing::routes::RouteSet,
-    store::RowCursor,
+    store::{RemainingRoutes, RowCursor, encode_id},
     telemetry::log::TaskErrors,
 };
 
 /// Limits an instance with many outboxes to 100 fast polls per second.
 const MIN_DELAY_PER_OUTBOX: Duration = Duration::from_millis(10);
+
+/// How long a poll waits for scheduled rows to be routed.
+const ROUTING_WAIT: Duration = Duration::from_secs(1);
 
 /// The minimum time between full polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -50,6 +55,8 @@ pub(in crate::relay) struct Pump {
     pub(in crate::relay) start_lane: u8,
     /// Whether the last poll stopped early, failed or was cancelled. The next one must be full.
     pub(in crate::relay) is_interrupted: bool,
+    /// At most one update that routes scheduled rows.
+    pub(in crate::relay) routing: Mutex<JoinSet<Result<()>>>,
 }
 
 /// The bounds of the delay between fast polls.
@@ -266,12 +273,17 @@ impl Pump {
                     continue;
                 }
             }
+            let mut scheduled = Vec::new();
             for raw in batch.documents() {
                 // Nothing else in this loop yields while the sinks have capacity.
                 tokio::task::coop::consume_budget().await;
                 let Some((row, remaining)) = dispatcher.decode(raw) else {
                     continue;
                 };
+                if row.not_before.is_some() && remaining == RemainingRoutes::All {
+                    scheduled.push(encode_id(&row.id));
+                    continue;
+                }
                 let leases = owned.leases(row.lane);
                 let attempts = dispatcher.due_attempts(&row, &remaining);
                 let capacity = dispatcher.wait_capacity(&row, &attempts, leased_routes(&leases));
@@ -282,12 +294,14 @@ impl Pump {
                     if !is_valid {
                         dispatcher.timer.wake();
                     }
+                    self.route_scheduled(scheduled).await?;
                     return Ok((rows, Some(row.lane)));
                 }
                 dispatcher.dispatch(&row, &attempts, &leases, Source::Pump(&previous_read));
                 rows += 1;
             }
             drop(batch);
+            self.route_scheduled(scheduled).await?;
             // Let the other pumps go first, and expect the next batch to be large too.
             if turn.take().is_some() {
                 turn = Some(self.lock_large_read().await);
@@ -295,6 +309,27 @@ impl Pump {
             previous_read = mem::replace(&mut current_read, in_flight.begin_read());
         }
         Ok((rows, None))
+    }
+
+    /// Routes scheduled rows in the background, so that an open cancellation delays only scheduled
+    /// rows. Leaves them to a later poll while an earlier update is still waiting.
+    async fn route_scheduled(&self, rows: Vec<Bson>) -> Result<()> {
+        let join = |result: Result<_, JoinError>| {
+            result.unwrap_or_else(|error| {
+                error
+                    .try_into_panic()
+                    .map_or(Ok(()), |it| resume_unwind(it))
+            })
+        };
+        let mut routing = self.routing.lock().await;
+        routing.try_join_next().map_or(Ok(()), join)?;
+        if rows.is_empty() || !routing.is_empty() {
+            return Ok(());
+        }
+        let dispatcher = self.dispatcher.clone();
+        routing.spawn(async move { dispatcher.route_scheduled(&rows).await });
+        let finished = timeout(ROUTING_WAIT, routing.join_next()).await;
+        finished.ok().flatten().map_or(Ok(()), join)
     }
 
     /// Takes the turn of any one sink, so that a stalled sink does not delay the others.

@@ -60,8 +60,8 @@ impl MembershipLog {
                 sink,
                 %error,
                 count,
-                "membership request failed; check that the user has find, insert and update on \
-                 outbox_members and that the primary responds within TOA_ATOMICITY_INTERVAL"
+                "membership request failed; check the user's privileges, and that the database \
+                 responds within TOA_ATOMICITY_INTERVAL"
             );
         });
     }

@@ -14,7 +14,7 @@ use crate::{
     error::Result,
     model::row::RowId,
     relay::{
-        completer::{Completion, route_rows},
+        completer::Completion,
         in_flight::{Attempts, OrderedGuard},
     },
     store::{
@@ -94,7 +94,12 @@ impl Checkpoint {
         let is_queued = |row: &RowId| queue.iter().any(|item| item.row.as_ref() == Some(row));
         this.passed_rows.retain(|row| !is_queued(row));
         if !this.passed_rows.is_empty() {
-            owner.route_scheduled(&this.passed_rows).await?;
+            let scheduled = owner
+                .stream
+                .cursors
+                .filter_scheduled(&this.passed_rows)
+                .await?;
+            owner.stream.dispatcher.route_scheduled(&scheduled).await?;
             owner.reschedule(&this.passed_rows).await?;
         }
         let phase = this.phase.unwrap_or(cursor.phase);
@@ -130,27 +135,6 @@ impl Owner<'_> {
         });
         let result = try_join_all(acks).await;
         result.map(drop).map_err(|_| StopReason::Cancelled)
-    }
-
-    /// Routes the scheduled rows among `rows`, so that the sink's pump finds them. If the server
-    /// refuses the update for a stale snapshot, the next scan lists them again.
-    async fn route_scheduled(&self, rows: &[RowId]) -> Result<(), StopReason> {
-        let rows = self.stream.cursors.filter_scheduled(rows).await?;
-        if rows.is_empty() {
-            return Ok(());
-        }
-        let dispatcher = &self.stream.dispatcher;
-        let collection = dispatcher.store.collection();
-        dispatcher.registry.sync_routes(collection).await?;
-        let snapshot = dispatcher.registry.fresh_snapshot().await?;
-        let registry = snapshot.registered_routes(collection, self.stream.routes());
-        // Without a route, the update would mark the rows as published.
-        let sink = &self.stream.sink.worker.name;
-        if registry.routes.iter().any(|it| it.route.sink == *sink) {
-            route_rows(&dispatcher.store, &rows, &registry).await?;
-            dispatcher.timer.wake();
-        }
-        Ok(())
     }
 
     /// Reschedules rows that the stream has passed but that are still outstanding.
