@@ -2,3 +2,5 @@
 
 pub(crate) mod inbox;
 pub(crate) mod outbox;
+#[cfg(feature = "sql")]
+pub(crate) mod sql;

@@ -1,6 +1,12 @@
-//! The crate's error type, and classification of MongoDB errors as transient or permanent.
+//! The crate's error type, and classification of database errors as transient or permanent.
+
+#[cfg(feature = "sql")]
+mod sql;
 
 use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
+
+#[cfg(feature = "sql")]
+pub(crate) use sql::SqlFailure;
 
 /// A boxed error returned by handlers and sinks.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -109,7 +115,7 @@ pub enum Error {
 
     /// The [backlog limit](crate::Settings::backlog_limit) is reached. The row was not written.
     #[error(
-        "backlog limit of {limit} reached, row not written; retry after the backlog drains, or raise TOA_OUTBOX_BACKLOG_LIMIT"
+        "backlog limit of {limit} reached, row not written; retry after the backlog drains, or raise TOA_OUTBOX_BACKLOG_LIMIT (on SQLite, also `init --max-size`)"
     )]
     BacklogFull {
         /// The configured limit with its unit, such as `1000 rows`.
@@ -229,6 +235,8 @@ impl Error {
             | Self::OutcomeUnknown { .. }
             | Self::BacklogFull { .. }
             | Self::NotPublished { .. } => true,
+            #[cfg(feature = "sql")]
+            Self::Store { .. } if self.sql_failure().is_some_and(SqlFailure::is_permanent) => false,
             Self::Store { .. } => !self.mongo_source().is_some_and(is_permanent),
             Self::Driver(source) => !is_permanent(source),
         }
@@ -263,6 +271,10 @@ impl Error {
 
     /// Returns `true` if the user lacks a privilege.
     pub(crate) fn is_unauthorized(&self) -> bool {
+        #[cfg(feature = "sql")]
+        if self.is_sql(SqlFailure::Unauthorized) {
+            return true;
+        }
         self.has_code(UNAUTHORIZED)
     }
 
@@ -274,6 +286,10 @@ impl Error {
 
     /// Returns `true` if a write failed permanently because a document is too large or invalid.
     pub(crate) fn is_rejected_write(&self) -> bool {
+        #[cfg(feature = "sql")]
+        if self.is_sql(SqlFailure::InvalidData) {
+            return true;
+        }
         self.mongo_source().is_some_and(|source| {
             write_code(source).is_some_and(|code| BAD_DOCUMENT_CODES.contains(&code))
         })
@@ -398,6 +414,10 @@ fn is_permanent(error: &mongodb::error::Error) -> bool {
 }
 
 fn describe(source: &BoxError) -> String {
+    #[cfg(feature = "sql")]
+    if let Some(error) = source.downcast_ref() {
+        return sql::describe(error);
+    }
     match source.downcast_ref() {
         Some(error) => format!("{}{}", cause(error), privilege_hint(error)),
         None => source.to_string(),

@@ -1,4 +1,4 @@
-//! A transactional outbox for MongoDB.
+//! A transactional outbox for MongoDB, PostgreSQL, MySQL and SQLite.
 //!
 //! A service that updates its database and then publishes an event loses the event if it crashes
 //! in between. A *transactional outbox* avoids this by inserting the event as a *row* of an outbox
@@ -6,7 +6,7 @@
 //! row to its *sinks*: RabbitMQ, webhooks, files or your own code.
 //!
 //! The relay runs inside your service, or as the `toa-outbox run` sidecar for services in other
-//! languages. Instances share the work through MongoDB and need no other coordinator.
+//! languages. Instances share the work through the database and need no other coordinator.
 //!
 //! # Guarantees
 //!
@@ -17,7 +17,7 @@
 //! - Delivery is unordered, unless a sink asks for [key order](SinkOptions::key_order) or
 //!   [commit order](SinkOptions::commit_order).
 //!
-//! These need a replica set or a sharded cluster; see [`Outbox`] for standalone servers.
+//! MongoDB must be a replica set or a sharded cluster; see [`Outbox`] for standalone servers.
 //!
 //! # Example
 //!
@@ -46,6 +46,7 @@
 //!   `default-features = false` if you only need the library.
 //! - `amqp`: the RabbitMQ sink, `Amqp`.
 //! - `http`: the webhook sink, `Http`.
+//! - `postgres`, `mysql`, `sqlite` (default): `SqlOutbox` and `SqlInbox` for these databases.
 //! - `opentelemetry`: propagates the current trace context through events.
 //!
 //! # Tour
@@ -89,6 +90,8 @@ mod support;
 #[cfg(test)]
 extern crate self as toa_outbox;
 
+#[cfg(feature = "sql")]
+pub use client::sql::{SqlDatabase, SqlInbox, SqlOutbox};
 pub use client::{
     inbox::{Inbox, InboxMessage},
     outbox::{
@@ -142,6 +145,7 @@ mod documentation {
         Ordering: "../docs/ordering.md",
         Deployment: "../docs/deployment.md",
         Sinks: "../docs/sinks.md",
+        Sql: "../docs/sql.md",
         Performance: "../docs/performance.md",
         Quickstart: "../docs/quickstart.md",
         Architecture: "../docs/architecture.md",

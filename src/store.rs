@@ -10,6 +10,8 @@ pub(crate) mod change_stream;
 #[cfg(feature = "sidecar")]
 pub(crate) mod check;
 mod codec;
+#[cfg(all(test, feature = "sidecar", feature = "sql"))]
+mod conformance;
 #[cfg(feature = "sidecar")]
 mod connect;
 pub(crate) mod cursors;
@@ -22,6 +24,8 @@ pub(crate) mod members;
 pub(crate) mod metadata;
 pub(crate) mod mongo;
 pub(crate) mod registry;
+#[cfg(feature = "sql")]
+pub(crate) mod sql;
 pub(crate) mod state;
 pub(crate) mod stats;
 
@@ -69,7 +73,8 @@ pub(crate) use codec::{
 };
 #[cfg(feature = "sidecar")]
 pub(crate) use connect::{
-    ConnectError, ConnectOptions, Purpose, connect, describe_error, url_kind, validate_url,
+    ConnectError, ConnectOptions, Purpose, connect, ddl, describe_error, resolve_name, url_kind,
+    validate_url,
 };
 pub(crate) use database::{Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions};
 #[cfg(feature = "sidecar")]
@@ -126,7 +131,7 @@ pub(crate) trait Store: Send + Sync {
     }
 
     /// Returns the rows in `lanes` with a delivery to `sink`, under one of `labels`, that is due at
-    /// `now`. Deliveries under other labels are not scanned.
+    /// `now`. Deliveries under other labels are not scanned. A row may appear once per label.
     ///
     /// Omits the deliveries that the sink's `order` schedules itself; see [`Order::is_due`].
     async fn find_due_for_sink(
@@ -156,6 +161,7 @@ pub(crate) trait Store: Send + Sync {
     ) -> Result<(Vec<(RowId, bool)>, bool)>;
 
     /// Returns a batch of ids of rows with a dead letter for `sink` that is older than `before`.
+    /// An id may appear once per dead letter.
     async fn dead_ids_before(&self, sink: &str, before: DateTime) -> Result<Vec<Bson>>;
 
     /// Returns a batch of ids of rows that list `route` in `deliveries`.
@@ -323,6 +329,9 @@ pub(crate) struct InitOptions {
     pub(crate) retention: Option<Retention>,
     /// Whether to create the key counters too.
     pub(crate) ordered: bool,
+    /// The limit on the size of the unfinished rows, if the database
+    /// [enforces one](Database::can_limit_size). `u64::MAX` removes it, and `None` keeps it.
+    pub(crate) max_size: Option<u64>,
 }
 
 /// The result of a query, read in batches.

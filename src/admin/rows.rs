@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use bson::{Bson, Document, RawDocument};
+use bson::{Bson, RawDocument};
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -29,6 +29,7 @@ use crate::{
         Attempt, DeadDelivery, PendingDelivery,
         inspect::{
             Filter, MergedStream, RouteState, RowMatch, RowSummary, SCAN_WINDOW, id_candidates,
+            stored_fields,
         },
         members::snapshot::MembershipSnapshot,
         registry::RegistrySnapshot,
@@ -344,7 +345,7 @@ fn describe_row(
         collection: name.to_owned(),
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         not_before: summary.not_before,
-        row: match Document::try_from(raw) {
+        row: match stored_fields(raw) {
             Ok(row) => extended_json::relaxed(Bson::Document(row)),
             Err(error) => Value::String(format!("unreadable BSON: {error}")),
         },

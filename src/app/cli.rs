@@ -4,6 +4,8 @@ mod check;
 mod completions;
 mod config;
 mod console;
+#[cfg(feature = "sqlite")]
+mod demo;
 mod failure;
 mod init;
 mod log;
@@ -30,7 +32,7 @@ use failure::{CliResult, print_stderr};
 use options::Options;
 use target::Target;
 
-/// A transactional outbox for MongoDB.
+/// A transactional outbox for MongoDB, PostgreSQL, MySQL and SQLite.
 #[derive(Parser)]
 #[command(
     version,
@@ -130,6 +132,18 @@ enum Command {
     Tail(tail::Tail),
     #[command(subcommand)]
     Sinks(sinks::SinksCommand),
+    /// Run a writer, a flaky webhook, the relay and the console; needs no server.
+    ///
+    /// Uses a temporary SQLite database, and ignores the configuration file, TOA_* variables and
+    /// all global options except --listen. Runs until Ctrl-C. Exits with 1 if an event is lost.
+    #[cfg(feature = "sqlite")]
+    #[command(after_help = "Example:
+  toa-outbox demo --events 100")]
+    Demo {
+        /// Exit once this many events are committed and delivered
+        #[arg(long, value_name = "COUNT")]
+        events: Option<usize>,
+    },
     /// Print a shell completion script.
     #[command(after_help = "Example:
   toa-outbox completions bash > /etc/bash_completion.d/toa-outbox")]
@@ -182,6 +196,8 @@ impl Cli {
             }
             Command::Tail(tail) => tail.run(options).await,
             Command::Sinks(sinks) => sinks.run(options).await,
+            #[cfg(feature = "sqlite")]
+            Command::Demo { events } => demo::run(events, options).await,
             Command::Completions { shell } => completions::run(shell),
         }
     }

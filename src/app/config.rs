@@ -50,7 +50,11 @@ struct Tables {
 impl Config {
     /// Loads the file and the environment, and applies `flags` on top.
     pub(crate) fn load(flags: Layer) -> Result<Self> {
-        let env = env::load(std::env::vars_os())?;
+        Self::load_with_env(flags, env::load(std::env::vars_os())?)
+    }
+
+    /// Like [`load`](Self::load), with `env` in place of the `TOA_*` variables.
+    pub(crate) fn load_with_env(flags: Layer, env: Layer) -> Result<Self> {
         let (file, mut layer) = file::read([&flags, &env])?;
         for overrides in [env, flags] {
             // Validate values before they are overridden.

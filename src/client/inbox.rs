@@ -260,7 +260,7 @@ impl TransactionContext for Session {
 
 /// Returns `<consumer>/<component>/<label>/<row id>`. The first three parts contain no slash, and
 /// an unknown component is empty.
-fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<String> {
+pub(super) fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<String> {
     let invalid = |missing| Error::MissingMessageId {
         consumer: consumer.to_owned(),
         missing,

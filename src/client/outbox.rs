@@ -6,7 +6,7 @@ mod cancel;
 pub(crate) mod commit;
 mod entity;
 mod event;
-mod key;
+pub(super) mod key;
 pub(super) mod subscription;
 mod transaction;
 
@@ -294,7 +294,7 @@ impl Outbox {
         let Mode::Relayed(_, collection) = &self.inner.mode else {
             return Ok(None);
         };
-        let content = self.prepare_content(event.content)?;
+        let content = prepare_content(&self.inner.component, event.content)?;
         if let Some(id) = &event.id {
             let existing = self.find_duplicate(session, id, &content).await?;
             if existing.is_some() {
@@ -343,7 +343,7 @@ impl Outbox {
             return Ok(None);
         }
         ordering_key(&row.event.entity_id(self.inner.component.fields()))
-            .map_err(|reason| self.encode_error("the ordering key", reason))
+            .map_err(|reason| encode_error(&self.inner.component, "the ordering key", reason))
     }
 
     fn encode_row(&self, row: &Row) -> Result<RawDocumentBuf> {
@@ -352,30 +352,14 @@ impl Outbox {
         } else {
             encode(row)
         };
-        document.map_err(|error| self.encode_error("the event", error))
-    }
-
-    /// Adds the trace context to the headers and applies redactions.
-    fn prepare_content(&self, content: Result<EventData, String>) -> Result<EventData> {
-        let mut content = content.map_err(|reason| self.encode_error("the event", reason))?;
-        trace::inject(content.headers_mut());
-        Redact::apply(&self.inner.component.redactions, content)
-            .map_err(|error| self.encode_error("the event", error))
-    }
-
-    fn encode_error(&self, subject: &'static str, reason: impl ToString) -> Error {
-        Error::Unencodable {
-            field: subject,
-            component: self.inner.component.id(),
-            reason: reason.to_string(),
-        }
+        document.map_err(|error| encode_error(&self.inner.component, "the event", error))
     }
 
     /// Builds an unnumbered row. Unless it is scheduled, a row that this process will publish on
     /// commit is due after the gap, so that polls skip it, and any other row is due now.
     fn build_row(&self, event: EventData, id: RowId, not_before: Option<i64>) -> Result<Row> {
-        let event =
-            RawEvent::encode(&event).map_err(|error| self.encode_error("the event", error))?;
+        let event = RawEvent::encode(&event)
+            .map_err(|error| encode_error(&self.inner.component, "the event", error))?;
         let settings = &self.inner.settings;
         let (now, gap) = (now_millis(), millis(settings.gap()));
         let (lane, pending) = match (&self.inner.mode, not_before) {
@@ -398,6 +382,29 @@ impl Outbox {
             not_before,
             event,
         })
+    }
+}
+
+/// Adds the trace context to the headers and applies redactions.
+pub(super) fn prepare_content(
+    component: &Component,
+    content: Result<EventData, String>,
+) -> Result<EventData> {
+    let mut content = content.map_err(|reason| encode_error(component, "the event", reason))?;
+    trace::inject(content.headers_mut());
+    Redact::apply(&component.redactions, content)
+        .map_err(|error| encode_error(component, "the event", error))
+}
+
+pub(super) fn encode_error(
+    component: &Component,
+    subject: &'static str,
+    reason: impl ToString,
+) -> Error {
+    Error::Unencodable {
+        field: subject,
+        component: component.id(),
+        reason: reason.to_string(),
     }
 }
 

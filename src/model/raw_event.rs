@@ -32,6 +32,8 @@ pub(crate) struct RawEvent {
     /// `None` for an entity change.
     name: Option<Arc<str>>,
     headers: Document,
+    /// The payload as its writer encoded it, if that was JSON. `fields` may have rounded numbers.
+    payload_json: Option<Box<str>>,
     size: usize,
     /// Shared by the live [`Decoded`] handles.
     shared: Mutex<Weak<OnceLock<EventData>>>,
@@ -102,9 +104,29 @@ impl RawEvent {
             headers: headers.unwrap_or_default(),
             size: fields.as_bytes().len() + headers_size * DECODED_SIZE_FACTOR,
             fields,
+            payload_json: None,
             shared: Mutex::default(),
             retained: OnceLock::new(),
         })
+    }
+
+    #[cfg(feature = "sql")]
+    pub(crate) fn set_payload_json(&mut self, json: &str) {
+        self.size += json.len();
+        self.payload_json = Some(json.into());
+    }
+
+    /// Returns the payload or the `full_event` as JSON, if the payload was stored as JSON.
+    pub(crate) fn original_json(&self, full_event: bool) -> Option<String> {
+        let payload = self.payload_json.as_deref()?;
+        if !full_event {
+            return Some(payload.to_owned());
+        }
+        let [name, key] =
+            ["name", "key"].map(|field| serde_json::json!(get(&self.fields, field).as_str()));
+        Some(format!(
+            r#"{{"name":{name},"payload":{payload},"key":{key}}}"#
+        ))
     }
 
     pub(crate) fn kind(&self) -> EventKind {

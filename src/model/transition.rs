@@ -1,7 +1,8 @@
 //! The changes to a row's delivery state, independent of the storage format.
 //!
 //! Every write to that state is a [`Transition`], which is atomic per row. The `reference` module
-//! defines each variant as a pure function, and property tests compare the store with it.
+//! defines each variant as a pure function, which the SQL store runs. Property tests compare
+//! MongoDB's updates with it.
 //!
 //! Instances may complete the same row concurrently, because a transition changes only its own
 //! routes. A failure applies only to the [`Attempt`] it belongs to, so a late one cannot undo newer
@@ -16,7 +17,7 @@
 //! No transition routes a row before its `notBefore`, by the server's clock. Until then it has no
 //! delivery that could be made due, and a dead letter of it cannot be replayed.
 
-#[cfg(all(test, feature = "sidecar"))]
+#[cfg(any(feature = "sql", all(test, feature = "sidecar")))]
 pub(crate) mod reference;
 
 use std::{sync::Arc, time::Duration};
@@ -132,7 +133,7 @@ fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, 
 
 /// An entry of a row's `dead` array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[cfg(feature = "sidecar")]
+#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(crate) struct DeadDelivery {
     #[serde(flatten)]
     pub(crate) route: RouteId,
@@ -146,7 +147,7 @@ pub(crate) struct DeadDelivery {
 
 /// An entry of a row's `skipped` array: a delivery that ended without reaching its destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[cfg(feature = "sidecar")]
+#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(crate) struct SkippedDelivery {
     #[serde(flatten)]
     pub(crate) route: RouteId,
@@ -172,7 +173,7 @@ pub(crate) enum SkipCause {
 }
 
 impl SkipCause {
-    #[cfg(feature = "sidecar")]
+    #[cfg(any(feature = "sidecar", feature = "sql"))]
     pub(crate) const ALL: [Self; 5] = [
         Self::Discarded,
         Self::Expired,

@@ -19,7 +19,7 @@ use crate::{
         sink::Order,
     },
     routing::{
-        label::{Label, catch_panic, pattern},
+        label::{Encoding, Label, catch_panic, pattern},
         message::{Message, MessageType},
     },
     telemetry::metrics::SinkMetrics,
@@ -131,10 +131,15 @@ impl Route {
         };
         let payload = payload.as_ref().map(to_raw).transpose()?;
         let encode = |value: RawBsonRef<'_>| self.message_type.encoding.encode_raw(value);
-        let body = catch_panic(|| match &payload {
-            Some(payload) => encode(payload.as_raw_bson_ref()),
-            None if full_event => encode(RawBsonRef::Document(&row.event.to_document())),
-            None => encode(row.event.payload()),
+        let is_json = self.message_type.encoding == Encoding::Json;
+        let original = is_json
+            .then(|| row.event.original_json(full_event))
+            .flatten();
+        let body = catch_panic(|| match (&payload, original) {
+            (Some(payload), _) => encode(payload.as_raw_bson_ref()),
+            (None, Some(json)) => Ok(json.into_bytes()),
+            (None, None) if full_event => encode(RawBsonRef::Document(&row.event.to_document())),
+            (None, None) => encode(row.event.payload()),
         })?;
         Ok(Some(Message {
             row_id: row.id.to_string(),

@@ -1,11 +1,24 @@
 //! Opens the database that a URL names.
 
-use super::{DatabaseRef, mongo};
+#[cfg(feature = "sql")]
+use super::sql::{
+    self, TableName,
+    connect::{Target, dialect},
+};
+use super::{DatabaseRef, InitOptions, mongo};
 use crate::error::{Error, Result};
 
 pub(crate) struct ConnectOptions<'a> {
     /// Overrides the database in the URL.
     pub(crate) database: Option<&'a str>,
+    /// The schema of the tables. Defaults to the current schema of a new connection.
+    pub(crate) schema: Option<&'a str>,
+    /// Whether to create a database file that does not exist.
+    #[cfg_attr(
+        not(feature = "sqlite"),
+        expect(dead_code, reason = "only SQLite has a file")
+    )]
+    pub(crate) may_create: bool,
     pub(crate) purpose: Purpose,
 }
 
@@ -32,17 +45,86 @@ pub(crate) async fn connect(
     url: &str,
     options: ConnectOptions<'_>,
 ) -> Result<DatabaseRef, ConnectError> {
+    #[cfg(feature = "sql")]
+    if dialect(url).is_some() {
+        let database = Target::parse(url)?
+            .open(&options)
+            .map_err(ConnectError::Failed)?;
+        return Ok(std::sync::Arc::new(database));
+    }
+    if options.schema.is_some() {
+        return Err(ConnectError::InvalidUrl {
+            expected: "MongoDB has no schemas; unset `schema`",
+        });
+    }
     mongo::connect::connect(url, options).await
 }
 
 /// Checks the syntax of `url` without any I/O.
 pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
+    #[cfg(feature = "sql")]
+    if dialect(url).is_some() {
+        return Target::parse(url).map(drop);
+    }
     mongo::connect::validate_url(url)
 }
 
 /// Returns the [kind](super::Database::kind) of the database that a valid URL names.
-pub(crate) fn url_kind(_url: &str) -> &'static str {
+#[cfg_attr(
+    not(feature = "sql"),
+    expect(unused_variables, reason = "only SQL needs it")
+)]
+pub(crate) fn url_kind(url: &str) -> &'static str {
+    #[cfg(feature = "sql")]
+    if let Some(dialect) = dialect(url) {
+        return dialect.name();
+    }
     mongo::KIND
+}
+
+/// Validates the name of an outbox, and returns it as the registry knows it. A qualified table
+/// name sets `schema`.
+#[cfg_attr(
+    not(feature = "sql"),
+    expect(unused_variables, reason = "only SQL needs it")
+)]
+pub(crate) fn resolve_name(url: &str, name: &str, schema: &mut Option<String>) -> Result<String> {
+    #[cfg(feature = "sql")]
+    if dialect(url).is_some() {
+        let parsed = TableName::parse(name)?;
+        if parsed
+            .schema
+            .is_some_and(|own| own != *schema.get_or_insert_with(|| own.clone()))
+        {
+            let problem = "all outboxes of a relay must be in one schema; run one relay per schema";
+            return Err(Error::setting("table", "name", name, problem));
+        }
+        return Ok(parsed.table);
+    }
+    Ok(name.to_owned())
+}
+
+/// Returns the statements that create the outboxes `names`, without connecting.
+#[cfg_attr(
+    not(feature = "sql"),
+    expect(unused_variables, reason = "only SQL needs it")
+)]
+pub(crate) fn ddl(
+    url: &str,
+    schema: Option<&str>,
+    names: &[String],
+    options: InitOptions,
+) -> Result<String> {
+    #[cfg(feature = "sql")]
+    if let Some(dialect) = dialect(url) {
+        return sql::connect::ddl(dialect, schema, names, options);
+    }
+    Err(Error::setting(
+        "--print",
+        "argument",
+        "",
+        "MongoDB has no DDL; omit the option",
+    ))
 }
 
 /// Formats `error`, adding a remedy for common driver errors.

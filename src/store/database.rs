@@ -50,6 +50,12 @@ pub(crate) trait Database: Metadata + Send + Sync {
         false
     }
 
+    /// Returns `true` if the database itself can refuse inserts into a full outbox.
+    #[cfg(feature = "sidecar")]
+    fn can_limit_size(&self) -> bool {
+        false
+    }
+
     /// Returns the product's name in findings and health checks, such as `mongodb`.
     #[cfg(feature = "sidecar")]
     fn kind(&self) -> &'static str;

@@ -7,7 +7,7 @@ use crate::error::Result;
 
 pub(crate) enum Collections {
     Only(Vec<String>),
-    /// Every outbox, including those created later.
+    /// Every outbox, and on MongoDB also those created later.
     All,
 }
 

@@ -7,7 +7,7 @@ mod merge;
 pub(crate) mod parse;
 mod query;
 
-use bson::{RawBsonRef, RawDocument};
+use bson::{Document, RawBsonRef, RawDocument};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
@@ -71,6 +71,14 @@ pub(crate) enum RouteState<'a> {
 
 /// Where an event stores its key, in order of precedence. Toa names the entity id `id`.
 pub(super) const EVENT_KEY_PATHS: [&str; 3] = ["key", "state._id", "state.id"];
+
+/// Returns a row without the fields that a store adds for its own use.
+pub(crate) fn stored_fields(raw: &RawDocument) -> bson::error::Result<Document> {
+    let fields = Document::try_from(raw)?.into_iter();
+    Ok(fields
+        .filter(|(name, _)| !["_bytes", "_json", "_problem"].contains(&&**name))
+        .collect())
+}
 
 /// Returns the displayed value at a dotted path, or `None` if it is missing or null.
 fn display_at(document: &RawDocument, path: &str) -> Option<String> {

@@ -42,12 +42,16 @@ pub(crate) trait Metadata: Send + Sync {
     /// it did. `None` stands for a missing document.
     ///
     /// `new` may equal `old`, and both may be `None`. On success it is durable in every case.
+    ///
+    /// A write that reaches the server after `deadline`, in Unix milliseconds by the server's
+    /// clock, changes nothing and returns `false`. If `new` equals `old`, it may still succeed.
     async fn swap_record(
         &self,
         operation: &'static str,
         id: &Document,
         old: Option<&Document>,
         new: Option<&Document>,
+        deadline: i64,
     ) -> Result<bool>;
 
     /// Durably deletes a registry document, if it exists, regardless of concurrent updates.

@@ -56,14 +56,6 @@ pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// are stale, and updates based on them have finished.
 pub(crate) const PROPAGATION_DELAY: Duration = Duration::from_secs(45);
 
-/// How long a registration may take without postponing its activation. The rest of
-/// [`REGISTRY_MAX_AGE`] exceeds every writer's omit window.
-const MAX_STALL: Duration = REGISTRY_MAX_AGE
-    .checked_div(5)
-    .expect("the divisor is not zero");
-
-const REGISTER_OPERATION: &str = "registering a sink";
-
 /// The fields that a snapshot needs. The rest, such as resume tokens, can be large.
 pub(super) const FIELDS: [&str; 14] = [
     "kind",
@@ -210,36 +202,17 @@ impl Registry {
         let (id, token) = (request.id.encode(), ObjectId::new());
         let displaced = snapshot.displaced_by(request);
         let adds_routes = snapshot.adds_routes(request);
-        let upsert = self.upsert(REGISTER_OPERATION, &id, |sink, now| {
+        let upsert = self.upsert("registering a sink", &id, |sink, now| {
             if let Some(order) = request.conflict(sink) {
                 return Ok(Err(order));
             }
             request.apply(sink, &displaced, token, now)?;
             if adds_routes {
-                delay_activation(sink, now);
+                sink.insert("activeAt", now.saturating_add_duration(REGISTRY_MAX_AGE));
             }
-            Ok(Ok((sink.get("creator") == Some(&token.into()), now)))
+            Ok(Ok(sink.get("creator") == Some(&token.into())))
         });
-        let (is_creator, edited_at) = upsert.await?.map_err(|it| request.order_error(it))?;
-        if adds_routes {
-            self.postpone_if_stalled(&id, edited_at).await?;
-        }
-        Ok(is_creator)
-    }
-
-    /// Restarts the activation delay of a registration that may have been committed long after
-    /// `edited_at`. Writers could not see it in the meantime.
-    async fn postpone_if_stalled(&self, id: &Document, edited_at: DateTime) -> Result<()> {
-        let (_, now) = self.database.get_record(REGISTER_OPERATION, id).await?;
-        if DateTime::from_millis(now).saturating_duration_since(edited_at) <= MAX_STALL {
-            return Ok(());
-        }
-        // This edit's time follows the commit, so another stall is harmless.
-        self.update(REGISTER_OPERATION, id, |sink, now| {
-            delay_activation(sink, now);
-            Ok(())
-        })
-        .await
+        upsert.await?.map_err(|order| request.order_error(order))
     }
 
     /// Makes a sink active after `delay`, unless it is active sooner.
@@ -312,10 +285,6 @@ impl Registry {
         })
         .await
     }
-}
-
-fn delay_activation(sink: &mut Document, now: DateTime) {
-    sink.insert("activeAt", now.saturating_add_duration(REGISTRY_MAX_AGE));
 }
 
 fn pause_id(sink: &str) -> Document {

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use bson::{RawBsonRef, RawDocument};
 
 use super::codec;
-#[cfg(feature = "sidecar")]
+#[cfg(any(feature = "sidecar", feature = "sql"))]
 use crate::model::transition::{DeadDelivery, SkippedDelivery};
 use crate::model::{route::RouteId, transition::SkipCause};
 
@@ -101,7 +101,7 @@ pub(super) fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'st
     }
 }
 
-#[cfg(feature = "sidecar")]
+#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
     let entry = |entry: &RawDocument| {
         Some(DeadDelivery {
@@ -114,7 +114,7 @@ pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
     entries(raw, "dead").filter_map(entry).collect()
 }
 
-#[cfg(feature = "sidecar")]
+#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(super) fn parse_skipped(raw: &RawDocument) -> Vec<SkippedDelivery> {
     let entry = |entry: &RawDocument| {
         let reason = entry.get_str("reason").ok()?;
@@ -131,7 +131,7 @@ pub(super) fn parse_skipped(raw: &RawDocument) -> Vec<SkippedDelivery> {
 }
 
 /// Returns the routes that were made outstanding after routing, with their replay counts.
-#[cfg(feature = "sidecar")]
+#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(super) fn parse_reopened(raw: &RawDocument) -> Vec<(RouteId, u32)> {
     let entry = |entry| Some((parse_route(entry)?, parse_attempt(entry).replays));
     entries(raw, "reopened").filter_map(entry).collect()

@@ -24,6 +24,8 @@ async fn help_has_examples_and_exit_codes() {
         "tail",
         "sinks",
         "discard",
+        "demo",
+        "demo",
         "completions",
     ] {
         assert!(

@@ -69,9 +69,14 @@ impl ChildProcess {
         &self.dir
     }
 
+    /// Returns `None` between [`wait_exit`](Self::wait_exit) and a restart.
+    pub fn pid(&self) -> Option<Pid> {
+        *self.pid.lock().unwrap()
+    }
+
     /// Sends a signal to the server, not to its supervisor.
     pub fn signal(&self, signal: Signal) {
-        if let Some(pid) = *self.pid.lock().unwrap() {
+        if let Some(pid) = self.pid() {
             // The server may already have exited.
             let _ = kill_process(pid, signal);
         }

@@ -6,7 +6,7 @@
 #
 # The groups are those of prerequisites.sh, and are all checked before anything is downloaded.
 # `clients` also installs the Python and Node libraries, `debezium` the Debezium connector, and
-# `deny` cargo-deny. `promtool` installs .servers/promtool.
+# `deny` cargo-deny. `promtool` installs .servers/promtool, and `sql` PostgreSQL, MySQL and MariaDB.
 #
 # MONGODB_VERSION and RABBITMQ_VERSION select the versions. The link .servers/current points to the
 # latest selection.
@@ -52,6 +52,51 @@ PYTHON
     mv "$folder" .servers/debezium
 }
 
+# Usage: install_conda FOLDER PACKAGE
+install_conda() {
+    local folder=$PWD/.servers/$1
+    [[ ! -f $folder/.installed || $(<"$folder/.installed") != "$folder" ]] || return 0
+    tests/support/prerequisites.sh conda
+    echo "Installing .servers/$1" >&2
+    rm -rf "$folder"
+    "$conda" create --quiet --yes --override-channels --channel conda-forge --prefix "$folder" "$2" >&2
+    echo "$folder" >"$folder/.installed"
+}
+
+# Runs apt-get in the directory $download. Private package lists make this work without root.
+apt_get() {
+    mkdir -p "$download"/{lists,archives}/partial
+    env -C "$download" apt-get -qq -o "Dir::State::Lists=$download/lists" -o "Dir::Cache=$download" \
+        -o "APT::Sandbox::User=$(id -un)" -o Debug::NoLocking=1 "$@" >&2
+}
+
+# Unpacks the distribution's MariaDB, with those of its dependencies that are not installed.
+install_mariadb() {
+    local download=$PWD/.servers/mariadb.new package
+    echo 'Installing .servers/mariadb' >&2
+    rm -rf "$download"
+    apt_get update
+    apt_get install --download-only --reinstall --no-install-recommends \
+        mariadb-server-core mariadb-client-core
+    for package in "$download"/archives/*.deb; do
+        dpkg-deb --extract "$package" "$download/package"
+    done
+    mv "$download/package" .servers/mariadb
+    rm -rf "$download"
+}
+
+# Initializes the data directory that each test server copies. Usage: create_template FOLDER SCRIPT
+create_template() {
+    local template=$PWD/.servers/$1/template output
+    [[ ! -d $template ]] || return 0
+    rm -rf "$template.new"
+    if ! output=$("tests/support/$2" "$template.new" init 2>&1); then
+        echo "$output" >&2
+        exit 1
+    fi
+    mv "$template.new" "$template"
+}
+
 # A conda environment contains its absolute path, so a moved checkout has to install it again.
 if [[ -f $prefix/.installed && $(<"$prefix/.installed") == "$prefix" ]]; then
     tests/support/prerequisites.sh servers "$@"
@@ -85,22 +130,25 @@ if [[ " $* " == *" deny "* && ! -x .servers/deny/bin/cargo-deny ]]; then
 fi
 
 # The Prometheus package of conda-forge lacks promtool, so take it from PATH or unpack Debian's.
-# Private package lists make this work without root. Debian 12 has no separate promtool package.
+# Debian 12 has no separate promtool package.
 if [[ " $* " == *" promtool "* && ! -x .servers/promtool ]]; then
     if command -v promtool >/dev/null; then
         ln -sfn "$(command -v promtool)" .servers/promtool
     else
         download=$(mktemp -d)
-        mkdir -p "$download/lists/partial"
-        apt=(apt-get -qq -o "Dir::State::Lists=$download/lists" -o "Dir::Cache=$download"
-            -o "APT::Sandbox::User=$(id -un)")
-        (
-            cd "$download"
-            "${apt[@]}" update
-            "${apt[@]}" download promtool 2>/dev/null || "${apt[@]}" download prometheus
-            dpkg-deb --extract ./*.deb package
-        ) >&2
+        apt_get update
+        apt_get download promtool 2>/dev/null || apt_get download prometheus
+        dpkg-deb --extract "$download"/*.deb "$download/package"
         mv "$download/package/usr/bin/promtool" .servers/promtool
         rm -rf "$download"
     fi
+fi
+
+if [[ " $* " == *" sql "* ]]; then
+    install_conda postgresql-18 postgresql=18
+    install_conda mysql-9.6 mysql-server=9.6
+    [[ -d .servers/mariadb ]] || install_mariadb
+    create_template postgresql-18 postgres.sh
+    create_template mysql-9.6 mysql.sh
+    create_template mariadb mariadb.sh
 fi

@@ -3,6 +3,7 @@
 //! - [`servers`]: the MongoDB and RabbitMQ shared by all tests of one binary
 //! - [`ReplicaSet`], [`Mongo`], [`Rabbit`]: private servers, for tests that break them
 //! - [`ShardedCluster`]: a private cluster of two shards behind `mongos`
+//! - [`sql`]: private PostgreSQL, MySQL and MariaDB servers, and SQLite files
 //! - [`Proxy`]: a TCP proxy that can disconnect, blackhole or delay traffic
 //! - [`CertAuthority`]: certificates for TLS tests
 //! - [`TestConsumer`]: an AMQP consumer that records every delivery
@@ -10,6 +11,7 @@
 //! - [`SinkHarness`], [`assert_conforms`]: the sink conformance suite
 //! - [`row`], [`id`]: rows as an external writer inserts them
 //! - [`CommitLog`]: the commit order of rows
+//! - [`ledger`]: writes to a SQL outbox and establishes what was committed
 //! - [`state`]: reads and writes stored delivery and registry state
 //! - [`eventually`]: polls for a condition
 //!
@@ -27,6 +29,7 @@ mod commits;
 mod conformance;
 mod eventually;
 mod http_get;
+pub mod ledger;
 mod mongo;
 pub mod ports;
 mod proxy;
@@ -36,6 +39,8 @@ mod rows;
 mod seed;
 mod sharded;
 mod signals;
+pub mod sql;
+mod sql_seeds;
 pub mod state;
 mod usage;
 mod webhook_server;
@@ -56,9 +61,10 @@ pub use proxy::Proxy;
 pub use rabbit::Rabbit;
 pub use replica_set::ReplicaSet;
 pub use rows::{id, ids, row};
-pub use seed::{is_soak, seed};
+pub use seed::{is_soak, seed, seeds};
 pub use sharded::ShardedCluster;
 pub use signals::wait_sigterm_handler;
+pub use sql_seeds::run_sql_seeds;
 pub use usage::{cpu_time, memory, peak_memory, run_isolated};
 pub use webhook_server::{Reply, Request, WebhookServer};
 

@@ -2,7 +2,7 @@
 # Reports every missing prerequisite in one message. Installs nothing.
 #
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
-#                         [deny] [release] [promtool]
+#                         [deny] [release] [promtool] [sql]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -36,7 +36,7 @@ for group in "$@"; do
         ;;
     conda)
         has micromamba || has mamba || has conda || missing+=(
-            'micromamba, mamba or conda, to download MongoDB and RabbitMQ (needs no root):
+            'micromamba, mamba or conda, to download the test servers (needs no root):
     https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html')
         ;;
     servers)
@@ -64,6 +64,11 @@ for group in "$@"; do
         # install.sh downloads it where there is APT.
         has promtool || has apt-get ||
             missing+=('promtool, which is part of Prometheus: https://prometheus.io/download/')
+        ;;
+    sql)
+        has ipcrm || package ipcrm util-linux
+        [[ -d .servers/mariadb ]] || has apt-get ||
+            missing+=('APT to download MariaDB, or a MariaDB installation in .servers/mariadb/usr')
         ;;
     valgrind)
         has valgrind || package Valgrind valgrind

@@ -210,7 +210,12 @@ pub async fn failed(rows: &Rows) -> Vec<FailedDelivery> {
         .try_collect()
         .await
         .expect("rows with failed deliveries");
-    let failed = documents.iter().flat_map(|row| {
+    failed_in(&documents)
+}
+
+/// Like [`failed`], for rows that have already been read.
+pub fn failed_in(rows: &[Document]) -> Vec<FailedDelivery> {
+    let failed = rows.iter().flat_map(|row| {
         [(DELIVERIES, false), ("dead", true)]
             .into_iter()
             .flat_map(move |(field, is_dead)| {

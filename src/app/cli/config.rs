@@ -61,6 +61,7 @@ fn summarize(config: &Config) -> Value {
     let values = [
         ("store", masked(settings.store.as_deref())),
         ("database", masked(settings.database.as_deref())),
+        ("schema", masked(process.schema.as_deref())),
         ("amqp", amqp.collect()),
         ("amqp_ca", json!(settings.amqp_ca)),
         ("amqp_cert", json!(settings.amqp_cert)),

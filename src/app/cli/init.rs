@@ -14,23 +14,31 @@ use crate::{
     app::config::Config,
     error::Error,
     routing::component::Component,
-    store::{DatabaseRef, InitOptions, StoreOptions, check::DriftKind, registry::Registry},
+    store::{self, DatabaseRef, InitOptions, StoreOptions, check::DriftKind, registry::Registry},
 };
 
-/// Create outbox collections with their indexes, retention and validator.
+/// Create outbox collections or tables, with their indexes and retention.
 ///
 /// Run it as a privileged user if the service lacks the privileges to do this itself. Retention
 /// comes from TOA_OUTBOX_RETENTION. The command is idempotent.
 #[derive(Args)]
-#[command(after_help = "Example:
-  toa-outbox init --store 'mongodb://localhost/tea?replicaSet=rs0' tea_pots_outbox")]
+#[command(after_help = "Examples:
+  toa-outbox init --store 'mongodb://localhost/tea?replicaSet=rs0' tea_pots_outbox
+  toa-outbox init --store postgres://localhost/tea --ordered --print")]
 pub(super) struct Init {
-    /// The outbox collections, such as tea_pots_outbox [default: those of all components]
+    /// The collections or tables, such as tea_pots_outbox [default: those of all components, or
+    /// else the table outbox]
     #[arg(value_name = "COLLECTION")]
     collections: Vec<String>,
     /// Also create the key counters, COLLECTION_keys, which the writers of an ordered outbox need
     #[arg(long)]
     ordered: bool,
+    /// Print the SQL statements for a migration tool instead of running them
+    #[arg(long, conflicts_with_all = ["shard", "clear_embedded", "max_size", "names"])]
+    print: bool,
+    /// Make SQLite refuse inserts once the undelivered rows have this size, such as 64MiB, or `none`
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    max_size: Option<u64>,
     /// Also shard the outboxes by hashed _id, and with --ordered their key counters
     #[arg(long)]
     shard: bool,
@@ -43,10 +51,37 @@ pub(super) struct Init {
 }
 
 impl Init {
-    pub(super) async fn run(self, options: &Options) -> CliResult {
-        let config = options.load_config()?;
+    pub(super) async fn run(mut self, options: &Options) -> CliResult {
+        let mut config = options.load_config()?;
+        let (url, retention) = (config.store_url()?.to_owned(), config.settings.retention);
+        let init_options = InitOptions {
+            retention,
+            ordered: self.ordered,
+            max_size: self.max_size,
+        };
+        for name in &mut self.collections {
+            *name = store::resolve_name(&url, name, &mut config.process.schema)?;
+        }
+        if self.collections.is_empty() && !self.target.is_filtered() {
+            self.collections
+                .extend(config.components.iter().map(Component::outbox_collection));
+        }
+        if self.print {
+            let ddl = store::ddl(
+                &url,
+                config.process.schema.as_deref(),
+                &self.collections,
+                init_options,
+            )?;
+            return Ok(Output::new(options.json).print(&json!({ "sql": ddl }), &ddl)?);
+        }
+        config.process.may_create = true;
         let database = config.connect().await?;
-        let retention = config.settings.retention;
+        if init_options.max_size.is_some() && !database.can_limit_size() {
+            return Err(
+                invalid_arg("--max-size", "", "only SQLite supports it; omit the option").into(),
+            );
+        }
         for name in &self.collections {
             find_component(name, &config, &database)?;
         }
@@ -58,15 +93,16 @@ impl Init {
             return Err(CliError::Failed(message.into()));
         }
         let mut collections = self.collections.clone();
+        if collections.is_empty() && !self.target.is_filtered() {
+            collections.extend(database.default_outbox().map(str::to_owned));
+        }
         if collections.is_empty() || self.target.is_filtered() {
             let outboxes =
                 Outboxes::find(&database, &config.topology(), &self.target.names).await?;
             let outboxes = outboxes.collections.iter();
             collections.extend(outboxes.map(|outbox| outbox.name().to_owned()));
         }
-        if collections.is_empty() {
-            collections.extend(database.default_outbox().map(str::to_owned));
-        }
+
         if collections.is_empty() {
             return Err(CliError::Failed(format!(
                 "no component is configured and database {} has no outbox collection; pass a name such as tea_pots_outbox",
@@ -76,8 +112,7 @@ impl Init {
         let mut output = Output::best_effort(options.json);
         for collection in &collections {
             let store = database.store(collection, StoreOptions::default());
-            let ordered = self.ordered;
-            store.init(InitOptions { retention, ordered }).await?;
+            store.init(init_options).await?;
             if self.shard {
                 self.shard_outbox(&config, &database, collection).await?;
             }
@@ -119,6 +154,14 @@ impl Init {
         let ordered_sink = config.topology().ordered_sink(&component, &registry)?;
         let store = database.store(collection, StoreOptions::default());
         store.shard(ordered_sink.as_deref(), self.ordered).await
+    }
+}
+
+fn parse_size(text: &str) -> Result<u64, &'static str> {
+    match (text, text.parse::<bytesize::ByteSize>()) {
+        ("none", _) => Ok(u64::MAX),
+        (_, Ok(size)) if size.as_u64() > 0 => Ok(size.as_u64()),
+        _ => Err("expected a size such as 64MiB, or `none`"),
     }
 }
 

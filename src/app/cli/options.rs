@@ -1,5 +1,7 @@
 //! Global command-line options, and the database connections they configure.
 
+use std::collections::HashSet;
+
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
@@ -34,6 +36,9 @@ pub(super) struct Options {
     /// Database name; defaults to the one in the connection string [TOA_OUTBOX_DATABASE]
     #[arg(long, global = true, value_name = "NAME", help_heading = CONNECTION)]
     database: Option<String>,
+    /// SQL schema of the outbox tables; defaults to the connection's [TOA_OUTBOX_SCHEMA]
+    #[arg(long, global = true, value_name = "NAME", help_heading = CONNECTION, hide_short_help = true)]
+    schema: Option<String>,
     /// RabbitMQ URI; give several for failover, tried in order [TOA_OUTBOX_AMQP]
     #[arg(long, global = true, value_name = "URI", help_heading = CONNECTION)]
     amqp: Option<Vec<String>>,
@@ -85,7 +90,7 @@ pub(super) struct Options {
     config: Option<String>,
     /// Address for the console, probes and metrics; a bare port uses loopback [TOA_OUTBOX_LISTEN]
     #[arg(long, global = true, value_name = "ADDR:PORT", help_heading = GENERAL)]
-    listen: Option<String>,
+    pub(super) listen: Option<String>,
     /// Console token file; each line is a name, `read` or `write`, and a token
     /// [TOA_OUTBOX_CONSOLE_TOKENS]
     #[arg(long, global = true, value_name = "PATH", help_heading = GENERAL, hide_short_help = true)]
@@ -108,9 +113,26 @@ pub(super) struct Options {
 impl Options {
     /// Loads the configuration and validates its URIs without connecting.
     pub(super) fn load_config(&self) -> Result<Config, Error> {
-        let config = Config::load(self.layer()?)?;
+        let mut config = Config::load(self.layer()?)?;
         if let Some(url) = &config.settings.store {
             store::validate_url(url).map_err(|error| config.connect_error(error))?;
+            let mut names = HashSet::new();
+            for component in &mut config.components {
+                let name = store::resolve_name(
+                    url,
+                    &component.outbox_collection(),
+                    &mut config.process.schema,
+                )?;
+                if !names.insert(name.clone()) {
+                    let problem =
+                        format!("another component uses {name}; give each its own outbox");
+                    return Err(Error::Component {
+                        component: component.id(),
+                        problem,
+                    });
+                }
+                *component = component.clone().outbox(name);
+            }
         }
         Ok(config)
     }
@@ -164,11 +186,19 @@ impl Config {
         self.connect_for(Purpose::General).await
     }
 
+    pub(super) fn store_url(&self) -> Result<&str, Error> {
+        let url = self.settings.store.as_deref();
+        url.ok_or_else(|| missing("TOA_OUTBOX_STORE", "set it, or pass --store"))
+    }
+
     pub(super) async fn connect_for(&self, purpose: Purpose) -> Result<DatabaseRef, Error> {
-        let url = self.settings.store.as_ref();
-        let url = url.ok_or_else(|| missing("TOA_OUTBOX_STORE", "set it, or pass --store"))?;
-        let database = self.settings.database.as_deref();
-        let result = store::connect(url, ConnectOptions { database, purpose }).await;
+        let options = ConnectOptions {
+            database: self.settings.database.as_deref(),
+            schema: self.process.schema.as_deref(),
+            may_create: self.process.may_create,
+            purpose,
+        };
+        let result = store::connect(self.store_url()?, options).await;
         result.map_err(|error| self.connect_error(error))
     }
 

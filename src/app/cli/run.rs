@@ -4,9 +4,11 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::Router;
 use futures::{
-    FutureExt,
-    future::{OptionFuture, select_all},
-    join, try_join,
+    FutureExt, StreamExt,
+    future::OptionFuture,
+    join,
+    stream::{self, BoxStream},
+    try_join,
 };
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::{
@@ -39,19 +41,30 @@ const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
 
 pub(super) async fn run(options: &Options) -> CliResult {
     let (mut signals, sighup) = (Signals::new(), SighupListener::new());
-    let config = Arc::new(options.load_config()?);
+    let mut config = options.load_config()?;
+    config.process.may_create = config.settings.auto_migrate && !config.components.is_empty();
+    let config = Arc::new(config);
     log::init(&config.process);
-    match start(&config, &mut signals, sighup).await {
+    let result = async {
+        config.require_sink()?;
+        start(&config, listen(&config).await?, &mut signals, sighup).await
+    };
+    match result.await {
         // Keep stderr valid JSON Lines.
         Err(error) if config.process.json_logs => Err(error.log()),
         result => result,
     }
 }
 
-async fn start(config: &Arc<Config>, signals: &mut Signals, sighup: SighupListener) -> CliResult {
-    config.require_sink()?;
+/// Runs the relay until a signal arrives. Serves the console, probes and metrics on `listener`.
+pub(super) async fn start(
+    config: &Arc<Config>,
+    listener: Option<TcpListener>,
+    signals: &mut Signals,
+    sighup: SighupListener,
+) -> CliResult {
     // Install the recorder first: metric handles created before it are no-ops.
-    let http = prepare_http(config).await?;
+    let http = prepare_http(config, listener).await?;
     let mut workers = Workers::default();
     for sink in &config.sinks {
         let (started, options) = (sink.target.start(&config.layer)?, sink.options.clone());
@@ -80,7 +93,10 @@ async fn connect(config: &Config) -> Result<Connections, Error> {
         Purpose::General
     };
     let (rows, membership) = try_join!(config.connect_for(purpose), config.connect_lazy())?;
-    if let Err(error) = config.connect().await {
+    // The relay reports a permanent error itself, as it starts.
+    if let Err(error) = config.connect().await
+        && error.is_retryable()
+    {
         tracing::warn!("{}", describe_error(&error));
     }
     Ok(Connections { rows, membership })
@@ -136,14 +152,20 @@ async fn run_until_signal(sidecar: &Sidecar, health: &Health, signals: &mut Sign
     }
 }
 
-/// If `listen` is set, binds it, installs the metrics recorder and builds the console router.
+/// Binds the `listen` address, if it is set.
+pub(super) async fn listen(config: &Config) -> Result<Option<TcpListener>, CliError> {
+    let listener = config.process.listen.map(|address| bind(config, address));
+    OptionFuture::from(listener).await.transpose()
+}
+
+/// If there is a listener, installs the metrics recorder and builds the console router.
 async fn prepare_http(
     config: &Arc<Config>,
+    listener: Option<TcpListener>,
 ) -> Result<Option<(TcpListener, PrometheusHandle, Router)>, CliError> {
-    let Some(address) = config.process.listen else {
+    let Some((listener, address)) = listener.zip(config.process.listen) else {
         return Ok(None);
     };
-    let listener = bind(config, address).await?;
     let to_error = |error: &dyn std::fmt::Display| {
         CliError::Failed(format!("failed to set up metrics: {error}"))
     };
@@ -196,13 +218,16 @@ impl SighupListener {
     }
 }
 
-pub(super) struct Signals(Vec<Signal>);
+/// Requests to shut down.
+pub(super) struct Signals(pub(super) BoxStream<'static, ()>);
 
 impl Signals {
     /// A signal whose handler cannot be installed keeps its default action.
     pub(super) fn new() -> Self {
         let kinds = [SignalKind::terminate(), SignalKind::interrupt()];
-        Self(kinds.into_iter().flat_map(signal).collect())
+        let signals = kinds.into_iter().flat_map(signal);
+        let streams = signals.map(|mut signal| stream::poll_fn(move |cx| signal.poll_recv(cx)));
+        Self(stream::select_all(streams).boxed())
     }
 
     /// Waits for a second signal. Debounces, because under `npx` a single Ctrl-C arrives twice.
@@ -214,10 +239,8 @@ impl Signals {
 
     /// Waits for SIGTERM or SIGINT. Cancel safe.
     pub(super) async fn next(&mut self) {
-        if self.0.is_empty() {
+        if self.0.next().await.is_none() {
             std::future::pending::<()>().await;
         }
-        let signals = self.0.iter_mut().map(|signal| Box::pin(signal.recv()));
-        select_all(signals).await;
     }
 }

@@ -20,6 +20,11 @@ const MIN_TOKEN_LEN: usize = 20;
 #[derive(Debug, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProcessConfig {
+    /// The SQL schema of the outboxes.
+    pub(crate) schema: Option<String>,
+    /// Set by the commands that create a missing database file.
+    #[serde(skip)]
+    pub(crate) may_create: bool,
     /// Address of the health, metrics and console endpoints. `None` disables them.
     #[serde(deserialize_with = "listen_address")]
     pub(crate) listen: Option<SocketAddr>,
@@ -41,6 +46,8 @@ pub(crate) struct ProcessConfig {
 impl Default for ProcessConfig {
     fn default() -> Self {
         Self {
+            schema: None,
+            may_create: false,
             listen: None,
             console_tokens: Vec::new(),
             console_payloads: true,

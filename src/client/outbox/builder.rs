@@ -58,6 +58,8 @@ pub struct Builder<D = Database> {
     amqp: Option<Amqp>,
     #[cfg(feature = "amqp")]
     amqp_options: Option<SinkOptions>,
+    #[cfg(feature = "sql")]
+    pub(in crate::client) needs_inbox: bool,
     sinks: Vec<SinkSpec>,
     handlers: Vec<HandlerSpec>,
     handler_options: HashMap<String, SinkOptions>,
@@ -99,6 +101,8 @@ impl<D> Builder<D> {
             amqp: None,
             #[cfg(feature = "amqp")]
             amqp_options: None,
+            #[cfg(feature = "sql")]
+            needs_inbox: false,
             sinks: Vec::new(),
             handlers: Vec::new(),
             handler_options: HashMap::new(),

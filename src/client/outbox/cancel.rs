@@ -36,14 +36,13 @@ impl Outbox {
             let reason = "stores no rows, so events cannot be cancelled";
             return Err(Error::standalone(&inner.database, reason));
         }
-        // The relay sees the row until the commit, so it must not become due before the latest
-        // time at which the transaction can commit.
+        // Promise success only if the row cannot become due while the transaction is open.
         let load = || store.max_transaction_duration();
         let margin = *inner.cancel_margin.get_or_try_init(load).await?;
         if store.delete_scheduled(session, id, margin).await? {
             return Ok(Cancellation::Cancelled);
         }
-        // A prompt commit still prevents the delivery of a row that is due within the margin.
+        // The commit still prevents the delivery of a row that is due within the margin.
         store.delete_scheduled(session, id, Duration::ZERO).await?;
         Ok(Cancellation::MayBeDelivered)
     }

@@ -149,7 +149,11 @@ impl Outbox {
             Bson::Document(increments) => increments.insert(self.version_field(), 1_i64),
             other => {
                 let reason = format!("expected a document, found {other}");
-                return Err(self.encode_error("the update's $inc", reason));
+                return Err(super::encode_error(
+                    &self.inner.component,
+                    "the update's $inc",
+                    reason,
+                ));
             }
         };
         self.encode_document("the update", &update)?;
@@ -246,7 +250,8 @@ impl Outbox {
         subject: &'static str,
         document: &Document,
     ) -> Result<RawDocumentBuf> {
-        RawDocumentBuf::try_from(document).map_err(|error| self.encode_error(subject, error))
+        RawDocumentBuf::try_from(document)
+            .map_err(|error| super::encode_error(&self.inner.component, subject, error))
     }
 }
 

@@ -37,10 +37,10 @@ const MAX_ID_LEN: usize = 255;
 #[derive(Clone, Debug)]
 pub struct Event {
     /// Errors are deferred until the event is emitted.
-    pub(super) content: Result<EventData, String>,
-    pub(super) id: Option<RowId>,
+    pub(in crate::client) content: Result<EventData, String>,
+    pub(in crate::client) id: Option<RowId>,
     /// In Unix milliseconds.
-    pub(super) not_before: Option<i64>,
+    pub(in crate::client) not_before: Option<i64>,
 }
 
 impl From<Change> for Event {

@@ -93,7 +93,11 @@ impl Transaction {
             }
             Mode::Inline { .. } => {
                 let id = event.id.unwrap_or_else(RowId::new);
-                let row = outbox.build_row(outbox.prepare_content(event.content)?, id, None)?;
+                let row = outbox.build_row(
+                    super::prepare_content(&outbox.inner.component, event.content)?,
+                    id,
+                    None,
+                )?;
                 self.inline_rows.push((outbox.clone(), row));
             }
         }
@@ -103,8 +107,8 @@ impl Transaction {
     /// Cancels the [scheduled](Event::not_before) event with this [id](Event::id), which may have
     /// been emitted in this transaction. A cancelled id can be emitted again.
     ///
-    /// Deletes the row if it is not due yet, and otherwise changes nothing. The relay can deliver
-    /// the row until the transaction commits. The result is therefore [`Cancellation::Cancelled`]
+    /// Deletes the row if it is not due yet, and otherwise changes nothing. The result is
+    /// [`Cancellation::Cancelled`]
     /// only if the event is due later than any transaction can last: in more than 90 seconds by
     /// default. That margin is the server's `transactionLifetimeLimitSeconds`, plus half of it, up
     /// to a minute, for the server to notice the expiry. The limit is read once. Without the

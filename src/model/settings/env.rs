@@ -10,10 +10,11 @@ use crate::error::{Error, Result};
 const PREFIX: &str = "TOA_OUTBOX_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
-pub(crate) const KEYS: [&str; 24] = [
+pub(crate) const KEYS: [&str; 25] = [
     "store",
     "store_file",
     "database",
+    "schema",
     "amqp",
     "amqp_file",
     "amqp_ca",

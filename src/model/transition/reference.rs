@@ -88,15 +88,19 @@ impl Transition<'_> {
                     entry.next_attempt_at = Some(now.0);
                 }
             }
+            #[cfg(feature = "sidecar")]
             Self::Replay(DeadDelivery { route, .. }) | Self::Reopen(route) => {
                 row.reopen(route, now)
             }
+            #[cfg(feature = "sidecar")]
             Self::Discard(letter) => {
                 row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
             }
+            #[cfg(feature = "sidecar")]
             Self::DiscardOutstanding { route, .. } => {
                 row.skip_delivery(route, SkipCause::Discarded, now);
             }
+            #[cfg(feature = "sidecar")]
             Self::ClearBackoff(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
                     entry.next_attempt_at = entry.next_attempt_at.min(Some(now.0));
@@ -113,8 +117,9 @@ impl Transition<'_> {
             | Self::Complete { registry, .. }
             | Self::DeadLetterOrphans { registry, .. }
             | Self::SkipBacklog { registry, .. }
-            | Self::DiscardOutstanding { registry, .. }
             | Self::AddRoutes { registry, .. } => Some(registry),
+            #[cfg(feature = "sidecar")]
+            Self::DiscardOutstanding { registry, .. } => Some(registry),
             _ => None,
         }
     }
@@ -153,15 +158,19 @@ impl Transition<'_> {
                 let is_unscheduled = |entry: &PendingDelivery| entry.next_attempt_at.is_none();
                 !row.is_published && row.delivery(route).is_some_and(is_unscheduled)
             }
+            #[cfg(feature = "sidecar")]
             Self::Replay(letter) | Self::Discard(letter) => {
                 let is_same =
                     |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
                 row.is_routed() && row.dead.iter().any(is_same)
             }
+            #[cfg(feature = "sidecar")]
             Self::DiscardOutstanding { route, .. } => {
                 !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
             }
+            #[cfg(feature = "sidecar")]
             Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
+            #[cfg(feature = "sidecar")]
             Self::ClearBackoff(route) => {
                 let has_failed = |entry: &PendingDelivery| {
                     entry.error.is_some() && entry.next_attempt_at.is_some()
@@ -335,6 +344,7 @@ impl RowState {
         }
     }
 
+    #[cfg(feature = "sidecar")]
     fn reopen(&mut self, route: &RouteId, now: Date) {
         let deliveries = self.deliveries.iter().flatten();
         let counts = deliveries

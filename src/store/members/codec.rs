@@ -88,11 +88,10 @@ pub(crate) fn apply(
 ///
 /// Storing it is safe only if no member of any earlier version of the group is still running.
 #[cfg(feature = "sql")]
-pub(crate) fn empty_group(group: &str, previous: Option<&Document>) -> Document {
-    let previous = previous.and_then(|previous| decode(previous).ok());
+pub(crate) fn empty_group(group: &str) -> Document {
     let state = membership::GroupState {
         epoch: Epoch {
-            number: previous.map_or(0, |state| state.epoch.number) + 1,
+            number: 1,
             nonce: format!("{:016x}", rand::random::<u64>()).into(),
         },
         members: Vec::new(),
@@ -212,13 +211,13 @@ mod tests {
 
     #[test]
     fn empty_group_is_stable_after_one_join() {
-        let group = write(&empty_group("g", None), &join("a"), 1);
+        let group = write(&empty_group("g"), &join("a"), 1);
         assert!(decode(&group).unwrap().is_stable());
     }
 
     #[test]
     fn heartbeat_renews_only_its_sender() {
-        let group = write(&empty_group("g", None), &join("a"), 1);
+        let group = write(&empty_group("g"), &join("a"), 1);
         let group = write(&group, &join("b"), 2);
         let group = write(&group, &Request::Heartbeat { id: "a".into() }, 3);
         let members = group.get_array("members").unwrap().iter();

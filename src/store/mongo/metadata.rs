@@ -8,11 +8,12 @@ use async_trait::async_trait;
 use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use mongodb::{
     Collection, IndexModel,
-    options::{CollectionOptions, IndexOptions, ReadConcern, ReturnDocument, WriteConcern},
+    options::{CollectionOptions, IndexOptions, ReadConcern, WriteConcern},
 };
 
 use super::{
-    MongoDatabase, fetch_all, majority_collection, migrate, primary, server::Hello, timed,
+    MongoDatabase, fetch_all, majority_collection, migrate, primary, server::Hello, server_now,
+    timed,
 };
 #[cfg(feature = "sidecar")]
 use crate::store::audit_log::{self, AuditEntry, AuditResult};
@@ -29,6 +30,9 @@ use crate::{
 
 const STATS_COLLECTION: &str = "outbox_stats";
 
+/// `ConversionFailure`, which an insert raises on purpose once its deadline has passed.
+const CONVERSION_FAILURE: i32 = 241;
+
 impl MongoDatabase {
     fn registry_collection(&self) -> Collection<Document> {
         majority_collection(&self.database, registry::COLLECTION)
@@ -41,6 +45,30 @@ impl MongoDatabase {
             .write_concern(WriteConcern::nodes(1));
         self.database
             .collection_with_options(STATS_COLLECTION, options.build())
+    }
+
+    /// Inserts a registry document. Returns `false` if it exists or `deadline` has passed.
+    ///
+    /// Only an upsert can read the server's clock, and its filter cannot prevent the insert. The
+    /// pipeline therefore aborts a late one, by converting the `_id` to a number.
+    async fn insert_record(
+        &self,
+        operation: &'static str,
+        id: &Document,
+        new: &Document,
+        deadline: i64,
+    ) -> Result<bool> {
+        let sinks = self.registry_collection();
+        // Matches nothing, so an existing document causes a duplicate key error.
+        let filter = doc! { "_id": id, "$nor": [{ "_id": { "$exists": true } }] };
+        let abort = doc! { "$toInt": "$_id" };
+        let document = doc! { "$cond": [is_in_time(deadline), { "$literal": new }, abort] };
+        let update = vec![doc! { "$replaceWith": document }];
+        let request = sinks.find_one_and_update(filter, update).upsert(true);
+        match timed(&sinks, operation, request).await {
+            Err(error) if error.is_duplicate() || error.has_code(CONVERSION_FAILURE) => Ok(false),
+            result => result.map(|_| true),
+        }
     }
 
     /// Returns the server's time for a registry query that has no results to carry it.
@@ -105,20 +133,19 @@ impl Metadata for MongoDatabase {
         id: &Document,
         old: Option<&Document>,
         new: Option<&Document>,
+        deadline: i64,
     ) -> Result<bool> {
         let (sinks, mut filter) = (self.registry_collection(), doc! { "_id": id });
         let Some(old) = old else {
-            let update = doc! { "$setOnInsert": new.unwrap_or(&filter) };
-            let request = sinks
-                .find_one_and_update(filter, update)
-                .upsert(new.is_some())
-                .return_document(ReturnDocument::Before);
-            return match timed(&sinks, operation, request).await {
-                Err(error) if error.is_duplicate() => Ok(false),
-                result => result.map(|existing| existing.is_none()),
-            };
+            if let Some(new) = new {
+                return self.insert_record(operation, id, new, deadline).await;
+            }
+            let no_op = doc! { "$setOnInsert": { "_id": id } };
+            let request = sinks.find_one_and_update(filter, no_op);
+            return Ok(timed(&sinks, operation, request).await?.is_none());
         };
-        filter.insert("$expr", doc! { "$eq": ["$$ROOT", { "$literal": old }] });
+        let is_current = doc! { "$eq": ["$$ROOT", { "$literal": old }] };
+        filter.insert("$expr", doc! { "$and": [is_current, is_in_time(deadline)] });
         let matched = if let Some(new) = new {
             let request = sinks.replace_one(filter, new);
             timed(&sinks, operation, request).await?.matched_count
@@ -238,6 +265,11 @@ impl Metadata for MongoDatabase {
         let query = log.find(filter).sort(doc! { "at": -1 }).limit(limit);
         fetch_all(&log, "reading the audit log", query).await
     }
+}
+
+/// Returns an expression that is true until `deadline`, in Unix milliseconds.
+fn is_in_time(deadline: i64) -> Document {
+    doc! { "$lte": [server_now(), deadline] }
 }
 
 /// Matches the registry documents that decide the routes of `collection`.

@@ -1,18 +1,25 @@
 //! Atomic updates of registry documents: read, edit, then compare and swap.
 //!
 //! Edits work on the stored documents rather than on decoded records, so unknown fields survive.
-//! The time that an edit sees precedes its write, by a long time if the process stalls in between.
+//! The time that an edit sees precedes its write by at most [`MAX_EDIT_AGE`].
 
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use bson::{Bson, DateTime, Document, doc};
 
-use super::Registry;
+use super::{Registry, millis};
 use crate::{error::Result, model::route::RouteId};
 
 /// With the backoff, this allows for about half a minute of contention.
 const MAX_RETRIES: usize = 80;
+
+/// How long after its read an edit may be written, by the server's clock. An older one is repeated.
+///
+/// Activation and cleanup are timed from the read, so their delays must have this much to spare:
+/// [`REGISTRY_MAX_AGE`](super::REGISTRY_MAX_AGE) over the longest omit window, and
+/// [`PROPAGATION_DELAY`](super::PROPAGATION_DELAY) over the last update from a stale snapshot.
+pub(super) const MAX_EDIT_AGE: Duration = Duration::from_secs(2);
 
 /// A field that must be an array has another type.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +29,7 @@ pub(super) struct NotAnArray(&'static str);
 pub(super) type EditResult<T = ()> = Result<T, NotAnArray>;
 
 impl Registry {
-    /// Applies `edit` to a document and the server's time, and repeats that after each conflict.
+    /// Applies `edit` to a document and the server's time, until the swap succeeds.
     ///
     /// An unchanged document is swapped too, because the version that was read may not be durable.
     async fn modify<T>(
@@ -43,12 +50,13 @@ impl Registry {
             let mut new = old.clone();
             let output = edit(&mut new, DateTime::from_millis(now));
             let output = output.map_err(|error| self.damaged(operation, id, error))?;
-            let swap = database.swap_record(operation, id, old.as_ref(), new.as_ref());
+            let deadline = now + millis(MAX_EDIT_AGE);
+            let swap = database.swap_record(operation, id, old.as_ref(), new.as_ref(), deadline);
             if swap.await? {
                 return Ok(output);
             }
             let Some(delay) = delays.next() else {
-                let problem = format!("too many concurrent updates of document {id}");
+                let problem = format!("every update of document {id} conflicted or took too long");
                 return Err(self.error(operation, problem));
             };
             tokio::time::sleep(delay).await;

@@ -1,7 +1,9 @@
+use std::sync::OnceLock;
+
 use futures::future::try_join_all;
 use mongodb::Collection;
 
-use super::*;
+use super::{edit::MAX_EDIT_AGE, *};
 use crate::{
     store::mongo::MongoDatabase,
     support::{shared_mongo, unique},
@@ -60,15 +62,22 @@ async fn update_does_not_create_a_document() {
 }
 
 #[tokio::test]
-async fn stalled_registration_is_activated_later() {
-    let ((registry, documents), request) = (open().await, request("created"));
-    let (id, stale) = (request.id.encode(), DateTime::from_millis(0));
-    let stalled = doc! { "_id": &id, "activeAt": stale };
-    documents.insert_one(stalled).await.unwrap();
-    let committed_at = registry.load().await.unwrap().read_at;
-    registry.postpone_if_stalled(&id, stale).await.unwrap();
-    let active_at = registry.load().await.unwrap().active_at(&request.id);
-    assert!(active_at.unwrap().timestamp_millis() >= committed_at + millis(REGISTRY_MAX_AGE));
+async fn stalled_edit_is_repeated_with_a_later_time() {
+    let ((registry, documents), id) = (open().await, request("created").id.encode());
+    for write in ["insert", "replace"] {
+        let stalled_at = OnceLock::new();
+        let upsert = registry.upsert(write, &id, |stored, now| {
+            if stalled_at.set(now).is_ok() {
+                std::thread::sleep(MAX_EDIT_AGE + Duration::from_millis(50));
+            }
+            stored.insert("at", now);
+            Ok(())
+        });
+        upsert.await.unwrap();
+        let stored = documents.find_one(doc! {}).await.unwrap().unwrap();
+        let at = get_datetime(&stored, "at").unwrap();
+        assert!(at > *stalled_at.get().unwrap(), "{write}");
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,328 @@
+//! [`SqlOutbox`], which writes events in the caller's sqlx transaction.
+
+mod inbox;
+
+use std::{marker::PhantomData, sync::Arc};
+
+use sqlx::{Pool, Transaction};
+
+use super::outbox::{
+    Builder, Cancellation, Event, Subscription,
+    backlog::BacklogLimiter,
+    builder::StartedRelay,
+    encode_error,
+    key::ordering_key,
+    prepare_content,
+    subscription::{SubscriptionHub, check_pattern},
+};
+use crate::{
+    error::{Error, Result},
+    model::{
+        row::{EventData, RowId},
+        settings::Settings,
+    },
+    relay::ShutdownReport,
+    routing::{component::Component, label::Encoding},
+    store::{
+        DatabaseRef, StoreOptions,
+        registry::Registry,
+        sql::{self, Driver, Inserted, NewRow, TableName, Writer},
+    },
+};
+
+pub use inbox::SqlInbox;
+
+/// A sqlx driver that can hold an outbox: `Postgres`, `MySql` or `Sqlite`. This trait is sealed.
+pub trait SqlDatabase: Driver {}
+
+impl<DB: Driver> SqlDatabase for DB {}
+
+/// Writes [named events](Event::named) to a SQL table, and relays them to its sinks.
+///
+/// The table is the component's [outbox](Component::outbox), by default `<namespace>_<name>_outbox`.
+/// Except on SQLite, it may be qualified with a schema. The relay opens up to 16 connections of its
+/// own, with the options of the caller's pool.
+///
+/// Cheap to clone. Dropping the last clone drains the relay in the background.
+///
+/// ```no_run
+/// # #[cfg(feature = "postgres")]
+/// # async fn example(pool: sqlx::PgPool) -> Result<(), toa_outbox::BoxError> {
+/// use toa_outbox::{Component, Event, Settings, SqlOutbox};
+///
+/// let orders = Component::new("shop", "orders");
+/// let outbox = SqlOutbox::open(&pool, orders, Settings::from_env()?).await?;
+///
+/// let mut tx = pool.begin().await?;
+/// sqlx::query("INSERT INTO orders (id) VALUES (7)").execute(&mut *tx).await?;
+/// outbox.emit(&mut tx, Event::named("placed", serde_json::json!({ "id": 7 }))).await?;
+/// tx.commit().await?;
+/// outbox.nudge();
+/// # Ok(()) }
+/// ```
+pub struct SqlOutbox<DB> {
+    inner: Arc<Inner>,
+    driver: PhantomData<fn() -> DB>,
+}
+
+struct Inner {
+    component: Component,
+    writer: Writer,
+    limiter: Option<BacklogLimiter>,
+    /// `None` if this process only writes.
+    started: Option<StartedRelay>,
+    subscriptions: SubscriptionHub,
+}
+
+impl<DB> Clone for SqlOutbox<DB> {
+    fn clone(&self) -> Self {
+        Self {
+            inner: self.inner.clone(),
+            driver: PhantomData,
+        }
+    }
+}
+
+impl<DB: SqlDatabase> Builder<Pool<DB>> {
+    /// Creates the tables if needed, and starts the relay. Returns once the sinks are active.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Component`] or [`Error::Setting`] if the configuration is invalid.
+    /// - [`Error::Unsupported`] if a table has a different schema, if it is missing and
+    ///   [`Settings::auto_migrate`] is off, or if the SQLite file has another relay.
+    /// - [`Error::Store`] if the database is unreachable or the user lacks a privilege.
+    pub async fn open(self) -> Result<SqlOutbox<DB>> {
+        self.open_with(true).await
+    }
+
+    async fn open_with(mut self, with_relay: bool) -> Result<SqlOutbox<DB>> {
+        let name = TableName::parse(&self.component.outbox_collection())?;
+        // The registry is in the table's schema, and knows it by its unqualified name.
+        self.component = self.component.outbox(&name.table);
+        let routes = self.routes()?;
+        let tables = sql::SqlDatabase::beside(&self.database, name.schema.as_deref())?;
+        let database: DatabaseRef = Arc::new(tables.clone());
+        let store = database.store(&name.table, StoreOptions::default());
+        if self.settings.auto_migrate {
+            tables
+                .ensure_outbox(&name.table, self.component.ordered)
+                .await?;
+        }
+        if self.needs_inbox {
+            SqlInbox::open(&self.database).await?;
+        }
+        let mut started = None;
+        if with_relay && !routes.list.is_empty() {
+            let relay = self
+                .start_relay(&database, store.clone(), routes, true)
+                .await?;
+            relay.activation.wait().await;
+            started = Some(relay);
+        } else if self.settings.auto_migrate {
+            Registry::new(&database)
+                .declare(&name.table, &self.component.id())
+                .await?;
+        }
+        let inner = Inner {
+            component: self.component,
+            writer: Writer::new(DB::DIALECT, &name),
+            limiter: self
+                .settings
+                .backlog_limit
+                .map(|limit| BacklogLimiter::new(limit, store)),
+            started,
+            subscriptions: SubscriptionHub::default(),
+        };
+        Ok(SqlOutbox {
+            inner: Arc::new(inner),
+            driver: PhantomData,
+        })
+    }
+}
+
+impl<DB: SqlDatabase> SqlOutbox<DB> {
+    /// Opens the outbox of `component`, with a relay that publishes to RabbitMQ.
+    ///
+    /// # Errors
+    ///
+    /// The same as the `open` method of the [`builder`](Self::builder).
+    pub async fn open(pool: &Pool<DB>, component: Component, settings: Settings) -> Result<Self> {
+        Self::builder(pool, component, settings).open().await
+    }
+
+    /// Returns a builder for an outbox with custom sinks or handlers.
+    pub fn builder(pool: &Pool<DB>, component: Component, settings: Settings) -> Builder<Pool<DB>> {
+        Builder::new(pool, component, settings)
+    }
+
+    /// Opens the outbox without a relay, because a sidecar or another process delivers its rows.
+    /// Sends no request if [`Settings::auto_migrate`] is off.
+    ///
+    /// # Errors
+    ///
+    /// See [`open`](Self::open).
+    pub async fn writer(pool: &Pool<DB>, component: Component, settings: Settings) -> Result<Self> {
+        Self::builder(pool, component, settings)
+            .open_with(false)
+            .await
+    }
+
+    /// Writes `event` in `transaction` and returns its id, as [`RowId::Text`].
+    ///
+    /// The payload and the headers are stored as [plain JSON](Encoding::Json), and the key as text.
+    /// With [commit order](crate::SinkOptions::commit_order), update the entity before emitting.
+    ///
+    /// # Errors
+    ///
+    /// The transaction can continue after any of these except [`Error::Store`].
+    ///
+    /// - [`Error::Unsupported`] for an entity change.
+    /// - [`Error::Unencodable`], or [`Error::TooLarge`] above 16 MiB.
+    /// - [`Error::BacklogFull`] at [`Settings::backlog_limit`], or at SQLite's size limit.
+    /// - [`Error::IdTaken`] if a different event has the same [id](Event::id).
+    /// - [`Error::Store`] if the database fails. Its source is a [`sqlx::Error`].
+    pub async fn emit(&self, transaction: &mut Transaction<'_, DB>, event: Event) -> Result<RowId> {
+        let (writer, connection) = (&self.inner.writer, DB::erase(transaction));
+        let (has_id, row) = (event.id.is_some(), self.inner.build_row(event)?);
+        // Look first, so that a repeated event needs neither capacity nor a sequence number.
+        let mut is_same = None;
+        if has_id {
+            is_same = writer.compare(connection, &row, false).await?;
+        }
+        if let (None, Some(limiter)) = (is_same, &self.inner.limiter) {
+            limiter.admit(row.size()).await?;
+        }
+        if is_same.is_none() {
+            is_same = match writer.insert_row(connection, &row).await? {
+                Inserted::New => Some(true),
+                Inserted::Duplicate => writer.compare(connection, &row, true).await?,
+            };
+        }
+        if is_same != Some(true) {
+            return Err(Error::IdTaken {
+                id: row.id,
+                collection: writer.name.clone(),
+            });
+        }
+        Ok(RowId::Text(row.id))
+    }
+
+    /// Deletes the [scheduled](Event::not_before) event with this id, unless it is due.
+    ///
+    /// If the event becomes due before `transaction` ends, the relay waits for the outcome, and
+    /// other scheduled events and ordered sinks may wait too. A cancelled id can be emitted again.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if the database fails.
+    pub async fn cancel(
+        &self,
+        transaction: &mut Transaction<'_, DB>,
+        id: &RowId,
+    ) -> Result<Cancellation> {
+        let (writer, connection, id) = (&self.inner.writer, DB::erase(transaction), id.to_string());
+        Ok(if writer.delete_scheduled(connection, &id).await? {
+            Cancellation::Cancelled
+        } else {
+            Cancellation::MayBeDelivered
+        })
+    }
+
+    /// Makes this instance look for new rows in its lanes now, which saves up to 100 ms after a
+    /// commit. Delivery does not depend on it. Does nothing with [`Settings::defer`].
+    pub fn nudge(&self) {
+        if let Some(started) = self
+            .inner
+            .started
+            .as_ref()
+            .filter(|it| !it.relay.settings.defer)
+        {
+            started.outbox.dispatcher.timer.new_rows.notify_one();
+        }
+    }
+
+    /// Triggers a full poll now instead of at the next interval.
+    pub fn wake(&self) {
+        if let Some(started) = &self.inner.started {
+            started.outbox.dispatcher.timer.wake();
+        }
+    }
+
+    /// Polls once and waits for the outcomes, like [`Outbox::run_once`](crate::Outbox::run_once).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if the rows cannot be read.
+    pub async fn run_once(&self) -> Result<()> {
+        let Some(started) = &self.inner.started else {
+            return Ok(());
+        };
+        started.relay.run_once(&started.outbox).await
+    }
+
+    /// Subscribes to the rows that are inserted from now on, like
+    /// [`Outbox::subscribe`](crate::Outbox::subscribe). Polls every 100 ms, and can miss the rows
+    /// of a long or large transaction that others overtake.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Setting`] if the pattern cannot match or the outbox has no relay, and
+    /// [`Error::Store`] if the table cannot be read.
+    pub async fn subscribe(&self, pattern: &str) -> Result<Subscription> {
+        let no_relay =
+            || Error::setting("pattern", "subscribe", pattern, "this outbox has no relay");
+        let started = self.inner.started.as_ref().ok_or_else(no_relay)?;
+        check_pattern(&self.inner.component, &started.routes, pattern)?;
+        self.inner
+            .subscriptions
+            .subscribe(&started.relay, &started.outbox, pattern)
+            .await
+    }
+
+    /// Stops the relay gracefully, like [`Outbox::shutdown`](crate::Outbox::shutdown).
+    pub async fn shutdown(&self) -> ShutdownReport {
+        match &self.inner.started {
+            Some(started) => started.relay.shutdown().await,
+            None => ShutdownReport::default(),
+        }
+    }
+}
+
+impl Inner {
+    fn build_row(&self, event: Event) -> Result<NewRow> {
+        let component = &self.component;
+        let EventData::Named(named) = prepare_content(component, event.content)? else {
+            let problem = "a SQL outbox holds only named events; use `Event::named`";
+            return Err(Error::unsupported(&self.writer.name, problem));
+        };
+        let to_json = |value: bson::Bson| {
+            let json = Encoding::Json
+                .encode(&value)
+                .and_then(|json| Ok(String::from_utf8(json)?));
+            json.map_err(|error| encode_error(component, "the event", error))
+        };
+        let key = ordering_key(&named.key)
+            .map_err(|reason| encode_error(component, "the key", reason))?;
+        let headers = Some(named.headers).filter(|headers| !headers.is_empty());
+        let row = NewRow {
+            id: event.id.unwrap_or_default().to_string(),
+            name: named.name,
+            key: key.map(|key| key.to_string()),
+            payload: to_json(named.payload)?,
+            headers: headers.map(|headers| to_json(headers.into())).transpose()?,
+            not_before: event.not_before,
+            has_digest: component.integrity,
+        };
+        if row.size() > NewRow::MAX_BYTES {
+            return Err(Error::TooLarge {
+                component: component.id(),
+                size: row.size(),
+                limit: NewRow::MAX_BYTES,
+            });
+        }
+        row.validate()
+            .map_err(|reason| encode_error(component, "the event", reason))?;
+        Ok(row)
+    }
+}

@@ -1,0 +1,174 @@
+//! The contract of the storage interface, tested on the store that `STORE` selects:
+//!
+//! ```sh
+//! STORE=postgres cargo test --lib conformance
+//! ```
+//!
+//! The values are `mongodb` (the default), `postgres`, `mysql`, `mariadb` and `sqlite`. `SEED`
+//! repeats a random sequence. The server must share the test's clock.
+
+mod cursors;
+mod fixture;
+mod inspect;
+mod metadata;
+mod rows;
+mod transitions;
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bson::{Bson, DateTime, Document, RawDocument, doc};
+use futures::{TryStreamExt, future::join_all};
+
+use super::{
+    BATCH_SIZE, InitOptions, RowCursor, Store, StoreOptions,
+    backlog::RowFilter,
+    cursors::{Cursor, FeedOptions, OrderedFeed, Start},
+    inspect::{Filter, RowSummary, StateFilter},
+};
+use crate::{
+    error::Result,
+    model::{
+        backlog_limit::BacklogLimit,
+        clock::millis,
+        lane::LANES,
+        route::RouteId,
+        row::{Date, RowId, now_millis},
+        sink::Order,
+        transition::{
+            Attempt, DeliveryUpdate, REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes,
+            SkipCause, Transition,
+        },
+    },
+    support::eventually,
+};
+use fixture::{Fixture, NewRow, keyed, row, scheduled};
+
+const OUTBOX: &str = "tea_pots_outbox";
+const INIT: InitOptions = InitOptions {
+    retention: None,
+    ordered: true,
+    max_size: None,
+};
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// 2001-09-09T01:46:40Z.
+const PAST: i64 = 1_000_000_000_000;
+const FUTURE: i64 = 10 * PAST;
+
+/// More rows than one page holds.
+const MANY: usize = BATCH_SIZE as usize + 50;
+
+fn route(sink: &str) -> RouteId {
+    RouteId::new(sink, "*")
+}
+
+/// Returns a snapshot that stays fresh however slowly the test runs.
+fn registry(sinks: &[&str]) -> RegisteredRoutes {
+    let routes = sinks.iter().map(|sink| RegisteredRoute {
+        route: route(sink),
+        is_ordered: false,
+        is_remote: false,
+    });
+    RegisteredRoutes {
+        routes: routes.collect(),
+        read_at: FUTURE,
+    }
+}
+
+fn failed(error: &str) -> DeliveryUpdate {
+    DeliveryUpdate::Failed {
+        attempt: Attempt::default(),
+        delay: Duration::ZERO,
+        error: error.into(),
+    }
+}
+
+fn dead(error: &str) -> DeliveryUpdate {
+    DeliveryUpdate::Dead {
+        attempt: Attempt::default(),
+        error: error.into(),
+    }
+}
+
+fn all_lanes() -> Vec<u8> {
+    (0..LANES).collect()
+}
+
+fn sorted(items: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
+    let mut items = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
+    items.sort();
+    items
+}
+
+fn distinct(items: impl IntoIterator<Item = String>) -> Vec<String> {
+    Vec::from_iter(BTreeSet::from_iter(items))
+}
+
+fn to_bson(ids: &[impl AsRef<str>]) -> Vec<Bson> {
+    ids.iter().map(|id| id.as_ref().into()).collect()
+}
+
+fn from_bson(ids: Result<Vec<Bson>>) -> Vec<String> {
+    sorted(ids.unwrap().iter().map(|id| id.as_str().unwrap()))
+}
+
+fn id_of(raw: &RawDocument) -> String {
+    raw.get_str("_id").unwrap().to_owned()
+}
+
+/// Returns a time that lies strictly between everything before and after the call.
+async fn tick() -> DateTime {
+    let time = now_millis() + 2;
+    eventually(TIMEOUT, "the clock advances", async || now_millis() > time).await;
+    DateTime::from_millis(time)
+}
+
+/// Returns the ids of all rows, in the cursor's order.
+async fn drain(cursor: Result<Box<dyn RowCursor>>) -> Vec<String> {
+    let (mut cursor, mut ids) = (cursor.unwrap(), Vec::new());
+    while let Some(batch) = cursor.next_batch().await.unwrap() {
+        ids.extend(batch.documents().map(id_of));
+    }
+    ids
+}
+
+async fn list_due(store: &dyn Store) -> Vec<String> {
+    let mut ids = Vec::new();
+    let mut collect = |id: RowId| {
+        ids.push(id);
+        Ok(())
+    };
+    store.list_due(&mut collect).await.unwrap();
+    sorted(ids)
+}
+
+/// Creates and acquires a cursor that starts with the outstanding rows.
+async fn backlog_cursor(store: &dyn Store, sink: &str) -> Cursor {
+    let cursor = store.cursor(sink);
+    cursor.create(Start::Existing).await.unwrap();
+    cursor.end_snapshot().await.unwrap();
+    cursor.acquire().await.unwrap().unwrap()
+}
+
+fn feed_options(routes: &[RouteId], batch_size: u32) -> FeedOptions<'static> {
+    FeedOptions {
+        batch_size,
+        interval: TIMEOUT,
+        routes: routes.to_vec(),
+        remote_routes: &Vec::new,
+        now: &now_millis,
+    }
+}
+
+/// Returns the ids of the feed's next rows, up to and including `last`.
+async fn read_until(feed: &mut dyn OrderedFeed, last: &str) -> Vec<String> {
+    let mut ids: Vec<String> = Vec::new();
+    let read = async {
+        while ids.last().is_none_or(|id| id != last) {
+            ids.extend(feed.next().await.unwrap().row.as_deref().map(id_of));
+        }
+    };
+    let result = tokio::time::timeout(TIMEOUT, read).await;
+    assert!(result.is_ok(), "{last} did not follow {ids:?}");
+    ids
+}

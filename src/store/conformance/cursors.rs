@@ -1,0 +1,189 @@
+//! The cursors and feeds of ordered sinks.
+
+use super::*;
+use crate::{
+    Component,
+    routing::routes::Routes,
+    store::cursors::{Phase, StoredRow},
+};
+
+fn row_id(id: &str) -> RowId {
+    RowId::Text(id.into())
+}
+
+#[tokio::test]
+async fn new_owner_fences_the_previous_one() {
+    let fixture = Fixture::new().await;
+    let (store, row) = (fixture.store.cursor("a"), &row_id("blocking"));
+    let acquire = async || store.acquire().await.unwrap().unwrap();
+    assert!(store.acquire().await.unwrap().is_none());
+    join_all((0..4).map(async |_| store.create(Start::Now).await.unwrap())).await;
+    assert!(fixture.store.cursor("A").acquire().await.unwrap().is_none());
+
+    let mut first = acquire().await;
+    assert!(first.is_unused() && first.phase == Phase::Stream);
+    let mut delayed = first.clone();
+    assert!(
+        store
+            .record_failure(&mut first, row, 3, "$503")
+            .await
+            .unwrap()
+    );
+    assert!(!store.write(&mut delayed).await.unwrap());
+    store.create(Start::Existing).await.unwrap();
+
+    let mut owners = join_all((0..6).map(|_| acquire())).await;
+    assert_eq!(sorted(owners.iter().map(|it| it.epoch)), sorted(2..8));
+    owners.push(first);
+    for owner in &mut owners {
+        assert_eq!((owner.phase, owner.failures(row)), (Phase::Stream, 3));
+        assert_eq!(
+            store.save(owner, Some(row), None).await.unwrap(),
+            owner.epoch == 7
+        );
+    }
+    assert_eq!(acquire().await.failures(row), 0);
+}
+
+#[tokio::test]
+async fn snapshot_makes_existing_rows_outstanding_once() {
+    let fixture = Fixture::new().await;
+    let (store, ids) = (fixture.store.cursor("c"), fixture.fill(MANY).await);
+    let mut routes = Routes {
+        list: Component::new("tea", "pots").sink_routes(&"c".into(), &["*".into()]),
+        ..Routes::default()
+    };
+    routes
+        .for_sink_mut("c")
+        .for_each(|route| route.order = Order::Audit);
+    fixture.insert(&[scheduled("later", FUTURE)]).await;
+    fixture.complete(&ids[..5], "a", dead("400")).await;
+    fixture.publish(&ids[10..]).await;
+
+    store.create(Start::Existing).await.unwrap();
+    assert_eq!(
+        store.acquire().await.unwrap().unwrap().phase,
+        Phase::Snapshot
+    );
+    let deliver_first = async || {
+        store.snapshot(&routes).await.unwrap();
+        fixture
+            .complete(&ids[..1], "c", DeliveryUpdate::Delivered)
+            .await;
+    };
+    // The slower snapshot must not reopen the delivered row, and neither must a later one.
+    tokio::join!(deliver_first(), store.snapshot(&routes))
+        .1
+        .unwrap();
+    store.snapshot(&routes).await.unwrap();
+
+    assert_eq!(fixture.store.last_published_at().await.unwrap(), None);
+    assert!(fixture.summaries(&["later"]).await[0].outstanding.is_none());
+    let cursor = store.acquire().await.unwrap().unwrap();
+    assert_ne!(cursor.phase, Phase::Snapshot);
+    let mut feed = store.feed(cursor, feed_options(&[route("c")], 300));
+    assert_eq!(read_until(&mut *feed, &ids[MANY - 1]).await, ids[1..]);
+}
+
+#[tokio::test]
+async fn feed_follows_commit_order_while_rows_are_routed() {
+    let fixture = Fixture::new().await;
+    let (store, mut registry) = (fixture.store.cursor("a"), registry(&["a", "b"]));
+    registry.routes[0].is_ordered = true;
+    let cursor = backlog_cursor(&*fixture.store, "a").await;
+    let mut feed = store.feed(cursor, feed_options(&[route("a")], 2));
+    // Neither the ids nor the times are in commit order.
+    let rows = Vec::from_iter((0..20).rev().map(|index| NewRow {
+        created_at: PAST + index,
+        ..row(index.to_string())
+    }));
+    let write = async {
+        let (registry, updates) = (&registry, &[(route("b"), DeliveryUpdate::Delivered)]);
+        for pair in rows.chunks(2) {
+            fixture.insert(pair).await;
+            fixture
+                .apply(&[&pair[0].id], Transition::Complete { registry, updates })
+                .await;
+        }
+    };
+    let (read, ()) = tokio::join!(read_until(&mut *feed, "0"), write);
+    assert_eq!(read, Vec::from_iter(rows.iter().map(|it| &*it.id)));
+}
+
+#[tokio::test]
+async fn feed_reports_the_rows_that_bypass_it() {
+    let fixture = Fixture::new().await;
+    let (store, routes) = (fixture.store.cursor("a"), &[RouteId::new("a", "*:boil*")]);
+    fixture.insert(&[row("remote")]).await;
+    fixture
+        .apply(
+            &["remote"],
+            Transition::AddRoutes {
+                routes,
+                registry: &registry(&[]),
+            },
+        )
+        .await;
+    store.create(Start::Now).await.unwrap();
+    fixture
+        .insert(&[scheduled("due", PAST), scheduled("later", FUTURE)])
+        .await;
+
+    let remote_routes = &|| routes.to_vec();
+    let options = FeedOptions {
+        remote_routes,
+        ..feed_options(&[route("a")], 10)
+    };
+    let mut feed = store.feed(store.acquire().await.unwrap().unwrap(), options);
+    let mut passed = BTreeSet::new();
+    eventually(TIMEOUT, "both rows are reported", async || {
+        let entry = feed.next().await.unwrap();
+        assert!(entry.row.is_none());
+        passed.extend(entry.passed_rows);
+        passed.len() >= 2
+    })
+    .await;
+    assert_eq!(sorted(passed), ["due", "remote"]);
+}
+
+#[tokio::test]
+async fn lookups_see_the_latest_state() {
+    let (fixture, ids) = (Fixture::new().await, ["discarded", "new", "published"]);
+    let store = fixture.store.cursor("a");
+    fixture.insert(&ids.map(row)).await;
+    fixture.publish(&["published"]).await;
+    let discard = Transition::DiscardOutstanding {
+        registry: &registry(&["a", "b"]),
+        route: &route("a"),
+    };
+    fixture.apply(&["discarded"], discard).await;
+
+    let reload = async |id, sink| store.reload(&row_id(id), &[route(sink)]).await.unwrap();
+    assert!(matches!(reload("missing", "a").await, StoredRow::Deleted));
+    assert!(matches!(
+        reload("new", "a").await,
+        StoredRow::Unpublished(_)
+    ));
+    assert!(matches!(
+        reload("published", "a").await,
+        StoredRow::Published
+    ));
+    assert!(matches!(
+        reload("published", "c").await,
+        StoredRow::Unrouted
+    ));
+    let rows = ids.map(row_id);
+    assert_eq!(
+        store.find_discarded(&rows).await.unwrap(),
+        [(row_id("discarded"), vec![route("a")])]
+    );
+    assert_eq!(
+        fixture
+            .store
+            .cursor("b")
+            .find_discarded(&rows)
+            .await
+            .unwrap(),
+        []
+    );
+}

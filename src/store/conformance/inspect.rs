@@ -1,0 +1,255 @@
+//! The queries of the CLI and console.
+
+use clap::Parser;
+
+use super::*;
+use crate::store::inspect::SCAN_WINDOW;
+
+/// Options of `list`, and the rows of [`populate`] that they select.
+const QUERIES: &str = "
+                                                   | altered half new retry
+    --sink a                                       | altered new retry
+    --sink b                                       | altered half new
+    --sink c                                       |
+    --label poured                                 | new
+    --label poured --label boiled                  | altered half new retry
+    --label *                                      | altered half new retry
+    --reason 503                                   | retry
+    --lane 1                                       | new
+    --state scheduled                              | later
+    --state scheduled --sink a --key k             | later
+    --state scheduled --label poured               |
+    --state retrying                               | retry
+    --state retrying --sink b                      |
+    --state retrying --sink a --label boiled       | retry
+    --state retrying --reason 400                  |
+    --state dead                                   | dead half
+    --state dead --sink a                          | dead half
+    --state dead --sink b                          | dead
+    --state dead --reason 410                      | dead
+    --state dead --sink a --reason 410             |
+    --state dead --label poured                    | dead
+    --state dead --since MIDDLE                    | dead
+    --state dead --until MIDDLE                    | half
+    --state delivered                              | done old skip
+    --state delivered --sink a                     | done old
+    --state delivered --sink b                     | done retry skip
+    --state delivered --label poured               | done
+    --state delivered --reason 503                 |
+    --state delivered --since MIDDLE               | skip
+    --state delivered --until MIDDLE               | done old
+    --state skipped                                | old skip
+    --state skipped --sink a                       | skip
+    --state skipped --sink b                       | old
+    --state skipped --reason unroutable            | skip
+    --state unreadable                             | altered
+    --state all                                    | altered dead done half later new old retry skip
+    --state all --sink b                           | altered dead done half later new old retry skip
+    --state all --sink c                           |
+    --state all --label poured                     | dead done new
+    --state all --reason 400                       | dead half
+    --state all --reason unroutable                | skip
+    --state all --key k                            | later
+    --state all --key K                            |
+    --state all --lane 1                           | dead done new
+    --state all --since MIDDLE                     | later skip
+    --since 2001-09-09T01:46:41Z                   | new
+    --until 2001-09-09T01:46:41Z                   | altered half retry
+    done later missing NEW                         | done later
+    done half --state dead                         | half
+    done retry --state delivered                   | done
+    done retry --state delivered --sink b          | done retry
+    altered new --state unreadable                 | altered";
+
+#[derive(Parser)]
+struct List {
+    #[command(flatten)]
+    filter: Filter,
+}
+
+/// Creates a row in every state. Only `dead` and `skip` change after the returned time.
+async fn populate() -> (Fixture, Date) {
+    let fixture = Fixture::new().await;
+    let poured = |id| NewRow {
+        name: "poured",
+        lane: 1,
+        created_at: PAST + 1000,
+        ..row(id)
+    };
+    fixture.insert(&["new", "dead", "done"].map(poured)).await;
+    fixture
+        .insert(&["half", "old", "retry", "skip"].map(row))
+        .await;
+    let altered = NewRow {
+        digest: Some("00"),
+        ..row("altered")
+    };
+    let later = NewRow {
+        key: Some("k".into()),
+        ..scheduled("later", FUTURE)
+    };
+    fixture.insert(&[altered, later]).await;
+
+    fixture.publish(&["done"]).await;
+    fixture
+        .apply(
+            &["old"],
+            Transition::Publish {
+                registry: &registry(&["a"]),
+            },
+        )
+        .await;
+    fixture
+        .complete(&["retry", "skip"], "b", DeliveryUpdate::Delivered)
+        .await;
+    fixture.complete(&["retry"], "a", failed("503")).await;
+    fixture.complete(&["half"], "a", dead("400")).await;
+    let middle = tick().await.into();
+    fixture.complete(&["dead"], "a", dead("400")).await;
+    fixture.complete(&["dead"], "b", dead("410")).await;
+    fixture
+        .complete(
+            &["skip"],
+            "a",
+            DeliveryUpdate::Unroutable {
+                attempt: Attempt::default(),
+            },
+        )
+        .await;
+    (fixture, middle)
+}
+
+#[tokio::test]
+async fn query_selects_by_state_and_filter() {
+    let (fixture, middle) = populate().await;
+    for line in QUERIES
+        .replace("MIDDLE", &middle.to_string())
+        .lines()
+        .skip(1)
+    {
+        let (options, expected) = line.split_once('|').unwrap();
+        let arguments = ["list"].into_iter().chain(options.split_whitespace());
+        let mut filter = List::try_parse_from(arguments).unwrap().filter;
+        for is_console in [false, true] {
+            (filter.newest, filter.is_bounded) = (is_console, is_console);
+            assert_eq!(
+                fixture.query(&filter).await.join(" "),
+                expected.trim(),
+                "{options}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn reports_summarize_the_rows() {
+    let (fixture, middle) = populate().await;
+    let store = &fixture.store;
+    let backlog = store.lane_backlog(None).await.unwrap();
+    assert_eq!(
+        (
+            backlog.unpublished,
+            backlog.due,
+            backlog.scheduled,
+            backlog.published
+        ),
+        (4, 4, 1, Some(4))
+    );
+    assert!(!backlog.is_truncated && backlog.oldest >= Some(middle.0 - PAST));
+    assert_eq!(Vec::from_iter(backlog.by_lane), [(0, 3), (1, 1)]);
+    let capped = store.lane_backlog(Some(1)).await.unwrap();
+    assert!(capped.is_truncated && capped.scheduled_truncated && capped.published.is_none());
+
+    let oldest = store
+        .backlog_stats(RowFilter::New, 1)
+        .await
+        .unwrap()
+        .oldest
+        .unwrap();
+    assert_eq!((&*oldest.row, oldest.since), ("altered", Date(PAST)));
+    let retrying = store
+        .backlog_stats(RowFilter::OutstandingFor("a"), 1)
+        .await
+        .unwrap();
+    assert_eq!(
+        (retrying.error.as_deref(), retrying.failed_truncated),
+        (Some("503"), true)
+    );
+    assert_eq!(
+        from_bson(store.first_by_lane(RowFilter::New).await),
+        ["altered", "new"]
+    );
+    assert_eq!(
+        from_bson(store.first_by_lane(RowFilter::OutstandingFor("b")).await),
+        ["half"]
+    );
+    assert_eq!(store.find_postdated().await.unwrap(), None);
+
+    let failures = store.failure_stats(100).await.unwrap();
+    let groups = failures
+        .iter()
+        .map(|it| (&*it.sink, &*it.error, it.is_dead, it.deliveries));
+    assert_eq!(
+        Vec::from_iter(groups),
+        [
+            ("a", "400", true, 2),
+            ("b", "410", true, 1),
+            ("a", "503", false, 1)
+        ]
+    );
+    assert_eq!(sorted(&failures[0].labels), ["boiled", "poured"]);
+    assert!((failures[0].since.unwrap()..=failures[0].last.unwrap()).contains(&middle));
+
+    for (require_digest, malformed) in [(false, 0), (true, 4)] {
+        let options = StoreOptions {
+            require_digest,
+            ..StoreOptions::default()
+        };
+        let report = fixture
+            .database
+            .store(OUTBOX, options)
+            .scan_unreadable(true)
+            .await
+            .unwrap();
+        assert_eq!(
+            (
+                report.altered.rows,
+                report.malformed.rows,
+                report.is_complete
+            ),
+            (1, malformed, true)
+        );
+    }
+
+    assert_eq!(
+        store.unknown_routes(&[route("a")]).await.unwrap(),
+        [(route("b"), 1)]
+    );
+    let routes = &Vec::from_iter((0..25).map(|index| route(&format!("sink{index}"))));
+    fixture
+        .apply(
+            &["done"],
+            Transition::AddRoutes {
+                routes,
+                registry: &registry(&[]),
+            },
+        )
+        .await;
+    assert_eq!(store.unknown_routes(&[]).await.unwrap().len(), 20);
+}
+
+#[tokio::test]
+async fn bounded_query_reports_unexamined_rows() {
+    let fixture = Fixture::new().await;
+    let exceeds = async |is_bounded| {
+        let filter = Filter {
+            is_bounded,
+            ..Filter::default()
+        };
+        fixture.store.exceeds_window(&filter, &[]).await.unwrap()
+    };
+    fixture.fill(SCAN_WINDOW).await;
+    assert!(!exceeds(true).await);
+    fixture.insert(&["x", "y"].map(row)).await;
+    assert!(exceeds(true).await && !exceeds(false).await);
+}

@@ -1,0 +1,277 @@
+//! The registry, membership groups, statistics and the audit log.
+
+use bson::oid::ObjectId;
+
+use super::*;
+use crate::{
+    membership::{Epoch, GroupState, Member, Request, Response, Routes},
+    model::stats::{Counts, minute_of},
+    store::{
+        audit_log::{AuditEntry, AuditLog, AuditResult},
+        members::codec,
+        stats::SinkMinute,
+    },
+};
+
+const OPERATION: &str = "testing";
+
+#[tokio::test]
+async fn swap_checks_the_whole_record_and_the_deadline() {
+    let database = Fixture::new().await.database;
+    let names = [
+        "e",
+        "E",
+        "e ",
+        "é",
+        "'\\\"$0$",
+        &"x".repeat(600),
+        &"x".repeat(601),
+    ];
+    for name in names {
+        let id = &doc! { "sink": name };
+        let get = async || database.get_record(OPERATION, id).await.unwrap().0;
+        let record = |kind: &str| doc! { "_id": id, "kind": kind, "z": [1, 1_i64, 0.1, null], "at": Date(PAST) };
+        let (lower, upper) = (Some(&record("$a")), Some(&record("$A")));
+        let mut current = None;
+        for (old, new) in [
+            (None, None),
+            (lower, upper),
+            (None, lower),
+            (None, upper),
+            (None, None),
+            (upper, upper),
+            (upper, None),
+            (lower, lower),
+            (lower, upper),
+            (upper, None),
+            (None, lower),
+        ] {
+            if old != new {
+                let late = database.swap_record(OPERATION, id, old, new, PAST);
+                assert!(!late.await.unwrap(), "{old:?} to {new:?}");
+            }
+            let is_swapped = database
+                .swap_record(OPERATION, id, old, new, FUTURE)
+                .await
+                .unwrap();
+            assert_eq!(is_swapped, old == current, "{old:?} to {new:?}");
+            if is_swapped {
+                current = new;
+            }
+            assert_eq!(get().await.as_ref(), current);
+        }
+    }
+    for _ in 0..2 {
+        database
+            .delete_record(OPERATION, &doc! { "sink": "e" })
+            .await
+            .unwrap();
+    }
+    let started = now_millis();
+    let (records, read_at) = database.read_registry(OPERATION, None).await.unwrap();
+    let (_, missed_at) = database
+        .get_record(OPERATION, &doc! { "sink": "e" })
+        .await
+        .unwrap();
+    assert!(
+        [read_at, missed_at]
+            .iter()
+            .all(|it| (started - 1000..now_millis() + 1000).contains(it))
+    );
+    let stored = records.iter().map(|it| it["_id"]["sink"].as_str().unwrap());
+    assert_eq!(sorted(stored), sorted(&names[1..]));
+}
+
+#[tokio::test]
+async fn contended_swap_has_one_winner() {
+    let (database, id) = (Fixture::new().await.database, &doc! { "sink": "a" });
+    let mut current = None;
+    // Creates, replaces and deletes the record in turn.
+    for round in 0..15 {
+        let tasks = (0..6).map(async |task| {
+            let new = (round % 3 < 2).then(|| doc! { "_id": id, "round": round, "task": task });
+            let swap = database.swap_record(OPERATION, id, current.as_ref(), new.as_ref(), FUTURE);
+            swap.await.unwrap().then_some(new)
+        });
+        let winners = Vec::from_iter(join_all(tasks).await.into_iter().flatten());
+        current = database.get_record(OPERATION, id).await.unwrap().0;
+        assert_eq!(winners, [current.clone()]);
+    }
+}
+
+fn member(id: &str) -> Member {
+    Member {
+        id: id.into(),
+        heartbeat: 0,
+        acked_epoch: None,
+        routes: Routes::default(),
+        lease: Duration::from_secs(3),
+    }
+}
+
+#[tokio::test]
+async fn membership_requests_are_atomic() {
+    let (database, ids) = (
+        Fixture::new().await.database,
+        ["a", "b", "c", "d", "e", "f"],
+    );
+    let execute = async |request: Request| {
+        database
+            .execute_request("g", &request, TIMEOUT)
+            .await
+            .unwrap()
+    };
+    let race = async |requests: [Request; 6]| {
+        let responses = join_all(requests.map(&execute)).await;
+        responses
+            .iter()
+            .filter(|it| matches!(it, Response::Written(_)))
+            .count()
+    };
+    let join = |id: &str| Request::Join {
+        member: member(id),
+        nonce: id.into(),
+    };
+    let create = |id: &str| {
+        Request::Create(GroupState {
+            epoch: Epoch {
+                number: 1,
+                nonce: id.into(),
+            },
+            members: vec![member(id)],
+        })
+    };
+    assert_eq!(execute(join("a")).await, Response::Unmatched);
+    assert_eq!(race(ids.map(create)).await, 1);
+    assert_eq!(race(ids.map(join)).await, 5);
+    for _ in 0..3 {
+        assert_eq!(
+            race(ids.map(|id| Request::Heartbeat { id: id.into() })).await,
+            6
+        );
+    }
+    let Response::Found(mut group) = execute(Request::Read).await else {
+        panic!("the group is missing");
+    };
+    assert_eq!((group.epoch.number, group.members.len()), (6, 6));
+    assert!(group.members.iter().all(|it| it.heartbeat == 3));
+
+    let evict = |id: &str, heartbeat, epoch: &Epoch| Request::Evict {
+        id: id.into(),
+        heartbeat,
+        epoch: epoch.clone(),
+        nonce: "evicted".into(),
+    };
+    let renewed = group.epoch.successor("renewed".into());
+    for request in [
+        Request::Ack {
+            id: "a".into(),
+            epoch: group.epoch.clone(),
+        },
+        Request::Renew {
+            id: "b".into(),
+            epoch: group.epoch.clone(),
+            routes: Routes::new(["$route".into()].into()),
+            nonce: "renewed".into(),
+        },
+        Request::Ack {
+            id: "c".into(),
+            epoch: group.epoch.clone(),
+        },
+        evict("c", 2, &renewed),
+        evict("c", 3, &renewed),
+        Request::Heartbeat { id: "c".into() },
+        Request::Leave {
+            id: "d".into(),
+            nonce: "left".into(),
+        },
+    ] {
+        let expected = group
+            .apply(&request)
+            .map_or(Response::Unmatched, |()| Response::Written(group.clone()));
+        assert_eq!(execute(request).await, expected);
+    }
+    let (groups, _) = database.read_groups().await.unwrap();
+    assert_eq!(
+        Vec::from_iter(groups.iter().map(codec::decode)),
+        [Ok(group.clone())]
+    );
+    let polled = database.poll_group("g", TIMEOUT).await.unwrap().unwrap();
+    assert_eq!(polled["epoch"], groups[0]["epoch"]);
+    assert_eq!(database.poll_group("G", TIMEOUT).await.unwrap(), None);
+    assert_eq!(race(ids.map(|id| evict(id, 3, &group.epoch))).await, 1);
+}
+
+#[tokio::test]
+async fn repeated_or_delayed_statistics_change_nothing() {
+    let (database, minute) = (Fixture::new().await.database, minute_of(now_millis()));
+    let (first, second) = (ObjectId::new(), ObjectId::new());
+    database.prepare_stats().await.unwrap();
+    for (instance, count) in [(first, 1), (first, 5), (first, 5), (first, 2), (second, 10)] {
+        let counts = Counts {
+            delivered: count,
+            failed: 2 * count,
+            lag_millis: count,
+        };
+        database
+            .write_stats(
+                instance,
+                &SinkMinute {
+                    sink: "a".into(),
+                    minute,
+                    counts,
+                },
+            )
+            .await
+            .unwrap();
+    }
+    let mut total = Counts::default();
+    for entry in database.read_stats(minute).await.unwrap() {
+        assert_eq!((&*entry.sink, entry.minute), ("a", minute));
+        total.merge(entry.counts);
+    }
+    assert_eq!(
+        (total.delivered, total.failed, total.lag_millis),
+        (15, 30, 10)
+    );
+}
+
+#[tokio::test]
+async fn audit_log_lists_the_latest_entries() {
+    let database = Fixture::new().await.database;
+    let log = AuditLog::new(&database);
+    for id in ["b", "c", "a"] {
+        let entry = AuditEntry {
+            id: id.into(),
+            actor: "operator".into(),
+            action: "replay".into(),
+            subject: "all".into(),
+            at: tick().await,
+            result: None,
+        };
+        log.begin(&entry).await.unwrap();
+    }
+    let result = AuditResult {
+        at: DateTime::now(),
+        affected: 7,
+        outcome: "replayed".into(),
+        has_failed: false,
+    };
+    for id in ["b", "missing"] {
+        log.end(id, &result).await.unwrap();
+    }
+    let latest = database.read_audit_log(None, 2).await.unwrap();
+    assert_eq!(
+        Vec::from_iter(latest.iter().map(|it| it.get_str("_id").unwrap())),
+        ["a", "c"]
+    );
+    assert_eq!(
+        log.list(Some("b")).await.unwrap()[0]
+            .result
+            .as_ref()
+            .unwrap()
+            .affected,
+        7
+    );
+    assert!(log.list(Some("missing")).await.unwrap().is_empty());
+}

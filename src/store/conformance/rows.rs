@@ -1,0 +1,417 @@
+//! Polls, insert feeds, retention and the schema.
+
+use super::*;
+use crate::{
+    model::{retention::Retention, settings::Settings},
+    store::{
+        RelayRole, RemainingRoutes,
+        check::{DriftKind, Level, Usage},
+        discover::Contents,
+        feed::{Collections, Insert, InsertFeed},
+    },
+};
+
+async fn next_insert(feed: &mut dyn InsertFeed) -> Insert {
+    eventually(TIMEOUT, "the feed has a row", async || {
+        feed.next().await.unwrap()
+    })
+    .await
+}
+
+#[tokio::test]
+async fn schema_is_created_concurrently_and_discovered() {
+    let fixture = Fixture::empty().await;
+    let (database, store, settings) = (&fixture.database, &fixture.store, Settings::default());
+    let drift = async |retention| {
+        Vec::from_iter(
+            store
+                .drift(retention)
+                .await
+                .unwrap()
+                .iter()
+                .map(|it| it.kind),
+        )
+    };
+    assert_eq!(
+        store.name(),
+        format!("{}.{}", database.name(), store.collection())
+    );
+    assert!(!store.has_rows().await.unwrap());
+    assert!(database.outbox_names().await.unwrap().is_empty());
+    assert_eq!(drift(None).await, [DriftKind::Missing]);
+    store.check_access(RelayRole::Declaring).await.unwrap();
+
+    let _guard = database
+        .prepare_relay(&settings, RelayRole::Declaring)
+        .await
+        .unwrap();
+    join_all((0..4).map(async |_| {
+        store.ensure_keys(&settings).await.unwrap();
+        store.ensure_schema(&settings).await.unwrap();
+    }))
+    .await;
+    assert!(!store.has_rows().await.unwrap());
+    assert!(matches!(
+        database.sample_contents(OUTBOX).await,
+        Ok(Contents::Empty)
+    ));
+    fixture.insert(&[row("kept")]).await;
+
+    let hour = Some(Retention::For(Duration::from_secs(3600)));
+    for retention in [hour, None] {
+        store.init(InitOptions { retention, ..INIT }).await.unwrap();
+        assert_eq!(drift(hour).await, []);
+    }
+    assert_eq!(
+        drift(Some(Retention::Forever)).await,
+        [DriftKind::Retention]
+    );
+    assert!(store.has_rows().await.unwrap());
+    assert!(matches!(
+        database.sample_contents(OUTBOX).await,
+        Ok(Contents::Rows)
+    ));
+    assert_eq!(database.outbox_names().await.unwrap(), [OUTBOX]);
+    assert_eq!(
+        database.list_outboxes().await.unwrap(),
+        [(OUTBOX.to_owned(), true)]
+    );
+
+    database.probe().await.unwrap();
+    database.ping().await.unwrap();
+    let (findings, skew) = database.check_server().await.unwrap();
+    assert!(
+        findings.iter().all(|it| it.level == Level::Ok),
+        "{findings:?}"
+    );
+    assert!(!skew.is_large() && !database.is_sharded());
+    let usage = Usage {
+        outboxes: vec![(OUTBOX, true)],
+        is_watched: true,
+    };
+    assert!(database.check_privileges(&usage).await.is_empty());
+}
+
+#[tokio::test]
+async fn similar_ids_and_keys_stay_distinct() {
+    let (fixture, longest) = (Fixture::new().await, "€".repeat(85));
+    let store = &fixture.store;
+    let names = sorted([
+        "e", "E", "e ", "e\t", "é", "e\u{301}", "ß", "ss", "🫖", "🍵", "1", "01", "'?$0$%",
+        &longest,
+    ]);
+    let rows = names.iter().map(|name| NewRow {
+        payload: "thé 🫖".into(),
+        ..keyed(name, name)
+    });
+    fixture.insert(&Vec::from_iter(rows)).await;
+    assert_eq!(
+        store
+            .apply(
+                &[1.into()],
+                &Transition::Publish {
+                    registry: &registry(&[])
+                }
+            )
+            .await
+            .unwrap(),
+        0
+    );
+    for name in names.iter().map(String::as_str) {
+        let found = store
+            .find_by_ids(&to_bson(&[name, name, "missing"]))
+            .await
+            .unwrap();
+        assert_eq!(sorted(found.iter().map(|raw| id_of(raw))), [name]);
+        let (row, _) = store.decode(&found[0]).unwrap();
+        assert_eq!(row.event.payload().as_str(), Some("thé 🫖"));
+        assert_eq!(
+            row.sequence.map(|it| (it.key, it.number)),
+            Some((name.into(), 1))
+        );
+        let next =
+            async || drain(store.find_sequenced("a", &["*"], &[name.into()], 10).await).await;
+        assert_eq!(next().await, [name]);
+        fixture.complete(&[name], "a", DeliveryUpdate::Parked).await;
+        assert_eq!(next().await, [name]);
+    }
+    let keys = store.scan_keys("a", &["*"], "").await.unwrap();
+    assert_eq!(Vec::from_iter(keys.iter().map(|(it, _)| &*it.key)), names);
+}
+
+#[tokio::test]
+async fn scans_page_through_equal_times() {
+    let fixture = Fixture::new().await;
+    let (store, ids) = (&fixture.store, fixture.fill(MANY).await);
+    assert_eq!(fixture.due().await, ids);
+    assert_eq!(list_due(&**store).await, ids);
+    assert!(
+        store
+            .find_outstanding(&route("a"), true, &|_| true)
+            .await
+            .unwrap()
+            .1
+    );
+
+    fixture.complete(&ids, "a", dead("400")).await;
+    let rows = store
+        .find_due_for_sink("b", &["*"], Order::None, PAST, &[0], 300)
+        .await;
+    assert_eq!(sorted(drain(rows).await), ids);
+    let filter = Filter {
+        state: Some(StateFilter::Dead),
+        newest: true,
+        ..Filter::default()
+    };
+    assert_eq!(fixture.query(&filter).await, ids);
+    assert_eq!(store.count_dead("a", 7).await.unwrap(), 7);
+    assert_eq!(store.backlog_size(BacklogLimit::Rows(7)).await.unwrap(), 7);
+
+    let (route, mut cancelled) = (&route("b"), 0);
+    while cancelled < MANY as u64 {
+        let batch = from_bson(store.outstanding_ids(route).await);
+        assert!((1..MANY).contains(&batch.len()));
+        let matched = fixture
+            .apply(
+                &batch,
+                Transition::Cancel {
+                    route,
+                    read_at: FUTURE,
+                },
+            )
+            .await;
+        assert_eq!(matched, batch.len() as u64);
+        cancelled += matched;
+    }
+}
+
+#[tokio::test]
+async fn key_scan_continues_after_a_long_key() {
+    let fixture = Fixture::new().await;
+    let key = |index: usize| format!("{:03}", index.saturating_sub(120));
+    let rows = Vec::from_iter((0..250).map(|index| keyed(&index.to_string(), &key(index))));
+    fixture.insert(&rows).await;
+    fixture
+        .complete(
+            &sorted(rows.iter().map(|it| &it.id)),
+            "a",
+            DeliveryUpdate::Parked,
+        )
+        .await;
+    let mut keys: Vec<String> = Vec::new();
+    loop {
+        let after = keys.last().map_or("", String::as_str);
+        let page = fixture.store.scan_keys("a", &["*"], after).await.unwrap();
+        if page.is_empty() {
+            break;
+        }
+        assert!(
+            page.iter()
+                .all(|(it, _)| it.number == 1 && *it.key > *after)
+        );
+        keys.extend(page.iter().map(|(it, _)| it.key.to_string()));
+    }
+    assert_eq!(keys, distinct((0..250).map(key)));
+}
+
+#[tokio::test]
+async fn sequenced_rows_have_no_gap_while_they_are_routed() {
+    let fixture = Fixture::new().await;
+    let ids = sorted(10..40);
+    fixture
+        .insert(&Vec::from_iter(ids.iter().map(|id| keyed(id, "k"))))
+        .await;
+    let route_all = async {
+        for id in ids.chunks(1) {
+            fixture.complete(id, "b", DeliveryUpdate::Delivered).await;
+        }
+    };
+    let read = async {
+        loop {
+            let rows = fixture
+                .store
+                .find_sequenced("a", &["*"], &["k".into()], 100)
+                .await;
+            assert_eq!(drain(rows).await, ids);
+        }
+    };
+    tokio::select! {
+        () = route_all => {}
+        _ = read => {}
+    }
+}
+
+#[tokio::test]
+async fn batches_are_bounded_in_bytes() {
+    const MIB: usize = 1 << 20;
+    let (fixture, ids) = (Fixture::new().await, sorted(0..17));
+    for id in &ids {
+        fixture
+            .insert(&[NewRow {
+                payload: "x".repeat(MIB),
+                ..row(id)
+            }])
+            .await;
+    }
+    let (mut cursor, mut read) = (
+        fixture.store.find_due(&[0], None, 100).await.unwrap(),
+        Vec::new(),
+    );
+    while let Some(batch) = cursor.next_batch().await.unwrap() {
+        assert!((batch.documents().count() * MIB..=16 * MIB).contains(&batch.size()));
+        read.extend(batch.documents().map(id_of));
+    }
+    assert_eq!(sorted(read), ids);
+    let total = fixture
+        .store
+        .backlog_size(BacklogLimit::Bytes(1 << 30))
+        .await
+        .unwrap();
+    let capped = fixture.store.count_bytes(RowFilter::New, 3).await.unwrap();
+    assert_eq!([total, capped].map(|bytes| bytes as usize / MIB), [17, 3]);
+}
+
+#[tokio::test]
+async fn poll_reads_lazily_and_ends_while_rows_arrive() {
+    let fixture = Fixture::new().await;
+    let ids = fixture.fill(20).await;
+    let mut cursor = fixture.store.find_due(&[0], None, 2).await.unwrap();
+    assert_eq!(
+        cursor
+            .next_batch()
+            .await
+            .unwrap()
+            .unwrap()
+            .documents()
+            .count(),
+        2
+    );
+    fixture.publish(&ids).await;
+    let created_at = now_millis() + 2;
+    fixture
+        .insert(&[NewRow {
+            created_at,
+            ..row("later")
+        }])
+        .await;
+    eventually(TIMEOUT, "the row is due", async || {
+        fixture.due().await == ["later"]
+    })
+    .await;
+    let rest = drain(Ok(cursor)).await;
+    assert!(
+        rest.len() <= 2 && rest.iter().all(|id| ids.contains(id)),
+        "{rest:?}"
+    );
+}
+
+#[tokio::test]
+async fn late_commit_is_invisible_and_then_found() {
+    let fixture = Fixture::new().await;
+    let (store, cursor) = (&fixture.store, fixture.store.cursor("a"));
+    let position = backlog_cursor(&**store, "a").await;
+    let mut ordered = cursor.feed(position, feed_options(&[route("a")], 10));
+    let mut inserts = store.watch().await.unwrap();
+    let recent = async || drain(store.find_recent(&[0], 10).await).await;
+    let mut receive = async |id: &str| {
+        assert_eq!(recent().await, [id]);
+        assert_eq!(fixture.due().await, [id]);
+        assert_eq!(read_until(&mut *ordered, id).await, [id]);
+        assert_eq!(id_of(&next_insert(&mut *inserts).await.row), id);
+        // An open transaction must not block the completion of other rows.
+        fixture
+            .complete(&[id], "a", DeliveryUpdate::Delivered)
+            .await;
+    };
+
+    let transaction = fixture.stage(&[row("late")]).await;
+    assert!(recent().await.is_empty() && fixture.summaries(&["late"]).await.is_empty());
+    if fixture.has_concurrent_writers() {
+        fixture
+            .insert(&[NewRow {
+                created_at: PAST + 1,
+                ..row("overtaking")
+            }])
+            .await;
+        receive("overtaking").await;
+    }
+    transaction.commit().await;
+    receive("late").await;
+
+    drop(fixture.stage(&[row("aborted")]).await);
+    fixture.insert(&[row("last")]).await;
+    receive("last").await;
+    fixture
+        .insert(&[
+            scheduled("early", FUTURE),
+            NewRow {
+                lane: 1,
+                ..row("foreign")
+            },
+        ])
+        .await;
+    assert!(recent().await.is_empty());
+}
+
+#[tokio::test]
+async fn feeds_return_rows_as_they_were_inserted() {
+    let fixture = Fixture::new().await;
+    let (database, store) = (&fixture.database, &fixture.store);
+    fixture.insert(&[row("before")]).await;
+    let start = store.position().await.unwrap();
+    let mut feeds = [
+        store.watch().await.unwrap(),
+        database
+            .tail(&Collections::Only(vec![OUTBOX.into()]), true)
+            .await
+            .unwrap(),
+        database.tail(&Collections::All, true).await.unwrap(),
+    ];
+    fixture.insert(&[row("after")]).await;
+    let end = store.position().await.unwrap();
+    fixture.complete(&["after"], "a", dead("400")).await;
+    for feed in &mut feeds {
+        let insert = next_insert(&mut **feed).await;
+        assert_eq!([insert.collection, id_of(&insert.row)], [OUTBOX, "after"]);
+        assert!(start < insert.position && insert.position <= end);
+        assert_eq!(store.decode(&insert.row).unwrap().1, RemainingRoutes::All);
+    }
+}
+
+#[tokio::test]
+async fn retention_deletes_only_finished_rows() {
+    let fixture = Fixture::new().await;
+    let (store, kept) = (&fixture.store, ["dead", "new", "partial", "reopened"]);
+    fixture.insert(&kept.map(row)).await;
+    fixture
+        .complete(&["dead", "partial"], "a", DeliveryUpdate::Delivered)
+        .await;
+    fixture.complete(&["dead"], "b", dead("400")).await;
+    fixture.publish(&["reopened"]).await;
+    fixture
+        .apply(&["reopened"], Transition::Reopen(&route("a")))
+        .await;
+    let finished = fixture.fill(MANY).await;
+    assert_eq!(fixture.publish(&finished).await, MANY as u64);
+
+    for retention in [None, Some(Retention::Forever)] {
+        store.init(InitOptions { retention, ..INIT }).await.unwrap();
+        assert!(!store.delete_expired().await.unwrap());
+        assert_eq!(fixture.summaries(&finished[..5]).await.len(), 5);
+    }
+    let retention = Some(Retention::For(Duration::from_secs(1)));
+    store
+        .ensure_schema(&Settings {
+            retention,
+            ..Settings::default()
+        })
+        .await
+        .unwrap();
+    eventually(TIMEOUT, "the finished rows are deleted", async || {
+        while store.delete_expired().await.unwrap() {}
+        store.last_published_at().await.unwrap().is_none()
+    })
+    .await;
+    assert!(fixture.summaries(&finished).await.is_empty());
+    assert_eq!(fixture.summaries(&kept).await.len(), kept.len());
+}

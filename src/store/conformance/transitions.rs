@@ -1,0 +1,617 @@
+//! Compares transitions with their definition, and every index with the resulting states.
+
+use std::{collections::HashSet, future::poll_fn, task::Poll};
+
+use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+
+use super::*;
+use crate::{
+    model::{
+        row::{EventKind, Row},
+        transition::{DeadDelivery, PendingDelivery, reference::RowState},
+    },
+    store::{RemainingRoutes, state},
+    support::seeds,
+};
+
+const SEEDS: u64 = 3;
+const STEPS: usize = 40;
+const ROWS: usize = 14;
+const VARIANTS: usize = 15;
+
+/// Allows for the resolution of the server's clock, in milliseconds.
+const CLOCK_MARGIN: i64 = 20;
+
+const SINKS: [&str; 2] = ["a", "A"];
+/// The last one is for entity changes, which no row has.
+const LABELS: [&str; 3] = ["*", "*:$0$'é?", "created"];
+const KEYS: [&str; 3] = ["k", "K", "k "];
+
+/// The last row. It stays new, so that an ordered feed has an end.
+const SENTINEL: &str = "sentinel";
+
+fn pick<T: Clone>(rng: &mut StdRng, values: &[T]) -> T {
+    values.choose(rng).unwrap().clone()
+}
+
+fn subset<T>(rng: &mut StdRng, probability: f64, values: impl IntoIterator<Item = T>) -> Vec<T> {
+    values
+        .into_iter()
+        .filter(|_| rng.random_bool(probability))
+        .collect()
+}
+
+fn routes_of(sink: &str) -> [RouteId; 3] {
+    LABELS.map(|label| RouteId::new(sink, label))
+}
+
+fn random_update(rng: &mut StdRng) -> DeliveryUpdate {
+    let attempt = Attempt {
+        replays: pick(rng, &[0, 0, 0, 1]),
+        attempts: pick(rng, &[0, 0, 1, 2]),
+    };
+    let error = pick(rng, &["503", "$error '\\\" 🫖"]).into();
+    let delay = Duration::from_secs(pick(rng, &[0, 3600]));
+    match rng.random_range(0..8) {
+        0 | 1 => DeliveryUpdate::Failed {
+            attempt,
+            delay,
+            error,
+        },
+        2 => DeliveryUpdate::Postponed {
+            attempt,
+            delay,
+            error,
+        },
+        3 | 4 => DeliveryUpdate::Dead { attempt, error },
+        5 => DeliveryUpdate::Unroutable { attempt },
+        6 => DeliveryUpdate::Parked,
+        _ => DeliveryUpdate::Delivered,
+    }
+}
+
+/// The random arguments of one step.
+struct Arguments {
+    registry: RegisteredRoutes,
+    route: RouteId,
+    routes: Vec<RouteId>,
+    updates: Vec<(RouteId, DeliveryUpdate)>,
+    dead: DeadDelivery,
+    before: Date,
+}
+
+impl Arguments {
+    fn new(rng: &mut StdRng, model: &Model) -> Self {
+        let all = SINKS.map(routes_of).concat();
+        let registered = subset(rng, 0.7, all.clone())
+            .into_iter()
+            .map(|route| RegisteredRoute {
+                route,
+                is_ordered: rng.random_bool(0.25),
+                is_remote: rng.random_bool(0.3),
+            });
+        let registry = RegisteredRoutes {
+            routes: registered.collect(),
+            read_at: if rng.random_bool(0.1) { PAST } else { FUTURE },
+        };
+        // Callers reopen or dead-letter only a route that carries the row's event.
+        let route = RouteId::new(pick(rng, &SINKS), pick(rng, &LABELS[..2]));
+        let routes = subset(rng, 0.6, all);
+        let mut letters = Vec::from_iter(model.0.iter().flat_map(|(_, it)| it.dead.clone()));
+        letters.push(DeadDelivery {
+            route: route.clone(),
+            attempt: Attempt::default(),
+            error: "outdated".into(),
+            at: Date(PAST),
+        });
+        let dead = pick(rng, &letters);
+        Self {
+            updates: routes
+                .iter()
+                .map(|it| (it.clone(), random_update(rng)))
+                .collect(),
+            before: Date(dead.at.0 + pick(rng, &[0, 1, FUTURE])),
+            registry,
+            route,
+            routes,
+            dead,
+        }
+    }
+
+    fn transitions(&self) -> [Transition<'_>; VARIANTS] {
+        let Self {
+            registry,
+            route,
+            routes,
+            updates,
+            dead,
+            before,
+        } = self;
+        [
+            Transition::Complete { registry, updates },
+            Transition::Publish { registry },
+            Transition::DeadLetterOrphans { registry, route },
+            Transition::DeadLetterScheduled(route),
+            Transition::SkipBacklog { routes, registry },
+            Transition::AddRoutes { routes, registry },
+            Transition::Cancel {
+                route,
+                read_at: registry.read_at,
+            },
+            Transition::PruneDead {
+                sink: &route.sink,
+                before: *before,
+                cause: SkipCause::Expired,
+            },
+            Transition::RenewTtl,
+            Transition::Schedule(route),
+            Transition::Replay(dead),
+            Transition::Discard(dead),
+            Transition::DiscardOutstanding { registry, route },
+            Transition::Reopen(route),
+            Transition::ClearBackoff(route),
+        ]
+    }
+}
+
+/// Sorts the lists, whose order has no meaning.
+fn normalize(mut state: RowState) -> RowState {
+    if let Some(deliveries) = &mut state.deliveries {
+        deliveries.sort_by_key(|it| it.route.clone());
+    }
+    state.dead.sort_by_key(|it| it.route.clone());
+    state.skipped.sort_by_key(|it| it.route.clone());
+    state.reopened.sort();
+    state
+}
+
+fn is_new(state: &RowState) -> bool {
+    !state.is_published && state.deliveries.is_none()
+}
+
+fn is_due(state: &RowState) -> bool {
+    is_new(state) && state.pending < Some(FUTURE)
+}
+
+fn has_delivery(state: &RowState, test: impl Fn(&PendingDelivery) -> bool) -> bool {
+    state.deliveries.iter().flatten().any(test)
+}
+
+/// All rows of an outbox, sorted by id.
+struct Model(Vec<(Row, RowState)>);
+
+impl Model {
+    async fn load(store: &dyn Store, ids: &[String]) -> Self {
+        let rows = store.find_by_ids(&to_bson(ids)).await.unwrap();
+        let mut rows = Vec::from_iter(rows.iter().map(|raw| {
+            let (row, remaining) = store.decode(raw).unwrap();
+            let state = RowState {
+                kind: Some(EventKind::Named),
+                pending: Some(row.pending),
+                not_before: row.not_before.map(Date),
+                is_toa_managed: false,
+                has_malformed_dead: false,
+                is_published: raw.get_bool("published").unwrap(),
+                deliveries: match remaining {
+                    RemainingRoutes::All => None,
+                    RemainingRoutes::Only(deliveries) => Some(deliveries),
+                },
+                dead: state::parse_dead(raw),
+                skipped: state::parse_skipped(raw),
+                reopened: state::parse_reopened(raw),
+                routed: state::parse_routed(raw),
+                published_at: raw.get_datetime("publishedAt").ok().map(Date::from),
+            };
+            (row, normalize(state))
+        }));
+        rows.sort_by_key(|(row, _)| row.id.clone());
+        assert_eq!(rows.len(), ids.len());
+        Self(rows)
+    }
+
+    fn ids(&self, test: impl Fn(&Row, &RowState) -> bool) -> Vec<String> {
+        let rows = self.0.iter().filter(|(row, state)| test(row, state));
+        rows.map(|(row, _)| row.id.to_string()).collect()
+    }
+
+    fn states(&self) -> impl Iterator<Item = &RowState> {
+        self.0.iter().map(|(_, state)| state)
+    }
+
+    fn count(&self, test: impl Fn(&RowState) -> bool) -> u64 {
+        self.states().filter(|state| test(state)).count() as u64
+    }
+
+    /// Applies `transition` to the store and checks the result. Returns `true` if a row changed.
+    async fn step(
+        &mut self,
+        fixture: &Fixture,
+        ids: &[String],
+        transition: Transition<'_>,
+    ) -> bool {
+        let started = now_millis();
+        let matched = fixture.apply(ids, transition).await;
+        let times = started - CLOCK_MARGIN..=now_millis() + CLOCK_MARGIN;
+        let next = Self::load(&*fixture.store, &self.ids(|_, _| true)).await;
+        let (mut expected_matches, mut has_changed) = (0, false);
+        for ((row, before), (stored, after)) in self.0.iter().zip(&next.0) {
+            assert_eq!(stored, row);
+            let apply = |now| transition.apply(before, Date(now)).map(normalize);
+            let Some(expected) = apply(started).filter(|_| ids.contains(&row.id.to_string()))
+            else {
+                assert_eq!(after, before, "row {}", row.id);
+                continue;
+            };
+            let is_explained = times.clone().any(|now| apply(now).as_ref() == Some(after));
+            assert!(
+                is_explained,
+                "{before:?}\nbecame {after:?}\nexpected {expected:?}"
+            );
+            expected_matches += 1;
+            has_changed |= after != before;
+        }
+        assert_eq!(matched, expected_matches);
+        *self = next;
+        has_changed
+    }
+
+    async fn check_polls(&self, store: &dyn Store, sink: &str, rng: &mut StdRng) {
+        let share = pick(rng, &[0.0, 0.6, 0.6, 1.0, 1.0, 1.0]);
+        let (lanes, labels) = (subset(rng, share, all_lanes()), subset(rng, 0.8, LABELS));
+        let until = pick(rng, &[None, Some(PAST), Some(FUTURE)]);
+        let expected = self.ids(|row, state| {
+            is_due(state) && lanes.contains(&row.lane) && until.is_none_or(|it| row.pending <= it)
+        });
+        assert_eq!(
+            sorted(drain(store.find_due(&lanes, until, 8).await).await),
+            expected
+        );
+        assert_eq!(list_due(store).await, self.ids(|_, state| is_due(state)));
+
+        let now = pick(rng, &[PAST, now_millis(), FUTURE]);
+        for order in [
+            Order::None,
+            Order::Key,
+            pick(rng, &[Order::Commit, Order::Audit]),
+        ] {
+            let is_polled = |it: &PendingDelivery| {
+                *it.route.sink == *sink
+                    && labels.contains(&&*it.route.label)
+                    && order.is_due(it.next_attempt_at, now)
+            };
+            let expected =
+                self.ids(|row, state| lanes.contains(&row.lane) && has_delivery(state, is_polled));
+            let rows = store.find_due_for_sink(sink, &labels, order, now, &lanes, 8);
+            assert_eq!(
+                distinct(drain(rows.await).await),
+                expected,
+                "{order:?} at {now}"
+            );
+        }
+    }
+
+    async fn check_lookups(&self, store: &dyn Store, route: &RouteId, before: Date) {
+        let lists_route = |state: &RowState| has_delivery(state, |it| it.route == *route);
+        let ids = from_bson(store.outstanding_ids(route).await);
+        assert_eq!(ids, self.ids(|_, state| lists_route(state)));
+        for is_registered in [false, true] {
+            let test = |raw: &RawDocument| id_of(raw) == SENTINEL;
+            let (rows, has_more) = store
+                .find_outstanding(route, is_registered, &test)
+                .await
+                .unwrap();
+            assert!(!has_more);
+            assert!(
+                rows.iter()
+                    .all(|(id, result)| *result == (id.to_string() == SENTINEL))
+            );
+            let expected = self.ids(|_, it| lists_route(it) || is_registered && is_due(it));
+            assert_eq!(sorted(rows.iter().map(|(id, _)| id)), expected);
+        }
+
+        let expected = self.ids(|row, state| {
+            is_new(state)
+                && row.not_before.is_some()
+                && state.dead.iter().all(|it| it.route != *route)
+        });
+        assert_eq!(
+            sorted(drain(store.find_scheduled(route).await).await),
+            expected
+        );
+
+        let is_old = |it: &DeadDelivery| it.route.sink == route.sink && it.at < before;
+        let ids = store.dead_ids_before(&route.sink, DateTime::from_millis(before.0));
+        assert_eq!(
+            distinct(from_bson(ids.await)),
+            self.ids(|_, state| state.dead.iter().any(is_old))
+        );
+    }
+
+    async fn check_keys(&self, store: &dyn Store, sink: &str, rng: &mut StdRng) {
+        let (labels, keys) = (
+            subset(rng, 0.8, LABELS),
+            subset(rng, 0.8, KEYS.map(Arc::from)),
+        );
+        let is_waiting = |state| {
+            has_delivery(state, |it| {
+                *it.route.sink == *sink
+                    && labels.contains(&&*it.route.label)
+                    && it.attempt.replays == 0
+            })
+        };
+        let numbered = self
+            .0
+            .iter()
+            .filter_map(|(row, state)| Some((row.sequence.clone()?, row, state)));
+        let mut numbered = Vec::from_iter(numbered);
+        numbered.sort_by_key(|(it, ..)| (it.key.clone(), it.number));
+
+        let limit = pick(rng, &[1, 3, 100]);
+        let next = numbered.iter().filter(|(it, _, state)| {
+            keys.contains(&it.key) && (is_new(state) || is_waiting(state))
+        });
+        let expected = Vec::from_iter(
+            next.take(limit as usize)
+                .map(|(_, row, _)| row.id.to_string()),
+        );
+        assert_eq!(
+            drain(store.find_sequenced(sink, &labels, &keys, limit).await).await,
+            expected
+        );
+
+        let after = pick(rng, &["", "", "K", "k"]);
+        numbered.retain(|(it, _, state)| *it.key > *after && is_waiting(state));
+        numbered.dedup_by_key(|(it, ..)| it.key.clone());
+        let expected = Vec::from_iter(
+            numbered
+                .into_iter()
+                .map(|(it, row, _)| (it, Some(row.lane))),
+        );
+        assert_eq!(
+            store.scan_keys(sink, &labels, after).await.unwrap(),
+            expected
+        );
+    }
+
+    async fn check_counts(&self, store: &dyn Store, sink: &str) {
+        let new = self.count(is_due);
+        let partial = self.count(|it| it.deliveries.is_some());
+        let dead = self.count(|it| it.is_published && !it.dead.is_empty());
+        for (kind, expected) in [
+            (RowFilter::New, new),
+            (RowFilter::Partial, partial),
+            (RowFilter::Dead, dead),
+        ] {
+            let stats = store.backlog_stats(kind, 100).await.unwrap();
+            assert_eq!(
+                (stats.rows, stats.oldest.is_some()),
+                (expected, expected > 0),
+                "{kind:?}"
+            );
+        }
+        let size = store.backlog_size(BacklogLimit::Rows(100)).await.unwrap();
+        assert_eq!(size, new + partial + dead);
+
+        let stats = store
+            .backlog_stats(RowFilter::OutstandingFor(sink), 100)
+            .await
+            .unwrap();
+        let is_for_sink = |it: &PendingDelivery| *it.route.sink == *sink;
+        assert_eq!(stats.rows, self.count(|it| has_delivery(it, is_for_sink)));
+        let deliveries = self.states().flat_map(|it| it.deliveries.iter().flatten());
+        let failed = deliveries.filter(|it| is_for_sink(it) && it.attempt.attempts > 0);
+        assert_eq!(stats.failed, failed.count() as u64);
+
+        let letters = self
+            .states()
+            .flat_map(|it| &it.dead)
+            .filter(|it| *it.route.sink == *sink);
+        assert_eq!(
+            store.count_dead(sink, 100).await.unwrap(),
+            letters.count() as u64
+        );
+        let last = store.last_published_at().await.unwrap().map(Date::from);
+        assert_eq!(last, self.states().filter_map(|it| it.published_at).max());
+    }
+
+    async fn check_cursor(&self, store: &dyn Store, sink: &str, position: Cursor) {
+        let (cursor, routes) = (store.cursor(sink), routes_of(sink));
+        let all = Vec::from_iter(self.0.iter().map(|(row, _)| row.id.clone()));
+        let queued = self.ids(|row, state| {
+            is_new(state) && row.not_before.is_none()
+                || has_delivery(state, |it| {
+                    *it.route.sink == *sink && it.next_attempt_at.is_none()
+                })
+        });
+        let mut feed = cursor.feed(position, feed_options(&routes, 8));
+        assert_eq!(read_until(&mut *feed, SENTINEL).await, queued);
+        assert_eq!(
+            sorted(cursor.filter_outstanding(&all, &routes).await.unwrap()),
+            queued
+        );
+        let scheduled = self.ids(|row, state| is_new(state) && row.not_before.is_some());
+        assert_eq!(from_bson(cursor.filter_scheduled(&all).await), scheduled);
+    }
+}
+
+#[tokio::test]
+async fn random_transitions_match_the_model() {
+    let (seeds, mut effective) = (seeds(SEEDS), HashSet::new());
+    for seed in seeds.start.. {
+        if seed >= seeds.end && effective.len() == VARIANTS {
+            break;
+        }
+        assert!(
+            seed < seeds.end + 50,
+            "only these had an effect: {effective:?}"
+        );
+        let (fixture, rng) = (Fixture::new().await, &mut StdRng::seed_from_u64(seed));
+        let store = &*fixture.store;
+        let mut rows = Vec::from_iter((0..ROWS).map(|index| {
+            NewRow {
+                key: rng.random_bool(0.7).then(|| pick(rng, &KEYS).into()),
+                lane: pick(rng, &[0, 1, 64, 127]),
+                created_at: PAST + rng.random_range(0..2),
+                not_before: rng
+                    .random_bool(0.3)
+                    .then(|| pick(rng, &[PAST - 1, PAST + 2, FUTURE])),
+                ..row(format!("{index:02}"))
+            }
+        }));
+        rows.push(row(SENTINEL));
+        fixture.insert(&rows).await;
+        let all = sorted(rows.iter().map(|row| &row.id));
+        let mut model = Model::load(store, &all).await;
+        let cursors =
+            join_all(SINKS.map(async |sink| (sink, backlog_cursor(store, sink).await))).await;
+
+        for _ in 0..STEPS {
+            // `Complete` has the most cases.
+            let variant = if rng.random_bool(0.2) {
+                0
+            } else {
+                rng.random_range(0..VARIANTS)
+            };
+            let mut retries = 0..pick(rng, &[0, 20, 20]);
+            // Most arguments match no row, so look for some that do.
+            let (arguments, ids) = loop {
+                let arguments = Arguments::new(rng, &model);
+                let ids = subset(rng, 0.3, all[..ROWS].to_vec());
+                let (transition, now) = (arguments.transitions()[variant], Date(now_millis()));
+                let matching = model.ids(|_, state| transition.apply(state, now).is_some());
+                if matching.iter().any(|id| ids.contains(id)) || retries.next().is_none() {
+                    break (arguments, ids);
+                }
+            };
+            let transition = arguments.transitions()[variant];
+            println!("SEED={seed}: {transition:?} on {ids:?}");
+            if model.step(&fixture, &ids, transition).await {
+                effective.insert(variant);
+            }
+
+            let (sink, cursor) = pick(rng, &cursors);
+            model.check_polls(store, sink, rng).await;
+            model
+                .check_lookups(store, &arguments.route, arguments.before)
+                .await;
+            model.check_keys(store, sink, rng).await;
+            model.check_counts(store, sink).await;
+            model.check_cursor(store, sink, cursor).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn stale_snapshot_matches_nothing() {
+    let (fixture, ids) = (Fixture::new().await, ["new", "routed"]);
+    fixture.insert(&ids.map(row)).await;
+    fixture.complete(&["routed"], "b", failed("503")).await;
+    let (_, now) = fixture
+        .database
+        .read_registry("testing", None)
+        .await
+        .unwrap();
+    let read_at = now - millis(REGISTRY_MAX_AGE);
+    let registry = &RegisteredRoutes {
+        read_at,
+        ..registry(&["a", "b"])
+    };
+    let (updates, routes) = (&[(route("a"), DeliveryUpdate::Delivered)], &[route("a")]);
+    let route = &routes[0];
+    let mut model = Model::load(&*fixture.store, &sorted(ids)).await;
+    for transition in [
+        Transition::Publish { registry },
+        Transition::Complete { registry, updates },
+        Transition::DeadLetterOrphans { registry, route },
+        Transition::SkipBacklog { routes, registry },
+        Transition::AddRoutes { routes, registry },
+        Transition::Cancel { route, read_at },
+        Transition::DiscardOutstanding { registry, route },
+    ] {
+        assert!(
+            !model.step(&fixture, &sorted(ids), transition).await,
+            "{transition:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn concurrent_transitions_lose_no_update() {
+    let (fixture, sinks) = (Fixture::new().await, ["a", "b", "c", "d", "e", "f"]);
+    let (ids, registry) = (fixture.fill(40).await, &registry(&sinks));
+    let tasks = sinks.iter().enumerate().map(async |(index, sink)| {
+        // Different orders provoke deadlocks.
+        let mut ids = ids.clone();
+        ids.rotate_left(index * 7);
+        let last = if index == 0 {
+            dead("400")
+        } else {
+            DeliveryUpdate::Delivered
+        };
+        for update in [DeliveryUpdate::Parked, last] {
+            let updates = &[(route(sink), update)];
+            for ids in ids.chunks(10 + index) {
+                let matched = fixture.apply(ids, Transition::Complete { registry, updates });
+                assert_eq!(matched.await, ids.len() as u64);
+            }
+        }
+    });
+    join_all(tasks).await;
+
+    let model = Model::load(&*fixture.store, &ids).await;
+    assert_eq!(
+        model.ids(|_, it| it.is_published && it.dead.len() == 1),
+        ids
+    );
+    for sink in sinks {
+        model.check_counts(&*fixture.store, sink).await;
+    }
+}
+
+#[tokio::test]
+async fn competing_transitions_have_one_winner_per_row() {
+    let fixture = Fixture::new().await;
+    let (ids, routes, registry) = (
+        fixture.fill(60).await,
+        &[route("a")],
+        &registry(&["a", "b"]),
+    );
+    for rivals in [
+        [
+            Transition::SkipBacklog { routes, registry },
+            Transition::Publish { registry },
+        ],
+        [Transition::Reopen(&routes[0]); 2],
+    ] {
+        for ids in ids.chunks(10) {
+            let tasks = rivals
+                .repeat(3)
+                .into_iter()
+                .map(|it| fixture.apply(ids, it));
+            assert_eq!(join_all(tasks).await.iter().sum::<u64>(), 10, "{rivals:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
+    let fixture = Fixture::new().await;
+    let ids = fixture.fill(12).await;
+    for (mut polls, id) in ids.chunks(1).enumerate() {
+        let mut request = Box::pin(fixture.complete(id, "a", dead("400")));
+        poll_fn(move |context| {
+            if request.as_mut().poll(context).is_ready() || polls == 0 {
+                return Poll::Ready(());
+            }
+            polls -= 1;
+            Poll::Pending
+        })
+        .await;
+        fixture.complete(id, "a", dead("400")).await;
+    }
+    assert_eq!(fixture.store.count_dead("a", 100).await.unwrap(), 12);
+    assert_eq!(
+        from_bson(fixture.store.outstanding_ids(&route("b")).await),
+        ids
+    );
+}

@@ -1,0 +1,39 @@
+//! Outboxes in PostgreSQL, MySQL, MariaDB and SQLite. `sql/schema/` has the tables.
+//!
+//! A row's `delivery` column holds its whole delivery state, so any read of a row is consistent.
+//! `<table>_deliveries` only indexes that column, and has no entries for a row that every sink
+//! accepted at the first attempt.
+//!
+//! Ids are assigned before the commit, so a row can appear behind any position. Nothing therefore
+//! depends on a position: a row is delivered because its state says that it is outstanding.
+//!
+//! Queries write `state + 0` where the planner must not choose an index on `state`.
+
+mod backlog;
+#[cfg(feature = "sidecar")]
+pub(super) mod connect;
+mod database;
+mod dialect;
+mod driver;
+#[cfg(feature = "sidecar")]
+mod inspect;
+mod json;
+mod metadata;
+mod ordered;
+mod row;
+mod scan;
+mod schema;
+mod table;
+mod tail;
+mod update;
+mod writer;
+
+pub(crate) use database::SqlDatabase;
+pub(crate) use dialect::Dialect;
+pub(crate) use driver::Driver;
+pub(crate) use schema::TableName;
+pub(crate) use writer::{Inserted, NewRow, Writer};
+
+use super::{BATCH_SIZE, StoreOptions};
+use driver::{NO_PARAMS, Params, Record, list};
+use table::Table;

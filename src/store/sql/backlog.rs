@@ -1,0 +1,128 @@
+//! Bounded counts of unfinished rows.
+
+use std::collections::HashSet;
+
+use super::{
+    NO_PARAMS, Params, Table,
+    row::{DEAD, NEW, PARTIAL},
+    scan::Scan,
+};
+use crate::{
+    error::Result,
+    model::row::Date,
+    store::backlog::{BacklogStats, OldestRow, RowFilter},
+};
+
+const OPERATION: &str = "reading backlog statistics";
+
+impl Table {
+    /// Returns the scans that cover a class of rows. Those of deliveries can repeat a row.
+    pub(super) async fn scans(&self, kind: RowFilter<'_>) -> Result<Vec<Scan>> {
+        let now = self.dialect().now();
+        Ok(vec![match kind {
+            RowFilter::New => self.scan_state(NEW).and(format!("pending <= {now}")),
+            RowFilter::Scheduled => self.scan_state(NEW).and(format!("pending > {now}")),
+            RowFilter::Partial => self.scan_state(PARTIAL),
+            RowFilter::Dead => self.scan_state(DEAD),
+            RowFilter::DeadFor(sink) => self.scan_dead("TRUE").and_equals("sink", sink),
+            RowFilter::AnyDead => self.scan_dead("TRUE"),
+            RowFilter::OutstandingFor(sink) => {
+                let labels = self.distinct("label", Some(sink)).await?.into_iter();
+                return Ok(labels
+                    .map(|label| self.scan_route(sink, &label, "TRUE"))
+                    .collect());
+            }
+        }])
+    }
+
+    /// Returns the sinks that have outstanding deliveries, or the labels of one `sink`. Takes one
+    /// index lookup for each.
+    pub(super) async fn distinct(&self, column: &str, sink: Option<&str>) -> Result<Vec<String>> {
+        let order = if sink.is_some() {
+            "label"
+        } else {
+            "sink, label"
+        };
+        let mut values: Vec<String> = Vec::new();
+        loop {
+            let mut params = Params::default();
+            let sql = format!(
+                "SELECT {column} FROM {} WHERE due IS NOT NULL AND {} AND {column} > {} \
+                 ORDER BY {order}, due LIMIT 1",
+                self.dialect().indexed(&self.deliveries(), "due"),
+                sink.map_or("TRUE".into(), |sink| format!(
+                    "sink = {}",
+                    params.bind(sink)
+                )),
+                params.bind(values.last().cloned().unwrap_or_default()),
+            );
+            match self.fetch_one(OPERATION, &sql, &params).await?.text(0) {
+                Some(value) => values.push(value.to_owned()),
+                None => return Ok(values),
+            }
+        }
+    }
+
+    /// Returns the number and the total size of the first `max` entries of `scans`.
+    pub(super) async fn measure(&self, scans: &[Scan], max: u64) -> Result<(u64, u64)> {
+        let (mut rows, mut bytes) = (0, 0);
+        for scan in scans {
+            let sum = self.dialect().cast("sum(bytes)", "bigint");
+            let sql = format!(
+                "SELECT count(*), {sum} FROM ({}) entries",
+                scan.select_entries(max - rows)
+            );
+            let totals = self.fetch_one(OPERATION, &sql, &scan.params).await?;
+            (rows, bytes) = (rows + totals.count(0), bytes + totals.count(1));
+        }
+        Ok((rows, bytes))
+    }
+
+    pub(super) async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
+        let (scans, mut stats) = (self.scans(kind).await?, BacklogStats::default());
+        // The due times and ids of the rows that may be the oldest.
+        let mut candidates = Vec::new();
+        if let RowFilter::OutstandingFor(_) = kind {
+            // A replay has been due only since it was requested, however old its row is.
+            let columns = format!(
+                "row_id, CASE WHEN replays > 0 AND attempts = 0 THEN due ELSE {} END, \
+                 CASE WHEN attempts > 0 THEN error END",
+                self.lookup("pending", "TRUE"),
+            );
+            for scan in &scans {
+                let records = self
+                    .fetch(OPERATION, &scan.select(&columns, max), &scan.params)
+                    .await?;
+                candidates.extend(records.iter().map(|it| (it.int(1), it.int(0))));
+                let errors = records.iter().filter_map(|it| it.text(2));
+                stats.failed += errors.clone().count() as u64;
+                stats.error = stats.error.max(errors.max().map(str::to_owned));
+            }
+            let ids: HashSet<i64> = candidates.iter().map(|(_, id)| *id).collect();
+            stats.rows = max.min(ids.len() as u64);
+            stats.failed_truncated = stats.failed > 0 && stats.rows >= max;
+        } else {
+            stats.rows = self.measure(&scans, max).await?.0;
+            for scan in scans.iter().filter(|_| stats.rows > 0) {
+                let records = self
+                    .fetch(OPERATION, &scan.select_entries(1), &scan.params)
+                    .await?;
+                candidates.extend(records.iter().map(|it| (it.int(2), it.int(0))));
+            }
+        }
+        if let Some((since, id)) = candidates.into_iter().min() {
+            let sql = format!(
+                "SELECT event_id, {} FROM {} WHERE id = {id}",
+                self.dialect().now(),
+                self.quoted()
+            );
+            let record = self.fetch_one(OPERATION, &sql, NO_PARAMS).await?;
+            stats.oldest = record.text(0).map(|row| OldestRow {
+                row: row.to_owned(),
+                since: Date(since),
+                age: record.int(1).saturating_sub(since),
+            });
+        }
+        Ok(stats)
+    }
+}

@@ -1,0 +1,410 @@
+//! The outboxes of one schema.
+
+use std::{
+    fs::{File, TryLockError},
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use tokio::{sync::Mutex, time::Instant};
+
+use super::{
+    Dialect, NO_PARAMS, Params, Record, StoreOptions, Table, TableName,
+    driver::{self, Checkout, Driver, Options, Pool},
+    schema::{META, Presence, Section},
+};
+use crate::{
+    error::{Error, Result, SqlFailure},
+    model::settings::Settings,
+    store::{Database, NewRows, RelayGuard, RelayRole, StoreRef},
+};
+#[cfg(feature = "sidecar")]
+use crate::{
+    model::row::now_millis,
+    store::{
+        check::{ClockSkew, Finding, Level, Usage, Wording},
+        discover::Contents,
+        feed::{Collections, InsertFeed},
+    },
+};
+
+pub(super) const DEFAULT_OUTBOX: &str = "outbox";
+
+/// The range of the delay between polls for new rows.
+pub(super) const MIN_POLL_DELAY: Duration = Duration::from_millis(10);
+pub(super) const MAX_POLL_DELAY: Duration = Duration::from_millis(100);
+
+/// The time allowed for getting a connection, and again for using it.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// `check` warns about a PostgreSQL transaction that has been open for longer.
+#[cfg(feature = "sidecar")]
+const OLD_SNAPSHOT_SECONDS: i64 = 60;
+
+#[derive(Clone)]
+pub(crate) struct SqlDatabase {
+    pub(super) dialect: Dialect,
+    pub(super) name: String,
+    /// `None` for the connection's default schema.
+    pub(super) schema: Option<String>,
+    pool: Arc<dyn Pool>,
+    /// Reserved for membership requests, so that polls and updates cannot delay a heartbeat.
+    lease_pool: Arc<dyn Pool>,
+    /// The file of a SQLite database.
+    path: Option<PathBuf>,
+    /// See [`Table::write_batch`].
+    pub(super) next_batch_at: Arc<Mutex<Instant>>,
+}
+
+impl SqlDatabase {
+    /// Opens a separate pool to the server of `pool`, because the relay changes session settings.
+    pub(crate) fn beside<DB: Driver>(pool: &sqlx::Pool<DB>, schema: Option<&str>) -> Result<Self> {
+        let options = Arc::unwrap_or_clone(pool.connect_options());
+        Self::new::<DB>(options, schema, REQUEST_TIMEOUT)
+    }
+
+    /// Sends no request. `timeout` limits the wait for a connection.
+    pub(super) fn new<DB: Driver>(
+        options: Options<DB>,
+        schema: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Self> {
+        schema
+            .map(|name| TableName::check_schema(name, DB::DIALECT))
+            .transpose()?;
+        let (name, path) = DB::locate(&options);
+        // A schema of MySQL is a database.
+        let name = schema
+            .filter(|_| DB::DIALECT == Dialect::MySql)
+            .or(name.as_deref());
+        let missing = || Error::setting("database", "not set", "", "name it in the URL");
+        Ok(Self {
+            dialect: DB::DIALECT,
+            name: name.ok_or_else(missing)?.to_owned(),
+            schema: schema.map(str::to_owned),
+            path,
+            next_batch_at: Arc::new(Mutex::new(Instant::now())),
+            lease_pool: Arc::new(driver::pool::<DB>(options.clone(), schema, timeout)),
+            pool: Arc::new(driver::pool::<DB>(options, schema, timeout)),
+        })
+    }
+
+    pub(super) fn for_leases(&self) -> Self {
+        Self {
+            pool: self.lease_pool.clone(),
+            ..self.clone()
+        }
+    }
+
+    /// Checks out a connection for `operation` on `table`. Both appear in errors.
+    pub(super) async fn session(&self, operation: &'static str, table: &str) -> Result<Session> {
+        let target = format!("{}.{table}", self.name);
+        match self.pool.checkout().await {
+            Ok(checkout) => Ok(Session {
+                checkout,
+                operation,
+                target,
+            }),
+            Err(error) => Err(match &self.path {
+                Some(path) if !path.exists() => self.unsupported(format!(
+                    "file {} does not exist; correct the path, or create it with `toa-outbox init`",
+                    path.display()
+                )),
+                _ => Error::store("opening a connection", &self.name, error),
+            }),
+        }
+    }
+
+    pub(super) async fn query(
+        &self,
+        operation: &'static str,
+        table: &str,
+        sql: &str,
+        params: &Params,
+    ) -> Result<Vec<Record>> {
+        let mut session = self.session(operation, table).await?;
+        let result = session.query(sql, params).await;
+        match &result {
+            Ok(_) => session.release(),
+            Err(error) if error.is_sql(SqlFailure::MissingTable) => {
+                drop(session);
+                self.require_schema().await?;
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
+    pub(super) async fn update(
+        &self,
+        operation: &'static str,
+        table: &str,
+        sql: &str,
+        params: &Params,
+    ) -> Result<u64> {
+        let mut session = self.session(operation, table).await?;
+        let count = session.update(sql, params).await?;
+        session.release();
+        Ok(count)
+    }
+
+    /// Returns the server's time in Unix milliseconds.
+    pub(super) async fn now(&self) -> Result<i64> {
+        let sql = format!("SELECT {}", self.dialect.now());
+        let records = self
+            .query("reading the time", META, &sql, NO_PARAMS)
+            .await?;
+        Ok(records.first().map_or(0, |record| record.int(0)))
+    }
+
+    pub(super) fn unsupported(&self, problem: impl Into<String>) -> Error {
+        Error::unsupported(&self.name, problem)
+    }
+
+    /// Fails unless discovery would find an outbox. Unlike a collection, a table does not appear
+    /// with its first row, so there is no point in waiting for one.
+    async fn require_outbox(&self) -> Result<()> {
+        let mut error =
+            self.unsupported("there is no outbox table; create one with `toa-outbox init`");
+        for name in self.outbox_names().await? {
+            match self.presence(Section::Outbox, &name).await {
+                Ok(Presence::Missing) => {}
+                Ok(_) => return Ok(()),
+                Err(foreign) => error = foreign,
+            }
+        }
+        Err(error)
+    }
+
+    /// Excludes other relays from a SQLite database. Locks a separate file, because closing any
+    /// descriptor of the database would release the locks of SQLite itself.
+    fn lock(&self, database: &Path) -> Result<File> {
+        let not_a_file = |_| self.unsupported("an outbox needs a file, not an in-memory database");
+        let mut path = database.canonicalize().map_err(not_a_file)?;
+        path.as_mut_os_string().push("-relay.lock");
+        let to_error = |source| Error::File {
+            path: path.clone(),
+            source,
+        };
+        let file = File::create(&path).map_err(to_error)?;
+        match file.try_lock() {
+            Ok(()) => Ok(file),
+            Err(TryLockError::Error(error)) => Err(to_error(error)),
+            Err(TryLockError::WouldBlock) => Err(self.unsupported(format!(
+                "another relay holds {}; a SQLite file has one relay, so stop the other first",
+                path.display()
+            ))),
+        }
+    }
+}
+
+/// A connection whose requests time out. Dropping it rolls back its transaction.
+pub(super) struct Session {
+    checkout: Box<dyn Checkout>,
+    operation: &'static str,
+    target: String,
+}
+
+impl Session {
+    pub(super) async fn query(&mut self, sql: &str, params: &Params) -> Result<Vec<Record>> {
+        let request = self.checkout.connection().query(sql, params);
+        timed(self.operation, &self.target, request).await
+    }
+
+    pub(super) async fn update(&mut self, sql: &str, params: &Params) -> Result<u64> {
+        let request = self.checkout.connection().update(sql, params);
+        timed(self.operation, &self.target, request).await
+    }
+
+    pub(super) async fn script(&mut self, sql: &str) -> Result<()> {
+        let request = self.checkout.connection().script(sql);
+        timed(self.operation, &self.target, request).await
+    }
+
+    pub(super) async fn commit(mut self) -> Result<()> {
+        self.script("COMMIT").await?;
+        self.release();
+        Ok(())
+    }
+
+    /// Returns the connection to the pool. It must have no open transaction.
+    pub(super) fn release(self) {
+        self.checkout.release();
+    }
+}
+
+async fn timed<T>(
+    operation: &'static str,
+    target: &str,
+    request: impl Future<Output = sqlx::Result<T>>,
+) -> Result<T> {
+    let result = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
+    let result = result.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
+    result.map_err(|error| Error::store(operation, target, error))
+}
+
+#[async_trait]
+impl Database for SqlDatabase {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn default_outbox(&self) -> Option<&'static str> {
+        Some(DEFAULT_OUTBOX)
+    }
+
+    fn store(&self, name: &str, options: StoreOptions) -> StoreRef {
+        Arc::new(Table::new(self, name, options))
+    }
+
+    async fn outbox_names(&self) -> Result<Vec<String>> {
+        let mut names = self.table_names().await?;
+        names.retain(|name| name == DEFAULT_OUTBOX || name.ends_with("_outbox"));
+        names.retain(|name| TableName::parse(name).is_ok_and(|it| it.schema.is_none()));
+        Ok(names)
+    }
+
+    async fn prepare_relay(&self, settings: &Settings, role: RelayRole) -> Result<RelayGuard> {
+        if role == RelayRole::Discovering {
+            self.require_outbox().await?;
+        }
+        self.ensure(Section::Meta, META, settings.auto_migrate)
+            .await?;
+        self.check_writes(META, "body", true).await?;
+        let Some(path) = &self.path else {
+            return Ok(None);
+        };
+        let guard = self.lock(path)?;
+        self.enable_wal().await?;
+        self.delete_groups().await?;
+        Ok(Some(guard))
+    }
+
+    fn new_rows(&self) -> NewRows {
+        NewRows::Poll {
+            min: MIN_POLL_DELAY,
+            max: MAX_POLL_DELAY,
+        }
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn can_limit_size(&self) -> bool {
+        self.dialect == Dialect::Sqlite
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn kind(&self) -> &'static str {
+        self.dialect.name()
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn probe(&self) -> Result<()> {
+        self.now().await.map(drop)
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn list_outboxes(&self) -> Result<Vec<(String, bool)>> {
+        let mut outboxes = Vec::new();
+        for name in self.outbox_names().await? {
+            let missing = self
+                .missing_columns(&name, super::schema::OUTBOX_COLUMNS)
+                .await?;
+            outboxes.push((name, missing.is_some_and(|missing| missing.is_empty())));
+        }
+        Ok(outboxes)
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn sample_contents(&self, name: &str) -> Result<Contents> {
+        Ok(
+            match self
+                .missing_columns(name, super::schema::OUTBOX_COLUMNS)
+                .await?
+            {
+                Some(missing) if !missing.is_empty() => Contents::Foreign(missing),
+                // Discovery waits for a first row in case a service relays the outbox itself. The
+                // default table is meant for the sidecar.
+                Some(_) if name == DEFAULT_OUTBOX => Contents::Rows,
+                Some(_) if self.store(name, StoreOptions::default()).has_rows().await? => {
+                    Contents::Rows
+                }
+                _ => Contents::Empty,
+            },
+        )
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn tail(&self, collections: &Collections, _: bool) -> Result<Box<dyn InsertFeed>> {
+        let mut tables = Vec::new();
+        let names = match collections {
+            Collections::Only(names) => names.clone(),
+            Collections::All => self.outbox_names().await?,
+        };
+        for name in names {
+            if !matches!(self.sample_contents(&name).await?, Contents::Foreign(_)) {
+                tables.push(Table::new(self, &name, StoreOptions::default()));
+            }
+        }
+        super::tail::watch(tables).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn check_server(&self) -> Result<(Vec<Finding>, ClockSkew)> {
+        // Every other check needs this table. This also connects before the clock is timed.
+        self.ensure(Section::Meta, META, false).await?;
+        let skew = ClockSkew::estimate(now_millis(), self.now().await?, now_millis());
+        let finding = |level, message, remedy: Option<&str>| Finding {
+            level,
+            subject: self.kind().to_owned(),
+            message,
+            remedy: remedy.map(str::to_owned),
+        };
+        let mut findings = vec![finding(Level::Ok, "connected".into(), None)];
+        if self.dialect == Dialect::Postgres {
+            let sql = format!(
+                "SELECT pid, extract(epoch FROM now() - xact_start)::bigint FROM pg_stat_activity \
+                 WHERE datname = current_database() AND backend_type = 'client backend' \
+                 AND coalesce(backend_xmin, backend_xid) IS NOT NULL \
+                 AND xact_start < now() - interval '{OLD_SNAPSHOT_SECONDS} s'"
+            );
+            for old in self
+                .query("listing snapshots", "pg_stat_activity", &sql, NO_PARAMS)
+                .await?
+            {
+                let message = format!(
+                    "process {} has held a snapshot for {}s",
+                    old.int(0),
+                    old.int(1)
+                );
+                let remedy =
+                    "end its transaction; until then, vacuum cannot clean up and polls get slower";
+                findings.push(finding(Level::Warning, message, Some(remedy)));
+            }
+        }
+        Ok((findings, skew))
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn check_privileges(&self, usage: &Usage<'_>) -> Vec<Error> {
+        let mut errors = Vec::from_iter(self.check_writes(META, "body", true).await.err());
+        for (name, _) in &usage.outboxes {
+            let store = self.store(name, StoreOptions::default());
+            errors.extend(store.check_access(RelayRole::Declaring).await.err());
+        }
+        errors.retain(Error::is_unauthorized);
+        errors
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn wording(&self) -> Wording {
+        Wording {
+            check_connection: "`toa-outbox config` shows which URL is used",
+            grant_read: "then run the check again",
+            valid_outbox: "columns, indexes and rows are valid",
+            fix_malformed: |_| "and fix or delete them".to_owned(),
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! The differences between the SQL dialects.
+
+/// A family of SQL databases. `MySql` includes MariaDB.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    Postgres,
+    MySql,
+    Sqlite,
+}
+
+impl Dialect {
+    /// Returns the URL scheme, which is also the name of the Cargo feature.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Postgres => "postgres",
+            Self::MySql => "mysql",
+            Self::Sqlite => "sqlite",
+        }
+    }
+
+    /// Returns an expression for the start of the statement, in Unix milliseconds.
+    pub(super) fn now(self) -> &'static str {
+        match self {
+            Self::Postgres => "(floor(extract(epoch FROM statement_timestamp()) * 1000)::bigint)",
+            Self::MySql => "(timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(3)) DIV 1000)",
+            Self::Sqlite => "(CAST(round((julianday('now') - 2440587.5) * 86400000) AS integer))",
+        }
+    }
+
+    /// Quotes an identifier, which must have been [validated](super::TableName).
+    pub(super) fn quote(self, name: &str) -> String {
+        match self {
+            Self::MySql => format!("`{name}`"),
+            Self::Postgres | Self::Sqlite => format!("\"{name}\""),
+        }
+    }
+
+    /// Casts `expression` on PostgreSQL. The other databases convert implicitly.
+    pub(super) fn cast(self, expression: &str, to: &str) -> String {
+        match self {
+            Self::Postgres => format!("{expression}::{to}"),
+            Self::MySql | Self::Sqlite => expression.to_owned(),
+        }
+    }
+
+    /// Returns a reference to `table` that must be read through the index `<table>_<index>`.
+    ///
+    /// PostgreSQL has no hints. There, the [session](Self::session_setup) disables sorting, and
+    /// each query asks for an order that only its index provides.
+    pub(super) fn indexed(self, table: &str, index: &str) -> String {
+        let quoted = self.quote(table);
+        match self {
+            Self::Postgres => quoted,
+            Self::MySql => format!("{quoted} FORCE INDEX ({table}_{index})"),
+            Self::Sqlite => format!("{quoted} INDEXED BY {table}_{index}"),
+        }
+    }
+
+    /// Returns a reference to `table` for access by primary key. Left alone, MySQL scans a small
+    /// table, and waits for every locked row in it.
+    pub(super) fn by_primary_key(self, table: &str) -> String {
+        match self {
+            Self::MySql => format!("{} FORCE INDEX (PRIMARY)", self.quote(table)),
+            Self::Postgres | Self::Sqlite => self.quote(table),
+        }
+    }
+
+    /// Returns the start of a statement that deletes by primary key.
+    pub(super) fn delete_from(self, table: &str) -> String {
+        let source = self.by_primary_key(table);
+        match self {
+            Self::MySql => format!("DELETE {} FROM {source}", self.quote(table)),
+            Self::Postgres | Self::Sqlite => format!("DELETE FROM {source}"),
+        }
+    }
+
+    /// Compares a pair of columns with a pair of values, in a form that yields an index range.
+    pub(super) fn compare(
+        self,
+        (a, b): (&str, &str),
+        operator: char,
+        (x, y): (i64, i64),
+    ) -> String {
+        match self {
+            Self::MySql => format!("({a} {operator} {x} OR {a} = {x} AND {b} {operator} {y})"),
+            Self::Postgres | Self::Sqlite => format!("({a}, {b}) {operator} ({x}, {y})"),
+        }
+    }
+
+    /// Returns the statement that starts a transaction which will write.
+    pub(crate) fn begin(self) -> &'static str {
+        match self {
+            // A deferred transaction fails instead of waiting when it needs the write lock.
+            Self::Sqlite => "BEGIN IMMEDIATE",
+            Self::Postgres | Self::MySql => "BEGIN",
+        }
+    }
+
+    pub(super) fn for_update(self) -> &'static str {
+        match self {
+            Self::Sqlite => "",
+            Self::Postgres | Self::MySql => "FOR UPDATE",
+        }
+    }
+
+    /// Returns the statements that configure each of the relay's connections.
+    pub(super) fn session_setup(self, schema: Option<&str>) -> String {
+        let schema = schema.map(|schema| self.quote(schema));
+        match self {
+            // An outbox goes from empty to large faster than its statistics, so plans must not
+            // depend on them. The search path gets a single schema, or an outbox could be paired
+            // with the registry of another. The idle timeout frees the locks of a frozen relay.
+            // A policy that would hide rows becomes an error, and invalid text fails only its row.
+            Self::Postgres => format!(
+                "SET enable_seqscan = off; SET enable_sort = off; SET enable_bitmapscan = off; \
+                 SET enable_hashjoin = off; SET enable_mergejoin = off; SET jit = off; \
+                 SET max_parallel_workers_per_gather = 0; SET client_min_messages = error; \
+                 SET default_transaction_isolation = 'read committed'; SET row_security = off; \
+                 SELECT set_config('client_encoding', 'SQL_ASCII', false) \
+                 WHERE current_setting('server_encoding') = 'SQL_ASCII'; \
+                 SET idle_in_transaction_session_timeout = '10s'; SET statement_timeout = '30s'; \
+                 SELECT set_config('search_path', {}, false)",
+                schema.map_or("quote_ident(current_schema())".into(), |it| format!(
+                    "'{it}'"
+                )),
+            ),
+            // At the default isolation level, gap locks would block the application's inserts.
+            Self::MySql => "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+                 SET SESSION autocommit = 1, wait_timeout = 20, innodb_lock_wait_timeout = 25, \
+                 lock_wait_timeout = 25"
+                .to_owned(),
+            Self::Sqlite => "PRAGMA busy_timeout = 25000".to_owned(),
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! The queries of the CLI and console. An index selects rows by state and time, and the remaining
+//! conditions are evaluated here.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, HashSet},
+    sync::Arc,
+    time::Instant,
+};
+
+use futures::{
+    StreamExt, TryStreamExt,
+    future::ready,
+    stream::{self, BoxStream},
+};
+
+use super::{
+    NO_PARAMS, Table,
+    row::{DEAD, FINISHED, NEW, PARTIAL, Projection},
+    scan::Scan,
+    table::text_ids,
+};
+use crate::{
+    error::{Error, Result},
+    model::{
+        route::RouteId,
+        row::{Date, now_millis},
+    },
+    store::{
+        backlog::{LaneBacklog, RowFilter},
+        inspect::{
+            FailureStats, Filter, MAX_LABELS, MAX_REASONS, MAX_UNREADABLE, RouteState, RowMatch,
+            SCAN_TIMEOUT, SCAN_WINDOW, StateFilter, UnreadableReport, id_candidates,
+        },
+    },
+};
+
+/// Finished rows are not counted beyond this.
+const MAX_PUBLISHED: u64 = 1_000_000;
+
+impl Table {
+    pub(super) async fn outstanding_routes(&self) -> Result<Vec<RouteId>> {
+        let mut routes = Vec::new();
+        for sink in self.distinct("sink", None).await? {
+            let labels = self.distinct("label", Some(&sink)).await?;
+            routes.extend(labels.iter().map(|label| RouteId::new(&sink, label)));
+        }
+        Ok(routes)
+    }
+
+    pub(super) async fn count_by_lane(&self, max: u64) -> Result<LaneBacklog> {
+        let mut backlog = LaneBacklog::default();
+        for scan in [
+            self.scans(RowFilter::New).await?,
+            self.scans(RowFilter::Partial).await?,
+        ]
+        .concat()
+        {
+            let sql = format!(
+                "SELECT lane, count(*), min(pending), {} FROM ({}) entries GROUP BY lane",
+                self.dialect().now(),
+                scan.select("lane, pending", max),
+            );
+            let before = backlog.unpublished;
+            for lane in self
+                .fetch("counting unpublished rows", &sql, NO_PARAMS)
+                .await?
+            {
+                backlog.unpublished += lane.count(1);
+                backlog.oldest = backlog
+                    .oldest
+                    .max(Some(lane.int(3).saturating_sub(lane.int(2))));
+                *backlog.by_lane.entry(lane.int(0) as u8).or_default() += lane.count(1);
+            }
+            backlog.is_truncated |= backlog.unpublished - before >= max;
+        }
+        backlog.due = backlog.unpublished;
+        backlog.scheduled = self
+            .measure(&self.scans(RowFilter::Scheduled).await?, max)
+            .await?
+            .0;
+        backlog.scheduled_truncated = backlog.scheduled >= max;
+        let (published, max) = (
+            [DEAD, FINISHED].map(|state| self.scan_state(state)),
+            max.min(MAX_PUBLISHED),
+        );
+        backlog.published = Some(self.measure(&published, max).await?.0).filter(|rows| *rows < max);
+        Ok(backlog)
+    }
+
+    pub(super) async fn group_failures(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
+        let routes = self.outstanding_routes().await?.into_iter();
+        let outstanding =
+            routes.map(|route| (false, self.scan_route(&route.sink, &route.label, "TRUE")));
+        let [name, id] = ["name", "event_id"].map(|column| self.lookup(column, "TRUE"));
+        let mut groups = BTreeMap::new();
+        for (is_dead, scan) in Vec::from_iter(outstanding.chain([(true, self.scan_dead("TRUE"))])) {
+            let sql = format!(
+                "SELECT sink, error, attempts, dead_at, {name}, {id} FROM ({}) entries WHERE error IS NOT NULL",
+                scan.select("sink, error, attempts, dead_at, row_id", max_rows),
+            );
+            for record in self
+                .fetch("reading failure statistics", &sql, &scan.params)
+                .await?
+            {
+                let text = |column| record.text(column).unwrap_or_default().to_owned();
+                let dead_at = record.int_opt(3).map(Date);
+                let group = groups
+                    .entry((is_dead, text(0), text(1)))
+                    .or_insert_with(|| FailureStats {
+                        sink: text(0),
+                        error: text(1),
+                        is_dead,
+                        deliveries: 0,
+                        was_attempted: false,
+                        labels: BTreeSet::new(),
+                        since: dead_at,
+                        last: None,
+                        row: Some(text(5)),
+                    });
+                group.deliveries += 1;
+                group.was_attempted |= record.int(2) > 0;
+                group.last = dead_at;
+                if group.labels.len() < MAX_LABELS as usize {
+                    group.labels.insert(text(4));
+                }
+            }
+        }
+        let mut groups = Vec::from_iter(groups.into_values());
+        groups.sort_by_key(|group| (!group.is_dead, Reverse(group.deliveries)));
+        let by_state = groups.chunk_by(|a, b| a.is_dead == b.is_dead);
+        Ok(by_state
+            .flat_map(|groups| groups.iter().take(MAX_REASONS as usize))
+            .cloned()
+            .collect())
+    }
+
+    pub(super) async fn find_unreadable(&self) -> Result<UnreadableReport> {
+        let (started, mut report) = (Instant::now(), UnreadableReport::default());
+        let mut rows = self.read(
+            [NEW, PARTIAL].map(|state| self.scan_state(state)),
+            Projection::Full,
+        );
+        while !report.is_complete
+            && started.elapsed() < SCAN_TIMEOUT
+            && report.count() < MAX_UNREADABLE
+        {
+            let batch = rows.next().await?;
+            report.is_complete = batch.is_none();
+            batch
+                .iter()
+                .flatten()
+                .for_each(|(_, raw)| report.add(self, raw));
+        }
+        Ok(report)
+    }
+
+    fn search_scans(&self, filter: &Filter) -> Vec<Scan> {
+        let states = |states: &[i64]| Vec::from_iter(states.iter().map(|&it| self.scan_state(it)));
+        let scans = match (filter.state(), &filter.sink) {
+            (StateFilter::Outstanding | StateFilter::Unreadable, _) => states(&[NEW, PARTIAL]),
+            (StateFilter::Scheduled, _) => vec![self.scan_state(NEW).and_time(">", now_millis())],
+            (StateFilter::Retrying, _) => states(&[PARTIAL]),
+            (StateFilter::Dead, None) => vec![self.scan_dead("TRUE")],
+            (StateFilter::Dead, Some(sink)) => {
+                vec![self.scan_dead("TRUE").and_equals("sink", sink)]
+            }
+            (StateFilter::Delivered, None) => states(&[FINISHED]),
+            (StateFilter::Delivered | StateFilter::Skipped, _) => {
+                states(&[PARTIAL, DEAD, FINISHED])
+            }
+            (StateFilter::All, _) => states(&[NEW, PARTIAL, DEAD, FINISHED]),
+        };
+        let restrict = |mut scan: Scan| {
+            for (operator, time) in [(">=", filter.since), ("<", filter.until)] {
+                if let Some(time) = time {
+                    scan = scan.and_time(operator, time.timestamp_millis());
+                }
+            }
+            scan.is_descending = filter.newest;
+            scan
+        };
+        scans.into_iter().map(restrict).collect()
+    }
+
+    pub(super) async fn search(
+        &self,
+        component: &str,
+        filter: &Filter,
+        routes: &[(RouteId, Date)],
+    ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
+        if filter.condition.is_some() {
+            let problem =
+                "only MongoDB supports it; select the `event_id`s with SQL and pass those";
+            return Err(Error::setting("--where", "argument", "…", problem));
+        }
+        let query = Arc::new((component.to_owned(), filter.clone(), routes.to_vec()));
+        let to_match = move |raw: bson::RawDocumentBuf| {
+            let (component, filter, routes) = &*query;
+            let matched = RowMatch::new(self, component, &raw, routes, filter.needs_validation());
+            is_selected(filter, &matched, routes).then_some(matched)
+        };
+        if !filter.ids.is_empty() {
+            let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| id_candidates(id)));
+            let rows = self.read_by_ids(&text_ids(&ids), Projection::Full).await?;
+            let mut rows = Vec::from_iter(rows.into_iter().filter_map(to_match));
+            rows.sort_by_key(|matched| filter.sort_key(&matched.row));
+            return Ok(vec![stream::iter(rows).map(Ok).boxed()]);
+        }
+        let projection = if filter.needs_validation() {
+            Projection::Full
+        } else {
+            Projection::Summary
+        };
+        let streams = self.search_scans(filter).into_iter().map(|scan| {
+            let batches = stream::try_unfold(self.read([scan], projection), |mut rows| async {
+                Ok::<_, Error>(
+                    rows.next()
+                        .await?
+                        .map(|batch| (stream::iter(batch).map(Ok), rows)),
+                )
+            });
+            // A row has one entry for each of its dead letters.
+            let (may_repeat, mut seen) = (filter.state() == StateFilter::Dead, HashSet::new());
+            let (rows, to_match) = (
+                batches
+                    .try_flatten()
+                    .take(window(filter).unwrap_or(usize::MAX)),
+                to_match.clone(),
+            );
+            rows.try_filter_map(move |(id, raw)| {
+                ready(Ok(to_match(raw).filter(|_| !may_repeat || seen.insert(id))))
+            })
+            .boxed()
+        });
+        Ok(streams.collect())
+    }
+
+    pub(super) async fn is_search_truncated(&self, filter: &Filter) -> Result<bool> {
+        let Some(window) = window(filter) else {
+            return Ok(false);
+        };
+        for scan in self.search_scans(filter) {
+            if self.measure(&[scan], window as u64 + 1).await?.0 > window as u64 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Returns how many rows of each scan are examined. Lists of dead letters are always complete.
+fn window(filter: &Filter) -> Option<usize> {
+    let is_windowed =
+        filter.is_bounded && filter.ids.is_empty() && filter.state() != StateFilter::Dead;
+    // One more, so that the last page can tell whether more rows follow.
+    is_windowed.then_some(SCAN_WINDOW + 1)
+}
+
+fn is_selected(filter: &Filter, matched: &RowMatch, routes: &[(RouteId, Date)]) -> bool {
+    let (row, state) = (&matched.row, filter.state());
+    let is_unrestricted =
+        filter.sink.is_none() && filter.labels.is_empty() && filter.reason.is_none();
+    // New and delivered rows do not list their routes.
+    let routes = routes.iter().map(|(route, _)| route);
+    let mut implied =
+        routes.filter(|it| matched.is_carried_by(it) && filter.matches(row, it, None));
+    let is_implied = is_unrestricted || implied.clone().next().is_some();
+    let mut unfinished = row
+        .unfinished()
+        .filter(|(_, route, error)| filter.matches(row, route, *error));
+    let is_skipped = row
+        .skipped
+        .iter()
+        .any(|it| filter.matches(row, &it.route, Some(it.cause.as_str())));
+    let has_state = match state {
+        StateFilter::Outstanding if row.outstanding.is_none() => {
+            is_implied && row.scheduled_for().is_none()
+        }
+        StateFilter::Outstanding => unfinished.any(|(is_dead, ..)| !is_dead),
+        StateFilter::Scheduled => is_implied && row.scheduled_for().is_some(),
+        StateFilter::Retrying => unfinished.any(|(is_dead, _, error)| !is_dead && error.is_some()),
+        StateFilter::Dead => filter.dead_deliveries(matched).next().is_some(),
+        StateFilter::Delivered if is_unrestricted => row.published_at.is_some(),
+        StateFilter::Delivered => {
+            implied.any(|route| matches!(row.state(route), RouteState::Delivered))
+                && unfinished.next().is_none()
+                && (filter.allows_skipped || !is_skipped)
+        }
+        StateFilter::Skipped => is_skipped,
+        StateFilter::Unreadable => !row.is_published && matched.problem.is_some(),
+        StateFilter::All => is_implied || is_skipped || unfinished.next().is_some(),
+    };
+    let time = row.published_at.or(row.pending);
+    let is_in_range = filter.since.is_none_or(|since| time >= Some(since.into()))
+        && filter.until.is_none_or(|until| time < Some(until.into()));
+    has_state
+        && (is_in_range || state == StateFilter::Dead)
+        && filter.lane.is_none_or(|lane| row.lane == Some(lane.into()))
+        && (filter.key.is_none() || filter.key == row.key)
+}

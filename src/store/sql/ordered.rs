@@ -1,0 +1,388 @@
+//! Feeds an ordered sink with its lowest outstanding ids.
+//!
+//! If one row was committed before another was inserted, it has the lower id, and every snapshot
+//! that contains the second row contains the first. So it is delivered first. A row that commits
+//! late stays outstanding and is never skipped, which is why the cursor holds no position.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, VecDeque},
+    mem::take,
+    sync::Arc,
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    BATCH_SIZE, NO_PARAMS, Params, Table,
+    database::{MAX_POLL_DELAY, MIN_POLL_DELAY},
+    metadata::{REGISTRY, parse_document, record_name},
+    row::{self, Projection, UNSCHEDULED},
+    scan::Rows,
+    schema::META,
+};
+use crate::{
+    error::Result,
+    model::{
+        route::RouteId,
+        row::{EventKind, RowId},
+        transition::Transition,
+    },
+    routing::routes::Routes,
+    store::{
+        DatabaseRef, codec,
+        cursors::{
+            self, Cursor, CursorStore, FeedEntry, FeedError, FeedOptions, OrderedFeed, Phase,
+            Start, StoredRow, parse_cursor,
+        },
+        registry::{Registry, RegistrySnapshot},
+        state,
+    },
+};
+
+const OPERATION: &str = "saving the cursor of an ordered sink";
+
+pub(super) struct SqlCursor {
+    table: Table,
+    sink: String,
+    id: Document,
+}
+
+impl Table {
+    async fn load_registry(&self) -> Result<RegistrySnapshot> {
+        let database: DatabaseRef = Arc::new(self.database.clone());
+        Registry::new(&database).load().await
+    }
+
+    /// Returns `true` while a new ordered sink has yet to claim the finished rows.
+    pub(super) async fn is_backfilling(&self) -> Result<bool> {
+        let registry = self.load_registry().await?;
+        for sink in registry.records(&self.name).iter() {
+            if sink.is_ordered()
+                && !sink.is_removed()
+                && SqlCursor::new(self, &sink.sink).is_in_snapshot().await?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+impl SqlCursor {
+    pub(super) fn new(table: &Table, sink: &str) -> Self {
+        Self {
+            table: table.clone(),
+            sink: sink.to_owned(),
+            id: cursors::id(&table.name, sink),
+        }
+    }
+
+    async fn modify<T>(&self, edit: impl Fn(&mut Option<Document>) -> T) -> Result<T> {
+        let (database, name) = (&self.table.database, record_name(&self.id));
+        database
+            .modify(OPERATION, (REGISTRY, &name), None, |stored, _| edit(stored))
+            .await
+    }
+
+    async fn is_in_snapshot(&self) -> Result<bool> {
+        self.modify(|stored| stored.as_ref().is_some_and(is_in_snapshot))
+            .await
+    }
+
+    /// Returns `false` if the snapshot phase has ended.
+    async fn snapshot_batch(&self, ids: &[&str], routes: &Routes) -> Result<bool> {
+        let (table, mut params) = (&self.table, Params::default());
+        // The lock keeps the phase from changing until the commit.
+        let sql = format!(
+            "SELECT body FROM {META} WHERE kind = '{REGISTRY}' AND name = {} {}",
+            params.bind(record_name(&self.id)),
+            table.dialect().for_update(),
+        );
+        loop {
+            let (snapshot, mut session) = (table.load_registry().await?, table.begin().await?);
+            let cursor = session.query(&sql, &params).await?;
+            let cursor = cursor
+                .first()
+                .and_then(|record| parse_document(record.text(0)?));
+            if !cursor.as_ref().is_some_and(is_in_snapshot) {
+                return Ok(false);
+            }
+            let transition = Transition::AddRoutes {
+                routes: &routes.ids(routes.for_sink(&self.sink)),
+                registry: &snapshot.registered_routes(&table.name, routes),
+            };
+            let matched = table.transition_in(&mut session, ids, &transition).await?;
+            session.commit().await?;
+            if matched > 0 || snapshot.is_fresh() {
+                return Ok(true);
+            }
+        }
+    }
+
+    async fn filter_map<T>(
+        &self,
+        rows: &[RowId],
+        extract: impl Fn(&RawDocument) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        let rows = self.table.read_by_ids(rows, Projection::Summary).await?;
+        Ok(rows.iter().filter_map(|raw| extract(raw)).collect())
+    }
+}
+
+fn is_in_snapshot(cursor: &Document) -> bool {
+    parse_cursor(cursor).phase == Phase::Snapshot
+}
+
+/// Returns `true` if the cursor has to deliver the row on one of `routes`.
+fn is_queued(raw: &RawDocument, routes: &[RouteId]) -> bool {
+    row::is_outstanding(raw, |entry| {
+        entry.next_attempt_at.is_none() && routes.contains(&entry.route)
+    })
+}
+
+#[async_trait]
+impl CursorStore for SqlCursor {
+    async fn create(&self, start: Start) -> Result<()> {
+        let phase = if matches!(start, Start::Existing) {
+            Phase::Snapshot
+        } else {
+            Phase::Stream
+        };
+        let cursor =
+            doc! { "_id": &self.id, "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str() };
+        self.modify(|stored| {
+            stored.get_or_insert_with(|| cursor.clone());
+        })
+        .await
+    }
+
+    async fn acquire(&self) -> Result<Option<Cursor>> {
+        self.modify(|stored| {
+            let stored = stored.as_mut()?;
+            stored.insert("epoch", parse_cursor(stored).epoch + 1);
+            Some(parse_cursor(stored))
+        })
+        .await
+    }
+
+    async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
+        cursor.next_version();
+        self.modify(|stored| {
+            let old = stored.as_ref().map(parse_cursor);
+            let is_owner =
+                old.is_some_and(|old| old.epoch == cursor.epoch && old.version < cursor.version);
+            if is_owner {
+                *stored = Some(doc! {
+                    "_id": &self.id,
+                    "epoch": cursor.epoch,
+                    "version": cursor.version,
+                    "phase": cursor.phase.as_str(),
+                    "failure": &cursor.failure,
+                });
+            }
+            is_owner
+        })
+        .await
+    }
+
+    async fn snapshot(&self, routes: &Routes) -> Result<()> {
+        if !self.is_in_snapshot().await? {
+            return Ok(());
+        }
+        let (table, mut after, max_id) = (&self.table, 0, self.table.max_id().await?);
+        loop {
+            let sql = format!(
+                "SELECT id, event_id FROM {} WHERE id > {after} AND id <= {max_id} ORDER BY id LIMIT {BATCH_SIZE}",
+                table.quoted(),
+            );
+            let records = table
+                .fetch("snapshotting rows for an ordered sink", &sql, NO_PARAMS)
+                .await?;
+            let Some(last) = records.last() else {
+                return self.end_snapshot().await;
+            };
+            after = last.int(0);
+            let ids = Vec::from_iter(records.iter().filter_map(|record| record.text(1)));
+            if !table
+                .write_batch(|| self.snapshot_batch(&ids, routes))
+                .await?
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn end_snapshot(&self) -> Result<()> {
+        self.modify(|stored| {
+            if let Some(cursor) = stored {
+                cursor.insert("phase", Phase::Stream.as_str());
+            }
+        })
+        .await
+    }
+
+    fn feed<'a>(&'a self, _: Cursor, options: FeedOptions<'a>) -> Box<dyn OrderedFeed + 'a> {
+        Box::new(Feed {
+            table: &self.table,
+            options,
+            unread: None,
+            buffer: VecDeque::new(),
+            returned: BTreeMap::new(),
+            delay: Duration::ZERO,
+            bypassing: None,
+            next_scan: Instant::now(),
+        })
+    }
+
+    async fn filter_outstanding(&self, rows: &[RowId], routes: &[RouteId]) -> Result<Vec<RowId>> {
+        self.filter_map(rows, |raw| {
+            codec::read_row_id(raw).filter(|_| is_queued(raw, routes))
+        })
+        .await
+    }
+
+    async fn filter_scheduled(&self, rows: &[RowId]) -> Result<Vec<Bson>> {
+        self.filter_map(rows, |raw| {
+            let is_new = matches!(raw.get_bool("published"), Ok(false)) && state::is_scheduled(raw);
+            codec::raw_id(raw).filter(|_| is_new)
+        })
+        .await
+    }
+
+    async fn reload(&self, row: &RowId, routes: &[RouteId]) -> Result<StoredRow> {
+        let mut rows = self.table.read_by_ids(&[row], Projection::Full).await?;
+        Ok(StoredRow::new(rows.pop(), routes))
+    }
+
+    async fn find_discarded(&self, rows: &[RowId]) -> Result<Vec<(RowId, Vec<RouteId>)>> {
+        self.filter_map(rows, |raw| {
+            let routes = state::discarded(raw);
+            let is_discarded = routes.iter().any(|route| *route.sink == *self.sink);
+            codec::read_row_id(raw).zip(is_discarded.then_some(routes))
+        })
+        .await
+    }
+}
+
+struct Feed<'a> {
+    table: &'a Table,
+    options: FeedOptions<'a>,
+    /// The rest of the last poll.
+    unread: Option<Rows>,
+    buffer: VecDeque<(i64, RawDocumentBuf)>,
+    /// The rows that were returned, and that were still outstanding at the last poll.
+    returned: BTreeMap<i64, Option<RowId>>,
+    delay: Duration,
+    /// The running scan for rows that bypass the feed, and when to start the next one.
+    bypassing: Option<Rows>,
+    next_scan: Instant,
+}
+
+impl Feed<'_> {
+    /// Lists the lowest outstanding ids that were not returned yet.
+    ///
+    /// This must be one statement, or a row could be missed as it moves from new to routed.
+    async fn poll(&mut self) -> Result<Rows> {
+        let (table, started) = (self.table, Instant::now());
+        let limit = self.returned.len() + self.options.batch_size as usize;
+        let (mut params, mut scans) = (Params::default(), vec![table.scan_unscheduled()]);
+        for route in self
+            .options
+            .routes
+            .iter()
+            .filter(|it| it.kind() == EventKind::Named)
+        {
+            let (sink, label) = (params.bind(&*route.sink), params.bind(&*route.label));
+            let scan = table
+                .scan_outstanding("TRUE")
+                .and(format!("sink = {sink} AND label = {label}"));
+            scans.push(scan.and_time("<=", UNSCHEDULED));
+        }
+        let parts = scans
+            .iter()
+            .map(|scan| format!("SELECT * FROM ({}) part", scan.select_entries(limit)));
+        let sql = Vec::from_iter(parts).join(" UNION ALL ");
+        let records = table
+            .fetch("querying the rows of an ordered sink", &sql, &params)
+            .await?;
+        let mut lowest = BTreeMap::from_iter(records.iter().map(|it| (it.int(0), it.int(1))));
+        // The union is complete only up to its first `limit` ids.
+        let end = lowest.keys().nth(limit - 1).copied().unwrap_or(i64::MAX);
+        self.returned
+            .retain(|id, _| lowest.remove(id).is_some() || *id > end);
+        lowest.retain(|id, _| *id <= end);
+        self.delay = match lowest.len() {
+            // An old snapshot makes empty polls slow.
+            0 => (self.delay * 2)
+                .clamp(MIN_POLL_DELAY, MAX_POLL_DELAY)
+                .max(started.elapsed()),
+            _ if end < i64::MAX => Duration::ZERO,
+            _ => MIN_POLL_DELAY,
+        };
+        Ok(table.read_entries(lowest, Projection::Full))
+    }
+
+    /// Returns the next [passed rows](FeedEntry::passed_rows), if a scan is due or running.
+    async fn passed_rows(&mut self) -> Result<Vec<RowId>> {
+        let (table, mut passed) = (self.table, Vec::new());
+        if self.bypassing.is_none() && self.next_scan <= Instant::now() {
+            self.next_scan = Instant::now() + self.options.interval;
+            passed.extend(self.returned.values().flatten().cloned());
+            let remote = (self.options.remote_routes)().into_iter();
+            let remote = remote.map(|it| {
+                table
+                    .scan_route(&it.sink, &it.label, "TRUE")
+                    .and_time("<=", UNSCHEDULED)
+            });
+            let scheduled = table.scan_new().and_time("<=", (self.options.now)());
+            let (rows, routes) = (
+                table.read(remote.chain([scheduled]), Projection::Summary),
+                self.options.routes.clone(),
+            );
+            self.bypassing = Some(rows.filter(move |raw| !is_queued(raw, &routes)));
+        }
+        if let Some(mut scan) = self.bypassing.take()
+            && let Some(rows) = scan.next().await?
+        {
+            passed.extend(rows.iter().filter_map(|(_, raw)| codec::read_row_id(raw)));
+            self.bypassing = Some(scan);
+        }
+        Ok(passed)
+    }
+}
+
+#[async_trait]
+impl OrderedFeed for Feed<'_> {
+    async fn next(&mut self) -> Result<FeedEntry<'_>, FeedError> {
+        let mut entry = FeedEntry {
+            phase: Phase::Stream,
+            row: None,
+            token: None,
+            passed_rows: Vec::new(),
+        };
+        loop {
+            if let Some((id, raw)) = self.buffer.pop_front() {
+                self.returned.insert(id, codec::read_row_id(&raw));
+                // An operator may have discarded the row since it was listed.
+                entry.row = is_queued(&raw, &self.options.routes).then_some(Cow::Owned(raw));
+                return Ok(entry);
+            }
+            let mut unread = match take(&mut self.unread) {
+                Some(unread) => unread,
+                None => {
+                    sleep(self.delay).await;
+                    self.poll().await?
+                }
+            };
+            let Some(rows) = unread.next().await? else {
+                entry.passed_rows = self.passed_rows().await?;
+                return Ok(entry);
+            };
+            (self.buffer, self.unread) = (rows.into(), Some(unread));
+        }
+    }
+}

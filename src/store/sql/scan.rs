@@ -1,0 +1,320 @@
+//! Reads rows in two steps: a page of ids and sizes from an index, then batches of rows by id.
+//!
+//! That bounds each batch in bytes, and no snapshot is held while the reader waits for a sink.
+
+use std::collections::{HashMap, VecDeque};
+
+use async_trait::async_trait;
+use bson::{RawDocument, RawDocumentBuf};
+
+use super::{
+    BATCH_SIZE, Dialect, NO_PARAMS, Params, Table, list,
+    row::{self, FINISHED, NEW, PARTIAL, Projection, column},
+};
+use crate::{
+    error::Result,
+    store::{RowBatch, RowCursor},
+};
+
+/// The most payload bytes in a batch, unless it has a single row.
+const BATCH_BYTES: i64 = 256 << 10;
+
+/// A row's id and size.
+pub(super) type Entry = (i64, i64);
+
+/// A range of an index whose last columns are a time and the row id.
+#[derive(Clone)]
+pub(super) struct Scan {
+    /// The table, followed by the `WHERE` clause.
+    source: String,
+    pub(super) params: Params,
+    order: (&'static str, &'static str),
+    /// An expression for the row's size. It is null for an entry that is to be skipped.
+    size: String,
+    pub(super) is_descending: bool,
+    /// The time and id after which [`Rows`] starts or continues.
+    after: Option<(i64, i64)>,
+}
+
+impl Scan {
+    pub(super) fn and(mut self, condition: impl AsRef<str>) -> Self {
+        self.source = format!("{} AND {}", self.source, condition.as_ref());
+        self
+    }
+
+    pub(super) fn and_equals(mut self, column: &str, value: &str) -> Self {
+        let placeholder = self.params.bind(value);
+        self.and(format!("{column} = {placeholder}"))
+    }
+
+    /// Restricts the index's time column, as in `and_time("<=", now)`.
+    pub(super) fn and_time(self, operator: &str, time: i64) -> Self {
+        let condition = format!("{} {operator} {time}", self.order.0);
+        self.and(condition)
+    }
+
+    /// Makes [`Rows`] start at `time`. With a second lower bound, SQLite would reread earlier pages.
+    pub(super) fn starting_at(self, time: i64) -> Self {
+        Self {
+            after: Some((time, -i64::MAX)),
+            ..self
+        }
+    }
+
+    /// Returns a query for the first `limit` entries.
+    pub(super) fn select(&self, columns: &str, limit: impl TryInto<i64>) -> String {
+        let ((time, id), limit) = (self.order, limit.try_into().unwrap_or(i64::MAX));
+        let direction = if self.is_descending { " DESC" } else { "" };
+        format!(
+            "SELECT {columns} FROM {} ORDER BY {time}{direction}, {id}{direction} LIMIT {limit}",
+            self.source
+        )
+    }
+
+    /// Returns a query for the id, size and time of the first `limit` entries.
+    pub(super) fn select_entries(&self, limit: impl TryInto<i64>) -> String {
+        let (time, id) = self.order;
+        self.select(
+            &format!("{id}, {} AS bytes, {time} AS sorted_by", self.size),
+            limit,
+        )
+    }
+}
+
+impl Table {
+    fn scan(&self, index: &str, condition: &str, time: &'static str) -> Scan {
+        Scan {
+            source: format!(
+                "{} WHERE {condition}",
+                self.dialect().indexed(&self.name, index)
+            ),
+            params: Params::default(),
+            order: (time, "id"),
+            size: "size".into(),
+            after: None,
+            is_descending: false,
+        }
+    }
+
+    /// Scans the rows in one state: finished rows by `done_at`, and the others by `pending`.
+    pub(super) fn scan_state(&self, state: i64) -> Scan {
+        if state == FINISHED {
+            self.scan(
+                "done",
+                &format!("state = {FINISHED} AND done_at IS NOT NULL"),
+                "done_at",
+            )
+        } else {
+            // SQLite uses a partial index only if the query repeats its condition.
+            self.scan(
+                "due",
+                &format!("state < {FINISHED} AND state = {state}"),
+                "pending",
+            )
+        }
+    }
+
+    /// Scans the new rows by `not_before`.
+    pub(super) fn scan_new(&self) -> Scan {
+        self.scan("new", &format!("state = {NEW}"), "not_before")
+    }
+
+    /// Scans the new rows that are not scheduled, by id.
+    pub(super) fn scan_unscheduled(&self) -> Scan {
+        let mut scan = self.scan_new().and("not_before IS NULL");
+        if self.dialect() == Dialect::MySql {
+            // MySQL sorts the whole range if it is asked for the order of a column that is null.
+            scan.order.0 = "id";
+        }
+        scan
+    }
+
+    fn scan_deliveries(&self, index: &str, time: &'static str, row_condition: &str) -> Scan {
+        let source = self.dialect().indexed(&self.deliveries(), index);
+        Scan {
+            source: format!("{source} WHERE {time} IS NOT NULL"),
+            params: Params::default(),
+            order: (time, "row_id"),
+            size: self.lookup("size", row_condition),
+            after: None,
+            is_descending: false,
+        }
+    }
+
+    /// Scans the outstanding deliveries by `due`. The caller must add a sink and a label.
+    pub(super) fn scan_outstanding(&self, row_condition: &str) -> Scan {
+        self.scan_deliveries(
+            "due",
+            "due",
+            &format!("state + 0 = {PARTIAL} AND {row_condition}"),
+        )
+    }
+
+    pub(super) fn scan_route(&self, sink: &str, label: &str, row_condition: &str) -> Scan {
+        self.scan_outstanding(row_condition)
+            .and_equals("sink", sink)
+            .and_equals("label", label)
+    }
+
+    pub(super) fn scan_dead(&self, row_condition: &str) -> Scan {
+        self.scan_deliveries("dead", "dead_at", row_condition)
+    }
+
+    /// Returns an expression for a `column` of a delivery's row. Unlike a join, it has one plan.
+    pub(super) fn lookup(&self, column: &str, condition: &str) -> String {
+        format!(
+            "(SELECT o.{column} FROM {} o WHERE o.id = row_id AND {condition})",
+            self.quoted()
+        )
+    }
+
+    /// Returns the rows of each of `scans` in turn.
+    pub(super) fn read(
+        &self,
+        scans: impl IntoIterator<Item = Scan>,
+        projection: Projection,
+    ) -> Rows {
+        Rows {
+            table: self.clone(),
+            scans: scans.into_iter().collect(),
+            listed: VecDeque::new(),
+            projection,
+            batch_size: BATCH_SIZE as usize,
+            condition: "TRUE".into(),
+            predicate: Box::new(|_| true),
+        }
+    }
+
+    /// Returns the listed rows, in that order.
+    pub(super) fn read_entries(
+        &self,
+        entries: impl IntoIterator<Item = Entry>,
+        projection: Projection,
+    ) -> Rows {
+        Rows {
+            listed: entries.into_iter().collect(),
+            ..self.read([], projection)
+        }
+    }
+}
+
+/// The result of some scans. A row may have changed since it was listed.
+pub(super) struct Rows {
+    table: Table,
+    scans: VecDeque<Scan>,
+
+    listed: VecDeque<Entry>,
+    projection: Projection,
+    batch_size: usize,
+    condition: String,
+    predicate: Box<dyn Fn(&RawDocument) -> bool + Send + Sync>,
+}
+
+impl Rows {
+    pub(super) fn batch_size(self, batch_size: u32) -> Self {
+        Self {
+            batch_size: batch_size as usize,
+            ..self
+        }
+    }
+
+    /// Skips the rows that do not meet the SQL `condition` when they are read.
+    pub(super) fn matching(self, condition: String) -> Self {
+        Self { condition, ..self }
+    }
+
+    pub(super) fn filter(
+        self,
+        predicate: impl Fn(&RawDocument) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            predicate: Box::new(predicate),
+            ..self
+        }
+    }
+
+    /// Returns the next rows with their `id` columns, or `None` at the end. May return no rows.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<(i64, RawDocumentBuf)>>> {
+        while self.listed.is_empty() {
+            let Some(scan) = self.scans.pop_front() else {
+                return Ok(None);
+            };
+            self.list_page(scan).await?;
+        }
+        let mut bytes = 0;
+        let fitting = self
+            .listed
+            .iter()
+            .take(self.batch_size)
+            .take_while(|(_, size)| {
+                bytes += size;
+                bytes <= BATCH_BYTES || self.projection == Projection::Summary
+            });
+        let count = fitting.count().max(1);
+        let ids = Vec::from_iter(self.listed.drain(..count).map(|(id, _)| id));
+        let (table, dialect) = (&self.table, self.table.dialect());
+        let sql = format!(
+            "SELECT {} FROM {} WHERE id IN ({}) AND {}",
+            self.projection.columns(dialect),
+            dialect.by_primary_key(&table.name),
+            list(&ids),
+            self.condition,
+        );
+        let records = table
+            .fetch("reading rows", &sql, NO_PARAMS)
+            .await?
+            .into_iter();
+        let mut records: HashMap<_, _> = records.map(|it| (it.int(column::ID), it)).collect();
+        let rows = ids.into_iter().filter_map(|id| {
+            let row = row::to_document(&records.remove(&id)?, table.require_digest);
+            (self.predicate)(&row).then_some((id, row))
+        });
+        Ok(Some(rows.collect()))
+    }
+
+    async fn list_page(&mut self, mut scan: Scan) -> Result<()> {
+        let mut page = scan.clone();
+        if let Some(after) = scan.after {
+            let operator = if scan.is_descending { '<' } else { '>' };
+            page = page.and(self.table.dialect().compare(scan.order, operator, after));
+        }
+        let sql = page.select_entries(BATCH_SIZE);
+        let records = self.table.fetch("listing rows", &sql, &page.params).await?;
+        self.listed.extend(
+            records
+                .iter()
+                .filter_map(|it| Some((it.int(0), it.int_opt(1)?))),
+        );
+        if let Some(last) = records.get(BATCH_SIZE as usize - 1) {
+            scan.after = Some((last.int(2), last.int(0)));
+            self.scans.push_front(scan);
+        }
+        Ok(())
+    }
+
+    /// Applies `extract` to the first [`BATCH_SIZE`] or so rows.
+    pub(super) async fn first<T>(
+        mut self,
+        extract: impl Fn(&RawDocument) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        let mut items = Vec::new();
+        while items.len() < BATCH_SIZE as usize
+            && let Some(rows) = self.next().await?
+        {
+            items.extend(rows.iter().filter_map(|(_, row)| extract(row)));
+        }
+        Ok(items)
+    }
+}
+
+#[async_trait]
+impl RowCursor for Rows {
+    async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>> {
+        let Some(rows) = self.next().await? else {
+            return Ok(None);
+        };
+        Ok(Some(Box::new(Vec::from_iter(
+            rows.into_iter().map(|(_, row)| row),
+        ))))
+    }
+}

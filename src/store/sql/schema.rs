@@ -1,0 +1,384 @@
+//! Table names, and the creation and verification of tables.
+//!
+//! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
+
+use super::{Dialect, NO_PARAMS, Params, SqlDatabase};
+use crate::{
+    error::{Error, Result, SqlFailure},
+    model::settings::mask_uris,
+};
+
+/// Holds the registry, the groups, statistics and the audit log of all outboxes in a schema.
+pub(super) const META: &str = "outbox_meta";
+
+pub(super) const OUTBOX_COLUMNS: &str = "id, event_id, name, payload, headers, msg_key, \
+    not_before, digest, seq, lane, created_at, pending, size, state, delivery, done_at";
+pub(super) const DELIVERY_COLUMNS: &str =
+    "row_id, sink, label, due, dead_at, replays, attempts, error, msg_key, seq";
+
+/// PostgreSQL's limit for identifiers.
+const MAX_NAME_LEN: usize = 63;
+
+/// Leaves room for the suffixes of the related tables and indexes.
+const MAX_TABLE_LEN: usize = 40;
+
+/// The key of the PostgreSQL advisory lock that serializes DDL.
+const DDL_LOCK: i64 = i64::from_be_bytes(*b"toa-outb");
+
+/// A validated table name. Only lowercase is allowed, because the databases fold case differently
+/// and the registry must know a table under one name.
+#[derive(Clone, Debug)]
+pub(crate) struct TableName {
+    pub(crate) schema: Option<String>,
+    pub(crate) table: String,
+}
+
+impl TableName {
+    pub(crate) fn parse(name: &str) -> Result<Self> {
+        let (schema, table) = name
+            .split_once('.')
+            .map_or((None, name), |it| (Some(it.0), it.1));
+        let is_valid_schema = schema.is_none_or(|it| is_identifier(it, MAX_NAME_LEN));
+        if !is_valid_schema || !is_identifier(table, MAX_TABLE_LEN) || table == META {
+            let expected = format!(
+                "expected TABLE or SCHEMA.TABLE, of a-z, 0-9 and _ and not starting with a digit; \
+                 a table name has at most {MAX_TABLE_LEN} characters and is not {META}"
+            );
+            return Err(Error::setting("table", "name", mask_uris(name), expected));
+        }
+        Ok(Self {
+            schema: schema.map(str::to_owned),
+            table: table.to_owned(),
+        })
+    }
+
+    pub(super) fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
+        let expected = match dialect {
+            Dialect::Sqlite => "SQLite has no schemas; use an unqualified table name",
+            _ if is_identifier(name, MAX_NAME_LEN) => return Ok(()),
+            _ => "expected up to 63 of a-z, 0-9 and _, not starting with a digit",
+        };
+        Err(Error::setting("schema", "name", mask_uris(name), expected))
+    }
+}
+
+fn is_identifier(name: &str, max_len: usize) -> bool {
+    (1..=max_len).contains(&name.len())
+        && !name.starts_with(|first: char| first.is_ascii_digit())
+        && name
+            .bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+}
+
+/// A part of the DDL.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Section {
+    Meta,
+    Outbox,
+    /// The counters and triggers that number the rows of each key.
+    Keys,
+    Inbox,
+}
+
+impl Section {
+    pub(super) fn ddl(self, dialect: Dialect, schema: Option<&str>, table: &str) -> String {
+        let template = match dialect {
+            Dialect::Postgres => include_str!("schema/postgres.sql"),
+            Dialect::MySql => include_str!("schema/mysql.sql"),
+            Dialect::Sqlite => include_str!("schema/sqlite.sql"),
+        };
+        let title = match self {
+            Self::Meta => "meta",
+            Self::Outbox => "outbox",
+            Self::Keys => "keys",
+            Self::Inbox => "inbox",
+        };
+        let section = template
+            .split("-- section: ")
+            .find_map(|it| it.strip_prefix(title));
+        let prefix = schema.map_or_else(String::new, |it| dialect.quote(it) + ".");
+        let section = section.expect("every template has every section").trim();
+        section
+            .replace("{schema}", &prefix)
+            .replace("{table}", table)
+            .replace("{now}", dialect.now())
+    }
+
+    /// Returns the suffix and the columns of each table.
+    fn tables(self, dialect: Dialect) -> &'static [(&'static str, &'static str)] {
+        const OUTBOX: &[(&str, &str)] = &[
+            ("", OUTBOX_COLUMNS),
+            ("_deliveries", DELIVERY_COLUMNS),
+            ("_usage", "bytes, max_bytes"),
+        ];
+        match self {
+            Self::Meta => &[("", "kind, name, body, expires_at")],
+            Self::Outbox if dialect == Dialect::Sqlite => OUTBOX,
+            Self::Outbox => &OUTBOX[..2],
+            Self::Keys => &[("_keys", "msg_key, seq, lane")],
+            Self::Inbox => &[("", "message_key, handled_at")],
+        }
+    }
+
+    /// Returns the suffixes of the indexes and triggers that delivery depends on.
+    fn objects(self) -> &'static [&'static str] {
+        match self {
+            Self::Outbox => &[
+                "by_event",
+                "due",
+                "new",
+                "by_key",
+                "done",
+                "deliveries_due",
+                "deliveries_by_key",
+                "deliveries_dead",
+            ],
+            Self::Keys => &["number"],
+            Self::Meta | Self::Inbox => &[],
+        }
+    }
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Presence {
+    /// One of the section's tables does not exist.
+    Missing,
+    /// The named index or trigger does not exist.
+    Lacks(String),
+    Complete,
+}
+
+impl SqlDatabase {
+    pub(super) async fn table_names(&self) -> Result<Vec<String>> {
+        self.catalog(NO_PARAMS, match self.dialect {
+            Dialect::Postgres => "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema()",
+            Dialect::MySql => "SELECT table_name FROM information_schema.tables WHERE table_schema = database() AND table_type = 'BASE TABLE'",
+            Dialect::Sqlite => "SELECT name FROM sqlite_master WHERE type = 'table'",
+        }).await
+    }
+
+    /// Returns those of `columns` that `table` lacks, or `None` if there is no such table.
+    pub(super) async fn missing_columns(
+        &self,
+        table: &str,
+        columns: &str,
+    ) -> Result<Option<String>> {
+        let mut params = Params::default();
+        let name = params.bind(table);
+        let sql = match self.dialect {
+            Dialect::Postgres => format!(
+                "SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass({name})"
+            ),
+            Dialect::MySql => format!(
+                "SELECT column_name FROM information_schema.columns \
+                 WHERE table_schema = database() AND table_name = {name}"
+            ),
+            Dialect::Sqlite => format!("SELECT name FROM pragma_table_xinfo({name})"),
+        };
+        let existing = self.catalog(&params, &sql).await?;
+        if existing.is_empty() {
+            // MySQL's catalog hides the tables that the user has no privilege on.
+            let sql = format!("SELECT 1 FROM {} WHERE 1 = 0", self.dialect.quote(table));
+            return match self
+                .query("checking the columns", table, &sql, NO_PARAMS)
+                .await
+            {
+                Err(error) if !error.is_sql(SqlFailure::MissingTable) => Err(error),
+                _ => Ok(None),
+            };
+        }
+        let missing = columns
+            .split(", ")
+            .filter(|column| existing.iter().all(|it| it != column));
+        Ok(Some(Vec::from_iter(missing).join(", ")))
+    }
+
+    /// Fails if the name of one of the section's tables is taken by a table that is not ours.
+    pub(super) async fn presence(&self, section: Section, table: &str) -> Result<Presence> {
+        let mut is_missing = false;
+        for (suffix, columns) in section.tables(self.dialect) {
+            let name = format!("{table}{suffix}");
+            match self.missing_columns(&name, columns).await? {
+                None => is_missing = true,
+                Some(missing) if missing.is_empty() => {}
+                Some(missing) => {
+                    return Err(self.unsupported(format!(
+                        "table {name} does not have the schema of toa-outbox (missing columns: \
+                         {missing}) and was left unchanged; choose another table name or schema"
+                    )));
+                }
+            }
+        }
+        if is_missing {
+            return Ok(Presence::Missing);
+        }
+        let existing = self.object_names(table).await?;
+        let mut expected = section
+            .objects()
+            .iter()
+            .map(|suffix| format!("{table}_{suffix}"));
+        Ok(expected
+            .find(|name| !existing.contains(name))
+            .map_or(Presence::Complete, Presence::Lacks))
+    }
+
+    /// Returns the names of an outbox's indexes and triggers. Rows are updated by `event_id`, so
+    /// its index counts only if it is unique.
+    async fn object_names(&self, table: &str) -> Result<Vec<String>> {
+        let mut params = Params::default();
+        let [rows, deliveries, by_event] =
+            ["", "_deliveries", "_by_event"].map(|suffix| params.bind(format!("{table}{suffix}")));
+        let sql = match self.dialect {
+            Dialect::Postgres => format!(
+                "SELECT relname::text FROM pg_index JOIN pg_class ON oid = indexrelid \
+                 WHERE indrelid IN (to_regclass({rows}), to_regclass({deliveries})) \
+                 AND indisvalid AND (indisunique OR relname <> {by_event}) \
+                 UNION ALL SELECT tgname::text FROM pg_trigger WHERE tgrelid = to_regclass({rows})"
+            ),
+            Dialect::MySql => format!(
+                "SELECT CAST(index_name AS binary) FROM information_schema.statistics \
+                 WHERE table_schema = database() AND table_name IN ({rows}, {deliveries}) \
+                 AND (non_unique = 0 OR index_name <> {by_event}) \
+                 UNION ALL SELECT CAST(trigger_name AS binary) FROM information_schema.triggers \
+                 WHERE event_object_schema = database() AND event_object_table = {rows}"
+            ),
+            Dialect::Sqlite => format!(
+                "SELECT name FROM sqlite_master WHERE tbl_name IN ({rows}, {deliveries}) \
+                 AND (sql LIKE 'CREATE UNIQUE %' OR name <> {by_event})"
+            ),
+        };
+        self.catalog(&params, &sql).await
+    }
+
+    /// Fails if the configured schema is unusable, which PostgreSQL reports only as missing tables.
+    pub(super) async fn require_schema(&self) -> Result<()> {
+        let (Dialect::Postgres, Some(schema)) = (self.dialect, &self.schema) else {
+            return Ok(());
+        };
+        let mut session = self.session("finding the schema", schema).await?;
+        let sql = "SELECT 1::bigint WHERE current_schema() IS NOT NULL";
+        if session.query(sql, NO_PARAMS).await?.is_empty() {
+            return Err(self.unsupported(format!(
+                "schema {schema} does not exist, or this user lacks USAGE on it"
+            )));
+        }
+        session.release();
+        Ok(())
+    }
+
+    async fn catalog(&self, params: &Params, sql: &str) -> Result<Vec<String>> {
+        let records = self.query("reading the catalog", "*", sql, params).await?;
+        if records.is_empty() {
+            self.require_schema().await?;
+        }
+        Ok(records
+            .iter()
+            .filter_map(|it| Some(it.text(0)?.to_owned()))
+            .collect())
+    }
+
+    /// Creates the section if it is missing and `may_create` is set. Fails unless it is complete.
+    pub(super) async fn ensure(
+        &self,
+        section: Section,
+        table: &str,
+        may_create: bool,
+    ) -> Result<()> {
+        let mut presence = self.presence(section, table).await?;
+        // Building an index of an existing outbox blocks its writers, so that is left to `init`.
+        let is_cheap = presence == Presence::Missing || section == Section::Keys;
+        if presence != Presence::Complete && may_create && is_cheap {
+            self.create(section, table).await?;
+            presence = self.presence(section, table).await?;
+        }
+        let problem = match presence {
+            Presence::Complete => return Ok(()),
+            Presence::Missing if section == Section::Meta => {
+                format!("table {table} does not exist")
+            }
+            Presence::Missing => {
+                format!("table {table}, or one that belongs to it, does not exist")
+            }
+            Presence::Lacks(name) => format!("table {table} lacks the index or trigger {name}"),
+        };
+        let arguments = match section {
+            Section::Keys => format!(" --ordered {table}"),
+            Section::Outbox => format!(" {table}"),
+            Section::Meta | Section::Inbox => String::new(),
+        };
+        Err(self.unsupported(format!(
+            "{problem}; run `toa-outbox init{arguments}`, or add `--print` to see the DDL"
+        )))
+    }
+
+    /// Runs the section's DDL. Idempotent, and safe to run concurrently.
+    pub(super) async fn create(&self, section: Section, table: &str) -> Result<()> {
+        self.enable_wal().await?;
+        super::update::retry_conflicts(|| self.try_create(section, table)).await
+    }
+
+    async fn try_create(&self, section: Section, table: &str) -> Result<()> {
+        let mut session = self.session("creating the schema", table).await?;
+        session.script(self.dialect.begin()).await?;
+        // Inserts queue behind DDL that waits for an open transaction, so it must give up soon.
+        match self.dialect {
+            Dialect::Postgres => {
+                let lock = format!("SELECT pg_advisory_xact_lock({DDL_LOCK})");
+                session
+                    .script(&format!("{lock}; SET LOCAL lock_timeout = '200ms'"))
+                    .await?;
+            }
+            Dialect::MySql => session.script("SET SESSION lock_wait_timeout = 1").await?,
+            Dialect::Sqlite => {}
+        }
+        session
+            .script(&section.ddl(self.dialect, None, table))
+            .await?;
+        // The connection is not reused, because its settings have changed.
+        session.script("COMMIT").await
+    }
+
+    /// Switches SQLite to its write-ahead log, without which polls would block writers.
+    pub(super) async fn enable_wal(&self) -> Result<()> {
+        if self.dialect != Dialect::Sqlite {
+            return Ok(());
+        }
+        // This statement ignores the busy timeout.
+        let request = || {
+            self.query(
+                "enabling WAL mode",
+                "*",
+                "PRAGMA journal_mode = WAL",
+                NO_PARAMS,
+            )
+        };
+        super::update::retry_conflicts(request).await.map(drop)
+    }
+
+    /// Fails unless the user may update `column` and delete from `table`, and insert into it if
+    /// `inserts` is set. Changes nothing, and passes if the table does not exist.
+    pub(super) async fn check_writes(
+        &self,
+        table: &str,
+        column: &str,
+        inserts: bool,
+    ) -> Result<()> {
+        let quoted = self.dialect.quote(table);
+        let mut statements = vec![
+            format!("EXPLAIN UPDATE {quoted} SET {column} = {column} WHERE 1 = 0"),
+            format!("EXPLAIN DELETE FROM {quoted} WHERE 1 = 0"),
+        ];
+        statements.extend(
+            inserts.then(|| {
+                format!("EXPLAIN INSERT INTO {quoted} SELECT * FROM {quoted} WHERE 1 = 0")
+            }),
+        );
+        let mut session = self.session("checking privileges", table).await?;
+        match session.script(&statements.join("; ")).await {
+            Ok(()) => session.release(),
+            Err(error) if error.is_unauthorized() => return Err(error),
+            Err(_) => {}
+        }
+        Ok(())
+    }
+}

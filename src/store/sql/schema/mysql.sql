@@ -1,0 +1,82 @@
+-- section: meta
+CREATE TABLE IF NOT EXISTS {schema}outbox_meta (
+    kind       varchar(16) NOT NULL,
+    name       varchar(512) NOT NULL,
+    body       longtext NOT NULL,
+    expires_at bigint,
+    PRIMARY KEY (kind, name)
+) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;
+
+-- section: outbox
+CREATE TABLE IF NOT EXISTS {schema}`{table}` (
+    id         bigint AUTO_INCREMENT PRIMARY KEY,
+    -- The message id.
+    event_id   varchar(255) NOT NULL DEFAULT (uuid()) CHECK (length(event_id) BETWEEN 1 AND 255),
+    name       text NOT NULL,
+    payload    longtext NOT NULL CHECK (json_valid(payload)),
+    headers    longtext CHECK (json_valid(headers)),
+    msg_key    varchar(255) CHECK (length(msg_key) BETWEEN 1 AND 255),
+    -- All times are Unix milliseconds.
+    not_before bigint,
+    digest     varchar(64),
+    -- Writers do not set the remaining columns.
+    seq        bigint,
+    lane       smallint NOT NULL DEFAULT (floor(rand() * 128)) CHECK (lane BETWEEN 0 AND 127),
+    created_at bigint NOT NULL DEFAULT {now},
+    pending    bigint AS (greatest(created_at, coalesce(not_before, created_at))) STORED,
+    size       bigint AS (length(payload) + coalesce(length(headers), 0)) STORED,
+    -- 0 new, 1 partly delivered, 2 only dead letters left, 3 finished.
+    state      smallint NOT NULL DEFAULT 0 CHECK (state BETWEEN 0 AND 3),
+    delivery   mediumtext,
+    done_at    bigint,
+    CHECK (state = 0 OR delivery IS NOT NULL),
+    UNIQUE KEY {table}_by_event (event_id),
+    KEY {table}_due (state, pending, id),
+    KEY {table}_new (state, not_before, id),
+    KEY {table}_by_key (state, msg_key, seq),
+    KEY {table}_done (done_at, id)
+) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;
+
+-- Indexes the outstanding and dead entries of the delivery column.
+CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
+    row_id   bigint NOT NULL,
+    sink     varchar(128) NOT NULL,
+    label    varchar(512) NOT NULL,
+    due      bigint,
+    dead_at  bigint,
+    replays  bigint NOT NULL,
+    attempts bigint NOT NULL,
+    error    text,
+    msg_key  varchar(255),
+    seq      bigint,
+    PRIMARY KEY (row_id, sink, label),
+    FOREIGN KEY (row_id) REFERENCES {schema}`{table}` (id) ON DELETE CASCADE,
+    KEY {table}_deliveries_due (sink, label, due, row_id),
+    KEY {table}_deliveries_by_key (sink, msg_key, seq),
+    KEY {table}_deliveries_dead (dead_at, row_id)
+) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;
+
+-- section: keys
+CREATE TABLE IF NOT EXISTS {schema}{table}_keys (
+    msg_key varchar(255) PRIMARY KEY,
+    seq     bigint NOT NULL,
+    lane    smallint NOT NULL
+) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;
+-- Two triggers of one statement each, so that no client needs DELIMITER.
+CREATE TRIGGER IF NOT EXISTS {schema}{table}_count BEFORE INSERT ON {schema}`{table}` FOR EACH ROW
+    INSERT INTO {table}_keys SELECT NEW.msg_key, 1, floor(rand() * 128) FROM dual
+    WHERE NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL
+    ON DUPLICATE KEY UPDATE seq = seq + 1;
+CREATE TRIGGER IF NOT EXISTS {schema}{table}_number BEFORE INSERT ON {schema}`{table}` FOR EACH ROW
+    FOLLOWS {table}_count
+    SET NEW.seq = IF(NEW.msg_key IS NULL OR NEW.not_before IS NOT NULL, NULL,
+            (SELECT seq FROM {table}_keys WHERE msg_key = NEW.msg_key)),
+        NEW.lane = IF(NEW.seq IS NULL, NEW.lane,
+            (SELECT lane FROM {table}_keys WHERE msg_key = NEW.msg_key));
+
+-- section: inbox
+CREATE TABLE IF NOT EXISTS {schema}`{table}` (
+    message_key varchar(768) PRIMARY KEY,
+    handled_at  bigint NOT NULL DEFAULT {now},
+    KEY {table}_handled (handled_at)
+) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;

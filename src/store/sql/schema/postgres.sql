@@ -1,0 +1,99 @@
+-- section: meta
+CREATE TABLE IF NOT EXISTS {schema}outbox_meta (
+    kind       text NOT NULL,
+    name       text NOT NULL,
+    body       text NOT NULL,
+    expires_at bigint,
+    PRIMARY KEY (kind, name)
+);
+
+-- section: outbox
+CREATE TABLE IF NOT EXISTS {schema}"{table}" (
+    -- Commit order depends on CACHE 1.
+    id         bigint GENERATED ALWAYS AS IDENTITY (CACHE 1) PRIMARY KEY,
+    -- The message id. Defaults to a UUIDv7.
+    event_id   varchar(255) COLLATE "C" NOT NULL DEFAULT (
+                   lpad(to_hex({now}), 12, '0')
+                   || '7' || substr(replace(gen_random_uuid()::text, '-', ''), 14)
+               )::uuid::text CHECK (octet_length(event_id) BETWEEN 1 AND 255),
+    name       text NOT NULL,
+    payload    json NOT NULL,
+    headers    json,
+    msg_key    varchar(255) COLLATE "C" CHECK (octet_length(msg_key) BETWEEN 1 AND 255),
+    -- All times are Unix milliseconds.
+    not_before bigint,
+    digest     text,
+    -- Writers do not set the remaining columns.
+    seq        bigint,
+    lane       smallint NOT NULL DEFAULT floor(random() * 128) CHECK (lane BETWEEN 0 AND 127),
+    created_at bigint NOT NULL DEFAULT {now},
+    pending    bigint GENERATED ALWAYS AS (greatest(created_at, not_before)) STORED,
+    size       bigint GENERATED ALWAYS AS (
+                   octet_length(payload::text) + coalesce(octet_length(headers::text), 0)
+               ) STORED,
+    -- 0 new, 1 partly delivered, 2 only dead letters left, 3 finished.
+    state      smallint NOT NULL DEFAULT 0 CHECK (state BETWEEN 0 AND 3),
+    delivery   text,
+    done_at    bigint,
+    CHECK (state = 0 OR delivery IS NOT NULL)
+) WITH (
+    autovacuum_vacuum_scale_factor = 0,
+    autovacuum_vacuum_threshold = 20000,
+    vacuum_index_cleanup = on
+);
+CREATE UNIQUE INDEX IF NOT EXISTS {table}_by_event ON {schema}"{table}" (event_id);
+CREATE INDEX IF NOT EXISTS {table}_due ON {schema}"{table}" (state, pending, id) WHERE state < 3;
+CREATE INDEX IF NOT EXISTS {table}_new ON {schema}"{table}" (not_before, id) WHERE state = 0;
+CREATE INDEX IF NOT EXISTS {table}_by_key ON {schema}"{table}" (msg_key, seq)
+    WHERE state = 0 AND seq > 0;
+CREATE INDEX IF NOT EXISTS {table}_done ON {schema}"{table}" (done_at, id) WHERE state = 3;
+
+-- Indexes the outstanding and dead entries of the delivery column.
+CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
+    row_id   bigint NOT NULL REFERENCES {schema}"{table}" ON DELETE CASCADE,
+    sink     text COLLATE "C" NOT NULL,
+    label    text COLLATE "C" NOT NULL,
+    due      bigint,
+    dead_at  bigint,
+    replays  bigint NOT NULL,
+    attempts bigint NOT NULL,
+    error    text,
+    msg_key  text COLLATE "C",
+    seq      bigint,
+    PRIMARY KEY (row_id, sink, label)
+) WITH (
+    autovacuum_vacuum_scale_factor = 0,
+    autovacuum_vacuum_threshold = 20000,
+    vacuum_index_cleanup = on
+);
+CREATE INDEX IF NOT EXISTS {table}_deliveries_due
+    ON {schema}{table}_deliveries (sink, label, due, row_id) WHERE due IS NOT NULL;
+CREATE INDEX IF NOT EXISTS {table}_deliveries_by_key
+    ON {schema}{table}_deliveries (sink, msg_key, seq) WHERE seq IS NOT NULL;
+CREATE INDEX IF NOT EXISTS {table}_deliveries_dead
+    ON {schema}{table}_deliveries (dead_at, row_id) WHERE dead_at IS NOT NULL;
+
+-- section: keys
+CREATE TABLE IF NOT EXISTS {schema}{table}_keys (
+    msg_key varchar(255) COLLATE "C" PRIMARY KEY,
+    seq     bigint NOT NULL,
+    lane    smallint NOT NULL
+);
+CREATE OR REPLACE FUNCTION {schema}toa_outbox_number_{table}() RETURNS trigger
+LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+BEGIN
+    INSERT INTO {schema}{table}_keys AS counter VALUES (NEW.msg_key, 1, NEW.lane)
+    ON CONFLICT (msg_key) DO UPDATE SET seq = counter.seq + 1
+    RETURNING seq, lane INTO NEW.seq, NEW.lane;
+    RETURN NEW;
+END $$;
+CREATE OR REPLACE TRIGGER {table}_number BEFORE INSERT ON {schema}"{table}" FOR EACH ROW
+    WHEN (NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL)
+    EXECUTE FUNCTION {schema}toa_outbox_number_{table}();
+
+-- section: inbox
+CREATE TABLE IF NOT EXISTS {schema}"{table}" (
+    message_key varchar(768) COLLATE "C" PRIMARY KEY,
+    handled_at  bigint NOT NULL DEFAULT {now}
+);
+CREATE INDEX IF NOT EXISTS {table}_handled ON {schema}"{table}" (handled_at);

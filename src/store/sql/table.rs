@@ -1,0 +1,648 @@
+//! One outbox table.
+
+use std::{collections::BTreeSet, fmt::Display, sync::Arc};
+
+use async_trait::async_trait;
+use bson::{Bson, DateTime, RawDocument, RawDocumentBuf};
+use tokio::sync::Mutex;
+
+use super::{
+    BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, SqlDatabase, StoreOptions, list,
+    ordered::SqlCursor,
+    row::{self, NEW, PARTIAL, Projection, UNSCHEDULED},
+    schema::Section,
+    tail::{self, Tail},
+};
+use crate::{
+    error::{Result, SqlFailure},
+    model::{
+        backlog_limit::BacklogLimit,
+        lane::LANES,
+        route::{NAMED_PREFIX, RouteId},
+        row::{Row, RowId, Sequence},
+        settings::Settings,
+        sink::Order,
+        transition::{PARKED, Transition},
+    },
+    store::{
+        Malformed, RelayRole, RemainingRoutes, RowCursor, RowPredicate, Store,
+        backlog::{BacklogStats, RowFilter},
+        codec,
+        cursors::CursorStore,
+        feed::{InsertFeed, Position},
+        state,
+    },
+};
+#[cfg(feature = "sidecar")]
+use {
+    super::{
+        row::FINISHED,
+        schema::{META, Presence},
+    },
+    crate::{
+        model::{retention::Retention, row::Date},
+        store::{
+            InitOptions,
+            backlog::LaneBacklog,
+            check::{Drift, DriftKind},
+            inspect::{FailureStats, Filter, RowMatch, RowSummary, UnreadableReport},
+        },
+    },
+    futures::stream::BoxStream,
+};
+
+/// The most entries that one page of a scan for keys returns.
+const KEY_PAGE_SIZE: usize = 100;
+
+#[cfg(feature = "sidecar")]
+const MAX_UNKNOWN_ROUTES: usize = 20;
+
+#[derive(Clone)]
+pub(super) struct Table {
+    pub(super) database: SqlDatabase,
+    /// Validated and unqualified.
+    pub(super) name: String,
+    pub(super) require_digest: bool,
+    /// The position of `find_recent`.
+    tail: Arc<Mutex<Option<Tail>>>,
+}
+
+impl Table {
+    pub(super) fn new(database: &SqlDatabase, name: &str, options: StoreOptions) -> Self {
+        Self {
+            database: database.clone(),
+            name: name.to_owned(),
+            require_digest: options.require_digest,
+            tail: Arc::default(),
+        }
+    }
+
+    pub(super) fn dialect(&self) -> Dialect {
+        self.database.dialect
+    }
+
+    pub(super) fn quoted(&self) -> String {
+        self.dialect().quote(&self.name)
+    }
+
+    pub(super) fn deliveries(&self) -> String {
+        format!("{}_deliveries", self.name)
+    }
+
+    pub(super) async fn fetch(
+        &self,
+        operation: &'static str,
+        sql: &str,
+        params: &Params,
+    ) -> Result<Vec<Record>> {
+        self.database
+            .query(operation, &self.name, sql, params)
+            .await
+    }
+
+    /// Returns the only record, or one in which every column is null.
+    pub(super) async fn fetch_one(
+        &self,
+        operation: &'static str,
+        sql: &str,
+        params: &Params,
+    ) -> Result<Record> {
+        Ok(self
+            .fetch(operation, sql, params)
+            .await?
+            .pop()
+            .unwrap_or_default())
+    }
+
+    /// Returns 0 for an empty table.
+    pub(super) async fn max_id(&self) -> Result<i64> {
+        let sql = format!("SELECT id FROM {} ORDER BY id DESC LIMIT 1", self.quoted());
+        Ok(self
+            .fetch_one("reading the highest id", &sql, NO_PARAMS)
+            .await?
+            .int(0))
+    }
+
+    pub(super) fn select_by_ids(
+        &self,
+        ids: &[impl Display],
+        projection: Projection,
+    ) -> (String, Params) {
+        let (dialect, mut params) = (self.dialect(), Params::default());
+        let (columns, source) = (
+            projection.columns(dialect),
+            dialect.indexed(&self.name, "by_event"),
+        );
+        (
+            format!(
+                "SELECT {columns} FROM {source} WHERE event_id IN ({})",
+                params.bind_all(ids)
+            ),
+            params,
+        )
+    }
+
+    pub(super) async fn read_by_ids(
+        &self,
+        ids: &[impl Display],
+        projection: Projection,
+    ) -> Result<Vec<RawDocumentBuf>> {
+        let mut rows = Vec::new();
+        for ids in ids.chunks(BATCH_SIZE as usize) {
+            let (sql, params) = self.select_by_ids(ids, projection);
+            let records = self.fetch("reading rows by id", &sql, &params).await?;
+            rows.extend(
+                records
+                    .iter()
+                    .map(|record| row::to_document(record, self.require_digest)),
+            );
+        }
+        Ok(rows)
+    }
+
+    /// Returns a query for `columns` of the numbered deliveries whose key meets `condition`.
+    fn select_sequenced(
+        &self,
+        columns: &str,
+        sink: &str,
+        labels: &[&str],
+        condition: &str,
+        params: &mut Params,
+    ) -> String {
+        format!(
+            "SELECT msg_key, seq, {columns} FROM {} WHERE seq IS NOT NULL AND sink = {} \
+             AND msg_key {condition} AND label IN ({}) ORDER BY msg_key, seq",
+            self.dialect().indexed(&self.deliveries(), "by_key"),
+            params.bind(sink),
+            params.bind_all(labels),
+        )
+    }
+}
+
+/// Returns the distinct ids that a table can hold, sorted.
+pub(super) fn text_ids(ids: &[Bson]) -> Vec<&str> {
+    Vec::from_iter(BTreeSet::from_iter(ids.iter().filter_map(Bson::as_str)))
+}
+
+fn in_lanes(lanes: &[u8]) -> String {
+    if lanes.len() == usize::from(LANES) {
+        "TRUE".into()
+    } else {
+        format!("lane IN ({})", list(lanes))
+    }
+}
+
+/// Returns those of `labels` that a table can have deliveries for.
+fn named<'a>(labels: &[&'a str]) -> Vec<&'a str> {
+    labels
+        .iter()
+        .copied()
+        .filter(|label| label.starts_with(NAMED_PREFIX))
+        .collect()
+}
+
+#[async_trait]
+impl Store for Table {
+    fn name(&self) -> String {
+        format!("{}.{}", self.database.name, self.name)
+    }
+
+    fn collection(&self) -> &str {
+        &self.name
+    }
+
+    fn decode(&self, raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed> {
+        row::decode(raw)
+    }
+
+    async fn has_rows(&self) -> Result<bool> {
+        match self.max_id().await {
+            Err(error) if error.is_sql(SqlFailure::MissingTable) => Ok(false),
+            result => Ok(result? != 0),
+        }
+    }
+
+    async fn find_due(
+        &self,
+        lanes: &[u8],
+        until: Option<i64>,
+        batch_size: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        let (mut tail, max_id) = (self.tail.lock().await, self.max_id().await?);
+        // Ids go back after a restore or `TRUNCATE`.
+        if tail.as_ref().is_none_or(|tail| tail.max_id > max_id) {
+            *tail = Some(Tail::new(max_id));
+        }
+        let until = self.database.now().await?.min(until.unwrap_or(i64::MAX));
+        let scan = self
+            .scan_state(NEW)
+            .and_time("<=", until)
+            .and(in_lanes(lanes));
+        let rows = self.read([scan], Projection::Full).batch_size(batch_size);
+        Ok(Box::new(rows.matching(format!(
+            "state + 0 = {NEW} AND pending + 0 <= {until}"
+        ))))
+    }
+
+    async fn find_recent(&self, lanes: &[u8], batch_size: u32) -> Result<Box<dyn RowCursor>> {
+        let mut tail = self.tail.lock().await;
+        if let Some(tail) = &mut *tail {
+            let entries = tail.poll(self).await?;
+            if entries.len() < tail::PAGE_SIZE {
+                let (now, lanes) = (self.dialect().now(), in_lanes(lanes));
+                let rows = self
+                    .read_entries(entries, Projection::Full)
+                    .batch_size(batch_size);
+                return Ok(Box::new(rows.matching(format!(
+                    "state + 0 = {NEW} AND pending + 0 <= {now} AND {lanes}"
+                ))));
+            }
+        }
+        // A full poll is the faster way to catch up.
+        *tail = None;
+        drop(tail);
+        self.find_due(lanes, None, batch_size).await
+    }
+
+    async fn find_due_for_sink(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        order: Order,
+        now: i64,
+        lanes: &[u8],
+        batch_size: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        let earliest = if order.is_due(None, now) {
+            UNSCHEDULED
+        } else {
+            0
+        };
+        let mut scans = Vec::new();
+        for label in named(labels) {
+            let route = self.scan_route(sink, label, &in_lanes(lanes));
+            scans.push(route.clone().starting_at(earliest).and_time("<=", now));
+            scans.extend(
+                order
+                    .is_due(Some(PARKED), now)
+                    .then(|| route.starting_at(PARKED)),
+            );
+        }
+        let rows = self.read(scans, Projection::Full).batch_size(batch_size);
+        Ok(Box::new(rows.matching(format!("state + 0 = {PARTIAL}"))))
+    }
+
+    async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>> {
+        let (scan, route) = (self.scan_new().and("not_before IS NOT NULL"), route.clone());
+        let is_alive = move |raw: &RawDocument| {
+            state::parse_dead(raw)
+                .iter()
+                .all(|dead| dead.route != route)
+        };
+        Ok(Box::new(
+            self.read([scan], Projection::Summary).filter(is_alive),
+        ))
+    }
+
+    async fn list_due(&self, each: &mut (dyn FnMut(RowId) -> Result<()> + Send)) -> Result<()> {
+        let scan = self
+            .scan_state(NEW)
+            .and_time("<=", self.database.now().await?);
+        let mut rows = self.read([scan], Projection::Summary);
+        while let Some(batch) = rows.next().await? {
+            batch
+                .iter()
+                .filter_map(|(_, raw)| codec::read_row_id(raw))
+                .try_for_each(&mut *each)?;
+        }
+        Ok(())
+    }
+
+    async fn find_outstanding(
+        &self,
+        route: &RouteId,
+        is_registered: bool,
+        test: &RowPredicate<'_>,
+    ) -> Result<(Vec<(RowId, bool)>, bool)> {
+        let mut scans = vec![self.scan_route(&route.sink, &route.label, "TRUE")];
+        if is_registered {
+            // Not by `pending`, which is in the future for a new row if the clock was set back.
+            let is_due = format!("coalesce(not_before, 0) <= {}", self.dialect().now());
+            scans.push(self.scan_state(NEW).and(is_due));
+        }
+        let rows = self.read(scans, Projection::Full);
+        let rows = rows
+            .first(|raw| Some((codec::read_row_id(raw)?, test(raw))))
+            .await?;
+        let has_more = rows.len() >= BATCH_SIZE as usize;
+        Ok((rows, has_more))
+    }
+
+    async fn dead_ids_before(&self, sink: &str, before: DateTime) -> Result<Vec<Bson>> {
+        let scan = self
+            .scan_dead("TRUE")
+            .and_equals("sink", sink)
+            .and_time("<", before.timestamp_millis());
+        self.read([scan], Projection::Summary)
+            .first(codec::raw_id)
+            .await
+    }
+
+    async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<Bson>> {
+        let scan = self.scan_route(&route.sink, &route.label, "TRUE");
+        self.read([scan], Projection::Summary)
+            .first(codec::raw_id)
+            .await
+    }
+
+    async fn find_sequenced(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        keys: &[Arc<str>],
+        limit: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        let (mut params, labels) = (Params::default(), named(labels));
+        let keys = format!("IN ({})", params.bind_all(keys));
+        let columns = format!("row_id, {} AS bytes", self.lookup("size", "TRUE"));
+        // A routed row has up to one entry per label.
+        let sql = format!(
+            "SELECT * FROM ({} LIMIT {}) routed UNION ALL SELECT * FROM (\
+             SELECT msg_key, seq, id, size FROM {} WHERE state = {NEW} AND seq > 0 \
+             AND msg_key {keys} AND not_before + 0 IS NULL ORDER BY msg_key, seq LIMIT {limit}) unrouted",
+            self.select_sequenced(&columns, sink, &labels, &keys, &mut params),
+            limit as usize * labels.len(),
+            self.dialect().indexed(&self.name, "by_key"),
+        );
+        let records = self
+            .fetch("querying the next rows of keys", &sql, &params)
+            .await?;
+        let sorted = BTreeSet::from_iter(
+            records
+                .iter()
+                .map(|it| (it.text(0), it.int(1), (it.int(2), it.int(3)))),
+        );
+        let rows = self.read_entries(
+            sorted.into_iter().take(limit as usize).map(|it| it.2),
+            Projection::Full,
+        );
+        // Omitting a row that has finished since the snapshot cannot break the order.
+        let routes = Vec::from_iter(labels.iter().map(|label| RouteId::new(sink, label)));
+        Ok(Box::new(rows.filter(move |raw| {
+            row::is_outstanding(raw, |it| {
+                it.attempt.replays == 0 && routes.contains(&it.route)
+            })
+        })))
+    }
+
+    async fn scan_keys(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        after: &str,
+    ) -> Result<Vec<(Sequence, Option<u8>)>> {
+        let mut params = Params::default();
+        let after = format!("> {}", params.bind(after));
+        let sql = self.select_sequenced(
+            &self.lookup("lane", "TRUE"),
+            sink,
+            labels,
+            &after,
+            &mut params,
+        );
+        let records = self
+            .fetch(
+                "scanning for waiting keys",
+                &format!("{sql} LIMIT {KEY_PAGE_SIZE}"),
+                &params,
+            )
+            .await?;
+        let mut keys = Vec::from_iter(records.iter().filter_map(|it| {
+            let sequence = Sequence {
+                key: it.text(0)?.into(),
+                number: it.int(1),
+            };
+            Some((
+                sequence,
+                it.int_opt(2).and_then(|lane| u8::try_from(lane).ok()),
+            ))
+        }));
+        keys.dedup_by(|(later, _), (first, _)| later.key == first.key);
+        Ok(keys)
+    }
+
+    async fn apply(&self, ids: &[Bson], transition: &Transition<'_>) -> Result<u64> {
+        // One transaction, because callers take any match as proof that the snapshot was fresh.
+        let ids = text_ids(ids);
+        if ids.is_empty() {
+            return Ok(0);
+        }
+        self.write_batch(|| self.transition(&ids, transition)).await
+    }
+
+    async fn delete_expired(&self) -> Result<bool> {
+        self.expire().await
+    }
+
+    async fn backlog_stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
+        self.stats(kind, max).await
+    }
+
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
+        Ok(self
+            .measure(&self.scans(RowFilter::DeadFor(sink)).await?, max)
+            .await?
+            .0)
+    }
+
+    async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64> {
+        let mut scans = Vec::new();
+        for kind in [RowFilter::New, RowFilter::Partial, RowFilter::Dead] {
+            scans.extend(self.scans(kind).await?);
+        }
+        let (rows, bytes) = self.measure(&scans, limit.value()).await?;
+        Ok(match limit {
+            BacklogLimit::Rows(_) => rows,
+            BacklogLimit::Bytes(_) => bytes,
+        })
+    }
+
+    async fn watch(&self) -> Result<Box<dyn InsertFeed>> {
+        tail::watch(vec![self.clone()]).await
+    }
+
+    async fn position(&self) -> Result<Position> {
+        Ok(Position(self.max_id().await?.unsigned_abs()))
+    }
+
+    fn cursor(&self, sink: &str) -> Arc<dyn CursorStore> {
+        Arc::new(SqlCursor::new(self, sink))
+    }
+
+    async fn check_access(&self, _: RelayRole) -> Result<()> {
+        self.database
+            .check_writes(&self.name, "state", false)
+            .await?;
+        self.database
+            .check_writes(&self.deliveries(), "due", true)
+            .await
+    }
+
+    async fn ensure_schema(&self, settings: &Settings) -> Result<()> {
+        self.database
+            .ensure(Section::Outbox, &self.name, settings.auto_migrate)
+            .await?;
+        // Also without `auto_migrate`, because migration tools do not set it.
+        self.database
+            .set_retention(&self.name, settings.retention)
+            .await
+    }
+
+    async fn ensure_keys(&self, settings: &Settings) -> Result<()> {
+        self.database
+            .ensure(Section::Outbox, &self.name, settings.auto_migrate)
+            .await?;
+        self.database
+            .ensure(Section::Keys, &self.name, settings.auto_migrate)
+            .await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn init(&self, options: InitOptions) -> Result<()> {
+        let (database, name) = (&self.database, self.name.as_str());
+        let mut sections = vec![(Section::Meta, META), (Section::Outbox, name)];
+        sections.extend(options.ordered.then_some((Section::Keys, name)));
+        // Check every name before creating anything.
+        let mut incomplete = Vec::new();
+        for (section, name) in sections {
+            if database.presence(section, name).await? != Presence::Complete {
+                incomplete.push((section, name));
+            }
+        }
+        for (section, name) in incomplete {
+            database.create(section, name).await?;
+            database.ensure(section, name, false).await?;
+        }
+        if let Some(bytes) = options.max_size {
+            let sql = format!(
+                "UPDATE {name}_usage SET max_bytes = {}",
+                super::driver::or_null(i64::try_from(bytes).ok())
+            );
+            database
+                .update("setting the size limit", name, &sql, NO_PARAMS)
+                .await?;
+        }
+        database.set_retention(name, options.retention).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
+        let (kind, message) = match self.database.presence(Section::Outbox, &self.name).await? {
+            Presence::Missing => (DriftKind::Missing, "the table does not exist".to_owned()),
+            Presence::Lacks(index) => (DriftKind::Broken, format!("index {index} is missing")),
+            Presence::Complete => {
+                let actual = self.database.retention(&self.name).await?;
+                let Some(expected) = retention.filter(|it| *it != actual) else {
+                    return Ok(Vec::new());
+                };
+                (
+                    DriftKind::Retention,
+                    format!("the retention of published rows is {actual}, expected {expected}"),
+                )
+            }
+        };
+        Ok(vec![Drift {
+            kind,
+            message,
+            remedy: format!("run: toa-outbox init {}", self.name),
+        }])
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<Bson>> {
+        // Polls read by time, so they reach a lane that is missing here only much later.
+        let rows = self.read(self.scans(kind).await?, Projection::Summary);
+        let rows = rows
+            .first(|raw| codec::decode_lane(raw).zip(codec::raw_id(raw)))
+            .await?;
+        let mut lanes = BTreeSet::new();
+        Ok(rows
+            .into_iter()
+            .filter_map(|(lane, id)| lanes.insert(lane).then_some(id))
+            .collect())
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
+        Ok(self.measure(&self.scans(kind).await?, max).await?.1)
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
+        self.count_by_lane(max.unwrap_or(u64::MAX)).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
+        self.read_by_ids(&text_ids(ids), Projection::Full).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
+        let rows = self
+            .read_by_ids(&text_ids(ids), Projection::Summary)
+            .await?;
+        Ok(rows.iter().map(|row| RowSummary::from_raw(row)).collect())
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
+        self.group_failures(max_rows).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn last_published_at(&self) -> Result<Option<DateTime>> {
+        let mut scan = self.scan_state(FINISHED);
+        scan.is_descending = true;
+        let last = self
+            .fetch_one(
+                "finding the last published row",
+                &scan.select("done_at", 1),
+                NO_PARAMS,
+            )
+            .await?;
+        Ok(last.int_opt(0).map(DateTime::from_millis))
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn scan_unreadable(&self, _: bool) -> Result<UnreadableReport> {
+        self.find_unreadable().await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
+        let mut unknown = Vec::new();
+        for route in self.outstanding_routes().await? {
+            if !known.contains(&route) && unknown.len() < MAX_UNKNOWN_ROUTES {
+                let scan = self.scan_route(&route.sink, &route.label, "TRUE");
+                unknown.push((route, self.measure(&[scan], u64::MAX).await?.0));
+            }
+        }
+        Ok(unknown)
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn query<'a>(
+        &'a self,
+        component: &str,
+        filter: &Filter,
+        routes: &[(RouteId, Date)],
+    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
+        self.search(component, filter, routes).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn exceeds_window(&self, filter: &Filter, _: &[(RouteId, Date)]) -> Result<bool> {
+        self.is_search_truncated(filter).await
+    }
+}

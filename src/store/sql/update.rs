@@ -1,0 +1,266 @@
+//! Applies transitions, and deletes expired rows.
+//!
+//! A transition locks its rows, evaluates its pure definition and writes the result, all in one
+//! transaction. The common case, [`Transition::Publish`], is a single statement.
+
+use std::time::Duration;
+
+use backon::Retryable;
+use tokio::time::{Instant, sleep_until};
+
+use super::{
+    BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table,
+    database::Session,
+    driver::or_null,
+    list,
+    row::{self, FINISHED, NEW, Projection, UNSCHEDULED, column},
+    schema::DELIVERY_COLUMNS,
+};
+use crate::{
+    error::{Result, SqlFailure},
+    model::{
+        clock::millis,
+        retention::Retention,
+        route::RouteId,
+        row::Date,
+        transition::{
+            Attempt, REGISTRY_MAX_AGE, RegisteredRoutes, Transition, reference::RowState,
+        },
+    },
+    store::retry_delays,
+};
+
+const OPERATION: &str = "updating delivery state";
+
+/// Rows per `UPDATE`. The cost of its `CASE` expressions grows quadratically.
+const WRITE_SIZE: usize = 100;
+
+/// Index entries per `INSERT`, to stay within the limits on the number of parameters.
+const INSERT_SIZE: usize = 1000;
+
+/// Longer than the interval at which the busy handler of SQLite tries again.
+const MAX_PAUSE: Duration = Duration::from_millis(150);
+
+const MAX_RETRIES: usize = 4;
+
+/// Repeats a request that the database aborted because of a deadlock or a lock timeout.
+pub(super) async fn retry_conflicts<T, F: Future<Output = Result<T>>>(
+    request: impl FnMut() -> F,
+) -> Result<T> {
+    let retry = request.retry(retry_delays().take(MAX_RETRIES));
+    retry.when(|error| error.is_sql(SqlFailure::Conflict)).await
+}
+
+impl Table {
+    /// Runs a write to many rows. On SQLite, such writes take turns and pause in between, because
+    /// other writers only poll for the lock and would starve.
+    pub(super) async fn write_batch<T, F: Future<Output = Result<T>>>(
+        &self,
+        request: impl FnMut() -> F,
+    ) -> Result<T> {
+        if self.dialect() != Dialect::Sqlite {
+            return retry_conflicts(request).await;
+        }
+        let mut next_batch_at = self.database.next_batch_at.lock().await;
+        sleep_until(*next_batch_at).await;
+        let started = Instant::now();
+        let result = retry_conflicts(request).await;
+        *next_batch_at = Instant::now() + started.elapsed().min(MAX_PAUSE);
+        result
+    }
+
+    pub(super) async fn transition(
+        &self,
+        ids: &[&str],
+        transition: &Transition<'_>,
+    ) -> Result<u64> {
+        if let Transition::Publish { registry } = transition {
+            return self.publish(ids, registry).await;
+        }
+        let mut session = self.begin().await?;
+        let matched = self.transition_in(&mut session, ids, transition).await?;
+        session.commit().await?;
+        Ok(matched)
+    }
+
+    pub(super) async fn begin(&self) -> Result<Session> {
+        let mut session = self.database.session(OPERATION, &self.name).await?;
+        session.script(self.dialect().begin()).await?;
+        Ok(session)
+    }
+
+    /// Like every other transition, this locks rows in the order of the index on `event_id`.
+    async fn publish(&self, ids: &[&str], registry: &RegisteredRoutes) -> Result<u64> {
+        let (mut params, now) = (Params::default(), self.dialect().now());
+        let sql = format!(
+            "UPDATE {} SET state = {FINISHED}, done_at = {now}, delivery = {} \
+             WHERE event_id IN ({}) AND state + 0 = {NEW} AND delivery IS NULL \
+             AND coalesce(not_before, 0) <= {now} AND {now} < {}",
+            self.dialect().indexed(&self.name, "by_event"),
+            params.bind(serde_json::json!({ "routed": registry.fingerprints() }).to_string()),
+            params.bind_all(ids),
+            registry.read_at.saturating_add(millis(REGISTRY_MAX_AGE)),
+        );
+        self.database
+            .update(OPERATION, &self.name, &sql, &params)
+            .await
+    }
+
+    /// Applies a transition in the open transaction of `session`.
+    pub(super) async fn transition_in(
+        &self,
+        session: &mut Session,
+        ids: &[&str],
+        transition: &Transition<'_>,
+    ) -> Result<u64> {
+        let (sql, params) = self.select_by_ids(ids, Projection::Summary);
+        let sql = format!("{sql} ORDER BY event_id {}", self.dialect().for_update());
+        let records = session.query(&sql, &params).await?;
+        // Read after the locks are held, so that a long wait makes the registry snapshot stale.
+        let now = session
+            .query(&format!("SELECT {}", self.dialect().now()), NO_PARAMS)
+            .await?;
+        let now = Date(now.first().map_or(0, |record| record.int(0)));
+        let (mut matched, mut changed) = (0, Vec::new());
+        for record in &records {
+            let before = row::parse_state(&row::to_document(record, false));
+            if let Some(after) = transition.apply(&before, now) {
+                matched += 1;
+                changed.extend((after != before).then_some((record, after)));
+            }
+        }
+        for rows in changed.chunks(WRITE_SIZE) {
+            self.write_rows(session, rows).await?;
+        }
+        if !changed.is_empty() {
+            self.write_index(session, &changed).await?;
+        }
+        Ok(matched)
+    }
+
+    async fn write_rows(&self, session: &mut Session, rows: &[(&Record, RowState)]) -> Result<()> {
+        let (mut params, mut cases) = (Params::default(), <[String; 3]>::default());
+        for (record, row) in rows {
+            let (state, delivery) = row::encode_state(row);
+            let values = [
+                state.to_string(),
+                params.bind(delivery),
+                or_null(row.published_at.map(|at| at.0)),
+            ];
+            for (case, value) in cases.iter_mut().zip(values) {
+                *case += &format!(" WHEN {} THEN {value}", record.int(column::ID));
+            }
+        }
+        // `ELSE` gives the expression a type when every value is null.
+        let [state, delivery, done_at] = cases;
+        let sql = format!(
+            "UPDATE {} SET state = CASE id{state} END, delivery = CASE id{delivery} END, \
+             done_at = CASE id{done_at} ELSE done_at END WHERE id IN ({})",
+            self.dialect().by_primary_key(&self.name),
+            list(rows.iter().map(|(record, _)| record.int(column::ID))),
+        );
+        session.update(&sql, &params).await.map(drop)
+    }
+
+    /// Replaces the entries of `rows` in the table of deliveries.
+    async fn write_index(&self, session: &mut Session, rows: &[(&Record, RowState)]) -> Result<()> {
+        let (table, ids) = (
+            self.deliveries(),
+            rows.iter().map(|(record, _)| record.int(column::ID)),
+        );
+        let sql = format!(
+            "{} WHERE row_id IN ({})",
+            self.dialect().delete_from(&table),
+            list(ids)
+        );
+        session.script(&sql).await?;
+        let (mut params, mut values) = (Params::default(), Vec::new());
+        for (record, row) in rows {
+            let mut add = |route: &RouteId,
+                           attempt: Attempt,
+                           error,
+                           due: Option<i64>,
+                           dead_at: Option<i64>| {
+                let is_in_sequence =
+                    due.is_some() && attempt.replays == 0 && row.not_before.is_none();
+                let sequence = record.text(column::KEY).zip(record.int_opt(column::SEQ));
+                let (key, seq) = sequence.filter(|_| is_in_sequence).unzip();
+                let columns = [
+                    record.int(column::ID).to_string(),
+                    params.bind(&*route.sink),
+                    params.bind(&*route.label),
+                    or_null(due),
+                    or_null(dead_at),
+                    attempt.replays.to_string(),
+                    attempt.attempts.to_string(),
+                    params.bind_opt(error),
+                    params.bind_opt(key),
+                    or_null(seq),
+                ];
+                values.push(format!("({})", columns.join(", ")));
+            };
+            let outstanding = row.deliveries.as_deref().unwrap_or_default();
+            // A route is both outstanding and dead if it was orphaned while the row was scheduled.
+            for entry in outstanding {
+                let due = entry.next_attempt_at.map_or(UNSCHEDULED, |at| at.max(0));
+                let dead = row.dead.iter().find(|dead| dead.route == entry.route);
+                add(
+                    &entry.route,
+                    entry.attempt,
+                    entry.error.as_deref(),
+                    Some(due),
+                    dead.map(|it| it.at.0),
+                );
+            }
+            for dead in &row.dead {
+                if outstanding.iter().all(|entry| entry.route != dead.route) {
+                    add(
+                        &dead.route,
+                        dead.attempt,
+                        Some(&dead.error),
+                        None,
+                        Some(dead.at.0),
+                    );
+                }
+            }
+        }
+        for values in values.chunks(INSERT_SIZE) {
+            let sql = format!(
+                "INSERT INTO {table} ({DELIVERY_COLUMNS}) VALUES {}",
+                values.join(", ")
+            );
+            session.update(&sql, &params).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes a batch of finished rows whose retention is over. Returns `true` if it was full.
+    pub(super) async fn expire(&self) -> Result<bool> {
+        let Retention::For(retention) = self.database.retention(&self.name).await? else {
+            return Ok(false);
+        };
+        let (operation, cutoff) = (
+            "deleting expired rows",
+            self.database.now().await? - millis(retention),
+        );
+        let sql = self
+            .scan_state(FINISHED)
+            .and_time("<", cutoff)
+            .select("id", BATCH_SIZE);
+        let expired = self.fetch(operation, &sql, NO_PARAMS).await?;
+        if expired.is_empty() || self.is_backfilling().await? {
+            return Ok(false);
+        }
+        // A row may have been replayed since it was listed.
+        let sql = format!(
+            "{} WHERE id IN ({}) AND state + 0 = {FINISHED} AND done_at + 0 < {cutoff}",
+            self.dialect().delete_from(&self.name),
+            list(expired.iter().map(|record| record.int(0))),
+        );
+        let deleted = self
+            .write_batch(|| self.database.update(operation, &self.name, &sql, NO_PARAMS))
+            .await?;
+
+        Ok(deleted == BATCH_SIZE.unsigned_abs())
+    }
+}

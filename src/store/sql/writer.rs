@@ -1,0 +1,261 @@
+//! The statements that run in the application's own transaction.
+
+use std::time::Duration;
+
+use super::{
+    Dialect, NO_PARAMS, Params, SqlDatabase, TableName,
+    driver::{Connection, or_null},
+    json,
+    row::{self, NEW},
+    schema::{META, Section},
+};
+use crate::{
+    error::{Error, Result, SqlFailure},
+    model::clock::millis,
+};
+
+/// The columns that a writer sets. `payload` and `headers` are JSON.
+pub(crate) struct NewRow {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) key: Option<String>,
+    pub(crate) payload: String,
+    pub(crate) headers: Option<String>,
+    pub(crate) not_before: Option<i64>,
+    pub(crate) has_digest: bool,
+}
+
+impl NewRow {
+    pub(crate) const MAX_BYTES: usize = row::MAX_BYTES;
+
+    pub(crate) fn size(&self) -> usize {
+        self.payload.len() + self.headers.as_ref().map_or(0, String::len)
+    }
+
+    /// Fails if a database would reject the row, or the relay could not read it.
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        if [&self.id, &self.name]
+            .into_iter()
+            .chain(&self.key)
+            .any(|it| it.contains('\0'))
+        {
+            return Err("its id, name or key contains a null character".into());
+        }
+        let mut texts = [&self.payload].into_iter().chain(&self.headers);
+        texts.try_for_each(|text| {
+            json::parse(text)
+                .map(drop)
+                .map_err(|error| error.to_string())
+        })
+    }
+}
+
+#[derive(PartialEq, Eq)]
+pub(crate) enum Inserted {
+    New,
+    /// A row with this id exists. The transaction can continue.
+    Duplicate,
+}
+
+/// Writes to an outbox or an inbox.
+#[derive(Clone, Debug)]
+pub(crate) struct Writer {
+    dialect: Dialect,
+    /// Quoted, and qualified if the caller's name was.
+    table: String,
+    /// For errors.
+    pub(crate) name: String,
+}
+
+impl Writer {
+    pub(crate) fn new(dialect: Dialect, name: &TableName) -> Self {
+        let parts = Vec::from_iter(name.schema.as_deref().into_iter().chain([&*name.table]));
+        Self {
+            dialect,
+            table: Vec::from_iter(parts.iter().map(|part| dialect.quote(part))).join("."),
+            name: parts.join("."),
+        }
+    }
+
+    pub(crate) async fn insert_row(
+        &self,
+        connection: &mut dyn Connection,
+        row: &NewRow,
+    ) -> Result<Inserted> {
+        let (key, headers, mut params) = (
+            row.key.as_deref(),
+            row.headers.as_deref(),
+            Params::default(),
+        );
+        let digest = row
+            .has_digest
+            .then(|| row::digest(&row.name, key, headers, &row.payload));
+        let values = [
+            params.bind(&row.id),
+            params.bind(&row.name),
+            self.dialect.cast(&params.bind(&row.payload), "json"),
+            self.dialect.cast(&params.bind_opt(headers), "json"),
+            params.bind_opt(key),
+            or_null(row.not_before),
+            params.bind_opt(digest.as_deref()),
+        ];
+        params.is_cached = row.not_before.is_none();
+        let columns = [
+            "event_id",
+            "name",
+            "payload",
+            "headers",
+            "msg_key",
+            "not_before",
+            "digest",
+        ];
+        self.insert(connection, &columns, &values, &params).await
+    }
+
+    /// Records a handled message in an inbox.
+    pub(crate) async fn insert_key(
+        &self,
+        connection: &mut dyn Connection,
+        key: &str,
+    ) -> Result<Inserted> {
+        let mut params = Params::default();
+        params.is_cached = true;
+        self.insert(connection, &["message_key"], &[params.bind(key)], &params)
+            .await
+    }
+
+    pub(crate) async fn has_key(&self, connection: &mut dyn Connection, key: &str) -> Result<bool> {
+        let mut params = Params::default();
+        let sql = format!(
+            "SELECT 1 FROM {} WHERE message_key = {}",
+            self.table,
+            params.bind(key)
+        );
+        let records = connection.query(&sql, &params).await;
+        Ok(!records
+            .map_err(|error| Error::store("reading a record", &self.name, error))?
+            .is_empty())
+    }
+
+    /// Inserts a row, unless its first column is a duplicate. Waits for a concurrent duplicate.
+    async fn insert(
+        &self,
+        connection: &mut dyn Connection,
+        columns: &[&str],
+        values: &[String],
+        params: &Params,
+    ) -> Result<Inserted> {
+        let mut sql = format!(
+            "INSERT INTO {} ({}) VALUES ({})",
+            self.table,
+            columns.join(", "),
+            values.join(", ")
+        );
+        // On the other databases, a failed statement does not abort the transaction.
+        if self.dialect == Dialect::Postgres {
+            sql += &format!(" ON CONFLICT ({}) DO NOTHING", columns[0]);
+        }
+        let error = match connection.update(&sql, params).await {
+            Ok(0) => return Ok(Inserted::Duplicate),
+            Ok(_) => return Ok(Inserted::New),
+            Err(error) => error,
+        };
+        match SqlFailure::of(&error) {
+            SqlFailure::Duplicate if self.dialect != Dialect::Postgres => Ok(Inserted::Duplicate),
+            SqlFailure::Full => Err(Error::BacklogFull {
+                limit: "the SQLite file".into(),
+            }),
+            _ => Err(Error::store("inserting a row", &self.name, error)),
+        }
+    }
+
+    /// Returns whether the stored row with the id of `row` has the same name, key and payload, or
+    /// `None` if there is none. Pass `is_duplicate` once an insert has shown that there is.
+    pub(crate) async fn compare(
+        &self,
+        connection: &mut dyn Connection,
+        row: &NewRow,
+        is_duplicate: bool,
+    ) -> Result<Option<bool>> {
+        if self.dialect == Dialect::Sqlite {
+            // A transaction that has read cannot wait for the write lock, so take it first.
+            let sql = format!("DELETE FROM {} WHERE false", self.table);
+            let locked = connection.update(&sql, &Params::default()).await;
+            locked.map_err(|error| Error::store("taking the write lock", &self.name, error))?;
+        }
+        let mut params = Params::default();
+        // MySQL's snapshot may predate the row. Locking a missing one would block other inserts.
+        let lock = if is_duplicate && self.dialect == Dialect::MySql {
+            "LOCK IN SHARE MODE"
+        } else {
+            ""
+        };
+        let sql = format!(
+            "SELECT name, msg_key, {} FROM {} WHERE event_id = {} {lock}",
+            self.dialect.cast("payload", "text"),
+            self.table,
+            params.bind(&row.id),
+        );
+        let records = connection.query(&sql, &params).await;
+        let records = records.map_err(|error| Error::store("reading a row", &self.name, error))?;
+        let parse = |json: &str| serde_json::from_str::<serde_json::Value>(json).ok();
+        Ok(records.first().map(|it| {
+            (it.text(0), it.text(1)) == (Some(&*row.name), row.key.as_deref())
+                && it.text(2).and_then(parse) == parse(&row.payload)
+        }))
+    }
+
+    /// Deletes the row `id` if it is scheduled for later. Returns `true` if it did.
+    pub(crate) async fn delete_scheduled(
+        &self,
+        connection: &mut dyn Connection,
+        id: &str,
+    ) -> Result<bool> {
+        let to_error = |error| Error::store("cancelling a scheduled row", &self.name, error);
+        let (table, now, mut params) = (&self.table, self.dialect.now(), Params::default());
+        let is_early = format!("state + 0 = {NEW} AND not_before > {now}");
+        let mut key = format!("event_id = {}", params.bind(id));
+        if self.dialect == Dialect::MySql {
+            // Deleting a missing row would lock the gap, and block other inserts.
+            let sql = format!("SELECT id FROM {table} WHERE {key} AND {is_early}");
+            let found = connection.query(&sql, &params).await.map_err(to_error)?;
+            let Some(record) = found.first() else {
+                return Ok(false);
+            };
+            key = format!("id = {}", record.int(0));
+        }
+        let sql = format!("DELETE FROM {table} WHERE {key} AND {is_early}");
+        Ok(connection.update(&sql, &params).await.map_err(to_error)? > 0)
+    }
+
+    /// Deletes the inbox records that are older than `age`, and returns their number.
+    pub(crate) async fn prune(
+        &self,
+        connection: &mut dyn Connection,
+        age: Duration,
+    ) -> Result<u64> {
+        let sql = format!(
+            "DELETE FROM {} WHERE handled_at < {} - {}",
+            self.table,
+            self.dialect.now(),
+            millis(age)
+        );
+        let deleted = connection.update(&sql, NO_PARAMS).await;
+        deleted.map_err(|error| Error::store("pruning the inbox", &self.name, error))
+    }
+}
+
+impl SqlDatabase {
+    /// Checks the tables of an outbox, and creates those that are missing.
+    pub(crate) async fn ensure_outbox(&self, table: &str, is_ordered: bool) -> Result<()> {
+        self.ensure(Section::Outbox, table, true).await?;
+        if is_ordered {
+            self.ensure(Section::Keys, table, true).await?;
+        }
+        self.ensure(Section::Meta, META, true).await
+    }
+
+    pub(crate) async fn ensure_inbox(&self, table: &str) -> Result<()> {
+        self.ensure(Section::Inbox, table, true).await
+    }
+}

@@ -1,0 +1,171 @@
+//! Creating, naming and discovering tables.
+
+use sqlx::Row;
+
+use crate::{
+    fixture::{Fixture, component, count, engine, insert_into, wait_count},
+    support::{sql::Engine, unique},
+};
+
+#[tokio::test]
+async fn printed_schema_works_without_auto_migrate() {
+    let mut fixture = Fixture::empty().await;
+    fixture.url = match engine() {
+        Engine::Sqlite => "sqlite:/missing/outbox.db".into(),
+        _ => fixture.database.url_via(1),
+    };
+    let ddl = fixture.run(&["init", "--print", "--ordered"]).await.stdout;
+    let insert = "INSERT INTO outbox (name, payload, msg_key) VALUES ('placed', '1', 'k')";
+    for _ in 0..2 {
+        fixture.database.execute(&ddl).await;
+        fixture.database.execute(insert).await;
+    }
+
+    fixture.url = fixture.database.url.clone();
+    fixture.add_sink("keyed", "order = 'key'");
+    let _sidecar = fixture.start_with(&[("AUTO_MIGRATE", "false")]);
+    fixture.wait_drained().await;
+    let requests = fixture.requests("keyed");
+    let numbers: Vec<_> = requests
+        .iter()
+        .map(|request| request.header("toa-seq"))
+        .collect();
+    assert_eq!(numbers, ["1", "2"]);
+    fixture.run(&["check"]).await;
+}
+
+#[tokio::test]
+async fn table_names_are_validated() {
+    let mut fixture = Fixture::empty().await;
+    let too_long = "x".repeat(41);
+    for name in [
+        "Outbox",
+        "1st",
+        "a.b.c",
+        "a-b",
+        "x\"; DROP TABLE y",
+        "x`y",
+        &too_long,
+    ] {
+        let output = fixture.try_run(&["init", name]).await;
+        assert_eq!(output.code, Some(2), "{name}: {output:#?}");
+        assert!(output.stderr.contains("name"), "{name}: {output:#?}");
+    }
+    if engine() == Engine::Sqlite {
+        fixture
+            .assert_fails(&["init", "app.outbox"], "schema")
+            .await;
+    }
+    assert!(
+        fixture.database.meta("registry").await.is_err(),
+        "tables were created"
+    );
+    // A reserved word and the longest name.
+    for name in ["order", &too_long[1..]] {
+        fixture.config = component(name);
+        fixture.run(&["init", "--ordered", name]).await;
+    }
+}
+
+#[tokio::test]
+async fn outbox_in_another_schema_is_delivered() {
+    if engine() == Engine::Sqlite {
+        return;
+    }
+    let fixture = Fixture::empty().await;
+    let (database, schema) = (&fixture.database, unique("app"));
+    let table = format!("{schema}.outbox");
+    database.execute(&format!("CREATE SCHEMA {schema}")).await;
+    fixture.run(&["init", "--ordered", &table]).await;
+    let insert = format!("INSERT INTO {table} (event_id, name, payload, msg_key)");
+    database
+        .execute(&format!("{insert} VALUES ('first', 'placed', '1', 'k')"))
+        .await;
+
+    let _sidecar = fixture.start_with(&[("SCHEMA", &schema)]);
+    fixture.wait_received("hook", "first").await;
+    fixture
+        .wait_listed(&format!("--schema {schema} --state delivered"), &["first"])
+        .await;
+    assert!(
+        database.meta("registry").await.is_err(),
+        "the default schema was modified"
+    );
+}
+
+/// With separate registries, each relay would finish rows without the other's sink.
+#[tokio::test]
+async fn qualified_and_unqualified_names_share_a_registry() {
+    let mut fixture = Fixture::empty().await;
+    let qualified = match engine() {
+        Engine::Postgres => "public.events".into(),
+        Engine::MySql | Engine::MariaDb => format!("{}.events", fixture.database.name),
+        Engine::Sqlite => return,
+    };
+    fixture.config += &component(&qualified);
+    fixture.run(&["init"]).await;
+    fixture
+        .database
+        .execute(&insert_into("events", "first"))
+        .await;
+    let sidecar = fixture.start();
+    wait_count(&fixture.database, "events WHERE state = 3", 1).await;
+    assert!(sidecar.stop().await.success());
+
+    fixture.config = component("events");
+    fixture.add_sink("other", "");
+    let _sidecar = fixture.start();
+    fixture
+        .database
+        .execute(&insert_into("events", "second"))
+        .await;
+    fixture.wait_received("other", "second").await;
+    fixture.wait_listed("--sink other", &[]).await;
+    assert_eq!(fixture.list("--sink hook").await, ["second"]);
+}
+
+#[tokio::test]
+async fn foreign_table_is_never_modified() {
+    let mut fixture = Fixture::empty().await;
+    let database = fixture.database.clone();
+    database
+        .execute("CREATE TABLE outbox (id bigint, name text, payload text, state int)")
+        .await;
+    database
+        .execute("INSERT INTO outbox VALUES (1, 'mail', '{}', 0)")
+        .await;
+
+    fixture
+        .assert_fails(&["init", "--ordered"], "left unchanged")
+        .await;
+    fixture.assert_fails(&["run"], "left unchanged").await;
+    let discovering = fixture.config.clone();
+    fixture.config += &component("outbox");
+    fixture.assert_fails(&["run"], "left unchanged").await;
+
+    // The relay discovers its own tables, both at startup and later.
+    fixture.config = discovering;
+    fixture.run(&["init", "tea_pots_outbox"]).await;
+    let sidecar = fixture.start();
+    for table in ["tea_pots_outbox", "tea_cups_outbox"] {
+        fixture.run(&["init", table]).await;
+        database.execute(&insert_into(table, table)).await;
+        fixture.wait_received("hook", table).await;
+    }
+    assert!(sidecar.stop().await.success());
+
+    let row = sqlx::query("SELECT * FROM outbox")
+        .fetch_one(&database.pool)
+        .await
+        .unwrap();
+    assert_eq!((row.len(), row.get::<i64, _>("state")), (4, 0));
+    let additions = match engine() {
+        Engine::Postgres => "pg_class WHERE relname = 'outbox' AND (relhasindex OR relhastriggers)",
+        Engine::MySql | Engine::MariaDb => {
+            "information_schema.triggers WHERE trigger_schema = database()"
+        }
+        Engine::Sqlite => "sqlite_schema WHERE tbl_name = 'outbox' AND type <> 'table'",
+    };
+    assert_eq!(count(&database, additions).await, 0);
+    assert_eq!(fixture.distinct("hook"), 2);
+}

@@ -1,0 +1,114 @@
+//! SQLite as a file queue: one relay, many writers and a size limit.
+
+use std::{env, process::Stdio};
+
+use sqlx::{Connection, Executor, SqliteConnection};
+use tokio::process::Command;
+
+use crate::{
+    fixture::{Fixture, count, engine},
+    support::sql::Engine,
+};
+
+#[tokio::test]
+async fn second_relay_is_refused_until_the_first_dies() {
+    if engine() != Engine::Sqlite {
+        return;
+    }
+    let mut fixture = Fixture::new().await;
+    fixture.insert("first").await;
+    let sidecar = fixture.start();
+    fixture.wait_drained().await;
+    fixture.assert_fails(&["run"], "another relay").await;
+
+    let path = fixture.url.strip_prefix("sqlite:").unwrap();
+    std::os::unix::fs::symlink(path, format!("{path}-link")).unwrap();
+    fixture.url += "-link";
+    fixture.assert_fails(&["run"], "another relay").await;
+
+    sidecar.kill();
+    fixture.url = fixture.database.url.clone();
+    fixture.insert("second").await;
+    let _sidecar = fixture.start();
+    fixture.wait_received("hook", "second").await;
+}
+
+#[tokio::test]
+async fn size_limit_refuses_new_rows_and_evicts_none() {
+    if engine() != Engine::Sqlite {
+        return;
+    }
+    let fixture = Fixture::empty().await;
+    let insert_kib = async || {
+        let insert = sqlx::query("INSERT INTO outbox (name, payload) VALUES ('placed', ?)");
+        let payload = format!("\"{}\"", "x".repeat(1022));
+        insert.bind(payload).execute(&fixture.database.pool).await
+    };
+    let fill = async || {
+        for _ in 0..8 {
+            insert_kib().await.unwrap();
+        }
+        let error = insert_kib().await.unwrap_err().to_string();
+        assert!(error.contains("the outbox is full"), "{error}");
+    };
+    fixture.run(&["init", "--max-size", "8KiB"]).await;
+    fill().await;
+
+    let sidecar = fixture.start();
+    fixture.wait_drained().await;
+    assert!(sidecar.stop().await.success());
+    assert_eq!(fixture.distinct("hook"), 8);
+
+    // Without the option, `init` keeps the limit.
+    fixture.run(&["init"]).await;
+    fill().await;
+    fixture.run(&["init", "--max-size", "none"]).await;
+    insert_kib().await.unwrap();
+    assert_eq!(count(&fixture.database, "outbox").await, 17);
+}
+
+/// Each writer is this test in a child process.
+#[tokio::test]
+async fn many_processes_write_concurrently() {
+    const WRITERS: usize = 8;
+    const ROWS: usize = 50;
+
+    if engine() != Engine::Sqlite {
+        return;
+    }
+    if let Ok(url) = env::var("WRITER_URL") {
+        let mut connection = SqliteConnection::connect(&url).await.unwrap();
+        connection
+            .execute("PRAGMA busy_timeout = 60000")
+            .await
+            .unwrap();
+        for _ in 0..ROWS {
+            let insert = "INSERT INTO outbox (name, payload) VALUES ('placed', '1')";
+            connection.execute(insert).await.unwrap();
+        }
+        return;
+    }
+
+    let fixture = Fixture::new().await;
+    fixture.insert("first").await;
+    let sidecar = fixture.start();
+    fixture.wait_drained().await;
+    let writers = [(); WRITERS].map(|()| {
+        let mut command = Command::new(env::current_exe().unwrap());
+        command
+            .arg("many_processes_write_concurrently")
+            .env("WRITER_URL", &fixture.url);
+        command
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap()
+    });
+    for writer in writers {
+        let output = writer.wait_with_output().await.unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    fixture.wait_drained().await;
+    assert_eq!(fixture.distinct("hook"), 1 + WRITERS * ROWS);
+    assert_eq!(sidecar.logs("ERROR"), [""; 0]);
+}
