@@ -18,6 +18,8 @@ Feature: AMQP
       Then "created" arrives for the pot "blue"
       And "of-pots-in-tea/created" is a durable fanout exchange without arguments
 
+    # Only an entity change can have several labels.
+    @mongodb
     Scenario: An exchange of the wrong type blocks only its own messages
       Given a pots component with the labels created and sync
       And "tea.pots.sync" already exists as a direct exchange
@@ -28,6 +30,19 @@ Feature: AMQP
       When the pot "green" is created
       Then "created" arrives for the pot "green"
       When the exchange "tea.pots.sync" is deleted
+      Then every row is marked published
+
+    @sql
+    Scenario: An exchange of the wrong type blocks only the events of its name
+      Given "tea.pots.deleted" already exists as a direct exchange
+      And a consumer of the label created
+      When the pot "blue" is created
+      And the pot "blue" is terminated
+      Then "created" arrives for the pot "blue"
+      And the row of the pot "blue" has only amqp/deleted outstanding
+      When the pot "green" is created
+      Then "created" arrives for the pot "green"
+      When the exchange "tea.pots.deleted" is deleted
       Then every row is marked published
 
   Rule: Message properties
@@ -57,9 +72,14 @@ Feature: AMQP
       Examples:
         | id                                                  | message id                           | timestamp  |
         | { "$uuid": "01900000-0000-7000-8000-000000000000" } | 01900000-0000-7000-8000-000000000000 | 1717986918 |
-        | { "$oid": "65f0a1b2c3d4e5f6a7b8c9d0" }              | 65f0a1b2c3d4e5f6a7b8c9d0             | 1710268850 |
         | "0190000000007000800000000000abcd"                  | 0190000000007000800000000000abcd     | 1717986918 |
         | "blue-1"                                            | blue-1                               | 1700000000 |
+
+      # ObjectId is a BSON type.
+      @mongodb
+      Examples:
+        | id                                     | message id               | timestamp  |
+        | { "$oid": "65f0a1b2c3d4e5f6a7b8c9d0" } | 65f0a1b2c3d4e5f6a7b8c9d0 | 1710268850 |
 
     Scenario: Custom headers are added to the message
       Given a header "tenant" set to "the tea house"
@@ -71,6 +91,8 @@ Feature: AMQP
 
   Rule: Body encoding
 
+    # SQL stores hold JSON, which has no BSON types.
+    @mongodb
     Scenario: The JSON encoding converts BSON types to plain JSON
       Given a consumer of every label
       When the pot "blue" is created with these fields:
@@ -98,6 +120,16 @@ Feature: AMQP
         | nested   | { "deep": { "picked": { "$date": { "$numberLong": "0" } } } }   | { "deep": { "picked": "1970-01-01T00:00:00.000Z" } } |
       Then "created" arrives for the pot "blue" with the expected JSON values
 
+    @sql
+    Scenario: The JSON encoding delivers the stored payload unchanged, except for whitespace
+      Given a consumer of every label
+      And a plain INSERT for the pot "blue", with payload = '{ "price": 9.90, "_id": "blue", "sold": 12345678901234567890123, "tea": "Earl Grey" }'
+      When the service starts
+      Then "created" arrives for the pot "blue"
+      And its body is exactly {"price":9.90,"_id":"blue","sold":12345678901234567890123,"tea":"Earl Grey"}
+
+    # SQL stores hold JSON, which has no BSON types.
+    @mongodb
     Scenario Outline: The body can be encoded as <encoding>
       Given bodies are encoded as <encoding>
       And a consumer of every label
@@ -111,6 +143,22 @@ Feature: AMQP
         | canonical Extended JSON | application/json    | { "_id": "blue", "sold": { "$numberLong": "12" }, "picked": { "$date": { "$numberLong": "1700000000123" } }, "_version": { "$numberLong": "1" } } |
         | MessagePack             | application/msgpack | { "_id": "blue", "sold": 12, "picked": "2023-11-14T22:13:20.123Z", "_version": 1 } |
         | BSON                    | application/bson    | { "_id": "blue", "sold": { "$numberLong": "12" }, "picked": { "$date": { "$numberLong": "1700000000123" } }, "_version": { "$numberLong": "1" } } |
+
+    @sql
+    Scenario Outline: A JSON payload can be encoded as <encoding>
+      Given bodies are encoded as <encoding>
+      And a consumer of every label
+      And a plain INSERT for the pot "blue", with payload = '{ "_id": "blue", "litres": 0.5 }'
+      When the service starts
+      Then "created" arrives as { "_id": "blue", "litres": <litres> }, with the content type <content type>
+
+      Examples:
+        | encoding                | content type        | litres                     |
+        | JSON                    | application/json    | 0.5                        |
+        | relaxed Extended JSON   | application/json    | 0.5                        |
+        | canonical Extended JSON | application/json    | { "$numberDouble": "0.5" } |
+        | MessagePack             | application/msgpack | 0.5                        |
+        | BSON                    | application/bson    | { "$numberDouble": "0.5" } |
 
   Rule: Unroutable messages
 

@@ -135,6 +135,7 @@ Feature: Retries and dead letters
 
   Rule: A sink can request a pause
 
+    @concurrent-relays
     Scenario: A pause applies to all instances, including new ones, until the sink is resumed
       Given no instance has ever run
       And a heartbeat interval of 2 s

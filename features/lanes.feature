@@ -16,11 +16,13 @@ Feature: Lane assignment
       When the service starts
       Then "created" arrives exactly once for each of the 300 pots
 
+    @concurrent-relays
     Scenario: Several instances share the lanes without duplicates
       Given 300 rows left by a crashed writer
       When 3 instances start concurrently
       Then "created" arrives exactly once for each of the 300 pots
 
+    @concurrent-relays
     Scenario: The lanes of a stopped instance are reassigned
       When 2 instances start concurrently
       And every lane has an owner
@@ -28,6 +30,8 @@ Feature: Lane assignment
       And a crashed writer leaves 300 rows
       Then "created" arrives exactly once for each of the 300 pots
 
+  # Needs the commit hook. On SQL stores, only the owner of a lane sends its rows.
+  @mongodb
   Rule: An instance works before it owns any lanes
 
     Scenario: An instance without lanes publishes the rows it writes

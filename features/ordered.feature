@@ -60,6 +60,7 @@ Feature: Ordered sinks
       And every row is marked published
       And no sink accepts anything else
 
+    @concurrent-relays
     Scenario: It resumes on another instance
       Given no instance has ever run
       And a heartbeat interval of 2 s

@@ -13,6 +13,14 @@ Feature: Publish
       Then "created" arrives for the pot "blue" within 5 seconds
       And the row of the pot "blue" is marked published
 
+    @sql
+    Scenario: A row from a plain INSERT does not wait for the pump
+      Given a manually triggered pump
+      And the service is running
+      When a plain INSERT for the pot "blue"
+      Then "created" arrives for the pot "blue" within 5 seconds
+      And the row of the pot "blue" is marked published
+
     Scenario: With deferred delivery, a row waits for the pump
       Given a manually triggered pump
       And delivery is deferred to the pump
@@ -34,6 +42,7 @@ Feature: Publish
       When 400 pots are created by 8 tasks
       Then "created" arrives exactly once for each of the 400 pots
 
+    @concurrent-relays
     Scenario: Two instances do not publish each other's rows
       Given a poll interval of 2000 ms
       When 2 instances start concurrently
@@ -56,6 +65,8 @@ Feature: Publish
       Then "deleted" arrives for the pot "blue"
       And nothing else arrives
 
+    # Labels apply only to entity changes.
+    @mongodb
     Scenario: The sync label matches every change
       Given a label "sync"
       When the pot "blue" is created
@@ -66,6 +77,8 @@ Feature: Publish
       And "deleted" arrives for the pot "blue"
       And nothing else arrives
 
+    # Labels apply only to entity changes.
+    @mongodb
     Scenario: A custom label has a condition and a payload
       Given a label "boiled" for pots of at least 100 degrees, whose payload is the input
       When the pot "warm" is created with { "temperature": 60 } and the input { "by": "ann" }
@@ -75,12 +88,24 @@ Feature: Publish
       And "created" arrives for the pot "hot"
       And nothing else arrives
 
+    # Labels apply only to entity changes.
+    @mongodb
     Scenario: A row that matches no label is marked published without sending
       Given a pots component with the label deleted
       When the pot "blue" is created
       Then the row of the pot "blue" is marked published
       And nothing else arrives
 
+    @sql
+    Scenario: A row that matches no sink is marked published without sending
+      Given no broker is configured
+      And a sink "search" subscribed to "tea.pots.deleted"
+      When the pot "blue" is created
+      Then the row of the pot "blue" is marked published
+      And the sink "search" has accepted nothing
+
+  # Labels apply only to entity changes.
+  @mongodb
   Rule: A label that fails to render does not delay other labels
 
     Scenario Outline: A label whose <part> <fault>

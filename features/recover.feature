@@ -17,11 +17,22 @@ Feature: Recovery
       And every row is marked published
       And nothing else arrives
 
+    # Only an entity change can have several labels.
+    @mongodb
     Scenario: Only outstanding routes are delivered
       Given a label "sync"
       And a crashed writer's row for the pot "blue", with only "amqp/sync" outstanding
       When the service starts
       Then "sync" arrives for the pot "blue"
+      And the row of the pot "blue" is marked published
+      And nothing else arrives
+
+    @sql
+    Scenario: Only outstanding sinks receive a row
+      Given a sink "search" subscribed to "tea.pots.*"
+      And a crashed writer's row for the pot "blue", with only "search/created" outstanding
+      When the service starts
+      Then the sink "search" accepts "created" for the pot "blue"
       And the row of the pot "blue" is marked published
       And nothing else arrives
 
@@ -44,9 +55,14 @@ Feature: Recovery
       And the row still has "<field>" as <value>
 
       Examples:
+        | field | value                              |
+        | _id   | "anything at all"                  |
+        | _id   | "0190163d8694739b8f0c1d3a9d2b6c11" |
+
+      # A table has fixed columns and types.
+      @mongodb
+      Examples:
         | field   | value                                               |
-        | _id     | "anything at all"                                   |
-        | _id     | "0190163d8694739b8f0c1d3a9d2b6c11"                  |
         | _id     | { "$oid": "65f0a1b2c3d4e5f6a7b8c9d0" }              |
         | _id     | { "$uuid": "0190163d-8694-739b-8f0c-1d3a9d2b6c11" } |
         | _id     | { "$uuid": "7f0ad8b9-1f4c-4c43-9c52-3f0c3c1e9d11" } |
@@ -59,6 +75,8 @@ Feature: Recovery
         | tenant  | { "name": "the tea house", "since": 1848 }          |
         | event   | { "state": { "_id": "blue" } }                      |
 
+    # A table cannot hold these values.
+    @mongodb
     Scenario Outline: A malformed row <defect> is left unchanged and delays no other row
       Given a crashed writer's row for the pot "broken", with "<field>" as <value>
       And a crashed writer's row for the pot "whole"
@@ -83,6 +101,37 @@ Feature: Recovery
         | with a string as its due time | pending      | "tomorrow"         |
         | with a number as a delivery   | deliveries   | [1]                |
 
+    @sql
+    Scenario Outline: A row with <defect> is left unchanged and delays no other row
+      Given a plain INSERT for the pot "broken", with <columns>
+      And a plain INSERT for the pot "whole"
+      When the service starts
+      And the pump runs
+      Then "created" arrives for the pot "whole"
+      And the row of the pot "broken" is unchanged
+      And nothing else arrives
+
+      Examples:
+        | defect                 | columns                                       |
+        | an empty name          | name = ''                                     |
+        | a slash in its name    | name = 'a/b'                                  |
+        | a list as its headers  | headers = '[1]'                               |
+        | a wrong digest         | digest = 'abcd'                               |
+        | a number as a delivery | state = 1 and delivery = '{"deliveries":[1]}' |
+
+    @sql
+    Scenario: The table rejects invalid values
+      When a plain INSERT for the pot "blue", with payload = 'not JSON', expecting an error
+      And a plain INSERT for the pot "blue", with headers = 'not JSON', expecting an error
+      And a plain INSERT for the pot "blue", with name = NULL, expecting an error
+      And a plain INSERT for the pot "blue", with event_id = '', expecting an error
+      And a plain INSERT for the pot "blue", with lane = 128, expecting an error
+      And a plain INSERT for the pot "blue", with lane = -1, expecting an error
+      And a plain INSERT for the pot "blue", with not_before = 'tomorrow', expecting an error
+      Then there are 0 rows
+
+    # A table cannot hold such an id.
+    @mongodb
     Scenario: A row whose id is too long for AMQP stays outstanding and delays no other row
       Given a crashed writer's row for the pot "wordy", with an id of 256 characters
       And a crashed writer's row for the pot "brief", with an id of 255 characters
@@ -91,9 +140,15 @@ Feature: Recovery
       And the row of the pot "wordy" has only amqp/created outstanding
       And nothing else arrives
 
+    @sql
+    Scenario: The longest id that the table allows fits in an AMQP message
+      Given a crashed writer's row for the pot "brief", with an id of 255 characters
+      When the service starts
+      Then "created" arrives for the pot "brief"
+
     Scenario: Malformed rows that fill a batch do not starve valid rows
       Given a batch size of 3 rows
-      And 30 rows left by a crashed writer, with "event" as null
+      And 30 malformed rows left by a crashed writer
       And a crashed writer's row for the pot "whole"
       When the service starts
       Then "created" arrives for the pot "whole"

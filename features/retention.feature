@@ -8,7 +8,7 @@ Feature: Retention
   Scenario: A published row expires, an unpublished one never does
     Given a retention of 1 s
     And a crashed writer's row for the pot "late", due in 3600000 ms
-    And a crashed writer's row for the pot "broken", with "event" as null
+    And a malformed row for the pot "broken"
     And a crashed writer's row for the pot "green"
     When the service starts
     Then "created" arrives for the pot "green"
@@ -16,6 +16,8 @@ Feature: Retention
     And the row of the pot "late" is unchanged
     And the row of the pot "broken" is unchanged
 
+  # Only an entity change can have several labels.
+  @mongodb
   Scenario: A partially delivered row does not expire
     Given a retention of 1 s
     And a label "priced" whose payload fails
@@ -24,6 +26,16 @@ Feature: Retention
     Then the row of the pot "blue" has only amqp/priced outstanding
     And the row of the pot "green" is deleted
     And the row of the pot "blue" has only amqp/priced outstanding
+
+  @sql
+  Scenario: A row that only some sinks have received does not expire
+    Given a retention of 1 s
+    And a sink "bad" subscribed to "tea.pots.*", which fails on the pot "blue"
+    When the pot "blue" is created
+    Then the row of the pot "blue" has only bad/created outstanding
+    When the pot "green" is created
+    Then the row of the pot "green" is deleted
+    And the row of the pot "blue" has only bad/created outstanding
 
   Scenario: Rows can be kept forever
     Given a retention of forever

@@ -6,6 +6,8 @@ Feature: Shutdown
     Given a pots component with the label created
     And a consumer of every label
 
+  # Only the commit hook puts a row in flight by the time its write returns.
+  @mongodb
   Scenario: In-flight rows are delivered and marked published
     # The writer's lease on a row is two intervals, and must outlast the row's time in the queue.
     Given a poll interval of 2000 ms
@@ -14,6 +16,14 @@ Feature: Shutdown
     Then the shutdown report is empty
     And every row is already marked published
     And "created" has arrived exactly once for each of the 200 pots
+
+  @sql
+  Scenario: A shutdown under load neither loses nor repeats events
+    When 200 pots are created by 8 tasks
+    And the service is shut down
+    Then the shutdown report is empty
+    When the service starts again
+    Then "created" arrives exactly once for each of the 200 pots
 
   Scenario: Rows written during a broker outage are delivered after a restart
     Given the service is running
@@ -31,8 +41,7 @@ Feature: Shutdown
     When the pot "first" is created
     Then "created" arrives for the pot "first"
     And every row is marked published
-    When the broker stops responding
-    And 3 pots are created by 1 task
+    When 3 new pots are in flight to a broker that does not respond
     And the service is shut down
     Then the shutdown report has 3 rows in flight
     When the broker recovers
@@ -54,8 +63,7 @@ Feature: Shutdown
     When the pot "first" is created
     Then "created" arrives for the pot "first"
     And every row is marked published
-    When the broker stops responding
-    And 3 pots are created by 1 task
+    When 3 new pots are in flight to a broker that does not respond
     And the service is shut down
     And the service is shut down
     Then the shutdown report has 3 rows in flight
@@ -67,6 +75,8 @@ Feature: Shutdown
     Then "created" arrives at least once for each of the 200 pots
     And every row is marked published
 
+  # Labels apply only to entity changes.
+  @mongodb
   Scenario: A label that failed to render is retried after a restart
     Given a label "priced" whose payload fails
     When the pot "blue" is created

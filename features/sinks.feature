@@ -51,6 +51,8 @@ Feature: Sinks
       Then the sink "search" accepts "created" for each of the 50 pots once
       And every row is unpublished, with only "amqp/created amqp/updated amqp/deleted" outstanding
 
+    # Only MongoDB has servers without transactions.
+    @mongodb
     Scenario: On a standalone server, a write waits for all sinks
       Given a standalone MongoDB
       And a consumer of every label
@@ -102,6 +104,7 @@ Feature: Sinks
         | rejects  |
         | hangs on |
 
+  @concurrent-relays
   Rule: Instances share the deliveries to a sink
 
     Scenario: Each row reaches the sink once

@@ -29,6 +29,8 @@ Feature: Subscribe
     Then the subscription receives the other writer's message
     And the subscription receives "created" for the pot "blue"
 
+  # Only a change stream shows a row as it was inserted.
+  @mongodb
   Scenario: Rows inserted with the matching label already delivered are ignored
     When a subscription to "tea.pots.*" starts
     And a published row is restored for the pot "old"
@@ -59,6 +61,8 @@ Feature: Subscribe
     And the pot "blue" is created
     Then the subscription receives "created" for the pot "blue"
 
+  # SQL stores have no change streams.
+  @mongodb
   Scenario: A broken change stream is reported as a gap
     When a subscription to "tea.pots.*" starts
     And the database is dropped

@@ -15,6 +15,8 @@ Feature: Write
       And the row of the pot "blue" is marked published
       And nothing else arrives
 
+    # The document format and the gap are specific to MongoDB.
+    @mongodb
     Scenario: A new row has the documented fields
       Given the service is running
       And the broker stops responding
@@ -24,6 +26,24 @@ Feature: Write
       And its lane is an integer from 0 to 127
       And it is due three intervals after it was written
       And its event is { "origin": null, "state": { "_id": "blue", "material": "clay", "_version": 1 }, "trailers": null, "input": { "by": "ann" } }
+
+    @sql
+    Scenario: A new row has the documented columns
+      Given a manually triggered pump
+      And delivery is deferred to the pump
+      When the pot "blue" is created with { "material": "clay" }
+      Then the row satisfies:
+        | state = 0          |
+        | headers IS NULL    |
+        | not_before IS NULL |
+        | digest IS NULL     |
+        | seq IS NULL        |
+        | delivery IS NULL   |
+        | done_at IS NULL    |
+      And its id is a UUID of version 7
+      And its lane is an integer from 0 to 127
+      And it is due when it was written
+      And its event is { "name": "created", "key": "blue", "payload": { "_id": "blue", "material": "clay", "_version": 1 } }
 
     Scenario Outline: A failed transaction stores and publishes nothing
       When a transaction creates the pot "blue" and then <ends>
@@ -58,6 +78,7 @@ Feature: Write
       And there are 5 rows
       And "updated" arrives 5 times in total
 
+    # On SQL stores, the caller publishes with `nudge`.
     Scenario: A caller-managed transaction publishes its row after the commit
       When a caller-managed transaction creates the pot "blue", commits and publishes
       Then "created" arrives for the pot "blue"
@@ -70,6 +91,14 @@ Feature: Write
     Scenario: An aborted caller-managed transaction publishes nothing
       When a caller-managed transaction creates the pot "blue" and aborts
       Then there are 0 rows
+      And nothing else arrives
+
+    @sql
+    Scenario: A nudge before the commit neither publishes nor loses the row
+      When a transaction creates the pot "blue", nudges the relay and then aborts
+      And a transaction creates the pot "green", nudges the relay and then commits
+      Then "created" arrives for the pot "green"
+      And there is 1 row
       And nothing else arrives
 
   Rule: Writes with an explicit row id are idempotent
@@ -119,12 +148,16 @@ Feature: Write
       And "created" arrives for the pot "blue", not before it was due
       And the row of the pot "blue" is marked published
 
+    # Only MongoDB has servers without transactions.
+    @mongodb
     Scenario: A standalone server rejects scheduled events
       Given a standalone MongoDB
       When the event { "_id": "blue" } is scheduled with a delay of 2000 ms, expecting an error
       Then the error contains: stores no rows, so events cannot be scheduled
       And nothing else arrives
 
+  # SQL stores have no entity operations.
+  @mongodb
   Rule: Entity operations emit their events automatically
 
     Background:
@@ -176,11 +209,15 @@ Feature: Write
 
   Rule: An invalid operation returns an error and has no effect
 
+    # SQL stores have no entity operations.
+    @mongodb
     Scenario: Changing a pot that does not exist
       When the pot "blue" is transitioned to { "temperature": 100 }, expecting an error
       Then the error contains: does not exist
       And there are 0 rows
 
+    # SQL stores have no entity operations.
+    @mongodb
     Scenario: Terminating a pot twice
       Given the pot "blue" is stored as { "_version": 1 }
       When the pot "blue" is terminated
@@ -188,6 +225,8 @@ Feature: Write
       Then the error contains: does not exist
       And there is 1 row
 
+    # SQL stores have no entity operations.
+    @mongodb
     Scenario: A row of more than 16 MB
       Given the pot "huge" is stored with 9 million bytes
       When the pot "huge" is transitioned to { "temperature": 100 }, expecting an error
@@ -195,6 +234,8 @@ Feature: Write
       And there are 0 rows
       And the pot "huge" is at version 1
 
+    # SQL stores have no entity operations.
+    @mongodb
     Scenario Outline: A value that BSON cannot encode, such as a key with a null character
       Given the pot "blue" is stored as { "_version": 7 }
       When the pot <operation>
@@ -212,6 +253,18 @@ Feature: Write
         | "blue" is transitioned to { "lid": 1 } with the trailers { "nul\\u0000": 1 }, expecting an error   |
         | "blue" is assigned { "$set": { "nul\\u0000": 1 } }, expecting an error                             |
         | "blue" is assigned { "$set": { "lid": 1 } } with the input { "nul\\u0000": 1 }, expecting an error |
+
+    @sql
+    Scenario Outline: An <event>
+      When an <event> is emitted, expecting an error
+      Then the error contains: <error>
+      And there are 0 rows
+
+      Examples:
+        | event                      | error              |
+        | entity change              | named events       |
+        | event of 17 MB             | is too large       |
+        | event with an invalid name | invalid event name |
 
   Rule: No operation waits for the broker
 
@@ -245,6 +298,8 @@ Feature: Write
 
   Rule: Redacted fields are removed from the row and the message
 
+    # Only an entity change has a state.
+    @mongodb
     Scenario: The entity keeps a redacted field
       Given the field card of the state is redacted
       When the pot "blue" is created with { "card": "4242", "material": "clay" } and the input { "by": "ann" }
@@ -253,8 +308,19 @@ Feature: Write
       And the row of the pot "blue" is marked published
       And its event is { "origin": null, "state": { "_id": "blue", "material": "clay", "_version": 1 }, "trailers": null, "input": { "by": "ann" } }
 
-  Rule: Rows are written only if their events are consumed
+    @sql
+    Scenario: The pot keeps a field that is redacted from the payload
+      Given the field card of the payload is redacted
+      When the pot "blue" is created with { "card": "4242", "material": "clay" }
+      Then the pot "blue" is stored as { "_id": "blue", "card": "4242", "material": "clay", "_version": 1 }
+      And "created" arrives as { "_id": "blue", "material": "clay", "_version": 1 }
+      And the row of the pot "blue" is marked published
+      And its event is { "name": "created", "key": "blue", "payload": { "_id": "blue", "material": "clay", "_version": 1 } }
 
+  Rule: Events are published only if they are consumed
+
+    # Labels apply only to entity changes.
+    @mongodb
     Scenario: Only consumed labels are published
       Given only the label created is consumed
       When the pot "blue" is created
@@ -263,27 +329,39 @@ Feature: Write
       And every row is marked published
       And nothing else arrives
 
+    # SQL stores never omit rows.
+    @mongodb
     Scenario: No outbox is created if no label is consumed
       Given no label is consumed, and there is no broker
       When the pot "blue" is created with { "material": "clay" }
       And the pot "blue" is assigned { "$set": { "temperature": 100 } }
       Then the pot "blue" is stored as { "_id": "blue", "material": "clay", "temperature": 100, "_version": 2 }
-      And there is no outbox collection
+      And there is no outbox
+
+    @sql
+    Scenario: A row is written even if nothing consumes it
+      Given no label is consumed, and there is no broker
+      When the pot "blue" is created
+      Then there is 1 row
+      And nothing else arrives
 
     Scenario: Consuming an undeclared label is an error
       Given only the label creatd is consumed
       When the service starts, expecting an error
       Then the error contains: lists the unknown label "creatd"
-      And there is no outbox collection
+      And there is no outbox
 
-  Rule: The outbox collection is created before the first transaction
+  Rule: The outbox is created before the first transaction
 
-    Scenario: Concurrent startups create the collection without conflict
+    @concurrent-relays
+    Scenario: Concurrent startups create the outbox without conflict
       When 8 instances start concurrently
-      Then the outbox collection has its indexes
+      Then the outbox has its indexes
       And 8 pots are created, one by each instance
       And "created" arrives at least once for each of the 8 pots
 
+  # Only MongoDB has servers without transactions.
+  @mongodb
   Rule: A standalone server has no transactions, so operations publish their events inline
 
     Background:
@@ -292,7 +370,7 @@ Feature: Write
     Scenario: The event has arrived by the time the operation returns
       When the pot "blue" is created
       Then "created" has arrived for the pot "blue"
-      And there is no outbox collection
+      And there is no outbox
 
     Scenario: The operation waits for the broker
       Given the broker is down

@@ -2,6 +2,13 @@
 //!
 //! Each scenario gets a separate database, exchanges and broker proxy, so scenarios can run
 //! concurrently. `cargo test --test features -- 'standalone'` filters them by a regex on the name.
+//!
+//! `STORE` selects the store: `mongodb` (the default), `postgres`, `mysql`, `mariadb` or `sqlite`.
+//! A scenario runs on all of them, unless it has one of these tags:
+//!
+//! - `@mongodb`: only on MongoDB. A comment above the tag gives the reason.
+//! - `@sql`: only on SQL stores.
+//! - `@concurrent-relays`: not on SQLite, which allows one relay per file.
 
 #[path = "support/mod.rs"]
 mod support;
@@ -9,11 +16,13 @@ mod support;
 mod steps {
     mod amqp;
     mod change;
+    mod columns;
     mod concurrent;
     mod consumer;
     mod declare;
     mod deliveries;
     mod entity;
+    mod instance;
     mod json;
     mod received;
     mod retention;
@@ -22,19 +31,23 @@ mod steps {
     mod service;
     mod settings;
     mod sinks;
+    mod sql_instance;
+    mod sql_store;
+    mod store;
     mod subscribe;
     mod transaction;
     pub mod world;
 }
 
-use cucumber::{World, cli, parser, runner, writer, writer::Stats};
+use cucumber::{World, cli, parser, runner, tag::Ext, writer, writer::Stats};
 use steps::world::TestWorld;
+use support::sql::Engine;
 
 type Options = cli::Opts<parser::basic::Cli, runner::basic::Cli, writer::basic::Cli>;
 
 /// Maximum number of scenarios that run at once.
 ///
-/// Scenarios share one MongoDB server. Those that write a thousand rows or more would slow down
+/// Scenarios share one database server. Those that write a thousand rows or more would slow down
 /// the others, so they are tagged `@serial`, which makes Cucumber run them alone.
 const CONCURRENCY: usize = 4;
 
@@ -45,14 +58,37 @@ async fn main() {
         .with_env_filter(std::env::var("RUST_LOG").unwrap_or_else(|_| "off".into()))
         .with_writer(std::io::stderr)
         .init();
+    let engine = Engine::from_env();
+    let mut options = options();
+    // Cucumber ignores the filter closure if the command line has a filter, so apply both here.
+    let (name_filter, tag_filter) = (options.re_filter.take(), options.tags_filter.take());
+    let features = concat!(env!("CARGO_MANIFEST_DIR"), "/features");
     let results = TestWorld::cucumber()
         .max_concurrent_scenarios(CONCURRENCY)
         .fail_on_skipped()
-        .with_cli(options())
-        .run(concat!(env!("CARGO_MANIFEST_DIR"), "/features"))
+        .with_cli(options)
+        .filter_run(features, move |feature, rule, scenario| {
+            let rule_tags = rule.iter().flat_map(|rule| &rule.tags);
+            let tags = feature.tags.iter().chain(rule_tags).chain(&scenario.tags);
+            tags.clone().all(|tag| runs_on(tag, engine))
+                && tag_filter.as_ref().is_none_or(|filter| filter.eval(tags))
+                && name_filter
+                    .as_ref()
+                    .is_none_or(|filter| filter.is_match(&scenario.name))
+        })
         .await;
     // The test servers stop when this process exits.
     std::process::exit(results.execution_has_failed().into());
+}
+
+/// Returns `true` if `tag` allows a scenario to run on `engine`, where `None` is MongoDB.
+fn runs_on(tag: &str, engine: Option<Engine>) -> bool {
+    match tag {
+        "mongodb" => engine.is_none(),
+        "sql" => engine.is_some(),
+        "concurrent-relays" => engine != Some(Engine::Sqlite),
+        _ => true,
+    }
 }
 
 /// Translates `cargo test` arguments for Cucumber: a leading positional argument becomes a name

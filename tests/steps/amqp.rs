@@ -67,11 +67,7 @@ async fn assert_properties(w: &mut TestWorld, step: &Step) {
             }
             text if text.starts_with("the id of the row") => {
                 let row = find_row(w, &w.pot).await.expect("a row");
-                let id = row.get("_id").and_then(|id| match id {
-                    bson::Bson::Binary(binary) => binary.to_uuid().ok(),
-                    _ => None,
-                });
-                assert_eq!(actual, id.map(|id| id.to_string()));
+                assert_eq!(actual, Some(crate::support::id(&row)));
             }
             "tea.pots" => assert_eq!(actual, Some(w.qualify("tea.pots"))),
             text if text.starts_with('{') => {

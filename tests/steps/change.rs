@@ -4,6 +4,7 @@ use bson::{Bson, Document, doc};
 use cucumber::{gherkin::Step, then, when};
 
 use super::{
+    instance::Instance,
     json,
     world::{TIMEOUT, TestWorld},
 };
@@ -84,17 +85,18 @@ async fn transit(
     trailers: String,
     fails: String,
 ) {
-    let service = w.service().await;
-    let result = service.transit(
-        pot.as_str(),
-        json::or_null(&input),
-        |state, new_trailers| {
-            state.extend(json::document(&fields));
-            new_trailers.extend(json::or_empty(&trailers));
-            Ok(())
-        },
-    );
-    let result = result.await;
+    let fields = json::document(&fields);
+    let result = match w.service().await {
+        Instance::Mongo(outbox) => {
+            let future = outbox.transit(pot, json::or_null(&input), |state, new_trailers| {
+                state.extend(fields.clone());
+                new_trailers.extend(json::or_empty(&trailers));
+                Ok(())
+            });
+            future.await.map(drop)
+        }
+        Instance::Sql(sql) => sql.update("updated", &pot, fields).await,
+    };
     w.check_result(result, &fails);
 }
 
@@ -102,15 +104,26 @@ async fn transit(
     regex = r#"^the pot "(\w+)" is assigned (\{.*?\})(?: with the input (\{.*\}))?(, expecting an error)?$"#
 )]
 async fn assign(w: &mut TestWorld, pot: String, update: String, input: String, fails: String) {
-    let service = w.service().await;
-    let (filter, update) = (doc! { "_id": pot }, json::document(&update));
-    let result = service.assign(filter, update, json::or_null(&input)).await;
+    let update = json::document(&update);
+    let result = match w.service().await {
+        Instance::Mongo(outbox) => {
+            let future = outbox.assign(doc! { "_id": pot }, update, json::or_null(&input));
+            future.await.map(drop)
+        }
+        Instance::Sql(sql) => {
+            let fields = update.get_document("$set").expect("a `$set` update");
+            sql.update("updated", &pot, fields.clone()).await
+        }
+    };
     w.check_result(result, &fails);
 }
 
 #[when(regex = r#"^the pot "(\w+)" is terminated(, expecting an error)?$"#)]
 async fn terminate(w: &mut TestWorld, pot: String, fails: String) {
-    let result = w.service().await.terminate(pot, Bson::Null).await;
+    let result = match w.service().await {
+        Instance::Mongo(outbox) => outbox.terminate(pot, Bson::Null).await.map(drop),
+        Instance::Sql(sql) => sql.update("deleted", &pot, doc! { "_deleted": true }).await,
+    };
     w.check_result(result, &fails);
 }
 

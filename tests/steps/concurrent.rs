@@ -5,12 +5,41 @@ use cucumber::{then, when};
 use futures::future::join_all;
 use toa_outbox::Outbox;
 
-use super::{change::pot_state, world::TestWorld};
+use super::{
+    change::pot_state,
+    instance::{Instance, Operation},
+    store::Store,
+    world::{BrokerState, TIMEOUT, TestWorld},
+};
+use crate::support::eventually;
 
 #[when(regex = r"^(\d+) pots are created by (\d+) tasks?$")]
 async fn create_many(w: &mut TestWorld, count: usize, tasks: usize) {
     let service = w.service().await;
     create_concurrently(w, count, &vec![service; tasks]).await;
+}
+
+#[when(regex = r"^(\d+) new pots are in flight to a broker that does not respond$")]
+async fn create_in_flight(w: &mut TestWorld, count: usize) {
+    w.broker = BrokerState::Down;
+    if let Store::Mongo(_) = w.store {
+        w.proxy.blackhole();
+        return create_many(w, count, 1).await;
+    }
+    // Without a commit hook, only the arrival of a message shows that the relay has read its row.
+    w.proxy.hold_responses();
+    // One transaction makes it read all the rows together.
+    w.pots = pot_ids(count);
+    let states = w.pots.iter().map(|pot| pot_state(pot, doc! {}));
+    let operations = states.map(Operation::Create).collect();
+    w.service().await.transaction(operations).await.unwrap();
+    let consumer = w.consumer();
+    eventually(TIMEOUT, "a message is sent", async || {
+        !consumer.unread().is_empty()
+    })
+    .await;
+    // Later steps must see the messages sent again, because the broker never confirmed these.
+    consumer.mark_read(&consumer.unread());
 }
 
 #[when(regex = r"^each instance creates (\d+) pots$")]
@@ -25,9 +54,13 @@ async fn create_one_per_service(w: &mut TestWorld, count: usize) {
     create_per_service(w, 1).await;
 }
 
+fn pot_ids(count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("pot-{number}")).collect()
+}
+
 /// Creates `count` pots, split evenly across one task per entry of `services`.
-async fn create_concurrently(w: &mut TestWorld, count: usize, services: &[Outbox]) {
-    let pots: Vec<String> = (0..count).map(|number| format!("pot-{number}")).collect();
+async fn create_concurrently(w: &mut TestWorld, count: usize, services: &[Instance]) {
+    let pots = pot_ids(count);
     let chunks = pots.chunks(count.div_ceil(services.len())).zip(services);
     let tasks = chunks.map(|(chunk, service)| {
         let (chunk, service) = (chunk.to_vec(), service.clone());
@@ -51,7 +84,7 @@ async fn create_concurrently(w: &mut TestWorld, count: usize, services: &[Outbox
     regex = r#"^(\d+) concurrent tasks each add 1 to the temperature of the pot "(\w+)" by (transit|assign)$"#
 )]
 async fn increment(w: &mut TestWorld, tasks: usize, pot: String, method: String) {
-    let service = w.service().await;
+    let service = w.service().await.mongo().clone();
     let handles = (0..tasks).map(|_| {
         let (service, pot, transit) = (service.clone(), pot.clone(), method == "transit");
         tokio::spawn(async move {

@@ -6,8 +6,8 @@ use lapin::{
     BasicProperties, Channel, Connection, ConnectionProperties, options::BasicPublishOptions,
 };
 
-use super::json;
-use crate::support::{Delivery, TestConsumer, eventually, servers, unique};
+use super::{json, world::rabbit};
+use crate::support::{Delivery, TestConsumer, eventually, unique};
 
 /// AMQP `type` of the sentinel message that [`Consumer::flush`] publishes.
 const MARKER: &str = "marker";
@@ -23,7 +23,7 @@ impl Consumer {
     pub async fn bind(exchanges: &[String]) -> Self {
         let names: Vec<&str> = exchanges.iter().map(String::as_str).collect();
         Self {
-            checker: TestConsumer::bind_all(&servers().await.rabbit.uri(), &names).await,
+            checker: TestConsumer::bind_all(&rabbit().await.uri(), &names).await,
             exchange: exchanges[0].clone(),
             asserted: HashSet::new(),
         }
@@ -116,7 +116,7 @@ pub fn pot_id(delivery: &Delivery) -> Option<String> {
 
 /// Opens a channel on a new connection that bypasses the fault-injection proxy.
 pub async fn channel() -> Channel {
-    let uri = servers().await.rabbit.uri();
+    let uri = rabbit().await.uri();
     let connection = Connection::connect(&uri, ConnectionProperties::default()).await;
     connection
         .expect("RabbitMQ")

@@ -59,9 +59,9 @@ impl ComponentSpec {
     }
 }
 
-#[given(regex = r"^the field (\w+) of the state is redacted$")]
-fn redact_field(w: &mut TestWorld, field: String) {
-    let path = format!("state.{field}");
+#[given(regex = r"^the field (\w+) of the (state|payload) is redacted$")]
+fn redact_field(w: &mut TestWorld, field: String, parent: String) {
+    let path = format!("{parent}.{field}");
     w.spec.redact.push(Redact::remove(path));
 }
 

@@ -6,10 +6,7 @@ use super::{
     row,
     world::{TIMEOUT, TestWorld},
 };
-use crate::support::{
-    eventually,
-    state::{self, FailedDelivery},
-};
+use crate::support::{eventually, state::FailedDelivery};
 
 impl TestWorld {
     async fn find_failure(&self, label: &str, pot: &str, sink: &str) -> Option<FailedDelivery> {
@@ -17,7 +14,7 @@ impl TestWorld {
         let matches = |failure: &FailedDelivery| {
             failure.route == route && row::pot_id(&failure.event).is_some_and(|id| id == pot)
         };
-        state::failed(&self.rows()).await.into_iter().find(matches)
+        self.store.failed().await.into_iter().find(matches)
     }
 }
 
@@ -44,13 +41,12 @@ async fn assert_delivery(
     w.failure = Some(failure);
 }
 
-/// The row must survive TTL expiry with its event intact, so that it can be replayed.
+/// The row must survive retention with its event intact, so that it can be replayed.
 #[then("the dead-lettered row does not expire")]
 async fn dead_row_is_retained(w: &mut TestWorld) {
     let failure = w.failure.clone().expect("a matched delivery");
     let row = row::find_row(w, &w.pot).await.unwrap();
-    state::expire(&w.rows()).await;
-    let dead = state::dead(&w.rows()).await;
+    let dead = w.store.expire().await;
     let letter = dead.iter().find(|dead| dead.row == failure.row);
     assert_eq!(
         letter.map(|letter| &letter.event),
@@ -63,7 +59,7 @@ async fn dead_row_is_retained(w: &mut TestWorld) {
 #[then("no delivery is retrying or dead")]
 async fn no_failures(w: &mut TestWorld) {
     eventually(TIMEOUT, "no delivery is retrying or dead", async || {
-        state::failed(&w.rows()).await.is_empty()
+        w.store.failed().await.is_empty()
     })
     .await;
 }
@@ -72,41 +68,39 @@ async fn no_failures(w: &mut TestWorld) {
 async fn abandon_retry(w: &mut TestWorld) {
     // Short enough to elapse within the step timeout.
     let until = bson::DateTime::now().timestamp_millis() + 3000;
-    state::postpone_retries(&w.rows(), bson::DateTime::from_millis(until)).await;
+    w.store.postpone_retries(until).await;
 }
 
 #[then(regex = r#"^the sink "(\S+)" is paused by the circuit "(\S+)"$"#)]
 async fn sink_is_paused(w: &mut TestWorld, sink: String, circuit: String) {
     eventually(TIMEOUT, "the sink is paused", async || {
-        let pause = state::pause_state(&w.database, &sink).await;
-        pause.is_some_and(|pause| pause.circuit == circuit)
+        w.store.pause_circuit(&sink).await.as_ref() == Some(&circuit)
     })
     .await;
 }
 
 #[when(regex = r#"^the sink "(\S+)" is resumed$"#)]
 async fn resume_sink(w: &mut TestWorld, sink: String) {
-    state::resume(&w.database, &sink).await;
+    w.store.resume(&sink).await;
 }
 
 #[then(regex = r#"^no route other than "(\S+)" is outstanding$"#)]
 async fn only_route_outstanding(w: &mut TestWorld, route: String) {
     eventually(TIMEOUT, "no other route is outstanding", async || {
-        state::count_other_routes(&w.rows(), &[&route]).await == 0
+        w.store.has_only_routes(&[&route]).await
     })
     .await;
 }
 
 #[when("the delivery has failed nine times")]
 async fn fail_nine_attempts(w: &mut TestWorld) {
-    state::set_attempts(&w.rows(), 9).await;
+    w.store.set_attempts(9).await;
 }
 
 #[then(regex = r#"^(\d+) dead letters of "(\w+)" for "(\S+)" are retained$"#)]
 async fn all_dead(w: &mut TestWorld, count: usize, label: String, sink: String) {
     let route = format!("{sink}/{label}");
-    state::expire(&w.rows()).await;
-    let dead = state::dead(&w.rows()).await;
+    let dead = w.store.expire().await;
     let is_retained =
         |dead: &FailedDelivery| dead.route == route && row::pot_id(&dead.event).is_some();
     assert!(

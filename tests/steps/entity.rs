@@ -1,6 +1,6 @@
-//! Steps that seed and inspect the entity collection.
+//! Steps that seed and inspect the stored pots.
 
-use bson::{Bson, Document, doc};
+use bson::{Bson, doc};
 use cucumber::{given, then, when};
 
 use super::{
@@ -12,46 +12,38 @@ use crate::support::eventually;
 
 #[given(regex = r#"^the pot "(\w+)" is stored as (\{.*\})$"#)]
 async fn store(w: &mut TestWorld, pot: String, fields: String) {
-    w.entities()
-        .insert_one(pot_state(&pot, json::document(&fields)))
-        .await
-        .unwrap();
+    w.store
+        .insert_pot(pot_state(&pot, json::document(&fields)))
+        .await;
 }
 
 #[given(regex = r#"^the pot "(\w+)" is stored with (\d+) million bytes$"#)]
 async fn store_large(w: &mut TestWorld, pot: String, millions: usize) {
     let fields = doc! { "story": "x".repeat(millions * 1_000_000), "_version": 1 };
-    w.entities()
-        .insert_one(pot_state(&pot, fields))
-        .await
-        .unwrap();
-}
-
-async fn find_entity(w: &TestWorld, pot: &str) -> Option<Document> {
-    w.entities().find_one(doc! { "_id": pot }).await.unwrap()
+    w.store.insert_pot(pot_state(&pot, fields)).await;
 }
 
 #[then(regex = r#"^the pot "(\w+)" is stored as (\{.*\})$"#)]
 async fn is_stored(w: &mut TestWorld, pot: String, expected: String) {
-    let state = find_entity(w, &pot).await.expect("stored");
+    let state = w.store.pot(&pot).await.expect("stored");
     assert_eq!(json::relaxed(state), json::value(&expected));
 }
 
 #[then(regex = r#"^the pot "(\w+)" is not stored$"#)]
 async fn is_not_stored(w: &mut TestWorld, pot: String) {
-    assert_eq!(find_entity(w, &pot).await, None);
+    assert_eq!(w.store.pot(&pot).await, None);
 }
 
 #[then(regex = r#"^the pot "(\w+)" is stored with a date as "(\w+)"$"#)]
 async fn is_stored_with_date(w: &mut TestWorld, pot: String, field: String) {
-    let state = find_entity(w, &pot).await.expect("stored");
+    let state = w.store.pot(&pot).await.expect("stored");
     let age = now() - state.get_datetime(&field).unwrap().timestamp_millis();
     assert!((0..60_000).contains(&age), "{age} ms ago");
 }
 
 #[then(regex = r#"^the pot "(\w+)" is at version (\d+)$"#)]
 async fn is_at_version(w: &mut TestWorld, pot: String, version: i64) {
-    let state = find_entity(w, &pot).await.expect("stored");
+    let state = w.store.pot(&pot).await.expect("stored");
     assert_eq!(
         json::bson(&state.get("_version").unwrap().to_string()),
         Bson::from(version as i32)
@@ -61,7 +53,7 @@ async fn is_at_version(w: &mut TestWorld, pot: String, version: i64) {
 #[when(regex = r#"^the pot "(\w+)" has been stored$"#)]
 async fn wait_stored(w: &mut TestWorld, pot: String) {
     eventually(TIMEOUT, "the pot is stored", async || {
-        find_entity(w, &pot).await.is_some()
+        w.store.pot(&pot).await.is_some()
     })
     .await;
 }

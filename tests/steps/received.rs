@@ -180,3 +180,9 @@ async fn nothing_arrived(w: &mut TestWorld) {
         w.consumer().describe()
     );
 }
+
+#[then(regex = r"^its body is exactly (.+)$")]
+fn assert_body(w: &mut TestWorld, expected: String) {
+    let delivery = w.delivery.as_ref().expect("a message");
+    assert_eq!(String::from_utf8_lossy(&delivery.body), expected);
+}

@@ -1,4 +1,4 @@
-//! Steps that inspect the indexes of the outbox collection.
+//! Steps that inspect the retention and indexes of the outbox.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use cucumber::then;
 use futures::TryStreamExt;
 use mongodb::IndexModel;
 
-use super::world::TestWorld;
+use super::{store::Store, world::TestWorld};
 use crate::support::state;
 
 async fn indexes(w: &TestWorld) -> Vec<IndexModel> {
-    let indexes = w.rows().list_indexes().await.unwrap();
+    let indexes = w.store.mongo().rows.list_indexes().await.unwrap();
     indexes.try_collect().await.unwrap()
 }
 
@@ -28,17 +28,43 @@ async fn ttl(w: &TestWorld) -> Option<Duration> {
     Some(duration)
 }
 
+/// Returns the stored retention, or `None` if rows are kept forever.
+async fn retention(w: &TestWorld) -> Option<Duration> {
+    let Store::Sql(sql) = &w.store else {
+        return ttl(w).await;
+    };
+    let records = sql.database.meta("retention").await.unwrap();
+    assert_eq!(records.len(), 1, "{records:?}");
+    let text = records[0].get_str("retention").unwrap();
+    (text != "forever").then(|| humantime::parse_duration(text).unwrap())
+}
+
 #[then("rows never expire")]
 async fn rows_never_expire(w: &mut TestWorld) {
-    assert_eq!(ttl(w).await, None);
+    assert_eq!(retention(w).await, None);
 }
 
 #[then(regex = r"^rows expire (\d+) s after publication$")]
 async fn rows_expire_after(w: &mut TestWorld, seconds: u64) {
-    assert_eq!(ttl(w).await, Some(Duration::from_secs(seconds)));
+    assert_eq!(retention(w).await, Some(Duration::from_secs(seconds)));
 }
 
-#[then("the outbox collection has its indexes")]
+#[then("the outbox has its indexes")]
 async fn has_indexes(w: &mut TestWorld) {
-    assert!(state::is_indexed(&w.rows()).await, "{:?}", indexes(w).await);
+    match &w.store {
+        Store::Mongo(mongo) => {
+            assert!(
+                state::is_indexed(&mongo.rows).await,
+                "{:?}",
+                indexes(w).await
+            );
+        }
+        Store::Sql(sql) => {
+            let indexes = sql.indexes().await;
+            for suffix in ["by_event", "due", "new", "by_key", "done"] {
+                let name = format!("{}_{suffix}", sql.outbox);
+                assert!(indexes.contains(&name), "{name} is not in {indexes:?}");
+            }
+        }
+    }
 }

@@ -1,10 +1,11 @@
-//! Steps that assert on the rows in the outbox collection.
+//! Steps that assert on the rows in the outbox.
 
-use bson::{Bson, Document, doc, spec::BinarySubtype};
+use bson::{Bson, Document, spec::BinarySubtype};
 use cucumber::then;
 
 use super::{
     json,
+    store::Store,
     world::{TIMEOUT, TestWorld},
 };
 use crate::support::{
@@ -13,20 +14,16 @@ use crate::support::{
 };
 
 pub fn pot_id(event: &Document) -> Option<&str> {
-    event.get_document("state").ok()?.get_str("_id").ok()
+    let state = event.get("state").or(event.get("payload"))?;
+    state.as_document()?.get_str("_id").ok()
 }
 
 /// Returns the row seeded for `pot`, or else the row of its latest change.
 pub async fn find_row(w: &TestWorld, pot: &str) -> Option<Document> {
-    let filter = match w.seeds.get(pot) {
-        Some(seed) => doc! { "_id": seed.get("_id").cloned() },
-        None => doc! { "event.state._id": pot },
-    };
-    let rows = w.rows();
-    rows.find_one(filter)
-        .sort(doc! { "_id": -1 })
-        .await
-        .unwrap()
+    match w.seeds.get(pot) {
+        Some(seed) => w.store.row(seed.get("_id").expect("an id")).await,
+        None => w.store.latest_row(pot).await,
+    }
 }
 
 /// Waits until the row of `pot` matches, and makes `pot` the subject of later steps.
@@ -68,13 +65,12 @@ async fn wait_all_published(w: &mut TestWorld) {
 
 #[then("every row is already marked published")]
 async fn all_are_published(w: &mut TestWorld) {
-    assert_eq!(w.count(doc! { "published": false }).await, 0);
+    assert_eq!(w.store.count_unpublished().await, 0);
 }
 
 #[then("its publication time is between the write and the server's current time")]
 async fn assert_published_at(w: &mut TestWorld) {
-    let hello = w.database.run_command(doc! { "hello": 1 }).await.unwrap();
-    let now = hello.get_datetime("localTime").unwrap().timestamp_millis();
+    let now = w.store.now().await;
     let at = state::published_at(&current_row(w).await)
         .unwrap()
         .timestamp_millis();
@@ -115,13 +111,12 @@ async fn keeps_field(w: &mut TestWorld, field: String, value: String) {
 
 #[then(regex = r"^there (?:are|is) (\d+) rows?$")]
 async fn assert_row_count(w: &mut TestWorld, count: u64) {
-    assert_eq!(w.count(doc! {}).await, count);
+    assert_eq!(w.store.count_rows().await, count);
 }
 
-#[then("there is no outbox collection")]
-async fn no_collection(w: &mut TestWorld) {
-    let names = w.database.list_collection_names().await.unwrap();
-    assert!(!names.contains(&w.rows().name().to_owned()), "{names:?}");
+#[then("there is no outbox")]
+async fn no_outbox(w: &mut TestWorld) {
+    assert!(!w.store.has_outbox().await);
 }
 
 #[then(regex = r#"^the row of the pot "(\w+)" has the fields (.+) and (.+)$"#)]
@@ -135,13 +130,14 @@ async fn assert_fields(w: &mut TestWorld, pot: String, first: String, last: Stri
 
 #[then(regex = r"^its id is a UUID of version (\d)$")]
 async fn assert_uuid_version(w: &mut TestWorld, version: usize) {
-    match current_row(w).await.get("_id") {
-        Some(Bson::Binary(binary)) if binary.subtype == BinarySubtype::Uuid => {
-            let id = uuid::Uuid::from_slice(&binary.bytes).unwrap();
-            assert_eq!(id.get_version_num(), version);
+    let id = match (&w.store, current_row(w).await.get("_id")) {
+        (Store::Mongo(_), Some(Bson::Binary(binary))) if binary.subtype == BinarySubtype::Uuid => {
+            uuid::Uuid::from_slice(&binary.bytes)
         }
-        other => panic!("{other:?}"),
-    }
+        (Store::Sql(_), Some(Bson::String(text))) => text.parse(),
+        (_, other) => panic!("{other:?}"),
+    };
+    assert_eq!(id.unwrap().get_version_num(), version);
 }
 
 #[then("its lane is an integer from 0 to 127")]
@@ -149,9 +145,10 @@ async fn assert_lane(w: &mut TestWorld) {
     assert!((0..128).contains(&current_row(w).await.get_i32("lane").unwrap()));
 }
 
-#[then("it is due three intervals after it was written")]
-async fn assert_due_time(w: &mut TestWorld) {
-    let gap = 3 * w.settings.interval.as_millis() as i64;
+#[then(regex = r"^it is due (when|three intervals after) it was written$")]
+async fn assert_due_time(w: &mut TestWorld, delay: String) {
+    let intervals = if delay == "when" { 0 } else { 3 };
+    let gap = intervals * w.settings.interval.as_millis() as i64;
     let written = current_row(w).await.get_i64("pending").unwrap() - gap;
     assert!(
         (w.write_window.0..=w.write_window.1).contains(&written),
@@ -168,8 +165,13 @@ async fn assert_event(w: &mut TestWorld, expected: String) {
 /// Watches the row, because the background pump usually retries before an explicit poll can.
 #[then(regex = r#"^the pump retries the row of the pot "(\w+)" and fails$"#)]
 async fn retry_fails(w: &mut TestWorld, pot: String) {
-    let filter = doc! { state::DELIVERIES: { "$elemMatch": { "error": { "$exists": true } } } };
-    let find = async || w.rows().find_one(filter.clone()).await.unwrap();
+    let has_error = |row: &Document| {
+        let entries = row.get_array(state::DELIVERIES).into_iter().flatten();
+        entries
+            .filter_map(Bson::as_document)
+            .any(|entry| entry.contains_key("error"))
+    };
+    let find = async || find_row(w, &pot).await.filter(has_error);
     let first = eventually(TIMEOUT, "the first attempt fails", &find).await;
     eventually(TIMEOUT, "the retry fails and is rescheduled", async || {
         find().await.is_some_and(|row| row != first)

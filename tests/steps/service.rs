@@ -7,7 +7,10 @@ use futures::future::{join_all, try_join_all};
 use toa_outbox::{Retention, ShutdownReport};
 use tokio::sync::OnceCell;
 
-use super::world::{BrokerState, TestWorld};
+use super::{
+    store::{MongoStore, Store},
+    world::{BrokerState, TestWorld},
+};
 use crate::support::Mongo;
 
 #[given("the service is running")]
@@ -107,7 +110,6 @@ fn disconnect_broker(w: &mut TestWorld) {
 
 /// Keeps connections open but forwards no traffic.
 #[given("the broker stops responding")]
-#[when("the broker stops responding")]
 fn blackhole_broker(w: &mut TestWorld) {
     w.proxy.blackhole();
     w.broker = BrokerState::Down;
@@ -123,5 +125,5 @@ fn restore_broker(w: &mut TestWorld) {
 async fn use_standalone(w: &mut TestWorld) {
     static STANDALONE: OnceCell<Mongo> = OnceCell::const_new();
     let uri = STANDALONE.get_or_init(Mongo::standalone).await.uri();
-    w.use_mongodb(uri).await;
+    w.store = Store::Mongo(MongoStore::new(uri, &w.namespace).await);
 }

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use bson::doc;
 use cucumber::{given, then, when};
 use toa_outbox::{BatchError, BoxError, Builder, Message, Outcome, RetryPolicy, Sink, SinkOptions};
 
@@ -14,7 +13,7 @@ use super::{
     json,
     world::{TIMEOUT, TestWorld},
 };
-use crate::support::{eventually, state};
+use crate::support::eventually;
 
 /// Records the messages it accepts. Clones share state, so all instances deliver to one sink.
 #[derive(Clone)]
@@ -42,14 +41,14 @@ struct Fault {
 }
 
 impl MockSink {
-    pub fn register(&self, builder: Builder, qualify: impl Fn(&str) -> String) -> Builder {
+    pub fn register<D>(&self, builder: Builder<D>, qualify: impl Fn(&str) -> String) -> Builder<D> {
         let patterns: Vec<String> = self
             .patterns
             .iter()
             .map(|pattern| qualify(pattern))
             .collect();
         if self.is_handler {
-            let handle = |builder: Builder, pattern: &String| {
+            let handle = |builder: Builder<D>, pattern: &String| {
                 let sink = self.clone();
                 builder.consume(&self.name, pattern, move |message| {
                     let sink = sink.clone();
@@ -246,11 +245,17 @@ fn set_pattern(w: &mut TestWorld, name: String, pattern: String) {
     w.sink_mut(&name).patterns = vec![pattern];
 }
 
+/// The new instance joins the running one, except on SQLite, where it replaces it.
 #[when(regex = r#"^the sink "(\S+)" is restored on a new instance$"#)]
 async fn restore_sink(w: &mut TestWorld, name: String) {
     let removed = std::mem::take(&mut w.removed_sinks);
     assert!(removed.iter().any(|sink| sink.name == name));
     w.sinks.extend(removed);
+    if !w.store.allows_concurrent_relays() {
+        for service in w.services.drain(..) {
+            service.shutdown().await;
+        }
+    }
     w.start().await;
 }
 
@@ -330,21 +335,20 @@ fn receives_nothing_else(w: &mut TestWorld) {
 
 #[then(regex = r#"^only the row of the pot "(\S+)" is not marked published$"#)]
 async fn only_row_unpublished(w: &mut TestWorld, pot: String) {
-    let unpublished = doc! { "published": false };
     eventually(TIMEOUT, "exactly one row is unpublished", async || {
-        w.count(unpublished.clone()).await == 1
+        w.store.count_unpublished().await == 1
     })
     .await;
-    let filter = doc! { "published": false, "event.state._id": pot };
-    assert_eq!(w.count(filter).await, 1);
+    let row = w.store.latest_row(&pot).await.expect("a row");
+    assert!(!row.get_bool("published").unwrap(), "{row}");
 }
 
 #[then(regex = r#"^every row is unpublished, with only "(.+)" outstanding$"#)]
 async fn only_routes_outstanding(w: &mut TestWorld, routes: String) {
     let routes: Vec<&str> = routes.split(' ').collect();
     eventually(TIMEOUT, "no other route is outstanding", async || {
-        state::count_other_routes(&w.rows(), &routes).await == 0
+        w.store.has_only_routes(&routes).await
     })
     .await;
-    assert_eq!(w.count(doc! { "published": true }).await, 0);
+    assert_eq!(w.store.count_published().await, 0);
 }

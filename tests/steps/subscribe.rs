@@ -42,7 +42,7 @@ fn unsubscribe(w: &mut TestWorld) {
 
 #[when("the database is dropped")]
 async fn drop_database(w: &mut TestWorld) {
-    w.database.drop().await.unwrap();
+    w.store.mongo().database.drop().await.unwrap();
 }
 
 #[then(regex = r#"^the subscription receives "(\w+)" for the pot "(\w+)"$"#)]

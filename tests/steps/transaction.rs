@@ -6,22 +6,21 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bson::{Document, doc};
+use bson::doc;
 use cucumber::{then, when};
 use futures::{FutureExt, future::join_all};
-use mongodb::{ClientSession, options::ReturnDocument};
-use toa_outbox::{Error, Event, Outbox, RowId, StagedRow, Transaction};
+use mongodb::ClientSession;
+use toa_outbox::{Event, Outbox, RowId, StagedRow};
 
-use super::{change::now, json, world::TestWorld};
+use super::{
+    change::now,
+    instance::{Instance, Operation},
+    json,
+    world::TestWorld,
+};
 
-/// Stores a pot and emits its event.
-async fn create(tx: &mut Transaction, pot: &str) -> toa_outbox::Result<()> {
-    let state = doc! { "_id": pot, "_version": 1 };
-    tx.entities()
-        .insert_one(&state)
-        .session(tx.session())
-        .await?;
-    tx.emit(Event::created(state)).await
+fn create(pot: &str) -> Operation {
+    Operation::Create(doc! { "_id": pot, "_version": 1 })
 }
 
 #[when(
@@ -29,14 +28,12 @@ async fn create(tx: &mut Transaction, pot: &str) -> toa_outbox::Result<()> {
 )]
 async fn create_then_fail(w: &mut TestWorld, pot: String, ending: String) {
     let service = w.service().await;
-    let future = service.transaction(async |tx| {
-        create(tx, &pot).await?;
-        match ending.as_str() {
-            "returns an error" => Err(Error::abort("out of clay")),
-            "panics" => panic!("the pot was dropped"),
-            _ => create(tx, &pot).await,
-        }
-    });
+    let ending = match ending.as_str() {
+        "returns an error" => Operation::Fail,
+        "panics" => Operation::Panic,
+        _ => create(&pot),
+    };
+    let future = service.transaction(vec![create(&pot), ending]);
     let error = match AssertUnwindSafe(future).catch_unwind().await {
         Ok(result) => result.expect_err("transaction should fail").to_string(),
         Err(panic) => panic_message(&*panic),
@@ -50,12 +47,8 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
 
 #[when(regex = r#"^a transaction creates the pots "(\w+)" and "(\w+)"$"#)]
 async fn create_two(w: &mut TestWorld, first: String, second: String) {
-    let service = w.service().await;
-    let future = service.transaction(async |tx| {
-        create(tx, &first).await?;
-        create(tx, &second).await
-    });
-    future.await.unwrap();
+    let operations = vec![create(&first), create(&second)];
+    w.service().await.transaction(operations).await.unwrap();
 }
 
 #[when(
@@ -70,18 +63,9 @@ async fn increment(w: &mut TestWorld, count: usize, pot: String) {
         .for_each(|task| task.unwrap());
 }
 
-async fn increment_once(service: Outbox, pot: String) {
-    let future = service.transaction(async move |tx| {
-        let pots = tx.entities();
-        let update = doc! { "$inc": { "temperature": 1 } };
-        let query = pots.find_one_and_update(doc! { "_id": &pot }, update);
-        let query = query.return_document(ReturnDocument::After);
-        let state: Option<Document> = query.session(tx.session()).await?;
-        let origin = doc! { "_id": &pot };
-        tx.emit(Event::changed(origin, state.expect("the pot")))
-            .await
-    });
-    future.await.unwrap();
+async fn increment_once(service: Instance, pot: String) {
+    let operations = vec![Operation::Increment(pot)];
+    service.transaction(operations).await.unwrap();
 }
 
 #[when(
@@ -89,9 +73,46 @@ async fn increment_once(service: Outbox, pot: String) {
 )]
 async fn manual_transaction(w: &mut TestWorld, pot: String, ending: String) {
     let service = w.service().await;
+    match service {
+        Instance::Mongo(outbox) => run_session(&outbox, &pot, &ending).await,
+        Instance::Sql(sql) => {
+            let mut tx = sql.begin().await;
+            tx.apply(create(&pot)).await.unwrap();
+            if ending == "aborts" {
+                return tx.rollback().await;
+            }
+            tx.commit().await;
+            if ending == "commits and publishes" {
+                sql.nudge();
+            }
+        }
+    }
+}
+
+#[when(
+    regex = r#"^a transaction creates the pot "(\w+)", nudges the relay and then (commits|aborts)$"#
+)]
+async fn nudge_early(w: &mut TestWorld, pot: String, ending: String) {
+    let Instance::Sql(sql) = w.service().await else {
+        panic!("this step needs the tag @sql");
+    };
+    let mut tx = sql.begin().await;
+    tx.apply(create(&pot)).await.unwrap();
+    sql.nudge();
+    // The round trip to the broker gives the relay time to poll.
+    w.consumer().flush().await;
+    assert!(w.consumer().unread().is_empty());
+    if ending == "commits" {
+        tx.commit().await;
+    } else {
+        tx.rollback().await;
+    }
+}
+
+async fn run_session(service: &Outbox, pot: &str, ending: &str) {
     let mut session = service.entities().client().start_session().await.unwrap();
     session.start_transaction().await.unwrap();
-    let written = append(&service, &mut session, &pot).await;
+    let written = append(service, &mut session, pot).await;
     if ending == "aborts" {
         session.abort_transaction().await.unwrap();
         return;
@@ -122,12 +143,12 @@ async fn append(service: &Outbox, session: &mut ClientSession, pot: &str) -> Sta
 )]
 async fn write_with_id(w: &mut TestWorld, state: String, id: String, tasks: String, fails: String) {
     let service = w.service().await;
-    let event = Event::created(json::document(&state)).id(RowId::Text(id));
+    let event = service.created(json::document(&state)).id(RowId::Text(id));
     let tasks = tasks.parse().unwrap_or(1);
     let handles = (0..tasks).map(|_| tokio::spawn(write(service.clone(), event.clone())));
     let results = join_all(handles).await;
-    let result = results.into_iter().map(|task| task.unwrap()).collect();
-    w.check_result::<Vec<()>>(result, &fails);
+    let result: toa_outbox::Result<()> = results.into_iter().map(|task| task.unwrap()).collect();
+    w.check_result(result, &fails);
 }
 
 #[when(
@@ -139,20 +160,17 @@ async fn write_scheduled(w: &mut TestWorld, state: String, ms: u64, fails: Strin
     let pot = state.get_str("_id").unwrap().to_owned();
     let earliest = now() + ms as i64;
     let due_at = SystemTime::now() + Duration::from_millis(ms);
-    let event = Event::created(state).not_before(due_at);
+    let event = service.created(state).not_before(due_at);
     let result = write(service, event).await;
     if w.check_result(result, &fails).is_some() {
-        let row = w.rows().find_one(doc! { "event.state._id": &pot }).await;
-        let row = row.unwrap().expect("a row");
+        let row = w.store.latest_row(&pot).await.expect("a row");
         assert!(row.get_i64("pending").unwrap() >= earliest);
         w.seeds.insert(pot, row);
     }
 }
 
-async fn write(service: Outbox, event: Event) -> toa_outbox::Result<()> {
-    service
-        .transaction(async move |tx| tx.emit(event.clone()).await)
-        .await
+async fn write(service: Instance, event: Event) -> toa_outbox::Result<()> {
+    service.transaction(vec![Operation::Emit(event)]).await
 }
 
 #[when(
@@ -160,15 +178,23 @@ async fn write(service: Outbox, event: Event) -> toa_outbox::Result<()> {
 )]
 async fn recover_from_duplicate_id(w: &mut TestWorld, id: String, state: String) {
     let service = w.service().await;
-    let event = Event::created(json::document(&state));
-    let future = service.transaction(async move |tx| {
-        let duplicate = event.clone().id(RowId::Text(id.clone()));
-        let error = tx.emit(duplicate).await.unwrap_err();
-        assert!(matches!(error, Error::IdTaken { .. }), "{error}");
-        assert!(!error.is_retryable());
-        tx.emit(event.clone()).await
-    });
-    future.await.unwrap();
+    let event = service.created(json::document(&state));
+    let duplicate = event.clone().id(RowId::Text(id));
+    let operations = vec![Operation::EmitConflict(duplicate), Operation::Emit(event)];
+    service.transaction(operations).await.unwrap();
+}
+
+#[when(
+    regex = r"^an (entity change|event of 17 MB|event with an invalid name) is emitted, expecting an error$"
+)]
+async fn write_invalid(w: &mut TestWorld, kind: String) {
+    let event = match kind.as_str() {
+        "entity change" => Event::created(doc! { "_id": "blue" }),
+        "event of 17 MB" => Event::named("created", "x".repeat(17_000_000)),
+        _ => Event::named("not a name", 1),
+    };
+    let result = write(w.service().await, event).await;
+    w.check_result(result, "expecting an error");
 }
 
 #[then("the error reports the row size and the size limit")]

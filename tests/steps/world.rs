@@ -2,15 +2,19 @@
 
 use std::{collections::HashMap, fmt, time::Duration};
 
-use bson::{Document, doc};
+use bson::Document;
 use cucumber::World;
-use mongodb::{Client, Collection, Database};
 use serde_json::Value;
-use toa_outbox::{Amqp, Outbox, Result, Settings, ShutdownReport, Subscription};
-use tokio::task::JoinHandle;
+use toa_outbox::{
+    Amqp, Builder, Component, Outbox, Result, Settings, ShutdownReport, Subscription,
+};
+use tokio::{sync::OnceCell, task::JoinHandle};
 
-use super::{consumer::Consumer, declare::ComponentSpec, seed, sinks::MockSink};
-use crate::support::{Delivery, Proxy, eventually, servers, state::FailedDelivery, unique};
+use super::{
+    consumer::Consumer, declare::ComponentSpec, instance::Instance, seed, sinks::MockSink,
+    sql_instance::SqlInstance, store::Store,
+};
+use crate::support::{Delivery, Proxy, Rabbit, eventually, state::FailedDelivery, unique};
 
 /// Upper bound on any wait in a step.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,10 +27,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 #[world(init = Self::new)]
 pub struct TestWorld {
     pub namespace: String,
-    /// MongoDB connection string.
-    pub mongodb: String,
-    /// Direct handle to the scenario's database, for seeding and assertions.
-    pub database: Database,
+    pub store: Store,
     /// Fault-injection proxy between the services and the broker. Consumers bypass it.
     pub proxy: Proxy,
     pub broker: BrokerState,
@@ -38,7 +39,7 @@ pub struct TestWorld {
     /// Whether the first instance has to create the membership groups, which takes one lease.
     pub has_new_groups: bool,
 
-    pub services: Vec<Outbox>,
+    pub services: Vec<Instance>,
     /// Labels to bind the consumer to when a service starts.
     pub consumed: ConsumedLabels,
     pub consumer: Option<Consumer>,
@@ -84,13 +85,11 @@ pub enum ConsumedLabels {
 
 impl TestWorld {
     async fn new() -> Self {
-        let servers = servers().await;
         let namespace = unique("tea");
-        let mongodb = servers.mongo.uri();
-        let proxy = Proxy::start(servers.rabbit.port()).await;
+        let (store, rabbit) = tokio::join!(Store::new(&namespace), rabbit());
+        let proxy = Proxy::start(rabbit.port()).await;
         Self {
-            database: database(&mongodb, &namespace).await,
-            mongodb,
+            store,
             settings: Settings {
                 amqp: vec![format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())],
                 interval: Duration::from_millis(100),
@@ -121,30 +120,31 @@ impl TestWorld {
         }
     }
 
-    /// Switches the scenario to another MongoDB server.
-    pub async fn use_mongodb(&mut self, mongodb: String) {
-        self.database = database(&mongodb, &self.namespace).await;
-        self.mongodb = mongodb;
+    pub fn component(&self) -> Component {
+        self.spec.component(&self.namespace)
     }
 
-    pub fn entities(&self) -> Collection<Document> {
-        self.database
-            .collection(&format!("{}_pots", self.namespace))
+    /// Creates the SQL tables if no instance has yet, as an earlier writer would have.
+    pub async fn create_tables(&self) {
+        if !self.store.has_outbox().await {
+            SqlInstance::writer(self).await.unwrap();
+        }
     }
 
-    pub fn rows(&self) -> Collection<Document> {
-        self.database
-            .collection(&format!("{}_pots_outbox", self.namespace))
-    }
-
-    pub async fn count(&self, filter: Document) -> u64 {
-        self.rows().count_documents(filter).await.unwrap()
+    pub async fn insert_rows(&self, rows: &[Document]) {
+        match &self.store {
+            Store::Mongo(mongo) => drop(mongo.rows.insert_many(rows).await.unwrap()),
+            Store::Sql(sql) => {
+                self.create_tables().await;
+                sql.insert_rows(rows).await;
+            }
+        }
     }
 
     /// Waits until no row is unpublished.
     pub async fn wait_published(&self) {
         eventually(TIMEOUT, "every row is marked published", async || {
-            self.count(doc! { "published": { "$ne": true } }).await == 0
+            self.store.count_unpublished().await == 0
         })
         .await;
     }
@@ -155,47 +155,58 @@ impl TestWorld {
     }
 
     /// Opens an outbox with new connections, as a separate process would.
-    pub async fn open(&self) -> Result<Outbox> {
-        let (component, settings) = (self.spec.component(&self.namespace), self.settings.clone());
-        let database = database(&self.mongodb, &self.namespace).await;
+    pub async fn open(&self) -> Result<Instance> {
         if !self.has_new_groups {
             let sinks = self.sinks.iter().map(|sink| sink.name.as_str());
-            crate::support::state::create_groups(&database, sinks.chain(["amqp"])).await;
+            self.store
+                .create_groups(sinks.chain(["amqp"]).collect())
+                .await;
         }
-        let builder = Outbox::builder(&database, component, settings.clone());
+        match &self.store {
+            Store::Mongo(mongo) => {
+                let database = mongo.connect().await;
+                let builder = Outbox::builder(&database, self.component(), self.settings.clone());
+                let builder = self.add_sinks(builder).await?;
+                builder.open().await.map(Instance::Mongo)
+            }
+            Store::Sql(_) => SqlInstance::open(self).await.map(Instance::Sql),
+        }
+    }
+
+    /// Adds the mock sinks and, if the broker is up, an established connection to it.
+    pub async fn add_sinks<D>(&self, builder: Builder<D>) -> Result<Builder<D>> {
         let builder = self.sinks.iter().fold(builder, |builder, sink| {
             sink.register(builder, |name| self.qualify(name))
         });
         if self.broker != BrokerState::Up {
-            return builder.open().await;
+            return Ok(builder);
         }
-        let amqp = Amqp::start(&settings)?;
+        let amqp = Amqp::start(&self.settings)?;
         let up = tokio::time::timeout(TIMEOUT, amqp.connected()).await;
         up.expect("timed out connecting to the broker");
-        builder.amqp(&amqp).open().await
+        Ok(builder.amqp(&amqp))
     }
 
     /// Binds the consumer, if one is configured, then starts an instance.
-    pub async fn start(&mut self) -> Outbox {
+    pub async fn start(&mut self) -> Instance {
         self.bind_consumer().await;
         let idle = self.manual_pump && self.broker == BrokerState::Up;
         // The probe row shows when the startup poll has run, so that it cannot pick up later rows.
-        let probe = seed::probe_row(0);
+        let probe = seed::probe_row(self, 0);
         if idle {
-            self.rows().insert_one(&probe).await.unwrap();
+            self.insert_rows(std::slice::from_ref(&probe)).await;
         }
         let outbox = self.open().await.unwrap();
         if idle {
             self.wait_published().await;
-            let filter = doc! { "_id": probe.get("_id") };
-            self.rows().delete_one(filter).await.unwrap();
+            self.store.delete_row(probe.get("_id").unwrap()).await;
         }
         self.services.push(outbox.clone());
         outbox
     }
 
     /// Returns the first instance, starting one if none is running.
-    pub async fn service(&mut self) -> Outbox {
+    pub async fn service(&mut self) -> Instance {
         match self.services.first() {
             Some(outbox) => outbox.clone(),
             None => self.start().await,
@@ -233,12 +244,16 @@ impl TestWorld {
     pub async fn pump(&mut self) {
         self.service().await;
         for service in &self.services {
-            service.run_once().await.unwrap();
+            service.run_once().await;
         }
     }
 
     /// Unwraps `result`, or stores its error if the step expects one (`fails` is not empty).
-    pub fn check_result<T>(&mut self, result: Result<T>, fails: &str) -> Option<T> {
+    pub fn check_result<T>(
+        &mut self,
+        result: Result<T, impl fmt::Display>,
+        fails: &str,
+    ) -> Option<T> {
         match (result, fails.is_empty()) {
             (Ok(value), true) => Some(value),
             (Err(error), false) => {
@@ -251,9 +266,10 @@ impl TestWorld {
     }
 }
 
-async fn database(mongodb: &str, name: &str) -> Database {
-    let client = Client::with_uri_str(mongodb).await.expect("a client");
-    client.database(name)
+/// Returns the broker that all scenarios share, starting it on first use.
+pub async fn rabbit() -> &'static Rabbit {
+    static RABBIT: OnceCell<Rabbit> = OnceCell::const_new();
+    RABBIT.get_or_init(Rabbit::start).await
 }
 
 impl fmt::Debug for TestWorld {
