@@ -4,6 +4,8 @@
 //! Each test runs five seeds, or 25 with `SOAK=1`. `SEEDS` sets another number, and `SEED` repeats
 //! the workload of one run.
 
+mod sql;
+
 use std::{collections::HashSet, ops::Range, sync::Mutex};
 
 use bson::{Document, doc};
@@ -11,17 +13,20 @@ use futures::TryStreamExt;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::{
-    fixture::{Config, Fixture},
-    oracle::{self, Repeats},
+    fixture::{Config, Fixture, accepted, accepted_from},
+    oracle::{self, Commit, Repeats, Violation},
     process::{Sidecar, TIMEOUT},
-    support::{Rabbit, ReplicaSet, Reply, TestConsumer, eventually, is_soak, seed},
-    writers::{EVENTS, KEYS, Outcome, Writers},
+    support::{
+        self, Rabbit, ReplicaSet, Reply, TestConsumer, WebhookServer, eventually, is_soak,
+        ledger::Outcome,
+    },
+    writers::{EVENTS, KEYS, Writers},
 };
 
 const INSTANCES: usize = 3;
 
 /// Enough transactions to cycle through all keys.
-const MIN_COMMITS: usize = 1100;
+const COMMITS_PER_100_KEYS: usize = 220;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Faults {
@@ -47,26 +52,15 @@ async fn kills_broker_restart_and_election_keep_order() {
 }
 
 fn seeds() -> Range<u64> {
-    let count = match std::env::var("SEEDS") {
-        Ok(count) => count.parse().expect("SEEDS should be a number"),
-        Err(_) if std::env::var_os("SEED").is_some() => 1,
-        Err(_) if is_soak() => 25,
-        Err(_) => 5,
-    };
-    let first = seed();
-    first..first + count
+    support::seeds(if is_soak() { 25 } else { 5 })
 }
 
 async fn run(mongo: &ReplicaSet, rabbit: &Rabbit, seed: u64, faults: Faults) {
     println!("SEED={seed}, faults: {faults:?}");
     let fixture = Fixture::new(mongo).await;
-    fail_randomly(&fixture, seed);
-    let broker = rabbit.uri();
-    let exchanges = EVENTS.map(|name| format!("{}.pots.{name}", fixture.namespace));
-    let exchanges = exchanges.each_ref().map(String::as_str);
-    let queue = TestConsumer::queue_with_type(&broker, &exchanges, "classic").await;
-
-    let sink = format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\nurl = '{broker}'\norder = 'key'");
+    fail_randomly(&fixture.webhook, seed);
+    let queue = bind_queue(rabbit, &fixture.namespace).await;
+    let sink = broker_sink(rabbit);
     let spawn = |instance: usize| {
         fixture.spawn(Config {
             instance,
@@ -85,7 +79,7 @@ async fn run(mongo: &ReplicaSet, rabbit: &Rabbit, seed: u64, faults: Faults) {
 
     let kills = async {
         for instance in 0..INSTANCES {
-            wait_for_flow(&fixture, &writers, instance).await;
+            wait_for_flow(&fixture.webhook, &writers, instance).await;
             sidecars.remove(0).kill();
             sidecars.push(spawn(instance));
         }
@@ -94,48 +88,76 @@ async fn run(mongo: &ReplicaSet, rabbit: &Rabbit, seed: u64, faults: Faults) {
         Faults::Kills => kills.await,
         Faults::All => {
             tokio::join!(kills, restart_broker(rabbit, &queue));
-            wait_for_flow(&fixture, &writers, INSTANCES - 1).await;
+            wait_for_flow(&fixture.webhook, &writers, INSTANCES - 1).await;
             force_election(mongo).await;
         }
     }
-    wait_for_flow(&fixture, &writers, INSTANCES - 1).await;
-    eventually(TIMEOUT * 2, "the writers have used all keys", async || {
-        writers.committed() >= MIN_COMMITS
-    })
-    .await;
+    wait_for_flow(&fixture.webhook, &writers, INSTANCES - 1).await;
+    wait_for_all_keys(&writers, KEYS).await;
     let outcomes = writers.stop().await;
     fixture.webhook.respond_with(|_| Reply::status(204));
     fixture.wait_published().await;
-    queue.drain(&broker).await;
+    queue.drain(&rabbit.uri()).await;
 
     assert_outcomes_stored(&fixture, &outcomes).await;
     let commits = fixture.commits().await;
-    let keys: HashSet<&str> = commits.iter().map(|commit| commit.key.as_str()).collect();
-    assert!(keys.len() > KEYS * 4 / 5, "only {} keys", keys.len());
-    assert!(!fixture.webhook.requests_with_status(500).is_empty());
-
     let repeats = match faults {
         Faults::Kills => Repeats::Latest,
         Faults::All => Repeats::Any,
     };
+    assert_ordered(&commits, KEYS, &queue, &fixture.webhook, repeats, seed);
+}
+
+async fn bind_queue(rabbit: &Rabbit, namespace: &str) -> TestConsumer {
+    let exchanges = EVENTS.map(|name| format!("{namespace}.pots.{name}"));
+    let exchanges = exchanges.each_ref().map(String::as_str);
+    TestConsumer::queue_with_type(&rabbit.uri(), &exchanges, "classic").await
+}
+
+fn broker_sink(rabbit: &Rabbit) -> String {
+    let broker = rabbit.uri();
+    format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\nurl = '{broker}'\norder = 'key'")
+}
+
+/// Returns the row ids that each sink has received, in arrival order.
+fn logs(queue: &TestConsumer, webhook: &WebhookServer) -> [(&'static str, Vec<String>); 2] {
     let queued = queue.received().into_iter();
-    let queued: Vec<String> = queued.map(|message| message.message_id).collect();
-    for (sink, log) in [("amqp", queued), ("hook", fixture.accepted())] {
+    let queued = queued.map(|message| message.message_id).collect();
+    [("amqp", queued), ("hook", accepted(webhook))]
+}
+
+/// Asserts that the run covered most keys and some retries, and that both sinks satisfy the oracle.
+fn assert_ordered(
+    commits: &[Commit],
+    key_count: usize,
+    queue: &TestConsumer,
+    webhook: &WebhookServer,
+    repeats: Repeats,
+    seed: u64,
+) {
+    let keys: HashSet<&str> = commits.iter().map(|commit| commit.key.as_str()).collect();
+    assert!(keys.len() > key_count * 4 / 5, "only {} keys", keys.len());
+    assert!(!webhook.requests_with_status(500).is_empty());
+
+    for (sink, log) in logs(queue, webhook) {
         println!("{sink}: {} deliveries of {} rows", log.len(), commits.len());
-        let violations = oracle::check(&commits, &log, repeats);
-        let examples = &violations[..violations.len().min(10)];
-        assert!(
-            violations.is_empty(),
-            "{} violations at {sink} with SEED={seed}: {examples:#?}",
-            violations.len()
-        );
+        assert_no_violations(&oracle::check(commits, &log, repeats), sink, seed);
     }
 }
 
+fn assert_no_violations(violations: &[Violation], sink: &str, seed: u64) {
+    let examples = &violations[..violations.len().min(10)];
+    assert!(
+        violations.is_empty(),
+        "{} violations at {sink} with SEED={seed}: {examples:#?}",
+        violations.len()
+    );
+}
+
 /// Makes the webhook fail 3% of the first attempts.
-fn fail_randomly(fixture: &Fixture, seed: u64) {
+fn fail_randomly(webhook: &WebhookServer, seed: u64) {
     let rng = Mutex::new(StdRng::seed_from_u64(seed));
-    fixture.webhook.respond_with(move |request| {
+    webhook.respond_with(move |request| {
         let is_first = request.header("toa-attempt") == "1";
         let should_fail = is_first && rng.lock().unwrap().random_ratio(3, 100);
         Reply::status(if should_fail { 500 } else { 204 })
@@ -143,14 +165,21 @@ fn fail_randomly(fixture: &Fixture, seed: u64) {
 }
 
 /// Waits until writers commit and `instance` delivers, so that the next fault hits rows in flight.
-async fn wait_for_flow(fixture: &Fixture, writers: &Writers, instance: usize) {
+async fn wait_for_flow(webhook: &WebhookServer, writers: &Writers, instance: usize) {
     const ROWS: usize = 20;
 
-    let (committed, accepted) = (writers.committed(), fixture.accepted_from(instance));
+    let (committed, accepted) = (writers.committed(), accepted_from(webhook, instance));
     let description = format!("rows flow through instance {instance}");
     eventually(TIMEOUT * 2, &description, async || {
         writers.committed() >= committed + ROWS
-            && fixture.accepted_from(instance) >= accepted + ROWS
+            && accepted_from(webhook, instance) >= accepted + ROWS
+    })
+    .await;
+}
+
+async fn wait_for_all_keys(writers: &Writers, keys: usize) {
+    eventually(TIMEOUT * 2, "the writers have used all keys", async || {
+        writers.committed() >= keys * COMMITS_PER_100_KEYS / 100
     })
     .await;
 }

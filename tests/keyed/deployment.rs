@@ -3,7 +3,7 @@
 use bson::{Document, doc};
 
 use crate::{
-    fixture::{Config, Fixture, KEYED, row, rows},
+    fixture::{Config, Fixture, KEYED, accepted_from, row, rows},
     oracle::{Repeats, Violation},
     process::TIMEOUT,
     support::{eventually, id, state::DELIVERIES},
@@ -22,7 +22,7 @@ async fn every_instance_delivers_a_share() {
         let round: Vec<Document> = (0..100).map(|key| row(&key.to_string(), seq)).collect();
         fixture.insert(&round).await;
         fixture.wait_published().await;
-        seq > 1 && (0..3).all(|instance| fixture.accepted_from(instance) > 0)
+        seq > 1 && (0..3).all(|instance| accepted_from(&fixture.webhook, instance) > 0)
     })
     .await;
     assert_eq!(fixture.violations(Repeats::Latest).await, []);

@@ -38,6 +38,30 @@ pub struct Config<'a> {
     pub sink: &'a str,
 }
 
+impl Config<'_> {
+    fn render(self, store: &str, namespace: &str, webhook: &WebhookServer) -> String {
+        let Self {
+            instance,
+            order,
+            settings,
+            component,
+            sink,
+        } = self;
+        let url = webhook.url(&format!("/{instance}"));
+        format!(
+            "store = '{store}'\n{settings}\n\
+             [[component]]\nnamespace = '{namespace}'\nname = 'pots'\n{component}\n\
+             [[sink]]\nname = 'hook'\nkind = 'http'\nurl = '{url}'\norder = '{order}'\n{sink}\n"
+        )
+    }
+
+    /// Starts a sidecar without waiting for it.
+    pub fn spawn(self, store: &str, namespace: &str, webhook: &WebhookServer) -> Sidecar {
+        let settings = vec![("NO_PROXY", "127.0.0.1".to_owned())];
+        Sidecar::start_with_config(settings, &self.render(store, namespace, webhook))
+    }
+}
+
 /// Key order, with a poll interval that makes a recovery scan run every few seconds.
 pub const KEYED: Config<'static> = Config {
     instance: 0,
@@ -96,27 +120,9 @@ impl Fixture {
         }
     }
 
-    fn render(&self, config: Config<'_>) -> String {
-        let Config {
-            instance,
-            order,
-            settings,
-            component,
-            sink,
-        } = config;
-        let (uri, namespace) = (&self.uri, &self.namespace);
-        let url = self.webhook.url(&format!("/{instance}"));
-        format!(
-            "mongodb = '{uri}'\n{settings}\n\
-             [[component]]\nnamespace = '{namespace}'\nname = 'pots'\n{component}\n\
-             [[sink]]\nname = 'hook'\nkind = 'http'\nurl = '{url}'\norder = '{order}'\n{sink}\n"
-        )
-    }
-
     /// Starts a sidecar without waiting for it.
     pub fn spawn(&self, config: Config<'_>) -> Sidecar {
-        let settings = vec![("NO_PROXY", "127.0.0.1".to_owned())];
-        Sidecar::start_with_config(settings, &self.render(config))
+        config.spawn(&self.uri, &self.namespace, &self.webhook)
     }
 
     /// Starts a sidecar and waits until it owns lanes.
@@ -129,7 +135,8 @@ impl Fixture {
     /// Runs a CLI command and returns its stdout and stderr.
     pub async fn cli(&self, args: &[&str]) -> String {
         let config = NamedTempFile::new().unwrap();
-        std::fs::write(&config, self.render(KEYED)).unwrap();
+        let toml = KEYED.render(&self.uri, &self.namespace, &self.webhook);
+        std::fs::write(&config, toml).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
         command.args(args).env("TOA_OUTBOX_CONFIG", config.path());
         let output = command.kill_on_drop(true).output().await.unwrap();
@@ -173,19 +180,8 @@ impl Fixture {
         .await;
     }
 
-    /// Returns the ids of the rows that the webhook accepted, in arrival order.
     pub fn accepted(&self) -> Vec<String> {
-        let requests = self.webhook.requests_with_status(204);
-        let rows = requests.iter().map(|request| request.header("toa-row"));
-        rows.map(str::to_owned).collect()
-    }
-
-    /// Counts the requests that the webhook accepted from one instance.
-    pub fn accepted_from(&self, instance: usize) -> usize {
-        let prefix = format!("POST /{instance} ");
-        let requests = self.webhook.requests_with_status(204);
-        let lines = requests.iter().map(|request| &request.request_line);
-        lines.filter(|line| line.starts_with(&prefix)).count()
+        accepted(&self.webhook)
     }
 
     pub async fn wait_accepted(&self, row: &Document) {
@@ -251,6 +247,21 @@ impl Fixture {
         self.wait_published().await;
         oracle::check(&self.commits().await, &self.accepted(), repeats)
     }
+}
+
+/// Returns the ids of the rows that the webhook accepted, in arrival order.
+pub fn accepted(webhook: &WebhookServer) -> Vec<String> {
+    let requests = webhook.requests_with_status(204);
+    let rows = requests.iter().map(|request| request.header("toa-row"));
+    rows.map(str::to_owned).collect()
+}
+
+/// Counts the requests that the webhook accepted from one instance.
+pub fn accepted_from(webhook: &WebhookServer, instance: usize) -> usize {
+    let prefix = format!("POST /{instance} ");
+    let requests = webhook.requests_with_status(204);
+    let lines = requests.iter().map(|request| &request.request_line);
+    lines.filter(|line| line.starts_with(&prefix)).count()
 }
 
 /// Returns the key of a named event, or the entity id of a change.

@@ -10,6 +10,8 @@
 //! It pauses, emits the events in one transaction, holds that open, ends it, and prints
 //! `reply JOB committed|rolled-back|unknown`. It exits when stdin is closed. Writers are never
 //! killed during a run, because an abandoned transaction would lock its key for a minute.
+//!
+//! On SQL stores, where the database numbers the rows, tasks run the same jobs as plain `INSERT`s.
 
 mod rust;
 
@@ -17,29 +19,38 @@ use std::{
     path::Path,
     process::Stdio,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use rustix::time::ClockId;
+use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
     process::{Child, ChildStdout, Command},
     task::JoinSet,
-    time::timeout,
+    time::{sleep, timeout},
 };
 
-use crate::{fixture::Fixture, process::TIMEOUT, support::ClockOffset};
+use crate::{
+    fixture::Fixture,
+    process::TIMEOUT,
+    support::{
+        ClockOffset,
+        ledger::{Ledger, Outcome, Transaction},
+    },
+};
 
 pub const EVENTS: [&str; 3] = ["placed", "paid", "shipped"];
 pub const KEYS: usize = 500;
 const HOT_KEYS: usize = 5;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    Committed,
-    RolledBack,
-    /// A database error ended the transaction, so it may or may not have committed.
-    Unknown,
+// The workload is smaller on SQL stores, where several runs share the machine.
+pub const SQL_KEYS: usize = 100;
+const SQL_WRITERS: usize = 6;
+
+pub fn key_name(index: usize) -> String {
+    format!("key-{index}")
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -49,9 +60,44 @@ enum Language {
     Node,
 }
 
+struct Job {
+    id: usize,
+    key: String,
+    events: Vec<&'static str>,
+    pause_ms: u32,
+    hold_ms: u32,
+    is_rollback: bool,
+}
+
+impl Job {
+    /// Formats the job for a writer process.
+    fn to_line(&self) -> String {
+        let (id, key, events) = (self.id, &self.key, self.events.join(","));
+        let (pause, hold) = (self.pause_ms, self.hold_ms);
+        let end = if self.is_rollback {
+            "rollback"
+        } else {
+            "commit"
+        };
+        format!("{id} {key} {events} {pause} {hold} {end}\n")
+    }
+
+    fn to_transaction(&self) -> Transaction {
+        let event = |name| (format!("{}-{name}", self.id), name);
+        Transaction {
+            events: self.events.iter().copied().map(event).collect(),
+            key: Some(self.key.clone()),
+            payload: json!({ "job": self.id }),
+            hold: Duration::from_millis(self.hold_ms.into()),
+            is_rollback: self.is_rollback,
+        }
+    }
+}
+
 /// Generates the jobs of all processes and records their outcomes.
 struct Workload {
     rng: StdRng,
+    keys: usize,
     jobs: usize,
     /// Cycles through the keys that are not hot.
     cursor: usize,
@@ -60,32 +106,43 @@ struct Workload {
 }
 
 impl Workload {
-    fn next_job(&mut self) -> Option<String> {
+    fn new(seed: u64, keys: usize) -> Self {
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            keys,
+            jobs: 0,
+            cursor: 0,
+            is_stopped: false,
+            outcomes: Vec::new(),
+        }
+    }
+
+    fn next_job(&mut self) -> Option<Job> {
         if self.is_stopped {
             return None;
         }
         self.jobs += 1;
+        let cold_keys = self.keys - HOT_KEYS;
         let key = match self.rng.random_range(0..10) {
             0..3 => self.rng.random_range(0..HOT_KEYS),
             // A key that was just used, or is about to be.
-            3..5 => HOT_KEYS + (self.cursor + self.rng.random_range(0..4)) % (KEYS - HOT_KEYS),
+            3..5 => HOT_KEYS + (self.cursor + self.rng.random_range(0..4)) % cold_keys,
             _ => {
                 self.cursor += 1;
-                HOT_KEYS + self.cursor % (KEYS - HOT_KEYS)
+                HOT_KEYS + self.cursor % cold_keys
             }
         };
         let rng = &mut self.rng;
         let first = rng.random_range(0..EVENTS.len());
         let count = if rng.random_ratio(1, 10) { 2 } else { 1 };
-        let events: Vec<&str> = EVENTS.into_iter().cycle().skip(first).take(count).collect();
-        let (pause, hold): (u32, u32) = (rng.random_range(0..500), rng.random_range(0..20));
-        let end = if rng.random_ratio(1, 20) {
-            "rollback"
-        } else {
-            "commit"
-        };
-        let (job, events) = (self.jobs, events.join(","));
-        Some(format!("{job} key-{key} {events} {pause} {hold} {end}\n"))
+        Some(Job {
+            id: self.jobs,
+            key: key_name(key),
+            events: EVENTS.into_iter().cycle().skip(first).take(count).collect(),
+            pause_ms: rng.random_range(0..500),
+            hold_ms: rng.random_range(0..20),
+            is_rollback: rng.random_ratio(1, 20),
+        })
     }
 }
 
@@ -111,18 +168,21 @@ impl Writers {
             assert_eq!(reply.expect("the writer should start"), "ready");
         }
 
-        let workload = Arc::new(Mutex::new(Workload {
-            rng: StdRng::seed_from_u64(seed),
-            jobs: 0,
-            cursor: 0,
-            is_stopped: false,
-            outcomes: Vec::new(),
-        }));
+        let workload = Arc::new(Mutex::new(Workload::new(seed, KEYS)));
         let mut drivers = JoinSet::new();
         for (process, writers) in processes {
             drivers.spawn(process.drive(writers, workload.clone()));
         }
         Self { workload, drivers }
+    }
+
+    pub fn start_sql(ledger: &Arc<Ledger>, seed: u64) -> Self {
+        let workload = Arc::new(Mutex::new(Workload::new(seed, SQL_KEYS)));
+        let drivers = (0..SQL_WRITERS).map(|_| drive_sql(ledger.clone(), workload.clone()));
+        Self {
+            drivers: drivers.collect(),
+            workload,
+        }
     }
 
     /// Counts the acknowledged transactions so far.
@@ -140,6 +200,18 @@ impl Writers {
         result.expect("the writers should stop");
         let mut workload = workload.lock().unwrap();
         std::mem::take(&mut workload.outcomes)
+    }
+}
+
+/// Runs one job at a time until the workload is stopped.
+async fn drive_sql(ledger: Arc<Ledger>, workload: Arc<Mutex<Workload>>) {
+    loop {
+        let job = workload.lock().unwrap().next_job();
+        let Some(job) = job else { break };
+        sleep(Duration::from_millis(job.pause_ms.into())).await;
+        let outcome = ledger.write(job.to_transaction()).await;
+        let mut workload = workload.lock().unwrap();
+        workload.outcomes.push((job.id.to_string(), outcome));
     }
 }
 
@@ -203,7 +275,7 @@ impl Process {
             while running < writers {
                 let job = workload.lock().unwrap().next_job();
                 let Some(job) = job else { break };
-                stdin.write_all(job.as_bytes()).await.unwrap();
+                stdin.write_all(job.to_line().as_bytes()).await.unwrap();
                 running += 1;
             }
             if running == 0 {

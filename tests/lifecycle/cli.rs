@@ -8,7 +8,7 @@ use tokio::{process::Command, time::timeout};
 use crate::instance::TIMEOUT;
 
 pub struct Cli {
-    pub mongodb: String,
+    pub store: String,
 }
 
 impl Cli {
@@ -16,7 +16,7 @@ impl Cli {
     pub async fn try_run(&self, args: &str) -> Result<Vec<Value>, String> {
         let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
         command.args(args.split(' '));
-        command.args(["--json", "--mongodb", &self.mongodb]);
+        command.args(["--json", "--store", &self.store]);
         command.stdin(Stdio::null()).kill_on_drop(true);
         let Ok(output) = timeout(TIMEOUT, command.output()).await else {
             return Err(format!("`toa-outbox {args}` timed out"));

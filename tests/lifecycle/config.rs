@@ -128,9 +128,9 @@ impl Config {
     }
 
     /// Renders a sidecar's configuration file. Each sink posts to `receiver` plus its name.
-    pub fn to_toml(&self, mongodb: &str, receiver: &str, is_batched: bool) -> String {
+    pub fn to_toml(&self, store: &str, receiver: &str, is_batched: bool) -> String {
         let mut toml = format!(
-            "mongodb = '{mongodb}'\nlisten = '127.0.0.1:0'\ninterval = '{INTERVAL_MS}ms'\n\
+            "store = '{store}'\nlisten = '127.0.0.1:0'\ninterval = '{INTERVAL_MS}ms'\n\
              heartbeat = '{HEARTBEAT_MS}ms'\nretention = '{RETENTION_SECS}s'\n"
         );
         let built_in = Vec::from_iter(self.labels.iter().filter(|label| **label != LARGE));

@@ -7,27 +7,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bson::{DateTime, Document, doc};
-use futures::TryStreamExt;
-use mongodb::{Database, IndexModel, error::ErrorKind};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
 use crate::{
     cli::{Cli, text},
-    config::{Config, Name, collection},
+    config::{Config, Name, Route, collection},
     instance::{Instance, TIMEOUT},
     oracle::{self, Lifetime, Oracle},
     receiver::Receiver,
     registry::Removal,
     schedule::Step,
     service::Launch,
-    support::{ReplicaSet, eventually, state},
+    store::Store,
+    support::{eventually, sql::Engine},
     writers::Writers,
 };
 
-/// On a slow machine, the steps after the first audit past this time are left out.
+/// On a slow machine, the steps after the first audit past this time are left out, unless they
+/// kill the database.
 const MAX_SCHEDULE_TIME: Duration = Duration::from_secs(75);
 
 /// How long the system may take to react to a step. Missing it is a violation.
@@ -44,10 +43,7 @@ const REPLAY_INTERVAL: Duration = Duration::from_secs(3);
 /// The number of warnings that a failure prints from each process log.
 const LOG_LINES: usize = 5;
 
-const FOREIGN_COLLECTION: &str = "mail_outbox";
-const FOREIGN_INDEX: &str = "event.key_1";
-
-const NAMESPACE_EXISTS: i32 = 48;
+const KILLS: &str = "database kills";
 
 pub struct Fixture {
     title: String,
@@ -56,60 +52,65 @@ pub struct Fixture {
     running: BTreeMap<Name, Instance>,
     /// The latest configuration of each instance.
     configs: BTreeMap<Name, Config>,
+    /// The instances whose access to the database the schedule denies at some point.
+    denied: BTreeSet<Name>,
     history: Vec<String>,
     logs: Vec<PathBuf>,
     oracle: Oracle,
     writers: Writers,
     receiver: Receiver,
     cli: Cli,
-    database: Database,
-    mongodb: ReplicaSet,
+    store: Store,
     dir: TempDir,
 }
 
 impl Fixture {
-    pub async fn new(title: String, seed: u64) -> Self {
+    /// Starts a private database, which is MongoDB if there is no `engine`.
+    pub async fn new(title: String, seed: u64, engine: Option<Engine>) -> Self {
         println!("starting {title}");
-        // A service that is killed in a transaction holds its locks for this long.
-        let args = ["--setParameter", "transactionLifetimeLimitSeconds=3"];
-        let mongodb = ReplicaSet::start_with(1, &args).await;
-        let database = mongodb.client().await.database("tea");
-        let (writers, started) = (Writers::start(&database, seed), Instant::now());
+        let (store, writers) = Store::start(engine, seed).await;
+        let started = Instant::now();
         Self {
             title,
             is_batched: seed % 3 == 2,
             started,
             running: BTreeMap::new(),
             configs: BTreeMap::new(),
+            denied: BTreeSet::new(),
             history: Vec::new(),
             logs: Vec::new(),
             oracle: Oracle::new(&writers, started),
             writers,
             receiver: Receiver::start().await,
-            cli: Cli {
-                mongodb: mongodb.uri().replace("/?", "/tea?"),
-            },
-            database,
-            mongodb,
+            cli: Cli { store: store.url() },
+            store,
             dir: tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(),
         }
     }
 
     pub async fn run(mut self, steps: Vec<Step>, min_expected: usize) {
-        self.create_foreign_data().await;
-        let foreign = self.foreign_data().await;
+        self.store.create_foreign_data().await;
+        let foreign = self.store.foreign_data().await;
         let (total, mut done) = (steps.len(), 0);
+        let mut min_steps = 0;
+        for (index, step) in steps.iter().enumerate() {
+            match step {
+                Step::DenyDatabase(name) => self.denied.extend([name]),
+                Step::KillDatabase => min_steps = index + 1,
+                _ => {}
+            }
+        }
         for step in steps {
             let is_audit = matches!(step, Step::Audit);
             self.writers.state().budget = MAX_WRITES_PER_STEP;
             self.execute(step).await;
             done += 1;
-            if is_audit && self.started.elapsed() > MAX_SCHEDULE_TIME {
+            if is_audit && done >= min_steps && self.started.elapsed() > MAX_SCHEDULE_TIME {
                 break;
             }
         }
         self.heal().await;
-        let actual = self.foreign_data().await;
+        let actual = self.store.foreign_data().await;
         if actual != foreign {
             let details = format!("expected {foreign}, found {actual}");
             self.oracle
@@ -120,7 +121,14 @@ impl Fixture {
         let (coverage, failures) = (self.oracle.coverage(), self.oracle.failures());
         println!("{title}: {done} of {total} steps in {elapsed:.0?}; {coverage}");
         assert!(failures.is_empty(), "{title} failed:\n{failures}");
-        for (what, min) in [("expected", min_expected), ("rows expired", 1)] {
+        let mut required = vec![("expected", min_expected), ("rows expired", 1)];
+        match self.store.engine() {
+            None => {}
+            // SQLite runs one write transaction at a time, so ids are in commit order.
+            Some(Engine::Sqlite) => required.push((KILLS, 1)),
+            Some(_) => required.extend([(KILLS, 1), (oracle::OVERTAKEN, 1)]),
+        }
+        for (what, min) in required {
             let is_enough = self.oracle.count(what) >= min;
             assert!(is_enough, "{title} is vacuous: fewer than {min} {what}");
         }
@@ -156,8 +164,9 @@ impl Fixture {
                 self.running[name].signal(Signal::CONT);
             }
             Step::DenyDatabase(name) => self.deny_database(name).await,
+            Step::KillDatabase => self.kill_database().await,
             Step::CreateOutbox(component) => {
-                self.create_outbox(component).await;
+                self.store.create_outbox(component).await;
                 self.writers.state().components.push(component);
             }
             Step::SkewClock(secs) => self.writers.state().skew_secs = secs,
@@ -177,8 +186,27 @@ impl Fixture {
                 })
                 .await;
             }
-            Step::Audit => self.oracle.audit(&self.cli, &self.receiver).await,
+            Step::AwaitOvertaken => {
+                let first = self.writers.state().log.len();
+                eventually(TIMEOUT, "a relay passes an uncommitted row", async || {
+                    let mut state = self.writers.state();
+                    state.budget = MAX_WRITES_PER_STEP;
+                    let mut writes = state.log[first..].iter();
+                    writes.any(|write| write.is_overtaken && write.is_committed)
+                })
+                .await;
+            }
+            Step::Audit => self.audit().await,
         }
+    }
+
+    async fn audit(&mut self) {
+        if let Store::Sql(store) = &self.store {
+            // The order matters: an event is committed before it is received.
+            let accepted = self.receiver.accepted();
+            self.oracle.resolve(&accepted, &store.committed().await);
+        }
+        self.oracle.audit(&self.cli, &self.receiver).await;
     }
 
     fn note(&mut self, text: &str) {
@@ -189,7 +217,7 @@ impl Fixture {
     fn spawn(&mut self, name: Name) {
         let launch = Launch {
             config: self.configs[name].clone(),
-            mongodb: format!("{}&appName=instance-{name}", self.cli.mongodb),
+            store: self.store.instance_url(name, self.denied.contains(name)),
             receiver: self.receiver.url(),
             is_batched: self.is_batched,
         };
@@ -252,30 +280,40 @@ impl Fixture {
         .await;
     }
 
-    /// Fails a sidecar's queries, but not its pings, until it reports that it is not ready.
+    /// Fails a sidecar's queries until it reports that it is not ready.
     async fn deny_database(&mut self, name: Name) {
-        let commands = ["find", "aggregate", "update", "findAndModify"].to_vec();
-        let app_name = format!("instance-{name}");
-        let data = doc! { "failCommands": commands, "errorCode": 8, "appName": app_name };
-        let settings = doc! { "mode": "alwaysOn", "data": data };
-        self.mongodb.fail_command(settings).await;
+        self.store.deny(name).await;
         let instance = &self.running[name];
         if !holds_within(REACTION_TIMEOUT, async || !instance.is_ready().await).await {
             let details = "/readyz kept responding with 200 while its queries failed";
             self.oracle
                 .report(oracle::FALSE_READY, name.into(), details);
         }
-        self.mongodb.clear_fail_point().await;
+        self.store.allow().await;
         self.running.get_mut(name).unwrap().wait_ready().await;
     }
 
-    async fn create_outbox(&self, component: Name) {
-        let result = self.database.create_collection(collection(component)).await;
-        if let Err(error) = result {
-            let exists =
-                matches!(&*error.kind, ErrorKind::Command(it) if it.code == NAMESPACE_EXISTS);
-            assert!(exists, "{error}");
+    async fn kill_database(&mut self) {
+        if self.store.has_single_relay() {
+            let names = Vec::from_iter(self.running.keys().copied());
+            assert!(!names.is_empty(), "there is no process to kill");
+            for name in &names {
+                self.end(name, Signal::KILL).await;
+            }
+            for name in names {
+                self.start(name).await;
+            }
+        } else {
+            let Store::Sql(store) = &self.store else {
+                panic!("only SQL schedules kill the database");
+            };
+            store.kill_and_restart(&self.writers).await;
+            for instance in self.running.values_mut() {
+                instance.wait_ready().await;
+            }
         }
+        self.oracle
+            .cover(KILLS, format!("step {}", self.history.len()));
     }
 
     async fn remove(&mut self, sink: Name, removal: Removal) {
@@ -310,7 +348,7 @@ impl Fixture {
         if let Some(name) = frozen {
             self.running[name].signal(Signal::STOP);
         }
-        state::delete_registrations(&self.database, sink).await;
+        self.store.delete_registrations(sink).await;
         self.wait_for_writes(15).await;
         if let Some(name) = frozen {
             self.running[name].signal(Signal::CONT);
@@ -356,22 +394,28 @@ impl Fixture {
         self.note("healing");
         self.receiver.recover();
         self.writers.state().budget = 0;
+        if self.store.engine().is_some() {
+            eventually(TIMEOUT, "the open transactions end", async || {
+                self.writers.state().log.iter().all(|it| it.is_finished)
+            })
+            .await;
+        }
         self.execute(Step::Audit).await;
-        while let Some(config) = self.config_for_orphan() {
+        let mut healers = Vec::from_iter(self.running.values().map(|it| it.config.clone()));
+        while let Some(config) = self.config_for_orphan(&healers) {
+            if self.store.has_single_relay() {
+                self.drain().await;
+                for name in Vec::from_iter(self.running.keys().copied()) {
+                    self.execute(Step::Stop(name)).await;
+                }
+            }
+            healers.push(config.clone());
             let name = format!("healer{}", self.logs.len()).leak();
             self.execute(Step::Deploy(name, config)).await;
         }
-        let deadline = Instant::now() + TIMEOUT;
-        let mut is_done = false;
-        while !is_done && Instant::now() < deadline {
-            self.replay().await;
-            let is_drained = async || self.oracle.missing(&self.receiver).is_empty();
-            is_done = holds_within(REPLAY_INTERVAL, is_drained).await;
-            // Finds the messages that are lost, for which waiting is futile.
-            self.oracle.audit(&self.cli, &self.receiver).await;
-        }
+        self.drain().await;
         let rows = self.cli.run("list --state all --limit 0").await;
-        for (id, subject, details) in self.oracle.missing(&self.receiver) {
+        for (id, subject, details) in self.oracle.missing(&self.receiver, |_| true) {
             let row = rows.iter().find(|row| row["id"] == id);
             let row = row.map_or("no row".into(), ToString::to_string);
             let details = format!("{details}; `list` shows {row}");
@@ -380,17 +424,36 @@ impl Fixture {
         let deadline = Instant::now() + REACTION_TIMEOUT;
         while self.oracle.count("rows expired") == 0 && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
-            self.oracle.audit(&self.cli, &self.receiver).await;
+            self.audit().await;
         }
         self.running.values_mut().for_each(Instance::assert_running);
     }
 
-    /// Returns the latest configuration that serves an active route that no instance serves.
-    fn config_for_orphan(&self) -> Option<Config> {
+    /// Replays dead letters and waits for the expected messages. Relays that take turns can only
+    /// deliver those of their own routes.
+    async fn drain(&mut self) {
+        let deadline = Instant::now() + TIMEOUT;
+        let mut is_done = false;
+        while !is_done && Instant::now() < deadline {
+            self.replay().await;
+            let is_awaited = |route: &Route| {
+                let mut running = self.running.values();
+                !self.store.has_single_relay()
+                    || running.any(|it| self.oracle.registry.is_served_by(route, &it.config))
+            };
+            let is_drained = async || self.oracle.missing(&self.receiver, is_awaited).is_empty();
+            is_done = holds_within(REPLAY_INTERVAL, is_drained).await;
+            // Finds the messages that are lost, for which waiting is futile.
+            self.audit().await;
+        }
+    }
+
+    /// Returns the latest configuration that serves an active route that none of `healers` serves.
+    fn config_for_orphan(&self, healers: &[Config]) -> Option<Config> {
         let registry = &self.oracle.registry;
         let orphans = registry.active().keys().filter(|route| {
-            let mut running = self.running.values();
-            !running.any(|instance| registry.is_served_by(route, &instance.config))
+            let mut healers = healers.iter();
+            !healers.any(|config| registry.is_served_by(route, config))
         });
         let orphans: Vec<_> = orphans.collect();
         let mut configs = self.oracle.lifetimes.iter().map(|it| &it.config);
@@ -400,35 +463,10 @@ impl Fixture {
         };
         configs.rfind(is_useful).cloned()
     }
-
-    /// Creates a collection that a TTL index would empty, and an index on a real outbox.
-    async fn create_foreign_data(&self) {
-        let mail = [true, false].map(|published| {
-            doc! { "to": "ann", "published": published, "publishedAt": DateTime::from_millis(0) }
-        });
-        let foreign = self.database.collection::<Document>(FOREIGN_COLLECTION);
-        foreign.insert_many(mail).await.unwrap();
-        let index = IndexModel::builder().keys(doc! { "event.key": 1 }).build();
-        let pots = self.database.collection::<Document>(&collection("pots"));
-        pots.create_index(index).await.unwrap();
-    }
-
-    async fn foreign_data(&self) -> Document {
-        let foreign = self.database.collection::<Document>(FOREIGN_COLLECTION);
-        let cursor = foreign.find(doc! {}).await.unwrap();
-        let documents: Vec<Document> = cursor.try_collect().await.unwrap();
-        let pots = self.database.collection::<Document>(&collection("pots"));
-        let outbox_indexes = pots.list_index_names().await.unwrap();
-        doc! {
-            "documents": documents,
-            "indexes": foreign.list_index_names().await.unwrap(),
-            FOREIGN_INDEX: outbox_indexes.iter().any(|name| name == FOREIGN_INDEX),
-        }
-    }
 }
 
 /// Like [`eventually`], but returns `false` instead of panicking.
-async fn holds_within(timeout: Duration, mut check: impl AsyncFnMut() -> bool) -> bool {
+pub async fn holds_within(timeout: Duration, mut check: impl AsyncFnMut() -> bool) -> bool {
     let deadline = Instant::now() + timeout;
     while !check().await {
         if Instant::now() > deadline {

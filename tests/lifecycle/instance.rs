@@ -51,7 +51,7 @@ impl Instance {
             let path = log.with_extension("toml");
             let toml = launch
                 .config
-                .to_toml(&launch.mongodb, &launch.receiver, launch.is_batched);
+                .to_toml(&launch.store, &launch.receiver, launch.is_batched);
             fs::write(&path, toml).unwrap();
             command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
             command.arg("run").arg("--config").arg(path);
@@ -142,8 +142,14 @@ async fn drive(
             continue;
         };
         let line = serde_json::to_string(&event).unwrap() + "\n";
-        stdin.write_all(line.as_bytes()).await.ok()?;
-        let is_committed = lines.next_line().await.ok()?? == "true";
-        writers.state().log[index].is_committed = is_committed;
+        let response = async {
+            stdin.write_all(line.as_bytes()).await.ok()?;
+            lines.next_line().await.ok()?
+        };
+        let response = response.await;
+        writers
+            .state()
+            .finish(index, response.as_deref() == Some("true"));
+        response?;
     }
 }

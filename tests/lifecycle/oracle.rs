@@ -38,8 +38,10 @@ const FALSE_DELIVERY: &str = "guarantee 9: a message is shown as delivered, but 
 const FALSE_SKIP: &str = "guarantee 9: a delivery is shown as skipped for an untrue reason";
 const FALSE_BACKLOG: &str = "guarantee 9: `status` shows no backlog, but a message is undelivered";
 const FALSE_SERVED: &str = "guarantee 9: `status` shows a sink without a live instance as served";
-pub const FALSE_READY: &str = "guarantee 9: an instance that cannot use MongoDB stays ready";
+pub const FALSE_READY: &str = "guarantee 9: an instance that cannot query stays ready";
 pub const COMMAND_FAILED: &str = "an operator command failed";
+
+pub const OVERTAKEN: &str = "expected rows committed out of id order";
 
 /// The details of each violation, by rule and subject.
 type Violations = BTreeMap<(&'static str, String), String>;
@@ -124,16 +126,35 @@ impl Oracle {
             .collect()
     }
 
-    /// Returns the undelivered expected messages that are not yet known to be lost, each as its row
-    /// id, subject and details.
-    pub fn missing(&self, receiver: &Receiver) -> Vec<(String, String, String)> {
+    /// Returns the undelivered expected messages of the selected routes that are not yet known to
+    /// be lost, each as its row id, subject and details.
+    pub fn missing(
+        &self,
+        receiver: &Receiver,
+        is_selected: impl Fn(&Route) -> bool,
+    ) -> Vec<(String, String, String)> {
         let accepted = receiver.accepted();
         let deliveries = self.deliveries().into_iter();
         deliveries
-            .filter(|delivery| self.is_missing(delivery, &accepted))
+            .filter(|delivery| is_selected(&delivery.route) && self.is_missing(delivery, &accepted))
             .map(|it| (it.key.1.clone(), subject(&it.key), self.describe(&it)))
             .filter(|(_, subject, _)| !self.violations.contains_key(&(LOST, subject.clone())))
             .collect()
+    }
+
+    /// Resolves unacknowledged commits from the ids in the business table, which must have been
+    /// read after `accepted`.
+    pub fn resolve(&mut self, accepted: &HashSet<MessageKey>, committed: &HashSet<String>) {
+        let writers = self.writers.clone();
+        for write in &mut writers.state().log {
+            if write.is_finished && !write.is_committed && !write.event.rolls_back {
+                self.cover("unacknowledged commits", write.event.id.clone());
+                write.is_committed = committed.contains(&write.event.id);
+            }
+        }
+        for (_, id, _) in accepted.iter().filter(|(_, id, _)| !committed.contains(id)) {
+            self.report(PHANTOM, format!("row {id}"), "it has no business row");
+        }
     }
 
     /// Compares the CLI's output with the logs, while the instances and writers keep running.
@@ -170,6 +191,9 @@ impl Oracle {
             let is_visible = is_new || is_in("outstanding") || is_in("dead");
             if delivery.is_expected {
                 self.cover("expected", subject(key));
+                if delivery.write.is_overtaken {
+                    self.cover(OVERTAKEN, event.id.clone());
+                }
                 if row.is_none() {
                     self.cover("rows expired", event.id.clone());
                 }
@@ -298,7 +322,7 @@ impl Oracle {
         }
     }
 
-    fn cover(&mut self, what: &'static str, subject: String) {
+    pub fn cover(&mut self, what: &'static str, subject: String) {
         self.coverage.entry(what).or_default().insert(subject);
     }
 

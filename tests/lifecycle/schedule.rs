@@ -12,6 +12,7 @@ use crate::{
     config::{Config, HANDLER, LARGE, Name, ORDERED, STARTS_NOW},
     receiver::Fault,
     registry::Removal,
+    support::sql::Engine,
 };
 
 /// Steps run one after another, while the writers keep writing.
@@ -30,6 +31,8 @@ pub enum Step {
     Thaw(Name),
     /// Fails a sidecar's queries until it is not ready.
     DenyDatabase(Name),
+    /// Sends SIGKILL to a SQL server and restarts it. On SQLite, does so to every running instance.
+    KillDatabase,
     /// Creates a component's outbox if it is missing, and lets the external writer use it.
     CreateOutbox(Name),
     /// Sets the offset of the writers' clock, in seconds.
@@ -52,6 +55,8 @@ pub enum Step {
     /// Waits until this many more events are committed.
     Write(usize),
     AwaitDead(Name),
+    /// Waits until a new transaction commits after a relay has processed a row with a higher id.
+    AwaitOvertaken,
     /// Runs the oracle. A slow run may end here, so no instance may be frozen.
     Audit,
 }
@@ -112,9 +117,12 @@ const OTHERS: [Action; 18] = [
 ];
 
 /// Returns a schedule that performs every action once in random order, up to `max_actions`.
-pub fn random(seed: u64, max_actions: usize) -> Vec<Step> {
+///
+/// With a SQL `engine`, it also kills the database. On SQLite, the relays take turns.
+pub fn random(seed: u64, max_actions: usize, engine: Option<Engine>) -> Vec<Step> {
     let mut generator = Generator {
         rng: StdRng::seed_from_u64(seed),
+        engine,
         steps: Vec::new(),
         versions: BTreeMap::new(),
         running: BTreeSet::new(),
@@ -131,6 +139,10 @@ pub fn random(seed: u64, max_actions: usize) -> Vec<Step> {
     let is_before = max_actions > actions.len() && generator.rng.random_ratio(1, 3);
     let index = last.map_or(0, |last| last + usize::from(!is_before));
     actions.insert(index, (Generator::start_sinkless, false));
+    if engine.is_some() {
+        let index = generator.rng.random_range(0..actions.len());
+        actions.insert(index, (Generator::kill_database, false));
+    }
 
     generator.set_up();
     for (index, (action, _)) in actions.into_iter().enumerate() {
@@ -146,6 +158,7 @@ pub fn random(seed: u64, max_actions: usize) -> Vec<Step> {
 
 struct Generator {
     rng: StdRng,
+    engine: Option<Engine>,
     steps: Vec<Step>,
     /// The configurations of each instance, oldest first.
     versions: BTreeMap<Name, Vec<Config>>,
@@ -157,6 +170,10 @@ struct Generator {
 }
 
 impl Generator {
+    fn is_sqlite(&self) -> bool {
+        self.engine == Some(Engine::Sqlite)
+    }
+
     fn choose<T>(&mut self, items: impl IntoIterator<Item = T>) -> Option<T> {
         items.into_iter().choose(&mut self.rng)
     }
@@ -183,15 +200,35 @@ impl Generator {
         Some(name)
     }
 
+    /// Marks an instance as running, and returns `true` if it was not. On SQLite, first ends the
+    /// previous relay. The service without sinks is only a writer there.
+    fn admit(&mut self, name: Name) -> bool {
+        if self.is_sqlite() && name != SINKLESS {
+            for other in &self.running - &[name, SINKLESS].into() {
+                self.end(other);
+            }
+        }
+        self.running.insert(name)
+    }
+
+    /// Stops or kills an instance if it is running.
+    fn end(&mut self, name: Name) {
+        if self.running.remove(name) {
+            let is_killed = self.rng.random_ratio(1, 5);
+            let step = if is_killed { Step::Kill } else { Step::Stop };
+            self.steps.push(step(name));
+        }
+    }
+
     fn start(&mut self, name: Name) {
-        if self.running.insert(name) {
+        if self.admit(name) {
             self.steps.push(Step::Start(name));
         }
     }
 
     fn deploy(&mut self, name: Name, config: Config) {
         self.versions.entry(name).or_default().push(config.clone());
-        self.running.insert(name);
+        self.admit(name);
         self.steps.push(Step::Deploy(name, config));
     }
 
@@ -199,11 +236,7 @@ impl Generator {
     fn stop_sink(&mut self, sink: Name) -> Vec<Name> {
         let names = self.instances(|config| config.sinks.contains_key(sink));
         for &name in &names {
-            if self.running.remove(name) {
-                let is_killed = self.rng.random_ratio(1, 5);
-                let step = if is_killed { Step::Kill } else { Step::Stop };
-                self.steps.push(step(name));
-            }
+            self.end(name);
         }
         names
     }
@@ -211,6 +244,9 @@ impl Generator {
     fn set_up(&mut self) {
         self.steps.push(Step::CreateOutbox("pots"));
         self.deploy(FIRST, Config::discovering().sink(SHARED, &["*"]));
+        if self.engine.is_some() && !self.is_sqlite() {
+            self.steps.push(Step::AwaitOvertaken);
+        }
         self.steps.push(Step::CreateOutbox("cups"));
         let patterns = ["tea.pots.*", "tea.cups.created", "tea.jugs.*"];
         self.deploy(SECOND, Config::discovering().sink(PARTNER, &patterns));
@@ -259,20 +295,34 @@ impl Generator {
     fn crash_loop(&mut self) -> Option<()> {
         let name = self.choose(self.instances(|_| true))?;
         let lifetimes_ms = [200, 500, 1000].map(|max| self.rng.random_range(20..max));
-        self.running.insert(name);
+        self.admit(name);
         self.steps.push(Step::CrashLoop(name, lifetimes_ms));
         Some(())
     }
 
     /// Freezes an instance for longer than its lease.
     fn freeze(&mut self) -> Option<()> {
+        // A process that is frozen in a transaction would block all of SQLite's writers.
+        if self.is_sqlite() {
+            return None;
+        }
         let name = self.any_instance(|_| true)?;
         let steps = [Step::Freeze(name), Step::Write(65), Step::Thaw(name)];
         self.steps.extend(steps);
         Some(())
     }
 
+    fn kill_database(&mut self) -> Option<()> {
+        self.any_instance(|config| !config.sinks.is_empty())?;
+        self.steps.extend([Step::Write(5), Step::KillDatabase]);
+        Some(())
+    }
+
     fn deny_database(&mut self) -> Option<()> {
+        // SQLite has no connection to break.
+        if self.is_sqlite() {
+            return None;
+        }
         let name = self.any_instance(|config| !config.is_service)?;
         self.steps.push(Step::DenyDatabase(name));
         Some(())
@@ -432,8 +482,8 @@ impl Generator {
         let witness = self.choose(witnesses)?;
         self.stop_sink(sink);
         // A restart proves that the witness has loaded the registration.
-        self.running.insert(witness);
-        let frozen = self.rng.random_bool(0.5).then_some(witness);
+        self.admit(witness);
+        let frozen = (!self.is_sqlite() && self.rng.random_bool(0.5)).then_some(witness);
         self.steps.extend([
             Step::Stop(witness),
             Step::Start(witness),

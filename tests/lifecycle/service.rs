@@ -6,12 +6,13 @@
 use std::{process::ExitCode, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
+use sqlx::{Executor, MySql, Pool, Postgres, Sqlite};
 use toa_outbox::{
     BoxError, Builder, Component, Error, Http, Label, Message, Outbox, Outcome, Retention,
-    RetryPolicy, Settings, Sink, SinkOptions,
+    RetryPolicy, RowId, Settings, Sink, SinkOptions, SqlDatabase, SqlOutbox,
 };
 use tokio::{
-    signal::unix::{SignalKind, signal},
+    signal::unix::{Signal, SignalKind, signal},
     sync::mpsc,
 };
 
@@ -20,6 +21,7 @@ use crate::{
         Config, HANDLER, HEARTBEAT_MS, INTERVAL_MS, LARGE, MAX_ATTEMPTS, ORDERED, RETENTION_SECS,
         SECRET, STARTS_NOW,
     },
+    sql::insert_order,
     writers::Event,
 };
 
@@ -30,7 +32,7 @@ pub const LAUNCH: &str = "TEST_SERVICE";
 #[serde(bound(deserialize = "'de: 'static"))]
 pub struct Launch {
     pub config: Config,
-    pub mongodb: String,
+    pub store: String,
     pub receiver: String,
     /// Whether a sidecar sends batches. A service always sends single messages.
     pub is_batched: bool,
@@ -38,10 +40,10 @@ pub struct Launch {
 
 #[tokio::main(worker_threads = 2)]
 pub async fn run(launch: &'static str) -> ExitCode {
-    let mut sigterm = signal(SignalKind::terminate()).unwrap();
+    let sigterm = signal(SignalKind::terminate()).unwrap();
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr);
     log.with_ansi(false).with_env_filter("info").init();
-    let (sender, mut events) = mpsc::unbounded_channel::<Event>();
+    let (sender, events) = mpsc::unbounded_channel::<Event>();
     std::thread::spawn(move || {
         for line in std::io::stdin().lines().map_while(Result::ok) {
             let _ = sender.send(serde_json::from_str(line.leak()).unwrap());
@@ -49,27 +51,94 @@ pub async fn run(launch: &'static str) -> ExitCode {
         // The test process has exited.
         std::process::exit(3);
     });
-    let builder = configure(serde_json::from_str(launch).unwrap()).await;
-    let outbox = builder.open().await.unwrap();
-    println!("open");
-    loop {
-        tokio::select! {
-            _ = sigterm.recv() => break,
-            Some(event) = events.recv() => println!("{}", write(&outbox, event).await.is_ok()),
-        }
+    let launch: Launch = serde_json::from_str(launch).unwrap();
+    let input = Input { sigterm, events };
+    match launch.store.split_once(':').unwrap().0 {
+        "postgres" => run_sql::<Postgres>(launch, input).await,
+        "mysql" => run_sql::<MySql>(launch, input).await,
+        "sqlite" => run_sql::<Sqlite>(launch, input).await,
+        _ => run_mongodb(launch, input).await,
     }
-    outbox.shutdown().await;
     ExitCode::SUCCESS
 }
 
-async fn configure(launch: Launch) -> Builder {
-    let config = launch.config;
-    let client = mongodb::Client::with_uri_str(launch.mongodb).await.unwrap();
+struct Input {
+    sigterm: Signal,
+    events: mpsc::UnboundedReceiver<Event>,
+}
+
+impl Input {
+    /// Passes events to `write` until SIGTERM. It returns `true` if the transaction committed.
+    async fn serve(mut self, write: impl AsyncFn(Event) -> bool) {
+        println!("open");
+        loop {
+            tokio::select! {
+                _ = self.sigterm.recv() => break,
+                Some(event) = self.events.recv() => println!("{}", write(event).await),
+            }
+        }
+    }
+}
+
+async fn run_mongodb(launch: Launch, input: Input) {
+    let client = mongodb::Client::with_uri_str(&launch.store).await.unwrap();
+    let (component, settings) = configure(&launch.config);
+    let builder = Outbox::builder(&client.default_database().unwrap(), component, settings);
+    let outbox = add_sinks(builder, launch).open().await.unwrap();
+    input
+        .serve(async |event| write(&outbox, event).await.is_ok())
+        .await;
+    outbox.shutdown().await;
+}
+
+async fn run_sql<DB: SqlDatabase>(launch: Launch, input: Input)
+where
+    for<'c> &'c mut DB::Connection: Executor<'c, Database = DB>,
+{
+    let pool = Pool::<DB>::connect(&launch.store).await.unwrap();
+    let (component, settings) = configure(&launch.config);
+    // This service runs alongside SQLite's only relay.
+    let outbox = if launch.config.sinks.is_empty() && launch.store.starts_with("sqlite:") {
+        SqlOutbox::writer(&pool, component, settings).await.unwrap()
+    } else {
+        let builder = SqlOutbox::builder(&pool, component, settings);
+        add_sinks(builder, launch).open().await.unwrap()
+    };
+    let write = async |event: Event| -> Result<bool, BoxError> {
+        let mut tx = pool.begin().await?;
+        sqlx::raw_sql(insert_order(&event))
+            .execute(&mut *tx)
+            .await?;
+        let emitted = toa_outbox::Event::named(event.name, event.body());
+        outbox
+            .emit(&mut tx, emitted.id(RowId::Text(event.id)))
+            .await?;
+        if event.rolls_back {
+            tx.rollback().await?;
+        } else {
+            tx.commit().await?;
+            outbox.nudge();
+        }
+        Ok(!event.rolls_back)
+    };
+    let log_failure = |error| {
+        eprintln!("write failed: {error}");
+        false
+    };
+    input
+        .serve(async |event| write(event).await.unwrap_or_else(log_failure))
+        .await;
+    outbox.shutdown().await;
+}
+
+fn configure(config: &Config) -> (Component, Settings) {
+    let large_from = config.large_from;
     let labels = config.labels.iter().map(|&label| match label {
         "created" => Label::created(),
         "updated" => Label::updated(),
-        LARGE => Label::new(LARGE)
-            .when(move |change| Ok(change.state.get_i32("size")? >= config.large_from)),
+        LARGE => {
+            Label::new(LARGE).when(move |change| Ok(change.state.get_i32("size")? >= large_from))
+        }
         _ => Label::new(label),
     });
     let component = Component::new("tea", *config.components.first().unwrap()).labels(labels);
@@ -78,11 +147,14 @@ async fn configure(launch: Launch) -> Builder {
         heartbeat: Duration::from_millis(HEARTBEAT_MS),
         retention: Some(Retention::For(Duration::from_secs(RETENTION_SECS))),
         // Otherwise, a service without sinks would publish to the default broker.
-        events: [(events_variable(&config), Vec::new())].into(),
+        events: [(events_variable(config), Vec::new())].into(),
         ..Settings::default()
     };
-    let mut builder = Outbox::builder(&client.default_database().unwrap(), component, settings);
-    for (name, patterns) in config.sinks {
+    (component, settings)
+}
+
+fn add_sinks<D>(mut builder: Builder<D>, launch: Launch) -> Builder<D> {
+    for (name, patterns) in launch.config.sinks {
         let http = Http::builder(format!("{}{name}", launch.receiver));
         let http = http.secret(SECRET).build().unwrap();
         if name == HANDLER {

@@ -1,18 +1,17 @@
-//! The log of written events, and the external writer that inserts rows with the driver.
+//! The log of written events, and the generator of new ones.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
-use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
-use mongodb::{Database, error::Result, options::WriteConcern};
+use bson::{DateTime, Document, doc, oid::ObjectId};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
 use toa_outbox::RowId;
 use tokio::time::sleep;
 
-use crate::config::{EVENT_NAMES, LARGE, Name, collection};
+use crate::config::{EVENT_NAMES, LARGE, Name};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(70);
 
@@ -58,20 +57,6 @@ impl Event {
     pub fn body(&self) -> Document {
         doc! { "_id": &self.id, "size": self.size }
     }
-
-    fn to_row(&self, lane: i32, pending: i64) -> Document {
-        let id = match self.row_id() {
-            RowId::Uuid(uuid) => Bson::from(bson::Uuid::from(uuid)),
-            RowId::ObjectId(id) => id.into(),
-            RowId::Text(text) => text.into(),
-        };
-        let event = match self.name {
-            "created" => doc! { "origin": null, "state": self.body() },
-            "updated" => doc! { "origin": self.body(), "state": self.body() },
-            name => doc! { "name": name, "payload": self.body(), "key": null },
-        };
-        doc! { "_id": id, "lane": lane, "published": false, "pending": pending, "event": event }
-    }
 }
 
 #[derive(Clone, Debug)]
@@ -81,8 +66,22 @@ pub struct Write {
     pub writer: Name,
     /// Taken before the transaction starts.
     pub started: Instant,
-    /// Whether the commit was acknowledged. If not, it may still have succeeded.
+    /// Whether the commit is known to have succeeded. If not, it may still have.
     pub is_committed: bool,
+    /// Whether the writer has reported a result or exited.
+    pub is_finished: bool,
+    /// Whether a relay recorded a result for a row with a higher SQL id before this one committed.
+    pub is_overtaken: bool,
+}
+
+/// An event for the external writer, which inserts rows with the driver.
+pub struct Row {
+    /// The index in [`State::log`].
+    pub index: usize,
+    pub event: Event,
+    pub lane: i32,
+    /// When the row is due, in Unix milliseconds.
+    pub pending: i64,
 }
 
 /// The state that all writers share.
@@ -97,41 +96,47 @@ pub struct State {
     pub skew_secs: i64,
     /// The number of events that may still be written.
     pub budget: usize,
+    names: &'static [Name],
     rng: StdRng,
 }
 
 impl Writers {
-    /// Starts the external writer, which idles until it is given a component.
-    pub fn start(database: &Database, seed: u64) -> Self {
-        let writers = Self(Arc::new(Mutex::new(State {
+    /// Creates an empty log for events with these names.
+    pub fn new(seed: u64, names: &'static [Name]) -> Self {
+        Self(Arc::new(Mutex::new(State {
             log: Vec::new(),
             components: Vec::new(),
             skew_secs: 0,
             budget: 0,
+            names,
             rng: StdRng::seed_from_u64(seed),
-        })));
-        tokio::spawn(writers.clone().write_rows(database.clone()));
-        writers
+        })))
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap()
     }
 
-    async fn write_rows(self, database: Database) {
+    /// Waits until the external writer has a component and a budget, and logs its next event.
+    pub async fn next_row(&self) -> Row {
         loop {
             // Limits the write rate.
             sleep(WRITE_INTERVAL).await;
-            let Some((index, event, row)) = self.state().next_row() else {
-                continue;
-            };
-            let result = insert(&database, &event, row).await;
-            self.state().log[index].is_committed = result.is_ok() && !event.rolls_back;
+            if let Some(row) = self.state().next_row() {
+                return row;
+            }
         }
     }
 }
 
 impl State {
+    /// Records the result that a writer has reported.
+    pub fn finish(&mut self, index: usize, is_committed: bool) {
+        let write = &mut self.log[index];
+        write.is_committed = is_committed;
+        write.is_finished = true;
+    }
+
     /// Logs a new event and returns it with its index, unless the budget is spent.
     pub fn next_event(&mut self, writer: Name, component: Name) -> Option<(usize, Event)> {
         self.budget = self.budget.checked_sub(1)?;
@@ -150,7 +155,7 @@ impl State {
         let event = Event {
             component,
             id,
-            name: ["created", "updated", EVENT_NAMES[0], EVENT_NAMES[1]].choose(rng)?,
+            name: self.names.choose(rng)?,
             size: rng.random_range(0..10),
             rolls_back: rng.random_ratio(1, 12),
         };
@@ -159,11 +164,13 @@ impl State {
             writer,
             started: Instant::now(),
             is_committed: false,
+            is_finished: false,
+            is_overtaken: false,
         });
         Some((index, event))
     }
 
-    fn next_row(&mut self) -> Option<(usize, Event, Document)> {
+    fn next_row(&mut self) -> Option<Row> {
         let component = *self.components.choose(&mut self.rng)?;
         let (index, event) = self.next_event("driver", component)?;
         let now = DateTime::now().timestamp_millis();
@@ -173,20 +180,12 @@ impl State {
             2 => now + self.rng.random_range(0..MAX_AHEAD_MS),
             _ => now + (self.skew_secs * 1000).min(MAX_AHEAD_MS),
         };
-        let row = event.to_row(self.rng.random_range(0..128), pending);
-        Some((index, event, row))
-    }
-}
-
-async fn insert(database: &Database, event: &Event, row: Document) -> Result<()> {
-    let mut session = database.client().start_session().await?;
-    let majority = WriteConcern::majority();
-    session.start_transaction().write_concern(majority).await?;
-    let outbox = database.collection::<Document>(&collection(event.component));
-    outbox.insert_one(row).session(&mut session).await?;
-    if event.rolls_back {
-        session.abort_transaction().await
-    } else {
-        session.commit_transaction().await
+        let lane = self.rng.random_range(0..128);
+        Some(Row {
+            index,
+            event,
+            lane,
+            pending,
+        })
     }
 }

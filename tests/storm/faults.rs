@@ -11,7 +11,7 @@ use rand::{
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use crate::fixture::Fixture;
+use crate::{fixture::Fixture, store::Store, support::sql::Engine};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
@@ -23,7 +23,8 @@ pub enum FaultKind {
     Freeze,
     /// Kills and restarts the broker, or one node of the cluster.
     Broker,
-    /// Suspends the database for longer than a lease, or kills one member if there are several.
+    /// Suspends MongoDB for longer than a lease, or kills one member if there are several. Kills a
+    /// SQL server, whose downtime may be shorter or longer than a lease.
     Database,
     /// Closes the webhook's port for a while.
     Webhook,
@@ -66,12 +67,21 @@ impl Fixture {
     pub async fn inject_faults(&mut self, times: usize) -> Vec<Fault> {
         let mut rng = StdRng::seed_from_u64(self.seed);
         let mut kinds = ALL.repeat(times);
+        if self.store.engine() == Some(Engine::Sqlite) {
+            // There is no server: killing the relay is what interrupts a write to the file.
+            kinds.retain(|kind| *kind != FaultKind::Database);
+            kinds.extend([FaultKind::Kill].repeat(times));
+        }
         kinds.shuffle(&mut rng);
         let mut faults: Vec<Fault> = Vec::new();
+        let max_pause_ms = match self.store {
+            Store::Mongo { .. } => 2500,
+            Store::Sql { .. } => 1500,
+        };
         for kind in kinds {
             // The pause is short enough that some faults overlap the recovery from the previous
             // one.
-            sleep(Duration::from_millis(rng.random_range(500..2500))).await;
+            sleep(Duration::from_millis(rng.random_range(500..max_pause_ms))).await;
             let previous = faults.iter().filter(|fault| fault.kind == kind);
             let round = previous.count();
             let start = DateTime::now();
@@ -79,7 +89,7 @@ impl Fixture {
                 FaultKind::Kill | FaultKind::Stop => self.restart(kind, &mut rng).await,
                 FaultKind::Freeze => self.freeze(&mut rng).await,
                 FaultKind::Broker => self.kill_broker(round).await,
-                FaultKind::Database => self.disrupt_database(round).await,
+                FaultKind::Database => self.disrupt_database(round, &mut rng).await,
                 FaultKind::Webhook => self.close_webhook().await,
             };
             let fault = Fault {
@@ -136,16 +146,24 @@ impl Fixture {
         vec![index]
     }
 
-    async fn disrupt_database(&self, round: usize) -> Vec<usize> {
-        let index = round % self.mongodb.members();
-        if self.mongodb.members() == 1 {
-            self.mongodb.pause(index);
+    async fn disrupt_database(&self, round: usize, rng: &mut StdRng) -> Vec<usize> {
+        let mongodb = match &self.store {
+            Store::Mongo { servers, .. } => servers,
+            Store::Sql { server, ledger } => {
+                let downtime = rng.random_range(Duration::ZERO..OUTAGE);
+                ledger.kill_database(server, downtime).await;
+                return vec![0];
+            }
+        };
+        let index = round % mongodb.members();
+        if mongodb.members() == 1 {
+            mongodb.pause(index);
             sleep(OUTAGE).await;
-            self.mongodb.resume(index);
+            mongodb.resume(index);
         } else {
-            self.mongodb.kill(index).await;
+            mongodb.kill(index).await;
             sleep(OUTAGE).await;
-            self.mongodb.restart(index).await;
+            mongodb.restart(index).await;
         }
         vec![index]
     }

@@ -2,18 +2,17 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bson::{Document, doc};
-use mongodb::{Client, Collection, Database};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use crate::{
     history::{History, LABELS, count_by_route},
-    instance::{Addresses, INSTANCES, Instance, InstanceConfig, TIMEOUT},
-    receivers::{Arrival, Files, HOOK, MessageKey, Queue, Webhook},
-    support::{CommitLog, Rabbit, ReplicaSet, eventually, is_soak, seed},
-    writers::{ENTITIES, ROWS, Writers},
+    instance::{Addresses, Instance, InstanceConfig, TIMEOUT},
+    receivers::{AUDIT, Arrival, Files, HOOK, LOG, MessageKey, Queue, Webhook},
+    store::Store,
+    support::{Rabbit, eventually, is_soak, sql::SqlServer},
+    writers::Writers,
 };
 
 /// Every message must arrive within this time after the last fault.
@@ -23,102 +22,111 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_EXAMPLES: usize = 3;
 
 pub struct Servers {
-    mongodb: ReplicaSet,
+    store: Store,
     brokers: Vec<Rabbit>,
 }
 
 impl Servers {
     pub async fn single() -> Self {
-        let (mongodb, broker) = tokio::join!(ReplicaSet::start(1), Rabbit::start());
+        let (store, broker) = tokio::join!(Store::mongo(1), Rabbit::start());
         Self {
-            mongodb,
+            store,
+            brokers: vec![broker],
+        }
+    }
+
+    pub async fn sql(server: SqlServer, broker: Rabbit) -> Self {
+        Self {
+            store: Store::sql(server).await,
             brokers: vec![broker],
         }
     }
 
     pub async fn clustered() -> Self {
-        let (mongodb, brokers) = tokio::join!(ReplicaSet::start(3), Rabbit::cluster(3));
-        Self { mongodb, brokers }
+        let (store, brokers) = tokio::join!(Store::mongo(3), Rabbit::cluster(3));
+        Self { store, brokers }
     }
 }
 
 /// The system under test and the receivers that record its output.
 pub struct Fixture {
     pub seed: u64,
-    pub mongodb: ReplicaSet,
+    pub store: Store,
     pub brokers: Vec<Rabbit>,
     pub webhook: Webhook,
     pub instances: Vec<Instance>,
     /// Indexes of the instances that lack a label or the webhook.
     pub partial: Vec<usize>,
-    labels_by_instance: [&'static [&'static str]; INSTANCES],
-    database: Database,
+    labels_by_instance: Vec<&'static [&'static str]>,
+    file_sinks: &'static [&'static str],
     queue: Queue,
-    files: Files,
+    files: Vec<Files>,
     dir: TempDir,
 }
 
 impl Fixture {
-    pub async fn new(servers: Servers, configs: [InstanceConfig; INSTANCES]) -> Self {
-        let seed = seed();
+    pub async fn new(servers: Servers, configs: &[InstanceConfig], seed: u64) -> Self {
         let is_batched = seed.is_multiple_of(3);
         println!("SEED={seed}, batched webhook: {is_batched}");
-        let Servers { mongodb, brokers } = servers;
+        let Servers { store, brokers } = servers;
         let webhook = Webhook::start(seed).await;
+        let file_sinks: &[&str] = match store {
+            Store::Mongo { .. } => &[LOG],
+            Store::Sql { .. } => &[LOG, AUDIT],
+        };
         let addresses = Addresses {
-            mongodb: mongodb.uri().replace("/?", "/storm?"),
+            store: store.url(),
             amqp: brokers.iter().map(Rabbit::uri).collect(),
             webhook: webhook.server.url("/"),
             is_batched,
+            file_sinks,
         };
-        let client = Client::with_uri_str(&addresses.mongodb).await.unwrap();
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let instances = ["a", "b", "c"].into_iter().zip(configs);
         let instances =
-            instances.map(|(name, config)| Instance::new(name, dir.path(), config, &addresses));
+            instances.map(|(name, config)| Instance::new(name, dir.path(), *config, &addresses));
         let instances: Vec<Instance> = instances.collect();
+        let tail = |sink| Files::tail(sink, instances.iter().map(|it| it.file(sink)).collect());
         let is_partial =
             |config: &InstanceConfig| config.labels.len() < LABELS.len() || !config.has_hook;
         Self {
             seed,
-            mongodb,
+            store,
             brokers,
             webhook,
-            partial: (0..INSTANCES)
+            partial: (0..configs.len())
                 .filter(|&index| is_partial(&configs[index]))
                 .collect(),
-            labels_by_instance: configs.map(|config| config.labels),
-            database: client.database("storm"),
+            labels_by_instance: configs.iter().map(|config| config.labels).collect(),
+            file_sinks,
             queue: Queue::bind(
                 &addresses.amqp,
                 &LABELS.map(|label| format!("tea.pots.{label}")),
             )
             .await,
-            files: Files::tail(instances.iter().map(Instance::file).collect()),
+            files: file_sinks.iter().copied().map(tail).collect(),
             instances,
             dir,
         }
     }
 
     pub async fn run(mut self) {
-        for collection in [ENTITIES, ROWS] {
-            self.database.create_collection(collection).await.unwrap();
-        }
         self.instances.iter_mut().for_each(Instance::start);
         for instance in &self.instances {
             instance.wait_for_lanes().await;
         }
-        let commits = CommitLog::start(&self.rows()).await;
-        let writers = Writers::start(&self.database, self.seed);
+        let writers = Writers::start(&self.store.target(), self.seed);
         let faults = self.inject_faults(if is_soak() { 10 } else { 1 }).await;
         let recovered_at = Instant::now();
         self.webhook.recover();
+        if let Store::Sql { ledger, .. } = &self.store {
+            ledger.wait_for_writes().await;
+        }
         let writes = writers.stop().await;
-        let count = self.rows().count_documents(doc! {}).await.unwrap();
-        let count = usize::try_from(count).unwrap();
-        let order = commits.collect(count, TIMEOUT).await;
-        let mut history = History::new(writes, order, faults, self.labels_by_instance);
-        println!("{count} rows");
+        let commits = self.store.commits().await;
+        println!("{} rows", commits.rows.len());
+        let labels = self.labels_by_instance.clone();
+        let mut history = History::new(writes, commits, faults, labels, self.file_sinks);
 
         self.wait_delivered(&mut history, recovered_at + RECOVERY_TIMEOUT)
             .await;
@@ -127,8 +135,7 @@ impl Fixture {
             recovered_at.elapsed()
         );
         eventually(TIMEOUT, "every row is published", async || {
-            let unpublished = doc! { "published": false };
-            self.rows().count_documents(unpublished).await.unwrap() == 0
+            self.store.is_published().await
         })
         .await;
         self.assert_only_poison_dead(&history).await;
@@ -148,15 +155,11 @@ impl Fixture {
         }
     }
 
-    fn rows(&self) -> Collection<Document> {
-        self.database.collection(ROWS)
-    }
-
     /// Returns the messages that all receivers have recorded so far.
     async fn arrivals(&self) -> Vec<Arrival> {
         let mut arrivals = self.queue.read(&self.brokers[0].uri()).await;
         arrivals.extend(self.webhook.accepted());
-        arrivals.extend(self.files.lines());
+        arrivals.extend(self.files.iter().flat_map(Files::lines));
         arrivals
     }
 

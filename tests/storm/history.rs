@@ -10,9 +10,11 @@ use bson::DateTime;
 
 use crate::{
     faults::{Fault, FaultKind},
-    instance::{INSTANCES, Instance, MAX_IN_FLIGHT},
-    receivers::{Arrival, BROKER, HOOK, LOG, MessageKey},
-    writers::{Outcome, WriteRecord},
+    instance::{Instance, MAX_IN_FLIGHT},
+    order::Commits,
+    receivers::{AUDIT, Arrival, BROKER, HOOK, LOG, MessageKey},
+    support::ledger::Outcome,
+    writers::WriteRecord,
 };
 
 pub const LABELS: [&str; 2] = ["created", "sync"];
@@ -23,10 +25,10 @@ const COMPLETION_LAG: Duration = Duration::from_secs(2);
 
 pub struct History {
     writes: HashMap<String, WriteRecord>,
-    /// All row ids, in commit order.
-    order: Vec<String>,
+    commits: Commits,
     faults: Vec<Fault>,
-    labels_by_instance: [&'static [&'static str]; INSTANCES],
+    labels_by_instance: Vec<&'static [&'static str]>,
+    file_sinks: &'static [&'static str],
     /// The messages received so far.
     pub arrivals: Vec<Arrival>,
 }
@@ -34,11 +36,12 @@ pub struct History {
 impl History {
     pub fn new(
         writes: Vec<WriteRecord>,
-        order: Vec<String>,
+        commits: Commits,
         faults: Vec<Fault>,
-        labels_by_instance: [&'static [&'static str]; INSTANCES],
+        labels_by_instance: Vec<&'static [&'static str]>,
+        file_sinks: &'static [&'static str],
     ) -> Self {
-        let committed: HashSet<&String> = order.iter().collect();
+        let committed: HashSet<&String> = commits.rows.iter().collect();
         for row in &writes {
             let exists = committed.contains(&row.row);
             let is_consistent = match row.outcome {
@@ -54,26 +57,30 @@ impl History {
         let writes = writes.into_iter().map(|row| (row.row.clone(), row));
         Self {
             writes: writes.collect(),
-            order,
+            commits,
             faults,
             labels_by_instance,
+            file_sinks,
             arrivals: Vec::new(),
         }
     }
 
     /// Returns the messages that `sink` should accept, and those it should reject.
     fn expected(&self, sink: &'static str) -> (Vec<MessageKey>, Vec<MessageKey>) {
-        let rows = self.order.iter();
-        let messages =
-            rows.flat_map(|row| LABELS.map(|label| (sink, row.clone(), label.to_owned())));
+        let rows = self.commits.rows.iter();
+        let messages = rows.flat_map(|row| {
+            let labels = self.writes[row].labels.iter();
+            labels.map(move |&label| (sink, row.clone(), label.to_owned()))
+        });
         messages.partition(|(_, row, _)| sink != HOOK || !self.writes[row].is_poison)
     }
 
     pub fn missing(&self) -> Vec<MessageKey> {
         let arrived = self.arrivals.iter().map(|arrival| &arrival.message);
         let arrived: HashSet<&MessageKey> = arrived.collect();
-        let expected = [BROKER, HOOK, LOG]
-            .into_iter()
+        let expected = [BROKER, HOOK]
+            .iter()
+            .chain(self.file_sinks)
             .flat_map(|sink| self.expected(sink).0);
         expected
             .filter(|message| !arrived.contains(message))
@@ -89,7 +96,7 @@ impl History {
 
     /// Returns the messages that arrived although their row was never committed.
     pub fn phantoms(&self) -> Vec<MessageKey> {
-        let committed: HashSet<&String> = self.order.iter().collect();
+        let committed: HashSet<&String> = self.commits.rows.iter().collect();
         let arrived = self.arrivals.iter().map(|arrival| &arrival.message);
         let phantoms = arrived.filter(|(_, row, _)| !committed.contains(row));
         phantoms.cloned().collect()
@@ -106,7 +113,9 @@ impl History {
         let mut unexplained = Vec::new();
         for arrival in arrivals {
             if let Some(previous) = last.insert(&arrival.message, arrival)
-                && !causes.iter_mut().any(|cause| cause.explains(previous))
+                && !causes
+                    .iter_mut()
+                    .any(|cause| cause.explains(previous, self))
             {
                 unexplained.push(previous.message.clone());
             }
@@ -134,37 +143,37 @@ impl History {
         for (line, arrival) in lines.enumerate() {
             first.entry(&arrival.message).or_insert((line, arrival));
         }
-        let (mut expected, _) = self.expected(LOG);
         let files = self.arrivals.iter();
         let late: HashSet<MessageKey> = files
             .filter_map(|arrival| Some((arrival, self.labels_by_instance[arrival.file?])))
             .flat_map(|(arrival, labels)| {
                 let unknown = LABELS.into_iter().filter(|label| !labels.contains(label));
-                unknown.map(|label| (LOG, arrival.message.1.clone(), label.to_owned()))
+                let (sink, row, _) = &arrival.message;
+                unknown.map(|label| (*sink, row.clone(), label.to_owned()))
             })
             .collect();
         println!(
             "{} messages are exempt from ordering: the delivering instance lacked their label",
             late.len()
         );
-        expected.retain(|message| !late.contains(message));
         let mut out_of_order = Vec::new();
-        for label in LABELS {
-            // The last line seen in each file, and a lower bound on the next message's arrival
-            // time.
-            let mut last: HashMap<Option<usize>, usize> = HashMap::new();
-            let mut earliest = DateTime::MIN;
-            for message in expected.iter().filter(|message| message.2 == label) {
-                let (line, arrival) = first[message];
-                let last = last.entry(arrival.file).or_default();
-                if line < *last || arrival.latest < earliest {
-                    out_of_order.push(message.clone());
-                }
-                *last = line.max(*last);
-                earliest = earliest.max(arrival.earliest);
+        for &sink in self.file_sinks {
+            // Entity changes are checked per label, and named events across all names.
+            for index in 0..self.labels_per_row() {
+                let overtakes = self.commits.overtakes(|row| {
+                    let label = self.writes[row].labels[index];
+                    let message = (sink, row.to_owned(), label.to_owned());
+                    (!late.contains(&message)).then(|| first[&message])
+                });
+                out_of_order.extend(overtakes.iter().map(|arrival| arrival.message.clone()));
             }
         }
         out_of_order
+    }
+
+    /// Returns the number of labels, which is the same for all rows of a run.
+    fn labels_per_row(&self) -> usize {
+        self.writes.values().next().expect("a write").labels.len()
     }
 
     /// Describes a message for a failure report: its write, arrivals, nearby faults and log lines.
@@ -245,7 +254,7 @@ impl<'a> FaultDuplicates<'a> {
 
     /// Attributes a duplicate to this fault if its previous delivery was in flight or not yet
     /// recorded during the fault. A fault explains at most one duplicate per message.
-    fn explains(&mut self, previous: &Arrival) -> bool {
+    fn explains(&mut self, previous: &Arrival, history: &History) -> bool {
         let Fault { start, end, .. } = self.fault;
         let is_completed = start.saturating_duration_since(previous.latest) > COMPLETION_LAG;
         let is_later = previous.earliest.saturating_duration_since(*end) > COMPLETION_LAG;
@@ -256,7 +265,7 @@ impl<'a> FaultDuplicates<'a> {
         if previous.earliest > *start {
             let sink = previous.message.0;
             let in_flight = self.in_flight.entry(sink).or_default();
-            if *in_flight == self.fault.max_in_flight(sink) {
+            if *in_flight == self.fault.max_in_flight(sink, history) {
                 return false;
             }
             *in_flight += 1;
@@ -270,19 +279,20 @@ impl Fault {
     ///
     /// Each affected instance has up to `MAX_IN_FLIGHT` rows in flight, and as many read ahead,
     /// whatever the sink's concurrency and batch size. An ordered sink repeats at most the 128 rows
-    /// after its cursor, from one instance.
-    fn max_in_flight(&self, sink: &str) -> usize {
+    /// after its cursor, or 500 with audit order, from one instance.
+    fn max_in_flight(&self, sink: &str, history: &History) -> usize {
+        let all = history.labels_by_instance.len();
         let instances = match self.kind {
             FaultKind::Kill | FaultKind::Freeze => self.targets.len(),
             // A deploy rebalances the lanes, which may repeat the in-flight calls of any instance.
-            FaultKind::Stop => INSTANCES,
-            FaultKind::Broker | FaultKind::Database | FaultKind::Webhook => INSTANCES,
+            FaultKind::Stop => all,
+            FaultKind::Broker | FaultKind::Database | FaultKind::Webhook => all,
         };
-        let rows = if sink == LOG {
-            128
-        } else {
-            instances * 2 * MAX_IN_FLIGHT
+        let rows = match sink {
+            LOG => 128,
+            AUDIT => 500,
+            _ => instances * 2 * MAX_IN_FLIGHT,
         };
-        rows * LABELS.len()
+        rows * history.labels_per_row()
     }
 }

@@ -14,7 +14,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::support::{eventually, wait_sigterm_handler};
+use crate::{
+    receivers::AUDIT,
+    support::{eventually, wait_sigterm_handler},
+};
 
 pub const INSTANCES: usize = 3;
 
@@ -39,11 +42,12 @@ pub struct InstanceConfig {
 }
 
 pub struct Addresses {
-    pub mongodb: String,
+    pub store: String,
     pub amqp: Vec<String>,
     pub webhook: String,
     /// Whether the webhook takes batches instead of single messages.
     pub is_batched: bool,
+    pub file_sinks: &'static [&'static str],
 }
 
 pub struct Instance {
@@ -69,29 +73,40 @@ impl Instance {
             instance.render_config(config, addresses),
         )
         .unwrap();
-        File::create(instance.path("jsonl")).unwrap();
+        for sink in addresses.file_sinks {
+            File::create(instance.file(sink)).unwrap();
+        }
         instance
     }
 
     fn render_config(&self, config: InstanceConfig, addresses: &Addresses) -> String {
         let Addresses {
-            mongodb,
+            store,
             amqp,
             webhook,
             is_batched,
+            file_sinks,
         } = addresses;
         let batch_size = if *is_batched { "batch_size = 20\n" } else { "" };
         let hook = format!(
             "[[sink]]\nname = \"hook\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{webhook}\"\n\
              secret = \"{SECRET}\"\ntimeout = '{HOOK_TIMEOUT_MS}ms'\n{batch_size}"
         );
+        let files = file_sinks.iter().map(|&sink| {
+            let order = if sink == AUDIT { "audit" } else { "commit" };
+            format!(
+                "[[sink]]\nname = \"{sink}\"\nkind = \"file\"\nevents = [\"*\"]\npath = {:?}\n\
+                 order = \"{order}\"\n",
+                self.file(sink)
+            )
+        });
         format!(
-            "mongodb = \"{mongodb}\"\namqp = {amqp:?}\nheartbeat = '{HEARTBEAT_MS}ms'\ninterval = '{INTERVAL_MS}ms'\n\
+            "store = \"{store}\"\namqp = {amqp:?}\nheartbeat = '{HEARTBEAT_MS}ms'\ninterval = '{INTERVAL_MS}ms'\n\
              max_in_flight = {MAX_IN_FLIGHT}\nbatch = {MAX_IN_FLIGHT}\nlog_level = \"info,toa_outbox=debug\"\n\
              [[component]]\nnamespace = \"tea\"\nname = \"pots\"\nlabels = {:?}\n\
-             [[sink]]\nname = \"log\"\nkind = \"file\"\nevents = [\"*\"]\npath = {:?}\norder = \"commit\"\n{}",
+             {}{}",
             config.labels,
-            self.path("jsonl"),
+            files.collect::<String>(),
             if config.has_hook { &hook } else { "" },
         )
     }
@@ -100,9 +115,9 @@ impl Instance {
         self.dir.join(self.name).with_extension(extension)
     }
 
-    /// Returns the path of the ordered sink's output file.
-    pub fn file(&self) -> PathBuf {
-        self.path("jsonl")
+    /// Returns the path of an ordered sink's output file.
+    pub fn file(&self, sink: &str) -> PathBuf {
+        self.path(&format!("{sink}.jsonl"))
     }
 
     pub fn start(&mut self) {

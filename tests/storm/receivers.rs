@@ -22,6 +22,7 @@ use crate::support::{Reply, Request, TestConsumer, WebhookServer};
 pub const BROKER: &str = "amqp";
 pub const HOOK: &str = "hook";
 pub const LOG: &str = "log";
+pub const AUDIT: &str = "audit";
 
 /// Identifies a message by sink, row id and label.
 pub type MessageKey = (&'static str, String, String);
@@ -224,14 +225,14 @@ fn is_flaky((_, row, label): &MessageKey) -> bool {
     label == "created" && u8::from_str_radix(&row[row.len() - 2..], 16).unwrap() < 3
 }
 
-/// Tails the ordered sink's files, one per instance.
+/// Tails an ordered sink's files, one per instance.
 pub struct Files {
     lines: Arc<Mutex<Vec<Arrival>>>,
     reader: JoinHandle<()>,
 }
 
 impl Files {
-    pub fn tail(paths: Vec<PathBuf>) -> Self {
+    pub fn tail(sink: &'static str, paths: Vec<PathBuf>) -> Self {
         let lines = Arc::new(Mutex::new(Vec::new()));
         let shared = lines.clone();
         let reader = tokio::spawn(async move {
@@ -244,7 +245,7 @@ impl Files {
                     let latest = DateTime::now();
                     for line in text.lines() {
                         shared.lock().unwrap().push(Arrival {
-                            message: message_key(LOG, &serde_json::from_str(line).unwrap()),
+                            message: message_key(sink, &serde_json::from_str(line).unwrap()),
                             earliest: earliest[file],
                             latest,
                             file: Some(file),
