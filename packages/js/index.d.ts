@@ -1,4 +1,7 @@
 import type { ClientSession, Collection, Db, Document, UUID } from 'mongodb'
+import type { Cancellation, EventId, InboxMessage, MessageHeaders } from './lib/types.js'
+
+export * from './lib/types.js'
 
 // These types are structural, because Mongoose may use another version of `mongodb` than you do.
 
@@ -14,9 +17,6 @@ export interface Session {
   inTransaction(): boolean
 }
 
-/** A string of 1 to 255 bytes, a UUID or an ObjectId. A UUID and its string form are different ids. */
-export type EventId = string | { _bsontype: 'Binary' | 'ObjectId' }
-
 /** The options that named events and entity changes share. */
 export interface EventOptions {
   headers?: MessageHeaders
@@ -31,14 +31,6 @@ export interface EventOptions {
    * in the past.
    */
   notBefore?: Date
-}
-
-/** The result of `Outbox.cancel`. */
-export type Cancellation = 'cancelled' | 'may-be-delivered'
-
-/** The outbox has a different event with this id. Nothing was written, and the transaction can go on. */
-export class IdTaken extends Error {
-  readonly id: EventId
 }
 
 /** A named event. */
@@ -64,9 +56,6 @@ export interface Change extends EventOptions {
   /** The document after the change. For a delete, its last state with `_deleted: new Date()`. */
   after: Document
 }
-
-/** Headers attached to every message published for the event. */
-export type MessageHeaders = Record<string, string | number | boolean>
 
 /** Writes events inside your transactions. The `toa-outbox` sidecar delivers them. */
 export class Outbox {
@@ -119,23 +108,6 @@ export class Outbox {
    */
   cancel(session: Session, id: EventId): Promise<Cancellation>
 }
-
-/** A received message, in any of the supported formats. */
-export type InboxMessage =
-  /** An `amqplib` message. */
-  | { properties: { messageId?: any; type?: any; appId?: any; headers?: any } }
-  /** The properties that `comq` passes as a consumer's second argument. */
-  | { messageId?: any; type?: any; appId?: any; headers?: any }
-  /** An element of a webhook body, or an identity you construct yourself. */
-  | { row: string | UUID; label: string; component?: string }
-  /** A CloudEvent. */
-  | { toarow: string; toalabel: string; source?: string }
-  /** The headers of a single-message webhook request. */
-  | { [header: string]: string | string[] | undefined }
-  | { get(header: string): string | null }
-
-/** The message has no id or label, so toa-outbox did not send it. Reject it without requeueing. */
-export class MissingId extends TypeError {}
 
 /** Deduplicates messages, so that each consumer processes a message once. */
 export class Inbox<S = ClientSession> {

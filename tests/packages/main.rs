@@ -2,6 +2,7 @@
 //!
 //! `tests/support/clients.sh` installs their dependencies.
 
+mod sql;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -55,13 +56,24 @@ async fn start_auth_mongo() -> ReplicaSet {
     mongo
 }
 
-/// Runs `command` in `packages/<dir>` and asserts that it exits successfully.
+/// Runs `command` in `packages/<dir>` against MongoDB and RabbitMQ.
 async fn assert_succeeds(dir: &str, command: &[&str]) {
     let servers = servers().await;
-    let project = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let binary = Path::new(env!("CARGO_BIN_EXE_toa-outbox"));
     let port = servers.auth_mongo.port(0);
     let auth_uri = format!("mongodb://admin:hunter2@127.0.0.1:{port}/?replicaSet=rs0");
+    let env: [(&str, &str); 4] = [
+        ("TOA_OUTBOX_MONGODB", &servers.mongo.uri()),
+        ("TOA_OUTBOX_AMQP", &servers.rabbit.uri()),
+        ("STANDALONE_MONGODB", &servers.standalone.uri()),
+        ("AUTH_MONGODB", &auth_uri),
+    ];
+    assert_succeeds_with(dir, command, &env).await;
+}
+
+/// Runs `command` in `packages/<dir>` and asserts that it exits successfully.
+async fn assert_succeeds_with(dir: &str, command: &[&str], env: &[(&str, &str)]) {
+    let project = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let binary = Path::new(env!("CARGO_BIN_EXE_toa-outbox"));
     let (bin_dir, path) = (binary.parent().unwrap(), std::env::var("PATH").unwrap());
     let output = Command::new(command[0])
         .args(&command[1..])
@@ -69,10 +81,9 @@ async fn assert_succeeds(dir: &str, command: &[&str]) {
         .env("PATH", format!("{}:{path}", bin_dir.display()))
         .env("NODE_PATH", project.join(".servers/node/node_modules"))
         .env("PYTHONPATH", project.join(".servers/python"))
-        .env("TOA_OUTBOX_MONGODB", servers.mongo.uri())
-        .env("TOA_OUTBOX_AMQP", servers.rabbit.uri())
-        .env("STANDALONE_MONGODB", servers.standalone.uri())
-        .env("AUTH_MONGODB", auth_uri)
+        .env_remove("TOA_OUTBOX_MONGODB")
+        .env_remove("TOA_OUTBOX_STORE")
+        .envs(env.iter().copied())
         .kill_on_drop(true)
         .output()
         .await

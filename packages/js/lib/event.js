@@ -97,4 +97,4 @@ function invalidArgument(reason) {
   return new TypeError(`Cannot emit event: ${reason}`)
 }
 
-module.exports = { buildEvent, describe, orderingKey, validateHeaders, validateId, validateNotBefore }
+module.exports = { buildEvent, buildMessage, describe, formatKey, invalidArgument, isShortString, orderingKey, validateHeaders, validateId, validateNotBefore }

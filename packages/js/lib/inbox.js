@@ -197,4 +197,4 @@ async function backoff(attempts) {
   if (attempts) await setTimeout(Math.random() * Math.min(5 * 2 ** attempts, 200))
 }
 
-module.exports = { Inbox, MissingId }
+module.exports = { Inbox, MissingId, recordId }

@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
 from enum import Enum
 from typing import Any
-
-from pymongo.errors import OperationFailure
 
 LIMIT_PARAMETER = "transactionLifetimeLimitSeconds"
 DEFAULT_LIMIT_SECONDS = 60
 
-# Unauthorized, CommandNotFound, InvalidOptions (mongos), CommandNotSupported, APIStrictError and
-# AtlasError (shared tiers).
-_UNREADABLE_LIMIT = (13, 59, 72, 115, 323, 8000)
-
 
 class Cancellation(Enum):
-    """The result of `Outbox.cancel`."""
+    """The result of `Outbox.cancel` and `sql.cancel`."""
 
     CANCELLED = "cancelled"
     """If the transaction commits, no sink receives the event."""
@@ -38,12 +31,3 @@ def deletions(row_id: Any, limit_seconds: int) -> Iterator[tuple[dict[str, Any],
     for due_in_ms, result in (margin_ms, Cancellation.CANCELLED), (0, Cancellation.MAY_BE_DELIVERED):
         is_due_later = {"$gt": ["$notBefore", {"$add": ["$$NOW", due_in_ms]}]}
         yield {"_id": row_id, "notBefore": {"$type": "date"}, "$expr": is_due_later}, result
-
-
-@contextmanager
-def ignore_unreadable_limit() -> Iterator[None]:
-    try:
-        yield
-    except OperationFailure as error:
-        if error.code not in _UNREADABLE_LIMIT:
-            raise

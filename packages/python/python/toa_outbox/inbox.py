@@ -8,10 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime, timezone
 from typing import Any
-from urllib.parse import unquote
-from uuid import UUID
 
-from bson import ObjectId
 from pymongo import ReadPreference, WriteConcern
 from pymongo.asynchronous.client_session import AsyncClientSession
 from pymongo.asynchronous.collection import AsyncCollection
@@ -22,8 +19,8 @@ from pymongo.database import Database
 from pymongo.errors import InvalidOperation, OperationFailure
 from pymongo.read_concern import ReadConcern
 
+from .identity import record_id
 from .transactions import require_async, require_sync, require_transactions
-from .webhooks import lowercase_keys
 
 _UNAUTHORIZED = 13
 _INDEX_OPTIONS_CONFLICT = 85
@@ -37,19 +34,6 @@ _TRANSACTION_OPTIONS: dict[str, Any] = {
     # Transactions must read from the primary, whatever the client's default is.
     "read_preference": ReadPreference.PRIMARY,
 }
-
-# The field names of the row id, label and component in each message format.
-_IDENTITY_FIELDS = (
-    ("toa-row", "toa-label", "toa-component"),  # webhook request headers
-    ("toarow", "toalabel", "source"),  # CloudEvent; first, as it may also have `row` or `type`
-    ("ce-toarow", "ce-toalabel", "ce-source"),  # RabbitMQ headers of a CloudEvent
-    ("row", "label", "component"),  # webhook body element
-    ("message_id", "type", "app_id"),  # RabbitMQ
-)
-
-
-class MissingId(ValueError):
-    """The message has no id or label, so toa-outbox did not send it. Reject it without requeueing."""
 
 
 class Inbox:
@@ -122,7 +106,7 @@ class Inbox:
         Raises:
             MissingId: The message has no id or label to deduplicate by.
         """
-        record = _record_filter(consumer, message)
+        record = {"_id": record_id(consumer, message)}
 
         def transaction(session: ClientSession) -> bool:
             if self.records.update_one(record, _insert_timestamp(), upsert=True, session=session).matched_count:
@@ -168,7 +152,7 @@ class AsyncInbox:
 
     async def once(self, consumer: str, message: Any, work: Callable[[AsyncClientSession], Awaitable[object]]) -> bool:
         """See `Inbox.once`. `work` is an async function."""
-        record = _record_filter(consumer, message)
+        record = {"_id": record_id(consumer, message)}
 
         async def transaction(session: AsyncClientSession) -> bool:
             if (await self.records.update_one(record, _insert_timestamp(), upsert=True, session=session)).matched_count:
@@ -240,59 +224,6 @@ def _require_inbox_record(document: Mapping[str, Any] | None, collection: str) -
             f"Collection {collection} cannot be the inbox because it contains other documents. "
             'Choose another name: Inbox.open(db, collection="handled").'
         )
-
-
-def _record_filter(consumer: str, message: Any) -> dict[str, str]:
-    """Returns the deduplication key. It is per consumer and independent of the message format."""
-    if not _is_id_segment(consumer):
-        raise ValueError('The consumer name must be a non-empty string without "/", such as "billing".')
-    row, label, component = _identity(message)
-    if not row or not isinstance(row, str):
-        raise _missing_id(consumer, "id", "message_id in RabbitMQ, row in a webhook")
-    if not _is_id_segment(label):
-        raise _missing_id(consumer, "label", "type in RabbitMQ, label in a webhook")
-    return {"_id": f"{consumer}/{component or ''}/{label}/{row}"}
-
-
-def _identity(message: Any) -> tuple[Any, Any, Any]:
-    """Returns the message's row id, label and optional component."""
-    fields = _fields(message)
-    names = next((names for names in _IDENTITY_FIELDS if fields.get(names[0]) is not None), _IDENTITY_FIELDS[-1])
-    row, label, component = (fields.get(name) for name in names)
-    if names[0] == "toa-row":  # webhook headers are percent-encoded
-        return unquote(str(row)), unquote(label or ""), unquote(component or "")
-    if names[0] in ("toarow", "ce-toarow"):  # the CloudEvent `source` is percent-encoded
-        component = unquote(component or "")
-    return str(row) if isinstance(row, (UUID, ObjectId)) else row, label, component
-
-
-def _fields(message: Any) -> Mapping[str, Any]:
-    """Returns the attributes, headers or properties of a message, without importing its library."""
-    if hasattr(message, "get_attributes"):  # the CloudEvents SDK
-        return lowercase_keys(message.get_attributes())
-    if hasattr(message, "Extensions"):  # the SDK's older `sdk.event` classes
-        return {**message.Extensions(), "source": message.Source()}
-    if hasattr(message, "items"):
-        return lowercase_keys(message)
-    if not hasattr(message, "message_id"):
-        message = getattr(message, "header", message)  # aiormq
-        message = getattr(message, "properties", message)  # aiormq and kombu
-    if isinstance(message, Mapping):
-        return message
-    fields = {name: getattr(message, name, None) for name in _IDENTITY_FIELDS[-1]}
-    return {**fields, "type": getattr(message, "message_type", fields["type"])}  # pamqp renames it
-
-
-def _is_id_segment(value: object) -> bool:
-    """Slashes separate a record id's segments, so only the last one, the row id, may have any."""
-    return isinstance(value, str) and value != "" and "/" not in value
-
-
-def _missing_id(consumer: str, field: str, location: str) -> MissingId:
-    return MissingId(
-        f"Consumer {consumer} cannot deduplicate a message with no {field} ({location}). "
-        "Pass the message exactly as received, and check that toa-outbox sent it."
-    )
 
 
 def _insert_timestamp() -> Mapping[str, Any]:

@@ -17,24 +17,18 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import InvalidOperation, OperationFailure
 
-from .cancellation import DEFAULT_LIMIT_SECONDS, LIMIT_PARAMETER, Cancellation, deletions, ignore_unreadable_limit
+from .arguments import MISSING, Document, describe
+from .cancellation import DEFAULT_LIMIT_SECONDS, LIMIT_PARAMETER, Cancellation, deletions
 from .ids import uuid7
-from .rows import (
-    LOSSLESS,
-    MISSING,
-    Document,
-    EventId,
-    build_event,
-    build_row,
-    describe,
-    encode_id,
-    ordering_key,
-    require_same_event,
-)
+from .rows import LOSSLESS, EventId, build_event, build_row, encode_id, ordering_key, require_same_event
 from .transactions import require_async, require_sync, require_transactions
 
 _UNAUTHORIZED = 13
 _NAMESPACE_EXISTS = 48
+
+# Unauthorized, CommandNotFound, InvalidOptions (mongos), CommandNotSupported, APIStrictError and
+# AtlasError (shared tiers).
+_UNREADABLE_LIMIT = (13, 59, 72, 115, 323, 8000)
 
 
 class Outbox:
@@ -212,7 +206,7 @@ class Outbox:
         client = self.rows.database.client
         # Without its own session, the command would join a transaction bound with `session.bind`.
         with client.start_session() as session:
-            with ignore_unreadable_limit():
+            with _ignore_unreadable_limit():
                 reply = client.admin.command({"getParameter": 1, LIMIT_PARAMETER: 1}, session=session)
                 return int(reply.get(LIMIT_PARAMETER, DEFAULT_LIMIT_SECONDS))
         return DEFAULT_LIMIT_SECONDS
@@ -325,7 +319,7 @@ class AsyncOutbox:
         client = self.rows.database.client
         # Without its own session, the command would join a transaction bound with `session.bind`.
         async with client.start_session() as session:
-            with ignore_unreadable_limit():
+            with _ignore_unreadable_limit():
                 reply = await client.admin.command({"getParameter": 1, LIMIT_PARAMETER: 1}, session=session)
                 return int(reply.get(LIMIT_PARAMETER, DEFAULT_LIMIT_SECONDS))
         return DEFAULT_LIMIT_SECONDS
@@ -362,3 +356,12 @@ def _increment(lane: int) -> dict[str, Any]:
     """Returns the arguments that take a key's next sequence number. A new key is assigned `lane`."""
     update = {"$inc": {"seq": Int64(1)}, "$setOnInsert": {"lane": lane}}
     return {"update": update, "upsert": True, "return_document": ReturnDocument.AFTER}
+
+
+@contextmanager
+def _ignore_unreadable_limit() -> Iterator[None]:
+    try:
+        yield
+    except OperationFailure as error:
+        if error.code not in _UNREADABLE_LIMIT:
+            raise

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import random
-import re
 import time
 from collections.abc import Mapping
 from concurrent.futures import Future
@@ -17,16 +16,19 @@ from bson import Binary, CodecOptions, DatetimeConversion, DatetimeMS, Int64, Ob
 from bson.binary import UUID_SUBTYPE
 from bson.raw_bson import RawBSONDocument
 
-try:
-    from opentelemetry import propagate
-except ImportError:
-    propagate = None  # type: ignore[assignment]
+from .arguments import (
+    MISSING,
+    Document,
+    describe,
+    describe_size,
+    id_taken,
+    invalid_argument,
+    validate_name,
+    validate_not_before,
+    with_trace,
+)
 
-Document = Mapping[str, Any]
 EventId = Union[str, UUID, ObjectId]
-
-# Sentinel for an omitted argument, because `before=None` means an insert.
-MISSING: Any = type("Missing", (), {"__repr__": lambda self: "missing"})()
 
 _LANES = 128
 _MAX_ID_BYTES = 255
@@ -36,10 +38,6 @@ _MAX_KEY_BYTES = 255
 LOSSLESS: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
 
 
-class IdTaken(ValueError):
-    """A different event already has this id. Nothing was written, so the transaction can continue."""
-
-
 def build_event(name: str | None, payload: Any, key: Any, before: Document | None, after: Document) -> Document:
     for field, value in {"payload": payload, "key": key, "before": before, "after": after}.items():
         if inspect.isawaitable(value) or isinstance(value, Future):
@@ -47,17 +45,17 @@ def build_event(name: str | None, payload: Any, key: Any, before: Document | Non
     if before is MISSING and after is MISSING:
         # Like an id, a UUID key does not depend on the client's `uuidRepresentation`.
         key = Binary.from_uuid(key) if isinstance(key, UUID) else key
-        return {"name": _validate_name(name), "payload": payload, "key": key}
+        return {"name": validate_name(name), "payload": payload, "key": key}
     for field, value in {"name": name, "payload": payload, "key": key}.items():
         if value is not None:
-            raise _invalid_argument(
+            raise invalid_argument(
                 f"{field} cannot be combined with before and after. "
                 "To write both a named event and a change, call emit twice."
             )
     if not isinstance(before, (Mapping, type(None))):
-        raise _invalid_argument(f"before must be a document, or None for an insert, but is {describe(before)}.")
+        raise invalid_argument(f"before must be a document, or None for an insert, but is {describe(before)}.")
     if not isinstance(after, Mapping):
-        raise _invalid_argument(
+        raise invalid_argument(
             f"after must be a document, but is {describe(after)}. "
             "For a delete, pass the last state with _deleted set to the deletion date."
         )
@@ -78,11 +76,11 @@ def build_row(
         "pending": Int64(time.time() * 1000),
         "event": RawBSONDocument(bson.encode(event, codec_options=codec)),
     }
-    headers = _with_trace(headers)
+    headers = with_trace(headers)
     if headers:
         row["headers"] = RawBSONDocument(bson.encode(headers, codec_options=codec))
     if not_before is not None:
-        due = DatetimeMS(_validate_not_before(not_before))
+        due = DatetimeMS(validate_not_before(not_before))
         row.update(notBefore=due, pending=Int64(max(row["pending"], int(due))))
     return row
 
@@ -97,7 +95,7 @@ def encode_id(row_id: object) -> Any:
         return row_id
     raise ValueError(
         f"An event id must be a string of 1 to {_MAX_ID_BYTES} bytes, a UUID or an ObjectId, "
-        f"but is {_describe_size(row_id)}."
+        f"but is {describe_size(row_id)}."
     )
 
 
@@ -119,19 +117,16 @@ def ordering_key(event: Document, id_field: str, codec: CodecOptions[Any]) -> st
         return str(value.as_uuid())
     if type(value) in (int, Int64) or (isinstance(value, float) and value.is_integer() and abs(value) <= 2**53):
         return str(int(value))
-    raise _invalid_argument(
+    raise invalid_argument(
         f"in an ordered outbox, {field} must be a string of 1 to {_MAX_KEY_BYTES} bytes, an ObjectId, "
-        f"a standard UUID or an integer, but is {_describe_size(value)}."
+        f"a standard UUID or an integer, but is {describe_size(value)}."
     )
 
 
 def require_same_event(row_id: EventId, row: Document, stored: Document, collection: str) -> None:
     """Compares a new row's event with a stored one, which was decoded with `LOSSLESS`."""
     if _canonical(bson.decode(row["event"].raw, LOSSLESS)) != _canonical(stored["event"]):
-        raise IdTaken(
-            f"Cannot emit event: a different event in {collection} already has the id {row_id!r}. "
-            "Use another id. If that event is scheduled, you can also cancel it first."
-        )
+        raise id_taken(row_id, collection)
 
 
 def _canonical(event: Document) -> bytes:
@@ -150,50 +145,3 @@ def _sort_fields(value: Any) -> Any:
 
 def _is_uuid(value: object) -> bool:
     return isinstance(value, Binary) and value.subtype == UUID_SUBTYPE and len(value) == 16
-
-
-def _validate_not_before(not_before: object) -> datetime:
-    if not isinstance(not_before, datetime):
-        raise _invalid_argument(f"not_before must be a datetime, but is {describe(not_before)}.")
-    if not_before.utcoffset() is None:
-        raise _invalid_argument(
-            "not_before has no time zone. Use an aware datetime, such as datetime.now(timezone.utc) + delay. "
-            "To read aware datetimes from MongoDB, create the client with tz_aware=True."
-        )
-    return not_before
-
-
-def _validate_name(name: str | None) -> str:
-    if isinstance(name, str) and re.fullmatch(r"[^\s*/]{1,128}", name):
-        return name
-    rule = '1 to 128 characters without whitespace, "*" or "/", such as "order.placed"'
-    raise _invalid_argument(f"name must be {rule}, but is {'missing' if name is None else describe(name)}.")
-
-
-def _with_trace(headers: Document | None) -> Document:
-    """Returns `headers` with the current trace context added."""
-    headers = {} if headers is None else headers
-    if not isinstance(headers, Mapping):
-        raise _invalid_argument(f'headers must be a document such as {{"tenant": "t1"}}, but is {describe(headers)}.')
-    trace: dict[str, Any] = {}
-    if propagate:
-        propagate.inject(trace)
-    if "traceparent" in headers:
-        # The current tracestate does not apply to a traceparent that the caller supplied.
-        trace.pop("tracestate", None)
-    return {**trace, **headers}
-
-
-def describe(value: object) -> str:
-    """Describes a value for an error message without including a whole document."""
-    if value is None or value is MISSING or isinstance(value, str):
-        return repr(value)
-    return f"of type {type(value).__name__}"
-
-
-def _describe_size(value: object) -> str:
-    return f"a string of {len(value.encode())} bytes" if type(value) is str else describe(value)
-
-
-def _invalid_argument(reason: str) -> ValueError:
-    return ValueError(f"Cannot emit event: {reason}")

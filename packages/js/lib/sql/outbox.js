@@ -1,0 +1,93 @@
+'use strict'
+
+const { createHash } = require('node:crypto')
+const { isDeepStrictEqual, types } = require('node:util')
+const { buildMessage, describe, formatKey, invalidArgument, isShortString, validateHeaders, validateNotBefore } = require('../event')
+const { IdTaken } = require('../outbox')
+const { withTrace } = require('../trace')
+const { uuid7 } = require('../uuid')
+const { isStorable, openTable, rejectUnknownOptions } = require('./database')
+
+const MAX_DEPTH = 100
+const MAX_IDENTIFIER_BYTES = 255
+const CANCEL_MARGIN_MS = 90_000
+
+async function emit(connection, event = {}, { table = 'outbox', integrity = false, ...rest } = {}) {
+  rejectUnknownOptions('emit', rest)
+  const outbox = openTable(connection, table)
+  const row = buildRow(event, integrity)
+  if (await outbox.insert(row, event.id == null ? undefined : 'event_id')) return row.event_id
+  const stored = await readEvent(outbox, row.event_id)
+  // Inserting again is not safe, because the caller may have queued a ROLLBACK in the meantime.
+  if (!stored) throw new Error(`Cannot emit event: the event with id ${row.event_id} was deleted concurrently. Try again`)
+  if (isDeepStrictEqual(stored, [row.name, row.msg_key, JSON.parse(row.payload)])) return row.event_id
+  throw new IdTaken(row.event_id)
+}
+
+async function cancel(connection, id, { table = 'outbox', ...rest } = {}) {
+  rejectUnknownOptions('cancel', rest)
+  validateIdentifier(id, 'The event id')
+  const outbox = openTable(connection, table)
+  const isDueAfter = (ms) => `not_before > ${outbox.now} + ${ms}`
+  const isCertain = await outbox.delete(`event_id = ? AND state = 0 AND ${isDueAfter(0)}`, isDueAfter(CANCEL_MARGIN_MS), [id])
+  return isCertain ? 'cancelled' : 'may-be-delivered'
+}
+
+async function readEvent(outbox, id) {
+  // The casts keep the drivers from parsing the payload. On MySQL, only a locking read sees a row
+  // that committed after the transaction's snapshot.
+  const [type, lock] = outbox.dialect === 'mysql' ? ['char', ' LOCK IN SHARE MODE'] : ['text', '']
+  const { rows } = await outbox.query(`SELECT name, msg_key, CAST(payload AS ${type}) FROM ${outbox.quoted} WHERE event_id = ?${lock}`, [id])
+  return rows.map(([name, key, payload]) => [name, key, JSON.parse(payload)])[0]
+}
+
+function buildRow({ name, payload, key, headers, id, notBefore, ...rest }, integrity) {
+  const [unknown] = Object.keys(rest)
+  if (unknown) throw invalidArgument(`unknown field ${unknown}`)
+  const message = buildMessage(name, payload)
+  if (!isStorable(name)) throw invalidArgument('name contains NUL or a lone surrogate')
+  const merged = withTrace(validateHeaders(headers))
+  // The digest covers these columns in this order.
+  const content = {
+    name,
+    msg_key: key == null ? null : validateIdentifier(formatKey(key) ?? key, 'A non-integer key'),
+    headers: Object.keys(merged).length ? encode(merged, 'headers') : null,
+    payload: encode(message.payload, 'payload'),
+  }
+  return {
+    ...content,
+    digest: integrity ? createHash('sha256').update(Object.values(content).join('\n')).digest('hex') : null,
+    not_before: notBefore == null ? null : validateNotBefore(notBefore).getTime(),
+    event_id: id == null ? uuid7().toString('hex').replace(/(.{8})(.{4})(.{4})(.{4})/, '$1-$2-$3-$4-') : validateIdentifier(id, 'The event id'),
+  }
+}
+
+function validateIdentifier(value, subject) {
+  if (isShortString(value, MAX_IDENTIFIER_BYTES) && isStorable(value)) return value
+  const rule = `a string of 1 to ${MAX_IDENTIFIER_BYTES} bytes without NUL or lone surrogates`
+  throw new TypeError(`${subject} must be ${rule}, but is ${describe(value)}`)
+}
+
+/** Like `JSON.stringify`, but throws for values that it would lose or that a database would reject. */
+function encode(input, field) {
+  const depths = new Map()
+  const reject = (what) => {
+    throw invalidArgument(`${field} contains ${what}`)
+  }
+  function check(name, value) {
+    if (!isStorable(name) || (typeof value === 'string' && !isStorable(value))) reject('NUL or a lone surrogate')
+    if (typeof value === 'number' && !Number.isFinite(value)) reject(`${value}, which JSON cannot represent`)
+    if (value === null && types.isDate(this[name])) reject('an invalid Date')
+    if (value == null || ['string', 'number', 'boolean'].includes(typeof value)) return value
+    if (typeof value.then === 'function') reject('a promise or a query. Await it first')
+    if (!Array.isArray(value) && Object.prototype.toString.call(value) !== '[object Object]') {
+      reject(`a value ${describe(value)}. Convert it to a JSON type`)
+    }
+    depths.set(value, (depths.get(this) ?? 0) + 1)
+    if (depths.get(value) > MAX_DEPTH) reject(`more than ${MAX_DEPTH} levels of nesting`)
+    return value
+  }
+  return JSON.stringify(input, check) ?? 'null'
+}
+
+module.exports = { cancel, emit }

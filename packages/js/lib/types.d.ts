@@ -1,0 +1,32 @@
+// The types that both entry points export. They must not depend on a database driver.
+
+/** A string of 1 to 255 bytes, a UUID or an ObjectId. A UUID and its string form are different ids. */
+export type EventId = string | { _bsontype: 'Binary' | 'ObjectId' }
+
+/** The result of `cancel`. */
+export type Cancellation = 'cancelled' | 'may-be-delivered'
+
+/** The outbox has a different event with this id. Nothing was written, and the transaction can go on. */
+export class IdTaken extends Error {
+  readonly id: EventId
+}
+
+/** Headers attached to every message published for the event. */
+export type MessageHeaders = Record<string, string | number | boolean>
+
+/** A received message, in any of the supported formats. */
+export type InboxMessage =
+  /** An `amqplib` message. */
+  | { properties: { messageId?: any; type?: any; appId?: any; headers?: any } }
+  /** The properties that `comq` passes as a consumer's second argument. */
+  | { messageId?: any; type?: any; appId?: any; headers?: any }
+  /** An element of a webhook body, or an identity you construct yourself. */
+  | { row: string | { toHexString(): string }; label: string; component?: string }
+  /** A CloudEvent. */
+  | { toarow: string; toalabel: string; source?: string }
+  /** The headers of a single-message webhook request. */
+  | { [header: string]: string | string[] | undefined }
+  | { get(header: string): string | null }
+
+/** The message has no id or label, so toa-outbox did not send it. Reject it without requeueing. */
+export class MissingId extends TypeError {}

@@ -1,0 +1,1 @@
+export { emit, cancel, IdTaken, Inbox, MissingId } from './sql.js'

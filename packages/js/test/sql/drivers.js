@@ -1,0 +1,24 @@
+'use strict'
+
+// Connects to TOA_OUTBOX_STORE, after `toa-outbox init --ordered outbox tea_pots_outbox`.
+
+const url = process.env.TOA_OUTBOX_STORE
+const isMysql = url.startsWith('mysql:')
+const pool = isMysql ? require('mysql2/promise').createPool(url) : new (require('pg').Pool)({ connectionString: url })
+
+async function query(statement) {
+  return isMysql ? (await pool.query({ sql: statement, rowsAsArray: true }))[0] : (await pool.query({ text: statement, rowMode: 'array' })).rows
+}
+
+async function transaction(work, end = 'COMMIT') {
+  const connection = await (isMysql ? pool.getConnection() : pool.connect())
+  await connection.query('BEGIN')
+  try {
+    return await work(connection)
+  } finally {
+    await connection.query(end)
+    connection.release()
+  }
+}
+
+module.exports = { isMysql, pool, query, transaction, url }

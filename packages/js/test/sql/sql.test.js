@@ -1,0 +1,151 @@
+'use strict'
+
+const assert = require('node:assert/strict')
+const { readFileSync } = require('node:fs')
+const { after, beforeEach, test } = require('node:test')
+const { inspect } = require('node:util')
+const { propagation } = require('@opentelemetry/api')
+
+const { cancel, emit, IdTaken, Inbox, MissingId } = require('toa-outbox/sql')
+const { isMysql, pool, query, transaction, url } = require('./drivers')
+
+const message = { row: 'r/1', label: 'placed', component: 'shop.orders' }
+const committed = async (column = 'event_id') => (await query(`SELECT concat(${column}) FROM outbox ORDER BY id`)).flat()
+const nested = (depth) => JSON.parse(`${'['.repeat(depth)}1${']'.repeat(depth)}`)
+const inSeconds = (seconds) => new Date(Date.now() + seconds * 1000)
+let inbox
+
+beforeEach(async () => {
+  inbox = await Inbox.open(pool)
+  for (const table of ['outbox', 'outbox_keys', 'inbox']) await query(`DELETE FROM ${table}`)
+})
+after(() => pool.end())
+
+test('events and claims commit or roll back with the transaction', async () => {
+  const work = async (db) => {
+    const claims = await Promise.all(['billing', 'billing', 'mail'].map((name) => inbox.claim(db, name, message)))
+    assert.deepEqual(claims, [true, false, true])
+    return emit(db, { name: 'placed' })
+  }
+  await transaction(work, 'ROLLBACK')
+  const id = await transaction(work)
+  assert.match(id, /^\w{8}-\w{4}-7\w{3}-\w{4}-\w{12}$/)
+  assert.deepEqual(await committed(), [id])
+})
+
+test('a repeated id writes nothing and takes no sequence number', async () => {
+  const event = { name: 'placed', payload: { a: 1, b: '🍵' }, key: 7, id: 'a' }
+  await transaction(async (db) => {
+    await db.query('SELECT * FROM outbox') // takes a snapshot on MySQL
+    await transaction((other) => emit(other, event))
+    assert.equal(await emit(db, { ...event, payload: { b: '🍵', a: 1 }, key: '7', headers: { h: 1 } }), 'a')
+    for (const change of [{ name: 'paid' }, { payload: 1 }, { key: null }]) await assert.rejects(emit(db, { ...event, ...change }), IdTaken)
+    await emit(db, { ...event, id: 'A' })
+  })
+  assert.deepEqual(await committed('event_id, seq'), ['a1', 'A2'])
+})
+
+test('pools and idle connections are refused', async () => {
+  await transaction(async (db) => {
+    await emit(db, { name: 'due', id: 'a', notBefore: inSeconds(1000) })
+    await cancel(db, 'unknown') // prepares the statements while there is a transaction
+    await db.query('COMMIT')
+    for (const source of [pool, db, db.connection, undefined]) {
+      const error = /TypeError: The first argument must be a connection/
+      await assert.rejects(emit(source, { name: 'placed' }), error)
+      await assert.rejects(cancel(source, 'a'), error)
+      await assert.rejects(inbox.claim(source, 'billing', message), error)
+    }
+  })
+  assert.deepEqual(await committed(), ['a'])
+  assert.deepEqual(await query('SELECT * FROM inbox'), [])
+})
+
+test('a rollback does not overtake calls in progress', async () => {
+  await transaction((db) => emit(db, { name: 'due', id: 'a', notBefore: inSeconds(80) }))
+  await transaction((db) => Promise.allSettled([emit(db, { name: 'placed' }), cancel(db, 'a'), inbox.claim(db, 'billing', message), db.query('ROLLBACK')]))
+  assert.deepEqual(await committed(), ['a'])
+  assert.deepEqual(await query('SELECT * FROM inbox'), [])
+})
+
+test('invalid input leaves the transaction usable', async () => {
+  const unstorable = ['a\0', '\ud800']
+  const invalid = {
+    name: ['', 'a b', 'a/b', 'a'.repeat(129), undefined, ...unstorable],
+    payload: [[NaN], Infinity, nested(101), { '\0': 1 }, new Set(), 1n, [Promise.resolve()], new Date(NaN), ...unstorable],
+    key: ['', 'é'.repeat(128), 1.5, true, ...unstorable],
+    id: ['', 'é'.repeat(128), 1, ...unstorable],
+    headers: [[], { a: '\0' }],
+    notBefore: [1, new Date(NaN)],
+    after: [{}],
+  }
+  await transaction(async (db) => {
+    await emit(db, { name: 'placed', payload: nested(100), id: 'a' })
+    for (const [field, values] of Object.entries(invalid)) {
+      for (const value of values) await assert.rejects(emit(db, { name: 'placed', [field]: value }), new RegExp(`TypeError: .*\\b${field}`), inspect(value))
+    }
+    for (const table of ['', 'Outbox', 'a.b.c', 'a;b', 'a'.repeat(41), null]) await assert.rejects(emit(db, { name: 'placed' }, { table }), /table must be/)
+    await assert.rejects(emit(db, { name: 'placed' }, { id: 'b' }), /no option id/)
+    await assert.rejects(inbox.claim(db, 'billing', {}), MissingId)
+    for (const consumer of ['a/b', 'é'.repeat(384), ...unstorable]) await assert.rejects(inbox.claim(db, consumer, message), TypeError)
+    await assert.rejects(inbox.prune(db, { keepDays: 0 }), /keepDays/)
+  })
+  assert.deepEqual(await committed(), ['a'])
+})
+
+test('emit stores the payload verbatim and adds the trace context', async (t) => {
+  propagation.setGlobalPropagator({ inject: (_, carrier) => (carrier.traceparent = 'parent') })
+  t.after(() => propagation.disable())
+  const payload = { text: `'"\\ ? $1`, at: new Date() }
+  await transaction(async (db) => {
+    if (isMysql) await db.query("SET sql_mode = 'NO_BACKSLASH_ESCAPES'")
+    await emit(db, { name: 'placed', payload, headers: { tenant: 't1' } })
+    if (isMysql) await db.query('SET sql_mode = DEFAULT')
+  })
+  assert.deepEqual(await committed('headers, payload'), [`{"traceparent":"parent","tenant":"t1"}${JSON.stringify(payload)}`])
+})
+
+test('cancel deletes only events that are not due', async () => {
+  const times = { later: inSeconds(1000), soon: inSeconds(80), past: new Date(1001), plain: undefined }
+  await transaction(async (db) => {
+    for (const [id, notBefore] of Object.entries(times)) await emit(db, { name: 'due', id, notBefore })
+    assert.equal(await cancel(db, 'later'), 'cancelled')
+    for (const id of Object.keys(times)) assert.equal(await cancel(db, id), 'may-be-delivered')
+  })
+  assert.deepEqual(await committed('event_id, coalesce(not_before, 0)'), ['past1001', 'plain0'])
+})
+
+test('one of several starting consumers claims a message in a qualified table', async () => {
+  const consume = async () => {
+    const raced = await Inbox.open(pool, { table: `${isMysql ? url.split('/').pop() : 'public'}.order` })
+    return transaction((db) => raced.claim(db, 'billing', message))
+  }
+  assert.deepEqual((await Promise.all(Array.from({ length: 4 }, consume))).sort(), [false, false, false, true])
+})
+
+test('prune deletes only old records', async () => {
+  await transaction((db) => inbox.claim(db, 'billing', message))
+  await query('UPDATE inbox SET handled_at = handled_at - 2 * 86400000')
+  await transaction((db) => inbox.claim(db, 'mail', message))
+  assert.equal(await inbox.prune(pool), 0)
+  assert.equal(await inbox.prune(pool, { keepDays: 1 }), 1)
+  assert.deepEqual(await query('SELECT message_key FROM inbox'), [['mail/shop.orders/placed/r/1']])
+})
+
+test('the inbox refuses a foreign table and accepts that of the Rust client', async () => {
+  await assert.rejects(Inbox.open(pool, { table: 'outbox' }), /cannot be the inbox/)
+  const schema = readFileSync(`${__dirname}/../../../../src/store/sql/schema/${isMysql ? 'mysql' : 'postgres'}.sql`, 'utf8')
+  const names = { schema: '', table: 'rust_inbox', now: 0 }
+  await query(schema.match(/section: inbox([^;]+)/)[1].replace(/{(\w+)}/g, (_, name) => names[name]))
+  const shared = await Inbox.open(pool, { table: names.table })
+  assert.ok(await transaction((db) => shared.claim(db, 'billing', message)))
+})
+
+test('creating the inbox does not commit', async () => {
+  await transaction(async (db) => {
+    await emit(db, { name: 'placed' })
+    const opening = Inbox.open(db, { table: 'late' })
+    await (isMysql ? assert.rejects(opening, /would commit/) : opening)
+  }, 'ROLLBACK')
+  assert.deepEqual(await committed(), [])
+})

@@ -1,0 +1,14 @@
+'use strict'
+
+// Writes the events that tests/packages/sql.rs expects the relay to verify.
+
+const { emit } = require('toa-outbox/sql')
+const { pool, transaction } = require('./drivers')
+
+const full = { id: 'full', payload: { tea: 'thé 🍵\n', cups: 2.5 }, key: 7, headers: { tenant: 't1' } }
+
+transaction(async (connection) => {
+  for (const event of [{ id: 'tampered' }, { id: 'bare' }, full]) {
+    await emit(connection, { name: 'brewed', ...event }, { table: 'tea_pots_outbox', integrity: true })
+  }
+}).finally(() => pool.end())

@@ -1,0 +1,148 @@
+"""Writes events to an outbox table, which `toa-outbox init` creates."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import json
+import math
+from datetime import datetime, timedelta, timezone
+from typing import Any
+from uuid import UUID
+
+from ..arguments import Document, describe, id_taken, invalid_argument, validate_name, validate_not_before, with_trace
+from ..cancellation import Cancellation
+from ..ids import uuid7
+from .database import Table, is_storable
+
+_MAX_DEPTH = 100
+_MAX_IDENTIFIER_BYTES = 255
+_CANCEL_MARGIN_MS = 90_000
+_EPOCH = datetime.fromtimestamp(0, timezone.utc)
+
+
+def emit(
+    connection: Any,
+    name: str,
+    payload: Any = None,
+    *,
+    key: str | int | UUID | None = None,
+    headers: Document | None = None,
+    id: str | UUID | None = None,
+    not_before: datetime | None = None,
+    integrity: bool = False,
+    table: str = "outbox",
+) -> str:
+    """Writes an event in the connection's transaction. It is delivered only if that commits.
+
+    Args:
+        connection: See `toa_outbox.sql`.
+        name: 1 to 128 characters, without whitespace, `*` or `/`.
+        payload: A JSON value, nested at most 100 levels deep.
+        key: The id of the entity, and the ordering key if the table is ordered. Stored as a string.
+        headers: Attached to every message, along with the current OpenTelemetry trace context.
+        id: Makes the call idempotent: while the outbox retains a row with this id and the same
+            name, key and payload, nothing is written. Defaults to a new UUIDv7.
+        not_before: The earliest time of delivery, as an aware datetime. Makes the event unordered.
+        integrity: Stores a digest, so that the relay rejects the row if it is modified.
+        table: The outbox table, as `[schema.]table`.
+
+    Returns:
+        The event id, which consumers receive as `message_id`.
+
+    Raises:
+        IdTaken: A different event has this `id`. The transaction can continue.
+        RuntimeError: The connection is in autocommit mode and not in a transaction.
+        TypeError: `connection` is not supported, or an `await` is missing.
+        ValueError: An argument is invalid. No statement was run.
+    """
+    event_id = _identifier(uuid7() if id is None else id, "An event id")
+    headers = with_trace(headers)
+    _require_json(validate_name(name), "name")
+    # The digest covers these columns in this order.
+    row: dict[str, Any] = {
+        "name": name,
+        "msg_key": None if key is None else _identifier(str(key) if type(key) is int else key, "A non-integer key"),
+        "headers": _encode(headers, "headers") if headers else None,
+        "payload": _encode(payload, "payload"),
+    }
+    if integrity:
+        row["digest"] = hashlib.sha256("\n".join(text or "" for text in row.values()).encode()).hexdigest()
+    if not_before is not None:
+        row["not_before"] = (validate_not_before(not_before) - _EPOCH) // timedelta(milliseconds=1)
+    row["event_id"] = event_id
+
+    outbox = Table(connection, table)
+    outbox.require_transaction("emit event")
+    # Try twice, because retention can delete the conflicting row before it is read.
+    for _ in range(2):
+        if outbox.insert(row, unique=None if id is None else "event_id"):
+            return event_id
+        if stored := _read_event(outbox, event_id):
+            if stored == _canonical(name, row["msg_key"], row["payload"]):
+                return event_id
+            break
+    raise id_taken(event_id, table)
+
+
+def cancel(connection: Any, id: str | UUID, *, table: str = "outbox") -> Cancellation:
+    """Deletes a scheduled event that is not yet due, in the connection's transaction.
+
+    Returns:
+        `CANCELLED` if the event is due in more than 90 seconds. Commit within that time. Otherwise
+        `MAY_BE_DELIVERED`: it was deleted but is due sooner, or is due, not scheduled or unknown.
+
+    Raises:
+        RuntimeError: The connection is in autocommit mode and not in a transaction.
+        ValueError: An argument is invalid.
+    """
+    event_id, outbox = _identifier(id, "An event id"), Table(connection, table)
+    outbox.require_transaction("cancel event")
+    delete = f"DELETE FROM {outbox.quoted} WHERE event_id = ? AND state = 0 AND not_before > {outbox.now}"
+    if outbox.write(f"{delete} + {_CANCEL_MARGIN_MS}", event_id):
+        return Cancellation.CANCELLED
+    outbox.write(delete, event_id)
+    return Cancellation.MAY_BE_DELIVERED
+
+
+def _read_event(outbox: Table, event_id: str) -> str | None:
+    # On MySQL, only a locking read sees a row that committed after the transaction's snapshot.
+    payload, lock = ("payload", " LOCK IN SHARE MODE") if outbox.dialect == "mysql" else ("CAST(payload AS text)", "")
+    rows = outbox.query(f"SELECT name, msg_key, {payload} FROM {outbox.quoted} WHERE event_id = ?{lock}", event_id)
+    return _canonical(*rows[0]) if rows else None
+
+
+def _canonical(name: str, key: str | None, payload: str) -> str:
+    """Ignores field order and whitespace. Unlike `==`, it distinguishes `true` from `1`."""
+    return json.dumps([name, key, json.loads(payload)], sort_keys=True)
+
+
+def _identifier(value: object, subject: str) -> str:
+    text = str(value) if isinstance(value, UUID) else value
+    if isinstance(text, str) and is_storable(text) and 1 <= len(text.encode()) <= _MAX_IDENTIFIER_BYTES:
+        return text
+    rule = f"a UUID or a string of 1 to {_MAX_IDENTIFIER_BYTES} bytes without NUL or surrogates"
+    raise ValueError(f"{subject} must be {rule}, but is {describe(value)}.")
+
+
+def _encode(value: object, field: str) -> str:
+    _require_json(value, field)
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+
+def _require_json(value: object, field: str, depth: int = 0) -> None:
+    if isinstance(value, (dict, list, tuple)):
+        if depth == _MAX_DEPTH:
+            raise invalid_argument(f"{field} is circular or nested more than {_MAX_DEPTH} levels deep.")
+        if isinstance(value, dict) and not all(isinstance(name, str) for name in value):
+            raise invalid_argument(f"{field} contains a dict key that is not a string.")
+        for child in [*value, *value.values()] if isinstance(value, dict) else value:
+            _require_json(child, field, depth + 1)
+    elif isinstance(value, str) and not is_storable(value):
+        raise invalid_argument(f"{field} contains NUL or a lone surrogate.")
+    elif isinstance(value, float) and not math.isfinite(value):
+        raise invalid_argument(f"{field} contains {value}, which JSON cannot represent.")
+    elif inspect.isawaitable(value):
+        raise TypeError(f"Cannot emit event: {field} contains a value {describe(value)}. Await it and pass the result.")
+    elif not isinstance(value, (str, int, float, type(None))):
+        raise invalid_argument(f"{field} contains a value {describe(value)}. Convert it to a JSON type.")

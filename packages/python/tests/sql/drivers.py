@@ -1,0 +1,28 @@
+"""Connects to TOA_OUTBOX_STORE, after `toa-outbox init --ordered outbox tea_pots_outbox`."""
+
+import os
+import sys
+from urllib.parse import urlsplit
+
+# Importing these now fails, as if they were not installed.
+sys.modules.update(pymongo=None, bson=None)
+
+URL = os.environ["TOA_OUTBOX_STORE"]
+DIALECT = urlsplit(URL).scheme
+
+
+def connect(autocommit=False):
+    url = urlsplit(URL)
+    if DIALECT == "postgres":
+        import psycopg
+
+        return psycopg.connect(URL, autocommit=autocommit)
+    if DIALECT == "mysql":
+        import pymysql
+
+        return pymysql.connect(
+            host=url.hostname, port=url.port, user=url.username, database=url.path[1:], autocommit=autocommit
+        )
+    import sqlite3
+
+    return sqlite3.connect(url.path, isolation_level=None if autocommit else "", check_same_thread=False)

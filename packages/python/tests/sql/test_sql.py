@@ -1,0 +1,216 @@
+import asyncio
+import json
+import re
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+from uuid import UUID
+
+from drivers import DIALECT, URL, connect
+from opentelemetry import trace
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from toa_outbox.sql import Cancellation, IdTaken, Inbox, MissingId, cancel, emit
+
+MESSAGE = {"row": "r/1", "label": "placed", "component": "shop.orders"}
+
+
+def run(connection, statement):
+    cursor = connection.cursor()
+    cursor.execute(statement)
+    return list(cursor.fetchall()) if cursor.description else None
+
+
+def nested(depth):
+    return json.loads("[" * depth + "1" + "]" * depth)
+
+
+class Sql(unittest.TestCase):
+    def setUp(self):
+        self.admin, self.db = self.connect(autocommit=True), self.connect()
+        self.inbox = Inbox.open(self.admin)
+        for table in "outbox", "outbox_keys", "inbox":
+            run(self.admin, f"DELETE FROM {table}")
+
+    def connect(self, **options):
+        connection = connect(**options)
+        self.addCleanup(connection.close)
+        return connection
+
+    def engine(self, **options):
+        driver = {"postgres": "postgresql+psycopg", "mysql": "mysql+pymysql", "sqlite": "sqlite"}[DIALECT]
+        engine = create_engine(f"{driver}://", creator=connect, **options)
+        self.addCleanup(engine.dispose)
+        return engine
+
+    def committed(self, columns="event_id"):
+        return run(self.admin, f"SELECT {columns} FROM outbox ORDER BY id")
+
+    def assert_transactional(self, source, owner=None):
+        """Runs every operation on `source` twice. Only the second transaction commits."""
+        owner = owner or source
+        for end in owner.rollback, owner.commit:
+            emit(source, "placed", {"a": 1, "b": "%s ? :x"}, key=7, id="a")
+            self.assertEqual(emit(source, "placed", {"b": "%s ? :x", "a": 1}, key="7", id="a", headers={"h": 1}), "a")
+            for name, a, key in ("paid", 1, 7), ("placed", True, 7), ("placed", 1, None):
+                self.assertRaises(IdTaken, emit, source, name, {"a": a, "b": "%s ? :x"}, key=key, id="a")
+            emit(source, "paid", key=7, id="A")
+            later = emit(source, "due", not_before=datetime.now(timezone.utc) + timedelta(days=1))
+            self.assertIs(cancel(source, UUID(later)), Cancellation.CANCELLED)
+            claims = [Inbox.open(source).claim(source, name, MESSAGE) for name in ("billing", "billing", "mail")]
+            self.assertEqual(claims, [True, False, True])
+            self.assertEqual(self.inbox.prune(source), 0)
+            self.assertEqual(self.committed(), [])
+            end()
+        self.assertEqual(self.committed("event_id, seq"), [("a", 1), ("A", 2)])
+
+    def assert_refused(self, error, source):
+        self.assertRaises(error, emit, source, "placed")
+        self.assertRaises(error, cancel, source, "a")
+        self.assertRaises(error, self.inbox.claim, source, "billing", MESSAGE)
+        self.assertEqual(self.committed(), [])
+
+    def test_connection(self):
+        self.assert_transactional(self.db)
+
+    def test_cursor_keeps_its_results(self):
+        cursor = self.db.cursor()
+        cursor.execute("SELECT 42")
+        self.assert_transactional(cursor, self.db)
+        self.assertEqual(cursor.fetchone(), (42,))
+
+    @unittest.skipUnless(DIALECT == "sqlite", "uses the sqlite3 row factory")
+    def test_dict_rows(self):
+        self.db.row_factory = lambda cursor, row: dict(zip(cursor.description, row))
+        self.assert_transactional(self.db)
+
+    def test_sqlalchemy_connection(self):
+        with self.engine().connect() as connection:
+            self.assert_transactional(connection)
+
+    def test_sqlalchemy_session(self):
+        with Session(self.engine()) as session:
+            Inbox.open(session, table="session_inbox")
+            self.assert_transactional(session)
+
+    @unittest.skipUnless(DIALECT == "postgres", "uses asyncpg")
+    def test_async_sqlalchemy_requires_run_sync(self):
+        async def main():
+            engine = create_async_engine(URL.replace("postgres", "postgresql+asyncpg", 1))
+            async with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+                self.assert_refused(TypeError, connection)
+                await connection.run_sync(lambda source: self.assert_refused(RuntimeError, source))
+            async with AsyncSession(engine) as session:
+                self.assert_refused(TypeError, session)
+                await session.run_sync(self.assert_transactional)
+            await engine.dispose()
+
+        asyncio.run(main())
+
+    def test_pools_and_autocommit_are_refused(self):
+        engine = self.engine(isolation_level="AUTOCOMMIT")
+        for source in engine, engine.pool, None:
+            self.assert_refused(TypeError, source)
+        with engine.begin() as connection:
+            self.assert_refused(RuntimeError, connection)
+        self.assert_refused(RuntimeError, self.admin)
+
+    def test_explicit_transaction_in_autocommit_mode(self):
+        run(self.admin, "BEGIN")
+        self.assertEqual(UUID(emit(self.admin, "placed")).version, 7)
+        run(self.admin, "ROLLBACK")
+        self.assert_refused(RuntimeError, self.admin)
+
+    def test_duplicate_committed_after_the_first_read(self):
+        run(self.db, "SELECT * FROM outbox")
+        for connection in self.connect(), self.db:
+            emit(connection, "placed", id="a")
+            connection.commit()
+        self.assertEqual(self.committed(), [("a",)])
+
+    def test_invalid_input_leaves_the_transaction_usable(self):
+        emit(self.db, "placed", nested(100), id="a")
+        unstorable = ["a\0", "\ud800"]
+        invalid = {
+            "name": ["", "a b", "a/b", "a" * 129, None, *unstorable],
+            "payload": [[float("nan")], float("inf"), nested(101), {1: 1}, {"\0": 1}, {1}, b"", *unstorable],
+            "key": ["", "é" * 128, 1.5, True, *unstorable],
+            "id": ["", "é" * 128, 1, *unstorable],
+            "headers": [[], {"a": "\0"}],
+            "not_before": [1, datetime(2030, 1, 1)],
+            "table": ["", "Outbox", "a.b.c", "outbox\n", "a;b", "a" * 41, None],
+        }
+        for field, values in invalid.items():
+            for value in values:
+                with self.subTest(field=field, value=value):
+                    self.assertRaises(ValueError, emit, self.db, **{"name": "placed", field: value})
+        self.assertRaises(MissingId, self.inbox.claim, self.db, "billing", {})
+        for consumer in "a/b", "é" * 384, *unstorable:
+            self.assertRaises(ValueError, self.inbox.claim, self.db, consumer, MESSAGE)
+        self.assertRaises(ValueError, self.inbox.prune, self.db, keep_days=0)
+        self.db.commit()
+        self.assertEqual(self.committed(), [("a",)])
+
+    def test_qualified_table(self):
+        if DIALECT == "sqlite":
+            self.assertRaises(ValueError, emit, self.db, "placed", table="main.outbox")
+            return
+        schema = "public" if DIALECT == "postgres" else URL.rpartition("/")[2]
+        self.assertTrue(Inbox.open(self.db, table=f"{schema}.order").claim(self.db, "billing", MESSAGE))
+        emit(self.db, "placed", id="a", table=f"{schema}.outbox")
+        self.db.commit()
+        self.assertEqual(self.committed(), [("a",)])
+
+    def test_trace_context_is_added_to_headers(self):
+        with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(1, 2, True))):
+            emit(self.db, "placed", headers={"tenant": "t1"})
+        self.db.commit()
+        [(headers,)] = self.committed("headers::text" if DIALECT == "postgres" else "headers")
+        self.assertEqual(json.loads(headers), {"traceparent": f"00-{1:032}-{2:016}-00", "tenant": "t1"})
+
+    def test_cancel_deletes_only_events_that_are_not_due(self):
+        emit(self.db, "due", id="soon", not_before=datetime.now(timezone.utc) + timedelta(seconds=80))
+        emit(self.db, "due", id="past", not_before=datetime.fromisoformat("1970-01-01T01:00:01.001999+01:00"))
+        emit(self.db, "due", id="plain")
+        for event_id in "soon", "past", "plain", "unknown":
+            self.assertIs(cancel(self.db, event_id), Cancellation.MAY_BE_DELIVERED)
+        self.db.commit()
+        self.assertEqual(self.committed("event_id, not_before"), [("past", 1001), ("plain", None)])
+
+    def test_one_of_several_starting_consumers_claims_a_message(self):
+        def consume(connection):
+            inbox = Inbox.open(connection, table="raced")
+            connection.commit()
+            is_new = inbox.claim(connection, "billing", MESSAGE)
+            connection.commit()
+            return is_new
+
+        with ThreadPoolExecutor(4) as pool:
+            self.assertEqual(sum(pool.map(consume, [self.connect() for _ in range(4)])), 1)
+
+    def test_prune_deletes_only_old_records(self):
+        self.inbox.claim(self.db, "billing", MESSAGE)
+        run(self.db, "UPDATE inbox SET handled_at = handled_at - 2 * 86400000")
+        self.inbox.claim(self.db, "mail", MESSAGE)
+        self.assertEqual([self.inbox.prune(self.db, keep_days=days) for days in (3, 1)], [0, 1])
+        self.assertEqual(run(self.db, "SELECT message_key FROM inbox"), [("mail/shop.orders/placed/r/1",)])
+
+    def test_inbox_refuses_a_foreign_table(self):
+        self.assertRaisesRegex(ValueError, "cannot be the inbox", Inbox.open, self.db, table="outbox")
+
+    def test_inbox_accepts_the_table_of_the_rust_client(self):
+        schema = (Path(__file__).parents[4] / f"src/store/sql/schema/{DIALECT}.sql").read_text()
+        create = re.search(r"section: inbox([^;]+)", schema)[1]
+        run(self.admin, create.format(schema="", table="rust_inbox", now=0))
+        self.assertTrue(Inbox.open(self.db, table="rust_inbox").claim(self.db, "billing", MESSAGE))
+
+    def test_creating_the_inbox_does_not_commit(self):
+        emit(self.db, "placed")
+        if DIALECT == "mysql":
+            self.assertRaisesRegex(RuntimeError, "would commit", Inbox.open, self.db, table="late")
+        else:
+            Inbox.open(self.db, table="late")
+        self.assertEqual(self.committed(), [])
