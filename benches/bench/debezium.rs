@@ -1,23 +1,25 @@
-//! Debezium's initial snapshot, as a baseline for draining a backlog.
+//! Debezium as a baseline for draining a backlog.
 //!
 //! Debezium runs embedded with its outbox event router and publishes to RabbitMQ in confirmed
-//! batches. It stores a change stream offset and does not update rows.
+//! batches. It stores a log offset and does not update rows.
 
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader},
     path::Path,
     process::{Child, Command, Stdio},
+    thread::{self, JoinHandle},
 };
 
 use bson::{Document, doc};
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::{
     env_text,
     fixture::{BenchDb, Fixture, TIMEOUT, state},
     progress::Progress,
-    support::eventually,
+    support::{eventually, peak_memory},
 };
 
 /// The JARs that `install.sh debezium` installs if a JDK is available.
@@ -38,46 +40,89 @@ pub fn skip_reason() -> Option<&'static str> {
     }
 }
 
-/// Writes `rows` events and returns the rate of their snapshot, in rows per second.
+/// Writes `rows` events to MongoDB and returns the rate of their snapshot, in rows per second.
 pub async fn snapshot(fixture: &Fixture, db: &BenchDb, rows: usize) -> f64 {
     write(db, rows).await;
-    let dir = TempDir::new().unwrap();
-    let log = dir.path().join("log");
-    let collection = format!("{}.events", db.database.name());
-    let mut command = Command::new("java");
-    command.args(["-Xmx1g", "-cp", &format!("{LIB_DIR}/*"), SOURCE]);
-    command.args([&db.uri, &fixture.rabbit.uri(), &collection, &db.exchange]);
-    command.arg(dir.path().join("offsets"));
-    command.stdout(Stdio::piped());
-    command.stderr(File::create(&log).unwrap());
-    let mut relay = Relay(command.spawn().expect("java"));
-    let lines = BufReader::new(relay.0.stdout.take().unwrap()).lines();
-    let progress = Progress::default();
-    let shared = progress.clone();
-    let reader = std::thread::spawn(move || {
-        for line in lines.map_while(Result::ok) {
-            if let Some(total) = line.strip_prefix("published ") {
-                shared.add(total.parse::<usize>().expect("a number") - shared.total());
-            }
-        }
-    });
-    eventually(TIMEOUT, "Debezium publishes all rows", async || {
-        let errors = || fs::read_to_string(&log).unwrap();
-        assert!(!reader.is_finished(), "Debezium has exited: {}", errors());
-        progress.total() >= rows
-    })
-    .await;
-    progress.rate(rows)
+    let settings = [
+        "connector.class=io.debezium.connector.mongodb.MongoDbConnector",
+        &format!("mongodb.connection.string={}", db.uri),
+        &format!("collection.include.list={}.events", db.database.name()),
+        "transforms.outbox.type=io.debezium.connector.mongodb.transforms.outbox.MongoEventRouter",
+        "transforms.outbox.collection.expand.json.payload=true",
+    ];
+    let debezium = Debezium::start(&fixture.rabbit.uri(), &db.exchange, &settings);
+    debezium.drain(rows).await
 }
 
-/// Kills the process when dropped.
-struct Relay(Child);
+/// A JVM that runs one connector. It is killed when dropped.
+pub struct Debezium {
+    child: Child,
+    published: Progress,
+    /// Finishes when the process exits.
+    reader: JoinHandle<()>,
+    /// Holds the offsets and the log.
+    dir: TempDir,
+}
 
-impl Drop for Relay {
+impl Debezium {
+    /// Starts the connector that `settings` describe, each as `name=value`.
+    pub fn start(amqp: &str, exchange: &str, settings: &[&str]) -> Self {
+        let dir = TempDir::new().unwrap();
+        // A suspended process ignores Ctrl-C, so it must die with the benchmark.
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig", "KILL", "java"]);
+        command.args(["-Xmx1g", "-cp", &format!("{LIB_DIR}/*"), SOURCE]);
+        command.args([amqp, exchange]);
+        command.arg(dir.path().join("offsets")).args(settings);
+        command.stdout(Stdio::piped());
+        command.stderr(File::create(dir.path().join("log")).unwrap());
+        let mut child = command.spawn().expect("setpriv");
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let published = Progress::default();
+        let shared = published.clone();
+        let reader = thread::spawn(move || {
+            for line in lines.map_while(Result::ok) {
+                if let Some(count) = line.strip_prefix("published ") {
+                    shared.add(count.parse().expect("a number"));
+                }
+            }
+        });
+        Self {
+            child,
+            published,
+            reader,
+            dir,
+        }
+    }
+
+    /// Waits until the next `rows` rows are published, and returns their rate per second.
+    pub async fn drain(&self, rows: usize) -> f64 {
+        eventually(TIMEOUT, "Debezium publishes all rows", async || {
+            let log = || fs::read_to_string(self.dir.path().join("log")).unwrap();
+            assert!(!self.reader.is_finished(), "Debezium has exited: {}", log());
+            self.published.total() >= rows
+        })
+        .await;
+        let rate = self.published.rate(rows);
+        self.published.clear();
+        rate
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// Returns the peak resident memory in MiB.
+    pub fn peak_memory(&self) -> f64 {
+        peak_memory(self.child.id()) as f64 / 1024.0
+    }
+}
+
+impl Drop for Debezium {
     fn drop(&mut self) {
         // The process may have exited already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 

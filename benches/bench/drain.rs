@@ -28,7 +28,7 @@ pub struct Run {
     pub rate: f64,
     /// CPU microseconds per row of MongoDB, the broker and the relay. Not measured for Debezium.
     pub cpu: [f64; 3],
-    /// Peak memory of a sidecar in MiB.
+    /// Peak memory of the relay's process in MiB.
     pub peak: f64,
 }
 
@@ -114,7 +114,7 @@ pub fn costs(name: &str, runs: &[Run]) -> String {
     format!("{name}, CPU µs per row: MongoDB {mongo:.0}, broker {broker:.0}, relay {relay:.1}")
 }
 
-fn peak(runs: &[Run]) -> f64 {
+pub fn peak(runs: &[Run]) -> f64 {
     runs.iter().map(|run| run.peak).fold(0.0, f64::max)
 }
 

@@ -15,9 +15,9 @@ use crate::{
 /// Upper bound on any wait in a benchmark.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A MongoDB replica set, a RabbitMQ broker and a channel in confirm mode.
-pub struct Fixture {
-    pub mongo: ReplicaSet,
+/// A database server, a RabbitMQ broker and a channel in confirm mode.
+pub struct Fixture<S = ReplicaSet> {
+    pub store: S,
     pub rabbit: Rabbit,
     pub channel: Channel,
     _connection: lapin::Connection,
@@ -29,21 +29,15 @@ impl Fixture {
         let args = ["--wiredTigerCacheSizeGB", &cache];
         let mongo = ReplicaSet::start_with(1, &args);
         let (mongo, rabbit) = tokio::join!(mongo, Rabbit::start());
-        let (connection, channel) = connect(&rabbit.uri()).await;
-        Self {
-            mongo,
-            rabbit,
-            channel,
-            _connection: connection,
-        }
+        Self::with_servers(mongo, rabbit).await
     }
 
     /// Creates a database with an outbox for `pots`, and a queue for its messages.
     pub async fn create_db(&self) -> BenchDb {
         // A namespace ends at the first `_`.
         let name = unique("bench").replace('_', "");
-        let database = self.mongo.client().await.database(&name);
-        let uri = self.mongo.uri().replace("/?", &format!("/{name}?"));
+        let database = self.store.client().await.database(&name);
+        let uri = self.store.uri().replace("/?", &format!("/{name}?"));
         self.prepare_db(database, uri).await
     }
 
@@ -60,6 +54,23 @@ impl Fixture {
         state::create_groups(&db.database, ["amqp"]).await;
         self.declare_queue(&db.exchange).await;
         db
+    }
+
+    /// Returns the cumulative CPU time of MongoDB and the broker.
+    pub fn cpu_time(&self) -> [Duration; 2] {
+        [self.store.cpu_time(), self.rabbit.cpu_time()]
+    }
+}
+
+impl<S> Fixture<S> {
+    pub async fn with_servers(store: S, rabbit: Rabbit) -> Self {
+        let (connection, channel) = connect(&rabbit.uri()).await;
+        Self {
+            store,
+            rabbit,
+            channel,
+            _connection: connection,
+        }
     }
 
     /// Declares a durable fanout exchange and binds a durable queue of the same name.
@@ -128,11 +139,6 @@ impl Fixture {
             .exchange_delete(exchange.into(), options)
             .await
             .unwrap();
-    }
-
-    /// Returns the cumulative CPU time of MongoDB and the broker.
-    pub fn cpu_time(&self) -> [Duration; 2] {
-        [self.mongo.cpu_time(), self.rabbit.cpu_time()]
     }
 }
 

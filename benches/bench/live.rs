@@ -32,7 +32,7 @@ use crate::{
 /// Variants measured in one run: ours, the baseline, and an optional second reference.
 const SIDES: usize = 3;
 
-const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
+pub const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -213,11 +213,11 @@ impl Latencies {
     }
 }
 
-fn histogram() -> Histogram<u64> {
+pub fn histogram() -> Histogram<u64> {
     Histogram::new(3).expect("3 significant digits are supported")
 }
 
-fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
+pub fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1000.0
 }
 
@@ -228,7 +228,7 @@ pub async fn next(arrivals: &mut Arrivals) -> (String, Instant) {
 }
 
 /// Consumes `queues` and yields the id and arrival time of each message.
-pub async fn consume(fixture: &Fixture, queues: &[&str]) -> Arrivals {
+pub async fn consume<S>(fixture: &Fixture<S>, queues: &[&str]) -> Arrivals {
     let (sender, arrivals) = mpsc::unbounded_channel();
     for queue in queues {
         let options = BasicConsumeOptions {

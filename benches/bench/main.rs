@@ -20,6 +20,7 @@ mod idle;
 mod keyed;
 mod listener;
 mod live;
+mod postgres;
 mod progress;
 mod raw;
 mod report;
@@ -100,6 +101,7 @@ const BENCHES: &[Bench] = &[
     quick("latency", |size| Box::pin(live::sidecar(size))),
     quick("latency-library", |size| Box::pin(live::library(size))),
     quick("write", |size| Box::pin(write::run(size))),
+    quick("postgres", |size| Box::pin(postgres::run(size))),
     full("growth", |size| Box::pin(drain::growth(size))),
     full("keyed", |size| Box::pin(keyed::run(size))),
     full("keyed-write", |size| Box::pin(write::ordered(size))),

@@ -17,6 +17,10 @@ impl Progress {
         samples.push((Instant::now(), total));
     }
 
+    pub fn clear(&self) {
+        self.0.lock().unwrap().clear();
+    }
+
     pub fn total(&self) -> usize {
         self.0.lock().unwrap().last().map_or(0, |(_, total)| *total)
     }

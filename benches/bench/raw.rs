@@ -19,7 +19,7 @@ use crate::{
 pub const MAX_UNCONFIRMED: usize = 1000;
 
 /// The number of rows in one cursor batch and in one update.
-const BATCH_SIZE: usize = 1000;
+pub const BATCH_SIZE: usize = 1000;
 
 /// A fanout exchange to publish to.
 pub struct Target<'a> {

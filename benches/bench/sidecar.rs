@@ -67,10 +67,15 @@ impl Launch {
     }
 
     pub fn start(&self, fixture: &Fixture, db: &BenchDb) -> Sidecar {
+        self.start_with(fixture, &["--mongodb", &db.uri])
+    }
+
+    /// Starts `run` with `args`, which must select a store.
+    pub fn start_with<S>(&self, fixture: &Fixture<S>, args: &[&str]) -> Sidecar {
         let config = NamedTempFile::new().unwrap();
         fs::write(&config, &self.config).unwrap();
         let mut command = Command::new(&self.binary);
-        command.args(["run", "--mongodb", &db.uri]);
+        command.arg("run").args(args);
         command.env("TOA_OUTBOX_CONFIG", config.path());
         command.env("TOA_OUTBOX_LOG_LEVEL", LOG_FILTER);
         command.env("NO_PROXY", "127.0.0.1");
