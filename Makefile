@@ -7,32 +7,36 @@ support := tests/support
 help:
 	@sed -n 's/^\([a-z-]*\):.* ## \(.*\)/  make \1\t\2/p' Makefile
 
-demo: ## kill a service, stop the broker, and verify that no event is lost
-	@set -e; \
-	if docker info >/dev/null 2>&1; then \
-		$(support)/prerequisites.sh rust; servers=$$($(support)/up.sh); eval "$$servers"; \
+demo: ## kill a service, stop the broker, and verify that no event is lost; falls back to SQLite
+	@$(support)/prerequisites.sh rust
+	@set -e; demo='--package teapots'; \
+	if docker info >/dev/null 2>&1 && servers=$$($(support)/up.sh); then \
+		eval "$$servers"; \
+	elif $(support)/install.sh; then \
+		unset TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP; \
 	else \
-		$(support)/install.sh rust; unset TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP; \
+		echo 'MongoDB and RabbitMQ are not available. Running the SQLite demo instead, which needs neither.'; \
+		demo='-- demo --events 200'; \
 	fi; \
 	echo 'Building the demo. The first build takes a few minutes.'; \
-	cargo run --quiet --profile demo --package teapots
+	cargo run --quiet --profile demo $$demo
 
-test: ## run the core tests against private MongoDB and RabbitMQ servers
+test: ## run the core tests against SQLite and private MongoDB and RabbitMQ servers
 	@$(support)/install.sh rust
 	@$(support)/test.sh core
 
 test-extended: ## run the tests that `make test` leaves out; needs Python, Node and Chromium
-	@$(support)/install.sh rust clients browser promtool
+	@$(support)/install.sh rust clients browser promtool sql
 	@$(support)/test.sh extended
 
 test-all: ## run `test` and `test-extended`
-	@$(support)/install.sh rust clients browser promtool
+	@$(support)/install.sh rust clients browser promtool sql
 	@$(support)/test.sh core
 	@$(support)/test.sh extended
 
 # LTO would repeat its slow link for every test binary.
 soak: ## run all tests in release mode, with the long fault-injection runs
-	@$(support)/install.sh rust clients browser promtool
+	@$(support)/install.sh rust clients browser promtool sql
 	SOAK=1 CARGO_PROFILE_RELEASE_LTO=false cargo test --release --features opentelemetry -- --nocapture
 
 # Source files that must not know the stored format of delivery state.
@@ -75,12 +79,14 @@ packages: ## build and check the archive and the npm and PyPI packages for this 
 	@packages/build.sh
 	@packages/check.sh
 
+bench_servers := $(if $(filter postgres,$(or $(BENCH),postgres)),sql)
+
 bench: ## compare with the bare clients, and with Debezium if it is installed; BENCH=drain runs one
-	@$(support)/install.sh rust
+	@$(support)/install.sh rust $(bench_servers)
 	cargo bench --bench bench
 
 bench-full: ## run all benchmarks at full size; installs Debezium if there is a JDK
-	@$(support)/install.sh rust debezium
+	@$(support)/install.sh rust debezium $(bench_servers)
 	FULL=1 cargo bench --bench bench
 
 micro: ## run the microbenchmarks, measuring wall time
