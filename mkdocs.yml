@@ -20,6 +20,7 @@ nav:
   - Client packages:
       - Node.js: node.md
       - Python: python.md
+  - SQL databases: sql.md
   - Sinks: sinks.md
   - Ordering: ordering.md
   - Configuration: configuration.md
