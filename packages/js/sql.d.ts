@@ -42,9 +42,10 @@ export function emit(connection: Connection, event: Message, options?: { table?:
 /**
  * Deletes a scheduled event that is not yet due, in the connection's transaction.
  *
- * @returns `'cancelled'` if the event is due in more than 90 seconds. Commit within that time.
- * Otherwise `'may-be-delivered'`: it was deleted but is due sooner, or is due, not scheduled or
- * unknown.
+ * If the event becomes due before the transaction ends, the relay waits for the outcome.
+ *
+ * @returns `'cancelled'` if the event was deleted, so that its id can be emitted again.
+ * `'may-be-delivered'` if it is due, not scheduled or unknown.
  * @throws TypeError if there is no transaction or an argument is invalid.
  */
 export function cancel(connection: Connection, id: string, options?: { table?: string }): Promise<Cancellation>

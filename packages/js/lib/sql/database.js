@@ -34,10 +34,14 @@ class PostgresTable {
     return count > 0
   }
 
-  /** Deletes the row that matches `condition`, and returns true if it also matched `test`. */
-  async delete(condition, test, values) {
-    const { rows } = await this.#write(`DELETE FROM ${this.quoted} WHERE ${condition} RETURNING ${test}`, values)
-    return rows[0]?.[0] === true
+  /** Returns false if the event's id is taken. */
+  async insertEventOnce(row) {
+    return this.insert(row, 'event_id')
+  }
+
+  /** Deletes the event if it matches `condition`. Returns true if it did. */
+  async deleteEvent(id, condition) {
+    return (await this.#write(`DELETE FROM ${this.quoted} WHERE event_id = ? AND ${condition}`, [id])).count > 0
   }
 
   async #write(statement, values) {
@@ -52,6 +56,8 @@ const IN_TRANSACTION = '@toa_outbox_in_transaction'
 // Outside a transaction, the savepoint is discarded and releasing it fails, so ROW_COUNT() is -1.
 // A write cannot call that function itself, because MySQL may evaluate it only once, on prepare.
 const CHECK_TRANSACTION = ['SAVEPOINT toa_outbox', 'RELEASE SAVEPOINT toa_outbox', `SET ${IN_TRANSACTION} = (ROW_COUNT() = 0)`]
+// The result of a lookup stays on the server, so that the write can be queued in the same tick.
+const FOUND_ID = '@toa_outbox_found_id'
 
 class MysqlTable {
   dialect = 'mysql'
@@ -70,20 +76,40 @@ class MysqlTable {
 
   /** Returns false for a duplicate. The row's first column must be NOT NULL. */
   async insert(row) {
-    const values = Object.values(row)
-    const marks = values.map((_, index) => (index ? '?' : `IF(${IN_TRANSACTION}, ?, NULL)`))
-    try {
-      return await this.#write(`INSERT INTO ${this.quoted} (${Object.keys(row)}) VALUES (${marks})`, values)
-    } catch (error) {
-      if (error.code !== 'ER_DUP_ENTRY') throw error
-      return false
-    }
+    return this.#insertIf(IN_TRANSACTION, row)
   }
 
-  async delete(condition, test, values) {
-    const statement = `DELETE FROM ${this.quoted} WHERE ${IN_TRANSACTION} AND ${condition}`
-    const [matched] = await Promise.all([this.#write(`${statement} AND ${test}`, values), this.#write(statement, values)])
-    return matched
+  async insertEventOnce(row) {
+    // A duplicate key error keeps locks that block other inserts, so look first.
+    const [, isInserted] = await Promise.all([this.#find(row.event_id), this.#insertIf(`${IN_TRANSACTION} AND ${FOUND_ID} IS NULL`, row)])
+    return isInserted
+  }
+
+  async deleteEvent(id, condition) {
+    // Deleting a missing event id would lock the gap, and block other inserts.
+    const statement = `DELETE FROM ${this.quoted} WHERE ${IN_TRANSACTION} AND id = ${FOUND_ID} AND ${condition}`
+    const [, isDeleted] = await Promise.all([this.#find(id, condition), this.#write(statement)])
+    return isDeleted
+  }
+
+  /** Sets `FOUND_ID` to the event's primary key without locking, or to NULL, also on failure. */
+  async #find(id, condition = 'true') {
+    if (this.source.getConnection) throw noTransactionError()
+    const select = `SELECT max(id) FROM ${this.quoted} WHERE event_id = ? AND ${condition} INTO ${FOUND_ID}`
+    await Promise.all([this.query(`SET ${FOUND_ID} = CAST(NULL AS signed)`), this.query(select, [id])])
+  }
+
+  async #insertIf(condition, row) {
+    const columns = Object.keys(row)
+    // A NULL in the first column fails the insert, and a NULL key keeps the trigger from locking.
+    const marks = columns.map((column, index) => (index === 0 || column === 'msg_key' ? `IF(${condition}, ?, NULL)` : '?'))
+    try {
+      return await this.#write(`INSERT INTO ${this.quoted} (${columns}) VALUES (${marks})`, Object.values(row))
+    } catch (error) {
+      const isSkipped = error.code === 'ER_BAD_NULL_ERROR' && error.message.includes(`'${columns[0]}'`)
+      if (isSkipped || error.code === 'ER_DUP_ENTRY') return false
+      throw error
+    }
   }
 
   async #write(statement, values) {

@@ -10,13 +10,12 @@ const { isStorable, openTable, rejectUnknownOptions } = require('./database')
 
 const MAX_DEPTH = 100
 const MAX_IDENTIFIER_BYTES = 255
-const CANCEL_MARGIN_MS = 90_000
 
 async function emit(connection, event = {}, { table = 'outbox', integrity = false, ...rest } = {}) {
   rejectUnknownOptions('emit', rest)
   const outbox = openTable(connection, table)
   const row = buildRow(event, integrity)
-  if (await outbox.insert(row, event.id == null ? undefined : 'event_id')) return row.event_id
+  if (await (event.id == null ? outbox.insert(row) : outbox.insertEventOnce(row))) return row.event_id
   const stored = await readEvent(outbox, row.event_id)
   // Inserting again is not safe, because the caller may have queued a ROLLBACK in the meantime.
   if (!stored) throw new Error(`Cannot emit event: the event with id ${row.event_id} was deleted concurrently. Try again`)
@@ -28,16 +27,18 @@ async function cancel(connection, id, { table = 'outbox', ...rest } = {}) {
   rejectUnknownOptions('cancel', rest)
   validateIdentifier(id, 'The event id')
   const outbox = openTable(connection, table)
-  const isDueAfter = (ms) => `not_before > ${outbox.now} + ${ms}`
-  const isCertain = await outbox.delete(`event_id = ? AND state = 0 AND ${isDueAfter(0)}`, isDueAfter(CANCEL_MARGIN_MS), [id])
-  return isCertain ? 'cancelled' : 'may-be-delivered'
+  // `+ 0` rules out the indexes on state.
+  const isDeleted = await outbox.deleteEvent(id, `state + 0 = 0 AND not_before > ${outbox.now}`)
+  return isDeleted ? 'cancelled' : 'may-be-delivered'
 }
 
 async function readEvent(outbox, id) {
-  // The casts keep the drivers from parsing the payload. On MySQL, only a locking read sees a row
-  // that committed after the transaction's snapshot.
-  const [type, lock] = outbox.dialect === 'mysql' ? ['char', ' LOCK IN SHARE MODE'] : ['text', '']
-  const { rows } = await outbox.query(`SELECT name, msg_key, CAST(payload AS ${type}) FROM ${outbox.quoted} WHERE event_id = ?${lock}`, [id])
+  const isMysql = outbox.dialect === 'mysql'
+  // The cast keeps the drivers from parsing the payload.
+  const select = `SELECT name, msg_key, CAST(payload AS ${isMysql ? 'char' : 'text'}) FROM ${outbox.quoted} WHERE event_id = ?`
+  let { rows } = await outbox.query(select, [id])
+  // On MySQL, only a locking read sees a row that committed after the transaction's snapshot.
+  if (isMysql && !rows.length) rows = (await outbox.query(`${select} LOCK IN SHARE MODE`, [id])).rows
   return rows.map(([name, key, payload]) => [name, key, JSON.parse(payload)])[0]
 }
 

@@ -53,6 +53,7 @@ test('pools and idle connections are refused', async () => {
     for (const source of [pool, db, db.connection, undefined]) {
       const error = /TypeError: The first argument must be a connection/
       await assert.rejects(emit(source, { name: 'placed' }), error)
+      await assert.rejects(emit(source, { name: 'placed', id: 'b' }), error)
       await assert.rejects(cancel(source, 'a'), error)
       await assert.rejects(inbox.claim(source, 'billing', message), error)
     }
@@ -63,7 +64,9 @@ test('pools and idle connections are refused', async () => {
 
 test('a rollback does not overtake calls in progress', async () => {
   await transaction((db) => emit(db, { name: 'due', id: 'a', notBefore: inSeconds(80) }))
-  await transaction((db) => Promise.allSettled([emit(db, { name: 'placed' }), cancel(db, 'a'), inbox.claim(db, 'billing', message), db.query('ROLLBACK')]))
+  const start = (db) => [emit(db, { name: 'placed' }), emit(db, { name: 'placed', id: 'b' }), cancel(db, 'a'), inbox.claim(db, 'billing', message)]
+  await transaction((db) => Promise.allSettled([...start(db), db.query('ROLLBACK'), db.query('BEGIN')]))
+  await transaction((db) => Promise.allSettled([...start(db), db.query('ROLLBACK')]))
   assert.deepEqual(await committed(), ['a'])
   assert.deepEqual(await query('SELECT * FROM inbox'), [])
 })
@@ -109,11 +112,28 @@ test('cancel deletes only events that are not due', async () => {
   const times = { later: inSeconds(1000), soon: inSeconds(80), past: new Date(1001), plain: undefined }
   await transaction(async (db) => {
     for (const [id, notBefore] of Object.entries(times)) await emit(db, { name: 'due', id, notBefore })
-    assert.equal(await cancel(db, 'later'), 'cancelled')
+    for (const id of ['later', 'soon']) assert.equal(await cancel(db, id), 'cancelled')
     for (const id of Object.keys(times)) assert.equal(await cancel(db, id), 'may-be-delivered')
   })
   assert.deepEqual(await committed('event_id, coalesce(not_before, 0)'), ['past1001', 'plain0'])
 })
+
+async function assertInsertsProceedAfter(call) {
+  const event = { name: 'placed', key: 'k', id: 'x' }
+  await transaction((db) => emit(db, event))
+  await transaction(async (db) => {
+    await call(db, event)
+    await transaction(async (other) => {
+      await other.query('SET innodb_lock_wait_timeout = 1')
+      await emit(other, { ...event, id: 'a' }).finally(() => other.query('SET innodb_lock_wait_timeout = DEFAULT'))
+    })
+  })
+  assert.deepEqual(await committed('event_id, seq'), ['x1', 'a2'])
+}
+
+test('a repeated id does not block other inserts', { skip: !isMysql }, () => assertInsertsProceedAfter(emit))
+
+test('cancelling an unknown id does not block other inserts', { skip: !isMysql }, () => assertInsertsProceedAfter((db) => cancel(db, 'unknown')))
 
 test('one of several starting consumers claims a message in a qualified table', async () => {
   const consume = async () => {

@@ -17,7 +17,7 @@ class Cancellation(Enum):
     """If the transaction commits, no sink receives the event."""
 
     MAY_BE_DELIVERED = "may-be-delivered"
-    """The event is due soon or already, is not scheduled, or does not exist."""
+    """The event is due (on MongoDB, also due soon), is not scheduled, or does not exist."""
 
     def __bool__(self) -> bool:
         """Returns True only for `CANCELLED`."""

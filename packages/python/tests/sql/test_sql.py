@@ -175,10 +175,29 @@ class Sql(unittest.TestCase):
         emit(self.db, "due", id="soon", not_before=datetime.now(timezone.utc) + timedelta(seconds=80))
         emit(self.db, "due", id="past", not_before=datetime.fromisoformat("1970-01-01T01:00:01.001999+01:00"))
         emit(self.db, "due", id="plain")
+        self.assertIs(cancel(self.db, "soon"), Cancellation.CANCELLED)
         for event_id in "soon", "past", "plain", "unknown":
             self.assertIs(cancel(self.db, event_id), Cancellation.MAY_BE_DELIVERED)
         self.db.commit()
         self.assertEqual(self.committed("event_id, not_before"), [("past", 1001), ("plain", None)])
+
+    def assert_inserts_proceed_after(self, call):
+        other = self.connect()
+        run(other, "SET innodb_lock_wait_timeout = 1")
+        emit(other, "placed", key="k", id="x")
+        other.commit()
+        call()
+        emit(other, "placed", key="k", id="a")
+        other.commit()
+        self.assertEqual(self.committed("event_id, seq"), [("x", 1), ("a", 2)])
+
+    @unittest.skipUnless(DIALECT == "mysql", "tests InnoDB's gap locks")
+    def test_repeated_id_does_not_block_other_inserts(self):
+        self.assert_inserts_proceed_after(lambda: emit(self.db, "placed", key="k", id="x"))
+
+    @unittest.skipUnless(DIALECT == "mysql", "tests InnoDB's gap locks")
+    def test_cancelling_an_unknown_id_does_not_block_other_inserts(self):
+        self.assert_inserts_proceed_after(lambda: cancel(self.db, "unknown"))
 
     def test_one_of_several_starting_consumers_claims_a_message(self):
         def consume(connection):

@@ -17,7 +17,6 @@ from .database import Table, is_storable
 
 _MAX_DEPTH = 100
 _MAX_IDENTIFIER_BYTES = 255
-_CANCEL_MARGIN_MS = 90_000
 _EPOCH = datetime.fromtimestamp(0, timezone.utc)
 
 
@@ -74,23 +73,28 @@ def emit(
 
     outbox = Table(connection, table)
     outbox.require_transaction("emit event")
+    # On MySQL, a failed insert keeps locks that block other inserts, so look first.
+    stored = _read_event(outbox, event_id) if id is not None and outbox.dialect == "mysql" else None
     # Try twice, because retention can delete the conflicting row before it is read.
     for _ in range(2):
+        if stored:
+            break
         if outbox.insert(row, unique=None if id is None else "event_id"):
             return event_id
-        if stored := _read_event(outbox, event_id):
-            if stored == _canonical(name, row["msg_key"], row["payload"]):
-                return event_id
-            break
+        stored = _read_event(outbox, event_id, is_duplicate=True)
+    if stored == _canonical(name, row["msg_key"], row["payload"]):
+        return event_id
     raise id_taken(event_id, table)
 
 
 def cancel(connection: Any, id: str | UUID, *, table: str = "outbox") -> Cancellation:
     """Deletes a scheduled event that is not yet due, in the connection's transaction.
 
+    If the event becomes due before the transaction ends, the relay waits for the outcome.
+
     Returns:
-        `CANCELLED` if the event is due in more than 90 seconds. Commit within that time. Otherwise
-        `MAY_BE_DELIVERED`: it was deleted but is due sooner, or is due, not scheduled or unknown.
+        `CANCELLED` if the event was deleted, so that its id can be emitted again.
+        `MAY_BE_DELIVERED` if it is due, not scheduled or unknown.
 
     Raises:
         RuntimeError: The connection is in autocommit mode and not in a transaction.
@@ -98,16 +102,22 @@ def cancel(connection: Any, id: str | UUID, *, table: str = "outbox") -> Cancell
     """
     event_id, outbox = _identifier(id, "An event id"), Table(connection, table)
     outbox.require_transaction("cancel event")
-    delete = f"DELETE FROM {outbox.quoted} WHERE event_id = ? AND state = 0 AND not_before > {outbox.now}"
-    if outbox.write(f"{delete} + {_CANCEL_MARGIN_MS}", event_id):
-        return Cancellation.CANCELLED
-    outbox.write(delete, event_id)
-    return Cancellation.MAY_BE_DELIVERED
+    is_early = f"state + 0 = 0 AND not_before > {outbox.now}"  # `+ 0` rules out the indexes on state
+    column, value = "event_id", event_id
+    if outbox.dialect == "mysql":
+        # Deleting a missing row would lock the gap, and block other inserts.
+        rows = outbox.query(f"SELECT id FROM {outbox.quoted} WHERE event_id = ? AND {is_early}", event_id)
+        if not rows:
+            return Cancellation.MAY_BE_DELIVERED
+        column, value = "id", rows[0][0]
+    deleted = outbox.write(f"DELETE FROM {outbox.quoted} WHERE {column} = ? AND {is_early}", value)
+    return Cancellation.CANCELLED if deleted else Cancellation.MAY_BE_DELIVERED
 
 
-def _read_event(outbox: Table, event_id: str) -> str | None:
+def _read_event(outbox: Table, event_id: str, *, is_duplicate: bool = False) -> str | None:
+    payload = "payload" if outbox.dialect == "mysql" else "CAST(payload AS text)"
     # On MySQL, only a locking read sees a row that committed after the transaction's snapshot.
-    payload, lock = ("payload", " LOCK IN SHARE MODE") if outbox.dialect == "mysql" else ("CAST(payload AS text)", "")
+    lock = " LOCK IN SHARE MODE" if is_duplicate and outbox.dialect == "mysql" else ""
     rows = outbox.query(f"SELECT name, msg_key, {payload} FROM {outbox.quoted} WHERE event_id = ?{lock}", event_id)
     return _canonical(*rows[0]) if rows else None
 
