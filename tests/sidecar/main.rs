@@ -33,6 +33,7 @@ mod registry;
 mod rolling;
 mod routing;
 mod scale;
+mod scheduled;
 mod shutdown;
 mod sinks;
 mod start;

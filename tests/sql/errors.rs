@@ -8,7 +8,7 @@ use crate::{
 const PASSWORD: &str = "correct-horse";
 
 /// Makes the binary connect as a new user that has only `privileges` on the existing tables.
-async fn switch_user(fixture: &mut Fixture, privileges: &str) {
+pub async fn switch_user(fixture: &mut Fixture, privileges: &str) {
     let user = unique("relay");
     let (identified, tables) = match engine() {
         Engine::Postgres => ("PASSWORD", "ALL TABLES IN SCHEMA public"),

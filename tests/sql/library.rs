@@ -114,10 +114,10 @@ async fn cancel_deletes_only_rows_that_are_not_due() {
         tx.rollback().await.unwrap();
 
         let mut tx = pool.begin().await.unwrap();
-        assert_eq!(
-            outbox.cancel(&mut tx, &id("far")).await.unwrap(),
-            Cancellation::Cancelled
-        );
+        for name in ["far", "near"] {
+            let result = outbox.cancel(&mut tx, &id(name)).await.unwrap();
+            assert_eq!(result, Cancellation::Cancelled, "{name}");
+        }
         for name in ["near", "due", "unknown"] {
             let result = outbox.cancel(&mut tx, &id(name)).await.unwrap();
             assert_eq!(result, Cancellation::MayBeDelivered, "{name}");

@@ -12,6 +12,7 @@ mod process;
 
 mod delivery;
 mod demo;
+mod edge_cases;
 mod errors;
 mod fixture;
 mod library;
