@@ -52,6 +52,7 @@ lint: lint-release ## check formatting, clippy, licenses, module layering, docs,
 	@! grep -rnE '\b(counter|gauge|histogram)!\("' src || { echo 'declare the metric and its help text in src/telemetry/metrics/catalog.rs'; exit 1; }
 	cargo clippy --workspace --all-targets --features micro,opentelemetry -- -D warnings
 	cargo clippy --no-default-features --features amqp,opentelemetry --all-targets -- -D warnings
+	cargo clippy --no-default-features --features sqlite -- -D warnings
 	cargo clippy --no-default-features -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --no-deps
 	@python3 $(support)/links.py

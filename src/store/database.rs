@@ -32,6 +32,7 @@ pub(crate) trait Database: Metadata + Send + Sync {
     }
 
     /// Returns a handle to an outbox, which need not exist. Sends no request.
+    #[cfg_attr(not(any(feature = "sidecar", feature = "sql")), expect(dead_code))]
     fn store(&self, name: &str, options: StoreOptions) -> StoreRef;
 
     /// Returns the names of all collections that are named like an outbox.

@@ -147,7 +147,7 @@ async fn write_with_id(w: &mut TestWorld, state: String, id: String, tasks: Stri
     let tasks = tasks.parse().unwrap_or(1);
     let handles = (0..tasks).map(|_| tokio::spawn(write(service.clone(), event.clone())));
     let results = join_all(handles).await;
-    let result: toa_outbox::Result<()> = results.into_iter().map(|task| task.unwrap()).collect();
+    let result: toa_outbox::Result<()> = results.into_iter().try_for_each(|task| task.unwrap());
     w.check_result(result, &fails);
 }
 

@@ -54,7 +54,8 @@ def violations():
         path = file.relative_to(SOURCE)
         parts = path.with_suffix("").parts
         module = parts[0]
-        if module in ("lib", "main") or any(part.endswith("tests") for part in parts):
+        is_test = any(part.endswith(("tests", "conformance")) for part in parts)
+        if module in ("lib", "main") or is_test:
             continue
         if module not in DEPTH:
             yield f"src/{path}: `{module}` is not in any layer"

@@ -91,6 +91,11 @@ extended)
     build
     run bin --bins
     run doc --doc --package toa-outbox
+    run_store_checkers sqlite
+    for store in postgres mysql mariadb; do
+        run_store_suites "$store"
+        run_store_checkers "$store"
+    done
     for path in tests/*.rs tests/*/main.rs; do
         suite=$(basename "${path%/main.rs}" .rs)
         [[ $suite != sql ]] || continue
@@ -103,11 +108,6 @@ extended)
         if [[ ${#alone[@]} != 0 ]]; then
             run "$suite (serial)" --test "$suite" -- --test-threads=1 "${alone[@]}"
         fi
-    done
-    run_store_checkers sqlite
-    for store in postgres mysql mariadb; do
-        run_store_suites "$store"
-        run_store_checkers "$store"
     done
     ;;
 'store postgres' | 'store mysql' | 'store mariadb' | 'store sqlite')

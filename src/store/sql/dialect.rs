@@ -10,6 +10,7 @@ pub enum Dialect {
 
 impl Dialect {
     /// Returns the URL scheme, which is also the name of the Cargo feature.
+    #[cfg(feature = "sidecar")]
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Postgres => "postgres",
