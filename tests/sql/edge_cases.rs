@@ -16,7 +16,12 @@ const FAST: &[(&str, &str)] = &[("INTERVAL", "200ms"), ("HEARTBEAT", "1000")];
 async fn event_that_replaces_a_scheduled_one_is_delivered_instead() {
     let fixture = Fixture::new().await;
     fixture.insert("first").await;
-    let _sidecar = fixture.start_with(FAST);
+    // On SQLite, the transaction blocks heartbeats, and the lease must outlast it.
+    let heartbeat = match engine() {
+        Engine::Sqlite => "10000",
+        _ => "1000",
+    };
+    let _sidecar = fixture.start_with(&[("INTERVAL", "200ms"), ("HEARTBEAT", heartbeat)]);
     fixture.wait_drained().await;
 
     let database = &fixture.database;
@@ -119,12 +124,8 @@ async fn invalid_byte_in_sql_ascii_database_blocks_only_its_row() {
 
 #[tokio::test]
 async fn huge_name_is_not_logged_whole() {
-    // MySQL's column type limits the length.
-    if matches!(engine(), Engine::MySql | Engine::MariaDb) {
-        return;
-    }
     let fixture = Fixture::new().await;
-    let name = "x".repeat(100_000);
+    let name = "x".repeat(60_000);
     let insert = format!("INSERT INTO outbox (name, payload) VALUES ('{name}', '1')");
     fixture.database.execute(&insert).await;
     let sidecar = fixture.start_with(FAST);
