@@ -128,6 +128,35 @@ async fn cancel_deletes_only_rows_that_are_not_due() {
     with_pool!(test);
 }
 
+#[tokio::test]
+async fn emit_sees_a_cancellation_after_its_snapshot() {
+    if !matches!(engine(), Engine::MySql | Engine::MariaDb) {
+        return;
+    }
+    let fixture = Fixture::empty().await;
+    let pool = sqlx::MySqlPool::connect_lazy(&fixture.url).unwrap();
+    let outbox = SqlOutbox::writer(&pool, pots(), Settings::default())
+        .await
+        .unwrap();
+    let later = SystemTime::now() + Duration::from_secs(3600);
+    let event = Event::named("reminder", 1).id(id("r")).not_before(later);
+    let mut tx = pool.begin().await.unwrap();
+    outbox.emit(&mut tx, event.clone()).await.unwrap();
+    tx.commit().await.unwrap();
+
+    let mut stale = pool.begin().await.unwrap();
+    stale
+        .execute("SELECT id FROM tea_pots_outbox")
+        .await
+        .unwrap();
+    let mut tx = pool.begin().await.unwrap();
+    outbox.cancel(&mut tx, &id("r")).await.unwrap();
+    tx.commit().await.unwrap();
+    outbox.emit(&mut stale, event).await.unwrap();
+    stale.commit().await.unwrap();
+    assert_eq!(fixture.list("--state all").await, ["r"]);
+}
+
 /// The handler writes, but fails on its first attempt. The row is later replayed.
 #[tokio::test]
 async fn consume_once_applies_effects_once() {

@@ -184,20 +184,21 @@ impl Writer {
             locked.map_err(|error| Error::store("taking the write lock", &self.name, error))?;
         }
         let mut params = Params::default();
-        // MySQL's snapshot may predate the row. Locking a missing one would block other inserts.
-        let lock = if is_duplicate && self.dialect == Dialect::MySql {
-            "LOCK IN SHARE MODE"
-        } else {
-            ""
-        };
+        let to_error = |error| Error::store("reading a row", &self.name, error);
         let sql = format!(
-            "SELECT name, msg_key, {} FROM {} WHERE event_id = {} {lock}",
+            "SELECT name, msg_key, {}, not_before FROM {} WHERE event_id = {}",
             self.dialect.cast("payload", "text"),
             self.table,
-            params.bind(&row.id),
+            params.bind(&row.id)
         );
-        let records = connection.query(&sql, &params).await;
-        let records = records.map_err(|error| Error::store("reading a row", &self.name, error))?;
+        let mut records = connection.query(&sql, &params).await.map_err(to_error)?;
+        // MySQL's snapshot may predate the row or its cancellation. Lock only in these cases,
+        // because locking a missing row blocks other inserts.
+        let is_scheduled = records.first().is_some_and(|it| it.int_opt(3).is_some());
+        if self.dialect == Dialect::MySql && (is_duplicate || is_scheduled) {
+            let sql = format!("{sql} LOCK IN SHARE MODE");
+            records = connection.query(&sql, &params).await.map_err(to_error)?;
+        }
         let parse = |json: &str| serde_json::from_str::<serde_json::Value>(json).ok();
         Ok(records.first().map(|it| {
             (it.text(0), it.text(1)) == (Some(&*row.name), row.key.as_deref())

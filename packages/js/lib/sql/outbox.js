@@ -18,7 +18,7 @@ async function emit(connection, event = {}, { table = 'outbox', integrity = fals
   if (await (event.id == null ? outbox.insert(row) : outbox.insertEventOnce(row))) return row.event_id
   const stored = await readEvent(outbox, row.event_id)
   // Inserting again is not safe, because the caller may have queued a ROLLBACK in the meantime.
-  if (!stored) throw new Error(`Cannot emit event: the event with id ${row.event_id} was deleted concurrently. Try again`)
+  if (!stored) throw new Error(`Cannot emit event: the event with id ${row.event_id} was deleted concurrently. Retry the transaction`)
   if (isDeepStrictEqual(stored, [row.name, row.msg_key, JSON.parse(row.payload)])) return row.event_id
   throw new IdTaken(row.event_id)
 }
@@ -35,10 +35,10 @@ async function cancel(connection, id, { table = 'outbox', ...rest } = {}) {
 async function readEvent(outbox, id) {
   const isMysql = outbox.dialect === 'mysql'
   // The cast keeps the drivers from parsing the payload.
-  const select = `SELECT name, msg_key, CAST(payload AS ${isMysql ? 'char' : 'text'}) FROM ${outbox.quoted} WHERE event_id = ?`
+  const select = `SELECT name, msg_key, CAST(payload AS ${isMysql ? 'char' : 'text'}), not_before FROM ${outbox.quoted} WHERE event_id = ?`
   let { rows } = await outbox.query(select, [id])
-  // On MySQL, only a locking read sees a row that committed after the transaction's snapshot.
-  if (isMysql && !rows.length) rows = (await outbox.query(`${select} LOCK IN SHARE MODE`, [id])).rows
+  // On MySQL, only a locking read sees an insert or a cancellation after the transaction's snapshot.
+  if (isMysql && rows[0]?.[3] !== null) rows = (await outbox.query(`${select} LOCK IN SHARE MODE`, [id])).rows
   return rows.map(([name, key, payload]) => [name, key, JSON.parse(payload)])[0]
 }
 

@@ -118,6 +118,16 @@ test('cancel deletes only events that are not due', async () => {
   assert.deepEqual(await committed('event_id, coalesce(not_before, 0)'), ['past1001', 'plain0'])
 })
 
+test('emit sees a cancellation after its snapshot', { skip: !isMysql }, async () => {
+  const event = { name: 'due', id: 'r', notBefore: inSeconds(1000) }
+  await transaction((db) => emit(db, event))
+  await transaction(async (db) => {
+    await db.query('SELECT * FROM outbox')
+    await transaction((other) => cancel(other, 'r'))
+    await assert.rejects(emit(db, event), /deleted concurrently/)
+  })
+})
+
 async function assertInsertsProceedAfter(call) {
   const event = { name: 'placed', key: 'k', id: 'x' }
   await transaction((db) => emit(db, event))

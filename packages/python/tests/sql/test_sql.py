@@ -181,6 +181,17 @@ class Sql(unittest.TestCase):
         self.db.commit()
         self.assertEqual(self.committed("event_id, not_before"), [("past", 1001), ("plain", None)])
 
+    def test_emit_sees_a_cancellation_after_its_snapshot(self):
+        other, later = self.connect(), datetime.now(timezone.utc) + timedelta(hours=1)
+        emit(other, "due", id="r", not_before=later)
+        other.commit()
+        run(self.db, "SELECT id FROM outbox")
+        cancel(other, "r")
+        other.commit()
+        emit(self.db, "due", id="r", not_before=later)
+        self.db.commit()
+        self.assertEqual(self.committed("event_id, name"), [("r", "due")])
+
     def assert_inserts_proceed_after(self, call):
         other = self.connect()
         run(other, "SET innodb_lock_wait_timeout = 1")

@@ -118,8 +118,12 @@ def _read_event(outbox: Table, event_id: str, *, is_duplicate: bool = False) -> 
     payload = "payload" if outbox.dialect == "mysql" else "CAST(payload AS text)"
     # On MySQL, only a locking read sees a row that committed after the transaction's snapshot.
     lock = " LOCK IN SHARE MODE" if is_duplicate and outbox.dialect == "mysql" else ""
-    rows = outbox.query(f"SELECT name, msg_key, {payload} FROM {outbox.quoted} WHERE event_id = ?{lock}", event_id)
-    return _canonical(*rows[0]) if rows else None
+    select = f"SELECT name, msg_key, {payload}, not_before FROM {outbox.quoted} WHERE event_id = ?"
+    rows = outbox.query(select + lock, event_id)
+    if rows and rows[0][3] is not None and not is_duplicate:
+        # The event may have been cancelled since the snapshot.
+        return _read_event(outbox, event_id, is_duplicate=True)
+    return _canonical(*rows[0][:3]) if rows else None
 
 
 def _canonical(name: str, key: str | None, payload: str) -> str:
