@@ -49,7 +49,8 @@ impl Findings {
             is_watched: has_sidecar && !ctx.topology.settings.defer,
         };
         let errors = ctx.database.check_privileges(&usage).await;
-        if errors.is_empty() {
+        // After a failed discovery, no outbox was checked.
+        if errors.is_empty() && self.0.iter().all(|it| it.level != Level::Error) {
             self.ok("privileges", "no required privilege is missing");
         }
         for error in errors {

@@ -181,7 +181,9 @@ fn find_component(name: &str, config: &Config, database: &DatabaseRef) -> Result
         .iter()
         .find(|component| component.entity_collection() == name || component.id() == name);
     let suggestion = suggestion.map_or_else(|| suggest_name(name), Component::outbox_collection);
-    let expected = format!("not an outbox collection; did you mean {suggestion}?");
+    let expected = format!(
+        "neither declared in a [[component]] nor named like an outbox; did you mean {suggestion}?"
+    );
     Err(invalid_arg("COLLECTION", name, expected))
 }
 

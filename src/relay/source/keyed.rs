@@ -149,7 +149,8 @@ impl Sequencer {
             scope: IssueScope::Unnumbered,
             reason: format!(
                 "rows of {collection} have a key but no sequence number, and are delivered in no \
-                 order; open the outbox as ordered in every writer"
+                 order; open the outbox as ordered in every writer or, in SQL, run \
+                 `toa-outbox init --ordered`"
             ),
         });
         issues.chain(unnumbered).collect()
