@@ -225,7 +225,11 @@ impl Shared {
             return Ok(());
         }
         let kind = route.exchange_type;
-        let declared = declare(channel, exchange.clone(), kind, false);
+        let declared = async {
+            declare(channel, exchange.clone(), kind, false).await?;
+            // RabbitMQ confirms but ignores a declaration while the exchange is being deleted.
+            declare(channel, exchange.clone(), kind, true).await
+        };
         let failure = match self.within_timeout(session, declared).await {
             Some(Ok(())) => {
                 lock(&self.declared).insert(route.exchange.clone());
