@@ -34,6 +34,22 @@ async fn second_relay_is_refused_until_the_first_dies() {
 }
 
 #[tokio::test]
+async fn second_relay_waits_for_the_first_to_stop() {
+    if engine() != Engine::Sqlite {
+        return;
+    }
+    let fixture = Fixture::new().await;
+    fixture.insert("first").await;
+    let first = fixture.start();
+    fixture.wait_drained().await;
+    let second = fixture.start();
+    second.wait_for_log("another relay").await;
+    first.kill();
+    fixture.insert("second").await;
+    fixture.wait_received("hook", "second").await;
+}
+
+#[tokio::test]
 async fn size_limit_refuses_new_rows_and_evicts_none() {
     if engine() != Engine::Sqlite {
         return;

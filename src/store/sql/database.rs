@@ -9,7 +9,10 @@ use std::{
 };
 
 use async_trait::async_trait;
-use tokio::{sync::Mutex, time::Instant};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep},
+};
 
 use super::{
     Dialect, NO_PARAMS, Params, Record, StoreOptions, Table, TableName,
@@ -39,6 +42,9 @@ pub(super) const MAX_POLL_DELAY: Duration = Duration::from_millis(100);
 
 /// The time allowed for getting a connection, and again for using it.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a stopping relay may hold its lock after the shutdown timeout, to leave its groups.
+const LOCK_MARGIN: Duration = Duration::from_secs(2);
 
 /// `check` warns about a PostgreSQL transaction that has been open for longer.
 #[cfg(feature = "sidecar")]
@@ -181,7 +187,9 @@ impl SqlDatabase {
 
     /// Excludes other relays from a SQLite database. Locks a separate file, because closing any
     /// descriptor of the database would release the locks of SQLite itself.
-    fn lock(&self, database: &Path) -> Result<File> {
+    ///
+    /// Waits up to `timeout`, because the previous relay may still be shutting down.
+    async fn lock(&self, database: &Path, timeout: Duration) -> Result<File> {
         let not_a_file = |_| self.unsupported("an outbox needs a file, not an in-memory database");
         let mut path = database.canonicalize().map_err(not_a_file)?;
         path.as_mut_os_string().push("-relay.lock");
@@ -190,7 +198,15 @@ impl SqlDatabase {
             source,
         };
         let file = File::create(&path).map_err(to_error)?;
-        match file.try_lock() {
+        let (started, mut result) = (Instant::now(), file.try_lock());
+        if matches!(result, Err(TryLockError::WouldBlock)) {
+            tracing::info!(lock = %path.display(), ?timeout, "waiting for another relay to stop");
+        }
+        while matches!(result, Err(TryLockError::WouldBlock)) && started.elapsed() < timeout {
+            sleep(MAX_POLL_DELAY).await;
+            result = file.try_lock();
+        }
+        match result {
             Ok(()) => Ok(file),
             Err(TryLockError::Error(error)) => Err(to_error(error)),
             Err(TryLockError::WouldBlock) => Err(self.unsupported(format!(
@@ -277,7 +293,9 @@ impl Database for SqlDatabase {
         let Some(path) = &self.path else {
             return Ok(None);
         };
-        let guard = self.lock(path)?;
+        let guard = self
+            .lock(path, settings.shutdown_timeout + LOCK_MARGIN)
+            .await?;
         self.enable_wal().await?;
         self.delete_groups().await?;
         Ok(Some(guard))
