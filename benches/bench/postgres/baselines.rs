@@ -67,7 +67,9 @@ async fn publish(target: &Target<'_>, (id, event_id, payload): Row) -> i64 {
 
 /// Marks rows as finished and returns their number.
 async fn mark(executor: impl PgExecutor<'_>, ids: Vec<i64>) -> usize {
-    let update = "UPDATE outbox SET state = 3, delivery = '{}', done_at = $2 WHERE id = ANY($1)";
+    // As in the sidecar, assigning `created_at` avoids a slow path of PostgreSQL 18.
+    let update = "UPDATE outbox
+        SET state = 3, delivery = '{}', done_at = $2, created_at = created_at WHERE id = ANY($1)";
     let now = bson::DateTime::now().timestamp_millis();
     let query = sqlx::query(update).bind(ids).bind(now);
     query.execute(executor).await.unwrap().rows_affected() as usize

@@ -12,21 +12,19 @@ pub(super) fn parse(json: &str) -> serde_json::Result<RawBson> {
 
 /// Removes the whitespace between the tokens of valid JSON, so that it fits on one line.
 pub(super) fn minify(json: &str) -> String {
-    let (mut minified, mut start) = (String::with_capacity(json.len()), 0);
-    let (mut is_quoted, mut is_escaped) = (false, false);
-    for (index, byte) in json.bytes().enumerate() {
-        match byte {
-            _ if is_escaped => is_escaped = false,
-            b'\\' => is_escaped = true,
-            b'"' => is_quoted = !is_quoted,
-            b' ' | b'\t' | b'\r' | b'\n' if !is_quoted => {
-                minified.push_str(&json[start..index]);
-                start = index + 1;
-            }
-            _ => {}
+    let (mut minified, mut is_quoted) = (String::with_capacity(json.len()), false);
+    for part in json.split_inclusive('"') {
+        if is_quoted {
+            minified.push_str(part);
+            // An odd number of backslashes escapes the quote.
+            let before_quote = part.bytes().rev().skip(1);
+            is_quoted = before_quote.take_while(|&byte| byte == b'\\').count() % 2 == 1;
+        } else {
+            minified.extend(part.split_ascii_whitespace());
+            is_quoted = true;
         }
     }
-    minified + &json[start..]
+    minified
 }
 
 struct Plain(RawBson);
@@ -97,6 +95,16 @@ mod tests {
     fn minify_keeps_strings_and_numbers() {
         let json = concat!(r#" { "é \" \\" :"#, "\r\n\t[ 1.10 , 1e2 ] } ");
         assert_eq!(minify(json), r#"{"é \" \\":[1.10,1e2]}"#);
+    }
+
+    #[test]
+    fn minify_finds_the_end_of_each_string() {
+        let pieces = ["", "\"", "\\", " "];
+        for n in 0..256 {
+            let text = [0, 2, 4, 6].map(|shift| pieces[(n >> shift) & 3]).concat();
+            let value = serde_json::json!({ &text: [&text, 1] });
+            assert_eq!(minify(&format!("{value:#}")), value.to_string());
+        }
     }
 
     #[test]

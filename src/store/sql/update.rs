@@ -92,8 +92,13 @@ impl Table {
     /// Like every other transition, this locks rows in the order of the index on `event_id`.
     async fn publish(&self, ids: &[&str], registry: &RegisteredRoutes) -> Result<u64> {
         let (mut params, now) = (Params::default(), self.dialect().now());
+        // PostgreSQL 18 parses the generated columns again for each row, unless one is affected.
+        let touch = match self.dialect() {
+            Dialect::Postgres => ", created_at = created_at",
+            Dialect::MySql | Dialect::Sqlite => "",
+        };
         let sql = format!(
-            "UPDATE {} SET state = {FINISHED}, done_at = {now}, delivery = {} \
+            "UPDATE {} SET state = {FINISHED}, done_at = {now}, delivery = {}{touch} \
              WHERE event_id IN ({}) AND state + 0 = {NEW} AND delivery IS NULL \
              AND coalesce(not_before, 0) <= {now} AND {now} < {}",
             self.dialect().indexed(&self.name, "by_event"),
