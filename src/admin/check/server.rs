@@ -49,8 +49,8 @@ impl Findings {
             is_watched: has_sidecar && !ctx.topology.settings.defer,
         };
         let errors = ctx.database.check_privileges(&usage).await;
-        // After a failed discovery, no outbox was checked.
-        if errors.is_empty() && self.0.iter().all(|it| it.level != Level::Error) {
+        // Without an outbox, as after a failed discovery, most privileges were not checked.
+        if errors.is_empty() && !ctx.collections.is_empty() {
             self.ok("privileges", "no required privilege is missing");
         }
         for error in errors {
