@@ -82,6 +82,11 @@ impl Fixture {
             // The pause is short enough that some faults overlap the recovery from the previous
             // one.
             sleep(Duration::from_millis(rng.random_range(500..max_pause_ms))).await;
+            if kind == FaultKind::Database && self.store.engine().is_some() {
+                for instance in &self.instances {
+                    instance.wait_started().await;
+                }
+            }
             let previous = faults.iter().filter(|fault| fault.kind == kind);
             let round = previous.count();
             let start = DateTime::now();

@@ -54,6 +54,7 @@ pub struct Instance {
     pub name: &'static str,
     dir: PathBuf,
     process: Option<Child>,
+    started_at: DateTime,
 }
 
 impl Instance {
@@ -67,6 +68,7 @@ impl Instance {
             name,
             dir: dir.to_owned(),
             process: None,
+            started_at: DateTime::MIN,
         };
         fs::write(
             instance.path("toml"),
@@ -130,6 +132,7 @@ impl Instance {
             .arg("run")
             .stdout(Stdio::null())
             .stderr(log.unwrap());
+        self.started_at = DateTime::now();
         self.process = Some(command.spawn().unwrap());
     }
 
@@ -165,6 +168,16 @@ impl Instance {
             .expect("the instance should exit after SIGTERM")
             .unwrap();
         assert!(status.success(), "{} exited with {status}", self.name);
+    }
+
+    /// Waits until the current process has finished its startup, during which a lost database
+    /// connection is fatal.
+    pub async fn wait_started(&self) {
+        eventually(TIMEOUT, "the instance starts", async || {
+            let mut lines = self.log().into_iter();
+            lines.any(|(at, line)| at >= self.started_at && line.contains("sink is active"))
+        })
+        .await;
     }
 
     pub async fn wait_for_lanes(&self) {
