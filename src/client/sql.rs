@@ -39,9 +39,9 @@ impl<DB: Driver> SqlDatabase for DB {}
 
 /// Writes [named events](Event::named) to a SQL table, and relays them to its sinks.
 ///
-/// The table is the component's [outbox](Component::outbox), by default `<namespace>_<name>_outbox`.
-/// Except on SQLite, it may be qualified with a schema. The relay opens up to 16 connections of its
-/// own, with the options of the caller's pool.
+/// The table is the component's [outbox](Component::outbox), by default
+/// `<namespace>_<name>_outbox`. Except on SQLite, it may be qualified with a schema. The relay
+/// opens up to 16 connections of its own, with the options of the caller's pool.
 ///
 /// Cheap to clone. Dropping the last clone drains the relay in the background.
 ///

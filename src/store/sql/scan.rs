@@ -53,7 +53,7 @@ impl Scan {
         self.and(condition)
     }
 
-    /// Makes [`Rows`] start at `time`. With a second lower bound, SQLite would reread earlier pages.
+    /// Makes [`Rows`] start at `time`. With a second lower bound, SQLite would reread pages.
     pub(super) fn starting_at(self, time: i64) -> Self {
         Self {
             after: Some((time, -i64::MAX)),
@@ -202,7 +202,6 @@ impl Table {
 pub(super) struct Rows {
     table: Table,
     scans: VecDeque<Scan>,
-
     listed: VecDeque<Entry>,
     projection: Projection,
     batch_size: usize,
