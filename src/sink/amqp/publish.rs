@@ -1,6 +1,10 @@
 //! Publishes one batch and classifies the broker's responses.
 
-use std::{pin::Pin, sync::Arc, time::Instant};
+use std::{
+    pin::Pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures::{
     FutureExt, TryFutureExt,
@@ -17,6 +21,7 @@ use lapin::{
     },
     types::ShortString,
 };
+use tokio::time::timeout;
 
 use super::{
     Shared,
@@ -36,6 +41,9 @@ use crate::{
 const CONFIRM_TIMED_OUT: &str = "publisher confirm timed out";
 const NO_BINDING: &str =
     "no queue is bound for its routing key or headers (returned by the broker)";
+
+/// How long a batch waits for the connector to record the error that ended the session.
+const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Always sets `mandatory`, so that unroutable messages are detected even if they are not retried.
 const OPTIONS: BasicPublishOptions = BasicPublishOptions {
@@ -167,7 +175,7 @@ impl Shared {
         let rank =
             |error: &&lapin::Error| (!error.is_amqp_soft_error(), !error.is_amqp_hard_error());
         if let Some(error) = errors.min_by_key(rank) {
-            return Err(classify(session, Some(error)));
+            return Err(classify(session, Some(error)).await);
         }
         if responses.iter().all(|(_, response)| response.is_some()) {
             session.put_channel(channel);
@@ -181,7 +189,7 @@ impl Shared {
                 "{CONFIRM_TIMED_OUT}, closing the channel"
             );
         } else {
-            return Err(classify(session, None));
+            return Err(classify(session, None).await);
         }
         Ok(self.outcomes(batch, &responses))
     }
@@ -203,7 +211,7 @@ impl Shared {
             None => None,
         };
         if !session.is_open() {
-            return Err(classify(session, error.as_ref()));
+            return Err(classify(session, error.as_ref()).await);
         }
         // Only a new connection helps: the broker has stopped reading this one, or it has run out
         // of channel ids, since lapin cannot reuse the id of a channel that the broker closed.
@@ -235,13 +243,13 @@ impl Shared {
                 lock(&self.declared).insert(route.exchange.clone());
                 return Ok(());
             }
-            Some(Err(error)) => classify(session, Some(&error)),
+            Some(Err(error)) => classify(session, Some(&error)).await,
             None if session.is_open() => {
                 return Err(PublishError::Unavailable(
                     "timed out declaring the exchange".into(),
                 ));
             }
-            None => classify(session, None),
+            None => classify(session, None).await,
         };
         Err(match failure {
             // Before RabbitMQ 3.13, declaring an unknown type closes the connection.
@@ -339,7 +347,17 @@ fn is_return_of(returned: &BasicReturnMessage, message: &Message) -> bool {
 }
 
 /// Explains the `error` of an operation, or its interruption. Fails the session if it has ended.
-fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishError {
+async fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishError {
+    let is_unexplained = error.is_none_or(|error| {
+        matches!(
+            error.kind(),
+            ErrorKind::InvalidConnectionState(_) | ErrorKind::InvalidChannelState(..)
+        )
+    });
+    if is_unexplained && !session.is_open() {
+        // lapin refuses requests before it reports why the broker is closing the connection.
+        let _ = timeout(CLOSE_REASON_TIMEOUT, session.aborted.cancelled()).await;
+    }
     let reply = error.into_iter().chain(session.error());
     let reply = reply.map(lapin::Error::kind).find_map(|kind| match kind {
         ErrorKind::ProtocolError(reply) => Some(reply),
