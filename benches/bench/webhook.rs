@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use axum::{Router, body::Bytes, http::StatusCode, routing::post};
-use rustls::{ClientConfig, RootCertStore, crypto::ring};
+use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
 use tokio::{net::TcpListener, task::JoinSet};
 
 use crate::{
@@ -112,7 +112,7 @@ async fn bare(url: &str, rows: usize) -> Run {
 
 fn client() -> reqwest::Client {
     // reqwest needs a TLS configuration even for plain HTTP.
-    let tls = ClientConfig::builder_with_provider(ring::default_provider().into())
+    let tls = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(RootCertStore::empty())

@@ -6,7 +6,7 @@
 
 use std::sync::LazyLock;
 
-use ring::hmac;
+use aws_lc_rs::hmac;
 use serde_json::Value;
 
 use crate::{

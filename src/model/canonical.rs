@@ -2,8 +2,8 @@
 //!
 //! [`Component::integrity`](crate::Component::integrity) specifies the format.
 
+use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN};
 use bson::{Bson, Document, JavaScriptCodeWithScope, RawDocumentBuf, doc};
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN};
 
 use crate::model::row::EventData;
 
@@ -28,7 +28,7 @@ pub(crate) fn encode_value(value: &Bson) -> Result<Vec<u8>, bson::error::Error> 
 
 pub(crate) fn digest(bytes: &[u8]) -> [u8; SHA256_OUTPUT_LEN] {
     let mut digest = [0; SHA256_OUTPUT_LEN];
-    digest.copy_from_slice(ring::digest::digest(&SHA256, bytes).as_ref());
+    digest.copy_from_slice(aws_lc_rs::digest::digest(&SHA256, bytes).as_ref());
     digest
 }
 

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use aws_lc_rs::hmac;
 use bson::{Bson, Document, error::Result};
-use ring::hmac;
 
 use crate::model::{
     canonical,

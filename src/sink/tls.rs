@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf, sync::Arc};
 use rustls::{
     ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier,
     client::WantsClientCert,
-    crypto::{CryptoProvider, ring},
+    crypto::{CryptoProvider, aws_lc_rs},
     pki_types::{
         CertificateDer, PrivateKeyDer,
         pem::{self, PemObject},
@@ -92,11 +92,9 @@ pub(super) fn config_builder(
 /// Returns a builder that trusts nothing yet.
 pub(super) fn provider_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error>
 {
-    // Choose the provider explicitly, because rustls panics if two are compiled in.
+    // Choose explicitly, because rustls panics if the application compiles in a second provider.
     let provider = CryptoProvider::get_default().cloned();
-    // Default to ring. A service that prefers another provider can install it as the default.
-    #[allow(deprecated)]
-    let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
+    let provider = provider.unwrap_or_else(|| Arc::new(aws_lc_rs::default_provider()));
     ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
 }
 

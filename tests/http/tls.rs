@@ -32,7 +32,7 @@ async fn tls_proxy(
     let identity = issuer.issue("hook", &["localhost"]);
     let certificates = CertificateDer::pem_file_iter(&identity.cert).unwrap();
     let key = PrivateKeyDer::from_pem_file(&identity.key).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = client_ca.map_or_else(WebPkiClientVerifier::no_client_auth, |ca| {
         let mut roots = RootCertStore::empty();
         roots

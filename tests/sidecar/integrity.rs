@@ -19,7 +19,7 @@ pub fn with_digest(mut row: Document) -> Document {
         .unwrap();
     let event = doc! { "input": null, "origin": null, "state": state, "trailers": null };
     let bytes = bson::RawDocumentBuf::try_from(&event).unwrap().into_bytes();
-    let digest = ring::digest::digest(&ring::digest::SHA256, &bytes);
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &bytes);
     let digest = Binary {
         subtype: BinarySubtype::Generic,
         bytes: digest.as_ref().to_vec(),

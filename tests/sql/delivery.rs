@@ -1,6 +1,6 @@
 //! Delivery of rows that a plain `INSERT` wrote.
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 use sqlx::{AssertSqlSafe, Executor};
 
 use crate::{

@@ -15,7 +15,7 @@ has() {
 # Succeeds if `COMMAND --version` prints MINIMUM or a later version.
 has_version() {
     local command=$1 minimum=$2
-    [[ $("$command" --version 2>/dev/null) =~ [0-9]+\.[0-9]+ ]] &&
+    [[ $("$command" --version 2>/dev/null) =~ [0-9]+(\.[0-9]+)+ ]] &&
         printf '%s\n' "$minimum" "${BASH_REMATCH[0]}" | sort -C -V
 }
 

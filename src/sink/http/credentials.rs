@@ -8,13 +8,13 @@ use std::{
     time::Duration,
 };
 
+use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use reqwest::{
     Client, Url,
     header::{HeaderMap, HeaderName, HeaderValue, USER_AGENT},
     redirect, retry,
 };
-use ring::hmac;
 use rustls::{ClientConfig, RootCertStore};
 
 use super::{ORIGIN, headers::is_reserved, invalid_setting, signature::parse_secret};
