@@ -2,6 +2,7 @@
 
 const { setTimeout } = require('node:timers/promises')
 const { openDatabase } = require('./database')
+const { forAttempt } = require('./transaction')
 const { header } = require('./webhook')
 
 const UNAUTHORIZED = 13
@@ -59,7 +60,7 @@ class Inbox {
       const at = new Date()
       const written = await this.records.updateOne({ _id }, { $setOnInsert: { at } }, { upsert: true, session })
       isNew = written.upsertedCount === 1
-      if (isNew) await requirePromise(consumer, work(session))
+      if (isNew) await requirePromise(consumer, work(forAttempt(session)))
       isOpen = session.inTransaction()
     }
     await this.#transaction(handle, TRANSACTION_OPTIONS)

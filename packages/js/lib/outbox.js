@@ -6,6 +6,7 @@ const { requireStorable, toUuid } = require('./bson')
 const { openDatabase } = require('./database')
 const { buildEvent, describe, orderingKey, validateHeaders, validateId, validateNotBefore } = require('./event')
 const { withTrace } = require('./trace')
+const { inTransaction } = require('./transaction')
 const { uuid7 } = require('./uuid')
 
 const LANES = 128
@@ -53,7 +54,14 @@ class Outbox {
   }
 
   async emit(session, input = {}) {
-    requireTransaction(session, 'emit')
+    return inTransaction(session, 'emit', (view) => this.#emit(view, input))
+  }
+
+  async cancel(session, id) {
+    return inTransaction(session, 'cancel', (view) => this.#cancel(view, id))
+  }
+
+  async #emit(session, input) {
     const { headers, id, notBefore, ...content } = input
     for (const [field, value] of Object.entries(input)) requireStorable(value, field, session)
     const row = {
@@ -77,8 +85,7 @@ class Outbox {
     return row._id
   }
 
-  async cancel(session, id) {
-    requireTransaction(session, 'cancel')
+  async #cancel(session, id) {
     requireStorable(validateId(id), 'id', session)
     this.#cancelMarginMs ??= await readCancelMarginMs(this.#db)
 
@@ -140,14 +147,6 @@ async function readCancelMarginMs(db) {
 /** Drops an event's null fields, which other clients may omit. */
 function withoutNulls(event) {
   return Object.fromEntries(Object.entries(event ?? {}).filter(([, value]) => value !== null))
-}
-
-function requireTransaction(session, method) {
-  if (session?.inTransaction?.()) return
-  throw new TypeError(
-    `Cannot ${method} event: the first argument must be a session in a transaction. ` +
-      `Call ${method} inside session.withTransaction, or connection.transaction with Mongoose, and pass that session`
-  )
 }
 
 module.exports = { IdTaken, Outbox }

@@ -19,6 +19,7 @@ from pymongo.database import Database
 from pymongo.errors import InvalidOperation, OperationFailure
 from pymongo.read_concern import ReadConcern
 
+from .guard import attempt
 from .identity import record_id
 from .transactions import require_async, require_sync, require_transactions
 
@@ -157,10 +158,11 @@ class AsyncInbox:
         async def transaction(session: AsyncClientSession) -> bool:
             if (await self.records.update_one(record, _insert_timestamp(), upsert=True, session=session)).matched_count:
                 return False
-            result = work(session)
-            if not inspect.isawaitable(result):
-                raise TypeError("AsyncInbox.once requires an async function. Define the handler with async def.")
-            await result
+            with attempt(session):
+                result = work(session)
+                if not inspect.isawaitable(result):
+                    raise TypeError("AsyncInbox.once requires an async function. Define the handler with async def.")
+                await result
             _require_open_transaction(consumer, session)
             return True
 

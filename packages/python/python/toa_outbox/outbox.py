@@ -15,10 +15,11 @@ from pymongo.asynchronous.database import AsyncDatabase
 from pymongo.client_session import ClientSession
 from pymongo.collection import Collection
 from pymongo.database import Database
-from pymongo.errors import InvalidOperation, OperationFailure
+from pymongo.errors import OperationFailure
 
 from .arguments import MISSING, Document, describe
 from .cancellation import DEFAULT_LIMIT_SECONDS, LIMIT_PARAMETER, Cancellation, deletions
+from .guard import TransactionGuard
 from .ids import uuid7
 from .rows import LOSSLESS, EventId, build_event, build_row, encode_id, ordering_key, require_same_event
 from .transactions import require_async, require_sync, require_transactions
@@ -152,25 +153,26 @@ class Outbox:
 
         Raises:
             IdTaken: A different event has this `id`. The transaction can continue.
-            InvalidOperation: `session` is not in a transaction.
+            InvalidOperation: `session` is not in a transaction, or that ends during the call.
             TypeError: An argument is a coroutine or a future, so an `await` is missing.
             ValueError: An argument is invalid.
         """
         event, row_id = build_event(name, payload, key, before, after), uuid7() if id is None else id
         row = build_row(row_id, event, headers, not_before, self.rows.codec_options)
-        _require_transaction(session, "emit")
-        if id is not None:
-            # Look it up first, because a duplicate key error would abort the transaction.
-            rows = self.rows.with_options(codec_options=LOSSLESS)
-            if stored := rows.find_one({"_id": row["_id"]}, {"event": True}, session=session):
-                require_same_event(id, row, stored, self.rows.name)
-                return id
-        codec = self.rows.codec_options
-        if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
-            counter = self.keys.find_one_and_update({"_id": key}, **_increment(row["lane"]), session=session)
-            assert counter is not None  # an upsert always returns a document
-            row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
-        self.rows.insert_one(row, session=session)
+        with TransactionGuard(session, "emit") as guard:
+            if id is not None:
+                # Look it up first, because a duplicate key error would abort the transaction.
+                rows = self.rows.with_options(codec_options=LOSSLESS)
+                if stored := rows.find_one({"_id": row["_id"]}, {"event": True}, **guard.options()):
+                    require_same_event(id, row, stored, self.rows.name)
+                    return id
+            codec = self.rows.codec_options
+            if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
+                increment = _increment(row["lane"])
+                counter = self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
+                assert counter is not None  # an upsert always returns a document
+                row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
+            self.rows.insert_one(row, **guard.options())
         return row_id
 
     def cancel(self, session: ClientSession, id: EventId) -> Cancellation:
@@ -190,16 +192,16 @@ class Outbox:
             id: The id that `emit` returned. A UUID and its string form are different ids.
 
         Raises:
-            InvalidOperation: `session` is not in a transaction.
+            InvalidOperation: `session` is not in a transaction, or that ends during the call.
             ValueError: `id` is not a valid event id.
         """
         row_id = encode_id(id)
-        _require_transaction(session, "cancel")
-        if self._limit_seconds is None:
-            self._limit_seconds = self._read_limit_seconds()
-        for query, result in deletions(row_id, self._limit_seconds):
-            if self.rows.delete_one(query, session=session).deleted_count:
-                return result
+        with TransactionGuard(session, "cancel") as guard:
+            if self._limit_seconds is None:
+                self._limit_seconds = self._read_limit_seconds()
+            for query, result in deletions(row_id, self._limit_seconds):
+                if self.rows.delete_one(query, **guard.options()).deleted_count:
+                    return result
         return Cancellation.MAY_BE_DELIVERED
 
     def _read_limit_seconds(self) -> int:
@@ -289,30 +291,31 @@ class AsyncOutbox:
         """See `Outbox.emit`."""
         event, row_id = build_event(name, payload, key, before, after), uuid7() if id is None else id
         row = build_row(row_id, event, headers, not_before, self.rows.codec_options)
-        _require_transaction(session, "emit")
-        if id is not None:
-            # Look it up first, because a duplicate key error would abort the transaction.
-            rows = self.rows.with_options(codec_options=LOSSLESS)
-            if stored := await rows.find_one({"_id": row["_id"]}, {"event": True}, session=session):
-                require_same_event(id, row, stored, self.rows.name)
-                return id
-        codec = self.rows.codec_options
-        if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
-            counter = await self.keys.find_one_and_update({"_id": key}, **_increment(row["lane"]), session=session)
-            assert counter is not None  # an upsert always returns a document
-            row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
-        await self.rows.insert_one(row, session=session)
+        with TransactionGuard(session, "emit") as guard:
+            if id is not None:
+                # Look it up first, because a duplicate key error would abort the transaction.
+                rows = self.rows.with_options(codec_options=LOSSLESS)
+                if stored := await rows.find_one({"_id": row["_id"]}, {"event": True}, **guard.options()):
+                    require_same_event(id, row, stored, self.rows.name)
+                    return id
+            codec = self.rows.codec_options
+            if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
+                increment = _increment(row["lane"])
+                counter = await self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
+                assert counter is not None  # an upsert always returns a document
+                row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
+            await self.rows.insert_one(row, **guard.options())
         return row_id
 
     async def cancel(self, session: AsyncClientSession, id: EventId) -> Cancellation:
         """See `Outbox.cancel`."""
         row_id = encode_id(id)
-        _require_transaction(session, "cancel")
-        if self._limit_seconds is None:
-            self._limit_seconds = await self._read_limit_seconds()
-        for query, result in deletions(row_id, self._limit_seconds):
-            if (await self.rows.delete_one(query, session=session)).deleted_count:
-                return result
+        with TransactionGuard(session, "cancel") as guard:
+            if self._limit_seconds is None:
+                self._limit_seconds = await self._read_limit_seconds()
+            for query, result in deletions(row_id, self._limit_seconds):
+                if (await self.rows.delete_one(query, **guard.options())).deleted_count:
+                    return result
         return Cancellation.MAY_BE_DELIVERED
 
     async def _read_limit_seconds(self) -> int:
@@ -342,14 +345,6 @@ def _ignore_exists_or_unauthorized() -> Iterator[None]:
     except OperationFailure as error:
         if error.code not in (_NAMESPACE_EXISTS, _UNAUTHORIZED):
             raise
-
-
-def _require_transaction(session: object, method: str) -> None:
-    if not getattr(session, "in_transaction", False):
-        raise InvalidOperation(
-            f"Cannot {method} event: the first argument must be a session in a transaction. "
-            f"Call {method} inside session.with_transaction and pass that session."
-        )
 
 
 def _increment(lane: int) -> dict[str, Any]:

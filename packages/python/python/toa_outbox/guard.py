@@ -1,0 +1,81 @@
+"""Confines writes to the transaction that they were started in.
+
+The driver decides whether a command is part of a transaction only when it sends it. If another
+branch of `asyncio.gather` has raised by then, the write would autocommit, or join the retry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from pymongo.errors import InvalidOperation
+
+# The session and transaction of the inbox handler that the current task descends from.
+_ATTEMPT: ContextVar[tuple[object, object]] = ContextVar("attempt", default=(None, None))
+
+
+class TransactionGuard(Mapping[str, Any]):
+    """An empty document that cannot be encoded once the session's transaction has ended.
+
+    Pass it as the `comment` of each command. The driver encodes a command after it has added the
+    transaction, so a command that passes the check has the right one.
+    """
+
+    def __init__(self, session: Any, method: str) -> None:
+        if not getattr(session, "in_transaction", False):
+            raise InvalidOperation(
+                f"Cannot {method} event: the first argument must be a session in a transaction. "
+                f"Call {method} inside session.with_transaction and pass that session."
+            )
+        owner, transaction = _ATTEMPT.get()
+        self._transaction = transaction if owner is session else _current_transaction(session)
+        self._session, self._method, self._is_armed = session, method, True
+
+    def __enter__(self) -> TransactionGuard:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        # A command listener may keep the command and read it later.
+        self._is_armed = False
+
+    def options(self) -> dict[str, Any]:
+        """Returns the keyword arguments for one operation."""
+        # Fail early if possible, because a command that is never sent makes a new transaction retry.
+        self._check()
+        return {"session": self._session, "comment": self}
+
+    def _check(self) -> None:
+        if not self._session.in_transaction or _current_transaction(self._session) is not self._transaction:
+            raise InvalidOperation(
+                f"Cannot {self._method} event: its transaction has ended. "
+                f"Wait for {self._method} before the transaction commits or aborts."
+            )
+
+    def __iter__(self) -> Iterator[str]:
+        if self._is_armed:
+            self._check()
+        return iter(())
+
+    def __len__(self) -> int:
+        return 0
+
+    def __getitem__(self, name: str) -> Any:
+        raise KeyError(name)
+
+
+@contextmanager
+def attempt(session: object) -> Iterator[None]:
+    """Binds the tasks that are created in this block to the session's current transaction."""
+    token = _ATTEMPT.set((session, _current_transaction(session)))
+    try:
+        yield
+    finally:
+        _ATTEMPT.reset(token)
+
+
+def _current_transaction(session: Any) -> object:
+    """pymongo has no public transaction identity, but creates new options for each transaction."""
+    return session._transaction.opts
